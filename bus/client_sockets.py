@@ -21,6 +21,9 @@ from .options import new_socket
 OUTBOX_MESSAGES = 16
 """Messages that wait for a connection, for each endpoint."""
 
+SUBSCRIPTIONS_QUEUED = 10_000
+"""Changes of topics that wait for a node that is away. Later ones are lost, as hints may be."""
+
 LINGER_MS = 500
 """How long a closed client still tries to send its last frames (the end of its session)."""
 
@@ -114,8 +117,9 @@ class ClientSockets(SocketSet):
     def _listen_to(self, endpoint: str) -> None:
         try:
             raw = new_socket(
-                self._context, zmq.SUB, endpoint, max_bytes=PEER_FRAME_BYTES, receive_queue=10_000
-            )
+                self._context, zmq.SUB, endpoint,
+                max_bytes=PEER_FRAME_BYTES, send_queue=SUBSCRIPTIONS_QUEUED, receive_queue=10_000,
+            )  # fmt: skip
         except zmq.ZMQError:
             return  # no descriptor is left: it is tried again at the end of the next turn
         for topic in self._topics:

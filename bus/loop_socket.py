@@ -107,8 +107,8 @@ def messages(frames: Sequence[bytes]) -> Sequence[Sequence[bytes]]:
 
 class LoopSocket:
     """A socket of which each message has one frame or more, after a prefix part for ROUTER and
-    SUB. What leaves together leaves in few messages: each wakes ZeroMQ's thread, which takes the
-    processor from us if no other is free."""
+    SUB. What a DEALER sends together leaves in few messages: each wakes ZeroMQ's thread, which
+    takes the processor from us if no other is free."""
 
     def __init__(
         self, owner: SocketSet, raw: RawSocket, *, prefixed: bool, outbox: int = 0
@@ -201,12 +201,13 @@ class LoopSocket:
         return True
 
     def send_to(self, prefix: bytes, *frames: bytes) -> bool:
-        """Send behind a route or topic; False if any was dropped (gone, or its queue is full)."""
-        return all(self._send_behind(prefix, message) for message in messages(frames))
+        """Send behind a route or topic; False if any was dropped (gone, or its queue is full).
+        Each frame is a message of its own: more parts could abort a DEALER (`options.py`)."""
+        return all(self._send_behind(prefix, frame) for frame in frames)
 
-    def _send_behind(self, prefix: bytes, frames: Sequence[bytes]) -> bool:
+    def _send_behind(self, prefix: bytes, frame: bytes) -> bool:
         try:
-            return self._send((prefix, *frames))
+            return self._send((prefix, frame))
         except zmq.Again:
             self._owner.counters["send_full"] += 1
         except zmq.ZMQError as error:

@@ -1,7 +1,8 @@
 """The bus over real TCP on loopback, on an asyncio loop.
 
 What is tested: nothing hangs, nobody disturbs another, and whatever comes in is dropped and
-counted at worst. Sockets are closed and contexts ended even when a test dies.
+counted at worst. Sockets are closed and contexts ended even when a test dies. Where libzmq aborts
+the process (see `bus/options.py`), `pytest -s` shows its assertion.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import os
 import resource
 import select
 import socket
+import struct
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, suppress
 from typing import Any
@@ -97,6 +99,13 @@ class Caller:
     def close(self) -> None:
         self.sockets.close()
         self.context.term()
+
+
+class SlowCaller(Caller):
+    """A client that reads only when the test does."""
+
+    def turn(self) -> None:
+        pass
 
 
 @asynccontextmanager
@@ -542,6 +551,90 @@ def test_both_sides_find_a_restarted_node_again() -> None:
     run(test)
 
 
+def test_a_node_may_go_while_its_answers_are_half_read() -> None:
+    async def test() -> None:
+        node, caller = Node(), SlowCaller()
+        async with closing(caller, node):
+            endpoint, node.echo = node.sockets.clients_endpoint, False
+            caller.sockets.connect(endpoint)
+            caller.sockets.send(endpoint, b"hello")
+            await eventually(lambda: node.routes, "its route")
+            assert node.sockets.send_client(*node.routes, b"first", b"second")
+            await eventually(lambda: caller.sockets.receive(1), "the first")
+            node.close()
+            await eventually(lambda: not caller.sockets.connected(endpoint), "the end seen")
+            async with closing(Node(endpoint)):
+                await eventually(lambda: caller.sockets.connected(endpoint), "it is back")
+                assert caller.sockets.receive(TURN) == []
+                caller.sockets.send(endpoint, b"again")
+                await eventually(caller.sockets.pending, "an answer")
+                assert caller.sockets.receive(TURN) == [(endpoint, b"again")]
+
+    run(test)
+
+
+def test_a_node_may_go_while_what_it_published_is_unread() -> None:
+    """To look whether something has come is to begin reading it: the topic is taken."""
+
+    async def test() -> None:
+        node, caller = Node(), SlowCaller()
+        async with closing(caller, node):
+            endpoint = node.sockets.publish_endpoint
+            caller.sockets.listen({endpoint: None}, {b"t": None})
+            await eventually(lambda: node.sockets.counters["subscriptions"], "the subscription")
+            node.sockets.publish(b"t", b"last words")
+            await eventually(caller.sockets.pending, "the frame")
+            node.close()
+            again = Node(publish=endpoint)
+            async with closing(again):
+                await eventually(lambda: again.sockets.counters["subscriptions"], "it is back")
+                assert caller.sockets.receive_published(TURN) == [(b"t", b"last words")]
+
+    run(test)
+
+
+def test_topics_that_changed_while_a_node_was_away_are_heard() -> None:
+    async def test() -> None:
+        node, caller = Node(), SlowCaller()
+        endpoint = node.sockets.publish_endpoint
+        node.close()
+        async with closing(caller):
+            for age in (b"old", b"new"):
+                topics = {b"%b %03d" % (age, number): None for number in range(1000)}
+                caller.sockets.listen({endpoint: None}, topics)
+            node = Node(publish=endpoint)
+
+            def heard() -> bool:
+                node.sockets.publish(b"new 999", b"news")
+                return (b"new 999", b"news") in caller.sockets.receive_published(TURN)
+
+            async with closing(node):
+                await eventually(heard, "the last topic")
+
+    run(test)
+
+
+def test_a_client_may_go_while_the_node_has_no_room_for_its_frames() -> None:
+    async def test() -> None:
+        node, caller = Node(), Caller()
+        async with closing(caller, node):
+            endpoint = node.sockets.clients_endpoint
+            node.scheduled = True  # busy with something else
+            with zmtp_connection(endpoint) as raw:
+                raw.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                raw.sendall(b"\x00\x01x" * 2000)
+                await eventually(node.sockets.pending, "its frames")
+            # When ZeroMQ hangs up on who never greeted, its other timers have run, too.
+            reader, writer = await asyncio.open_connection("127.0.0.1", port(endpoint))
+            async with closing(writer):
+                await asyncio.wait_for(reader.read(), DEADLINE_S)
+            node.turn()
+            caller.sockets.connect(endpoint)
+            await answers(caller, endpoint)
+
+    run(test)
+
+
 def test_outbox_is_bounded_and_unknown_endpoints_are_told() -> None:
     async def test() -> None:
         with socket.create_server(("127.0.0.1", 0)) as held:
@@ -595,7 +688,7 @@ def test_client_that_does_not_read_loses_frames_and_harms_nobody(
             frame = b"x" * 65536
 
             def full() -> bool:
-                """Soon: who does not read answers no heartbeat, and is cut off after 3 s."""
+                """Soon: who does not read is cut off after 3 s."""
                 return not all(node.sockets.send_client(route, frame) for _ in range(100))
 
             await eventually(full, "its queue full")
