@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping
 
 import zmq
 
+from .bundle import unbundle
 from .frame import PEER_FRAME_BYTES
 from .loop_socket import LoopSocket, RawContext, SocketSet, has_port
 from .options import new_socket
@@ -87,9 +88,10 @@ class ClientSockets(SocketSet):
         return link is not None and link.writable
 
     def receive(self, limit: int) -> list[tuple[str, bytes]]:
-        """Up to `limit` (endpoint, frame), from all endpoints in turn."""
+        """(endpoint, frame) of up to `limit` messages, from all endpoints in turn."""
         self._announced = False
-        return [(endpoint, frame) for endpoint, _, frame in _in_turn(self._links, limit)]
+        parts = _in_turn(self._links, limit)
+        return [(endpoint, frame) for endpoint, _, part in parts for frame in unbundle(part)]
 
     def listen(self, publishers: Mapping[str, None], topics: Mapping[bytes, None]) -> None:
         """Subscribe to exactly these topics (to all that begin so) at exactly these publish

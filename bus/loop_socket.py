@@ -107,8 +107,8 @@ def messages(frames: Sequence[bytes]) -> Sequence[Sequence[bytes]]:
 
 class LoopSocket:
     """A socket of which each message has one frame or more, after a prefix part for ROUTER and
-    SUB. What a DEALER sends together leaves in few messages: each wakes ZeroMQ's thread, which
-    takes the processor from us if no other is free."""
+    SUB. What leaves together leaves in few messages: each wakes ZeroMQ's thread, which takes the
+    processor from us if no other is free."""
 
     def __init__(
         self, owner: SocketSet, raw: RawSocket, *, prefixed: bool, outbox: int = 0
@@ -200,14 +200,10 @@ class LoopSocket:
         self._outbox.append(frames)
         return True
 
-    def send_to(self, prefix: bytes, *frames: bytes) -> bool:
-        """Send behind a route or topic; False if any was dropped (gone, or its queue is full).
-        Each frame is a message of its own: more parts could abort a DEALER (`options.py`)."""
-        return all(self._send_behind(prefix, frame) for frame in frames)
-
-    def _send_behind(self, prefix: bytes, frame: bytes) -> bool:
+    def send_to(self, prefix: bytes, part: bytes) -> bool:
+        """Send behind a route or topic; False if it was dropped (gone, or its queue is full)."""
         try:
-            return self._send((prefix, frame))
+            return self._send((prefix, part))
         except zmq.Again:
             self._owner.counters["send_full"] += 1
         except zmq.ZMQError as error:

@@ -19,6 +19,7 @@ from collections.abc import Callable
 
 import zmq
 
+from .bundle import bundle
 from .frame import CLIENT_FRAME_BYTES, PEER_FRAME_BYTES
 from .loop_socket import (
     LoopSocket,
@@ -29,6 +30,7 @@ from .loop_socket import (
     SocketSet,
     bind,
     is_loopback,
+    messages,
 )
 from .options import new_socket
 from .traffic import Traffic
@@ -131,8 +133,9 @@ class NodeSockets(SocketSet):
         Nothing is kept for later: a client repeats what was not answered, and the answer is
         remembered until it says it has it.
         """
-        if not self._client_router.send_to(route, *frames):
-            return False
+        for message in messages(frames):
+            if not self._client_router.send_to(route, bundle(message)):
+                return False
         for frame in frames:
             self._clients_traffic.sent(frame)
         return True

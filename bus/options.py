@@ -6,7 +6,7 @@ The law: a connection may end at any moment, and the process goes on. libzmq (4.
   issue 4364; `_input_stopped`, 3937). So there are none: TCP sees who has fallen silent.
 - a socket that connected with IMMEDIATE loses its connection between the reading of two parts of a
   message (`!_more`). So a SUB, which reads topic and frame, goes without that option, and a DEALER
-  is sent messages of one part only.
+  is sent messages of one part only (`bundle.py`).
 """
 
 from __future__ import annotations

@@ -19,6 +19,7 @@ from weakref import WeakValueDictionary
 
 import zmq
 
+from ..bus.bundle import unbundle
 from ..bus.client_sockets import ClientSockets
 from ..bus.frame import PEER_FRAME_BYTES
 from ..bus.options import new_socket
@@ -38,7 +39,7 @@ from .nests import Nests
 from .settings import Settings
 from .vocabulary import codec_for
 
-FRAMES_PER_TURN = 256
+MESSAGES_PER_TURN = 256
 GATHERED_MIN, GATHERED_MAX = 64, 512
 """When a turn has gathered half of all calls under way they leave before it ends: the cluster works
 on them while the rest is still being submitted. Else all would be answered in one turn, and from
@@ -313,10 +314,10 @@ class Shell:
         if sockets is None or core is None:
             return
         at = now()
-        for endpoint, frame in sockets.receive(FRAMES_PER_TURN):
+        for endpoint, frame in sockets.receive(MESSAGES_PER_TURN):
             core.receive(endpoint, frame, at)
         if core.listening.topics:
-            for topic, frame in sockets.receive_published(FRAMES_PER_TURN):
+            for topic, frame in sockets.receive_published(MESSAGES_PER_TURN):
                 core.receive_published(topic, frame, at)
         self._complete(core)
         # after the callers that were just woken, so that what they submit leaves in one frame
@@ -443,8 +444,7 @@ class Shell:
                 sockets[endpoint] = raw
             with contextlib.suppress(zmq.Again):
                 sockets[endpoint].send(frame, zmq.NOBLOCK)
-        poller = zmq.Poller()
-        for raw in sockets.values():
-            poller.register(raw, zmq.POLLIN)
-        for raw, _ in poller.poll(50):
-            core.receive(next(n for n, of in sockets.items() if of is raw), raw.recv(), now())
+        endpoints = {raw: endpoint for endpoint, raw in sockets.items()}
+        for raw in zmq.select(list(endpoints), [], [], 0.05)[0]:
+            for frame in unbundle(raw.recv()):
+                core.receive(endpoints[raw], frame, now())

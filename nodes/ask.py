@@ -14,6 +14,7 @@ from typing import Any
 
 import zmq
 
+from ..bus.bundle import unbundle
 from ..bus.codec import Answer, Codec, Vocabulary
 from ..bus.frame import PEER_FRAME_BYTES, Kind, Malformed
 from ..bus.options import new_socket
@@ -138,14 +139,18 @@ class NodeAsker:
 
     def _receive(self, socket: Any, endpoint: str, answers: dict[str, Result]) -> None:
         try:
-            frame = socket.recv(zmq.NOBLOCK)
-            _, _, answer = self._codec.decode(frame, 0, (Kind.ANSWER,), first_contact=True)
-        except (zmq.Again, Malformed):
+            part = socket.recv(zmq.NOBLOCK)
+        except zmq.Again:
             return
-        assert isinstance(answer, Answer)
-        for sequence, result in zip(answer.sequences, answer.results, strict=True):
-            if sequence == self._sequence:
-                answers[endpoint] = result
+        for frame in unbundle(part):
+            try:
+                _, _, answer = self._codec.decode(frame, 0, (Kind.ANSWER,), first_contact=True)
+            except Malformed:
+                continue
+            assert isinstance(answer, Answer)
+            for sequence, result in zip(answer.sequences, answer.results, strict=True):
+                if sequence == self._sequence:
+                    answers[endpoint] = result
 
     def _socket(self, endpoint: str) -> zmq.Socket[Any]:
         socket = self._sockets.get(endpoint)

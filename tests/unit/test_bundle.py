@@ -1,0 +1,31 @@
+"""Bundles: their bytes, and that a damaged one is refused as any junk is."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from coterie.bus.bundle import bundle, unbundle
+from coterie.bus.frame import MAGIC, Malformed, unpack
+
+GOLDEN = b"cB\x92\xc4\x05cTone\xc4\x05cTtwo"
+
+
+def test_golden_bundle() -> None:
+    assert bundle([b"cTone", b"cTtwo"]) == GOLDEN
+    assert bundle([b"cTone"]) == b"cTone"
+
+
+@given(st.lists(st.binary().map(lambda rest: MAGIC + rest), min_size=1))
+def test_round_trip(frames: list[bytes]) -> None:
+    assert unbundle(bundle(frames)) == frames
+
+
+@pytest.mark.parametrize(
+    "part", [b"cB", GOLDEN[:-1], GOLDEN + b"x", b"cB\x91\x01", b"cB\xdd\xff\xff\xff\xff"]
+)
+def test_a_damaged_bundle_is_a_malformed_frame(part: bytes) -> None:
+    (frame,) = unbundle(part)
+    with pytest.raises(Malformed):
+        unpack(frame)
