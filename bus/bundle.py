@@ -1,18 +1,22 @@
 """Several frames for a client in one part of a message: "cB", then a MessagePack array of them.
 
-The law: a client is never sent a message of several parts (`options.py` says why). A message for
+The law: a DEALER is never sent a message of several parts (`options.py` says why). A message for
 each frame would do as well, but costs a fifth of the speed of queues over twelve partitions.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Annotated
 
 import msgspec
 
+from .loop_socket import TOGETHER_FRAMES
+
 MAGIC = b"cB"
 
-_decode = msgspec.msgpack.Decoder(list[bytes]).decode
+_Frames = Annotated[list[bytes], msgspec.Meta(max_length=TOGETHER_FRAMES)]
+_decoder: msgspec.msgpack.Decoder[list[bytes]] = msgspec.msgpack.Decoder(_Frames)
 
 
 def bundle(frames: Sequence[bytes]) -> bytes:
@@ -25,6 +29,6 @@ def unbundle(part: bytes) -> list[bytes]:
     if not part.startswith(MAGIC):
         return [part]
     try:
-        return _decode(part[len(MAGIC) :])
+        return _decoder.decode(part[len(MAGIC) :])
     except msgspec.DecodeError:
         return [part]

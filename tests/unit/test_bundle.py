@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from coterie.bus.bundle import bundle, unbundle
 from coterie.bus.frame import MAGIC, Malformed, unpack
+from coterie.bus.loop_socket import TOGETHER_FRAMES
 
 GOLDEN = b"cB\x92\xc4\x05cTone\xc4\x05cTtwo"
 
@@ -17,7 +18,7 @@ def test_golden_bundle() -> None:
     assert bundle([b"cTone"]) == b"cTone"
 
 
-@given(st.lists(st.binary().map(lambda rest: MAGIC + rest), min_size=1))
+@given(st.lists(st.binary().map(lambda rest: MAGIC + rest), min_size=1, max_size=TOGETHER_FRAMES))
 def test_round_trip(frames: list[bytes]) -> None:
     assert unbundle(bundle(frames)) == frames
 
@@ -29,3 +30,10 @@ def test_a_damaged_bundle_is_a_malformed_frame(part: bytes) -> None:
     (frame,) = unbundle(part)
     with pytest.raises(Malformed):
         unpack(frame)
+
+
+def test_a_bundle_holds_no_more_frames_than_a_message() -> None:
+    most = [MAGIC] * TOGETHER_FRAMES
+    assert unbundle(bundle(most)) == most
+    too_many = bundle([*most, MAGIC])
+    assert unbundle(too_many) == [too_many]
