@@ -11,19 +11,10 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from .clients.aio import AsyncClient as AsyncClient
-    from .clients.barrier import AsyncBarrier as AsyncBarrier
-    from .clients.barrier import Barrier as Barrier
-    from .clients.cache import AsyncCache as AsyncCache
-    from .clients.cache import Cache as Cache
-    from .clients.cache_asking import Entry as Entry
+    from .clients.cache.cache import AsyncCache as AsyncCache
+    from .clients.cache.cache import Cache as Cache
+    from .clients.cache.requests import Entry as Entry
     from .clients.codecs import key as key
-    from .clients.condition import AsyncCondition as AsyncCondition
-    from .clients.condition import Condition as Condition
-    from .clients.consumer import AsyncConsumer as AsyncConsumer
-    from .clients.consumer import Consumer as Consumer
-    from .clients.election import AsyncElection as AsyncElection
-    from .clients.election import Election as Election
-    from .clients.election import Leader as Leader
     from .clients.errors import BadName as BadName
     from .clients.errors import BrokenBarrier as BrokenBarrier
     from .clients.errors import Busy as Busy
@@ -42,29 +33,38 @@ if TYPE_CHECKING:
     from .clients.errors import Timeout as Timeout
     from .clients.errors import TooLarge as TooLarge
     from .clients.errors import Unavailable as Unavailable
-    from .clients.event import AsyncEvent as AsyncEvent
-    from .clients.event import Event as Event
-    from .clients.fence import Fence as Fence
-    from .clients.grant import Grant as Grant
-    from .clients.inspection import AsyncClusterFence as AsyncClusterFence
-    from .clients.inspection import ClusterFence as ClusterFence
-    from .clients.inspection import LockEvent as LockEvent
-    from .clients.inspection import LockInfo as LockInfo
-    from .clients.inspection import Wait as Wait
-    from .clients.lock import AsyncLock as AsyncLock
-    from .clients.lock import Lock as Lock
-    from .clients.message import AsyncMessage as AsyncMessage
-    from .clients.message import Message as Message
-    from .clients.queue import AsyncQueue as AsyncQueue
-    from .clients.queue import Queue as Queue
-    from .clients.rlock import AsyncRLock as AsyncRLock
-    from .clients.rlock import RLock as RLock
-    from .clients.semaphore import AsyncSemaphore as AsyncSemaphore
-    from .clients.semaphore import Semaphore as Semaphore
+    from .clients.locks.barrier import AsyncBarrier as AsyncBarrier
+    from .clients.locks.barrier import Barrier as Barrier
+    from .clients.locks.condition import AsyncCondition as AsyncCondition
+    from .clients.locks.condition import Condition as Condition
+    from .clients.locks.election import AsyncElection as AsyncElection
+    from .clients.locks.election import Election as Election
+    from .clients.locks.election import Leader as Leader
+    from .clients.locks.event import AsyncEvent as AsyncEvent
+    from .clients.locks.event import Event as Event
+    from .clients.locks.fence import Fence as Fence
+    from .clients.locks.grant import Grant as Grant
+    from .clients.locks.inspection import AsyncClusterFence as AsyncClusterFence
+    from .clients.locks.inspection import ClusterFence as ClusterFence
+    from .clients.locks.inspection import LockEvent as LockEvent
+    from .clients.locks.inspection import LockInfo as LockInfo
+    from .clients.locks.inspection import Wait as Wait
+    from .clients.locks.lock import AsyncLock as AsyncLock
+    from .clients.locks.lock import Lock as Lock
+    from .clients.locks.rlock import AsyncRLock as AsyncRLock
+    from .clients.locks.rlock import RLock as RLock
+    from .clients.locks.semaphore import AsyncSemaphore as AsyncSemaphore
+    from .clients.locks.semaphore import Semaphore as Semaphore
+    from .clients.locks.transaction import AsyncTransaction as AsyncTransaction
+    from .clients.locks.transaction import Transaction as Transaction
+    from .clients.queues.consumer import AsyncConsumer as AsyncConsumer
+    from .clients.queues.consumer import Consumer as Consumer
+    from .clients.queues.message import AsyncMessage as AsyncMessage
+    from .clients.queues.message import Message as Message
+    from .clients.queues.queue import AsyncQueue as AsyncQueue
+    from .clients.queues.queue import Queue as Queue
     from .clients.sync import Client as Client
-    from .clients.transaction import AsyncTransaction as AsyncTransaction
-    from .clients.transaction import Transaction as Transaction
-    from .nodes.local import LocalCluster as LocalCluster
+    from .nodes.local.cluster import LocalCluster as LocalCluster
 
 _ERRORS = (
     "BadName", "BrokenBarrier", "Busy", "CorruptLog", "CoterieError", "Deadlock", "Empty", "Full",
@@ -73,42 +73,42 @@ _ERRORS = (
 )  # fmt: skip
 
 _HOMES = {
-    "AsyncBarrier": ".clients.barrier",
-    "AsyncCache": ".clients.cache",
+    "AsyncBarrier": ".clients.locks.barrier",
+    "AsyncCache": ".clients.cache.cache",
     "AsyncClient": ".clients.aio",
-    "AsyncClusterFence": ".clients.inspection",
-    "AsyncCondition": ".clients.condition",
-    "AsyncConsumer": ".clients.consumer",
-    "AsyncElection": ".clients.election",
-    "AsyncEvent": ".clients.event",
-    "AsyncLock": ".clients.lock",
-    "AsyncMessage": ".clients.message",
-    "AsyncQueue": ".clients.queue",
-    "AsyncRLock": ".clients.rlock",
-    "AsyncSemaphore": ".clients.semaphore",
-    "AsyncTransaction": ".clients.transaction",
-    "Barrier": ".clients.barrier",
-    "Cache": ".clients.cache",
+    "AsyncClusterFence": ".clients.locks.inspection",
+    "AsyncCondition": ".clients.locks.condition",
+    "AsyncConsumer": ".clients.queues.consumer",
+    "AsyncElection": ".clients.locks.election",
+    "AsyncEvent": ".clients.locks.event",
+    "AsyncLock": ".clients.locks.lock",
+    "AsyncMessage": ".clients.queues.message",
+    "AsyncQueue": ".clients.queues.queue",
+    "AsyncRLock": ".clients.locks.rlock",
+    "AsyncSemaphore": ".clients.locks.semaphore",
+    "AsyncTransaction": ".clients.locks.transaction",
+    "Barrier": ".clients.locks.barrier",
+    "Cache": ".clients.cache.cache",
     "Client": ".clients.sync",
-    "ClusterFence": ".clients.inspection",
-    "Condition": ".clients.condition",
-    "Consumer": ".clients.consumer",
-    "Election": ".clients.election",
-    "Entry": ".clients.cache_asking",
-    "Event": ".clients.event",
-    "Fence": ".clients.fence",
-    "Grant": ".clients.grant",
-    "Leader": ".clients.election",
-    "LocalCluster": ".nodes.local",
-    "Lock": ".clients.lock",
-    "LockEvent": ".clients.inspection",
-    "LockInfo": ".clients.inspection",
-    "Message": ".clients.message",
-    "Queue": ".clients.queue",
-    "RLock": ".clients.rlock",
-    "Semaphore": ".clients.semaphore",
-    "Transaction": ".clients.transaction",
-    "Wait": ".clients.inspection",
+    "ClusterFence": ".clients.locks.inspection",
+    "Condition": ".clients.locks.condition",
+    "Consumer": ".clients.queues.consumer",
+    "Election": ".clients.locks.election",
+    "Entry": ".clients.cache.requests",
+    "Event": ".clients.locks.event",
+    "Fence": ".clients.locks.fence",
+    "Grant": ".clients.locks.grant",
+    "Leader": ".clients.locks.election",
+    "LocalCluster": ".nodes.local.cluster",
+    "Lock": ".clients.locks.lock",
+    "LockEvent": ".clients.locks.inspection",
+    "LockInfo": ".clients.locks.inspection",
+    "Message": ".clients.queues.message",
+    "Queue": ".clients.queues.queue",
+    "RLock": ".clients.locks.rlock",
+    "Semaphore": ".clients.locks.semaphore",
+    "Transaction": ".clients.locks.transaction",
+    "Wait": ".clients.locks.inspection",
     "key": ".clients.codecs",
     **dict.fromkeys(_ERRORS, ".clients.errors"),
 }

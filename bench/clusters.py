@@ -16,9 +16,9 @@ import click
 import msgspec
 
 from ..clients.errors import Unavailable
-from ..nodes.ask import NodeAsker
-from ..nodes.local import LocalCluster
-from ..nodes.status import collect
+from ..nodes.admin.probe import NodeAsker
+from ..nodes.admin.status import collect
+from ..nodes.local.cluster import LocalCluster
 from ..protocols.plugin import CONTROL
 from ..protocols.session.messages import Describe, Described
 

@@ -16,16 +16,16 @@ from typing import Any, NamedTuple
 import click
 import msgspec
 
-from ..nodes.local import LocalCluster
-from .bare import run_bare
-from .cache import cache
+from ..nodes.local.cluster import LocalCluster
 from .clusters import NODES, look, served
-from .failover import failover
 from .figures import Figures, Recorder, middle, table
-from .load import Load, LoadProcess
-from .queue import queue
-from .recovery import recovery
-from .snapshot import snapshot
+from .workloads.bare import run_bare
+from .workloads.cache import cache
+from .workloads.failover import failover
+from .workloads.load import Load, LoadProcess
+from .workloads.queue import queue
+from .workloads.recovery import recovery
+from .workloads.snapshot import snapshot
 
 
 @click.group()
@@ -207,7 +207,7 @@ def measure(load: Load, how: Measuring, alone: Load | None) -> None:
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def http(connections: int, seconds: float, at: str, repeat: int, as_json: bool) -> None:
     """HTTP: lock operations at one node, and what half of them do to clients over ZeroMQ."""
-    from .http import effect, throughput, told
+    from .workloads.http import effect, throughput, told
 
     with LocalCluster(nodes=NODES) as cluster:
         leader = cluster.leader()

@@ -15,26 +15,26 @@ import msgspec
 
 from ..protocols.plugin import Message, Operation, Query
 from .arguments import check_key
-from .barrier import AsyncBarrier
-from .cache import AsyncCache
-from .cache_asking import Consistency
-from .clock import now
+from .cache.cache import AsyncCache
+from .cache.requests import Consistency
 from .codecs import Codec
-from .condition import AsyncCondition
-from .core import OURS, Call
-from .election import AsyncElection
+from .core.core import OURS, Call
 from .errors import CLOSED, CoterieError, TooLarge, result_of
-from .event import AsyncEvent
-from .inspection import AsyncClusterFence, LockEvent, LockInfo, Owner, Seeing, Wait, Watcher
-from .lock import AsyncLock
-from .queue import AsyncQueue
-from .queue_asking import OnFull, settings_of
-from .queue_views import all_queues, replicas
-from .rlock import AsyncRLock
-from .semaphore import AsyncSemaphore
+from .locks.barrier import AsyncBarrier
+from .locks.condition import AsyncCondition
+from .locks.election import AsyncElection
+from .locks.event import AsyncEvent
+from .locks.inspection import AsyncClusterFence, LockEvent, LockInfo, Owner, Seeing, Wait, Watcher
+from .locks.lock import AsyncLock
+from .locks.rlock import AsyncRLock
+from .locks.semaphore import AsyncSemaphore
+from .locks.transaction import AsyncTransaction, run
+from .queues.queue import AsyncQueue
+from .queues.requests import OnFull, settings_of
+from .queues.views import all_queues, replicas
+from .runtime.clock import now
+from .runtime.driver import Shell
 from .settings import settings
-from .shell import Shell
-from .transaction import AsyncTransaction, run
 
 if TYPE_CHECKING:
     from ..protocols.plugin import Plugin
@@ -278,7 +278,7 @@ class AsyncClient:
 
     def _load(self, plugin: str) -> Plugin:
         if self._foreign is None:
-            from .vocabulary import foreign_plugins
+            from .runtime.wire_codec import foreign_plugins
 
             self._foreign = {found.name: found for found in foreign_plugins()}
             self._shell.use(list(self._foreign.values()))

@@ -14,22 +14,22 @@ from types import TracebackType
 from typing import Any, TypeVar
 
 from .aio import AsyncClient
-from .barrier import Barrier
-from .cache import Cache
-from .cache_asking import Consistency
+from .cache.cache import Cache
+from .cache.requests import Consistency
 from .codecs import Codec
-from .condition import Condition
-from .election import Election
-from .event import Event
-from .inspection import ClusterFence
-from .lock import Lock
-from .mirror import mirrored, mirrored_iterator
-from .queue import Queue
-from .queue_asking import OnFull
-from .rlock import RLock
-from .runner import Runner
-from .semaphore import Semaphore
-from .transaction import AsyncTransaction, Transaction, repeated
+from .locks.barrier import Barrier
+from .locks.condition import Condition
+from .locks.election import Election
+from .locks.event import Event
+from .locks.inspection import ClusterFence
+from .locks.lock import Lock
+from .locks.rlock import RLock
+from .locks.semaphore import Semaphore
+from .locks.transaction import AsyncTransaction, Transaction, repeated
+from .queues.queue import Queue
+from .queues.requests import OnFull
+from .runtime.loop_thread import Runner
+from .runtime.sync_api import mirrored, mirrored_iterator
 
 T = TypeVar("T")
 

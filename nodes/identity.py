@@ -18,7 +18,7 @@ from typing import Any
 import msgspec
 
 from ..protocols.records import Identity
-from .disk import DiskFull, keep_file
+from .storage.disk import DiskFull, keep_file
 
 FILE, BOOT = "node.json", "boot"
 RESTORING = "restoring"

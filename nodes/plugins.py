@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from importlib.metadata import entry_points
 
-from ..protocols.mesi.shelf import Eviction
+from ..protocols.mesi.eviction import Eviction
 from ..protocols.plugin import Plugin
 from ..protocols.queue.plugin import MEMORY_BYTES
 from ..protocols.registry import builtin, discover

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from ..bus.loop_socket import AddressInUse, BindFailed
 
 if TYPE_CHECKING:
-    from .configuration import NodeConfiguration
+    from .config.configuration import NodeConfiguration
 
 LOWEST, HIGHEST = 15_000, 32_000
 BACKLOG = 1_024

@@ -13,8 +13,8 @@ from typing import Any, Protocol, TypeAlias
 
 from .coordination.plugin import CoordinationPlugin
 from .lock.plugin import LockPlugin
+from .mesi.eviction import Eviction
 from .mesi.plugin import MesiPlugin
-from .mesi.shelf import Eviction
 from .placement.plugin import PlacementPlugin
 from .plugin import (
     Cancel,

@@ -49,16 +49,21 @@ def is_ours(path: Path) -> bool:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
+        "--rewrite",
+        action="store_true",
+        help="record the outputs in tests/protocols/raft/cases again; review the diff",
+    )
+    parser.addoption(
         "--without",
         metavar="SAFEGUARD",
-        help="take out this rule first (tests/safeguards.py): what proves it must fail",
+        help="take out this rule first (tests/support/safeguards.py): what proves it must fail",
     )
 
 
 def pytest_configure(config: pytest.Config) -> None:
     name = config.getoption("--without")
     if name:
-        from safeguards import SAFEGUARDS
+        from support.safeguards import SAFEGUARDS
 
         SAFEGUARDS[name].remove(pytest.MonkeyPatch())
 
@@ -90,7 +95,7 @@ def cluster() -> Iterator[coterie.LocalCluster]:
 @pytest.fixture
 def whole(cluster: coterie.LocalCluster) -> Iterator[coterie.LocalCluster]:
     """The same, for a test that kills, stops or pauses its nodes: it is made whole again."""
-    from healing import heal
+    from support.healing import heal
 
     yield cluster
     heal(cluster)

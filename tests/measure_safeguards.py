@@ -19,9 +19,9 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-from safeguards import SAFEGUARDS
+from coterie.bench.verification.simulation.simulator import Failed, Options, simulate
 
-from coterie.nodes.simulator import Failed, Options, simulate
+from support.safeguards import SAFEGUARDS
 
 
 class Measured(NamedTuple):

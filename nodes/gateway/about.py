@@ -12,11 +12,11 @@ from typing import Any
 
 import msgspec
 
-from .. import metrics
-from .describe import answers, parameter
-from .failures import Refusal
+from ..monitoring import metrics
+from .errors import Refusal
+from .openapi import answers, parameter
 from .page import PAGE, POLICY
-from .rooms import Answered, Asked, Route
+from .routing import Answered, Asked, Route
 
 
 class Health(msgspec.Struct):

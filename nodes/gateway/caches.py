@@ -12,16 +12,16 @@ from collections.abc import Sequence
 
 import msgspec
 
-from ...clients.cache import AsyncCache
-from ...clients.cache_asking import expected, ttl_us
+from ...clients.cache.cache import AsyncCache
+from ...clients.cache.requests import expected, ttl_us
 from ...protocols.mesi.messages import Add, Cas, Set, Written
 from ...protocols.plugin import Operation
 from . import paths
 from .cluster import Cluster
-from .describe import answers, parameter, reads_anything
-from .failures import Refusal
+from .errors import Refusal
 from .locks import NAME
-from .rooms import Answered, Asked, Route
+from .openapi import answers, parameter, reads_anything
+from .routing import Answered, Asked, Route
 
 VALUE_BYTES_MAX = 1024 * 1024
 _ETAG = re.compile(r'"([1-9][0-9]{0,18})"')

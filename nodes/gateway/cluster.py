@@ -13,11 +13,10 @@ import contextlib
 from collections.abc import Sequence
 from typing import TypeAlias, TypeVar
 
-from ...clients.cache import AsyncCache
-from ...clients.clock import now
-from ...clients.core import Call
-from ...clients.core_calls import ANSWER_GRACE_S
-from ...clients.core_records import DONE, SENT, UNSENT
+from ...clients.cache.cache import AsyncCache
+from ...clients.core.calls import ANSWER_GRACE_S
+from ...clients.core.core import Call
+from ...clients.core.records import DONE, SENT, UNSENT
 from ...clients.errors import (
     CoterieError,
     Deadlock,
@@ -27,10 +26,11 @@ from ...clients.errors import (
     Timeout,
     result_of,
 )
-from ...clients.grant import forced_error
-from ...clients.queue import AsyncQueue
+from ...clients.locks.grant import forced_error
+from ...clients.queues.queue import AsyncQueue
+from ...clients.runtime.clock import now
+from ...clients.runtime.driver import Shell
 from ...clients.settings import settings
-from ...clients.shell import Shell
 from ...protocols.lock.messages import (
     Abort,
     Acquire,

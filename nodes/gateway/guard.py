@@ -12,7 +12,7 @@ import hmac
 import ipaddress
 from collections.abc import Collection, Sequence
 
-from .failures import Refusal
+from .errors import Refusal
 
 BEARER = "bearer"
 

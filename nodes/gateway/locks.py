@@ -14,9 +14,9 @@ import msgspec
 from ...protocols.lock.messages import LockState
 from . import principals
 from .cluster import Cluster
-from .describe import answers, parameter, reads
-from .failures import Refusal
-from .rooms import Answered, Asked, Route
+from .errors import Refusal
+from .openapi import answers, parameter, reads
+from .routing import Answered, Asked, Route
 from .sessions import TTL_S, Sessions, Ttl
 
 TIMEOUT_S = 30.0

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from urllib.parse import parse_qsl
 
 from ...protocols.lock.plugin import name_is_good
-from .failures import Refusal
+from .errors import Refusal
 
 _ESCAPE = re.compile(rb"%([0-9A-Fa-f]{2})")
 _STRAY = re.compile(rb"%(?![0-9A-Fa-f]{2})")

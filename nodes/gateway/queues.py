@@ -17,14 +17,14 @@ import msgspec
 
 from ...clients.arguments import LEASE_MAX_S, LEASE_MIN_S
 from ...clients.errors import Empty, StaleLease
-from ...clients.message import AsyncMessage
+from ...clients.queues.message import AsyncMessage
 from ...protocols.queue.messages import ACK, EXTEND, NACK, REJECTED, Row
 from .cluster import Cluster
-from .describe import answers, idempotency, parameter, reads, reads_anything
-from .failures import Refusal
+from .errors import Refusal
+from .idempotency import Repetitions, place_of
 from .locks import NAME, TOKEN_MAX, operation_number
-from .repetitions import Repetitions, place_of
-from .rooms import Answered, Asked, Route
+from .openapi import answers, idempotency, parameter, reads, reads_anything
+from .routing import Answered, Asked, Route
 
 PUT_BYTES_MAX = 1024 * 1024
 MANY_MAX = 1_000

@@ -21,19 +21,19 @@ import msgspec
 from aiohttp import HttpVersion11, web
 
 from ...clients.errors import CoterieError
-from ..configuration import NodeConfiguration
+from ..config.configuration import NodeConfiguration
 from ..ports import BACKLOG
 from . import paths
 from .about import About
 from .caches import Caches
 from .cluster import Cluster
 from .connections import CONNECTIONS_MAX, Listener
-from .describe import document
-from .failures import RETRY_AFTER_S, Refusal, refusal_of
+from .errors import RETRY_AFTER_S, Refusal, refusal_of
 from .guard import check_origin, check_token
 from .locks import Locks
+from .openapi import document
 from .queues import Queues
-from .rooms import Answered, Asked, Room, Route
+from .routing import Answered, Asked, Room, Route
 from .sessions import Sessions
 from .transactions import Transactions
 

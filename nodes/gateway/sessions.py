@@ -14,9 +14,9 @@ import msgspec
 
 from . import paths, principals
 from .cluster import Cluster
-from .describe import answers, parameter, reads
-from .failures import Refusal
-from .rooms import Answered, Asked, Route
+from .errors import Refusal
+from .openapi import answers, parameter, reads
+from .routing import Answered, Asked, Route
 
 TTL_S = 30.0
 Ttl = Annotated[float, msgspec.Meta(ge=1, le=3600)]

@@ -13,11 +13,11 @@ from typing import Annotated
 import msgspec
 
 from .cluster import Cluster
-from .describe import answers, parameter, reads
-from .failures import Refusal
+from .errors import Refusal
+from .idempotency import Repetitions
 from .locks import operation_number
-from .repetitions import Repetitions
-from .rooms import Answered, Asked, Route
+from .openapi import answers, parameter, reads
+from .routing import Answered, Asked, Route
 from .sessions import TTL_S, Sessions, Ttl
 
 

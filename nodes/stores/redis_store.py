@@ -47,7 +47,7 @@ from ...protocols.mesi.store import (
     Wiped,
 )
 from ...protocols.plugin import Failure, GroupId
-from .. import journal
+from ..monitoring import logs as journal
 from . import scripts
 from .memory import FENCED_OUT, STONE_S
 

@@ -16,6 +16,7 @@ from typing import Any
 
 from ..errors import Code
 from ..plugin import Failure
+from .eviction import FOREVER, Lease, Line
 from .flights import WAITERS_MAX, Flight, Sample, Waiter
 from .holding import BOUNDED_S, LEASE_S, TTL_SHARE, Holding
 from .messages import (
@@ -32,7 +33,6 @@ from .messages import (
     Name,
     Wants,
 )
-from .shelf import FOREVER, Lease, Line
 
 RENEW_S = LEASE_S / 3
 AGAIN_S, AGAIN_MAX_S = 0.1, 0.8

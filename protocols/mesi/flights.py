@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from .eviction import FOREVER, Line
 from .messages import Name
-from .shelf import FOREVER, Line
 
 WAITERS_MAX = 10_000
 """Readers of one flight; more are refused."""

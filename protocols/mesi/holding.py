@@ -12,19 +12,9 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from ..plugin import Result
+from .eviction import CAPACITY, CAUSES, COHERENCE, FOREVER, SHELVES, Eviction, Lease, Line, Shelf
 from .flights import Flight, Writing
 from .messages import EXCLUSIVE, LINEAR, SAMPLE, SHARED, Name, Written
-from .shelf import (
-    CAPACITY,
-    CAUSES,
-    COHERENCE,
-    FOREVER,
-    SHELVES,
-    Eviction,
-    Lease,
-    Line,
-    Shelf,
-)
 
 LEASE_S = 1.0
 BOUNDED_S = 0.25

@@ -29,6 +29,7 @@ from ..plugin import (
 from .busy import Proposal, Replies, part
 from .cacher import Cacher
 from .directory import Route
+from .eviction import Eviction
 from .external import ExternalHome
 from .home import Expiring, Home
 from .machine import CacheMachine
@@ -55,7 +56,6 @@ from .messages import (
 )
 from .reading import Reading
 from .routes import Routes
-from .shelf import Eviction
 from .status import summary
 from .validity import fault_of
 

@@ -12,8 +12,8 @@ from typing import Any
 from ..plugin import Failure, Request, Result
 from .busy import Replies
 from .cacher import Cacher
+from .eviction import Line, Shelf
 from .messages import Entries, Entry, Name, Read, ReadMany
-from .shelf import Line, Shelf
 from .validity import fault_of
 
 ENTRIES_BYTES = 4 << 20

@@ -27,10 +27,10 @@ from ..records import (
 )
 from ..replica import Replicas
 from . import applying, digests, election, inspection, membership, replication, snapshots
-from .catching_up import Fetches
-from .founding import Founding, PluginSet, compare_plugins
+from .bootstrap import Founding, PluginSet, compare_plugins
+from .catch_up import Fetches
 from .group import FOREVER, Group, Role
-from .holding import Holding
+from .hosted_groups import Holding
 from .messages import (
     MESSAGES,
     Appended,

@@ -10,7 +10,8 @@ from __future__ import annotations
 from operator import attrgetter
 
 from ..plugin import NodeId
-from . import catching_up, election, membership
+from . import catch_up as catching_up
+from . import election, membership
 from .group import Group, Role
 from .log import size
 from .messages import Appended, AppendEntries, Heard, Heartbeat, Rejected, SnapshotReceived

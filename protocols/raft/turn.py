@@ -18,7 +18,7 @@ from .settings import Settings
 
 if TYPE_CHECKING:
     from ..replica import Replica
-    from .catching_up import Fetches
+    from .catch_up import Fetches
     from .digests import Digests
     from .group import Group
     from .snapshots import Snapshots

@@ -9,10 +9,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from processes import coterie, running, until
 
-from coterie.bench.chaos.faults import KINDS
-from coterie.bench.chaos.namespaces import missing
+from coterie.bench.verification.chaos.faults import KINDS
+from coterie.bench.verification.chaos.namespaces import missing
+
+from support.processes import coterie, running, until
 
 DEADLINE_S = 120.0
 

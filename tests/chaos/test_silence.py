@@ -6,13 +6,14 @@ from contextlib import ExitStack, closing
 
 import pytest
 import zmq
-from processes import DEADLINE_S, clean_environment, until
 
-from coterie.bench.chaos.namespaces import inside, missing
-from coterie.bench.chaos.network import Host, Network
-from coterie.bench.chaos.switch import Link
+from coterie.bench.verification.chaos.namespaces import inside, missing
+from coterie.bench.verification.chaos.network import Host, Network
+from coterie.bench.verification.chaos.switch import Link
 from coterie.bus.loop_socket import RawSocket
 from coterie.bus.options import new_socket
+
+from support.processes import DEADLINE_S, clean_environment, until
 
 DEADLINE_MS = int(DEADLINE_S * 1000)
 

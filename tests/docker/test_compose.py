@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from processes import script, until
+
+from support.processes import script, until
 
 ROOT = Path(__file__).resolve().parents[2]
 FILE = ROOT / "docker" / "docker-compose.yml"

@@ -10,7 +10,6 @@ import random
 from typing import Any
 
 import pytest
-from control_group import ControlGroup
 from pytest_benchmark.fixture import BenchmarkFixture
 
 from coterie.protocols.lock.deadlock import Search
@@ -18,6 +17,8 @@ from coterie.protocols.lock.messages import Acquire, BeginTransaction, Withdraw
 from coterie.protocols.lock.owners import BACKWARDS_MAX
 from coterie.protocols.lock.sweep import SLICE
 from coterie.protocols.lock.table import LockTable
+
+from support.control_group import ControlGroup
 
 pytestmark = pytest.mark.benchmark(group="deadlock", max_time=0.5, min_rounds=5, disable_gc=True)
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 from itertools import count
 
 import pytest
-from control_group import ControlGroup
 from pytest_benchmark.fixture import BenchmarkFixture
 
 from coterie.protocols.lock.messages import Acquire, Granted, Release, Released
 from coterie.protocols.plugin import Command, Operation, Result
 from coterie.protocols.records import COMMANDS, Entry
+
+from support.control_group import ControlGroup
 
 pytestmark = pytest.mark.benchmark(group="lock", max_time=0.3, min_rounds=5, disable_gc=True)
 

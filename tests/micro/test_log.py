@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
-from coterie.nodes.disk import FileDisk
-from coterie.nodes.log import Log
+from coterie.nodes.storage.disk import FileDisk
+from coterie.nodes.storage.log import Log
 from coterie.protocols.commands import CommandCodec
 from coterie.protocols.lock.messages import MESSAGES, Acquire
 from coterie.protocols.plugin import Command

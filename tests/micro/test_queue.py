@@ -6,7 +6,6 @@ from itertools import count
 
 import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
-from queue_partition import SECOND
 
 from coterie.protocols.commands import CommandCodec
 from coterie.protocols.plugin import Command, Internal, Operation, Result
@@ -28,6 +27,8 @@ from coterie.protocols.queue.messages import (
 from coterie.protocols.queue.table import QueueTable
 from coterie.protocols.records import COMMANDS, Entry
 from coterie.protocols.replica import MEMORYLESS, Replica
+
+from support.queue_partition import SECOND
 
 pytestmark = pytest.mark.benchmark(group="queue", max_time=0.3, min_rounds=5, disable_gc=True)
 

@@ -9,8 +9,8 @@ from itertools import count
 import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
-from coterie.nodes.assembly import assemble
-from coterie.nodes.engine import Effects, Engine
+from coterie.nodes.engine.assembly import assemble
+from coterie.nodes.engine.engine import Effects, Engine
 from coterie.protocols.lock.messages import Acquire, Granted, Release, Released
 from coterie.protocols.plugin import CONTROL, Message, NodeId, Operation, Request, Result
 from coterie.protocols.raft.settings import Settings

@@ -1,6 +1,6 @@
 """Every order of events within the bounds keeps the cache's promises; without a rule one does not.
 
-`python tests/cache_search.py --large` goes further, for hours.
+`python tests/support/cache_search.py --large` goes further, for hours.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ import pytest
 
 from coterie.protocols.mesi.busy import Busy
 from coterie.protocols.mesi.directory import HOME_LEASE_S, Directory
+from coterie.protocols.mesi.eviction import Shelf
 from coterie.protocols.mesi.flights import Flight
 from coterie.protocols.mesi.holding import Holding
-from coterie.protocols.mesi.shelf import Shelf
 from coterie.protocols.mesi.writing import Writing
 
-search: Any = importlib.import_module("cache_search")
+search: Any = importlib.import_module("support.cache_search")
 
 SECONDS = 120.0
 SMALL = {scenario.name: scenario for scenario in search.SMALL}

@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 
+from coterie.bench.verification.simulation import simulator
+from coterie.bench.verification.simulation.network import Weather
+from coterie.bench.verification.simulation.node import Frame, SimulatedNode
+from coterie.bench.verification.simulation.simulator import Options, World
 from coterie.bus.codec import Ask
-from coterie.nodes import simulator
-from coterie.nodes.disk import disk_error
-from coterie.nodes.simulation.network import Weather
-from coterie.nodes.simulation.node import Frame, SimulatedNode
-from coterie.nodes.simulator import Options, World
+from coterie.nodes.storage.disk import disk_error
 from coterie.protocols.plugin import CONTROL
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.session.messages import OpenSession

@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from coterie.nodes.simulation.counter import AddHere
-from coterie.nodes.simulator import LIVENESS_S, Options, World
+from coterie.bench.verification.simulation.counter import AddHere
+from coterie.bench.verification.simulation.simulator import LIVENESS_S, Options, World
 from coterie.protocols.errors import Code
 from coterie.protocols.placement.machine import PlacementTable
 from coterie.protocols.placement.messages import (

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from coterie.nodes.simulator import Failed, Options, World
+from coterie.bench.verification.simulation.simulator import Failed, Options, World
 from coterie.protocols.plugin import Command, Failure, Moment, Request
 from coterie.protocols.queue import leasing, plugin, snapshot
 from coterie.protocols.queue.messages import DONE

@@ -2,7 +2,7 @@
 
 These are the tests of the tests: an invariant that nothing can break proves nothing. Most rules are
 missed by one of the first random worlds. What these meet too rarely is missed by a unit test that
-tells its story, run in a process of its own: `pytest --without SAFEGUARD tests/unit/…`.
+tells its story, run in a process of its own: `pytest --without SAFEGUARD tests/…`.
 """
 
 from __future__ import annotations
@@ -14,9 +14,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from safeguards import SAFEGUARDS
 
-from coterie.nodes.simulator import Failed, Options, simulate
+from coterie.bench.verification.simulation.simulator import Failed, Options, simulate
+
+from support.safeguards import SAFEGUARDS
 
 SEEDS = range(1, 61)
 """Of the rules left to random worlds the rarest is missed by every sixth of them."""
@@ -43,7 +44,7 @@ def test_random_worlds_miss(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_unit_test_misses(name: str, root: Path) -> None:
     test = SAFEGUARDS[name].test
     run = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "--tb=no", "--without", name, f"tests/unit/{test}"],
+        [sys.executable, "-m", "pytest", "-q", "--tb=no", "--without", name, f"tests/{test}"],
         cwd=root,
         env={**os.environ, "COLUMNS": "400", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
         capture_output=True,

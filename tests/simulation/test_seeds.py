@@ -9,7 +9,7 @@ import zlib
 
 import pytest
 
-from coterie.nodes.simulator import KINDS, Options, Summary, simulate
+from coterie.bench.verification.simulation.simulator import KINDS, Options, Summary, simulate
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -45,7 +45,7 @@ def test_worlds_keep_every_promise_and_are_worth_the_name() -> None:
 
 TRACE = """
 import zlib
-from coterie.nodes.simulator import Options, simulate
+from coterie.bench.verification.simulation.simulator import Options, simulate
 lines = []
 summary = simulate(SEED, Options(seconds=5.0), tell=lines.append)
 print(len(lines), zlib.crc32("\\n".join(lines).encode()), summary)

@@ -1,0 +1,1 @@
+"""Simulator, history checkers, chaos runner and fuzzer. A serving node imports none."""

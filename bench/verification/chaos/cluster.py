@@ -1,0 +1,234 @@
+"""The cluster of a run: node processes on hosts and disks of their own, where that can be had.
+
+The law: nodes are those a user runs (`LocalCluster`), but for the disk, which notes what is not
+synced, and the address. What cannot be had here is told by name, not passed over in silence.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import shutil
+import sys
+import tempfile
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from ....clients.errors import CoterieError
+from ....nodes.admin.administration import CLOSE_ENTRIES, Administration
+from ....nodes.identity import FILE
+from ....nodes.local.cluster import LocalCluster
+from ....nodes.local.launcher import Launch, environment
+from ....nodes.local.layout import NodePlan
+from ....protocols.plugin import CONTROL
+from . import node
+from .damage import Lost, flip, power_off, truncate
+from .namespaces import enter, inside, missing, mount_memory, own_mounts, resize_memory
+from .network import Host, Network, workplace
+
+PORT, PEER_PORT, PUBLISH_PORT, HTTP_PORT = 7001, 7101, 7201, 8001
+ALL_DISKS_BYTES = 4 << 30
+DISK_BYTES = 160 << 20
+SEGMENT_BYTES = 1 << 20
+"""Small, so that the log is often shortened and snapshots are often taken."""
+
+RUNNER = "runner"
+
+
+class Ground:
+    """What a run stands on: a network of its own, and disks in memory, if this process may have
+    them. `network` is None where all nodes share the loopback; `disks` False where they share the
+    disk of `directory`. No path `needed` is hidden. Made by the main thread before any other."""
+
+    def __init__(self, directory: Path | None = None, needed: Sequence[Path] = ()) -> None:
+        self.missing = missing()
+        self.network: Network | None = None
+        self.disks = False
+        if not self.missing:
+            own_mounts()
+            if directory is None:
+                self.disks = True
+                own = [Path(sys.prefix), Path(node.__file__), Path.cwd(), Path.home()]
+                directory = workplace([*own, *map(Path, sys.path), *needed])
+                mount_memory(directory, ALL_DISKS_BYTES)
+            self.network = Network(environment(None))
+            enter(self.network.add(RUNNER).namespace)
+        self.directory = directory or Path(tempfile.gettempdir())
+
+    def host(self, name: str) -> Host | None:
+        return self.network.add(name) if self.network is not None else None
+
+    def close(self) -> None:
+        if self.network is not None:
+            self.network.close()
+
+
+class ChaosLaunch(Launch):
+    """Starts each node on its own host and disk."""
+
+    def __init__(self, ground: Ground, *arguments: Any, **keywords: Any) -> None:
+        program = ("-m", node.__name__)
+        super().__init__(*arguments, program=program, remove=True, **keywords)
+        self._ground = ground
+
+    def start(self, index: int) -> None:
+        name = self.plans[index].name
+        home = self.directory / name
+        if self._ground.disks and not home.is_mount():
+            home.mkdir()
+            mount_memory(home, DISK_BYTES)
+        host = self._ground.host(name)
+        if host is None:
+            super().start(index)
+        else:
+            inside(host.namespace, lambda: super(ChaosLaunch, self).start(index))
+
+
+class ChaosCluster(LocalCluster):
+    """`LocalCluster`, and what may be done to its disks. `env` as there."""
+
+    def __init__(self, ground: Ground, nodes: int, env: Mapping[str, str] | None = None) -> None:
+        own = {"COTERIE_SEGMENT_BYTES": str(SEGMENT_BYTES)}
+        super().__init__(nodes, env={**own, **(env or {})})
+        self.ground = ground
+        self._count = nodes
+
+    @property
+    def indexes(self) -> list[int]:
+        """Of the nodes that were not removed."""
+        return self._indexes(self._running)
+
+    @property
+    def crowded(self) -> bool:
+        """Two nodes more than it began with: all of them share this machine."""
+        return len(self.indexes) >= self._count + 2
+
+    def name(self, index: int) -> str:
+        return self._running.plans[index].name
+
+    def running(self, index: int) -> bool:
+        return self._running.running(index)
+
+    def exit_code(self, index: int) -> int | None:
+        return self._running.exit_code(index)
+
+    def last_words(self, index: int) -> str:
+        """The end of what a node said."""
+        return self._running.last_lines(index)
+
+    def said(self, index: int, words: str) -> int:
+        """How often a node has told that, as far back as its messages go."""
+        paths = [self.home(index).with_suffix(suffix) for suffix in (".log.old", ".log")]
+        return sum(path.read_text(errors="replace").count(words) for path in paths if path.exists())
+
+    def leads(self) -> int | None:
+        """The node that leads group 0, if one does now."""
+        with contextlib.suppress(CoterieError), Administration(self.endpoints) as cluster:
+            found = cluster.leader(CONTROL)
+            return next((index for index in self.indexes if self.name(index) == found), None)
+        return None
+
+    def power_off(self, index: int, source: Any, *, torn: bool = True) -> Lost:
+        """What a power loss takes from a node that was killed."""
+        return power_off(self.home(index), source, torn=torn)
+
+    def flip(self, index: int, source: Any) -> str:
+        return flip(self.home(index), source)
+
+    def truncate(self, index: int, source: Any) -> str:
+        return truncate(self.home(index), source)
+
+    def wipe(self, index: int) -> None:
+        """A new, empty disk for a node that does not run."""
+        home = self.home(index)
+        for path in home.iterdir():
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+        for notes in home.parent.glob(f"{home.name}.*.unsynced"):
+            notes.unlink()
+
+    def fill(self, index: int) -> None:
+        """The node's disk has no room left."""
+        home = self.home(index)
+        usage = shutil.disk_usage(home)
+        resize_memory(home, usage.used + 4096)
+
+    def drain(self, index: int) -> None:
+        """The node's disk has room again."""
+        resize_memory(self.home(index), DISK_BYTES)
+
+    def home(self, index: int) -> Path:
+        """The data directory of a node."""
+        return self.data_dir / self.name(index)
+
+    def unwell(self) -> str:
+        """What keeps the cluster from being whole; "" when every node runs, knows the leaders and
+        follows them, and the groups are where they belong."""
+        plans = {self.name(index): index for index in self.indexes}
+        down = [name for name, index in plans.items() if not self.running(index)]
+        if down:
+            return f"{', '.join(down)} does not run"
+        try:
+            with Administration(self.endpoints, 1.0) as cluster:
+                described = cluster.described()
+                silent = sorted(set(plans) - set(described))
+                if silent:
+                    return f"{', '.join(silent)} does not answer"
+                incarnations = {name: self._incarnation(index) for name, index in plans.items()}
+                found = _behind(described, incarnations)
+                if found:
+                    return found
+                left = cluster.ring().remaining
+                return f"{left} groups move" if left else ""
+        except CoterieError as error:
+            return str(error)
+
+    def await_whole(self, timeout_s: float) -> str:
+        """Wait until nothing is wrong; else what still is."""
+        deadline = time.monotonic() + timeout_s
+        found = self.unwell()
+        while found and time.monotonic() < deadline:
+            time.sleep(0.1)
+            found = self.unwell()
+        return found
+
+    def _incarnation(self, index: int) -> int:
+        with contextlib.suppress(FileNotFoundError, ValueError, KeyError):
+            return int(json.loads((self.home(index) / FILE).read_text())["incarnation"])
+        return 0
+
+    # Hooks of LocalCluster
+
+    def _next_plan(self, number: int) -> NodePlan:
+        name = f"node{number}"
+        host = self.ground.host(name)
+        if host is None:
+            return super()._next_plan(number)
+        return NodePlan(name, PORT, PEER_PORT, PUBLISH_PORT, HTTP_PORT, host=host.address)
+
+    def _new_launch(self) -> Launch:
+        directory = Path(tempfile.mkdtemp(prefix="coterie-chaos-", dir=self.ground.directory))
+        plans = [self._next_plan(number) for number in range(1, self._count + 1)]
+        options = [] if self.ground.network is None else ["--insecure"]
+        return ChaosLaunch(self.ground, plans, directory, options=options, env=self._env)
+
+
+def _behind(described: Mapping[str, Mapping[str, Any]], incarnations: Mapping[str, int]) -> str:
+    """A group that lacks a leader or a member, or a member that does not follow."""
+    groups = {name: said["raft"]["groups"] for name, said in described.items()}
+    for number in sorted({number for own in groups.values() for number in own}, key=int):
+        leads = [own[number] for own in groups.values() if number in own]
+        leader = max(leads, key=lambda own: (own["term"], own["role"] == "leader"))
+        if leader["role"] != "leader":
+            return f"group {number} has no leader"
+        members = {member["node"]: member for member in leader["members"]}
+        if number == str(CONTROL) and members.keys() != incarnations.keys():
+            return f"group {number} has the members {', '.join(sorted(members))}"
+        for name, member in members.items():
+            if member["incarnation"] != incarnations.get(name):
+                return f"group {number} still has another {name}"
+            own = groups.get(name, {}).get(number)
+            if own is None or own["applied"] + CLOSE_ENTRIES < leader["commit"]:
+                return f"{name} does not follow in group {number}"
+    return ""

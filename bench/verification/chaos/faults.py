@@ -1,0 +1,397 @@
+"""What is done to a cluster and its clients, kind by kind.
+
+The law: a fault is a generator: it does its harm, yields how many seconds that is to last, and
+undoes it when it is resumed. Of the disks never more than a minority is damaged, and nothing else
+is until that is whole again.
+"""
+
+from __future__ import annotations
+
+import random
+import threading
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import NamedTuple, TypeAlias
+
+from ....clients.errors import CoterieError
+from ....nodes.local.cluster import NodeNotRunning
+from ....nodes.server.main import EXIT_DATA
+from ....nodes.server.process import EXIT_DISK
+from .cluster import RUNNER, ChaosCluster
+from .log import now
+from .network import Network
+from .roster import Roster
+from .switch import Link
+
+WHOLE_S = 120.0
+"""How long the cluster may take to be whole after a damage."""
+
+DIARY = 2000
+FULL = "disk full"
+"""What a node tells then."""
+
+
+class Broken(RuntimeError):
+    """A node or the cluster did what it never should, or did not come right."""
+
+
+class Stage:
+    """What the faults act on, and what came of them. Different threads act on different nodes."""
+
+    def __init__(
+        self, cluster: ChaosCluster, network: Network | None, *, torn: bool = True
+    ) -> None:
+        self.cluster = cluster
+        self.torn = torn
+        """A loss of power may take one sector of a write and leave another."""
+        self.network = network
+        self.roster: Roster | None = None
+        self.counts: Counter[str] = Counter()
+        self.diary: deque[str] = deque(maxlen=DIARY)
+        """When each of the last faults began and ended, by the clock of the histories."""
+        self.events: Counter[str] = Counter()
+        """What was seen on the way: damage noticed, bytes lost, …"""
+        self.members = threading.Lock()
+        """Held while the members change, or while what needs all of them happens."""
+        self._mutex = threading.Lock()
+        self._joined = set(cluster.indexes)
+        self._taken: set[int] = set()
+
+    def note(self, what: str) -> None:
+        self.diary.append(f"{now()} {what}")
+
+    def take(self, source: random.Random) -> int | None:
+        """A node that runs and that nobody else acts on; often the leader."""
+        with self._mutex:
+            there = [i for i in self.cluster.indexes if i in self._joined]
+            free = [i for i in there if i not in self._taken and self.cluster.running(i)]
+            if not free:
+                return None
+            chosen: int | None = source.choice(free)
+        if source.random() < 0.4:
+            leader = self.cluster.leads()
+            chosen = leader if leader in free else chosen
+        with self._mutex:
+            if chosen is None or chosen in self._taken:
+                return None
+            self._taken.add(chosen)
+            return chosen
+
+    def joined(self, index: int) -> None:
+        """The node takes part, and what befalls the others may befall it."""
+        with self._mutex:
+            self._joined.add(index)
+
+    def let_go(self, index: int) -> None:
+        with self._mutex:
+            self._taken.discard(index)
+
+    def bring_back(self, index: int, *expected: int) -> bool:
+        """Start a node again. False if it refused its own disk, which `expected` (exit codes) must
+        allow; then it begins anew with an empty one."""
+        self.note(f"start {self.cluster.name(index)}")
+        try:
+            self.cluster.restart(index)
+        except CoterieError as error:
+            code = self.cluster.exit_code(index)
+            if code not in expected:
+                raise Broken(f"{self.cluster.name(index)} does not come back: {error}") from None
+            self.cluster.wipe(index)
+            self.cluster.restart(index)
+            return False
+        return True
+
+    def bring_all_back(self) -> None:
+        """Start every node that does not run, at once."""
+        down = [i for i in self.cluster.indexes if not self.cluster.running(i)]
+        with ThreadPoolExecutor(max(len(down), 1)) as pool:
+            list(pool.map(self.bring_back, down))
+
+    def await_whole(self) -> None:
+        found = self.cluster.await_whole(WHOLE_S)
+        if found:
+            raise Broken(f"not whole after {WHOLE_S:g} s: {found}")
+
+
+Fault: TypeAlias = Callable[[Stage, random.Random], Iterator[float]]
+
+
+def kill(stage: Stage, source: random.Random) -> Iterator[float]:
+    index = stage.take(source)
+    if index is None:
+        return
+    try:
+        stage.note(f"kill {stage.cluster.name(index)}")
+        stage.cluster.kill(index)
+        yield source.choice((0.0, source.uniform(0.1, 4.0)))
+        stage.bring_back(index)
+    finally:
+        stage.let_go(index)
+
+
+def stop(stage: Stage, source: random.Random) -> Iterator[float]:
+    index = stage.take(source)
+    if index is None:
+        return
+    try:
+        stage.note(f"stop {stage.cluster.name(index)}")
+        stage.cluster.stop(index)
+        yield source.uniform(0.0, 3.0)
+        stage.bring_back(index)
+    finally:
+        stage.let_go(index)
+
+
+def pause(stage: Stage, source: random.Random) -> Iterator[float]:
+    index = stage.take(source)
+    if index is None:
+        return
+    try:
+        stage.note(f"pause {stage.cluster.name(index)}")
+        stage.cluster.pause(index)
+        yield source.choice((source.uniform(0.05, 0.4), source.uniform(0.5, 5.0)))
+        stage.note(f"resume {stage.cluster.name(index)}")
+        stage.cluster.resume(index)
+    finally:
+        stage.let_go(index)
+
+
+def kill_all(stage: Stage, source: random.Random) -> Iterator[float]:
+    yield from _all_down(stage, source, power=False)
+
+
+def power_loss(stage: Stage, source: random.Random) -> Iterator[float]:
+    yield from _all_down(stage, source, power=True)
+
+
+def _all_down(stage: Stage, source: random.Random, *, power: bool) -> Iterator[float]:
+    if not stage.members.acquire(timeout=20.0):
+        return
+    try:
+        cluster = stage.cluster
+        running = [i for i in cluster.indexes if cluster.running(i)]
+        with ThreadPoolExecutor(len(running)) as pool:
+            list(pool.map(cluster.kill, running))
+        stage.note("power loss" if power else "kill all")
+        if power:
+            torn = stage.torn and source.random() < 0.7
+            for index in cluster.indexes:
+                lost = cluster.power_off(index, source, torn=torn)
+                stage.events["unsynced bytes at a power loss"] += lost.unsynced
+                stage.events["bytes lost at a power loss"] += lost.lost
+        yield source.uniform(0.0, 0.5)
+        stage.bring_all_back()
+        stage.await_whole()
+    finally:
+        stage.members.release()
+
+
+def flip(stage: Stage, source: random.Random) -> Iterator[float]:
+    yield from _damage(stage, source, ChaosCluster.flip)
+
+
+def truncate(stage: Stage, source: random.Random) -> Iterator[float]:
+    yield from _damage(stage, source, ChaosCluster.truncate)
+
+
+def _damage(
+    stage: Stage, source: random.Random, harm: Callable[[ChaosCluster, int, random.Random], str]
+) -> Iterator[float]:
+    if not stage.members.acquire(timeout=20.0):
+        return
+    try:
+        # What one of them holds the others must hold too before it may be lost.
+        stage.await_whole()
+        index = stage.take(source)
+        if index is None:
+            return
+        try:
+            stage.cluster.kill(index)
+            where = harm(stage.cluster, index, source)
+            stage.note(f"damage {stage.cluster.name(index)}: {where}")
+            yield source.uniform(0.0, 1.0)
+            whole = stage.bring_back(index, EXIT_DATA)
+            stage.events["damage that mattered to nothing" if whole else "damage noticed"] += 1
+            stage.await_whole()
+        finally:
+            stage.let_go(index)
+    finally:
+        stage.members.release()
+
+
+def full(stage: Stage, source: random.Random) -> Iterator[float]:
+    """Of one node; it may end by that, and has to be started again to take part."""
+    index = stage.take(source)
+    if index is None:
+        return
+    try:
+        stage.note(f"fill the disk of {stage.cluster.name(index)}")
+        before = stage.cluster.said(index, FULL)
+        stage.cluster.fill(index)
+        yield source.uniform(4.0, 10.0)
+        stage.cluster.drain(index)
+        said = stage.cluster.said(index, FULL) > before
+        if not stage.cluster.running(index):
+            if stage.cluster.exit_code(index) != EXIT_DISK:
+                raise Broken(f"on a full disk: {stage.cluster.last_words(index)}")
+            said = True
+        stage.events["full disk noticed" if said else "full disk not met"] += 1
+        stage.bring_back(index)
+    finally:
+        stage.let_go(index)
+
+
+def cut(stage: Stage, source: random.Random) -> Iterator[float]:
+    """One node, or some, from the others; sometimes from the clients too."""
+    yield from _link(stage, source, Link(cut=True), both=True)
+
+
+def cut_one_way(stage: Stage, source: random.Random) -> Iterator[float]:
+    yield from _link(stage, source, Link(cut=True), both=False)
+
+
+def delay(stage: Stage, source: random.Random) -> Iterator[float]:
+    link = Link(delay_s=source.choice((0.01, 0.1, 0.4)), jitter_s=source.choice((0.0, 0.1)))
+    yield from _link(stage, source, link, both=True)
+
+
+def lose(stage: Stage, source: random.Random) -> Iterator[float]:
+    link = Link(loss=source.choice((0.02, 0.1, 0.3)))
+    yield from _link(stage, source, link, both=source.random() < 0.5)
+
+
+def swizzle(stage: Stage, source: random.Random) -> Iterator[float]:
+    """Cut nodes off one after the other, and bring them back in another order."""
+    network, names = stage.network, _nodes(stage)
+    assert network is not None
+    everybody = _everybody(network)
+    try:
+        for connected in (False, True):
+            source.shuffle(names)
+            for name in names:
+                link = Link(cut=not connected)
+                stage.note(f"{link} {name}")
+                network.set([name], everybody, link)
+                network.set(everybody, [name], link)
+                yield source.uniform(0.1, 0.8)
+    finally:
+        network.heal()
+
+
+def _link(stage: Stage, source: random.Random, link: Link, *, both: bool) -> Iterator[float]:
+    network, names = stage.network, _nodes(stage)
+    assert network is not None
+    source.shuffle(names)
+    some = names[: source.randint(1, max(len(names) // 2, 1))]
+    others = [name for name in names if name not in some]
+    if source.random() < 0.4:
+        others = [name for name in _everybody(network) if name not in some]
+    try:
+        stage.note(f"{link} {some} → {others}, {both=}")
+        network.set(some, others, link)
+        if both:
+            network.set(others, some, link)
+        yield source.choice((source.uniform(0.2, 1.0), source.uniform(1.0, 6.0)))
+    finally:
+        stage.note("all links work")
+        network.heal()
+
+
+def _nodes(stage: Stage) -> list[str]:
+    return [stage.cluster.name(index) for index in stage.cluster.indexes]
+
+
+def _everybody(network: Network) -> list[str]:
+    """Nodes and clients; the run itself is no part of the world."""
+    return [name for name in list(network.hosts) if name != RUNNER]
+
+
+def kill_client(stage: Stage, source: random.Random) -> Iterator[float]:
+    assert stage.roster is not None
+    living = stage.roster.living()
+    if living:
+        yield 0.0
+        stage.roster.kill(source.choice(living))
+
+
+def pause_client(stage: Stage, source: random.Random) -> Iterator[float]:
+    assert stage.roster is not None
+    living = stage.roster.living()
+    if living:
+        one = source.choice(living)
+        stage.roster.pause(one)
+        try:
+            yield source.choice((source.uniform(0.1, 1.0), source.uniform(1.0, 5.0)))
+        finally:
+            stage.roster.resume(one)
+
+
+def members(stage: Stage, source: random.Random) -> Iterator[float]:
+    """One node joins, then one leaves."""
+    for change in (_join, _leave):
+        if not stage.members.acquire(timeout=20.0):
+            return
+        try:
+            change(stage, source)
+        except (CoterieError, NodeNotRunning) as error:
+            stage.events[f"{change.__name__.strip('_')} not done"] += 1
+            stage.events[f"  {str(error).splitlines()[0][:100]}"] += 1
+        finally:
+            stage.members.release()
+        yield source.uniform(0.5, 3.0)
+
+
+def _join(stage: Stage, source: random.Random) -> None:
+    if stage.cluster.crowded:
+        return
+    index = stage.cluster.add_node()
+    stage.note(f"{stage.cluster.name(index)} joined")
+    stage.joined(index)
+    stage.events["nodes joined"] += 1
+
+
+def _leave(stage: Stage, source: random.Random) -> None:
+    stage.await_whole()
+    index = stage.take(source)
+    if index is None:
+        return
+    name = stage.cluster.name(index)
+    try:
+        stage.note(f"{name} leaves")
+        stage.cluster.remove_node(index)
+        stage.events["nodes left"] += 1
+        if stage.network is not None:
+            stage.network.remove(name)
+    finally:
+        stage.let_go(index)
+
+
+class Kind(NamedTuple):
+    """A kind of fault. Those of one `lane` come one after the other, those of different lanes at
+    once; `needs` is what the ground must offer."""
+
+    fault: Fault
+    lane: str
+    weight: int
+    needs: str = ""
+
+
+KINDS: dict[str, Kind] = {
+    "kill": Kind(kill, "processes", 4),
+    "stop": Kind(stop, "processes", 2),
+    "pause": Kind(pause, "processes", 4),
+    "kill-all": Kind(kill_all, "processes", 1),
+    "power-loss": Kind(power_loss, "processes", 2),
+    "flip": Kind(flip, "processes", 1),
+    "truncate": Kind(truncate, "processes", 1),
+    "full": Kind(full, "processes", 1, "disks"),
+    "cut": Kind(cut, "network", 3, "network"),
+    "cut-one-way": Kind(cut_one_way, "network", 2, "network"),
+    "delay": Kind(delay, "network", 2, "network"),
+    "lose": Kind(lose, "network", 2, "network"),
+    "swizzle": Kind(swizzle, "network", 1, "network"),
+    "kill-client": Kind(kill_client, "clients", 1),
+    "pause-client": Kind(pause_client, "clients", 2),
+    "members": Kind(members, "members", 1),
+}

@@ -1,0 +1,194 @@
+"""The client processes of a round: started, stopped and killed like the nodes.
+
+The law: a client is a process of its own on a host of its own, and its history a file of its own,
+which outlives it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from ....nodes.local.launcher import environment
+from ..histories.history import Record, decode
+from . import client
+from .client import END_S, Orders
+from .cluster import Ground
+from .log import now
+from .namespaces import inside
+
+SESSION_TTL_S = 2.0
+FINISHER = 99
+"""The part of the client that comes last."""
+
+DONE = b'"outcome":"done"'
+
+
+class ClientDied(RuntimeError):
+    """A client process ended by itself: a defect; the text has its last words."""
+
+
+class Client(NamedTuple):
+    """One client process, its orders, and the files of its history and of what it said."""
+
+    orders: Orders
+    process: subprocess.Popen[bytes]
+    history: Path
+    words: Path
+
+
+class Roster:
+    """The clients of one round. `hosts` of clients are used again in later rounds. `endpoints`: of
+    the nodes there are now, for within a round all may be replaced."""
+
+    def __init__(
+        self,
+        ground: Ground,
+        directory: Path,
+        endpoints: Callable[[], list[str]],
+        seed: int,
+        round: int,
+    ) -> None:
+        self._ground = ground
+        self._round = round
+        self._began = now()
+        self._directory = directory
+        self._endpoints = endpoints
+        self._seed = seed
+        self._environment = environment(None)
+        self._mutex = threading.Lock()
+        self._killed: set[str] = set()
+        self.all: list[Client] = []
+        """Also those that were killed."""
+
+    def start(self, workload: str, part: int, tasks: int, *, finish: bool = False) -> Client:
+        """Start one more client process; `finish`: to do what is left to do at the end."""
+        with self._mutex:
+            name = f"{workload}{part}" if part < 100 else f"{workload}{part % 100}-{part // 100}"
+            path = self._directory / f"{name}.jsonl"
+            words = self._directory / f"{name}.txt"
+            orders = Orders(
+                name, workload, part, self._round, self._began, finish, self._seed,
+                self._endpoints(), str(path), tasks, SESSION_TTL_S,
+            )  # fmt: skip
+            host = self._ground.host(f"{workload}{part % 100}")
+            process = (
+                self._spawn(orders, words)
+                if host is None
+                else inside(host.namespace, lambda: self._spawn(orders, words))
+            )
+            started = Client(orders, process, path, words)
+            self.all.append(started)
+            return started
+
+    def _spawn(self, orders: Orders, words: Path) -> subprocess.Popen[bytes]:
+        with open(words, "wb") as output:
+            return subprocess.Popen(
+                [sys.executable, "-P", "-m", client.__name__, msgspec.json.encode(orders).decode()],
+                env=self._environment,
+                stdin=subprocess.PIPE,
+                stdout=output,
+                stderr=output,
+            )
+
+    def living(self) -> list[Client]:
+        with self._mutex:
+            return [one for one in self.all if one.process.poll() is None]
+
+    def kill(self, one: Client) -> None:
+        """SIGKILL, and another takes its place."""
+        with self._mutex:
+            self._killed.add(one.orders.name)
+        one.process.kill()
+        one.process.wait()
+        orders = one.orders
+        self.start(orders.workload, orders.part + 100, orders.tasks)
+
+    def pause(self, one: Client) -> None:
+        one.process.send_signal(signal.SIGSTOP)
+
+    def resume(self, one: Client) -> None:
+        one.process.send_signal(signal.SIGCONT)
+
+    def check(self) -> None:
+        """Raises `ClientDied` if one ended that nobody killed."""
+        with self._mutex:
+            for one in self.all:
+                code = one.process.poll()
+                if code and one.orders.name not in self._killed:
+                    words = one.words.read_text(errors="replace")[-2000:]
+                    raise ClientDied(f"client {one.orders.name} ended with {code}:\n{words}")
+
+    def await_done(self, more: int, timeout_s: float) -> str:
+        """Wait until every living client has done some more operations; else who has not."""
+        before = {one.orders.name: _done(one) for one in self.living()}
+        deadline = time.monotonic() + timeout_s
+        while True:
+            self.check()
+            late = [
+                one.orders.name
+                for one in self.living()
+                if _done(one) < before.get(one.orders.name, 0) + more
+            ]
+            if not late or time.monotonic() > deadline:
+                return f"{', '.join(late)} did not go on" if late else ""
+            time.sleep(0.1)
+
+    def end(self) -> None:
+        """Tell all to end, and wait until they have."""
+        for one in self.living():
+            self.resume(one)
+            with contextlib.suppress(BrokenPipeError):
+                assert one.process.stdin is not None
+                one.process.stdin.write(b"end\n")
+                one.process.stdin.flush()
+        deadline = time.monotonic() + END_S + 20
+        for one in self.all:
+            try:
+                one.process.wait(max(deadline - time.monotonic(), 0.1))
+            except subprocess.TimeoutExpired:
+                self._killed.add(one.orders.name)
+                one.process.kill()
+                one.process.wait()
+        self.check()
+
+    def finish(self, workload: str, timeout_s: float) -> None:
+        """Let one more client do what is left to do, and wait for it."""
+        one = self.start(workload, FINISHER, 1, finish=True)
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            one.process.wait(timeout_s)
+        if one.process.poll() is None:
+            self._killed.add(one.orders.name)
+            one.process.kill()
+        self.check()
+
+    def close(self) -> None:
+        """Kill whatever lives."""
+        for one in self.all:
+            one.process.kill()
+            one.process.wait()
+            if one.process.stdin is not None:
+                with contextlib.suppress(BrokenPipeError):
+                    one.process.stdin.close()
+
+    def records(self, workload: str) -> list[Record]:
+        """What all clients of a workload wrote down."""
+        found: list[Record] = []
+        for one in self.all:
+            if one.orders.workload == workload and one.history.exists():
+                with open(one.history, "rb") as file:
+                    found += decode(file)
+        return found
+
+
+def _done(one: Client) -> int:
+    return one.history.read_bytes().count(DONE) if one.history.exists() else 0

@@ -1,0 +1,151 @@
+"""The network between the hosts of a run: a switch that loses, delays and cuts, link by link.
+
+Runs as a program whose argument is the descriptor of its end of a socket pair. Each
+host's TUN device is handed over that socket; packets are IPv4, and the last two bytes of an address
+are the host's number. A link goes one way, so that a cut can too.
+
+The kernel's netem would do as well, where it is built in; this needs nothing but TUN.
+
+The law: no queue grows without bound: what is delayed beyond `DELAYED_MAX` is lost, as on a wire.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import heapq
+import json
+import os
+import random
+import select
+import socket
+import sys
+import time
+from collections import Counter
+from typing import Any, NamedTuple
+
+PACKET_BYTES = 1 << 16
+MESSAGE_BYTES = 1 << 18
+DELAYED_MAX = 20_000
+AT_ONCE = 64
+"""Packets taken from one host before the next one has its turn."""
+
+
+class Link(NamedTuple):
+    """What happens to packets from one host to another."""
+
+    cut: bool = False
+    loss: float = 0.0
+    delay_s: float = 0.0
+    jitter_s: float = 0.0
+
+
+class Switch:
+    """Where packets go, and when. Knows no device: `take` is given a packet, `due` gives those
+    whose time has come as (host, packet)."""
+
+    def __init__(self, source: random.Random) -> None:
+        self.links: dict[tuple[int, int], Link] = {}
+        self.counts: Counter[str] = Counter()
+        self._random = source
+        self._delayed: list[tuple[float, int, int, bytes]] = []
+
+    def take(self, packet: bytes, now: float) -> int | None:
+        """The host the packet goes to at once; None if it goes nowhere, or later."""
+        if len(packet) < 20 or packet[0] >> 4 != 4:
+            return None
+        sender = int.from_bytes(packet[14:16], "big")
+        to = int.from_bytes(packet[18:20], "big")
+        link = self.links.get((sender, to))
+        if link is None:
+            self.counts["passed"] += 1
+            return to
+        if link.cut:
+            self.counts["cut"] += 1
+            return None
+        if link.loss and self._random.random() < link.loss:
+            self.counts["lost"] += 1
+            return None
+        if link.delay_s or link.jitter_s:
+            if len(self._delayed) >= DELAYED_MAX:
+                self.counts["lost"] += 1
+                return None
+            self.counts["delayed"] += 1
+            at = now + link.delay_s + self._random.random() * link.jitter_s
+            heapq.heappush(self._delayed, (at, self.counts["delayed"], to, packet))
+            return None
+        self.counts["passed"] += 1
+        return to
+
+    def due(self, now: float) -> list[tuple[int, bytes]]:
+        found = []
+        while self._delayed and self._delayed[0][0] <= now:
+            _, _, to, packet = heapq.heappop(self._delayed)
+            found.append((to, packet))
+        return found
+
+    def wait_s(self, now: float) -> float | None:
+        """How long nothing becomes due; None for ever."""
+        return max(self._delayed[0][0] - now, 0.0) if self._delayed else None
+
+
+def serve(control: socket.socket) -> None:
+    """Switch packets until the other end of `control` is closed."""
+    switch = Switch(random.Random())
+    devices: dict[int, int] = {}
+    poll = select.epoll()
+    poll.register(control.fileno(), select.EPOLLIN)
+    while True:
+        wait_s = switch.wait_s(time.monotonic())
+        for descriptor, _ in poll.poll(wait_s):
+            if descriptor == control.fileno():
+                if not _obey(control, switch, devices, poll):
+                    return
+            else:
+                _pass_on(descriptor, switch, devices)
+        for to, packet in switch.due(time.monotonic()):
+            _write(devices.get(to), packet)
+
+
+def _pass_on(descriptor: int, switch: Switch, devices: dict[int, int]) -> None:
+    now = time.monotonic()
+    for _ in range(AT_ONCE):
+        try:
+            packet = os.read(descriptor, PACKET_BYTES)
+        except OSError:
+            return  # nothing more, or the host is going
+        to = switch.take(packet, now)
+        if to is not None:
+            _write(devices.get(to), packet)
+
+
+def _write(device: int | None, packet: bytes) -> None:
+    if device is not None:
+        with contextlib.suppress(OSError):  # full, or going: it is lost
+            os.write(device, packet)
+
+
+def _obey(
+    control: socket.socket, switch: Switch, devices: dict[int, int], poll: select.epoll
+) -> bool:
+    """Do what one message says and answer with the counts; False at the end."""
+    data, descriptors, _, _ = socket.recv_fds(control, MESSAGE_BYTES, 1)
+    if not data:
+        return False
+    message: dict[str, Any] = json.loads(data)
+    if "host" in message:
+        (device,) = descriptors
+        os.set_blocking(device, False)
+        devices[message["host"]] = device
+        poll.register(device, select.EPOLLIN)
+    if "gone" in message:
+        device = devices.pop(message["gone"])
+        poll.unregister(device)
+        os.close(device)
+    if "links" in message:
+        switch.links = {(a, b): Link(*link) for a, b, link in message["links"]}
+    control.send(json.dumps(switch.counts).encode())
+    return True
+
+
+if __name__ == "__main__":
+    serve(socket.socket(fileno=int(sys.argv[1])))

@@ -1,0 +1,136 @@
+"""Keys of a cache: read, written, swapped, counted and deleted, near and far.
+
+A key is written for `EPOCH_S` only, so that its history stays short enough for the search, and
+read to the end of the round, so that what was acknowledged is looked for after the faults too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+from .....clients.errors import CoterieError
+from ...histories.history import Record, Value
+from ...histories.models import Register
+from ..log import now
+from . import Judged
+from .checking import ByModel
+
+if TYPE_CHECKING:
+    from ..client import Work
+
+KEYS, NUMBERS = 5, 2
+"""Keys of an epoch, and how many of them are counters."""
+
+EPOCH_S = 3.0
+NEAR = 50
+
+
+class Caches:
+    """`Workload`."""
+
+    def __init__(self) -> None:
+        # Of a round's keys nothing is carried over: the next round has others.
+        self._judge = ByModel(Register(), lambda state, records: state, late=False)
+
+    def judge(self, records: Sequence[Record]) -> Judged:
+        return self._judge.judge(records)
+
+    async def work(self, work: Work) -> None:
+        one = Task(work)
+        while work.goes_on:
+            await one.step()
+            await work.rest(0.02)
+
+    async def finish(self, work: Work) -> None:
+        """Read every key of the round once more."""
+        one = Task(work)
+        for epoch in range(one.epoch() + 1):
+            for number in range(KEYS):
+                await one.get(epoch, number)
+
+
+def make() -> Caches:
+    return Caches()
+
+
+class Task:
+    """The operations of one task. It remembers the version it last saw of each key, to swap."""
+
+    def __init__(self, work: Work) -> None:
+        self._work = work
+        client: Any = work.client
+        near = NEAR if work.orders.part % 2 else 0
+        self._cache = client.cache("chaos", near=near)
+        self._seen: dict[str, int] = {}
+        self._number = 0
+
+    def epoch(self) -> int:
+        return int((now() - self._work.orders.began) / 1e9 // EPOCH_S)
+
+    def _key(self, epoch: int, number: int) -> str:
+        return f"{self._work.orders.round}/{epoch}/{number}"
+
+    async def step(self) -> None:
+        source, epoch = self._work.source, self.epoch()
+        if epoch and source.random() < 0.2:
+            await self.get(source.randrange(epoch), source.randrange(KEYS))
+            return
+        number = source.randrange(KEYS)
+        if source.random() < 0.5:
+            await self.get(epoch, number)
+        elif number < NUMBERS:
+            await self._incr(self._key(epoch, number))
+        else:
+            await self._write(self._key(epoch, number))
+
+    async def get(self, epoch: int, number: int) -> None:
+        key = self._key(epoch, number)
+        asked = self._work.begin(key, "get")
+        result: Value = None
+        try:
+            entry = await self._cache.get_with_meta(key)
+        except KeyError:
+            pass
+        except CoterieError as error:
+            self._work.log.failed(asked, error)
+            return
+        else:
+            value = entry.value.decode()
+            result = {
+                "value": int(value) if number < NUMBERS else value,
+                "version": entry.version,
+            }
+            self._seen[key] = entry.version
+        self._work.log.done(asked, result)
+
+    async def _incr(self, key: str) -> None:
+        by = self._work.source.randint(1, 3)
+        await self._ask(key, "incr", lambda: self._cache.incr(key, by), by=by)
+
+    async def _write(self, key: str) -> None:
+        self._number += 1
+        value = f"{self._work.process}/{self._number}"
+        body, cache, draw = value.encode(), self._cache, self._work.source.random()
+        version = self._seen.get(key)
+        if draw < 0.15:
+            await self._ask(key, "delete", lambda: cache.delete(key))
+        elif draw < 0.3:
+            await self._ask(key, "add", lambda: cache.add(key, body), value=value)
+        elif draw < 0.6 and version is not None:
+            await self._ask(
+                key, "cas", lambda: cache.cas(key, body, version), value=value, version=version
+            )
+        else:
+            await self._ask(key, "set", lambda: cache.set(key, body), value=value)
+
+    async def _ask(self, key: str, action: str, call: Any, **arguments: Value) -> None:
+        asked = self._work.begin(key, action, **arguments)
+        try:
+            result = await call()
+        except CoterieError as error:
+            self._work.log.failed(asked, error)
+            return
+        self._work.log.done(asked, result)
+        if action in ("set", "cas") and result is not None:
+            self._seen[key] = result

@@ -1,0 +1,149 @@
+"""Locks with fencing tokens: alone and shared, upgraded, held long, given up, lost with a session.
+
+Judged are exclusion as the holders knew it and the tokens, also over rounds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, cast
+
+import msgspec
+
+from .....clients.errors import CoterieError, LockLost, Timeout
+from ...histories.history import Record
+from ...histories.linearizability import State
+from ...histories.models import Held, Lock
+from ..log import now
+from . import Judged
+from .checking import ByModel
+
+if TYPE_CHECKING:
+    from ..client import Work
+
+KEYS = 6
+HOLDS_S = (0.0, 0.0, 0.002, 0.005, 0.005, 0.01, 0.02, 0.1, 0.1, 1.5)
+STEP_S = 0.004
+"""A holder looks so often whether it still holds what it took."""
+
+
+class Locks:
+    """`Workload`."""
+
+    def __init__(self) -> None:
+        self._judge = ByModel(Lock(), _carry, late=False)
+
+    def judge(self, records: Sequence[Record]) -> Judged:
+        return self._judge.judge(records)
+
+    async def work(self, work: Work) -> None:
+        while work.goes_on:
+            await _take(work)
+            await work.rest(0.01)
+
+    async def finish(self, work: Work) -> None:
+        """Nothing is left to do."""
+
+
+def make() -> Locks:
+    return Locks()
+
+
+async def _take(work: Work) -> None:
+    source = work.source
+    key, shared = f"chaos/lock{source.randrange(KEYS)}", source.random() < 0.3
+    lock = work.client.lock(key, shared=shared)
+    asked = work.begin(key, "acquire", shared=shared)
+    wait_s = source.choice((0.0, 0.1, 1.0, 5.0))
+    try:
+        had = await (lock.acquire(timeout=wait_s) if wait_s else lock.acquire(blocking=False))
+    except CoterieError as error:
+        work.log.failed(asked, error)
+        return
+    if not had:
+        work.log.done(asked)
+        return
+    taken = work.log.done(asked, lock.token)
+    # Whoever is killed from here on never tells that it let go.
+    held = Holding(work, taken, lock)
+    await held.keep(source.choice(HOLDS_S))
+    if shared and source.random() < 0.2:
+        await held.convert("upgrade")
+        await held.keep(0.005)
+    if source.random() < 0.1 and (not shared or held.upgraded):
+        await held.convert("downgrade")
+        await held.keep(0.005)
+    await held.let_go()
+
+
+class Holding:
+    """A grant in the hands of a task. The record of its release begins at the last moment at
+    which the task knew that it held the lock."""
+
+    def __init__(self, work: Work, taken: Record, lock: Any) -> None:
+        self._work = work
+        self._lock = lock
+        self._taken = taken
+        self.upgraded = False
+        release = work.begin(taken.key, "release", grant=taken.number)
+        self._release = self._know(release, cast(int, taken.returned))
+
+    def _know(self, release: Record, held_at: int) -> Record:
+        return self._work.log.write(msgspec.structs.replace(release, invoked=held_at))
+
+    def _holds(self) -> bool:
+        # The clock first: what was not lost after it was held at it.
+        moment = now()
+        if self._lock.lost:
+            return False
+        self._release = self._know(self._release, moment)
+        return True
+
+    async def keep(self, seconds: float) -> None:
+        until = now() + int(seconds * 1e9)
+        while self._holds():
+            if now() >= until:
+                return
+            await asyncio.sleep(STEP_S)
+
+    async def convert(self, action: str) -> None:
+        if not self._holds():
+            return
+        log = self._work.log
+        asked = self._work.begin(self._taken.key, action, grant=self._taken.number)
+        try:
+            if action == "upgrade":
+                grant = await self._lock.upgrade(timeout=0.5)
+                log.done(asked, grant.token)
+                self.upgraded = True
+            else:
+                await self._lock.downgrade()
+                log.done(asked)
+        except Timeout:
+            log.refused(asked)
+        except LockLost:
+            pass  # it may have been converted before it was lost
+        except CoterieError as error:
+            log.failed(asked, error)
+
+    async def let_go(self) -> None:
+        if not self._holds():
+            try:
+                await self._lock.release()
+            except CoterieError:
+                return  # the release stays unknown: nobody confirms it
+            return
+        try:
+            await self._lock.release()
+        except CoterieError:
+            return
+        self._work.log.done(self._release)
+
+
+def _carry(state: State, records: Sequence[Record]) -> State:
+    """Tokens go on rising; who shared the last era may be holding it still."""
+    held = cast(Held, state)
+    tokens = [cast(int, r.result) for r in records if r.outcome == "done" and r.result is not None]
+    last = max([held.token[0], *tokens])
+    return Held((last, last >= 0), True, (), False)

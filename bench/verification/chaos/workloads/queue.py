@@ -1,0 +1,165 @@
+"""A queue of each round: producers that put one or many, consumers that ack, give back, or forget.
+
+Judged by the fast checker of queues; an extra client empties the queue at the end of the round, so
+that what is lost is seen. Groups are in order; without a group the order is only counted, since a
+delivery that was given back uncounted was seen by nobody.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+from .....clients.errors import CoterieError, Empty
+from ...histories.history import Record, by_key
+from ...histories.models import ended, words
+from ...histories.picture import in_svg, in_text, picture_of
+from ...histories.queues import QueueVerdict, check_queue
+from ..log import now
+from . import Judged
+from .checking import FAILURES_MAX, outcomes
+
+if TYPE_CHECKING:
+    from ..client import Work
+
+VISIBILITY_S = 3.0
+MANY = 5
+WAIT_S = 1.0
+EMPTY_WAIT_S = 60.0
+COUNTED = (
+    "put", "unknown", "delivered", "redelivered", "acknowledged", "remaining", "out_of_order",
+)  # fmt: skip
+PRODUCERS = 4
+"""One task of so many puts."""
+
+
+class Queues:
+    """`Workload`."""
+
+    async def work(self, work: Work) -> None:
+        step = _put if work.task % PRODUCERS == 0 else _get
+        number = 0
+        while work.goes_on:
+            number += 1
+            await step(work, number)
+            await work.rest(0.03)
+
+    async def finish(self, work: Work) -> None:
+        """Take what is left, until nothing is ready, delayed or leased."""
+        queue, key = _queue(work), _key(work)
+        until = now() + int(EMPTY_WAIT_S * 1e9)
+        number = 0
+        while now() < until:
+            number += 1
+            stats = await queue.stats()
+            if not any(stats[state] for state in ("ready", "delayed", "leased")):
+                break
+            await _take(work, settle=True)
+        # What is still there then stays in the records: it is not lost, if somebody lists it.
+        asked = work.begin(key, "remaining")
+        dead = await queue.dead_letters(10_000)
+        waiting = await queue.peek(10_000)
+        work.log.done(asked, [message.body.decode() for message in [*dead, *waiting]])
+        await queue.delete()
+
+    def judge(self, records: Sequence[Record]) -> Judged:
+        judged = Judged(operations=len(records), counts=outcomes(records))
+        for key, own in by_key(records).items():
+            drained = any(r.action == "remaining" and r.outcome == "done" for r in own)
+            verdict = check_queue(own, order="groups", drained=drained)
+            judged.keys += 1
+            judged.undecided += not drained
+            sums = Counter(judged.messages)
+            sums.update({name: getattr(verdict, name) for name in COUNTED})
+            judged.messages = dict(sums)
+            judged.failures += _pictures(key, verdict)[:FAILURES_MAX]
+        return judged
+
+
+def make() -> Queues:
+    return Queues()
+
+
+def _key(work: Work) -> str:
+    return f"chaos/queue{work.orders.round}"
+
+
+def _queue(work: Work) -> Any:
+    client: Any = work.client
+    return client.queue(_key(work), visibility=VISIBILITY_S)
+
+
+async def _put(work: Work, number: int) -> None:
+    source, queue, key = work.source, _queue(work), _key(work)
+    group = work.process if source.random() < 0.5 else None
+    count = MANY if source.random() < 0.2 else 1
+    bodies = [f"{work.process}/{number}/{place}" for place in range(count)]
+    more = {} if group is None else {"group": group}
+    asked = [work.begin(key, "put", body=body, **more) for body in bodies]
+    try:
+        if count == 1:
+            ids = [await queue.put(bodies[0].encode(), timeout=5.0, **more)]
+        else:
+            ids = await queue.put_many([body.encode() for body in bodies], timeout=5.0, **more)
+    except CoterieError as error:
+        for record in asked:
+            work.log.failed(record, error)
+        return
+    for record, message_id in zip(asked, ids, strict=True):
+        work.log.done(record, message_id)
+
+
+async def _get(work: Work, number: int) -> None:
+    await _take(work, settle=False)
+
+
+async def _take(work: Work, *, settle: bool) -> None:
+    """Take a message and do something with it; `settle`: acknowledge it."""
+    source, key = work.source, _key(work)
+    asked = work.begin(key, "get")
+    try:
+        message = await _queue(work).get(timeout=WAIT_S)
+    except Empty:
+        work.log.done(asked)
+        return
+    except CoterieError as error:
+        work.log.failed(asked, error)
+        return
+    body, token = message.body.decode(), message.token
+    told = {"body": body, "id": message.id, "token": token, "deliveries": message.deliveries}
+    work.log.done(asked, told)
+    draw = source.random()
+    if settle or draw < 0.85:
+        if not settle and draw < 0.03:
+            await work.rest(VISIBILITY_S)
+        await _act(work, message.ack, "ack", body, token)
+    elif draw < 0.90:
+        await _act(work, message.nack, "nack", body, token)
+    elif draw < 0.95:
+        await _act(work, message.release, "release", body, token)
+    # else it is forgotten: another gets it when its time is over
+
+
+async def _act(work: Work, action: Any, name: str, body: str, token: int) -> None:
+    asked = work.begin(_key(work), name, body=body, token=token)
+    try:
+        await action()
+    except CoterieError as error:
+        work.log.failed(asked, error)
+    else:
+        work.log.done(asked, True)
+
+
+def _pictures(key: str, verdict: QueueVerdict) -> list[tuple[str, str, str]]:
+    found = []
+    for violation in verdict.violations:
+        title = f"{key}: {violation.kind}: {violation.text}"
+        drawn = picture_of(title, violation.records, _describe)
+        found.append((title, in_text(drawn), in_svg(drawn)))
+    return found
+
+
+def _describe(record: Record) -> str:
+    asked = " ".join(words(value) for value in record.arguments.values())
+    return f"{record.action} {asked}".rstrip() + ended(record)

@@ -1,0 +1,93 @@
+"""Feed the targets; stop at the first input that breaks the law, and say how to see it again."""
+
+from __future__ import annotations
+
+import random
+import resource
+import sys
+import time
+import traceback
+from collections import Counter
+from typing import Any, NoReturn
+
+import click
+
+from .targets import TARGETS, Target
+
+SHARES = {"frame": 10, "request": 4, "log": 4, "snapshot": 2}
+"""Of twenty inputs."""
+
+MEMORY_BYTES_MAX = 512 << 20
+TOLD_S = 30.0
+
+
+def inputs(name: str, seed: int) -> tuple[Target, random.Random]:
+    """A target, and the chance its inputs come from."""
+    source = random.Random(f"{seed}/{name}")
+    return TARGETS[name](source), source
+
+
+def feed(name: str, count: int, seed: int) -> Counter[str]:
+    """Feed a target with so many inputs; how many were refused and read. Exits 1 at what must not
+    happen."""
+    target, source = inputs(name, seed)
+    found: Counter[str] = Counter()
+    told = time.monotonic()
+    for number in range(count):
+        data = target.make(source)
+        try:
+            found[target(data, source)] += 1
+        except Exception:
+            traceback.print_exc()
+            again = f"python -m coterie.bench.fuzz --target {name} --seed {seed}"
+            click.echo(f"input {number}: {data[:200].hex()}…\nagain: {again} --inputs {number + 1}")
+            sys.exit(1)
+        if number % 1024 == 0 and time.monotonic() - told > TOLD_S:
+            told = time.monotonic()
+            click.echo(f"{name}: {number} inputs, {memory_bytes() >> 20} MiB", err=True)
+            if memory_bytes() > MEMORY_BYTES_MAX:
+                sys.exit(f"{name}: more memory than {MEMORY_BYTES_MAX >> 20} MiB")
+    return found
+
+
+def memory_bytes() -> int:
+    """The most this process ever had."""
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
+
+
+def drive(name: str, arguments: list[str]) -> NoReturn:
+    """Let atheris make the inputs."""
+    import atheris  # type: ignore[import-untyped]
+
+    target, source = inputs(name, 0)
+
+    def one(data: bytes) -> None:
+        if len(data) > 2:
+            target(data, source)
+
+    atheris.instrument_all()
+    atheris.Setup([sys.argv[0], *arguments], one)
+    atheris.Fuzz()
+    sys.exit(0)
+
+
+@click.command(context_settings={"ignore_unknown_options": True})
+@click.option("--inputs", "count", default=1_000_000, show_default=True, type=click.IntRange(1))
+@click.option("--seed", default=1, show_default=True, type=click.IntRange(0))
+@click.option("--target", type=click.Choice(list(TARGETS)), help="Only this one [all].")
+@click.option("--atheris", "driven", type=click.Choice(list(TARGETS)), help="Driven by atheris.")
+@click.argument("arguments", nargs=-1)
+def main(count: int, seed: int, target: str | None, driven: str | None, **rest: Any) -> None:
+    """Feed readers with damaged bytes; exit 1 at an exception that must not be."""
+    if driven:
+        drive(driven, list(rest["arguments"]))
+    shares = SHARES if target is None else {target: 1}
+    total, began = 0, time.monotonic()
+    for name, share in shares.items():
+        own = -(-count * share // sum(shares.values()))
+        found = feed(name, own, seed)
+        total += own
+        told = ", ".join(f"{number} {what}" for what, number in sorted(found.items()))
+        click.echo(f"{name:<9}{own:>9} inputs: {told}")
+    seconds = time.monotonic() - began
+    click.echo(f"{total} inputs in {seconds:.0f} s, at most {memory_bytes() >> 20} MiB: no crash")

@@ -1,0 +1,186 @@
+"""The command `simulate`: worlds by the thousand, or one to look at.
+
+The law: a world is made from its seed alone; how many processes share the seeds changes nothing
+but the time. A broken promise ends the run with exit 1 and the line that replays it.
+"""
+
+from __future__ import annotations
+
+import gc
+import multiprocessing
+import signal
+import sys
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
+
+import click
+from rich.console import Console
+from rich.progress import track
+
+from ....nodes.system import processor_s
+from .simulator import KINDS, Failed, Options, Summary, World
+
+GARBAGE = 50_000, 20, 100
+"""Worlds make much that lives long: looking for garbage less often is a fifth faster."""
+
+
+def _seeds(context: click.Context, parameter: click.Parameter, value: str | None) -> range | None:
+    if value is None:
+        return None
+    first, dots, last = value.partition("..")
+    if not dots or not first.isdecimal() or not last.isdecimal() or int(first) > int(last):
+        raise click.BadParameter("give the first and the last seed, as 1..2000")
+    return range(int(first), int(last) + 1)
+
+
+def _faults(context: click.Context, parameter: click.Parameter, value: str) -> str:
+    unknown = [kind for kind in value.split(",") if value and kind not in KINDS]
+    if unknown:
+        raise click.BadParameter(f"no such fault: {unknown[0]}; there are {', '.join(KINDS)}")
+    return value
+
+
+@click.command("simulate")
+@click.option("--seed", type=click.IntRange(0), help="Run one world and tell what happened.")
+@click.option("--seeds", callback=_seeds, metavar="A..B", help="Run a world for each of these.")
+@click.option("--seconds", type=click.FloatRange(0.5), default=10.0, help="Simulated, with faults.")
+@click.option("--nodes", type=click.IntRange(1, 9), default=3, help="Nodes of the cluster.")
+@click.option("--groups", type=click.IntRange(0, 16), default=0, help="0: the seed chooses.")
+@click.option("--faults", callback=_faults, default="", help="Only these: crash,cut,… and often.")
+@click.option("--processes", type=click.IntRange(1), default=1, help="Share the seeds among these.")
+@click.option("--trace", is_flag=True, help="Print every event of the one world.")
+def command(
+    seed: int | None,
+    seeds: range | None,
+    seconds: float,
+    nodes: int,
+    groups: int,
+    faults: str,
+    processes: int,
+    trace: bool,
+) -> None:
+    """Run seeded worlds of crashes, pauses, lying disks and cut networks.
+
+    The same code that serves runs in simulated time, and after every event it is checked that
+    nothing happened that must never happen. Then the faults stop, and all must come right. One
+    seed gives one run.
+    """
+    if (seed is None) == (seeds is None):
+        raise click.UsageError("give --seed N or --seeds A..B")
+    if trace and seed is None:
+        raise click.UsageError("--trace goes with --seed")
+    options = Options(seconds, nodes, groups, faults)
+    gc.set_threshold(*GARBAGE)
+    if seed is not None:
+        _tell_one(seed, options, trace)
+    elif seeds is not None:
+        _tell_many(seeds, options, processes)
+
+
+class Totals:
+    """The sums over worlds that kept every promise."""
+
+    def __init__(self) -> None:
+        self.worlds = self.events = self.elections = self.entries = 0
+        self.operations = self.frames = self.torn = self.noticed = 0
+        self.simulated_s = self.processor_s = self.settled_s = self.settled_max_s = 0.0
+        self.faults: Counter[str] = Counter()
+        self.network: Counter[str] = Counter()
+        self.counts: Counter[str] = Counter()
+
+    def add(self, summary: Summary, processor: float) -> None:
+        self.worlds += 1
+        self.events += summary.events
+        self.elections += summary.elections
+        self.entries += summary.entries
+        self.operations += summary.operations
+        self.frames += summary.frames
+        self.torn += summary.torn
+        self.noticed += summary.noticed
+        self.simulated_s += summary.simulated_s
+        self.processor_s += processor
+        self.settled_s += summary.settled_s
+        self.settled_max_s = max(self.settled_max_s, summary.settled_s)
+        self.faults.update(summary.faults)
+        self.network.update(summary.network)
+        self.counts.update(summary.counts)
+
+    def tell(self) -> str:
+        """In words, without the first."""
+        rate = self.events / max(self.processor_s, 1e-9)
+        return "\n".join(
+            (
+                f"{self.simulated_s / 3600:.2f} simulated hours, {self.events:,} events,"
+                f" {rate:,.0f} events/s per core",
+                f"{self.elections:,} elections, {self.entries:,} entries,"
+                f" {self.operations:,} operations, {self.frames:,} frames",
+                f"came right within {self.settled_s / max(1, self.worlds):.2f} s on average,"
+                f" {self.settled_max_s:.2f} s at most",
+                f"snapshots and states: {_told(self.counts)}",
+                f"frames: {_told(self.network)}",
+                f"faults: {_told(dict(self.faults.most_common()))}; {self.torn:,} writes torn,"
+                f" {self.noticed:,} damages noticed",
+            )
+        )
+
+
+def _told(counts: Mapping[str, int]) -> str:
+    return ", ".join(f"{count:,} {name}" for name, count in counts.items()) or "none"
+
+
+def _tell_one(seed: int, options: Options, trace: bool) -> None:
+    totals, began = Totals(), processor_s()
+    try:
+        world = World(seed, options, click.echo if trace else None)
+        totals.add(world.run(), processor_s() - began)
+    except Failed as failed:
+        click.echo(str(failed), err=True)
+        sys.exit(1)
+    click.echo(f"{world.describe()}\nseed {seed}: every promise kept\n{totals.tell()}")
+
+
+def _tell_many(seeds: range, options: Options, processes: int) -> None:
+    totals, began = Totals(), time.monotonic()
+    console = Console(stderr=True)
+    outcomes: Iterable[tuple[Summary, float] | str] = _outcomes(seeds, options, processes)
+    if console.is_terminal:
+        outcomes = track(outcomes, "worlds", total=len(seeds), console=console, transient=True)
+    for outcome in outcomes:
+        if isinstance(outcome, str):
+            click.echo(outcome, err=True)
+            sys.exit(1)
+        totals.add(*outcome)
+    click.echo(
+        f"{totals.worlds} worlds (seeds {seeds[0]}..{seeds[-1]}, {options}), every promise kept,"
+        f" in {time.monotonic() - began:.0f} s with {processes} processes"
+    )
+    click.echo(totals.tell())
+
+
+def _outcomes(
+    seeds: range, options: Options, processes: int
+) -> Iterator[tuple[Summary, float] | str]:
+    run = partial(_run, options)
+    if processes == 1:
+        yield from map(run, seeds)
+        return
+    # Ctrl-C reaches the whole group: the workers leave it to this process to end them.
+    context = multiprocessing.get_context("spawn")
+    with context.Pool(processes, _begin_worker) as pool:
+        yield from pool.imap_unordered(run, seeds, chunksize=4)
+
+
+def _begin_worker() -> None:
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    gc.set_threshold(*GARBAGE)
+
+
+def _run(options: Options, seed: int) -> tuple[Summary, float] | str:
+    began = processor_s()
+    try:
+        summary = World(seed, options).run()
+    except Failed as failed:
+        return str(failed)
+    return summary, processor_s() - began

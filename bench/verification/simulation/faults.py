@@ -1,0 +1,91 @@
+"""What goes wrong in a world, and when.
+
+The law: every fault ends by itself or by `heal`. Each kind is a function in `crashes.py`,
+`cuts.py` or `disks.py`, whose dictionaries say how often it comes beside the others.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, TypeAlias
+
+if TYPE_CHECKING:
+    from .node import SimulatedNode
+    from .simulator import World
+
+Fault: TypeAlias = "Callable[[Faults, SimulatedNode], None]"
+Kinds: TypeAlias = Mapping[str, tuple[Fault, float]]
+"""By name: what to do to a world, given a node as victim, and the weight in the draw."""
+
+
+class Faults:
+    """Draws one fault after another until `heal`. `counts`: how many of each kind there were."""
+
+    def __init__(self, world: World, kinds: Kinds) -> None:
+        self.world = world
+        self.random = random.Random(f"{world.seed}/faults")
+        self.counts: dict[str, int] = {}
+        self.mean_s = self.random.choice((0.25, 0.5, 1.0, 2.0))
+        self.healed = False
+        self._kinds = kinds
+        # Not every world has every fault: what is rare beside crashes is not rare alone.
+        self.weights = {
+            kind: weight if self.random.random() < 0.5 else 0.0
+            for kind, (_, weight) in kinds.items()
+        }
+        asked = world.options.faults
+        if asked:
+            self.mean_s = 0.25
+            self.weights = {kind: 1.0 * (kind in asked.split(",")) for kind in kinds}
+        if not any(self.weights.values()):
+            self.weights["crash"] = 1.0
+
+    def start(self) -> None:
+        self._next()
+
+    def heal(self) -> None:
+        """Faults stop, and all that is broken is whole again."""
+        self.healed = True
+        self.world.network.heal()
+        self.world.repair.heal()
+
+    def _next(self) -> None:
+        world = self.world
+        world.at(world.awake_s + self.random.expovariate(1 / self.mean_s), self._strike)
+
+    def _strike(self) -> None:
+        if self.healed:
+            return
+        if not self.world.asleep:
+            kind = self.random.choices(list(self.weights), list(self.weights.values()))[0]
+            self._kinds[kind][0](self, self._victim())
+        self._next()
+
+    def _victim(self) -> SimulatedNode:
+        """A leader, every other time, if there is one."""
+        nodes = list(self.world.nodes.values())
+        leaders = [node for node in nodes if node.leads()]
+        return self.random.choice(leaders if leaders and self.random.random() < 0.5 else nodes)
+
+    # What the kinds use
+
+    def count(self, kind: str, text: str = "") -> None:
+        """A fault of this kind strikes."""
+        self.counts[kind] = self.counts.get(kind, 0) + 1
+        self.world.note("fault", kind, text)
+
+    def other(self, node: SimulatedNode) -> str:
+        """Another node, or a client."""
+        others = [name for name in self.world.nodes if name != node.name]
+        others += self.world.client_names()
+        return self.random.choice(others)
+
+    def later(self, after_s: float, action: Callable[[], None]) -> None:
+        """Do something in a while, unless the faults have stopped by then."""
+
+        def act() -> None:
+            if not self.healed:
+                action()
+
+        self.world.at(self.world.now + after_s, act)

@@ -1,0 +1,72 @@
+"""Simulated programs that take locks, one after the other, and now and then give up waiting.
+
+The law: who was granted a lock counts on it until it releases it or its session may be over.
+"""
+
+from __future__ import annotations
+
+import random
+from typing import TYPE_CHECKING
+
+from ....clients.core.core import Call
+from ....protocols.lock.messages import Acquire, Granted, Release
+from .checkers import Belief, LockJudge
+from .programs import Program
+
+if TYPE_CHECKING:
+    from .simulator import World
+
+NAMES = ("a", "b", "c")
+LONG_S = 3.0
+"""Some locks are held about as long as a session lives without contact."""
+
+
+class Locking(Program):
+    plugin = "lock"
+    judged_by = LockJudge
+
+    @classmethod
+    def draw(cls, world: World, source: random.Random) -> int:
+        return source.choice((1, 1, 2, 0))
+
+    def begin(self) -> None:
+        """Acquire, hold, release; now and then give up waiting."""
+        if self.client.finishing:
+            self.client.ended()
+            return
+        draw = self.random.random
+        wait = draw() < 0.8
+        operation = Acquire(self.random.choice(NAMES), shared=draw() < 0.3, wait=wait)
+        deadline = self.client.now() + draw() * 2.0 if wait and draw() < 0.4 else None
+        call = self.client.submit("lock", operation, self._acquired, waits=wait, deadline=deadline)
+        if draw() < 0.1:
+            self.client.later(self._give_up, call)
+
+    def _give_up(self, call: Call) -> None:
+        """The program no longer wants what it asked for (its task was cancelled)."""
+        if not call.completed:
+            call.future = None
+            self.client.core.cancel(call, self.client.now())
+            self.client.later(self.begin)
+
+    def _acquired(self, call: Call) -> None:
+        result, session = call.result, call.session
+        if type(result) is not Granted or session is None or not self.client.counts_on(session):
+            self.client.later(self.begin)
+            return
+        operation = call.operation
+        assert isinstance(operation, Acquire)
+        belief = Belief(self.client, operation.name, operation.shared, result.token, session)
+        self.judge.granted(belief)
+        if self.random.random() < 0.15:
+            self.client.after(self.random.random() * LONG_S, self._release, call, belief)
+        else:
+            self.client.later(self._release, call, belief)
+
+    def _release(self, call: Call, belief: Belief) -> None:
+        belief.ended = True
+        operation = Release(belief.name, call.result.grant)
+        self.client.submit("lock", operation, self._released, waits=True, session=call.session)
+
+    def _released(self, call: Call) -> None:
+        self.client.later(self.begin)

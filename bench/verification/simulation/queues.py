@@ -1,0 +1,322 @@
+"""Simulated users of queues: who puts, who takes, who dies with a message in hand; and the judge.
+
+The law: every body is put under one name only, so each message can be followed (T1). What clients
+saw is judged by the checker of histories (`histories/queues.py`), the same that judges runs
+of real processes. After the faults have stopped everything that is there is delivered and done
+with (T13), but for the dead letters.
+"""
+
+from __future__ import annotations
+
+import random
+from typing import TYPE_CHECKING, Any
+
+from ....clients.queues.core.plugin import Queues
+from ....clients.queues.core.records import Ending, Errand, Hand, Held, Putting, Settling, Tap
+from ....protocols.errors import Code
+from ....protocols.placement.ring import partition_of
+from ....protocols.plugin import Failure
+from ....protocols.queue.messages import (
+    ACK,
+    NACK,
+    REJECTED,
+    RELEASE,
+    QueueSettings,
+    Row,
+    Settlement,
+)
+from ....protocols.queue.queue import Queue
+from ..histories.history import Outcome, Record, Value
+from ..histories.queues import check_queue
+from .counting import may_have_happened
+from .programs import Program
+from .shadow import Violation
+
+if TYPE_CHECKING:
+    from ....nodes.engine.engine import Engine
+    from .clients import SimulatedClient
+    from .simulator import World
+
+NAMES = ("jobs", "mail", "logs")
+VERBS = {ACK: "ack", NACK: "nack", RELEASE: "release", REJECTED: "reject"}
+LEAST = 3
+"""Every so many-th world has queues."""
+
+
+class Note:
+    """An operation that is under way; it becomes a `Record`."""
+
+    def __init__(self, process: str, action: str, invoked: int, **arguments: Value) -> None:
+        self.process = process
+        self.action = action
+        self.invoked = invoked
+        self.arguments = arguments
+        self.returned: int | None = None
+        self.outcome: Outcome = "unknown"
+        self.result: Value = None
+
+    def end(self, returned: int, outcome: Outcome, result: Value | None = None) -> None:
+        self.returned, self.outcome, self.result = returned, outcome, result
+
+    def record(self, number: int, queue: str) -> Record:
+        return Record(
+            process=self.process, number=number, key=queue, action=self.action,
+            arguments=self.arguments, invoked=self.invoked, returned=self.returned,
+            outcome=self.outcome, result=self.result,
+        )  # fmt: skip
+
+
+class QueueWorld:
+    """The queues of a world, none in most; what was seen of them, and the judge of that."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        source = random.Random(f"{world.seed}/queues")
+        self.names: tuple[str, ...] = ()
+        if world.drawn.groups > 1 and source.randrange(LEAST) == 0:
+            self.names = NAMES[: source.randint(1, len(NAMES))]
+        self.wishes = {
+            name: QueueSettings(
+                visibility_us=source.choice((1_000_000, 3_000_000)),
+                max_deliveries=source.choice((2, 20)),
+            )
+            for name in self.names
+        }
+        self.notes: dict[str, list[Note]] = {name: [] for name in self.names}
+        self.counts = dict.fromkeys(("put", "delivered", "redelivered", "acknowledged"), 0)
+        self.users: list[QueueUser] = []
+        self._bodies = 0
+
+    @property
+    def now_us(self) -> int:
+        return round(self.world.now * 1e6)
+
+    def body(self) -> str:
+        self._bodies += 1
+        return f"m{self._bodies}"
+
+    def note(self, queue: str, process: str, action: str, **arguments: Value) -> Note:
+        note = Note(process, action, self.now_us, **arguments)
+        self.notes[queue].append(note)
+        return note
+
+    def left(self) -> list[str]:
+        """The queues in which anything is left but dead letters."""
+        return [name for name in self.names if not self._is_drained(name)]
+
+    def coming(self) -> bool:
+        """Whether more may come: who takes must not leave before the last put has (seed 4503)."""
+        return any(user.putting and not user.client.crashed for user in self.users)
+
+    def undone(self) -> str:
+        """What keeps the world from its end; "" when nothing does."""
+        left = self.left()
+        return f"queues are not drained: {', '.join(left)}" if left else ""
+
+    def _is_drained(self, name: str) -> bool:
+        """By what was committed: nodes that have just come back know little of it (seed 6979)."""
+        group = self._group(name)
+        committed = len(self.world.invariants.committed.get(group, ()))
+        up_to_date = [
+            engine
+            for engine in self._engines()
+            if group in engine.replicas and engine.replicas[group].applied >= committed
+        ]
+        found = [queue for engine in up_to_date if (queue := self._queue(engine, name))]
+        return bool(up_to_date) and all(queue.drained() for queue in found)
+
+    def _group(self, name: str) -> int:
+        return partition_of(name, self.world.drawn.groups - 1)
+
+    def _engines(self) -> list[Engine]:
+        return [node.engine for node in self.world.nodes.values() if node.engine is not None]
+
+    def _queue(self, engine: Engine, name: str) -> Queue | None:
+        replica = engine.replicas.get(self._group(name))
+        table: Any = replica.machines["queue"] if replica is not None else None
+        return table.queues.get(name) if table is not None else None
+
+    def judge(self) -> None:
+        """The run is over. Raises `Violation`."""
+        for name in self.names:
+            dead: list[Any] = []
+            for engine in self._engines():
+                queue = self._queue(engine, name)
+                if queue is not None:
+                    dead = [held.row.body.decode() for held in queue.dead.values()]
+            end = self.note(name, "the end", "remaining")
+            end.end(self.now_us, "done", dead)
+            records = [note.record(number, name) for number, note in enumerate(self.notes[name])]
+            verdict = check_queue(records)
+            for violation in verdict.violations:
+                raise Violation(f"{name}: {violation.kind}: {violation.text}")
+            for count in self.counts:
+                self.counts[count] += getattr(verdict, count)
+
+
+class QueueUser(Program):
+    """All that one client does with queues: several chains of steps over one core."""
+
+    plugin = "queue"
+
+    def __init__(self, client: SimulatedClient, source: random.Random, judgement: Any) -> None:
+        super().__init__(client, source, judgement)
+        self.world = client.world.queues
+        self.queues = Queues(client.core)
+        client.core.attend(self.queues)
+        self.world.users.append(self)
+        self.putting = 0
+        self._tap: Tap | None = None
+
+    @classmethod
+    def draw(cls, world: World, source: random.Random) -> int:
+        return 1 if world.queues.names else 0
+
+    def begin(self) -> None:
+        """At least one of a client's chains takes messages, so that all are taken in the end."""
+        kinds = [self._put, self._get, self._iterate]
+        more = [self.random.choice(kinds) for _ in range(self.random.randint(1, 3))]
+        self.client.running += len(more)
+        for chain in (self._get, *more):
+            self.client.later(chain)
+
+    def _submit(self, errand: Errand, future: Any) -> None:
+        errand.future = future
+        self.queues.submit(errand, self.client.now())
+
+    def _name(self) -> str:
+        return self.random.choice(self.world.names)
+
+    # --- putting --------------------------------------------------------------------------------
+
+    def _put(self) -> None:
+        if self.client.finishing:
+            self.client.ended()
+            return
+        name, world = self._name(), self.world
+        rows, notes = [], []
+        for _ in range(self.random.choice((1, 1, 3))):
+            row = self._row()
+            more: dict[str, Value] = {"group": row.group} if row.group else {}
+            if row.delay_us:
+                more["delay"] = row.delay_us
+            if row.priority:
+                more["priority"] = row.priority
+            body = row.body.decode()
+            notes.append(world.note(name, self.client.name, "put", body=body, **more))
+            rows.append(row)
+        errand = Putting(
+            key=name, wish=world.wishes[name], rows=tuple(rows), whole=len(rows) > 1,
+            waits=self.random.random() < 0.7,
+        )  # fmt: skip
+        self.putting += 1
+        self._submit(errand, lambda call: self._has_put(call.result, notes))
+
+    def _row(self) -> Row:
+        draw = self.random.random
+        return Row(
+            self.world.body().encode(),
+            delay_us=round(draw() * 2e6) if draw() < 0.1 else 0,
+            priority=self.random.randint(-1, 1) if draw() < 0.2 else 0,
+            dedup_id=f"d{self.world._bodies}" if draw() < 0.2 else "",
+            group=f"{self.client.name}/{self.random.randint(1, 2)}" if draw() < 0.4 else "",
+        )
+
+    def _has_put(self, result: Any, notes: list[Note]) -> None:
+        self.putting -= 1
+        now_us = self.world.now_us
+        for place, note in enumerate(notes):
+            if type(result) is tuple:
+                note.end(now_us, "done", str(result[place]))
+            elif not may_have_happened(result):
+                note.end(now_us, "refused")
+        self.client.later(self._put)
+
+    # --- taking ---------------------------------------------------------------------------------
+
+    def _get(self) -> None:
+        """Take some, work on each, say how it went; till all is done, when the world ends."""
+        client, name = self.client, self._name()
+        if client.finishing:
+            # Who waited at empty queues as well would not come to the end of a long one in time.
+            left = self.world.left()
+            if not left:
+                if self.world.coming():
+                    client.later(self._get)
+                else:
+                    client.ended()
+                return
+            name = self.random.choice(left)
+        hand = Hand(
+            key=name, wish=self.world.wishes[name], most=self.random.choice((1, 1, 4)),
+            deadline=client.now() + self.random.random() * 2.0, waits=True,
+        )  # fmt: skip
+        self._submit(hand, lambda call: self._has_got(name, call.result, self._get))
+
+    def _iterate(self) -> None:
+        """Take one after the other, with more fetched ahead; now and then leave the loop."""
+        client = self.client
+        if self._tap is None:
+            if client.finishing:
+                client.ended()
+                return
+            name = self._name()
+            self._tap = Tap(name, self.world.wishes[name], extends=self.random.random() < 0.3)
+        tap = self._tap
+        if client.finishing or self.random.random() < 0.1:
+            self._tap = None
+            self._submit(Ending(key=tap.name, tap=tap), lambda call: client.later(self._iterate))
+            return
+        hand = Hand(
+            key=tap.name, wish=tap.wish, tap=tap,
+            deadline=client.now() + self.random.random() * 2.0, waits=True,
+        )  # fmt: skip
+        self._submit(hand, lambda call: self._has_got(tap.name, call.result, self._iterate))
+
+    def _has_got(self, name: str, result: Any, go_on: Any) -> None:
+        if isinstance(result, list):
+            for held in result:
+                told = held.delivery
+                note = self.world.note(name, self.client.name, "get")
+                found: dict[str, Value] = {
+                    "body": told.body.decode(), "id": str(told.id), "token": told.token,
+                    "deliveries": told.deliveries,
+                }  # fmt: skip
+                note.end(self.world.now_us, "done", found)
+                self._work(name, held)
+        self.client.later(go_on)
+
+    def _work(self, name: str, held: Held) -> None:
+        """A while later, most often, it says how it went."""
+        draw = self.random.random()
+        if self.client.finishing or draw < 0.7:
+            verb = ACK
+        elif draw < 0.95:
+            verb = self.random.choice((NACK, RELEASE, REJECTED))
+        else:
+            self.client.after(5.0, self._settle, name, held, ACK)  # too late, mostly
+            return
+        self.client.later(self._settle, name, held, verb)
+
+    def _settle(self, name: str, held: Held, verb: int) -> None:
+        told = held.delivery
+        delay_us = round(self.random.random() * 1e6) if verb == NACK else 0
+        note = self.world.note(
+            name, self.client.name, VERBS[verb], body=told.body.decode(), token=told.token
+        )
+        row = Settlement(told.id, told.token, verb, delay_us)
+        settling = Settling(key=name, row=row, held=held)
+
+        def done(call: Any) -> None:
+            result = call.result
+            if result is None:
+                note.end(self.world.now_us, "done", True)
+                return
+            if not may_have_happened(result):
+                note.end(self.world.now_us, "refused")
+            if not (isinstance(result, Failure) and result.code is Code.STALE_LEASE):
+                # Nobody knows, or nobody answered: it is ours still, and may be kept leased.
+                self.client.later(self._settle, name, held, verb)
+
+        if not self.client.core.closing:
+            self._submit(settling, done)

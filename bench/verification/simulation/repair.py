@@ -1,0 +1,114 @@
+"""What a supervisor and an operator do with nodes that stopped: what the error's text says.
+
+The law: a node whose process ended is started again. One that refuses its disk (`CorruptLog`) gets
+an empty one, and may do so only if something was done to that disk: the world never loses more
+than one at a time (`Membership.whole`). A full disk is cleared, then its node is restarted.
+"""
+
+from __future__ import annotations
+
+import random
+from typing import TYPE_CHECKING
+
+from ....nodes.storage.disk import DiskFull
+from ....nodes.storage.wal import CorruptLog
+from .shadow import Violation
+from .storage import LogGone
+
+if TYPE_CHECKING:
+    from .node import SimulatedNode
+    from .simulator import World
+
+FULL_MAX_S = 3.0
+"""After so long, at the latest, a full disk is noticed by its operator."""
+
+
+class Repair:
+    """`noticed` counts the damages that a node noticed by itself."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.random = random.Random(f"{world.seed}/repair")
+        self.noticed = 0
+
+    def down_s(self) -> float:
+        return self.random.choice((0.02, 0.2, 1.0)) * (0.5 + self.random.random())
+
+    def restart(self, node: SimulatedNode, after_s: float | None = None) -> None:
+        """Start the node, which is down, in a while; unless it was started by then."""
+        life, seconds = node.life, self.down_s() if after_s is None else after_s
+
+        def start() -> None:
+            if node.life != life or node.up or self.world.nodes.get(node.name) is not node:
+                return
+            if self.world.asleep:
+                self.world.at(self.world.awake_s, start)
+                return
+            node.start()
+
+        self.world.at(self.world.now + seconds, start)
+
+    def refused(self, node: SimulatedNode, error: Exception) -> None:
+        """The node did not start."""
+        if isinstance(error, CorruptLog | LogGone):
+            self._replace(node, error)
+        elif isinstance(error, DiskFull):
+            self._clear(node)
+        self.restart(node)
+
+    def _replace(self, node: SimulatedNode, error: Exception) -> None:
+        """Its data directory is moved away, and it starts with an empty one. A node whose log is
+        gone does so by itself, and remembers its cluster."""
+        disks = node.storage.disks
+        if not any(disk.damaged for disk in disks):
+            raise Violation(f"{node.name} refuses a disk that nothing was done to: {error}")
+        self.noticed += 1
+        cluster = node.storage.disk.cluster
+        node.wipe()
+        if isinstance(error, LogGone):
+            node.storage.disk.cluster = cluster
+
+    def fell(self, node: SimulatedNode, error: Exception) -> None:
+        """The process ended since its disk failed, or gave back what was never written."""
+        if isinstance(error, CorruptLog):
+            if not node.storage.suspect:
+                raise Violation(f"{node.name} read what was never written: {error}")
+        elif isinstance(error, DiskFull):
+            self._clear(node)
+        self.restart(node)
+
+    def full(self, node: SimulatedNode) -> None:
+        """The node goes on as long as it can; then somebody makes room, and restarts it."""
+        life = node.life
+
+        def make_room() -> None:
+            self._clear(node)
+            if node.life == life and node.up:
+                node.leave()
+
+        self.world.at(self.world.now + self.random.random() * FULL_MAX_S, make_room)
+
+    def left(self, node: SimulatedNode) -> None:
+        """It stopped in good order."""
+        self.restart(node)
+
+    def _clear(self, node: SimulatedNode) -> None:
+        """There is room again, and nothing fails."""
+        for disk in node.storage.disks:
+            disk.heal()
+
+    def heal(self) -> None:
+        """All that is broken becomes whole; what is damaged unseen is read once more."""
+        for node in list(self.world.nodes.values()):
+            storage = node.storage
+            storage.slow_until_s = 0.0
+            self._clear(node)
+            node.fail_in = ""
+            node.clock.heal(self.world.now)
+            node.resume()
+            if node.up and (storage.suspect or node.disk_full is not None):
+                node.crash()
+            if node.up:
+                node.run_at(node.clock.rate)
+            else:
+                node.start()

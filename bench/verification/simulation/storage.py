@@ -1,0 +1,249 @@
+"""What a simulated node has on disk: its log with the log's writer, its snapshots, its other jobs.
+
+The law: the same code opens, writes and reads as in a node. What `LogWriter` and `DiskThread` do
+with threads is done here in events of the world: whatever queued up while a batch was being synced
+is the next one, and a call that fails ends the node then and there.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import random
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from ....nodes.storage.disk import DiskError, DiskFull, disk_error
+from ....nodes.storage.log import Log
+from ....nodes.storage.log_writer import TOLD_S
+from ....nodes.storage.snapshots import SnapshotStore
+from ....protocols.records import Entry, GroupId, GroupState, Record
+from .disk import SimulatedDisk
+
+if TYPE_CHECKING:
+    from .node import SimulatedNode
+
+FIRST_SEGMENT_BYTES = 8 * 1024
+
+
+class ForgetfulLog(Log):
+    """Gives no entry that the snapshot replaced, as if its segments had been removed at once:
+    peers that lag must be sent the snapshot."""
+
+    def read(self, group: GroupId, first: int, bytes_max: int) -> list[Entry]:
+        snapshot = self.snapshot(group)
+        if snapshot is not None and first <= snapshot.index:
+            return []
+        return super().read(group, first, bytes_max)
+
+
+class LogGone(Exception):
+    """There is a cluster id and no log: a node goes on under a new incarnation by itself."""
+
+
+class Storage:
+    """The disks of one node; `log` and `snapshots` while its process runs. `in_flight` are the
+    records being written: after a crash they may be there, as a whole, or not."""
+
+    def __init__(self, node: SimulatedNode) -> None:
+        self.node = node
+        self.world = node.world
+        self.random = node.random
+        name, seed = node.name, node.world.seed
+        self.disk = SimulatedDisk(
+            random.Random(f"{seed}/disk/{name}"), self.random.getrandbits(62) + 1
+        )
+        self.snapshot_disk = SimulatedDisk(random.Random(f"{seed}/snapshots/{name}"), 0)
+        self.sync_s = self.world.drawn.sync_s
+        self.slow_until_s = 0.0
+        self.in_flight: list[Record] = []
+        self._empty = True
+        """The disks were never used, or replaced since."""
+        self.log: Log | None = None
+        self.snapshots: SnapshotStore | None = None
+        self._clear()
+
+    def _clear(self) -> None:
+        self._writes: list[tuple[int, Sequence[Record]]] = []
+        self._writing = False
+        self._jobs: deque[tuple[Callable[[], Any], Callable[[Any], None]]] = deque()
+        self._told: tuple[int, float] = (0, 0.0)
+        self._full = False
+
+    @property
+    def disks(self) -> tuple[SimulatedDisk, SimulatedDisk]:
+        return self.disk, self.snapshot_disk
+
+    @property
+    def suspect(self) -> bool:
+        """Something is, or is about to be, wrong with a disk of it, and was not noticed yet."""
+        return any(disk.suspect for disk in self.disks)
+
+    def found_whole(self) -> None:
+        """Everything that counts was read: if something was damaged, it counts no more."""
+        for disk in self.disks:
+            disk.found_whole()
+
+    def replace(self) -> None:
+        """Empty disks, and so a new incarnation."""
+        self.disk = SimulatedDisk(
+            random.Random(self.random.getrandbits(62)), self.random.getrandbits(62) + 1
+        )
+        self.snapshot_disk = SimulatedDisk(random.Random(self.random.getrandbits(62)), 0)
+        self.in_flight = []
+        self._empty = True
+
+    def open(self) -> Mapping[GroupId, GroupState]:
+        """What `open_storage` does. Raises what it raises."""
+        self._clear()
+        try:
+            log = (ForgetfulLog if self.world.drawn.forgetful else Log)(
+                self.disk,
+                node=self.node.name,
+                incarnation=self.disk.incarnation,
+                segment_bytes=self.world.drawn.segment_bytes,
+                first_segment_bytes=FIRST_SEGMENT_BYTES,
+            )
+            recovered = log.open()
+            if log.fresh and self.disk.cluster and not self._empty:
+                raise LogGone
+            snapshots = SnapshotStore(self.snapshot_disk)
+            named = {g: state.snapshot for g, state in recovered.items() if state.snapshot}
+            try:
+                snapshots.clean(named)
+            except OSError as error:
+                raise disk_error("opening the snapshots", error) from error
+        finally:
+            self._settle()
+        self._empty = False
+        self.log, self.snapshots = log, snapshots
+        return recovered
+
+    def close(self) -> None:
+        """The process ends in good order: nothing is being written."""
+        assert self.log is not None
+        self.log.close()
+        self.stop()
+
+    def stop(self) -> None:
+        """The process is over; what its disks have done is settled."""
+        self._settle()
+        self._forget()
+
+    def lose_power(self) -> None:
+        """Memory is gone, and what of the last write reached the disk is drawn."""
+        self._prepare_in_part()
+        self._forget()
+        for disk in self.disks:
+            self.world.torn += disk.crash()
+
+    def kill(self) -> None:
+        """Only the process ends: the next one reads what this one wrote, synced or not."""
+        self._prepare_in_part()
+        self._forget()
+        for disk in self.disks:
+            disk.kill()
+
+    def _prepare_in_part(self) -> None:
+        """Now and then the end comes while the next segment is being made."""
+        if self.log is not None and self.log.wants_segment and self.random.random() < 0.5:
+            with contextlib.suppress(DiskError):  # it ends anyway
+                self.log.prepare()
+
+    def _forget(self) -> None:
+        self.log = self.snapshots = None
+        self._clear()
+
+    def _settle(self) -> None:
+        for disk in self.disks:
+            disk.settle()
+
+    # The log's writer
+
+    @property
+    def idle(self) -> bool:
+        """Everything submitted is on disk."""
+        return not self._writing
+
+    def submit(self, write_number: int, records: Sequence[Record]) -> None:
+        """Raises `DiskError`."""
+        self._writes.append((write_number, records))
+        if not self._writing:
+            self._write()
+
+    def _write(self) -> None:
+        assert self.log is not None
+        writes, self._writes = self._writes, []
+        self._writing = True
+        records = self.in_flight = [record for write in writes for record in write[1]]
+        self.log.write(self.log.encode(records))
+        draw = self.random.random()
+        seconds = self.sync_s * (0.5 + draw)
+        if draw < 0.01 or self.world.now < self.slow_until_s:
+            seconds += self.random.random() * 0.5
+        self.world.at(self.world.now + seconds, self._written, self.node.life, writes[-1][0])
+
+    def _written(self, life: int, number: int) -> None:
+        if life != self.node.life or self.log is None:
+            return
+        self.disk.settle()
+        self.world.invariants.durable(self.node, self.in_flight)
+        self.in_flight = []
+        self._writing = False
+        self.node.durable(number)
+        try:
+            self._tend()
+            if self._writes:
+                self._write()
+        except DiskError as error:
+            self.node.fell(error)
+
+    def _tend(self) -> None:
+        """What `LogWriter` does in its other thread: make the next segment, remove the oldest."""
+        assert self.log is not None
+        wants = self.log.wants_segment
+        if not wants:
+            self._full = False
+        elif not self._full:
+            try:
+                self.log.prepare()
+            except DiskFull as error:
+                self._full = True
+                self.node.on_full(error)
+            self.disk.settle()
+        oldest, now = self.log.oldest, self.world.now
+        if oldest != self._told[0] or now >= self._told[1] + TOLD_S:
+            groups = self.log.pinning()
+            if groups:
+                self._told = oldest, now
+                self.node.on_long(groups)
+        if self.log.release():
+            self.disk.settle()
+            self.log.remove_released()
+            self.disk.settle()
+
+    # The disk's other work
+
+    def execute(self, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
+        self._jobs.append((job, done))
+        if len(self._jobs) == 1:
+            self._begin_job()
+
+    def _begin_job(self) -> None:
+        """The first job is begun now, and its caller hears of it when it has taken its time."""
+        result = self._jobs[0][0]()
+        seconds = self.sync_s * self.random.random()
+        if self.world.now < self.slow_until_s:
+            seconds += self.random.random() * 0.5
+        self.world.at(self.world.now + seconds, self._end_job, self.node.life, result)
+
+    def _end_job(self, life: int, result: Any) -> None:
+        if life != self.node.life:
+            return
+        self.snapshot_disk.settle()
+        self._jobs[0][1](result)
+        if life != self.node.life:
+            return  # what it told has ended the node
+        self._jobs.popleft()
+        if self._jobs:
+            self._begin_job()

@@ -1,0 +1,1 @@
+"""Caches, near caches and memoization."""

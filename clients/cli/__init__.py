@@ -1,0 +1,1 @@
+"""The `lock`, `locks`, `queue` and `cache` commands."""

@@ -1,0 +1,1 @@
+"""The sans-I/O client core: requests, retries, sessions and routing."""

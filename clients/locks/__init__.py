@@ -1,0 +1,1 @@
+"""Locks, transactions and the other coordination primitives."""

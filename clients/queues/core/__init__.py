@@ -1,0 +1,1 @@
+"""The sans-I/O client-side plugin for queues."""

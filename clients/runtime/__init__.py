@@ -1,0 +1,1 @@
+"""Runs the client core on sockets, an event loop and threads."""

@@ -1,0 +1,1 @@
+"""Queries and changes a running cluster on behalf of an operator."""

@@ -1,0 +1,134 @@
+"""`snapshot save` and `snapshot restore`: a backup of a running cluster, and a new one from it.
+
+The law: a file has its name, and a directory is one to start on, only once all of it is on disk and
+was read back. Nothing that is there is replaced unasked.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import sys
+import tempfile
+from pathlib import Path
+
+import click
+
+from ...bus.loop_socket import is_loopback
+from ..config.configuration import HTTP_OFFSET, parse_peers
+from ..local.layout import keep, numbered, peers_option
+from ..storage import backup
+from ..storage.disk import DiskError, sync_directory
+from ..storage.restore import PluginsDiffer, restore_backup
+from ..storage.verify import BackupFound, verify_backup
+from .commands import WrongSetting, data_option
+from .members import administration
+from .options import PORT, endpoints_option, json_option
+from .verify import backup_text, given, reading, snapshot
+
+STANDARD_OUTPUT = Path("-")
+
+
+@snapshot.command()
+@click.argument("file", type=click.Path(path_type=Path), metavar="FILE")
+@endpoints_option
+@click.option("--force", is_flag=True, help="Replace FILE if it is there.")
+@json_option
+def save(file: Path, endpoints: str, force: bool, as_json: bool) -> None:
+    """Save the state of a running cluster to FILE (-: standard output).
+
+    Each group is saved as of one moment. The file holds all that clients stored, and by what the
+    cluster knows them: keep it like the data. Exits 69 without a quorum.
+    """
+    if not force and file != STANDARD_OUTPUT and file.exists():
+        raise click.ClickException(f"{file} is there already; --force replaces it")
+    with reading(file):
+        found = _save(file, endpoints, force)
+    text = json.dumps(found.as_json(), indent=2) if as_json else backup_text(found)
+    click.echo(text, err=file == STANDARD_OUTPUT)
+
+
+def _save(file: Path, endpoints: str, force: bool) -> BackupFound:
+    """Under another name first."""
+    directory = None if file == STANDARD_OUTPUT else file.absolute().parent
+    descriptor, name = tempfile.mkstemp(prefix=f".{file.name}.", dir=directory)
+    unfinished = Path(name)
+    try:
+        with open(descriptor, "w+b") as opened, administration(endpoints) as cluster:
+            partitions = cluster.ring().partitions
+            if not partitions:
+                text = "the cluster is still being founded; retry in a second"
+                raise click.ClickException(text)
+            backup.write(opened, range(partitions + 1), cluster.state)
+            opened.flush()
+            os.fsync(descriptor)
+        found = verify_backup(unfinished)
+        if directory is None:
+            with open(unfinished, "rb") as saved:
+                shutil.copyfileobj(saved, sys.stdout.buffer)
+        else:
+            if force:
+                unfinished.replace(file)
+            else:
+                _publish(unfinished, file)
+            sync_directory(directory)
+        return found
+    finally:
+        unfinished.unlink(missing_ok=True)
+
+
+def _publish(unfinished: Path, file: Path) -> None:
+    """Give it its name, unless somebody has made such a file meanwhile."""
+    try:
+        os.link(unfinished, file)
+    except FileExistsError:
+        raise
+    except OSError:  # a file system without hard links
+        file.touch(exist_ok=False)
+        unfinished.replace(file)
+
+
+@snapshot.command()
+@click.argument("file", type=click.Path(path_type=Path), metavar="FILE")
+@data_option
+@click.option("--nodes", type=click.IntRange(1, 15), help="How many `coterie up` is to run [3].")
+@click.option("--port", type=click.IntRange(1, 65000), help="Clients of node1 [7001].")
+@click.option("--peers", help="For `coterie node` on several machines: as its --peers.")
+def restore(file: Path, data: Path, nodes: int | None, port: int | None, peers: str | None) -> None:
+    """Make the data of a new cluster from the backup FILE; `-` is standard input.
+
+    Tokens go on above those of the cluster that was saved; its sessions end by their ttl. The
+    directory must be new or empty.
+    """
+    if peers is not None and (nodes is not None or port is not None):
+        raise WrongSetting("--peers: goes without --nodes and --port, which are for `coterie up`")
+    first = port or PORT
+    plans = numbered(nodes or 3, first, first + HTTP_OFFSET)
+    try:
+        configured = parse_peers(peers_option(plans) if peers is None else peers)
+    except ValueError as error:
+        raise WrongSetting(f"--peers: {error}") from None
+    with reading(file), given(file) as read:
+        if data.exists() and any(data.iterdir()):
+            raise click.ClickException(f"{data} is not empty; give another --data")
+        try:
+            found = restore_backup(read, data, configured)
+        except (DiskError, PluginsDiffer) as error:
+            raise click.ClickException(str(error)) from None
+        except OSError as error:
+            text = f"{error.filename or data}: {error.strerror}"
+            raise click.ClickException(text) from None
+        if peers is None:
+            keep(data, plans)
+    names = ", ".join(peer.name for peer in configured)
+    click.echo(f"{data} holds a new cluster of {names} with the state of {file}; start it:")
+    store = " --store URL" if found.external else ""
+    if peers is None:
+        click.echo(f"  coterie up --data {data}{store}")
+    else:
+        near = all(is_loopback(peer.client_endpoint) for peer in configured)
+        insecure = "" if near else " --insecure"
+        click.echo("copy each directory to its machine, then there:")
+        command = f"coterie node --name NAME --data {data}/NAME --peers {peers}"
+        click.echo(f"  {command}{insecure}{store}")

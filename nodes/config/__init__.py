@@ -1,0 +1,1 @@
+"""Node settings and their parsers."""

@@ -1,0 +1,161 @@
+"""How the values of a node's options are read: text in, a value out, ValueError for what is wrong.
+
+The law: a message says what would be right, and never repeats a secret.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from pathlib import Path
+from typing import Literal, TypeAlias, cast
+
+from ...protocols.mesi.eviction import Eviction
+
+Durability: TypeAlias = Literal["fsync", "relaxed"]
+LogLevel: TypeAlias = Literal["debug", "info", "warning", "error"]
+LogFormat: TypeAlias = Literal["logfmt", "json"]
+Detection: TypeAlias = Literal["both", "enqueue", "sweep"]
+
+MEBIBYTE = 1024 * 1024
+SEGMENT_BYTES = 16 * MEBIBYTE
+SEGMENT_RANGE = (MEBIBYTE, 1024 * MEBIBYTE)
+MEMORY_RANGE = (MEBIBYTE, 1 << 40)
+EMBEDDED = "embedded"
+"""The store that is none: values are replicated."""
+LINES_MAX = 1_000_000
+
+
+class ConfigurationSecret(ValueError):
+    """A setting is wrong that must not be repeated to a terminal or a log."""
+
+
+def port(text: str) -> int:
+    if not (text.isascii() and text.isdigit() and int(text) <= 65535):
+        raise ValueError("is no port (0: HTTP is not served)")
+    return int(text)
+
+
+def token(text: str) -> str:
+    if text and not re.fullmatch(r"[\x21-\x7e]{16,256}", text):
+        raise ConfigurationSecret("a token has 16 to 256 printable ASCII characters, no spaces")
+    return text
+
+
+def host_names(text: str) -> frozenset[str]:
+    names = [part.strip().lower() for part in text.split(",")]
+    for name in filter(None, names):
+        if not re.fullmatch(r"[a-z0-9_-][a-z0-9._-]*", name):
+            raise ValueError(f"{name!r} is no host name")
+    return frozenset(filter(None, names))
+
+
+def durability(text: str) -> Durability:
+    if text not in ("fsync", "relaxed"):
+        raise ValueError("is neither fsync (every answer is on disk) nor relaxed")
+    return cast(Durability, text)
+
+
+def log_level(text: str) -> LogLevel:
+    if text.lower() not in ("debug", "info", "warning", "error"):
+        raise ValueError("is none of debug, info, warning, error")
+    return cast(LogLevel, text.lower())
+
+
+def log_format(text: str) -> LogFormat:
+    if text not in ("logfmt", "json"):
+        raise ValueError("is neither logfmt nor json")
+    return cast(LogFormat, text)
+
+
+def detection(text: str) -> Detection:
+    if text not in ("both", "enqueue", "sweep"):
+        raise ValueError("is none of both, enqueue (when a wait begins), sweep (every 5 s)")
+    return cast(Detection, text)
+
+
+def eviction(text: str) -> Eviction:
+    if text not in ("lru", "sieve"):
+        raise ValueError("is neither lru (the line used least recently goes) nor sieve")
+    return cast(Eviction, text)
+
+
+def milliseconds(text: str) -> float:
+    try:
+        value = float(text)
+    except ValueError:
+        value = math.nan
+    if not 1 <= value <= 60_000:  # also refuses nan
+        raise ValueError("is no number of milliseconds from 1 to 60000")
+    return value / 1000
+
+
+def range_ms(text: str) -> tuple[float, float]:
+    least, dash, most = text.partition("-")
+    if not dash:
+        raise ValueError("is not LEAST-MOST in milliseconds, as in 150-300")
+    low, high = milliseconds(least), milliseconds(most)
+    if high <= low:
+        raise ValueError("the second must be greater, or nodes stand for election together")
+    return low, high
+
+
+def flag(text: str) -> bool:
+    if text.lower() in ("1", "true", "yes", "on"):
+        return True
+    if text.lower() in ("0", "false", "no", "off"):
+        return False
+    raise ValueError("is neither yes nor no")
+
+
+def segment_bytes(text: str) -> int:
+    return _bytes(text, *SEGMENT_RANGE)
+
+
+def memory_bytes(text: str) -> int:
+    return _bytes(text, *MEMORY_RANGE)
+
+
+def _bytes(text: str, least: int, most: int) -> int:
+    if not text.isascii() or not text.isdigit():
+        raise ValueError("is no number of bytes")
+    if not least <= int(text) <= most:
+        raise ValueError(f"is not within {least} and {most} bytes")
+    return int(text)
+
+
+def path(text: str) -> Path:
+    if "\0" in text:
+        raise ValueError("is no path")
+    return Path(text)
+
+
+def no_keys(text: str) -> None:
+    if text:
+        raise ValueError("keys are not there yet; bind loopback, or any address with --insecure")
+
+
+def descriptor(text: str) -> int | None:
+    if text and not (text.isascii() and text.isdigit()):
+        raise ValueError("is no file descriptor")
+    return int(text) if text else None
+
+
+def store_urls(text: str) -> tuple[str, ...]:
+    """The URLs of a store; none for "embedded". Raises ValueError, which tells no password."""
+    if text == EMBEDDED:
+        return ()
+    urls = tuple(part.strip() for part in text.split(","))
+    for url in urls:
+        if url.partition("://")[0] not in ("redis", "rediss", "unix"):
+            raise ConfigurationSecret(
+                "is neither embedded nor redis://HOST:PORT/DATABASE (rediss:// for TLS, "
+                "unix://PATH; several nodes of a Redis Cluster with commas)"
+            )
+    return urls
+
+
+def lines(text: str) -> int:
+    if not (text.isascii() and text.isdigit() and int(text) <= LINES_MAX):
+        raise ValueError(f"is no number of lines from 0 to {LINES_MAX}")
+    return int(text)

@@ -1,0 +1,109 @@
+"""The demo's last act: a near cache refuses to be stale.
+
+The law: nothing is staged. A program reads a price out of its own memory; another writes a new one,
+first while the reader listens, then while it hears nothing at all. Whatever was confirmed to the
+writer, the reader returns.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from ..local.cluster import LocalCluster
+
+if TYPE_CHECKING:
+    from ...clients.cache.cache import Cache
+    from ...clients.sync import Client
+
+SPIN_S = 0.3
+DEAF_S = 1.5
+WAIT_MAX_S = 3.0
+"""A write that waits longer for a silent reader than its lease lasts is a promise not kept."""
+
+WAITS_MIN_S = 0.2
+
+
+@dataclass
+class Priced:
+    """What was seen: hits per second, how long each write took, and reads that were too old."""
+
+    hits_per_s: float = 0.0
+    heard_s: float = 0.0
+    deaf_s: float = 0.0
+    reads: int = 0
+    stale: list[str] = field(default_factory=list)
+    errors: list[str] = field(default_factory=list)
+
+    def look(self, near: Cache, least: bytes) -> None:
+        """Read the price near; it must be what was confirmed."""
+        found = near["apple"]
+        self.reads += 1
+        if found != least:
+            self.stale.append(f"read {found!r} after {least!r} was written")
+
+    def promises(self) -> dict[str, bool]:
+        """Each promise in words, and whether it was kept."""
+        return {
+            "a near cache never returned a price that was replaced": bool(self.reads)
+            and not self.stale
+            and not self.errors,
+            f"a write waits for a silent reader, but less than {WAIT_MAX_S:g} s": (
+                WAITS_MIN_S < self.deaf_s < WAIT_MAX_S
+            ),
+        }
+
+
+async def play(priced: Priced, cluster: LocalCluster, write: Callable[[str], object]) -> None:
+    """The act, told line by line."""
+    await asyncio.to_thread(_play, priced, cluster, write)
+
+
+def _play(priced: Priced, cluster: LocalCluster, write: Callable[[str], object]) -> None:
+    write("\nA cache: one program writes a price, another keeps it in its own memory.\n\n")
+    try:
+        with cluster.client(name="writer") as writer, cluster.client(name="reader") as reader:
+            _act(priced, writer, reader, write)
+    except Exception as error:
+        priced.errors.append(f"the cache: {error!r}")
+        write(f"  {error!r}\n")
+
+
+def _act(priced: Priced, writer: Client, reader: Client, write: Callable[[str], object]) -> None:
+    prices, near = writer.cache("prices"), reader.cache("prices", near=100)
+    prices["apple"] = b"1.00"
+    priced.look(near, b"1.00")
+    priced.hits_per_s = hits_per_s(near)
+    write(f"  the reader reads 1.00 out of its memory, {priced.hits_per_s:,.0f} times a second\n")
+    priced.heard_s = seconds(lambda: prices.set("apple", b"1.10"))
+    priced.look(near, b"1.10")
+    write(f"  1.10 is written in {priced.heard_s * 1000:.1f} ms; the reader's line went first\n")
+    # The reader's loop stands still: it hears no invalidation, and renews no lease.
+    loop = reader._runner._ready()
+    loop.call_soon_threadsafe(time.sleep, DEAF_S)
+    write(f"  now the reader hears nothing for {DEAF_S:g} s, and 1.20 is written …\n")
+    priced.deaf_s = seconds(lambda: prices.set("apple", b"1.20"))
+    priced.look(near, b"1.20")
+    write(
+        f"  the write took {priced.deaf_s * 1000:,.0f} ms: until the reader could not trust its "
+        "line any more;\n  and what the reader returned next is 1.20\n"
+    )
+
+
+def hits_per_s(near: Cache) -> float:
+    """Reads a second of one thread."""
+    get, count, began = near.get, 0, time.perf_counter()
+    while time.perf_counter() < began + SPIN_S:
+        for _ in range(1_000):
+            get("apple")
+        count += 1_000
+    return count / (time.perf_counter() - began)
+
+
+def seconds(work: Callable[[], object]) -> float:
+    began = time.perf_counter()
+    work()
+    return time.perf_counter() - began

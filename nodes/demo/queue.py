@@ -1,0 +1,173 @@
+"""The demo's third act: a worker dies in a message, another one gets it.
+
+The law: nothing is staged. Two processes wait at a queue; the one that gets the message is killed
+(SIGKILL) while it works. Whatever it did, the message is delivered to the other one when the time
+it was leased for is over, and it says that it comes for the second time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from ..local.cluster import LocalCluster
+from ..local.launcher import environment
+
+if TYPE_CHECKING:
+    from ...clients.queues.queue import Queue
+
+QUEUE = "photos"
+VISIBILITY_S = 1.0
+WAIT_MAX_S = 8.0
+
+
+@dataclass
+class Handed:
+    """What was seen: who had the message at which delivery, and how long the second one took."""
+
+    deliveries: list[int] = field(default_factory=list)
+    workers: list[int] = field(default_factory=list)
+    again_s: float = 0.0
+    left: int = -1
+    errors: list[str] = field(default_factory=list)
+
+    def promises(self) -> dict[str, bool]:
+        """Each promise in words, and whether it was kept."""
+        return {
+            "a message whose worker died went to the other, for the second time": (
+                self.deliveries == [1, 2] and len(set(self.workers)) == 2 and not self.errors
+            ),
+            "when it was done, nothing was left": self.left == 0,
+        }
+
+
+class Worker:
+    """One worker process, and what it says."""
+
+    def __init__(self, number: int, endpoints: list[str]) -> None:
+        self.number = number
+        self.process = subprocess.Popen(
+            [sys.executable, "-P", "-m", __spec__.name, ",".join(endpoints)],
+            env=environment(None),
+            stdin=subprocess.PIPE,  # closed when we are gone, and then it ends
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+
+    def say(self) -> str:
+        """Its next line."""
+        assert self.process.stdout is not None
+        return self.process.stdout.readline().strip()
+
+    def end(self) -> None:
+        self.process.kill()
+        self.process.wait()
+        assert self.process.stdin is not None
+        with contextlib.suppress(BrokenPipeError):
+            self.process.stdin.close()
+
+
+async def play(handed: Handed, cluster: LocalCluster, write: Callable[[str], object]) -> None:
+    """The act, told line by line."""
+    await asyncio.to_thread(_play, handed, cluster, write)
+
+
+def _play(handed: Handed, cluster: LocalCluster, write: Callable[[str], object]) -> None:
+    write("\nA queue: two workers, processes of their own, wait for a message.\n\n")
+    try:
+        with contextlib.ExitStack() as stack:
+            workers = [Worker(number, cluster.endpoints) for number in (1, 2)]
+            for worker in workers:
+                stack.callback(worker.end)
+            for worker in workers:
+                if worker.say() != "ready":
+                    raise RuntimeError(f"worker {worker.number} did not start")
+            client = stack.enter_context(cluster.client(name="demo"))
+            _act(handed, client.queue(QUEUE, visibility=VISIBILITY_S), workers, write)
+    except Exception as error:
+        handed.errors.append(f"the queue: {error!r}")
+        write(f"  {error!r}\n")
+
+
+def _act(
+    handed: Handed, queue: Queue, workers: list[Worker], write: Callable[[str], object]
+) -> None:
+    said: list[tuple[Worker, str]] = []
+    heard = threading.Condition()
+
+    def listen(worker: Worker) -> None:
+        while line := worker.say():
+            with heard:
+                said.append((worker, line))
+                heard.notify()
+
+    for worker in workers:
+        threading.Thread(target=listen, args=(worker,), daemon=True).start()
+
+    def hear() -> tuple[Worker, str]:
+        with heard:
+            if not heard.wait_for(lambda: said, WAIT_MAX_S):
+                raise TimeoutError(f"no worker said anything for {WAIT_MAX_S:g} s")
+            return said.pop(0)
+
+    queue.put(b"photo-7.jpg")
+    first, line = hear()
+    _took(handed, first, line)
+    write(f"  worker {first.number} takes photo-7.jpg, delivery {handed.deliveries[0]}\n")
+    killed_at = time.monotonic()
+    first.process.kill()
+    write(f"  kill -9 of worker {first.number}, in the middle of it\n")
+    second, line = hear()
+    handed.again_s = time.monotonic() - killed_at
+    _took(handed, second, line)
+    write(
+        f"  worker {second.number} takes photo-7.jpg, delivery {handed.deliveries[1]}, "
+        f"{handed.again_s:.1f} s later (it was leased for {VISIBILITY_S:g} s)\n"
+    )
+    if hear() != (second, "done"):
+        raise RuntimeError(f"worker {second.number} did not do it")
+    stats = queue.stats()
+    handed.left = stats["ready"] + stats["delayed"] + stats["leased"]
+    write("  and acks it; the queue is empty\n")
+
+
+def _took(handed: Handed, worker: Worker, line: str) -> None:
+    word, _, deliveries = line.partition(" ")
+    if word != "took":
+        raise RuntimeError(f"worker {worker.number} said {line!r}")
+    handed.workers.append(worker.number)
+    handed.deliveries.append(int(deliveries))
+
+
+def main(endpoints: str) -> None:
+    """A worker: it never comes to an end of what it takes for the first time."""
+    from ...clients.sync import Client
+
+    threading.Thread(target=_end_with_the_demo, daemon=True).start()
+    with Client(endpoints, name="worker") as client:
+        queue = client.queue(QUEUE, visibility=VISIBILITY_S)
+        queue.configure(visibility=VISIBILITY_S)  # the cluster answers
+        print("ready", flush=True)
+        for message in queue:
+            print("took", message.deliveries, flush=True)
+            if message.deliveries == 1:
+                threading.Event().wait()
+            message.ack()
+            print("done", flush=True)
+
+
+def _end_with_the_demo() -> None:
+    sys.stdin.read()
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])

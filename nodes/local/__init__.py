@@ -1,0 +1,1 @@
+"""A cluster of node processes on this machine."""

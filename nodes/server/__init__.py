@@ -1,0 +1,1 @@
+"""The node process: sockets, disk and clock around one engine."""

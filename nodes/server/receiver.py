@@ -1,0 +1,121 @@
+"""What a turn receives: frames of peers, of publishers and of clients, handed to the engine.
+
+The law: peers first, then what is published, then clients; and of all no more than a turn may
+take. What makes no sense is dropped and counted.
+"""
+
+from __future__ import annotations
+
+from ...bus.codec import Ask, Codec, PeerFrame, Publish
+from ...bus.frame import Kind, Malformed
+from ...bus.node_sockets import NodeSockets
+from ...bus.publications import Gaps
+from ...protocols.plugin import Request
+from ..engine.engine import Engine
+from ..monitoring.counters import Counters
+from ..system import monotonic_s
+
+FRAMES_A_TURN = 256
+OPERATIONS_A_TURN = 4096
+RECEIVING_S = 0.010
+
+PEER_KINDS = (Kind.PEER,)
+PUBLISHED_KINDS = (Kind.PUBLISH,)
+CLIENT_KINDS = (Kind.ASK,)
+
+
+class Receiver:
+    """Takes what has come to one node's sockets, turn by turn."""
+
+    def __init__(
+        self, codec: Codec, sockets: NodeSockets, counters: Counters, *, deaf: bool = False
+    ) -> None:
+        """`deaf`: what is published is lost."""
+        self._deaf = deaf
+        self._codec = codec
+        self._sockets = sockets
+        self._counters = counters
+        self._gaps = Gaps()
+
+    def receive(self, engine: Engine, began: float) -> int:
+        """Hand all that came to the engine; how many operations of clients there were."""
+        self._receive_peers(engine)
+        self._receive_published(engine)
+        return self._receive_clients(engine, began)
+
+    def _receive_peers(self, engine: Engine) -> None:
+        for frame in self._sockets.receive_peers(FRAMES_A_TURN):
+            try:
+                plugin, cluster, envelope = self._codec.decode(
+                    frame, engine.identity.cluster, PEER_KINDS, first_contact=True
+                )
+            except Malformed as malformed:
+                self._drop(malformed.reason)
+                continue
+            assert isinstance(envelope, PeerFrame)
+            engine.receive(
+                envelope.sender,
+                envelope.incarnation,
+                envelope.to_incarnation,
+                plugin,
+                envelope.messages,
+                foreign=cluster != engine.identity.cluster,
+            )
+
+    def _receive_published(self, engine: Engine) -> None:
+        """Nothing published is heeded before the node belongs to the cluster it comes from."""
+        for topic, frame in self._sockets.receive_published(FRAMES_A_TURN):
+            if self._deaf:
+                self._drop("deaf")
+                continue
+            try:
+                plugin, _, envelope = self._codec.decode(
+                    frame, engine.identity.cluster, PUBLISHED_KINDS
+                )
+            except Malformed as malformed:
+                self._drop(malformed.reason)
+                continue
+            assert isinstance(envelope, Publish)
+            sender, incarnation = envelope.sender, envelope.incarnation
+            missing = self._gaps.came(sender, incarnation, plugin, topic, envelope.number)
+            if missing:
+                self._counters.dropped["published_lost"] += missing
+            engine.receive(sender, incarnation, 0, plugin, envelope.messages)
+
+    def _receive_clients(self, engine: Engine, began: float) -> int:
+        until = began + RECEIVING_S
+        frames = operations = 0
+        while frames < FRAMES_A_TURN and operations < OPERATIONS_A_TURN and monotonic_s() < until:
+            received = self._sockets.receive_clients(32)
+            for route, frame in received:
+                frames += 1
+                try:
+                    plugin, _, ask = self._codec.decode(
+                        frame, engine.identity.cluster, CLIENT_KINDS, first_contact=True
+                    )
+                except Malformed as malformed:
+                    self._drop(malformed.reason)
+                    continue
+                assert isinstance(ask, Ask)
+                operations += len(ask.operations)
+                engine.ask(
+                    Request(
+                        plugin,
+                        ask.client,
+                        ask.session,
+                        ask.group,
+                        ask.done_below,
+                        ask.not_after_us,
+                        ask.sequences,
+                        ask.operations,
+                        route,
+                        ask.principals,
+                        began,
+                    )
+                )
+            if len(received) < 32:
+                break
+        return operations
+
+    def _drop(self, cause: str) -> None:
+        self._counters.dropped[cause] += 1

@@ -1,0 +1,124 @@
+"""What a turn sends: messages to peers, answers and hints to clients, as frames.
+
+The law: one frame per peer and plugin, per client, plugin and group, and per plugin and topic of
+what is published, however much there is to say; those for one receiver leave together. What is too
+large for a frame is told and counted, never cut.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from ...bus.codec import Codec, TooLarge
+from ...bus.node_sockets import NodeSockets
+from ...bus.publications import Numbering
+from ...protocols.errors import Code
+from ...protocols.plugin import Failure, Hint, Message, Result
+from ..engine.engine import Effects, Engine
+from ..monitoring import logs as journal
+from ..monitoring.counters import Counters
+from ..system import monotonic_s
+
+
+class Sender:
+    """Puts the effects of one node's turns on its sockets."""
+
+    def __init__(self, codec: Codec, sockets: NodeSockets, counters: Counters) -> None:
+        self._codec = codec
+        self._sockets = sockets
+        self._counters = counters
+        self._numbering = Numbering()
+
+    def send(self, engine: Engine, effects: Effects) -> None:
+        """Send all that the turn wants said; peers first."""
+        if effects.messages:
+            self._send_peers(engine, effects)
+        if effects.published:
+            self._publish(engine, effects)
+        cluster = engine.identity.cluster
+        leaving: dict[bytes, list[bytes]] = {}
+        if effects.answers:
+            self._counters.answered(effects.answers, monotonic_s())
+            self._answer(cluster, effects, leaving)
+        for (route, plugin), hints in effects.hints.items():
+            leaving.setdefault(route, []).extend(self._hints(cluster, plugin, hints))
+        for route, frames in leaving.items():
+            if frames:
+                self._sockets.send_client(route, *frames)
+
+    def _hints(self, cluster: int, plugin: str, hints: Sequence[Hint]) -> list[bytes]:
+        self._counters.hinted(plugin, hints)
+        try:
+            return self._codec.encode_tell(plugin, cluster, hints)
+        except TooLarge as error:  # a hint may be lost
+            self._counters.dropped["too_large_to_tell"] += 1
+            journal.say(journal.error, "cannot tell a client", plugin=plugin, reason=error)
+            return []
+
+    def _send_peers(self, engine: Engine, effects: Effects) -> None:
+        identity, log = engine.identity, engine.log
+        leaving: dict[str, list[bytes]] = {}
+        for (to, plugin), messages in effects.messages.items():
+            try:
+                frames = self._codec.encode_peer(
+                    plugin,
+                    identity.cluster,
+                    identity.node,
+                    identity.incarnation,
+                    log.recorded_incarnation(to) or 0,
+                    messages,
+                )
+            except TooLarge as error:
+                self._counters.dropped["too_large_for_peer"] += 1
+                journal.say(journal.error, "cannot send", to=to, reason=error)
+                continue
+            leaving.setdefault(to, []).extend(frames)
+        for to, frames in leaving.items():
+            self._sockets.send_peer(to, *frames)
+
+    def _publish(self, engine: Engine, effects: Effects) -> None:
+        identity = engine.identity
+        for (plugin, topic), messages in by_topic(effects).items():
+            number = self._numbering.next(plugin, topic)
+            try:
+                frame = self._codec.encode_publish(
+                    plugin,
+                    identity.cluster,
+                    identity.node,
+                    identity.incarnation,
+                    number,
+                    messages,
+                )
+            except TooLarge as error:
+                self._counters.dropped["too_large_to_publish"] += 1
+                journal.say(journal.error, "cannot publish", plugin=plugin, reason=error)
+                continue
+            self._sockets.publish(topic, frame)
+
+    def _answer(self, cluster: int, effects: Effects, leaving: dict[bytes, list[bytes]]) -> None:
+        merged: dict[tuple[bytes, str, int], tuple[list[int], list[Result]]] = {}
+        for request, results in effects.answers:
+            key = (request.route, request.plugin, request.group)
+            into = merged.get(key)
+            if into is None:
+                merged[key] = (list(request.sequences), list(results))
+            else:
+                into[0].extend(request.sequences)
+                into[1].extend(results)
+        for (route, plugin, group), (sequences, answered) in merged.items():
+            try:
+                frames = self._codec.encode_answer(plugin, cluster, group, sequences, answered)
+            except (TooLarge, OverflowError) as error:  # a plugin's number may be beyond 64 bits
+                failure = Failure(Code.TOO_LARGE, f"the answer is too large: {error}")
+                frames = self._codec.encode_answer(
+                    plugin, cluster, group, sequences, [failure] * len(sequences)
+                )
+            leaving.setdefault(route, []).extend(frames)
+
+
+def by_topic(effects: Effects) -> dict[tuple[str, bytes], list[Message]]:
+    """What a turn published, by plugin and topic, in its order."""
+    gathered: dict[tuple[str, bytes], list[Message]] = {}
+    for plugin, topic, message in effects.published:
+        gathered.setdefault((plugin, topic), []).append(message)
+    return gathered

@@ -1,0 +1,1 @@
+"""The data directory: write-ahead log, snapshots and backups."""

@@ -1,0 +1,181 @@
+"""From a backup to the data directories of a new cluster.
+
+The law: it is another cluster than the one that was saved. It has its own id, incarnations and
+members, so no node and no client of the old one is ever heard by it; and its operation numbers go
+on far above the saved ones, so what the old one gave after the backup (tokens, leases, versions)
+never comes again. A node starts on a directory only when the whole state of all is on disk.
+"""
+
+from __future__ import annotations
+
+import secrets
+import shutil
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import groupby
+from operator import itemgetter
+from pathlib import Path
+
+import msgspec
+
+from ...protocols.placement.machine import PlacementTable
+from ...protocols.placement.messages import Found
+from ...protocols.placement.plugin import REPLICATION
+from ...protocols.placement.ring import place
+from ...protocols.plugin import CONTROL, GroupId, Moment
+from ...protocols.raft.bootstrap import compare_plugins
+from ...protocols.raft.membership import encode
+from ...protocols.records import (
+    VOTERS_MAX,
+    Configuration,
+    Identity,
+    Member,
+    NodeId,
+    Record,
+    Snapshot,
+    SnapshotRecord,
+    StateRecord,
+)
+from ...protocols.replica import SESSIONS, Replica, Replicas
+from ...protocols.restoring import restore
+from ...protocols.session.machine import SessionTable
+from ...protocols.snapshot import Header
+from .. import identity
+from ..config.configuration import Peer
+from ..engine.assembly import replicas_of, versions_of
+from ..plugins import installed
+from . import backup
+from .data_directory import LOG, SNAPSHOTS
+from .disk import FileDisk, sync_directory
+from .log import Log
+from .snapshots import SnapshotStore, new_digest
+from .verify import BackupFound, verify_backup
+
+RISE = 10**10
+"""How far operation numbers jump: in one group, the old cluster counts so many in 28 hours at
+100,000 a second. (Ids of messages are 16,384 times as large; JSON's numbers are exact to 2^53.)"""
+
+
+class PluginsDiffer(Exception):
+    """This installation lacks plugins that the state is of, or has others."""
+
+
+class Node:
+    """A data directory in the making. `records`: what its log begins with."""
+
+    def __init__(self, directory: Path, member: Member) -> None:
+        directory.mkdir(mode=0o700, parents=True)
+        (directory / identity.RESTORING).touch()
+        sync_directory(directory)
+        self.directory = directory
+        self.member = member
+        self.records: list[Record] = []
+        disk = FileDisk(directory / SNAPSHOTS, reserve_bytes=0, hold=False)
+        self.snapshots = SnapshotStore(disk)
+
+    def write_log(self) -> None:
+        disk = FileDisk(self.directory / LOG, reserve_bytes=0)
+        try:
+            log = Log(disk, node=self.member.node, incarnation=self.member.incarnation)
+            log.open()
+            log.write(log.encode(self.records))
+            log.close()
+        finally:
+            disk.close()
+
+
+def restore_backup(path: Path, directory: Path, peers: Sequence[Peer]) -> BackupFound:
+    """Make a data directory for each of these nodes, named like it, in `directory`; none of them
+    may be there. Raises `DamagedSnapshot`, `PluginsDiffer`, `DiskError`, OSError."""
+    found = verify_backup(path)
+    saved, plugins = found.configuration.plugins, installed(external=found.external)
+    ours = versions_of(plugins)
+    # What the saved cluster did not have begins empty here.
+    differ = compare_plugins(tuple(one for one in ours if one in saved), saved)
+    if differ is not None:
+        raise PluginsDiffer(differ.text)
+    members = [
+        Member(peer.name, identity.draw_incarnation(), number < VOTERS_MAX, *peer[1:])
+        for number, peer in enumerate(peers)
+    ]
+    founding = Configuration(secrets.randbits(64) or 1, tuple(members), ours)
+    nodes: dict[NodeId, Node] = {}
+    try:
+        for member in members:
+            nodes[member.node] = Node(directory / member.node, member)
+        _restore_groups(path, founding, nodes, replicas_of(plugins))
+        for node in nodes.values():
+            node.write_log()
+        for name, node in nodes.items():
+            of = Identity(founding.cluster, name, node.member.incarnation)
+            identity.keep(node.directory, of)
+        for node in nodes.values():
+            (node.directory / identity.RESTORING).unlink()
+            sync_directory(node.directory)
+    except BaseException:
+        for node in nodes.values():
+            shutil.rmtree(node.directory)
+        raise
+    return found
+
+
+def _restore_groups(
+    path: Path, founding: Configuration, nodes: Mapping[NodeId, Node], replicas: Replicas
+) -> None:
+    table = PlacementTable()
+    groups = 0
+    for group, pieces in groupby(backup.read(path), itemgetter(0)):
+        replica = replicas.make(group)
+        header = restore(replica, (piece for _, piece in pieces))
+        replica.moment.number += RISE
+        replica.put_off_digest()
+        if group == CONTROL:
+            table = _found(replica, founding.members)
+            _part(replica)
+            configuration = founding
+        else:
+            configuration = table.founding(group, founding.cluster)
+        stream = replica.snapshot(header.term, header.index, encode(configuration))
+        holders = [nodes[member.node] for member in configuration.members]
+        _keep(group, header, stream, holders)
+        groups += 1
+    if groups != 1 + len(table.groups):  # nodes would found those that are missing, empty
+        raise backup.DamagedBackup("partitions are missing")
+
+
+def _found(replica: Replica, members: tuple[Member, ...]) -> PlacementTable:
+    """Place the partitions on the new nodes, as where a cluster is founded."""
+    old = replica.machines["placement"]
+    assert isinstance(old, PlacementTable)
+    names = tuple(member.node for member in members)
+    table = replica.machines["placement"] = PlacementTable()
+    placement = place(names, len(old.groups), REPLICATION)
+    table.apply(Moment(), Found(REPLICATION, members, placement))
+    return table
+
+
+def _part(replica: Replica) -> None:
+    """Part the sessions from their clients, who would go on with what they held since the backup:
+    nobody keeps them alive, so they end by their ttl."""
+    sessions = replica.machines[SESSIONS]
+    assert isinstance(sessions, SessionTable)
+    for number, session in list(sessions.sessions.items()):
+        client = secrets.randbits(63) | 1
+        sessions.sessions[number] = msgspec.structs.replace(session, client=client)
+        replica.windows[number].client = client
+
+
+def _keep(group: GroupId, at: Header, stream: Iterable[bytes], nodes: Sequence[Node]) -> None:
+    """Keep a snapshot at each of these nodes."""
+    names = [node.snapshots.new_name(group) for node in nodes]
+    for node, name in zip(nodes, names, strict=True):
+        node.snapshots.begin(name)
+    digest, size = new_digest(), 0
+    for item in stream:
+        digest.update(item)
+        size += len(item)
+        for node, name in zip(nodes, names, strict=True):
+            node.snapshots.append(name, item, sync=False)
+    snapshot = Snapshot(at.index, at.term, size, digest.digest())
+    for node, name in zip(nodes, names, strict=True):
+        node.snapshots.finish(name, group, snapshot, None)
+        node.records += [StateRecord(group, at.term, "", at.index), SnapshotRecord(group, snapshot)]

@@ -1,0 +1,269 @@
+"""The parts of a chaos run that need no process: the switch, the disk that notes, the damage, and
+what is carried from round to round."""
+
+from __future__ import annotations
+
+import random
+import socket
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from coterie.bench.verification.chaos import faults, workloads
+from coterie.bench.verification.chaos.cluster import _behind
+from coterie.bench.verification.chaos.damage import flip, power_off, truncate
+from coterie.bench.verification.chaos.node import FORGETS, NotedDisk, notes_of, read_notes
+from coterie.bench.verification.chaos.report import Report
+from coterie.bench.verification.chaos.switch import DELAYED_MAX, Link, Switch
+from coterie.bench.verification.chaos.workloads import Judged
+from coterie.bench.verification.histories.history import Record
+
+from support.histories import NEVER, op
+
+
+def packet(sender: int, to: int) -> bytes:
+    addresses = (socket.inet_aton(f"10.77.{n >> 8}.{n & 255}") for n in (sender, to))
+    return b"\x45" + bytes(11) + b"".join(addresses) + b"payload"
+
+
+# The switch
+
+
+def test_links_go_one_way() -> None:
+    switch = Switch(random.Random(1))
+    assert switch.take(packet(1, 300), 0.0) == 300
+    switch.links[1, 300] = Link(cut=True)
+    assert switch.take(packet(1, 300), 0.0) is None
+    assert switch.take(packet(300, 1), 0.0) == 1
+    assert switch.counts == {"passed": 2, "cut": 1}
+
+
+def test_what_is_delayed_comes_in_its_time() -> None:
+    switch = Switch(random.Random(1))
+    switch.links[1, 2] = Link(delay_s=0.1, jitter_s=0.1)
+    assert switch.wait_s(0.0) is None
+    assert switch.take(packet(1, 2), 10.0) is None
+    wait_s = switch.wait_s(10.0)
+    assert wait_s is not None and 0.1 <= wait_s <= 0.2
+    assert switch.due(10.09) == []
+    assert switch.due(10.2) == [(2, packet(1, 2))]
+
+
+def test_some_are_lost_and_too_many_are_not_kept() -> None:
+    switch = Switch(random.Random(1))
+    switch.links[1, 2] = Link(loss=0.3)
+    passed = sum(switch.take(packet(1, 2), 0.0) == 2 for _ in range(1000))
+    assert 600 < passed < 800
+    switch.links[1, 2] = Link(delay_s=1.0)
+    for _ in range(DELAYED_MAX + 5):
+        switch.take(packet(1, 2), 0.0)
+    assert switch.counts["lost"] == 1000 - passed + 5
+
+
+@pytest.mark.parametrize("junk", [b"", b"\x45", b"\x60" + bytes(39)])
+def test_what_is_no_packet_of_ours_goes_nowhere(junk: bytes) -> None:
+    assert Switch(random.Random(1)).take(junk, 0.0) is None
+
+
+# Power loss
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Path:
+    (tmp_path / "node1" / "log").mkdir(parents=True)
+    (tmp_path / "node1" / "snapshots").mkdir()
+    return tmp_path / "node1"
+
+
+def disk_of(home: Path) -> NotedDisk:
+    return NotedDisk(home / "log", reserve_bytes=0)
+
+
+def test_what_was_synced_stays_and_what_was_not_goes(home: Path) -> None:
+    disk = disk_of(home)
+    disk.create("a", 2048)
+    disk.write("a", 0, b"x" * 600)
+    disk.sync("a")
+    disk.write("a", 500, b"y" * 1000)
+    assert [note.offset for note in read_notes(notes_of(home / "log"))] == [500]
+    lost = power_off(home, random.Random(1), torn=False)
+    assert (home / "log" / "a").read_bytes() == b"x" * 600 + bytes(1448)
+    assert (lost.unsynced, lost.lost) == (1000, 1000)
+    assert read_notes(notes_of(home / "log")) == []
+
+
+def test_each_sector_is_lost_or_kept_by_itself(home: Path) -> None:
+    seen = set()
+    for seed in range(60):
+        disk = disk_of(home)
+        disk.create("a", 2048)
+        disk.write("a", 100, b"y" * 1200)
+        power_off(home, random.Random(seed))
+        content = (home / "log" / "a").read_bytes()
+        pieces = content[100:512], content[512:1024], content[1024:1300]
+        assert all(set(piece) in ({0}, {ord("y")}) for piece in pieces)
+        seen.add(tuple(piece[0] for piece in pieces))
+        disk.remove("a")
+        disk.close()
+    assert len(seen) == 8
+
+
+def test_an_append_is_cut(home: Path) -> None:
+    disk = disk_of(home)
+    disk.create("a", 0)
+    disk.append("a", b"x" * 100)
+    disk.sync("a")
+    disk.append("a", b"y" * 100)
+    power_off(home, random.Random(1), torn=False)
+    assert (home / "log" / "a").read_bytes() == b"x" * 100
+
+
+def test_the_notes_outlive_their_process(home: Path) -> None:
+    """It was killed between write and sync: the system has it, the disk has not."""
+    disk = disk_of(home)
+    disk.create("a", 1024)
+    disk.write("a", 0, b"x" * 10)
+    disk.close()
+    again = disk_of(home)
+    power_off(home, random.Random(1), torn=False)
+    assert (home / "log" / "a").read_bytes() == bytes(1024)
+    again.close()
+
+
+def test_a_disk_that_lies_loses_what_it_said_was_synced(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(FORGETS, "2")
+    disk = disk_of(home)
+    disk.create("a", 1024)
+    for place in range(4):
+        disk.write("a", 10 * place, b"x" * 10)
+        disk.sync("a")
+    power_off(home, random.Random(1), torn=False)
+    assert (home / "log" / "a").read_bytes().rstrip(b"\0") == b"x" * 20
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_damage_is_done_to_what_is_held(home: Path, seed: int) -> None:
+    (home / "log" / "0001.wal").write_bytes(b"w" * 700 + bytes(300))
+    (home / "log" / "0002.wal").write_bytes(bytes(1000))
+    (home / "snapshots" / "0-1-1-5-aa.snapshot").write_bytes(b"snaps")
+    before = {path: path.read_bytes() for path in home.rglob("*.*")}
+    flip(home, random.Random(seed))
+    changed = [path for path in before if path.read_bytes() != before[path]]
+    assert len(changed) == 1
+    held = before[changed[0]].rstrip(b"\0")
+    assert held and changed[0].read_bytes()[len(held) :].strip(b"\0") == b""
+    changed[0].write_bytes(before[changed[0]])
+    truncate(home, random.Random(seed))
+    (cut,) = [path for path in before if path.read_bytes() != before[path]]
+    assert len(cut.read_bytes()) < len(before[cut].rstrip(b"\0"))
+
+
+# What is judged, and what is carried over
+
+
+def test_tokens_rise_over_rounds() -> None:
+    locks = workloads.make("lock")
+    take = op("a", 0, 1, "acquire", 7, shared=False)
+    assert locks.judge([take, op("a", 2, 3, "release", number=9, grant=0)]).failures == []
+    assert locks.judge([op("b", 10, 11, "acquire", 7, shared=False)]).failures != []
+    locks = workloads.make("lock")
+    assert locks.judge([take]).failures == []
+    assert locks.judge([op("b", 10, 11, "acquire", 8, shared=False)]).failures == []
+
+
+def test_a_fence_forgets_nothing_over_rounds() -> None:
+    fences = workloads.make("fence")
+    first = [op("a", 0, 1, "check", True, token=7), op("a", 2, NEVER, "check", token=12)]
+    assert fences.judge(first).failures == []
+    # Twelve may have passed in the first round, or pass in this one.
+    second = [op("b", 10, 11, "check", True, token=9), op("b", 12, 13, "check", False, token=10)]
+    assert fences.judge(second).failures == []
+    (failure,) = fences.judge([op("b", 20, 21, "check", True, token=8)]).failures
+    assert "cannot be explained" in failure[1] and failure[2].startswith("<svg")
+
+
+def test_a_lost_message_is_drawn() -> None:
+    queues = workloads.make("queue")
+    records = [
+        op("p", 0, 1, "put", "7", body="a", key="q"),
+        op("p", 2, 3, "put", "8", body="b", key="q"),
+        op("e", 9, 10, "remaining", ["b"], key="q"),
+    ]
+    judged = queues.judge(records)
+    assert [title for title, _, _ in judged.failures] == ["q: lost: the put of 'a' was confirmed"]
+    assert judged.messages["put"] == 2
+    assert queues.judge(records[:1]).undecided == 1
+
+
+def test_a_stale_read_of_a_cache_is_drawn() -> None:
+    caches = workloads.make("cache")
+    records = [
+        op("a", 0, 1, "set", 3, value="x"),
+        op("a", 2, 3, "set", 4, value="y"),
+        op("b", 4, 5, "get", {"value": "x", "version": 3}),
+    ]
+    assert len(caches.judge(records).failures) == 1
+    assert caches.judge(records[:2]).failures == []
+
+
+def test_a_report_tells_what_failed() -> None:
+    report = Report(3, 7)
+    report.add("lock", Judged(1, 5, counts={"acquire done": 5}))
+    assert report.good and "5 lock: acquire done" in report.text()
+    report.add("lock", Judged(1, 5, failures=[("two hold it", "", "")]))
+    assert report.result == "violated" and "two hold it" in report.text()
+
+
+def status(role: str, applied: int, *members: tuple[str, int]) -> dict[str, Any]:
+    rows = [{"node": node, "incarnation": number} for node, number in members]
+    group = {"role": role, "term": 5, "applied": applied, "commit": applied, "members": rows}
+    return {"raft": {"groups": {"0": group}}}
+
+
+@pytest.mark.parametrize(
+    ("described", "found"),
+    [
+        ({"a": status("leader", 9, ("a", 1), ("b", 2)), "b": status("follower", 9)}, ""),
+        (
+            {"a": status("follower", 9, ("a", 1), ("b", 2)), "b": status("follower", 9)},
+            "group 0 has no leader",
+        ),
+        (
+            {"a": status("leader", 9, ("a", 1), ("b", 3)), "b": status("follower", 9)},
+            "group 0 still has another b",
+        ),
+        (
+            {"a": status("leader", 999, ("a", 1), ("b", 2)), "b": status("follower", 9)},
+            "b does not follow in group 0",
+        ),
+        (
+            {"a": status("leader", 9, ("a", 1)), "b": status("follower", 9)},
+            "group 0 has the members a",
+        ),
+    ],
+)
+def test_a_cluster_is_whole_when_all_follow(described: dict[str, Any], found: str) -> None:
+    assert _behind(described, {"a": 1, "b": 2}) == found
+
+
+def test_every_fault_says_what_it_needs() -> None:
+    assert {kind.needs for kind in faults.KINDS.values()} == {"", "network", "disks"}
+    assert len(faults.KINDS) >= 16
+
+
+def test_what_records_a_workload_writes_can_be_read(tmp_path: Path) -> None:
+    from coterie.bench.verification.chaos.log import Log
+    from coterie.bench.verification.histories.history import decode
+    from coterie.clients.errors import Busy, Indeterminate
+
+    log = Log(str(tmp_path / "history"))
+    done = log.done(log.begin("a", "k", "set", value=1), 5)
+    refused = log.failed(log.begin("a", "k", "set", value=2), Busy())
+    unknown = log.failed(log.begin("a", "k", "set", value=3), Indeterminate())
+    with open(tmp_path / "history", "rb") as file:
+        records: list[Record] = decode(file)
+    assert records == [done, refused, unknown]
+    assert [record.outcome for record in records] == ["done", "refused", "unknown"]

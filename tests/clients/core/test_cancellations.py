@@ -1,0 +1,406 @@
+"""What is asked within an owner after a request of it was given up: nothing counts on what a
+`Cancel` under way may take away."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from coterie.clients.core.calls import SPAN_MAX
+from coterie.clients.core.core import Call
+from coterie.clients.errors import CoterieError, Indeterminate, Timeout, Unavailable
+from coterie.protocols.coordination.messages import (
+    Campaign,
+    GivePermits,
+    NotifyCondition,
+    Resign,
+    TakePermit,
+    WaitCondition,
+)
+from coterie.protocols.errors import Code
+from coterie.protocols.lock.messages import (
+    Abort,
+    Acquire,
+    BeginTransaction,
+    Begun,
+    Commit,
+    Converted,
+    Granted,
+    Release,
+    Upgrade,
+)
+from coterie.protocols.lock.owners import CYCLE_TOLD_MAX
+from coterie.protocols.plugin import Failure
+
+from support.client_harness import ENDPOINTS, Cluster, Driven
+
+
+@pytest.fixture
+def cluster() -> Cluster:
+    return Cluster()
+
+
+def shared(client: Driven, name: str) -> Call:
+    call = Call("lock", Acquire(name, shared=True), waits=True)
+    client.core.submit(call, client.now)
+    client.exchange()
+    assert isinstance(call.result, Granted)
+    return call
+
+
+def upgrade(client: Driven, held: Call, timeout: float | None = None) -> Call:
+    """Ask for a shared grant to be made exclusive."""
+    operation = Upgrade("a", held.result.grant)
+    call = Call("lock", operation, waits=True, session=held.session)
+    call.deadline = None if timeout is None else client.now + timeout
+    client.core.submit(call, client.now)
+    client.exchange()
+    return call
+
+
+def test_within_an_owner_a_time_out_waits_until_nothing_is_held(cluster: Cluster) -> None:
+    """(seed 950 of the simulator) The next request of the owner would meet a grant that the cancel
+    is still to take away."""
+    client = Driven(cluster)
+    client.acquire("first")
+    call = Call("lock", Acquire("a", owner=7), waits=True, deadline=client.now + 1.0)
+    cluster.dead = list(ENDPOINTS)
+    client.core.submit(call, client.now)
+    client.exchange()
+    client.pass_time(2.0)
+    assert not call.completed
+    cluster.dead = []
+    client.pass_time(1.5)
+    assert isinstance(call.result, Timeout)
+    assert cluster.locks() == {"first": 1}
+
+
+def test_only_the_victim_of_a_large_circle_loses_its_locks(cluster: Cluster) -> None:
+    """The client takes it from the edges that it is told, which are not all."""
+    client = Driven(cluster)
+
+    def ask(operation: Any) -> Any:
+        call = Call("lock", operation, waits=True)
+        client.core.submit(call, client.now)
+        client.exchange()
+        return call.result
+
+    size = CYCLE_TOLD_MAX + 10
+    ring = [ask(BeginTransaction()).transaction for _ in range(size)]
+    for place, owner in enumerate(ring):
+        assert isinstance(ask(Acquire(f"a{place}", owner=owner)), Granted)
+    for place in reversed(range(size)):
+        ask(Acquire(f"a{(place + 1) % size}", owner=ring[place]))
+    session = client.core.session
+    assert session is not None and list(session.aborted) == [max(ring)]
+
+
+def test_an_upgrade_that_made_its_owner_a_victim_does_not_just_run_out(cluster: Cluster) -> None:
+    """(seed 1000 of the simulator) The upgrade closes a circle, and costs its owner all it has; the
+    answer is lost with the leader. Who is told that time ran out goes on with the shared grant."""
+    other, client = Driven(cluster), Driven(cluster, seed=2)
+    before, held = shared(other, "a"), shared(client, "a")
+    assert not upgrade(other, before).completed
+    client.lose_answer = lambda endpoint, frame: True
+    call = upgrade(client, held, timeout=1.0)
+    client.pass_time(2.0)
+    assert cluster.locks() == {"a": 1}
+    assert not call.completed, "it is not known what became of the grant"
+    client.lose_answer = lambda endpoint, frame: False
+    client.pass_time(1.5)
+    assert isinstance(call.result, Failure) and call.result.code is Code.DEADLOCK
+    assert held.session is not None and held.result.grant in held.session.aborted
+
+
+def within(client: Driven, owner: Call, name: str, **settings: Any) -> Call:
+    """Ask for a lock within a transaction."""
+    operation = Acquire(name, owner=owner.result.transaction, **settings)
+    call = Call("lock", operation, waits=operation.wait, session=owner.session)
+    client.core.submit(call, client.now)
+    client.exchange()
+    return call
+
+
+def begun(client: Driven) -> Call:
+    call = Call("lock", BeginTransaction(), waits=True)
+    client.core.submit(call, client.now)
+    client.exchange()
+    assert isinstance(call.result, Begun)
+    return call
+
+
+def test_what_a_transaction_asks_next_does_not_overtake_a_cancel(cluster: Cluster) -> None:
+    """Asked again at once, the lock would be found held by the first asking, whose `Cancel`, lost
+    on its way, takes it away later."""
+    client = Driven(cluster)
+    transaction = begun(client)
+    client.lose_answer = lambda endpoint, frame: True
+    first = within(client, transaction, "a")
+    client.lose = lambda endpoint, frame: True
+    client.cancel(first)
+    client.lose = client.lose_answer = lambda endpoint, frame: False
+    second, other = within(client, transaction, "a"), client.acquire("b")
+    assert isinstance(other.result, Granted) and not second.completed
+    client.pass_time(1.5)
+    assert isinstance(second.result, Granted)
+    client.pass_time(5.0)
+    assert cluster.locks() == {"a": 1, "b": 1}
+
+
+def test_what_waits_for_a_cancel_ends_with_it_or_with_the_session(cluster: Cluster) -> None:
+    client = Driven(cluster)
+    transaction, holder = begun(client), Driven(cluster, seed=2)
+    holder.acquire("a")
+    first = within(client, transaction, "a")
+    cluster.dead = list(ENDPOINTS)
+    client.cancel(first)
+    timed, tried = within(client, transaction, "b"), within(client, transaction, "c", wait=False)
+    waiting = within(client, transaction, "d")
+    client.core.limit(timed, client.now + 1.0)
+    client.pass_time(1.1)
+    assert not timed.completed, "what the transaction has is not known yet"
+    client.pass_time(6.0)
+    assert isinstance(tried.result, Unavailable)
+    client.pass_time(5.0)
+    for call in (timed, waiting):
+        assert isinstance(call.result, Failure) and call.result.code is Code.SESSION_EXPIRED
+
+
+def test_what_ran_out_of_time_behind_a_cancel_is_told_after_it(cluster: Cluster) -> None:
+    client = Driven(cluster)
+    transaction, holder = begun(client), Driven(cluster, seed=2)
+    holder.acquire("a")
+    holder.acquire("b")
+    first = within(client, transaction, "a")
+    cluster.dead = list(ENDPOINTS)
+    client.cancel(first)
+    timed, waiting = within(client, transaction, "b"), within(client, transaction, "c")
+    client.core.limit(timed, client.now + 1.0)
+    client.pass_time(2.0)
+    assert not timed.completed
+    cluster.dead = []
+    client.pass_time(2.0)
+    assert isinstance(timed.result, Timeout) and isinstance(waiting.result, Granted)
+    assert cluster.locks() == {"a": 1, "b": 1, "c": 1}
+
+
+@pytest.mark.parametrize("asked_first", [False, True])
+def test_a_victim_that_gave_up_its_wait_does_not_just_run_out_of_time(
+    cluster: Cluster, asked_first: bool
+) -> None:
+    """(seed 2742 of the simulator) The hint is of a wait that was given up, whose `Cancel` was
+    lost. Who is told that time ran out goes on with locks that it has no more."""
+    older, younger = Driven(cluster, seed=2), Driven(cluster)
+    first, second = begun(older), begun(younger)
+    within(older, first, "a")
+    within(younger, second, "b")
+    waiting = within(younger, second, "a")
+    younger.lose = lambda endpoint, frame: True
+    younger.core.nodes.leader = None
+    if asked_first:
+        next_one = within(younger, second, "c")
+        younger.cancel(waiting)
+    else:
+        younger.cancel(waiting)
+        next_one = within(younger, second, "c")
+    within(older, first, "b")
+    assert cluster.locks() == {"a": 1, "b": 1}, "the younger one is the victim"
+    younger.hear()
+    younger.core.limit(next_one, younger.now + 0.2)
+    younger.pass_time(0.5)
+    assert not next_one.completed
+    younger.lose = lambda endpoint, frame: False
+    younger.pass_time(2.0)
+    assert isinstance(next_one.result, Failure)
+    assert next_one.result.code in (Code.DEADLOCK, Code.NOT_HELD)
+
+
+def test_what_waited_for_the_cancel_of_a_victim_fails_with_it(cluster: Cluster) -> None:
+    other, client = Driven(cluster), Driven(cluster, seed=2)
+    before, held = shared(other, "a"), shared(client, "a")
+    upgrade(other, before)
+    client.lose_answer = lambda endpoint, frame: True
+    cancelled = upgrade(client, held)
+    client.cancel(cancelled)
+    again = upgrade(client, held)
+    assert not again.completed
+    client.lose_answer = lambda endpoint, frame: False
+    client.pass_time(1.5)
+    assert isinstance(again.result, Failure) and again.result.code is Code.DEADLOCK
+
+
+def test_a_victims_next_life_begins_after_the_abort_of_the_last(cluster: Cluster) -> None:
+    """A late `Abort` would let go of what the next one holds under the same id."""
+    client = Driven(cluster)
+    first = begun(client).result.transaction
+    assert client.core.session is not None
+    cluster.refuse = lambda plugin, asked: (
+        Failure(Code.BUSY, "the log is full") if type(asked) is Abort else None
+    )
+    client.core._abort(client.core.session, first)
+    client.exchange()
+    again = Call("lock", BeginTransaction(first), None, True)
+    client.core.submit(again, client.now)
+    client.exchange()
+    client.pass_time(0.5)
+    assert not again.completed
+    cluster.refuse = lambda plugin, asked: None
+    client.pass_time(0.5)
+    assert again.result == Begun(first)
+
+
+@pytest.mark.parametrize("unsent", [False, True])
+@pytest.mark.parametrize("closes", [False, True])
+def test_a_parked_wait_of_a_transaction_that_ran_out_ends_with_its_session(
+    cluster: Cluster, closes: bool, unsent: bool
+) -> None:
+    """It is in no table any more, and its caller is told only once it is surely undone."""
+    Driven(cluster, seed=2).acquire("a")
+    client = Driven(cluster)
+    waiting = within(client, begun(client), "a")
+    for _ in range(SPAN_MAX + 1):
+        client.core.draw()
+    client.pass_time(1.0)
+    assert waiting.session is not None and waiting.sequence not in waiting.session.open
+    cluster.dead = list(ENDPOINTS)
+    client.core.limit(waiting, client.now)
+    if unsent:
+        client.core.nodes.leader = None
+    client.core.on_deadline(client.now)
+    client.exchange()
+    assert not waiting.completed
+    if closes:
+        client.core.close(client.now, 1.0)
+        assert isinstance(waiting.result, CoterieError)
+    else:
+        client.pass_time(20.0)
+        assert isinstance(waiting.result, Failure)
+        assert waiting.result.code is Code.SESSION_EXPIRED
+
+
+@pytest.mark.parametrize("refusal", [None, Code.BUSY, Code.DISK_FULL])
+@pytest.mark.parametrize("kind", [Release, Commit, Abort, GivePermits, Resign])
+def test_what_lets_go_is_sent_until_it_is_confirmed(
+    cluster: Cluster, kind: type[Any], refusal: Code | None
+) -> None:
+    """Whoever let go has nothing left in hand, and could not say it again."""
+    client = Driven(cluster, timeout=2.0)
+
+    def ask(operation: Any, **settings: Any) -> Call:
+        plugin = "lock" if kind in (Release, Commit, Abort) else "coordination"
+        call = Call(plugin, operation, **settings)
+        client.core.submit(call, client.now)
+        client.exchange()
+        return call
+
+    taking, letting_go = {
+        Release: (Acquire("a"), lambda held: Release("a", held.grant)),
+        Commit: (BeginTransaction(), lambda held: Commit(held.transaction)),
+        Abort: (BeginTransaction(), lambda held: Abort(held.transaction)),
+        GivePermits: (TakePermit("a"), lambda held: GivePermits("a", count=1)),
+        Resign: (Campaign("a"), lambda held: Resign("a", held.leadership)),
+    }[kind]
+    held = ask(taking, waits=True)
+    if refusal is None:
+        cluster.elect(None)
+    else:
+        cluster.refuse = lambda _, asked: Failure(refusal) if type(asked) is kind else None
+    call = ask(letting_go(held.result), session=held.session)
+    client.pass_time(3.0)
+    assert isinstance(call.result, Indeterminate)
+    cluster.refuse = lambda plugin, operation: None
+    cluster.elect(ENDPOINTS[1])
+    client.pass_time(2.0)
+    assert client.core.session is held.session
+    machines: Any = cluster.replica.machines
+    assert not machines["lock"].owners and cluster.locks() == {}
+    assert not any(machines["coordination"].held.values())
+
+
+# --- two of a kind --------------------------------------------------------------------------------
+
+
+def asked_by(client: Driven, operation: Any, session: Any, *, send: bool = True) -> Call:
+    call = Call("lock", operation, waits=True, session=session)
+    client.core.submit(call, client.now)
+    if send:
+        client.exchange()
+    return call
+
+
+def test_a_lock_that_two_tasks_of_a_transaction_asked_for_outlives_the_one_that_gave_up(
+    cluster: Cluster,
+) -> None:
+    client, other = Driven(cluster), Driven(cluster, 2)
+    begun = asked_by(client, BeginTransaction(), None)
+    number, session = begun.result.transaction, begun.session
+    client.lose_answer = lambda endpoint, frame: True
+    first = asked_by(client, Acquire("x", owner=number), session, send=False)
+    second = asked_by(client, Acquire("x", owner=number), session)
+    client.lose_answer = lambda endpoint, frame: False
+    client.cancel(first)  # a task that was cancelled before its answer came
+    client.pass_time(3.0)
+    assert isinstance(second.result, Converted)
+    waiting = other.acquire("x")
+    assert not waiting.completed, "the second one counts on it"
+    asked_by(client, Commit(number), session)
+    other.hear()
+    assert isinstance(waiting.result, Granted)
+
+
+def test_a_late_hint_takes_nothing_from_the_next_life_of_a_victim(cluster: Cluster) -> None:
+    older, younger = Driven(cluster), Driven(cluster, 2)
+    first, second = (asked_by(one, BeginTransaction(), None) for one in (older, younger))
+    victim, session = second.result.transaction, second.session
+    asked_by(older, Acquire("a", owner=first.result.transaction), first.session)
+    asked_by(younger, Acquire("b", owner=victim), session)
+    waiting = asked_by(younger, Acquire("a", owner=victim), session)
+    younger.core.limit(waiting, younger.now + 0.5)
+    asked_by(older, Acquire("b", owner=first.result.transaction), first.session)
+    late = cluster.hints.pop(younger.core.client)  # in a socket of a leader that is paused
+    cluster.elect(ENDPOINTS[1])
+    younger.pass_time(4.0)
+    assert waiting.result.code is Code.DEADLOCK
+    assert asked_by(younger, BeginTransaction(victim), session).result == Begun(victim)
+    session.aborted.pop(victim, None)
+    grant = asked_by(younger, Acquire("z", owner=victim), session)
+    session.lives[victim] = grant.sequence
+    younger.core._was_aborted(waiting, waiting.result)  # a late answer says no more than a hint
+    for frame in late:
+        younger.core.receive(ENDPOINTS[0], frame, younger.now)
+    younger.exchange()
+    assert "z" in cluster.locks()
+    assert victim not in session.aborted
+
+
+def test_a_notification_that_came_to_a_long_wait_just_given_up_goes_to_another(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coterie.clients.core.calls.SPAN_MAX", 10)
+    clients = [Driven(cluster, number) for number in (1, 2, 3)]
+    calls = [Call("coordination", WaitCondition("c"), waits=True) for _ in range(2)]
+    for client, call in zip(clients, calls, strict=False):
+        client.core.submit(call, client.now)
+        client.exchange()
+    for _ in range(30):
+        asked_by(clients[0], Acquire("other"), None)
+    clients[0].pass_time(1.0)
+    assert calls[0].sequence not in calls[0].session.open, "it is parked"
+    notify = Call("coordination", NotifyCondition("c"), waits=True)
+    clients[2].core.submit(notify, clients[2].now)
+    clients[2].exchange()
+    clients[0].cancel(calls[0])
+    clients[1].pass_time(3.0)
+    assert calls[1].completed
+
+
+def test_what_was_given_up_before_it_left_needs_no_more_looks(cluster: Cluster) -> None:
+    client = Driven(cluster)
+    client.acquire("a")
+    client.core.nodes.leader, client.lose = None, lambda endpoint, frame: True
+    call = Call("lock", Acquire("b"), waits=True, deadline=client.now + 1.0)
+    client.core.submit(call, client.now)
+    client.core.cancel(call, client.now)
+    client.core.on_deadline(client.now + 1.1)
+    assert not client.core._deadlines

@@ -1,0 +1,777 @@
+"""The client's core at partitions, against a real replica of each."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from coterie.bench.verification.simulation.counter import AddHere, GetHere, ValueHere
+from coterie.bus.codec import Ask
+from coterie.bus.frame import plugin_code
+from coterie.clients.core.calls import CALLS_MAX
+from coterie.clients.core.core import Call
+from coterie.clients.errors import Busy, CoterieError, Indeterminate, Timeout, Unavailable
+from coterie.protocols.errors import Code
+from coterie.protocols.lock.messages import Inspect
+from coterie.protocols.placement.ring import partition_of
+from coterie.protocols.plugin import Failure
+from coterie.protocols.session.messages import Locate, OpenSession
+
+from support.client_harness import ENDPOINTS, Driven
+from support.partition_harness import (
+    PARTITIONS,
+    Attend,
+    Attended,
+    Attending,
+    Counting,
+    Partitioned,
+    Told,
+    Watching,
+)
+
+
+@pytest.fixture
+def cluster() -> Partitioned:
+    return Partitioned()
+
+
+def asked(cluster: Partitioned, kind: type[Any]) -> list[tuple[str, Ask[Any]]]:
+    return [(e, ask) for e, _, ask in cluster.asks if isinstance(ask.operations[0], kind)]
+
+
+def held(client: Driven) -> int:
+    """How many calls the client still keeps at partitions."""
+    return sum(group.calls() for group in client.core._groups.values())
+
+
+# --- where a call goes ----------------------------------------------------------------------------
+
+
+def test_a_call_finds_its_partition_without_a_session(cluster: Partitioned) -> None:
+    client = Counting(cluster)
+    call = Call("tally", AddHere(3), key="orders")
+    client.submit(call)
+    client.exchange()
+    assert call.result == ValueHere(3)
+    group = partition_of("orders", PARTITIONS)
+    assert call.group == group == client.core.group_of("orders")
+    assert cluster.total(group) == 3
+    assert [e for e, _ in asked(cluster, AddHere)] == [cluster.leaders[group]]
+    assert asked(cluster, OpenSession) == []
+    assert client.core.partitions == PARTITIONS
+
+
+def test_the_count_of_partitions_is_unknown_at_first(cluster: Partitioned) -> None:
+    client = Counting(cluster)
+    assert client.core.group_of("orders") == client.core.partitions == 0
+    assert client.core.log_time_us(1, client.now) is None
+    cluster.partitions = 0
+    call = Call("tally", AddHere(1), key="orders", waits=True)
+    client.submit(call)
+    client.exchange()
+    client.pass_time(8.0)
+    assert not call.completed
+    assert len(asked(cluster, Locate)) <= 3 * 60, "the search goes on, but no storm"
+    cluster.partitions = PARTITIONS
+    client.pass_time(2.0)
+    assert call.result == ValueHere(1)
+    assert client.core.log_time_us(1, client.now) is not None
+
+
+def test_a_cluster_without_partitions_is_told_from_silence(cluster: Partitioned) -> None:
+    client = Counting(cluster, timeout=2.0)
+    cluster.partitions = 0
+    call = Call("tally", AddHere(1), key="orders")
+    client.submit(call)
+    client.exchange()
+    client.pass_time(2.5)
+    assert isinstance(call.result, Unavailable) and "partitions" in str(call.result)
+    client.pass_time(1.0)
+    assert client.core.deadline() is None
+
+
+def test_there_is_no_partition_beyond_the_last(cluster: Partitioned) -> None:
+    client = Counting(cluster)
+    call = client.add(PARTITIONS + 1)
+    assert isinstance(call.result, Failure) and call.result.code is Code.MALFORMED
+
+
+def test_what_is_submitted_in_a_turn_leaves_in_one_frame_for_each_partition(
+    cluster: Partitioned,
+) -> None:
+    client = Counting(cluster)
+    client.get(1)
+    del cluster.asks[:]
+    calls = [Call("tally", AddHere(1), group=1 + i % 2) for i in range(1_000)]
+    queries = [Call("tally", GetHere(), group=1) for _ in range(10)]
+    client.submit(*calls, *queries)
+    client.exchange()
+    frames = [(ask.group, len(ask.operations)) for _, ask in asked(cluster, AddHere)]
+    assert frames == [(1, 500), (2, 500)]
+    assert len(asked(cluster, GetHere)) == 1
+    assert cluster.total(1) == cluster.total(2) == 500
+    assert held(client) == 0
+
+
+def test_sequences_are_of_one_counter_and_done_below_of_each_partition(
+    cluster: Partitioned,
+) -> None:
+    client = Counting(cluster)
+    first = client.add(1)
+    cluster.stuck = [2]
+    waiting = client.add(2, waits=True)
+    third = client.add(1)
+    assert first.sequence < waiting.sequence < third.sequence
+    (_, one), (_, other), (_, last) = asked(cluster, AddHere)
+    assert (one.done_below, other.done_below) == (first.sequence, waiting.sequence)
+    assert last.done_below == third.sequence
+    also = client.add(2)
+    assert asked(cluster, AddHere)[-1][1].done_below == waiting.sequence < also.sequence
+    assert list(cluster.replicas[1].windows[client.core.client].answers) == [third.sequence]
+
+
+def test_a_time_bound_is_kept_by_a_retry(cluster: Partitioned) -> None:
+    client = Counting(cluster)
+    client.get(3)
+    client.lose = lambda endpoint, frame: True
+    call = client.add(3)
+    bound = call.not_after_us
+    assert 50_000_000 < bound - cluster.times_us[3] <= 60_000_000
+    client.lose = lambda endpoint, frame: False
+    client.pass_time(2.0)
+    ((_, ask),) = asked(cluster, AddHere)
+    assert call.result == ValueHere(1)
+    assert (ask.sequences, ask.not_after_us) == ([call.sequence], bound)
+
+
+def test_log_time_too_old_is_asked_for_first(cluster: Partitioned) -> None:
+    client = Counting(cluster)
+    client.add(1)
+    client.pass_time(3_600.0)
+    assert client.core.log_time_us(1, client.now) is None
+    assert client.core.deadline() is None
+    assert client.add(1).result == ValueHere(2)
+
+
+# --- leaders --------------------------------------------------------------------------------------
+
+
+def test_a_partition_that_moved_is_found_by_the_hint(cluster: Partitioned) -> None:
+    client = Counting(cluster)
+    client.add(1)
+    cluster.lead(1, ENDPOINTS[0])
+    call = client.add(1)
+    client.pass_time(0.1)
+    assert call.result == ValueHere(2)
+    assert cluster.total(1) == 2
+    assert client.core._groups[1].term == cluster.terms[1]
+
+
+def test_a_hint_is_enough(cluster: Partitioned) -> None:
+    client = Counting(cluster)
+    client.add(1)
+    session = plugin_code("session")
+    client.lose = lambda endpoint, frame: frame[4:8] == session
+    cluster.lead(1, ENDPOINTS[0])
+    call = client.add(1)
+    client.pass_time(0.1)
+    assert call.result == ValueHere(2)
+
+
+def test_a_search_goes_on_when_group_0_needs_it_no_more(cluster: Partitioned) -> None:
+    client = Counting(cluster)
+    client.add(1)
+    cluster.lead(1, None)
+    waiting = client.add(1, waits=True)
+    lock = Call("lock", Inspect("a"))
+    client.submit(lock)
+    client.exchange()
+    assert lock.completed
+    client.pass_time(2.0)
+    cluster.lead(1, ENDPOINTS[2])
+    client.pass_time(1.0)
+    assert waiting.completed
+
+
+def test_a_node_without_a_copy_sends_the_client_searching(cluster: Partitioned) -> None:
+    client = Counting(cluster)
+    client.add(1)
+    cluster.homeless = [ENDPOINTS[1]]
+    cluster.lead(1, ENDPOINTS[2])
+    call = client.add(1)
+    client.pass_time(0.2)
+    assert call.result == ValueHere(2)
+
+
+def test_a_leader_that_steps_down_and_is_elected_again(cluster: Partitioned) -> None:
+    client = Counting(cluster)
+    client.add(1)
+    cluster.lead(1, None)
+    calls = [client.add(1, waits=True) for _ in range(5)]
+    client.pass_time(1.0)
+    assert not any(call.completed for call in calls)
+    cluster.lead(1, ENDPOINTS[1])
+    client.pass_time(0.5)
+    assert [call.result for call in calls] == [ValueHere(2 + i) for i in range(5)]
+
+
+def test_many_partitions_move_at_once_and_one_search_finds_all(cluster: Partitioned) -> None:
+    client = Counting(cluster)
+    for group in range(1, PARTITIONS + 1):
+        client.add(group)
+    gone = cluster.kill(ENDPOINTS[1])
+    assert len(gone) == 2
+    calls = [Call("tally", AddHere(1), group=group) for group in gone for _ in range(1_000)]
+    client.submit(*calls)
+    client.exchange()
+    client.pass_time(0.8)
+    assert not any(call.completed for call in calls)
+    cluster.lead(gone[0], ENDPOINTS[0])
+    cluster.lead(gone[1], ENDPOINTS[2])
+    del cluster.asks[:]
+    client.pass_time(0.5)
+    assert all(type(call.result) is ValueHere for call in calls)
+    assert [cluster.total(group) for group in gone] == [1_001, 1_001]
+    assert len(asked(cluster, AddHere)) == 2, "everything open of a partition in one frame"
+    assert len(asked(cluster, Locate)) <= 9
+
+
+def test_what_moved_on_is_not_sent_a_third_time_for_a_late_refusal(cluster: Partitioned) -> None:
+    client = Counting(cluster)
+    client.add(1)
+    late: list[tuple[str, bytes]] = []
+    cluster.lead(1, ENDPOINTS[2])
+    client.lose_answer = lambda endpoint, frame: late.append((endpoint, frame)) is None
+    calls = [Call("tally", AddHere(1), group=1, waits=True) for _ in range(10)]
+    client.submit(*calls)
+    client.exchange()
+    cluster.stuck = [1]
+    client.lose_answer = lambda endpoint, frame: False
+    client.core._heard_led(ENDPOINTS[2], ((1, cluster.terms[1], 0),), 0, client.now)
+    client.exchange()
+    assert [e for e, _ in asked(cluster, AddHere)][-2:] == [ENDPOINTS[1], ENDPOINTS[2]]
+    for endpoint, frame in late:
+        client.core.receive(endpoint, frame, client.now)
+    frames = len(asked(cluster, AddHere))
+    client.pass_time(0.15)
+    assert len(asked(cluster, AddHere)) == frames
+    cluster.stuck = []
+    client.pass_time(2.0)
+    assert all(type(call.result) is ValueHere for call in calls) and cluster.total(1) == 11
+
+
+def test_the_others_do_not_notice_one_leaders_death(cluster: Partitioned) -> None:
+    client = Counting(cluster)
+    for group in range(1, PARTITIONS + 1):
+        client.add(group)
+    gone = cluster.kill(ENDPOINTS[1])
+    stalled = client.add(gone[0], waits=True)
+    others = [g for g in range(1, PARTITIONS + 1) if g not in gone]
+    assert [client.add(group).result for group in others] == [ValueHere(2)] * len(others)
+    client.pass_time(5.0)
+    assert not stalled.completed
+    assert [client.add(group).result for group in others] == [ValueHere(3)] * len(others)
+
+
+def test_the_search_for_a_partition_slows_down(cluster: Partitioned) -> None:
+    client = Counting(cluster)
+    client.add(1)
+    cluster.lead(1, None)
+    call = client.add(1, waits=True)
+    client.pass_time(60.0)
+    del cluster.asks[:]
+    client.pass_time(10.0)
+    assert 3 <= len(asked(cluster, Locate)) / 3 <= 20
+    cluster.lead(1, ENDPOINTS[2])
+    client.pass_time(2.0)
+    assert call.result == ValueHere(2)
+    del cluster.asks[:]
+    client.pass_time(60.0)
+    assert cluster.asks == [] and client.core.deadline() is None
+
+
+def test_a_lower_term_does_not_win(cluster: Partitioned) -> None:
+    client = Counting(cluster)
+    client.add(1)
+    client.core._heard_led(ENDPOINTS[2], ((1, 5, 0),), 0, client.now)
+    client.core._heard_led(ENDPOINTS[0], ((1, 4, 0),), 0, client.now)
+    assert (client.core._groups[1].leader, client.core._groups[1].term) == (ENDPOINTS[2], 5)
+
+
+def test_a_leader_met_at_two_endpoints_is_one(cluster: Partitioned) -> None:
+    client = Counting(cluster)
+    client.add(1)
+    cluster.stuck = [1]
+    client.add(1, waits=True)
+    del client.sent[:]
+    client.core._heard_led("tcp://elsewhere", ((1, 1, 0),), 0, client.now)
+    client.exchange()
+    assert client.sent == []
+    assert client.core._groups[1].leader == ENDPOINTS[1]
+
+
+# --- exactly once ---------------------------------------------------------------------------------
+
+
+def test_a_lost_answer_does_not_apply_the_request_twice(cluster: Partitioned) -> None:
+    client = Counting(cluster)
+    client.get(1)
+    client.lose_answer = lambda endpoint, frame: True
+    call = client.add(1, 5)
+    assert cluster.total(1) == 5 and not call.completed
+    client.lose_answer = lambda endpoint, frame: False
+    client.pass_time(2.0)
+    assert call.result == ValueHere(5) and cluster.total(1) == 5
+
+
+def test_answers_and_requests_that_come_twice_or_late_do_nothing(cluster: Partitioned) -> None:
+    client = Counting(cluster)
+    answers: list[tuple[str, bytes]] = []
+    client.lose_answer = lambda endpoint, frame: bool(answers.append((endpoint, frame)))
+    call = client.add(1)
+    copy = client.sent[-1]
+    done = len(client.done)
+    for answer in answers:
+        client.core.receive(*answer, client.now)
+    client.exchange()
+    client.add(1)
+    client.arrive(*copy)
+    client.pass_time(120.0)
+    client.arrive(*copy)
+    client.exchange()
+    assert cluster.total(1) == 2 and call.result == ValueHere(1)
+    assert len(client.done) == done + 1
+
+
+@pytest.mark.parametrize("code", [Code.BUSY, Code.LEADER_LOST, Code.NOT_LEADER])
+def test_a_refusal_that_may_pass_is_retried(cluster: Partitioned, code: Code) -> None:
+    client = Counting(cluster)
+    client.add(1)
+    refused: list[Any] = []
+
+    def refuse(plugin: str, operation: Any) -> Failure | None:
+        if isinstance(operation, AddHere) and len(refused) < 3:
+            refused.append(operation)
+            return Failure(code)
+        return None
+
+    cluster.refuse = refuse
+    call = client.add(1)
+    assert not call.completed
+    client.pass_time(0.8)
+    assert call.result == ValueHere(2)
+    assert [ask.sequences for _, ask in asked(cluster, AddHere)][-4:] == [[call.sequence]] * 4
+
+
+def test_busy_for_too_long_is_told_to_who_does_not_wait(cluster: Partitioned) -> None:
+    client = Counting(cluster, timeout=2.0)
+    client.add(1)
+    full = [True]
+    cluster.refuse = lambda plugin, operation: (
+        Failure(Code.BUSY, "full") if full and isinstance(operation, AddHere) else None
+    )
+    tried, waiting = client.add(1), client.add(1, waits=True)
+    client.pass_time(3.0)
+    assert isinstance(tried.result, Failure) and tried.result.code is Code.BUSY
+    assert not waiting.completed
+    client.pass_time(100.0)
+    full.clear()
+    client.pass_time(2.0)
+    assert waiting.result == ValueHere(2)
+
+
+def test_what_is_refused_again_and_again_is_sent_less_often(cluster: Partitioned) -> None:
+    client = Counting(cluster)
+    client.add(1)
+    cluster.refuse = lambda plugin, operation: (
+        Failure(Code.BUSY) if isinstance(operation, AddHere) else None
+    )
+    calls = [Call("tally", AddHere(1), waits=True, group=1) for _ in range(500)]
+    client.submit(*calls)
+    client.exchange()
+    client.pass_time(5.0)
+    del cluster.asks[:]
+    client.pass_time(10.0)
+    frames = asked(cluster, AddHere)
+    assert 10 <= len(frames) <= 60 and all(len(ask.operations) == 500 for _, ask in frames)
+    assert len(asked(cluster, Locate)) <= 6, "a leader that refuses is not silent"
+    cluster.refuse = lambda plugin, operation: None
+    client.pass_time(1.0)
+    assert cluster.total(1) == 501
+    refused: list[Any] = []
+    cluster.refuse = lambda plugin, operation: (
+        None if refused or refused.append(operation) else Failure(Code.BUSY)
+    )
+    call = client.add(1, waits=True)
+    client.pass_time(0.11)
+    assert call.completed, "the pauses begin anew"
+
+
+def test_what_is_sent_again_keeps_its_order(cluster: Partitioned) -> None:
+    client = Counting(cluster)
+    client.add(1)
+    cluster.refuse = lambda plugin, operation: Failure(Code.BUSY)
+    late: list[tuple[str, bytes]] = []
+    client.lose_answer = lambda endpoint, frame: late.append((endpoint, frame)) is None
+    calls = [client.add(1, waits=True) for _ in range(3)]
+    for endpoint, frame in reversed(late):
+        client.core.receive(endpoint, frame, client.now)
+    client.lose_answer = lambda endpoint, frame: False
+    cluster.refuse = lambda plugin, operation: None
+    client.pass_time(0.2)
+    assert asked(cluster, AddHere)[-1][1].sequences == [call.sequence for call in calls]
+
+
+def test_what_alone_is_lost_is_repeated_after_a_second(cluster: Partitioned) -> None:
+    client = Counting(cluster)
+    client.add(1)
+    client.lose = lambda endpoint, frame: True
+    call = client.add(1, waits=True)
+    client.lose = lambda endpoint, frame: False
+    for _ in range(9):
+        client.add(1)
+        client.pass_time(0.1)
+    assert not call.completed
+    for _ in range(5):
+        client.add(1)
+        client.pass_time(0.1)
+    assert call.completed
+
+
+def test_too_late_and_surely_not_done_is_asked_anew(cluster: Partitioned) -> None:
+    client = Counting(cluster)
+    client.add(1)
+    cluster.times_us[1] += 70_000_000
+    call = client.add(1)
+    client.pass_time(0.1)
+    assert call.result == ValueHere(2) and cluster.total(1) == 2
+    late, done = asked(cluster, AddHere)[-2:]
+    assert late[1].sequences < done[1].sequences == [call.sequence]
+    assert late[1].not_after_us < done[1].not_after_us
+
+
+def test_too_late_and_perhaps_done_is_indeterminate(cluster: Partitioned) -> None:
+    client = Counting(cluster)
+    client.add(1)
+    client.lose_answer = lambda endpoint, frame: True
+    call = client.add(1)
+    assert cluster.total(1) == 2
+    client.lose_answer = lambda endpoint, frame: False
+    cluster.times_us[1] += 70_000_000
+    client.pass_time(2.0)
+    assert isinstance(call.result, Indeterminate)
+    assert held(client) == 0
+
+
+# --- time -----------------------------------------------------------------------------------------
+
+
+def test_silence_is_unavailable_if_it_never_left(cluster: Partitioned) -> None:
+    client = Counting(cluster, timeout=2.0)
+    cluster.leaders[1] = None
+    call = client.add(1)
+    client.pass_time(2.5)
+    assert isinstance(call.result, Unavailable)
+    assert "no leader of partition 1 for 2." in str(call.result)
+    assert "3 of 3 nodes answer" in str(call.result)
+    cluster.lead(1, ENDPOINTS[0])
+    client.pass_time(2.0)
+    assert asked(cluster, AddHere) == []
+
+
+def test_silence_after_sending_is_indeterminate_and_goes_on(cluster: Partitioned) -> None:
+    client = Counting(cluster, timeout=2.0)
+    client.add(1)
+    cluster.kill(ENDPOINTS[1])
+    call, waiting = client.add(1), client.add(1, waits=True)
+    query = client.get(1)
+    client.pass_time(2.6)
+    assert isinstance(call.result, Indeterminate)
+    assert "2 of 3 nodes answer" in str(call.result)
+    assert isinstance(query.result, Unavailable)
+    assert not waiting.completed
+    cluster.lead(1, ENDPOINTS[2])
+    client.pass_time(2.0)
+    assert cluster.total(1) == 3, "who was told that it may be done can count on nothing else"
+    assert waiting.result == ValueHere(3)
+
+
+def test_silence_after_definite_refusals_is_unavailable(cluster: Partitioned) -> None:
+    client = Counting(cluster, timeout=2.0)
+    client.add(1)
+    cluster.lead(1, None)
+    call = client.add(1)
+    assert call.copies == 0
+    client.pass_time(2.6)
+    assert isinstance(call.result, Unavailable)
+    cluster.lead(1, ENDPOINTS[1])
+    client.pass_time(2.0)
+    assert cluster.total(1) == 1
+
+
+def test_silence_to_one_call_alone_ends_too(cluster: Partitioned) -> None:
+    client = Counting(cluster, timeout=2.0)
+    client.add(1)
+    client.lose = lambda endpoint, frame: b"\xcd\x03\xe7" in frame  # 999
+    call = client.add(1, 999)
+    for _ in range(39):
+        client.add(1)
+        client.pass_time(0.1)
+    assert not call.completed
+    for _ in range(7):
+        client.add(1)
+        client.pass_time(0.1)
+    assert isinstance(call.result, Indeterminate) and "answers others" in str(call.result)
+
+
+def test_a_leader_that_never_answers_such_calls_may_not_know_them(cluster: Partitioned) -> None:
+    client = Counting(cluster, timeout=2.0)
+    cluster.stuck = [1]
+    call = client.add(1)
+    client.pass_time(2.5)
+    assert isinstance(call.result, Indeterminate) and "does it know 'tally'?" in str(call.result)
+
+
+def test_a_deadline_ends_a_wait_and_tells_what_is_known(cluster: Partitioned) -> None:
+    client = Counting(cluster)
+    client.add(1)
+    cluster.stuck = [1]
+    cluster.leaders[2] = None
+    sent = Call("tally", AddHere(1), waits=True, group=1, deadline=client.now + 1.0)
+    unsent = Call("tally", AddHere(1), waits=True, group=2, deadline=client.now + 1.0)
+    asking = Call("tally", GetHere(), waits=True, group=1, deadline=client.now + 1.0)
+    client.submit(sent, unsent, asking)
+    client.exchange()
+    client.pass_time(0.95)
+    assert not sent.completed and not unsent.completed
+    client.pass_time(0.1)
+    assert isinstance(sent.result, Indeterminate)
+    assert isinstance(unsent.result, Timeout) and isinstance(asking.result, Timeout)
+
+
+def test_a_caller_who_goes_leaves_the_call_to_finish(cluster: Partitioned) -> None:
+    client = Counting(cluster)
+    client.add(1)
+    cluster.stuck = [1]
+    call = client.add(1)
+    client.cancel(call)
+    cluster.stuck = []
+    client.pass_time(2.0)
+    assert call.result == ValueHere(2)
+    never = Call("tally", AddHere(1), group=1)
+    client.submit(never)
+    client.cancel(never)
+    assert not never.completed and cluster.total(1) == 2
+
+
+def test_a_call_with_done_is_answered_by_it_within_the_turn(cluster: Partitioned) -> None:
+    client = Counting(cluster)
+    seen: list[Any] = []
+
+    def done(call: Call) -> None:
+        seen.append(call.result)
+        if len(seen) < 3:
+            client.submit(Call("tally", AddHere(1), group=1, done=done))
+
+    client.submit(Call("tally", AddHere(1), group=1, done=done))
+    client.exchange()
+    assert seen == [ValueHere(1), ValueHere(2), ValueHere(3)]
+    assert client.done == []
+
+
+def test_what_is_under_way_is_bounded(cluster: Partitioned) -> None:
+    client = Counting(cluster)
+    client.add(1)
+    cluster.stuck = [1]
+    for _ in range(2):
+        client.submit(*[Call("tally", AddHere(1), group=1) for _ in range(CALLS_MAX // 2)])
+        client.core.flush(client.now)
+    with pytest.raises(Busy):
+        client.submit(Call("tally", AddHere(1), group=2))
+
+
+def test_a_session_and_partitions_live_side_by_side(cluster: Partitioned) -> None:
+    client = Counting(cluster, session_ttl=3.0)
+    lock = client.acquire("a")
+    session = client.core.session
+    assert client.add(1).result == ValueHere(1)
+    gone = cluster.kill(ENDPOINTS[1])
+    stalled = client.add(gone[0], waits=True)
+    client.pass_time(10.0)
+    assert session is client.core.session and session is not None and not session.lost
+    client.release(lock)
+    cluster.lead(gone[0], ENDPOINTS[0])
+    client.pass_time(2.0)
+    assert stalled.completed
+
+
+# --- attendants -----------------------------------------------------------------------------------
+
+
+def attended(cluster: Partitioned, *groups: int) -> tuple[Counting, Watching]:
+    client = Counting(cluster)
+    watching = Watching(client, groups)
+    client.core.attend(watching)
+    client.exchange()
+    return client, watching
+
+
+def test_an_attendant_beats_where_it_wants_to(cluster: Partitioned) -> None:
+    client, watching = attended(cluster, 1, 2)
+    client.pass_time(3.0)
+    beats = [(endpoint, group) for endpoint, group, _ in cluster.told]
+    for group in (1, 2):
+        assert 7 <= beats.count((cluster.leaders[group], group)) <= 11
+    assert {group for _, group in beats} == {1, 2}
+    assert watching.leaders.count((1, 1)) == 1
+    group, term, sent_at, result = watching.heard[-1]
+    assert term == 1 and result == Attended(0) and client.now - 0.4 <= sent_at <= client.now
+    watching.wanted = []
+    client.pass_time(1.0)
+    del cluster.asks[:]
+    client.pass_time(60.0)
+    assert cluster.asks == [] and client.core.deadline() is None
+    with pytest.raises(ValueError, match="attendant"):
+        client.core.attend(watching)
+
+
+def test_a_beat_wanted_soon_leaves_with_the_turn(cluster: Partitioned) -> None:
+    client, watching = attended(cluster, 1)
+    client.pass_time(1.0)
+    watching.number = 5
+    del cluster.told[:]
+    client.core.beat_soon(1)
+    client.exchange()
+    assert cluster.told == [(cluster.leaders[1], 1, Attend(5))]
+
+
+def test_a_new_leader_is_told_at_once(cluster: Partitioned) -> None:
+    client, watching = attended(cluster, 1)
+    client.pass_time(1.0)
+    cluster.kill(ENDPOINTS[1])
+    client.pass_time(1.0)
+    cluster.lead(1, ENDPOINTS[2])
+    del cluster.told[:]
+    client.pass_time(0.4)
+    assert cluster.told[0][:2] == (ENDPOINTS[2], 1)
+    assert watching.leaders[-1] == (1, cluster.terms[1])
+    assert watching.heard[-1][1] == cluster.terms[1]
+
+
+def test_a_leader_that_becomes_known_is_told_with_the_turn(cluster: Partitioned) -> None:
+    client, _ = attended(cluster, 1)
+    client.pass_time(1.0)
+    cluster.lead(1, ENDPOINTS[2])
+    del cluster.told[:]
+    client.core._heard_led(ENDPOINTS[2], ((1, cluster.terms[1], 0),), 0, client.now)
+    client.exchange()
+    assert cluster.told == [(ENDPOINTS[2], 1, Attend(0))]
+
+
+def test_a_leader_elected_again_is_told_at_once(cluster: Partitioned) -> None:
+    """Its memory of attendants is gone with its term."""
+    client, watching = attended(cluster, 1)
+    client.pass_time(1.0)
+    cluster.lead(1, None)
+    client.pass_time(0.4)
+    cluster.lead(1, ENDPOINTS[1])
+    client.pass_time(0.5)
+    assert watching.leaders[-1] == (1, cluster.terms[1])
+
+
+def test_what_an_attendant_gathers_leaves_with_the_turn(cluster: Partitioned) -> None:
+    client, watching = attended(cluster)
+    client.get(1)
+    call = Call("tally", AddHere(1), group=1)
+    watching.gathered.append(call)
+    client.exchange()
+    assert call.result == ValueHere(1)
+    caller = Call("tally", AddHere(1))
+    client.core.complete(caller, ValueHere(8))
+    client.exchange()
+    assert client.done[-1] is caller and caller.result == ValueHere(8)
+
+
+def test_hints_and_deadlines_reach_the_attendant(cluster: Partitioned) -> None:
+    client, watching = attended(cluster)
+    for frame in cluster.codec.encode_tell("tally", 77, [Told(3)]):
+        client.core.receive(ENDPOINTS[0], frame, client.now)
+    assert watching.hints == [Told(3)]
+    watching.due_at = client.now + 1.0
+    client.exchange()
+    client.pass_time(2.0)
+    assert watching.rang == [pytest.approx(client.now - 1.0)]
+
+
+# --- the end --------------------------------------------------------------------------------------
+
+
+def test_close_without_anything_open_is_over_at_once(cluster: Partitioned) -> None:
+    client, _ = attended(cluster, 1)
+    client.pass_time(1.0)
+    client.core.close(client.now, 2.0)
+    client.exchange()
+    assert client.core.closed
+    with pytest.raises(CoterieError, match="closed"):
+        client.submit(Call("tally", AddHere(1), group=1))
+
+
+def test_an_answer_to_last_words_may_be_followed_by_another(cluster: Partitioned) -> None:
+    client, watching = attended(cluster)
+    client.add(1)
+
+    def said(call: Call) -> None:
+        client.submit(Call("tally", AddHere(10), group=2, done=lambda call: None))
+
+    watching.last_words = [Call("tally", AddHere(1), group=1, done=said)]
+    client.core.close(client.now, 5.0)
+    client.exchange()
+    assert client.core.closed and (cluster.total(1), cluster.total(2)) == (2, 10)
+
+
+def test_last_words_are_waited_for(cluster: Partitioned) -> None:
+    client, watching = attended(cluster)
+    client.add(1)
+    cluster.stuck = [2]
+    caller = client.add(2, waits=True)
+    own: list[Any] = []
+    client.submit(Call("tally", AddHere(1), group=2, done=lambda call: own.append(call.result)))
+    client.exchange()
+    watching.last_words = [Call("tally", AddHere(10), group=1, waits=True)]
+    client.lose = lambda endpoint, frame: True
+    client.core.close(client.now, 5.0)
+    client.exchange()
+    assert isinstance(caller.result, CoterieError) and own == []
+    client.pass_time(1.0)
+    assert not client.core.closed
+    client.lose = lambda endpoint, frame: False
+    client.pass_time(1.5)
+    assert cluster.total(1) == 11 and not client.core.closed
+    cluster.stuck = []
+    client.pass_time(2.0)
+    assert client.core.closed and own == [ValueHere(1)]
+    assert client.core.deadline() is None or client.core._close_by is not None
+
+
+def test_a_client_whose_cluster_is_gone_closes_in_time(cluster: Partitioned) -> None:
+    client, watching = attended(cluster, 1)
+    client.add(1)
+    ended: list[Any] = []
+    cluster.dead = list(ENDPOINTS)
+
+    def done(call: Call) -> None:
+        ended.append(call.result)
+        with pytest.raises(CoterieError, match="closed"):
+            client.submit(Call("tally", AddHere(1), group=1, done=done))
+
+    client.submit(Call("tally", AddHere(1), group=1, done=done))
+    watching.last_words = [Call("tally", AddHere(1), key="unknown", waits=True)]
+    client.core.close(client.now, 2.0)
+    client.exchange()
+    client.pass_time(1.9)
+    assert not client.core.closed
+    client.pass_time(0.2)
+    assert client.core.closed and client.core.deadline() is None
+    assert [type(result) for result in ended] == [CoterieError]
+    assert Attending.name == "tally"

@@ -1,0 +1,287 @@
+"""The client reads at one node: which, when another is asked, and that each is answered once."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+
+import coterie
+from coterie.bus.codec import Ask
+from coterie.bus.frame import Kind
+from coterie.clients.cache import core as core_cache
+from coterie.clients.cache.cache import AsyncCache
+from coterie.clients.cache.core import Caches, Writing, near_read, node_read, partition_key
+from coterie.clients.cache.requests import AT_ONCE, BYTES_AT_ONCE, parts
+from coterie.clients.core import calls as core_calls
+from coterie.clients.core import reads as core_reads
+from coterie.clients.core.core import Call, Core
+from coterie.clients.errors import Busy, CoterieError, Unavailable
+from coterie.clients.runtime.wire_codec import codec_for
+from coterie.protocols.errors import Code
+from coterie.protocols.mesi.cacher import Cacher
+from coterie.protocols.mesi.messages import Entries, Entry, Read, Set, Written, topic
+from coterie.protocols.plugin import Failure, Result
+
+CLUSTER = 77
+NODES = ["tcp://n1", "tcp://n2", "tcp://n3"]
+
+
+class Reader:
+    """A core with caches, a clock and a net of its own; nodes answer when the test says so."""
+
+    def __init__(self, given: Sequence[str] = NODES, timeout: float = 5.0) -> None:
+        self.now = 100.0
+        self.core = Core(NODES, codec_for([]), random.Random(5), timeout=timeout)
+        self.core.nodes.cluster = CLUSTER
+        self.caches = Caches(self.core, lambda: self.now, given, random.Random(3), timeout)
+        self.core.attend(self.caches)
+        self.asked: list[tuple[str, list[int], list[str]]] = []
+        self.done: list[Call] = []
+
+    def read(self, *keys: str) -> list[Call]:
+        calls = [node_read("c", key, False) for key in keys]
+        for call in calls:
+            self.caches.submit(call, self.now)
+        return calls
+
+    def flush(self) -> list[tuple[str, list[int], list[str]]]:
+        """(node, sequences, keys) of the frames of reads that leave now."""
+        leaving = []
+        for endpoint, frame in self.core.flush(self.now):
+            plugin, _, ask = self.core._codec.decode(frame, CLUSTER, (Kind.ASK,))
+            if plugin == "mesi":
+                assert isinstance(ask, Ask) and ask.group == 0 and ask.client == self.core.client
+                leaving.append((endpoint, ask.sequences, [read.key for read in ask.operations]))
+        self.asked += leaving
+        self.done += self.core.take_completed()
+        return leaving
+
+    def answer(self, endpoint: str, sequences: Sequence[int], *results: Result) -> None:
+        codec = self.core._codec
+        for frame in codec.encode_answer("mesi", CLUSTER, 0, sequences, results):
+            self.core.receive(endpoint, frame, self.now)
+        self.done += self.core.take_completed()
+
+    def pass_time(self, seconds: float) -> None:
+        end = self.now + seconds
+        while (deadline := self.core.deadline()) is not None and deadline <= end:
+            self.now = max(self.now + 0.001, deadline)
+            self.core.on_deadline(self.now)
+            self.flush()
+        self.now = end
+
+
+def results(calls: Sequence[Call]) -> list[Any]:
+    return [call.result for call in calls]
+
+
+def test_the_reads_of_a_turn_leave_in_one_frame_to_one_node() -> None:
+    reader = Reader()
+    first = reader.read("a", "b")
+    [(node, sequences, keys)] = reader.flush()
+    assert keys == ["a", "b"]
+    reader.answer(node, sequences, Entry(5, b"x", "S"), Entry(0))
+    assert results(first) == [Entry(5, b"x", "S"), Entry(0)] and reader.done == first
+    for _ in range(20):
+        reader.read("c")
+        [(again, sequences, _)] = reader.flush()
+        assert again == node, "it is sticky"
+        reader.answer(again, sequences, Entry(0))
+    assert reader.core.deadline() is None or reader.caches.deadline() is not None
+
+
+def test_clients_read_at_different_nodes_of_those_given() -> None:
+    nodes = set()
+    for seed in range(30):
+        reader = Reader(given=NODES[:2])
+        reader.caches._reads._random = random.Random(seed)
+        reader.read("a")
+        nodes.add(reader.flush()[0][0])
+    assert nodes == set(NODES[:2])
+
+
+def test_what_leads_to_nothing_is_not_taken_for_a_sign_of_the_leader() -> None:
+    """Answers of any node say nothing of who leads group 0."""
+    reader = Reader()
+    reader.read("a")
+    [(node, sequences, _)] = reader.flush()
+    heard_at = reader.core._heard_at
+    reader.answer(node, sequences, Entry(0))
+    assert reader.core._heard_at == heard_at
+
+
+def test_a_busy_node_is_asked_again_after_a_pause() -> None:
+    reader = Reader()
+    [call] = reader.read("a")
+    [(node, sequences, _)] = reader.flush()
+    reader.answer(node, sequences, Failure(Code.BUSY))
+    assert reader.done == []
+    reader.pass_time(0.06)
+    assert reader.asked[-1] == (node, sequences, ["a"])
+    reader.answer(node, sequences, Entry(3, b"v"))
+    assert call.result == Entry(3, b"v")
+
+
+def test_other_failures_are_told() -> None:
+    reader = Reader()
+    [call] = reader.read("a")
+    [(node, sequences, _)] = reader.flush()
+    reader.answer(node, sequences, Failure(Code.UNKNOWN_PLUGIN))
+    assert call.result == Failure(Code.UNKNOWN_PLUGIN)
+
+
+def test_a_silent_node_is_left_for_another() -> None:
+    reader = Reader()
+    calls = reader.read("a", "b")
+    [(node, sequences, _)] = reader.flush()
+    reader.pass_time(0.7)
+    other, again, keys = reader.asked[-1]
+    assert other != node and again == sequences and keys == ["a", "b"]
+    reader.answer(other, again, Entry(1, b"1"), Entry(2, b"2"))
+    reader.answer(node, sequences, Entry(9, b"late"), Entry(9, b"late"))
+    assert results(calls) == [Entry(1, b"1"), Entry(2, b"2")] and reader.done == calls
+    reader.read("c")
+    assert reader.flush()[0][0] == other
+
+
+def test_a_read_that_a_living_node_owes_is_asked_of_another_too() -> None:
+    reader = Reader()
+    [owed] = reader.read("owed")
+    [(node, owing, _)] = reader.flush()
+    for _ in range(8):
+        reader.pass_time(0.1)
+        reader.read("quick")
+        [(asked, sequences, _)] = [one for one in reader.flush() if one[2] == ["quick"]]
+        assert asked == node, "it answers, so it stays"
+        reader.answer(node, sequences, Entry(0))
+    elsewhere = [one for one in reader.asked if one[1] == owing and one[0] != node]
+    assert elsewhere
+    reader.answer(elsewhere[-1][0], owing, Entry(4, b"v"))
+    assert owed.result == Entry(4, b"v")
+
+
+def test_a_cluster_silent_for_too_long_is_unavailable() -> None:
+    reader = Reader(timeout=2.0)
+    [call] = reader.read("a")
+    reader.flush()
+    reader.pass_time(1.9)
+    assert not call.completed
+    reader.pass_time(0.3)
+    assert isinstance(call.result, Unavailable) and "no answer for 2" in str(call.result)
+    assert reader.done == [call]
+    assert reader.caches.deadline() is None
+
+
+def test_what_nobody_waits_for_is_asked_no_more() -> None:
+    reader = Reader()
+    first, second = reader.read("a", "b")
+    reader.caches.cancel(first, reader.now)
+    [(node, sequences, keys)] = reader.flush()
+    assert keys == ["b"]
+    reader.caches.cancel(second, reader.now)
+    reader.answer(node, sequences, Entry(0))
+    assert reader.done == []
+    reader.pass_time(3.0)
+    assert len(reader.asked) == 1
+
+
+def test_only_so_many_reads_are_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(core_reads, "READS_MAX", 2)
+    reader = Reader()
+    reader.read("a")
+    reader.flush()
+    reader.read("b")
+    with pytest.raises(Busy, match="2 reads"):
+        reader.read("c")
+
+
+def test_closing_ends_every_read() -> None:
+    reader = Reader()
+    calls = reader.read("a")
+    reader.flush()
+    calls += reader.read("b")
+    reader.core.close(reader.now, 1.0)
+    reader.flush()
+    assert [type(call.result) for call in calls] == [CoterieError] * 2
+    with pytest.raises(CoterieError, match="closed"):
+        reader.read("c")
+
+
+def test_a_write_near_that_is_answered_after_the_client_closed_reaches_its_caller(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Also where so much is under way that the homes cannot be told that nothing is held."""
+    client = Reader()
+    client.core._heard_led(NODES[0], [(1, 5, 1_000_000)], 1, client.now)
+    client.caches.shelf("c", 10)
+    name = ("c", "key")
+    write = Writing(operation=Set(*name, b"v"), name=name, key=partition_key(name))
+    client.caches.submit(write, client.now)
+    client.caches.submit(near_read(("c", "other"), False), client.now)
+    codec = client.core._codec
+    asks = [codec.decode(frame, CLUSTER, (Kind.ASK,))[2] for _, frame in client.core.flush(100.0)]
+    [ask] = [ask for ask in asks if isinstance(ask, Ask) and type(ask.operations[0]) is Set]
+    monkeypatch.setattr(core_calls, "CALLS_MAX", 1)
+    client.core.close(client.now, 2.0)
+    for frame in codec.encode_answer("mesi", CLUSTER, 1, ask.sequences, [Written(True, 7)]):
+        client.core.receive(NODES[0], frame, client.now)
+    assert write.completed and write.result == Written(True, 7)
+
+
+def test_only_so_many_caches_have_near_lines(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(core_cache, "SHELVES_MAX", 2)
+    client = Reader()
+    caches = client.caches
+    first, second = caches.shelf("a", 10), caches.shelf("b", 10)
+    caches.submit(near_read(("a", "key"), False), client.now)
+    caches.shelf("c", 10)
+    assert (first.capacity, second.capacity) == (10, 0), "what is under way is not disturbed"
+    caches.shelf("a", 10)
+    caches.shelf("d", 10)
+    assert list(client.core.listening.topics) == [topic("a"), topic("d")]
+    assert caches.cacher is not None and caches.cacher.status()["capacity"] == 20
+
+
+def test_a_write_outlives_the_shelf_it_was_begun_on(monkeypatch: pytest.MonkeyPatch) -> None:
+    cacher = Cacher("me", lambda: 0.0, lambda name: 1)
+    cacher.shelf("a", 10)
+    cacher.unshelve("a")
+    number = cacher.begin_write(("a", "k"), 0.0)
+    cacher.shelf("a", 10)
+    cacher.end_write(("a", "k"), number, 1, None, b"", 0)
+    assert not cacher.writes
+
+
+def test_what_did_not_fit_into_an_answer_is_asked_for_in_steps_that_do(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A node fetches all that it is asked for, and gives away what fits: to ask it for all the rest
+    each time took as long as the square of their number, till none came in time."""
+    asked: list[int] = []
+
+    async def of_node(cache: AsyncCache, calls: Sequence[Any], *at_once: int) -> list[Result]:
+        asked.append(len(calls))
+        if type(calls[0].operation) is Read:
+            return [Entry(1, call.operation.key.encode()) for call in calls]
+        [call] = calls
+        fits = [Entry(1, key.encode()) for key in call.operation.keys[:4]]
+        return [Entries((*fits, *[None] * (len(call.operation.keys) - 4)))]
+
+    monkeypatch.setattr(AsyncCache, "ask_all", of_node)
+    cache = coterie.AsyncClient("tcp://127.0.0.1:1").cache("c")
+    keys = [f"k{number}" for number in range(22)]
+    assert asyncio.run(cache.get_many(keys)) == {key: key.encode() for key in keys}
+    assert asked == [1, 4, 4, 4, 4, 2]
+
+
+def test_of_large_values_few_are_written_at_once() -> None:
+    """Two hundred of 400 kB at once kept the nodes so busy that they took each other for dead."""
+    large = [Call("mesi", Set("c", f"k{n}", bytes(BYTES_AT_ONCE // 4))) for n in range(10)]
+    assert [len(part) for part in parts(large, AT_ONCE)] == [4, 4, 2]
+    small = [Call("mesi", Set("c", f"k{n}", b"v")) for n in range(AT_ONCE + 1)]
+    assert [len(part) for part in parts(small, AT_ONCE)] == [AT_ONCE, 1]
+    assert [call for part in parts(large, AT_ONCE) for call in part] == large

@@ -1,0 +1,149 @@
+"""What a lock in a program's hands makes of the cluster's answers, without a network."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from coterie.clients.core.core import Call
+from coterie.clients.errors import Deadlock, Timeout
+from coterie.clients.locks import transaction
+from coterie.clients.locks.condition import AsyncCondition
+from coterie.clients.locks.lock import AsyncLock
+from coterie.clients.runtime.clock import now
+from coterie.protocols.coordination.messages import NotifyCondition
+from coterie.protocols.lock.messages import Abort, Acquire, BeginTransaction
+
+from support.client_harness import ENDPOINTS, Cluster, Driven, DrivenShell
+
+
+def asker(client: Driven) -> Callable[[Any], Any]:
+    """Asks the cluster by this client, and gives the answer."""
+
+    def ask(operation: Any) -> Any:
+        plugin = "coordination" if type(operation) is NotifyCondition else "lock"
+        call = Call(plugin, operation, waits=True)
+        client.core.submit(call, client.now)
+        client.exchange()
+        return call.result
+
+    return ask
+
+
+def test_a_deadlock_at_the_end_of_a_wait_is_told_though_the_lock_is_gone() -> None:
+    cluster = Cluster()
+    client, other = Driven(cluster), Driven(cluster, 2)
+    client.now = other.now = now()
+    shell: Any = DrivenShell(client)
+    ask = asker(other)
+    older = ask(Acquire("x")).grant
+    things: Any = cluster.replica.machines["coordination"]
+
+    async def wait() -> None:
+        condition = AsyncCondition(shell, AsyncLock(shell, "b", False, None, 0.0), None)
+        async with AsyncLock(shell, "a", False, None, 0.0), condition:
+            await condition.wait()
+
+    async def run() -> None:
+        waiting = asyncio.create_task(wait())
+        while not things.queues or "b" in cluster.locks():
+            await asyncio.sleep(0)
+        ask(Acquire("b", owner=older))
+        ask(Acquire("a", owner=older))
+        ask(NotifyCondition("b"))
+        while not waiting.done():
+            client.hear()
+            shell.turn()
+            await asyncio.sleep(0)
+        await waiting
+
+    with pytest.raises(Deadlock):
+        asyncio.run(run())
+
+
+@pytest.mark.parametrize("timeout", [-1, 60.0])
+def test_who_holds_nothing_is_no_victim_to_its_caller(timeout: float) -> None:
+    """It stood between two transactions in a queue, and was the youngest of the circle."""
+    cluster = Cluster()
+    client, other = Driven(cluster), Driven(cluster, 2)
+    client.now = other.now = now()
+    shell: Any = DrivenShell(client)
+    ask = asker(other)
+
+    async def run() -> bool:
+        one, two = (ask(BeginTransaction()).transaction for _ in range(2))
+        ask(Acquire("a", shared=True, owner=one))
+        ask(Acquire("b", owner=two))
+        waiting = asyncio.create_task(
+            AsyncLock(shell, "a", False, None, 0.0).acquire(True, timeout)
+        )
+        await asyncio.sleep(0)
+        ask(Acquire("a", shared=True, owner=two))
+        ask(Acquire("b", owner=one))
+        client.hear()
+        shell.turn()
+        await asyncio.sleep(0)
+        for number in (two, one):
+            ask(Abort(number))
+        while not waiting.done():
+            client.hear()
+            shell.turn()
+            await asyncio.sleep(0)
+        return await waiting
+
+    assert asyncio.run(run())
+    assert cluster.locks() == {"a": 1}
+
+
+def test_a_lock_in_a_nest_is_not_had_in_time_though_the_cluster_was_silent() -> None:
+    """What it asked for may be held until the session is surely over; then its time is up."""
+    cluster = Cluster()
+    client = Driven(cluster)
+    client.now = now()
+    shell: Any = DrivenShell(client)
+
+    async def run() -> None:
+        async with AsyncLock(shell, "a", False, None, 0.0):
+            cluster.dead = list(ENDPOINTS)
+            asking = asyncio.create_task(AsyncLock(shell, "b", False, 0.5, 0.0).__aenter__())
+            for _ in range(400):
+                shell.turn(0.05)
+                await asyncio.sleep(0)
+            await asking
+
+    with pytest.raises(Timeout):
+        asyncio.run(run())
+
+
+def test_a_known_victim_is_told_so_though_its_next_request_ran_out_of_time(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def test() -> None:
+        cluster = Cluster()
+        older, client = Driven(cluster, 2), Driven(cluster)
+        monkeypatch.setattr(transaction, "now", lambda: client.now)
+        shell: Any = DrivenShell(client)
+        first = asker(older)(BeginTransaction()).transaction
+        asker(older)(Acquire("a", owner=first))
+        younger = transaction.AsyncTransaction(shell)
+        held = await younger.lock("b")
+        waiting = asyncio.ensure_future(younger.lock("a"))
+        await asyncio.sleep(0)
+        await asyncio.sleep(0)  # it is under way
+        asker(older)(Acquire("b", owner=first))
+        cluster.hints.clear()
+        waiting.cancel()
+        await asyncio.wait([waiting])
+        assert younger._number in held._session.aborted
+        client.core.nodes.leader, cluster.dead = None, list(ENDPOINTS)
+        next_one = asyncio.ensure_future(younger.lock("c", timeout=0.2))
+        await asyncio.sleep(0)
+        await asyncio.sleep(0)  # it is under way
+        shell.turn(0.5)
+        with pytest.raises(Deadlock):
+            await next_one
+
+    asyncio.run(test())

@@ -1,0 +1,141 @@
+"""What a client does with its permits, against the real table, without a network."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from coterie.clients.core.core import Call
+from coterie.clients.errors import LockLost
+from coterie.clients.locks import semaphore as semaphores
+from coterie.protocols.coordination.messages import SemaphoreState, TakePermit
+from coterie.protocols.errors import Code
+from coterie.protocols.plugin import Cancel, Failure
+
+from support.client_harness import Cluster, Driven, DrivenShell
+
+
+def standing(cluster: Cluster) -> SemaphoreState:
+    """Of the semaphore "s", in the table."""
+    table: Any = cluster.replica.machines["coordination"]
+    found: SemaphoreState = table.semaphore_state("s")
+    return found
+
+
+@pytest.mark.parametrize("bounded", [False, True])
+def test_a_release_leaves_the_permit_alone_that_is_under_way_to_another(
+    bounded: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That one is given up meanwhile, and its Cancel comes late."""
+    cluster = Cluster()
+    client = Driven(cluster)
+    monkeypatch.setattr(semaphores, "now", lambda: client.now)
+    semaphore = semaphores.AsyncSemaphore(DrivenShell(client), "s", 2, bounded)  # type: ignore[arg-type]
+    assert asyncio.run(semaphore.acquire())
+    asyncio.run(semaphore.release())
+    client.lose_answer = lambda endpoint, frame: True
+    given_up = Call("coordination", TakePermit("s", 2, bounded), waits=True)
+    client.core.submit(given_up, client.now)
+    client.exchange()
+    client.lose_answer = lambda endpoint, frame: False
+    cluster.refuse = lambda plugin, asked: Failure(Code.BUSY) if type(asked) is Cancel else None
+    client.core.cancel(given_up, client.now)
+    client.exchange()
+    assert asyncio.run(semaphore.acquire())
+    asyncio.run(semaphore.release())
+    cluster.refuse = lambda plugin, asked: None
+    client.pass_time(5.0)
+    assert standing(cluster) == SemaphoreState(True, 2, bounded, free=2)
+
+
+def test_more_is_released_than_was_taken_though_the_session_ends(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """As with `threading`. The release is refused until then, and nothing of it was the
+    session's."""
+    cluster = Cluster()
+    client = Driven(cluster, session_ttl=1.0)
+    client.acquire("a")  # by this it has a session
+    monkeypatch.setattr(semaphores, "now", lambda: client.now)
+    shell = DrivenShell(client)
+    semaphore = semaphores.AsyncSemaphore(shell, "s", 2, False)  # type: ignore[arg-type]
+    session = client.core.session
+
+    async def run() -> None:
+        busy = Failure(Code.BUSY)
+        cluster.refuse = lambda plugin, asked: busy if plugin == "coordination" else None
+        cluster.keeps_alive = False
+        releasing = asyncio.gather(semaphore.release(), semaphore.release())
+        await asyncio.sleep(0)
+        while client.core.session is session:
+            shell.turn(0.1)
+        cluster.refuse = lambda plugin, asked: None
+        cluster.keeps_alive = True
+        while not releasing.done():
+            await asyncio.sleep(0)
+            shell.turn(0.1)
+        await releasing
+
+    asyncio.run(run())
+    assert standing(cluster).free == 4
+
+
+def test_a_bounded_semaphore_gives_back_all_or_none(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster()
+    client = Driven(cluster)
+    monkeypatch.setattr(semaphores, "now", lambda: client.now)
+    semaphore = semaphores.AsyncSemaphore(DrivenShell(client), "s", 5, True)  # type: ignore[arg-type]
+
+    async def run() -> None:
+        for _ in range(2):
+            assert await semaphore.acquire()
+        await semaphore.release(3)
+
+    with pytest.raises(ValueError, match="too many times"):
+        asyncio.run(run())
+    assert standing(cluster) == SemaphoreState(True, 5, True, free=3, held=2)
+
+
+def test_a_lost_permit_is_told_who_took_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    """And nobody else: who has a good one gives that back."""
+    cluster = Cluster()
+    client = Driven(cluster, session_ttl=1.0)
+    shell = DrivenShell(client)
+    monkeypatch.setattr(semaphores, "now", lambda: client.now)
+    semaphore = semaphores.AsyncSemaphore(shell, "s", 2, False)  # type: ignore[arg-type]
+    taken, lost = asyncio.Event(), asyncio.Event()
+
+    async def hold_through_a_loss() -> None:
+        with pytest.raises(LockLost):
+            async with semaphore:
+                taken.set()
+                await lost.wait()
+
+    async def run() -> None:
+        holding = asyncio.create_task(hold_through_a_loss())
+        await taken.wait()
+        cluster.keeps_alive = False
+        shell.turn(2.0)
+        cluster.keeps_alive = True
+        async with semaphore:
+            assert len(shell.permits["s"]) == 2
+        lost.set()
+        await holding
+
+    asyncio.run(run())
+    assert standing(cluster).held == 0
+
+
+def test_a_refused_release_leaves_the_permit_in_hand(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster()
+    client = Driven(cluster)
+    shell: Any = DrivenShell(client)
+    monkeypatch.setattr(semaphores, "now", lambda: client.now)
+    semaphore = semaphores.AsyncSemaphore(shell, "s", 2, False)
+    assert asyncio.run(semaphore.acquire())
+    with pytest.raises(ValueError, match="made with value 2"):
+        asyncio.run(semaphores.AsyncSemaphore(shell, "s", 5, False).release())
+    asyncio.run(semaphore.release())
+    assert standing(cluster) == SemaphoreState(True, 2, False, free=2)

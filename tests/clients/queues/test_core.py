@@ -1,0 +1,839 @@
+"""The client's core of queues, against the real state machine in a replica of each partition:
+puts, settlements, waits."""
+
+from __future__ import annotations
+
+import threading
+from typing import Any
+
+import pytest
+
+from coterie.bus.codec import Ask
+from coterie.clients.core.core import Call
+from coterie.clients.errors import Busy, CoterieError, Indeterminate, StaleLease, Unavailable
+from coterie.clients.queues.core import puts as core_puts
+from coterie.clients.queues.core import receivers as core_hands
+from coterie.clients.queues.core import records as core_errands
+from coterie.clients.queues.core import settlements as core_settlements
+from coterie.clients.queues.core.records import Held
+from coterie.clients.queues.core.settlements import STALE
+from coterie.clients.queues.message import settled
+from coterie.clients.queues.queue import AsyncQueue, Queue
+from coterie.protocols.errors import NOT_REMEMBERED, Code
+from coterie.protocols.placement.ring import partition_of
+from coterie.protocols.plugin import Failure
+from coterie.protocols.queue.messages import (
+    ACK,
+    BLOCK,
+    DROP_OLDEST,
+    EXTEND,
+    NACK,
+    REJECTED,
+    RELEASE,
+    Await,
+    Came,
+    Configure,
+    Declare,
+    DeleteQueue,
+    Look,
+    Put,
+    QueueSettings,
+    Settle,
+)
+
+from support.client_harness import ENDPOINTS
+from support.queue_harness import PLAIN, QueueCluster, User, bodies
+
+BLOCKING = QueueSettings(max_length=2, on_full=BLOCK)
+SMALL = QueueSettings(max_length=2)
+
+
+@pytest.fixture
+def cluster() -> QueueCluster:
+    return QueueCluster()
+
+
+def asked(cluster: QueueCluster, kind: type[Any]) -> list[Any]:
+    return [op for _, _, ask in cluster.asks for op in ask.operations if isinstance(op, kind)]
+
+
+def frames(cluster: QueueCluster, kind: type[Any]) -> list[Ask[Any]]:
+    return [ask for _, _, ask in cluster.asks if any(isinstance(op, kind) for op in ask.operations)]
+
+
+def code(errand: Any) -> Code | None:
+    assert errand.completed
+    return errand.result.code if isinstance(errand.result, Failure) else None
+
+
+def leader_of(cluster: QueueCluster, name: str) -> str:
+    leader = cluster.leaders[partition_of(name, cluster.partitions)]
+    assert leader is not None
+    return leader
+
+
+# --- puts -----------------------------------------------------------------------------------------
+
+
+def test_a_put_is_kept_and_got(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    put = user.put("jobs", b"work")
+    assert isinstance(put.result, tuple) and len(put.result) == 1
+    assert bodies(user.get("jobs")) == [b"work"]
+    assert cluster.counts("jobs") == (0, 0, 1, 0)
+
+
+def test_the_puts_of_a_turn_leave_as_one_operation_and_each_is_told_its_id(
+    cluster: QueueCluster,
+) -> None:
+    user = User(cluster)
+    user.put("jobs", b"first")
+    del cluster.asks[:]
+    puts = [user.putting("jobs", b"%d" % number) for number in range(2_500)]
+    for put in puts:
+        user.queues.submit(put, user.now)
+    user.exchange()
+    assert [len(put.rows) for put in asked(cluster, Put)] == [1_000, 1_000, 500]
+    assert len(frames(cluster, Put)) == 1
+    ids = [put.result[0] for put in puts]
+    assert ids == sorted(set(ids))
+    seen = {message.id: message.body for message in cluster.peek("jobs")}
+    assert seen[ids[7]] == b"7"
+    assert asked(cluster, Declare) == []
+
+
+def test_puts_are_cut_by_bytes_too(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    puts = [user.putting("jobs", bytes(300_000)) for _ in range(4)]
+    for put in puts:
+        user.queues.submit(put, user.now)
+    user.exchange()
+    assert [len(put.rows) for put in asked(cluster, Put)] == [1, 1, 1, 1]
+    assert all(type(put.result) is tuple for put in puts)
+
+
+def test_a_queue_is_declared_once_in_front_of_what_is_first_put(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    user.put("jobs", b"a", wish=SMALL)
+    user.put("jobs", b"b", wish=PLAIN)
+    (declare,) = asked(cluster, Declare)
+    assert declare.settings == SMALL
+    operations = [op for ask in frames(cluster, Declare) for op in ask.operations]
+    assert [type(op) for op in operations] == [Declare, Put]
+
+
+def test_a_queue_is_made_as_who_needs_it_wishes(cluster: QueueCluster) -> None:
+    """Not as somebody did who used the name before."""
+    user = User(cluster)
+    user.put("jobs", b"a", wish=SMALL)
+    moment = cluster.replicas[1].moment
+    cluster.table("jobs").apply(moment, DeleteQueue("jobs"))
+    user.put("jobs", b"b", wish=BLOCKING)
+    assert cluster.standing("jobs").settings == BLOCKING
+    user.get("others", timeout=0, wish=PLAIN)
+    user.get("others", wish=SMALL)
+    assert cluster.standing("others").settings == SMALL
+
+
+def test_puts_stay_in_order_whole_or_not(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    for bodies_put in ([b"a"], [b"b", b"c"], [b"d"]):
+        user.queues.submit(user.putting("jobs", *bodies_put), user.now)
+    user.exchange()
+    assert [message.body for message in cluster.peek("jobs")] == [b"a", b"b", b"c", b"d"]
+
+
+def test_puts_stay_in_order_when_they_are_tried_anew(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    user.put("jobs", b"first")
+    moment = cluster.replicas[1].moment
+    cluster.table("jobs").apply(moment, DeleteQueue("jobs"))
+    for bodies_put in ([b"a"], [b"b", b"c"], [b"d"]):
+        user.queues.submit(user.putting("jobs", *bodies_put), user.now)
+    user.exchange()
+    assert [message.body for message in cluster.peek("jobs")] == [b"a", b"b", b"c", b"d"]
+
+
+def test_many_at_once_are_put_whole_or_not_at_all(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    put = user.put("jobs", b"a", b"b", b"c", wish=QueueSettings(max_length=4))
+    assert len(put.result) == 3
+    more = user.put("jobs", b"d", b"e")
+    assert code(more) is Code.FULL
+    assert cluster.counts("jobs")[0] == 3
+    assert user.put("jobs").result == ()
+
+
+def test_what_has_no_room_is_refused_row_by_row(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    puts = [user.putting("jobs", b"%d" % number, wish=SMALL) for number in range(5)]
+    for put in puts:
+        user.queues.submit(put, user.now)
+    user.exchange()
+    assert [code(put) for put in puts] == [None, None, *[Code.FULL] * 3]
+    assert [message.body for message in cluster.peek("jobs")] == [b"0", b"1"]
+
+
+def test_a_deleted_queue_is_made_again_by_a_put(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    user.put("jobs", b"a")
+    cluster.table("jobs").apply(cluster.replicas[1].moment, DeleteQueue("jobs"))
+    put = user.put("jobs", b"b")
+    assert type(put.result) is tuple
+    assert [message.body for message in cluster.peek("jobs")] == [b"b"]
+
+
+def test_a_queue_that_is_deleted_again_and_again_is_told(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    cluster.refuse = lambda plugin, operation: (
+        Failure(Code.NO_QUEUE) if isinstance(operation, Put) else None
+    )
+    put = user.put("jobs", b"a")
+    assert code(put) is Code.NO_QUEUE
+    assert len(asked(cluster, Put)) <= 5
+
+
+def test_silence_is_told_each_caller_and_nothing_is_put_twice(cluster: QueueCluster) -> None:
+    user = User(cluster, timeout=2.0)
+    user.put("jobs", b"a")
+    user.lose_answer = lambda endpoint, frame: True
+    puts = [user.put("jobs", b"b"), user.put("jobs", b"c")]
+    user.pass_time(2.6)
+    assert all(type(put.result) is Indeterminate for put in puts)
+    user.lose_answer = lambda endpoint, frame: False
+    user.pass_time(3.0)
+    assert [message.body for message in cluster.peek("jobs")] == [b"a", b"b", b"c"]
+
+
+def short_of_memory(plugin: str, operation: object) -> Failure | None:
+    """A leader that refuses puts before it proposes them."""
+    full = Failure(Code.FULL, "no memory", (NOT_REMEMBERED,))
+    return full if isinstance(operation, Put) else None
+
+
+def test_a_copy_refused_for_want_of_memory_says_nothing_of_the_first(
+    cluster: QueueCluster,
+) -> None:
+    user = User(cluster)
+    user.put("jobs", b"a")
+    user.lose_answer = lambda endpoint, frame: True
+    put = user.put("jobs", b"b")
+    user.lose_answer = lambda endpoint, frame: False
+    cluster.refuse = short_of_memory
+    user.pass_time(2.0)
+    assert not put.completed
+    assert code(user.put("jobs", b"c")) is Code.FULL, "of this one there is no other copy"
+    cluster.refuse = lambda plugin, operation: None
+    user.pass_time(2.0)
+    assert type(put.result) is tuple
+    assert [message.body for message in cluster.peek("jobs")] == [b"a", b"b"]
+
+
+def test_a_node_short_of_memory_for_long_keeps_no_puts_in_the_client(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    user.put("jobs", b"a")
+    user.lose_answer = lambda endpoint, frame: True
+    put = user.put("jobs", b"b")
+    user.lose_answer = lambda endpoint, frame: False
+    cluster.refuse = short_of_memory
+    user.pass_time(90.0, step=0.5)
+    assert type(put.result) is Indeterminate
+    del cluster.asks[:]
+    user.pass_time(5.0)
+    assert asked(cluster, Put) == [], "no copy can be applied any more"
+
+
+def test_what_surely_was_not_put_is_unavailable(cluster: QueueCluster) -> None:
+    user = User(cluster, timeout=2.0)
+    user.put("jobs", b"a")
+    cluster.lead(partition_of("jobs", cluster.partitions), None)
+    put = user.put("jobs", b"b")
+    user.pass_time(2.6)
+    assert type(put.result) is Unavailable
+    cluster.lead(partition_of("jobs", cluster.partitions), ENDPOINTS[0])
+    user.pass_time(2.0)
+    assert cluster.counts("jobs")[0] == 1
+
+
+def test_puts_go_on_at_another_leader(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    user.put("jobs", b"a")
+    group = partition_of("jobs", cluster.partitions)
+    cluster.kill(leader_of(cluster, "jobs"))
+    put = user.put("jobs", b"b")
+    user.pass_time(0.5)
+    assert not put.completed
+    cluster.lead(group, next(e for e in ENDPOINTS if e not in cluster.dead))
+    user.pass_time(0.5)
+    assert type(put.result) is tuple
+    assert cluster.counts("jobs")[0] == 2
+
+
+@pytest.mark.parametrize("queue", ["jobs", "mail"])
+def test_puts_that_come_while_others_are_under_way_leave_together(
+    cluster: QueueCluster, queue: str
+) -> None:
+    """Be they of the same queue or another one."""
+    user = User(cluster)
+    user.put("jobs", b"first")
+    user.put("mail", b"first")
+    del cluster.asks[:]
+    late: list[tuple[str, bytes]] = []
+    user.lose_answer = lambda endpoint, frame: late.append((endpoint, frame)) is None
+    for number in range(core_puts.PUTS_UNDER_WAY):
+        user.put("jobs", b"%d" % number)
+    held = [user.put(queue, b"held"), user.put(queue, b"back")]
+    assert [len(put.rows) for put in asked(cluster, Put)] == [1] * core_puts.PUTS_UNDER_WAY
+    user.lose_answer = lambda endpoint, frame: False
+    user.core.receive(*late[0], user.now)
+    user.exchange()
+    assert [row.body for row in asked(cluster, Put)[-1].rows] == [b"held", b"back"]
+    assert all(type(put.result) is tuple for put in held)
+
+
+def unanswered(cluster: QueueCluster) -> User:
+    """Somebody who has used both queues, and gets no answer from now on."""
+    user = User(cluster)
+    user.put("jobs", b"first")
+    user.put("mail", b"first")
+    user.lose_answer = lambda endpoint, frame: True
+    return user
+
+
+@pytest.mark.parametrize("queue", ["jobs", "mail"])
+def test_silence_holds_no_put_back_for_long(cluster: QueueCluster, queue: str) -> None:
+    """Also where one partition is silent, and the put is for another."""
+    user = unanswered(cluster)
+    for number in range(core_puts.PUTS_UNDER_WAY):
+        user.put("jobs", b"%d" % number)
+    held = user.put(queue, b"held", deadline=user.now + core_puts.HELD_BACK_S / 2, waits=True)
+    count = cluster.counts(queue)[0]
+    user.pass_time(core_puts.HELD_BACK_S * 1.1, step=core_puts.HELD_BACK_S / 5)
+    assert cluster.counts(queue)[0] == count + 1
+    user.lose_answer = lambda endpoint, frame: False
+    user.pass_time(2.0)
+    assert type(held.result) is tuple  # its time was for waiting for room
+
+
+def test_who_puts_many_holds_back_nobody(cluster: QueueCluster) -> None:
+    """However many they are, and however long they go on."""
+    user = unanswered(cluster)
+    for _ in range(2 * core_puts.PUTS_UNDER_WAY):
+        user.put("jobs", b"a", b"b")
+    count = cluster.counts("mail")[0]
+    user.put("mail", b"alone")
+    assert cluster.counts("mail")[0] == count + 1
+
+
+def test_a_put_is_held_back_for_a_moment_only(cluster: QueueCluster) -> None:
+    """Though others leave all the time, and are answered late."""
+    user = unanswered(cluster)
+    for _ in range(core_puts.PUTS_UNDER_WAY):
+        user.put("jobs", b"a")
+    count = cluster.counts("mail")[0]
+    user.put("mail", b"held")
+    for _ in range(3):
+        assert cluster.counts("mail")[0] == count
+        user.pass_time(core_puts.HELD_BACK_S * 0.4)
+        user.put("jobs", b"another")
+    assert cluster.counts("mail")[0] == count + 1
+
+
+def test_so_many_bytes_are_under_way_for_a_queue(cluster: QueueCluster) -> None:
+    """The rest leaves when there is an answer, in its order; other queues are not concerned."""
+    user = User(cluster)
+    user.put("jobs", b"first")
+    user.put("mail", b"first")
+    late: list[tuple[str, bytes]] = []
+    user.lose_answer = lambda endpoint, frame: late.append((endpoint, frame)) is None
+    size = core_puts.WINDOW_BYTES // 8
+    puts = [user.putting("jobs", bytes([number]) * size) for number in range(20)]
+    for put in puts:
+        user.queues.submit(put, user.now)
+    user.exchange()
+    assert cluster.counts("jobs")[0] == 1 + 8
+    user.pass_time(2 * core_puts.HELD_BACK_S)
+    assert cluster.counts("jobs")[0] == 1 + 8
+    user.put("mail", b"small")
+    user.pass_time(2 * core_puts.HELD_BACK_S)
+    assert cluster.counts("mail")[0] == 2
+    user.lose_answer = lambda endpoint, frame: False
+    for endpoint, frame in late:
+        user.core.receive(endpoint, frame, user.now)
+    user.exchange()
+    ids = [put.result for put in puts]
+    assert all(type(found) is tuple for found in ids) and ids == sorted(ids)
+    assert cluster.counts("jobs")[0] == 1 + 20
+
+
+def test_what_waits_behind_a_silent_partition_is_not_put(cluster: QueueCluster) -> None:
+    user = User(cluster, timeout=2.0)
+    user.put("jobs", b"first")
+    user.lose = lambda endpoint, frame: True
+    puts = [user.putting("jobs", bytes(core_puts.WINDOW_BYTES // 2)) for _ in range(10)]
+    for put in puts:
+        user.queues.submit(put, user.now)
+    user.pass_time(8.0)
+    assert [type(put.result) for put in puts] == [Indeterminate] * 2 + [Unavailable] * 8
+    user.lose = lambda endpoint, frame: False
+    user.pass_time(1.0)
+    assert type(user.put("jobs", b"after").result) is tuple
+
+
+def test_an_old_silence_wakes_nobody(cluster: QueueCluster) -> None:
+    """Puts are held back on account of one queue, while another has been silent for long."""
+    user = unanswered(cluster)
+    user.put("jobs", b"silent")
+    user.pass_time(2 * core_puts.HELD_BACK_S)
+    for number in range(core_puts.PUTS_UNDER_WAY):
+        user.put("mail", b"%d" % number)
+    user.put("mail", b"held")
+    deadline = user.queues.deadline()
+    assert deadline is not None and user.now < deadline <= user.now + core_puts.HELD_BACK_S
+
+
+def test_a_put_given_up_before_the_turn_ends_is_not_put(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    user.put("jobs", b"a")
+    never, sent = user.putting("jobs", b"never"), user.putting("jobs", b"sent")
+    user.queues.submit(never, user.now)
+    user.queues.submit(sent, user.now)
+    user.queues.cancel(never, user.now)
+    user.exchange()
+    user.cancel(sent)
+    assert [message.body for message in cluster.peek("jobs")] == [b"a", b"sent"]
+
+
+def test_puts_under_way_are_bounded(cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    user = User(cluster)
+    monkeypatch.setattr(core_puts, "PUTS_MAX", 3)
+    for number in range(3):
+        user.queues.submit(user.putting("jobs", b"%d" % number), user.now)
+    with pytest.raises(Busy):
+        user.queues.submit(user.putting("jobs", b"3"), user.now)
+    user.exchange()
+    assert type(user.put("jobs", b"4").result) is tuple
+    monkeypatch.setattr(core_puts, "BYTES_MAX", 1_000)
+    with pytest.raises(Busy):
+        user.put("jobs", bytes(1_000))
+
+
+def test_what_was_refused_and_is_then_cancelled_counts_for_nothing(
+    cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    user = User(cluster)
+    monkeypatch.setattr(core_puts, "PUTS_MAX", 1)
+    monkeypatch.setattr(core_hands, "HANDS_MAX", 1)
+    user.queues.submit(user.putting("jobs", b"a"), user.now)
+    user.queues.submit(user.hand("other"), user.now)
+    for _ in range(3):
+        errand: Any
+        for errand in (user.putting("jobs", b"b"), user.hand("other")):
+            with pytest.raises(Busy):
+                user.queues.submit(errand, user.now)
+            user.queues.cancel(errand, user.now)  # as threads do
+
+
+def test_deadlines_keep_nothing_of_what_is_done(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    for number in range(100):
+        user.put("jobs", b"%d" % number, deadline=user.now + 3600.0, waits=True)
+    kept = user.queues._errands._deadlines
+    assert len(kept) <= core_errands.DEADLINES_MIN
+
+
+# --- waiting for room -----------------------------------------------------------------------------
+
+
+def test_who_may_wait_for_room_waits_in_line(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    puts = [user.putting("jobs", b"%d" % n, wish=BLOCKING, waits=True) for n in range(6)]
+    for put in puts:
+        user.queues.submit(put, user.now)
+    user.exchange()
+    assert [put.completed for put in puts] == [True, True, False, False, False, False]
+    late = user.put("jobs", b"6", waits=True)
+    assert not late.completed
+    for expected in range(7):
+        (held,) = user.get("jobs").result
+        assert held.delivery.body == b"%d" % expected
+        user.settle(held, ACK)
+        user.pass_time(0.1)
+    assert all(type(put.result) is tuple for put in (*puts, late))
+
+
+def test_who_does_not_wait_is_refused(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    user.put("jobs", b"a", wish=BLOCKING)
+    user.put("jobs", b"b")
+    assert code(user.put("jobs", b"c")) is Code.FULL
+    waiting = user.put("jobs", b"d", waits=True, deadline=user.now + 1.0)
+    user.pass_time(0.9)
+    assert not waiting.completed
+    user.pass_time(0.2)
+    assert code(waiting) is Code.FULL
+    assert cluster.counts("jobs")[0] == 2
+
+
+def test_a_lost_hint_of_room_costs_a_pulse(cluster: QueueCluster) -> None:
+    user, other = User(cluster), User(cluster, seed=2)
+    user.put("jobs", b"a", wish=BLOCKING)
+    user.put("jobs", b"b")
+    waiting = user.put("jobs", b"c", waits=True)
+    cluster.lose_hint = lambda hint: type(hint) is Came
+    (held,) = other.get("jobs").result
+    other.settle(held, ACK)
+    assert not waiting.completed
+    user.pass_time(0.5)
+    assert type(waiting.result) is tuple
+
+
+def test_waiting_for_room_outlives_a_leader(cluster: QueueCluster) -> None:
+    user, other = User(cluster), User(cluster, seed=2)
+    user.put("jobs", b"a", wish=BLOCKING)
+    user.put("jobs", b"b")
+    waiting = user.put("jobs", b"c", waits=True)
+    group = partition_of("jobs", cluster.partitions)
+    cluster.kill(leader_of(cluster, "jobs"))
+    user.pass_time(10.0)
+    cluster.lead(group, next(e for e in ENDPOINTS if e not in cluster.dead))
+    user.pass_time(1.0)
+    assert not waiting.completed
+    other.pass_time(0.0)
+    hand = other.get("jobs")
+    other.pass_time(1.0)
+    other.settle(hand.result[0], ACK)
+    user.pass_time(1.0)
+    assert type(waiting.result) is tuple
+
+
+def test_who_waits_for_room_can_go(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    user.put("jobs", b"a", wish=BLOCKING)
+    user.put("jobs", b"b")
+    waiting = [user.put("jobs", b"%d" % number, waits=True) for number in range(3)]
+    user.cancel(waiting[0])
+    (held,) = user.get("jobs").result
+    user.settle(held, ACK)
+    user.pass_time(0.5)
+    assert [type(put.result) is tuple for put in waiting] == [False, True, False]
+    assert [message.body for message in cluster.peek("jobs")] == [b"b", b"1"]
+
+
+def test_who_goes_while_a_put_is_tried_leaves_nothing_waiting_for_room(
+    cluster: QueueCluster,
+) -> None:
+    user = User(cluster)
+    user.put("jobs", b"a", wish=BLOCKING)
+    user.put("jobs", b"b")
+    late: list[tuple[str, bytes]] = []
+    user.lose_answer = lambda endpoint, frame: late.append((endpoint, frame)) is None
+    put = user.put("jobs", b"c", waits=True)
+    user.cancel(put)
+    user.lose_answer = lambda endpoint, frame: False
+    for endpoint, frame in late:
+        user.core.receive(endpoint, frame, user.now)
+    user.exchange()
+    assert put.completed
+    user.settle(user.get("jobs").result[0], ACK)
+    user.pass_time(0.5)
+    assert [message.body for message in cluster.peek("jobs")] == [b"b"]
+
+
+def test_who_waits_for_room_no_longer_is_not_kept(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    user.put("jobs", b"a", wish=BLOCKING)
+    user.put("jobs", b"b")
+    first = user.put("jobs", b"c", waits=True)
+    user.put("jobs", b"d", waits=True, deadline=user.now + 1.0)
+    user.cancel(user.put("jobs", b"e", waits=True))
+    user.pass_time(1.1)
+    assert list(user.queues._errands.known["jobs"].blocked) == [first]
+    user.cancel(first)
+    user.pass_time(1.5)
+    del cluster.asks[:]
+    user.pass_time(2.0)
+    assert asked(cluster, Await) == []
+
+
+def test_what_can_never_fit_is_refused_at_once(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    put = user.put("jobs", b"a", b"b", b"c", wish=BLOCKING, waits=True)
+    assert code(put) is Code.TOO_LARGE
+
+
+def test_one_that_can_never_fit_is_refused_alone(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    wish = QueueSettings(max_bytes=10)
+    sent = (b"a", bytes(11), b"b", bytes(12), b"c")
+    puts = [user.putting("jobs", body, wish=wish) for body in sent]
+    for put in puts:
+        user.queues.submit(put, user.now)
+    user.exchange()
+    assert [code(put) for put in puts] == [None, Code.TOO_LARGE, None, Code.TOO_LARGE, None]
+    assert [message.body for message in cluster.peek("jobs")] == [b"a", b"b", b"c"]
+
+
+def test_a_queue_that_rejects_refuses_who_would_wait(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    for body in (b"a", b"b"):
+        user.put("jobs", body, wish=SMALL, waits=True)
+    assert code(user.put("jobs", b"c", waits=True)) is Code.FULL
+
+
+def test_settings_changed_elsewhere_are_noticed(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    for body in (b"a", b"b"):
+        user.put("jobs", body, wish=BLOCKING)
+    waiting = user.put("jobs", b"c", waits=True)
+    assert not waiting.completed
+    moment = cluster.replicas[1].moment
+    cluster.table("jobs").apply(moment, Configure("jobs", SMALL))
+    user.pass_time(1.5)
+    assert code(waiting) is Code.FULL
+    assert code(user.put("jobs", b"d", waits=True)) is Code.FULL
+    cluster.table("jobs").apply(moment, Configure("jobs", BLOCKING))
+    user.pass_time(2.0)
+    user.put("jobs", b"e", waits=True)
+    user.pass_time(0.1)
+    assert not user.put("jobs", b"f", waits=True).completed
+    assert len(asked(cluster, Look)) <= 6
+
+
+def test_the_oldest_give_way_however_many_have_to(cluster: QueueCluster) -> None:
+    """One operation drops 1,000; the put is tried anew until there is room."""
+    user = User(cluster)
+    user.put("jobs", *[b"x"] * 5_000, wish=QueueSettings(max_bytes=5_000, on_full=DROP_OLDEST))
+    put = user.put("jobs", b"y" * 4_900)
+    assert isinstance(put.result, tuple)
+    assert cluster.counts("jobs") == (101, 0, 0, 0)
+
+
+def test_who_waits_for_room_is_let_in_where_the_oldest_give_way_now(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    for body in (b"a", b"b"):
+        user.put("jobs", body, wish=BLOCKING)
+    waiting = user.put("jobs", b"c", waits=True)
+    assert not waiting.completed
+    settings = QueueSettings(max_length=2, on_full=DROP_OLDEST)
+    cluster.table("jobs").apply(cluster.replicas[1].moment, Configure("jobs", settings))
+    user.pass_time(1.5)
+    assert isinstance(waiting.result, tuple)
+    assert [message.body for message in cluster.peek("jobs")] == [b"b", b"c"]
+
+
+# --- settlements ----------------------------------------------------------------------------------
+
+
+def got(user: User, name: str, count: int) -> list[Held]:
+    found: list[Held] = user.get(name, most=count).result
+    assert len(found) == count
+    return found
+
+
+def test_the_settlements_of_a_turn_leave_as_one_operation(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    user.put("jobs", *[b"%d" % number for number in range(1_500)])
+    held = [*got(user, "jobs", 1_000), *got(user, "jobs", 500)]
+    settlings = []
+    for each in held:
+        settling = user.settling(each, ACK)
+        user.queues.submit(settling, user.now)
+        settlings.append(settling)
+    user.exchange()
+    assert [len(settle.rows) for settle in asked(cluster, Settle)] == [1_000, 500]
+    assert all(s.completed and s.result is None for s in settlings)
+    assert cluster.counts("jobs") == (0, 0, 0, 0)
+
+
+@pytest.mark.parametrize(
+    ("verb", "after"),
+    [
+        (ACK, (0, 0, 0, 0)),
+        (NACK, (1, 0, 0, 0)),
+        (RELEASE, (1, 0, 0, 0)),
+        (REJECTED, (0, 0, 0, 1)),
+        (EXTEND, (0, 0, 1, 0)),
+    ],
+)
+def test_what_is_said_of_a_message_is_done(
+    cluster: QueueCluster, verb: int, after: tuple[int, ...]
+) -> None:
+    user = User(cluster)
+    user.put("jobs", b"a")
+    (held,) = got(user, "jobs", 1)
+    settling = user.settle(held, verb, argument_us=5_000_000 if verb == EXTEND else 0)
+    assert settling.completed and settling.result is None
+    assert cluster.counts("jobs") == after
+
+
+def test_a_message_delivered_again_is_anothers(cluster: QueueCluster) -> None:
+    user, other = User(cluster), User(cluster, seed=2)
+    user.put("jobs", b"a", wish=QueueSettings(visibility_us=1_000_000))
+    (held,) = got(user, "jobs", 1)
+    user.pass_time(1.2)
+    other.pass_time(0.0)
+    (again,) = got(other, "jobs", 1)
+    assert again.delivery.deliveries == 2
+    assert code(user.settle(held, ACK)) is Code.STALE_LEASE
+    assert other.settle(again, ACK).result is None
+    assert code(other.settle(again, ACK)) is Code.STALE_LEASE
+
+
+def test_task_done_names_no_message_that_is_anothers(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    user.put("jobs", b"a", b"b")
+    nowhere: Any = None
+    jobs = Queue(nowhere, AsyncQueue(nowhere, "jobs", PLAIN))
+    first, second = jobs._got(got(user, "jobs", 2))
+    with pytest.raises(StaleLease):
+        settled(first, first._settling(EXTEND, 1_000_000), STALE)
+    assert jobs._oldest() is first, "its ack may still count"
+    with pytest.raises(StaleLease):
+        settled(first, first._settling(ACK), STALE)
+    assert jobs._oldest() is second
+
+
+def test_task_done_names_no_message_of_a_thread_that_has_ended(cluster: QueueCluster) -> None:
+    """The next thread may have its ident, and would ack what nobody worked at."""
+    user = User(cluster)
+    user.put("jobs", b"a", b"b")
+    nowhere: Any = None
+    jobs = Queue(nowhere, AsyncQueue(nowhere, "jobs", PLAIN))
+    fetched = got(user, "jobs", 2)
+    oldest: list[Any] = []
+
+    def work(held: Held) -> None:
+        jobs._got([held])
+        oldest.append(jobs._oldest())
+
+    for held in fetched:
+        thread = threading.Thread(target=work, args=(held,))
+        thread.start()
+        thread.join()
+    assert [message.body for message in oldest] == [b"a", b"b"]
+
+
+def test_of_a_deleted_queue_every_message_is_gone(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    user.put("jobs", b"a")
+    (held,) = got(user, "jobs", 1)
+    cluster.table("jobs").apply(cluster.replicas[1].moment, DeleteQueue("jobs"))
+    assert code(user.settle(held, ACK)) is Code.STALE_LEASE
+
+
+def test_settlements_under_way_are_bounded(
+    cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    user = User(cluster)
+    user.put("jobs", b"a", b"b")
+    first, second = got(user, "jobs", 2)
+    monkeypatch.setattr(core_settlements, "SETTLING_MAX", 1)
+    user.queues.submit(user.settling(first, ACK), user.now)
+    with pytest.raises(Busy):
+        user.queues.submit(user.settling(second, ACK), user.now)
+    user.exchange()
+    assert user.settle(second, ACK).result is None
+
+
+# --- joining --------------------------------------------------------------------------------------
+
+
+def test_join_waits_until_nothing_is_left(cluster: QueueCluster) -> None:
+    user, other = User(cluster), User(cluster, seed=2)
+    user.put("jobs", b"a", b"b")
+    joined = [user.join("jobs"), user.join("jobs")]
+    held = got(other, "jobs", 2)
+    other.settle(held[0], ACK)
+    user.pass_time(1.0)
+    assert not joined[0].completed
+    other.settle(held[1], ACK)
+    user.pass_time(0.0)
+    user.exchange()
+    user.pass_time(0.4)
+    assert [j.completed and j.result is None for j in joined] == [True, True]
+    assert user.join("jobs").completed
+    assert user.join("never").completed, "a queue that does not exist is drained"
+
+
+def test_who_joins_can_go(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    user.put("jobs", b"a")
+    joined, other = user.join("jobs"), user.join("jobs")
+    user.cancel(joined)
+    assert joined.completed and not other.completed
+    user.cancel(other)
+    user.pass_time(1.0)
+    del cluster.asks[:]
+    user.pass_time(2.0)
+    assert asked(cluster, Await) == []
+
+
+# --- the client closes ----------------------------------------------------------------------------
+
+
+def test_closing_ends_every_errand(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    for body in (b"a", b"b"):
+        user.put("jobs", body, wish=BLOCKING)
+    errands: list[Any] = [
+        user.put("jobs", b"c", waits=True),
+        user.join("jobs"),
+        user.get("other"),
+        user.get("other", timeout=5.0),
+    ]
+    user.close()
+    assert all(type(errand.result) is CoterieError for errand in errands)
+    assert user.core.closed
+    with pytest.raises(CoterieError, match="closed"):
+        user.queues.submit(user.putting("jobs", b"d"), user.now)
+    cluster.check()
+
+
+def test_closing_ends_what_is_being_asked(cluster: QueueCluster) -> None:
+    """The answer says to try anew, or to wait: there is nobody any more who would."""
+    full, gone, seen = "full", "gone", "seen"
+    user, other = User(cluster), User(cluster, seed=2)
+    for body in (b"a", b"b"):
+        user.put(full, body, wish=BLOCKING)
+    user.put(gone, b"a")
+    user.put(seen, b"a")
+    other.core.submit(Call("queue", DeleteQueue(gone), key=gone), other.now)
+    other.exchange()
+    errands: list[Any] = [
+        user.putting(full, b"c", waits=True),
+        user.putting(gone, b"b"),
+        user.hand(seen, timeout=0),
+    ]
+    for errand in errands:
+        user.queues.submit(errand, user.now)
+    frames = user.core.flush(user.now)
+    user.core.close(user.now, 2.0)
+    for endpoint, frame in frames:
+        user.arrive(endpoint, frame)
+    user.exchange()
+    assert user.core.closed
+    assert [type(errand.result) for errand in errands] == [CoterieError] * 3
+    cluster.check()
+
+
+def test_queues_without_errands_are_forgotten(
+    cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    user = User(cluster)
+    monkeypatch.setattr(core_errands, "KNOWN_MAX", 20)
+    waiting = user.get("waits")
+    for number in range(50):
+        user.put(f"jobs/{number}", b"a")
+        user.get(f"jobs/{number}")
+    assert len(user.queues._errands.known) <= 20
+    user.put("waits", b"b")
+    assert bodies(waiting) == [b"b"]
+
+
+def test_who_puts_into_a_queue_that_could_not_be_made_is_told_why(
+    cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coterie.protocols.queue.table.QUEUES_MAX", 0)
+    put = User(cluster).put("jobs", b"a")
+    assert code(put) is Code.NO_ROOM

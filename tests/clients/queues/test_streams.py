@@ -1,0 +1,919 @@
+"""The client's core of queues: how messages come to hands, and how what comes in vain goes back."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+import pytest
+
+from coterie.bus.codec import Ask
+from coterie.clients.core.core import Call
+from coterie.clients.errors import Busy, CoterieError, Unavailable
+from coterie.clients.queues.core import receivers as core_hands
+from coterie.clients.queues.core import settlements as core_settlements
+from coterie.clients.queues.core import streams as core_streams
+from coterie.clients.queues.core.receivers import PROBE_S, RESERVE_MAX
+from coterie.clients.queues.core.records import Held, Tap
+from coterie.clients.queues.core.streams import HOLD_S
+from coterie.protocols.errors import Code
+from coterie.protocols.placement.ring import partition_of
+from coterie.protocols.plugin import Failure
+from coterie.protocols.queue.messages import (
+    ACK,
+    BEGIN,
+    EXTEND,
+    NACK,
+    RELEASE,
+    Attend,
+    Configure,
+    Declare,
+    DeleteQueue,
+    Delivered,
+    QueueSettings,
+    Settle,
+)
+
+from support.client_harness import ENDPOINTS
+from support.queue_harness import PLAIN, QueueCluster, User, bodies
+
+SHORT = QueueSettings(visibility_us=2_000_000)
+
+
+@pytest.fixture
+def cluster() -> QueueCluster:
+    return QueueCluster()
+
+
+def verbs(cluster: QueueCluster, *of: int) -> list[int]:
+    """What was said of messages."""
+    said = [
+        row.verb
+        for _, _, ask in cluster.asks
+        for operation in ask.operations
+        if type(operation) is Settle
+        for row in operation.rows
+    ]
+    return [verb for verb in said if not of or verb in of]
+
+
+def attended(cluster: QueueCluster) -> list[Any]:
+    return [
+        row
+        for _, _, ask in cluster.asks
+        for operation in ask.operations
+        if type(operation) is Attend
+        for row in operation.rows
+    ]
+
+
+def is_empty(hand: Any) -> bool:
+    return isinstance(hand.result, Failure) and hand.result.code is Code.WOULD_BLOCK
+
+
+def iteration(name: str, **more: Any) -> Tap:
+    return Tap(name, more.pop("wish", PLAIN), **more)
+
+
+def fill(user: User, name: str, count: int, **more: Any) -> None:
+    assert type(user.put(name, *[b"%d" % n for n in range(count)], **more).result) is tuple
+
+
+def move(cluster: QueueCluster, name: str) -> None:
+    """The leader of a queue is killed; another one is elected."""
+    group = partition_of(name, cluster.partitions)
+    leader = cluster.leaders[group]
+    assert leader is not None
+    cluster.lead(group, ENDPOINTS[(ENDPOINTS.index(leader) + 1) % 3])
+
+
+# --- hands ----------------------------------------------------------------------------------------
+
+
+def test_who_waits_is_given_the_next_message_in_turn(cluster: QueueCluster) -> None:
+    user, other = User(cluster), User(cluster, seed=2)
+    hands = [user.get("jobs") for _ in range(3)]
+    fill(other, "jobs", 2)
+    user.exchange()
+    assert [bodies(hand) for hand in hands[:2]] == [[b"0"], [b"1"]]
+    assert not hands[2].completed
+    assert cluster.counts("jobs") == (0, 0, 2, 0)
+    held = hands[0].result[0]
+    assert held.delivery.deliveries == 1 and held.delivery.left_us == 30_000_000
+    assert verbs(cluster, BEGIN) == [], "what comes for a hand counts as begun"
+
+
+def test_a_hand_may_take_many(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    fill(user, "jobs", 5)
+    assert bodies(user.get("jobs", most=3)) == [b"0", b"1", b"2"]
+    assert bodies(user.get("jobs", most=10)) == [b"3", b"4"]
+    user.pass_time(1.0)
+    fill(user, "jobs", 2)
+    user.pass_time(1.0)
+    assert cluster.counts("jobs") == (2, 0, 5, 0), "its credit ended with it"
+
+
+def test_the_first_get_makes_the_queue(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    hand = user.get("jobs", wish=SHORT)
+    user.pass_time(0.1)
+    assert cluster.standing("jobs").settings == SHORT
+    assert not hand.completed
+
+
+def test_a_queue_deleted_under_a_waiting_hand_is_made_again(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    hand = user.get("jobs")
+    cluster.table("jobs").apply(cluster.replicas[1].moment, DeleteQueue("jobs"))
+    user.pass_time(0.5)
+    fill(user, "jobs", 1)
+    user.pass_time(0.5)
+    assert bodies(hand) == [b"0"]
+
+
+def test_a_queue_that_cannot_be_made_is_told(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    refusal = Failure(Code.NO_ROOM, "too many queues")
+    cluster.refuse = lambda plugin, op: refusal if type(op) is Declare else None
+    hand = user.get("jobs")
+    user.pass_time(0.5)
+    assert hand.result == refusal
+
+
+def test_who_does_not_wait_sees_whether_there_is_anything(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    assert is_empty(user.get("jobs", timeout=0))
+    fill(user, "jobs", 1)
+    assert bodies(user.get("jobs", timeout=0)) == [b"0"]
+    del cluster.asks[:]
+    assert is_empty(user.get("jobs", timeout=0))
+    assert attended(cluster) == [], "an empty queue is asked once, and gives nothing away"
+
+
+def test_who_waits_outlives_a_silence_of_minutes(cluster: QueueCluster) -> None:
+    """It was cut off with the first that it ever said of the queue."""
+    user, other = User(cluster), User(cluster, seed=2)
+    user.put("another", b"a")
+    user.lose = lambda endpoint, frame: True
+    hand = user.get("jobs")
+    user.pass_time(70.0, step=0.5)
+    user.lose = lambda endpoint, frame: False
+    other.put("jobs", b"b")
+    user.pass_time(2.0)
+    assert bodies(hand) == [b"b"]
+
+
+def test_who_does_not_wait_is_not_held_up_by_who_was_there_before(cluster: QueueCluster) -> None:
+    """A message has come for another, and is handed over at the end of this turn."""
+    user, other = User(cluster), User(cluster, seed=2)
+    before = user.get("jobs")
+    other.put("jobs", b"a")
+    user._hear()
+    hand = user.hand("jobs", timeout=0)
+    user.submit(hand)
+    assert bodies(before) == [b"a"]
+    user.pass_time(2 * PROBE_S)
+    assert is_empty(hand)
+
+
+def test_who_does_not_wait_is_not_held_up_by_a_paused_queue(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    fill(user, "jobs", 1)
+    cluster.table("jobs").apply(cluster.replicas[1].moment, Configure("jobs", None, True))
+    assert is_empty(user.get("jobs", timeout=0))
+
+
+def test_who_loses_the_race_is_told_soon(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    fill(user, "jobs", 1)
+    cluster.holds_back = True
+    hand = user.get("jobs", timeout=0)
+    user.pass_time(0.02)
+    assert not hand.completed
+    cluster.lease_to_another("jobs")
+    cluster.holds_back = False
+    user.pass_time(PROBE_S, step=0.01)
+    assert is_empty(hand)
+    assert cluster.counts("jobs") == (0, 0, 1, 0)
+
+
+def test_a_hand_waits_for_its_time(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    hand = user.get("jobs", timeout=1.0)
+    user.pass_time(0.98)
+    assert not hand.completed
+    user.pass_time(0.1)
+    assert is_empty(hand)
+    user.pass_time(0.1)
+    fill(user, "jobs", 1)
+    user.pass_time(0.1)
+    assert cluster.counts("jobs") == (1, 0, 0, 0)
+    assert cluster.deliveries("jobs") == [0]
+
+
+def test_what_is_free_is_had_however_short_the_time(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    fill(user, "jobs", 1)
+    cluster.holds_back = True
+    hand = user.get("jobs", timeout=0.001)
+    user.pass_time(0.01, step=0.002)
+    assert not hand.completed
+    cluster.holds_back = False
+    user.pass_time(0.05)
+    assert bodies(hand) == [b"0"]
+    empty = user.get("jobs", timeout=0.001)
+    user.pass_time(0.02, step=0.002)
+    assert is_empty(empty)
+
+
+def test_silence_is_told_who_does_not_wait_and_no_other(cluster: QueueCluster) -> None:
+    user = User(cluster, timeout=2.0)
+    fill(user, "jobs", 1)
+    group = partition_of("jobs", cluster.partitions)
+    cluster.lead(group, None)
+    tries, waits = user.get("jobs", timeout=0), user.get("jobs")
+    user.pass_time(3.0)
+    assert type(tries.result) is Unavailable
+    assert not waits.completed
+    cluster.lead(group, ENDPOINTS[0])
+    user.pass_time(1.0)
+    assert bodies(waits) == [b"0"]
+
+
+def test_hands_are_bounded(cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    user = User(cluster)
+    monkeypatch.setattr(core_hands, "HANDS_MAX", 2)
+    user.get("jobs"), user.get("jobs")
+    with pytest.raises(Busy):
+        user.get("jobs")
+
+
+# --- what is lost on the way ----------------------------------------------------------------------
+
+
+def test_nothing_is_kept_of_an_iteration_that_was_at_work_when_a_leader_changed(
+    cluster: QueueCluster,
+) -> None:
+    user = User(cluster)
+    fill(user, "jobs", 1)
+    tap = iteration("jobs")
+    (held,) = user.take(tap).result
+    cluster.lead(partition_of("jobs", cluster.partitions), ENDPOINTS[2])
+    user.settle(held, ACK)
+    user.pass_time(2.0)
+    assert user.core._groups[partition_of("jobs", cluster.partitions)].leader == ENDPOINTS[2]
+    user.end(tap)
+    user.pass_time(1.0)
+    assert not user.queues._streams._streams
+
+
+@pytest.mark.parametrize("elected", [False, True])
+def test_what_never_came_to_one_who_has_gone_goes_back(
+    cluster: QueueCluster, elected: bool
+) -> None:
+    user, other = User(cluster), User(cluster, seed=2)
+    hand = user.get("jobs", timeout=1.0)
+    user.pass_time(0.9)
+    cluster.lose_hint = lambda hint: type(hint) is Delivered
+    other.put("jobs", b"a")
+    cluster.lose_hint = lambda hint: False
+    if elected:
+        group = partition_of("jobs", cluster.partitions)
+        old = cluster.leaders[group]
+        cluster.lead(group, None)
+        user.pass_time(0.5)
+        cluster.lead(group, next(endpoint for endpoint in ENDPOINTS if endpoint != old))
+    user.pass_time(3.0)
+    assert is_empty(hand)
+    assert cluster.counts("jobs") == (1, 0, 0, 0)
+    assert cluster.deliveries("jobs") == [0]
+
+
+def test_what_never_came_goes_back_though_who_waited_went_as_the_leader_changed(
+    cluster: QueueCluster,
+) -> None:
+    user, other = User(cluster), User(cluster, seed=2)
+    hand = user.get("jobs")
+    user.pass_time(0.5)
+    cluster.lose_hint = lambda hint: type(hint) is Delivered
+    other.put("jobs", b"a")
+    cluster.lose_hint = lambda hint: False
+    group = partition_of("jobs", cluster.partitions)
+    cluster.lead(group, cluster.leaders[group])  # it knows nothing of what the last one told
+    user.queues.led(group, 9, user.now)
+    user.cancel(hand)  # in the same turn
+    user.pass_time(3.0)
+    assert cluster.counts("jobs") == (1, 0, 0, 0)
+
+
+def test_a_lost_hint_is_told_again(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    hand = user.get("jobs")
+    cluster.lose_hint = lambda hint: type(hint) is Delivered
+    fill(user, "jobs", 1)
+    user.pass_time(0.1)
+    assert not hand.completed
+    cluster.lose_hint = lambda hint: False
+    user.pass_time(1.2)
+    assert bodies(hand) == [b"0"]
+    assert cluster.counts("jobs") == (0, 0, 1, 0)
+
+
+def test_a_gap_is_noticed_at_once(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    first, second = user.get("jobs"), user.get("jobs")
+    lost: list[Any] = []
+    cluster.lose_hint = lambda hint: not lost and lost.append(hint) is None
+    fill(user, "jobs", 1)
+    user.put("jobs", b"1")
+    assert len(lost) == 1
+    assert (bodies(first), bodies(second)) == ([b"0"], [b"1"])
+
+
+def test_a_hint_that_comes_twice_or_late_is_dropped(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    hints: list[bytes] = []
+    receive = user.core.receive
+
+    def keep(endpoint: str, frame: bytes, now: float) -> None:
+        hints.append(frame)
+        receive(endpoint, frame, now)
+
+    user.core.receive = keep  # type: ignore[method-assign]
+    fill(user, "jobs", 3)
+    first = user.get("jobs", most=3)
+    user.settle(first.result[0], ACK)
+    waiting = user.get("jobs")
+    for frame in list(hints):
+        receive(ENDPOINTS[0], frame, user.now)
+    user.exchange()
+    user.pass_time(1.0)
+    assert not waiting.completed
+    assert verbs(cluster, RELEASE) == []
+    assert cluster.counts("jobs") == (0, 0, 2, 0)
+
+
+def test_a_new_leader_tells_what_the_old_one_leased(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    hand = user.get("jobs")
+    cluster.lose_hint = lambda hint: True
+    fill(user, "jobs", 2)
+    assert cluster.counts("jobs") == (1, 0, 1, 0)
+    move(cluster, "jobs")
+    cluster.lose_hint = lambda hint: False
+    user.pass_time(1.0)
+    assert bodies(hand) == [b"0"]
+    assert bodies(user.get("jobs")) == [b"1"]
+
+
+def test_a_hand_outlives_leaders(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    hand = user.get("jobs")
+    group = partition_of("jobs", cluster.partitions)
+    for endpoint in (ENDPOINTS[0], None, ENDPOINTS[1], None):
+        cluster.lead(group, endpoint)
+        user.pass_time(3.0)
+    cluster.lead(group, ENDPOINTS[2])
+    user.pass_time(0.5)
+    fill(user, "jobs", 1)
+    assert bodies(hand) == [b"0"]
+
+
+def test_a_waiting_hand_is_kept_up_and_nothing_is_when_nobody_waits(
+    cluster: QueueCluster,
+) -> None:
+    user = User(cluster)
+    hand = user.get("jobs")
+    user.pass_time(3.0)
+    assert 7 <= len(attended(cluster)) <= 14
+    fill(user, "jobs", 1)
+    user.settle(hand.result[0], ACK)
+    user.pass_time(2.0)
+    del cluster.asks[:]
+    user.pass_time(60.0)
+    assert cluster.asks == [] and user.core.deadline() is None
+
+
+def test_many_idle_hands_do_not_tell_the_leader_of_each(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    hands = [user.get("jobs") for _ in range(64)]
+    told = len(attended(cluster))
+    for number in range(8):
+        fill(user, "jobs", 1)
+        user.settle(hands[number].result[0], ACK)
+        user.get("jobs")
+    assert len(attended(cluster)) <= told + 1
+    fill(user, "jobs", 64)
+    assert cluster.counts("jobs")[0] == 0
+
+
+# --- who goes away --------------------------------------------------------------------------------
+
+
+class Steps:
+    """A user whose frames, and the answers to them, arrive one by one."""
+
+    def __init__(self, user: User) -> None:
+        self.user = user
+        self.on_the_way: list[Callable[[], None]] = []
+        user.lose = self._send
+        user.lose_answer = self._answer
+        self._arriving = False
+
+    def _send(self, endpoint: str, frame: bytes) -> bool:
+        if not self._arriving:
+            self.on_the_way.append(lambda: self._arrive(endpoint, frame))
+        return True
+
+    def _arrive(self, endpoint: str, frame: bytes) -> None:
+        user = self.user
+        for answer in user.cluster.handle(endpoint, frame):
+            self._back(endpoint, answer)
+        for hint in user.cluster.hints.pop(user.core.client, []):
+            self._back(endpoint, hint)
+
+    def _back(self, endpoint: str, frame: bytes) -> None:
+        user = self.user
+        self.on_the_way.append(lambda: user.core.receive(endpoint, frame, user.now))
+
+    def _answer(self, endpoint: str, frame: bytes) -> bool:
+        return False
+
+    def step(self) -> bool:
+        """Let one frame arrive; False if none is under way."""
+        self.user.exchange()
+        if not self.on_the_way:
+            return False
+        self.on_the_way.pop(0)()
+        self.user.exchange()
+        return True
+
+    def run(self) -> None:
+        while self.step():
+            pass
+        self.user.lose = lambda endpoint, frame: False
+
+
+STEPS = 12
+
+
+@pytest.mark.parametrize("after", range(STEPS))
+@pytest.mark.parametrize("known", [False, True], ids=["new queue", "known queue"])
+def test_who_goes_at_any_moment_leaves_nothing_leased(
+    cluster: QueueCluster, after: int, known: bool
+) -> None:
+    other, user = User(cluster), User(cluster, seed=2)
+    fill(other, "jobs", 1)
+    if known:
+        user.get("elsewhere", timeout=0)
+    steps = Steps(user)
+    hand = user.hand("jobs")
+    user.queues.submit(hand, user.now)
+    for _ in range(after):
+        steps.step()
+    user.queues.cancel(hand, user.now)
+    steps.run()
+    user.pass_time(1.5)
+    other.pass_time(0.0)
+    assert cluster.counts("jobs") == (1, 0, 0, 0)
+    assert cluster.deliveries("jobs") == [0]
+    assert bodies(other.get("jobs")) == [b"0"]
+    cluster.check()
+
+
+@pytest.mark.parametrize("after", range(STEPS + 6))
+def test_an_iteration_left_at_any_moment_gives_back_what_it_fetched(
+    cluster: QueueCluster, after: int
+) -> None:
+    other, user = User(cluster), User(cluster, seed=2)
+    fill(other, "jobs", 50)
+    tap = iteration("jobs")
+    for _ in range(20):  # fast enough for a reserve
+        user.settle(user.take(tap).result[0], ACK)
+        user.pass_time(0.01, step=0.01)
+    assert tap.stream is not None and tap.stream.reserve > 3
+    steps = Steps(user)
+    hand = user.hand("jobs", tap=tap)
+    user.queues.submit(hand, user.now)
+    for _ in range(after):
+        steps.step()
+    taken = hand.result if hand.completed else []
+    user.queues.cancel(hand, user.now)
+    user.queues.submit(_ending(tap), user.now)
+    steps.run()
+    user.pass_time(1.5)
+    assert cluster.counts("jobs") == (30, 0, 0, 0)
+    assert sum(cluster.deliveries("jobs")) == 0, taken
+    cluster.check()
+
+
+@pytest.mark.parametrize("after", range(STEPS + 6))
+def test_a_client_closed_at_any_moment_gives_back_what_it_fetched(
+    cluster: QueueCluster, after: int
+) -> None:
+    other, user = User(cluster), User(cluster, seed=2)
+    fill(other, "jobs", 30)
+    tap = iteration("jobs")
+    for _ in range(15):
+        user.settle(user.take(tap).result[0], ACK)
+        user.pass_time(0.01, step=0.01)
+    steps = Steps(user)
+    hands = [user.hand("jobs", tap=tap), user.hand("jobs")]
+    for hand in hands:
+        user.queues.submit(hand, user.now)
+    for _ in range(after):
+        steps.step()
+    in_hand = sum(len(hand.result) for hand in hands if hand.completed)
+    user.core.close(user.now, 2.0)
+    steps.run()
+    user.exchange()
+    assert user.core.closed
+    assert cluster.counts("jobs") == (15 - in_hand, 0, in_hand, 0)
+    assert all(hand.completed for hand in hands)
+    cluster.check()
+
+
+def test_a_lease_under_way_when_the_client_closes_goes_back(cluster: QueueCluster) -> None:
+    other, user = User(cluster), User(cluster, seed=2)
+    hand = user.get("jobs")
+    cluster.holds_back = True
+    fill(other, "jobs", 1)
+    asked: list[Any] = []
+
+    def refuse(plugin: str, operation: Any) -> Failure | None:
+        # The lease was proposed before the credit was taken back, and is applied with the barrier.
+        if type(operation) is Settle and not asked:
+            asked.append(operation)
+            cluster.holds_back = False
+            user_row = cluster.consumers[partition_of("jobs", 4)]
+            user_row.update(kept)
+            cluster.work(partition_of("jobs", 4))
+            user_row.clear()
+        return None
+
+    kept = dict(cluster.consumers[partition_of("jobs", 4)])
+    cluster.refuse = refuse
+    user.close()
+    assert type(hand.result) is CoterieError and user.core.closed
+    assert asked and cluster.counts("jobs") == (1, 0, 0, 0)
+
+
+def test_hands_that_go_one_after_the_other_take_their_credit_with_them(
+    cluster: QueueCluster,
+) -> None:
+    other, user = User(cluster), User(cluster, seed=2)
+    hands = [user.get("jobs") for _ in range(5)]
+    for hand in hands[:4]:
+        user.cancel(hand)
+    fill(other, "jobs", 5)
+    user.exchange()
+    assert bodies(hands[4]) == [b"0"]
+    assert cluster.counts("jobs") == (4, 0, 1, 0)
+
+
+# --- fetched ahead --------------------------------------------------------------------------------
+
+
+def _ending(tap: Tap) -> Any:
+    from coterie.clients.queues.core.records import Ending
+
+    return Ending(key=tap.name, tap=tap)
+
+
+def drive(user: User, tap: Tap, count: int, pause_s: float) -> list[bytes]:
+    """Take and ack `count` messages, `pause_s` apart."""
+    found: list[bytes] = []
+    for _ in range(count):
+        hand = user.take(tap)
+        if not hand.completed:
+            user.pass_time(0.05)
+        (held,) = hand.result
+        found.append(held.delivery.body)
+        user.settle(held, ACK)
+        user.pass_time(pause_s, step=pause_s)
+    return found
+
+
+def test_a_slow_program_fetches_nothing_ahead(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    fill(user, "jobs", 10)
+    tap = iteration("jobs")
+    drive(user, tap, 4, 0.5)
+    assert cluster.counts("jobs") == (6, 0, 0, 0)
+
+
+def test_a_fast_program_has_messages_at_hand(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    fill(user, "jobs", 1_000)
+    tap = iteration("jobs")
+    assert drive(user, tap, 300, 0.002) == [b"%d" % n for n in range(300)]
+    assert tap.stream is not None and 20 <= tap.stream.reserve <= 60
+    del cluster.asks[:]
+    drive(user, tap, 20, 0.002)
+    assert len(attended(cluster)) < 6, "credit is renewed by the handful"
+
+
+def test_the_reserve_is_bounded_by_count_and_bytes(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    big = bytes(1_000_000)
+    for _ in range(8):
+        user.put("big", big)
+    tap = iteration("big")
+    for _ in range(4):
+        (held,) = user.take(tap).result
+        user.settle(held, ACK)
+        user.pass_time(0.001, step=0.001)
+    stream = tap.stream
+    assert stream is not None
+    stream.taken, stream.taken_since = 1_000_000, user.now - 0.2
+    user.take(tap)
+    assert stream.reserve <= 5
+    stream.average_bytes = 10.0
+    stream.taken, stream.taken_since = 1_000_000, user.now - 0.2
+    user.pass_time(0.5)
+    assert stream.reserve <= RESERVE_MAX
+
+
+def test_a_message_is_begun_before_the_program_sees_it(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    fill(user, "jobs", 60)
+    tap = iteration("jobs")
+    drive(user, tap, 50, 0.005)
+    assert tap.stream is not None and tap.stream.fetched
+    hand = user.hand("jobs", tap=tap)
+    user.queues.submit(hand, user.now)
+    begun_first: list[bool] = []
+    lose = user.lose
+
+    def watch(endpoint: str, frame: bytes) -> bool:
+        _, _, ask = cluster.codec.decode(frame, 77, (2,), first_contact=True)  # type: ignore[arg-type]
+        assert isinstance(ask, Ask)
+        for operation in ask.operations:
+            if type(operation) is Settle and operation.rows[0].verb == BEGIN:
+                begun_first.append(hand not in user.done)
+        return lose(endpoint, frame)
+
+    user.lose = watch
+    user.exchange()
+    (held,) = hand.result
+    assert begun_first == [True]
+    leased = cluster.table("jobs").queues["jobs"].leased[held.delivery.id]
+    assert leased.begun and leased.deliveries == 1
+
+
+def test_what_comes_for_idle_hands_counts_at_once(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    fill(user, "jobs", 3)
+    tap = iteration("jobs")
+    (held,) = user.take(tap).result
+    assert held.delivery.begun and held.delivery.deliveries == 1
+    assert verbs(cluster, BEGIN) == []
+    assert cluster.counts("jobs") == (2, 0, 1, 0)
+
+
+def test_what_was_begun_for_a_hand_that_went_has_all_its_time_in_another(
+    cluster: QueueCluster,
+) -> None:
+    user = User(cluster)
+    fill(user, "jobs", 60, wish=SHORT)
+    tap = iteration("jobs")
+    drive(user, tap, 50, 0.005)
+    assert tap.stream is not None
+    tap.stream.fetched[0] = Held(
+        tap.stream.known,
+        msgspec.structs.replace(tap.stream.fetched[0].delivery, begun=True),
+        tap.stream.fetched[0].until,
+    )
+    user.pass_time(0.5)
+    user.take(tap)
+    assert verbs(cluster, EXTEND) == [EXTEND]
+
+
+def test_visibility_begins_when_a_message_is_handed_over(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    fill(user, "jobs", 60, wish=SHORT)
+    tap = iteration("jobs")
+    drive(user, tap, 50, 0.005)
+    assert tap.stream is not None and len(tap.stream.fetched) >= 3
+    user.pass_time(0.9)
+    (held,) = user.take(tap).result
+    user.pass_time(1.5)
+    assert user.settle(held, ACK).result is None
+    assert cluster.standing("jobs").redelivered == 0
+
+
+def test_a_message_whose_lease_ran_out_is_not_handed_over(
+    cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(core_streams, "HOLD_S", 100.0)
+    user, other = User(cluster), User(cluster, seed=2)
+    fill(user, "jobs", 80, wish=SHORT)
+    tap = iteration("jobs")
+    drive(user, tap, 50, 0.005)
+    stale = [held.delivery.body for held in tap.stream.fetched]  # type: ignore[union-attr]
+    assert stale
+    user.pass_time(2.5)
+    other.pass_time(0.0)
+    elsewhere = bodies(other.get("jobs", most=10))
+    hand = user.take(tap)
+    user.pass_time(0.2)
+    assert hand.completed
+    assert bodies(hand)[0] not in elsewhere
+    assert cluster.standing("jobs").redelivered == 0, "nothing of it counts"
+    cluster.check()
+
+
+def test_what_a_program_does_not_take_goes_to_others(cluster: QueueCluster) -> None:
+    user, other = User(cluster), User(cluster, seed=2)
+    fill(user, "jobs", 60)
+    tap = iteration("jobs")
+    drive(user, tap, 50, 0.005)
+    assert cluster.counts("jobs")[2] >= 3
+    waiting = other.get("jobs", most=20)
+    rest = [waiting] if not waiting.completed else [other.get("jobs", most=20)]
+    user.pass_time(HOLD_S + 1.0)
+    other.pass_time(1.0)
+    assert rest[0].completed
+    taken = [
+        body for hand in {id(h): h for h in (waiting, *rest)}.values() for body in bodies(hand)
+    ]
+    assert sorted(taken) == sorted(b"%d" % n for n in range(50, 60))
+    assert cluster.deliveries("jobs") == []
+    assert cluster.standing("jobs").redelivered == 0
+
+
+def test_the_idle_are_served_before_anybodys_reserve(cluster: QueueCluster) -> None:
+    busy, idle = User(cluster), User(cluster, seed=2)
+    fill(busy, "jobs", 50)
+    tap = iteration("jobs")
+    drive(busy, tap, 50, 0.005)
+    assert tap.stream is not None and tap.stream.reserve > 3
+    hand = idle.get("jobs")
+    busy.put("jobs", b"next")
+    idle.exchange()
+    assert bodies(hand) == [b"next"]
+
+
+def test_one_poisonous_message_does_not_count_for_its_neighbours(cluster: QueueCluster) -> None:
+    user, other = User(cluster), User(cluster, seed=2)
+    fill(user, "jobs", 60, wish=SHORT)
+    tap = iteration("jobs")
+    drive(user, tap, 50, 0.005)
+    user.take(tap)
+    cluster.dead = []
+    user.lose = lambda endpoint, frame: True  # the process died of it
+    other.pass_time(4.0)
+    found = [held.delivery for held in other.get("jobs", most=20).result]
+    assert sorted(d.body for d in found if d.deliveries == 2) == [b"50"]
+    assert all(d.deliveries == 1 for d in found if d.body != b"50")
+
+
+def test_an_ended_iteration_gives_nothing_more(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    fill(user, "jobs", 2)
+    tap = iteration("jobs")
+    user.take(tap)
+    waiting = [user.take(tap), user.take(tap)]
+    user.end(tap)
+    assert waiting[0].completed and is_empty(waiting[1])
+    assert is_empty(user.take(tap))
+    never = iteration("jobs")
+    user.end(never)
+    assert is_empty(user.take(never)) and never.stream is None
+    user.pass_time(1.0)
+    assert user.queues._streams._streams == {}
+
+
+def test_streams_are_bounded(cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(core_hands, "STREAMS_MAX", 5)
+    user = User(cluster)
+    for number in range(20):
+        user.get(f"jobs/{number}", timeout=0)
+    taps = [iteration("jobs") for _ in range(5)]
+    for tap in taps:
+        user.take(tap)
+    with pytest.raises(Busy):
+        user.take(iteration("jobs"))
+
+
+def test_an_iteration_at_work_is_not_forgotten_for_others(
+    cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(core_hands, "STREAMS_MAX", 5)
+    user = User(cluster)
+    fill(user, "jobs", 2)
+    tap = iteration("jobs")
+    assert bodies(user.take(tap)) == [b"0"]
+    for number in range(20):
+        user.get(f"jobs/{number}", timeout=0)
+        fill(user, f"jobs/{number}", 1)
+        user.get(f"jobs/{number}")
+    hand = user.take(tap)
+    user.pass_time(1.0)
+    assert bodies(hand) == [b"1"]
+
+
+def test_more_streams_than_a_beat_tells_of_are_told_in_turn(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(core_streams, "ROWS_MAX", 3)
+    cluster = QueueCluster(partitions=1)
+    user, other = User(cluster), User(cluster, seed=2)
+    hands = [user.hand(f"jobs/{number}") for number in range(8)]
+    for hand in hands:
+        user.queues.submit(hand, user.now)
+    user.exchange()
+    fill(other, "jobs/7", 1)
+    user.pass_time(2.0)
+    assert bodies(hands[7]) == [b"0"]
+
+
+# --- leases kept up -------------------------------------------------------------------------------
+
+
+def test_what_is_being_handled_stays_leased(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    fill(user, "jobs", 1, wish=SHORT)
+    tap = iteration("jobs", extends=True)
+    (held,) = user.take(tap).result
+    user.pass_time(11.0)
+    assert 10 <= len(verbs(cluster, EXTEND)) <= 20
+    assert cluster.counts("jobs") == (0, 0, 1, 0)
+    assert user.settle(held, ACK).result is None
+    held.extends = False
+    del cluster.asks[:]
+    user.pass_time(5.0)
+    assert verbs(cluster, EXTEND) == []
+    assert cluster.standing("jobs").redelivered == 0
+
+
+def test_what_is_being_handled_stays_leased_though_leases_became_shorter(
+    cluster: QueueCluster,
+) -> None:
+    user, other = User(cluster), User(cluster, seed=2)
+    fill(other, "jobs", 60)
+    tap = iteration("jobs", extends=True)
+    drive(user, tap, 60, 0.005)
+    other.core.submit(Call("queue", Configure("jobs", SHORT), key="jobs"), other.now)
+    other.exchange()
+    fill(other, "jobs", 1)
+    user.exchange()
+    assert tap.stream is not None and tap.stream.fetched, "ahead of any hand"
+    (held,) = user.take(tap).result
+    assert not held.delivery.begun
+    for _ in range(10):
+        user.pass_time(1.0)
+        assert cluster.counts("jobs") == (0, 0, 1, 0)
+
+
+def test_a_lease_lost_in_an_outage_is_not_extended_for_ever(cluster: QueueCluster) -> None:
+    user, other = User(cluster), User(cluster, seed=2)
+    fill(user, "jobs", 1, wish=SHORT)
+    tap = iteration("jobs", extends=True)
+    (held,) = user.take(tap).result
+    user.lose = lambda endpoint, frame: True
+    user.pass_time(3.0)
+    other.pass_time(0.0)
+    assert bodies(other.get("jobs")) == [b"0"]
+    user.lose = lambda endpoint, frame: False
+    user.pass_time(3.0)
+    assert not held.extends
+    del cluster.asks[:]
+    user.pass_time(3.0)
+    assert verbs(cluster, EXTEND) == []
+
+
+def test_what_could_not_be_acked_is_not_kept_for_ever(
+    cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    user = User(cluster)
+    fill(user, "jobs", 2, wish=SHORT)
+    tap = iteration("jobs", extends=True)
+    first, second = user.take(tap).result[0], user.take(tap).result[0]
+    group = partition_of("jobs", cluster.partitions)
+    cluster.lead(group, None)
+    settling = user.settle(first, ACK)
+    user.pass_time(8.0)
+    assert type(settling.result) is Unavailable
+    cluster.lead(group, ENDPOINTS[0])
+    monkeypatch.setattr(core_settlements, "SETTLING_MAX", 0)
+    with pytest.raises(Busy):
+        user.settle(second, NACK)
+    user.pass_time(4.0)
+    assert cluster.counts("jobs") == (2, 0, 0, 0)
+
+
+def test_a_program_that_extends_further_itself_is_not_cut_short(cluster: QueueCluster) -> None:
+    user = User(cluster)
+    fill(user, "jobs", 1, wish=SHORT)
+    tap = iteration("jobs", extends=True)
+    held: Held = user.take(tap).result[0]
+    user.settle(held, EXTEND, argument_us=60_000_000)
+    held.until = user.now + 60.0
+    del cluster.asks[:]
+    user.pass_time(30.0)
+    assert verbs(cluster, EXTEND) == []
+    user.pass_time(60.0)
+    assert cluster.counts("jobs") == (0, 0, 1, 0) and verbs(cluster, EXTEND)

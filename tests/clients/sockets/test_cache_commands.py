@@ -1,0 +1,81 @@
+"""The command `cache` as a shell runs it, against real nodes."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+import coterie as package
+
+from support.processes import clean_environment, coterie, until
+
+names = (f"command-cache-{number}" for number in count())
+
+
+@pytest.fixture
+def name() -> str:
+    """A name nobody else uses."""
+    return next(names)
+
+
+def test_values_go_in_and_out(cluster: package.LocalCluster, tmp_path: Path, name: str) -> None:
+    where = {"COTERIE_ENDPOINTS": ",".join(cluster.endpoints)}
+
+    def cache(*arguments: object) -> subprocess.CompletedProcess[str]:
+        return coterie("cache", *arguments, cwd=tmp_path, **where)
+
+    missing = cache("get", name, "k")
+    assert missing.returncode == 1 and "no 'k'" in missing.stderr
+    first = cache("set", name, "k", "größer").stdout.strip()
+    assert cache("get", name, "k").stdout == "größer"
+    told = json.loads(cache("get", "--json", name, "k").stdout)
+    assert told["value"] == "größer" and str(told["version"]) == first and told["state"] in "MESI"
+    refused = cache("set", name, "k", "x", "--if-version", int(first) + 1)
+    assert refused.returncode == 1 and "another version" in refused.stderr
+    assert cache("set", name, "k", "x", "--if-version", first).returncode == 0
+    assert cache("set", name, "t", "x", "--ttl", "3600").returncode == 0
+    assert cache("set", name, "t", "x", "--ttl", "1", "--if-version", "1").returncode == 64
+    stats = cache("stats", name)
+    assert stats.stdout.startswith("2 keys") and "node3" in stats.stdout
+    assert set(json.loads(cache("stats", "--json", name).stdout)["nodes"]) == {
+        "node1",
+        "node2",
+        "node3",
+    }
+    removed = cache("delete", name, "k", "t", "other")
+    assert removed.stdout.strip() == "2"
+    assert cache("delete", name, "k").returncode == 1
+
+
+def test_a_trace_shows_what_happens_to_a_line(
+    cluster: package.LocalCluster, tmp_path: Path, name: str
+) -> None:
+    command = [sys.executable, "-P", "-m", "coterie", "cache", "trace", name, "k", "--json"]
+    where = clean_environment(COTERIE_ENDPOINTS=",".join(cluster.endpoints))
+    seen: list[dict[str, str]] = []
+    with (
+        cluster.client() as client,
+        subprocess.Popen(
+            command, cwd=tmp_path, env=where, stdout=subprocess.PIPE, text=True
+        ) as process,
+    ):
+        assert process.stdout is not None
+        try:
+            near = client.cache(name, near=10)
+            near["k"] = b"1"
+
+            def held_near() -> bool:
+                near.get("k")
+                assert process.stdout is not None
+                seen.append(json.loads(process.stdout.readline())["states"])
+                return any(place.startswith("near") for place in seen[-1])
+
+            until(held_near, "the near line")
+            assert {"node1", "node2", "node3"} <= seen[-1].keys()
+        finally:
+            process.kill()

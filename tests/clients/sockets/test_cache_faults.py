@@ -1,0 +1,160 @@
+"""The cache's promise with real processes: nodes deaf, stopped, killed; sharers stopped.
+
+Whatever happens, no read returns what a finished write replaced.
+"""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import coterie
+from coterie.protocols.placement.ring import partition_of
+
+from support.http_client import ask
+from support.processes import clean_environment, until
+from support.register import Registers
+
+PARTITIONS = 12
+
+
+@pytest.fixture(scope="module")
+def own() -> Iterator[coterie.LocalCluster]:
+    """Three nodes that hear nothing published: every invalidation must come otherwise."""
+    with coterie.LocalCluster(3, env={"COTERIE_DEAF": "yes"}) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def clients(own: coterie.LocalCluster) -> Iterator[list[coterie.Client]]:
+    for index, endpoint in enumerate(own.endpoints):
+        if not _answers(own, index):
+            own.restart(index)
+        assert endpoint
+    made = [own.client(name=f"client{number}") for number in range(4)]
+    try:
+        yield made
+    finally:
+        for client in made:
+            client.close()
+
+
+def _answers(cluster: coterie.LocalCluster, index: int) -> bool:
+    try:
+        cluster.pid(index)
+    except coterie.CoterieError:
+        return False
+    return True
+
+
+def home(cluster: coterie.LocalCluster, cache: str, key: str) -> int:
+    """The index of the node that is the home of a key."""
+    return cluster.leader(partition_of(f"{cache}/{key}", PARTITIONS))
+
+
+def registers(clients: list[coterie.Client], name: str) -> Registers:
+    near = [client.cache(name, near=100) for client in clients[:2]]
+    far = [client.cache(name) for client in clients[2:]]
+    return Registers([*near, *far], [far[0], near[0], far[1]])
+
+
+def test_all_published_frames_lost_costs_no_truth(
+    own: coterie.LocalCluster, clients: list[coterie.Client]
+) -> None:
+    near = clients[0].cache("deaf", near=100)
+    with registers(clients, "deaf") as running:
+        until(lambda: near.get("k0") is not None, "a first write")
+        core = clients[0]._shell.core
+        assert core is not None
+        core.listening.topics.clear()  # this one hears nothing, either; its sockets close
+        until(running.progress(), "reads and writes")
+        until(running.progress(), "more of them")
+    assert running.reads > 200 and running.writes >= 12
+    near.update({f"k{number}": b"1" for number in range(60)})  # at the homes of all partitions
+    near.clear()  # which is published, however few hold something
+    assert near.get("k0") is None
+    dropped = ask(own.http[0], "GET", "/metrics").json["dropped"]
+    assert dropped.get("deaf", 0) > 0, "there was something to be lost"
+
+
+def test_a_killed_home_is_replaced_and_nothing_goes_back(
+    own: coterie.LocalCluster, clients: list[coterie.Client]
+) -> None:
+    with registers(clients, "killed") as running:
+        until(running.progress(), "reads and writes")
+        victim = home(own, "killed", "k0")
+        own.kill(victim)
+        until(running.progress(), "reads and writes without the home", 60)
+        own.restart(victim)
+        until(running.progress(), "reads and writes with all nodes", 60)
+
+
+def test_a_stopped_home_that_comes_back_says_nothing_old(
+    own: coterie.LocalCluster, clients: list[coterie.Client]
+) -> None:
+    with registers(clients, "stopped") as running:
+        until(running.progress(), "reads and writes")
+        victim = home(own, "stopped", "k1")
+        own.pause(victim)
+        try:
+            until(running.progress(), "reads and writes without the home", 60)
+        finally:
+            own.resume(victim)
+        until(running.progress(), "reads and writes with all nodes", 60)
+
+
+def test_a_node_that_slept_through_a_write_serves_the_new_value(
+    own: coterie.LocalCluster, clients: list[coterie.Client]
+) -> None:
+    cache = clients[2].cache("slept")
+    sleeper = (home(own, "slept", "k") + 1) % 3
+    cache["k"] = b"1"
+    where = "/cache/slept/k"
+    assert ask(own.http[sleeper], "GET", where).body == b"1"
+    clients[2]._shell.caches()._reads._node = own.endpoints[(sleeper + 1) % 3]
+    own.pause(sleeper)
+    try:
+        cache["k"] = b"2"
+        assert cache["k"] == b"2"
+    finally:
+        own.resume(sleeper)
+    assert ask(own.http[sleeper], "GET", where).body == b"2"
+
+
+SLEEPER = """
+import sys, coterie
+near = coterie.Client().cache("sleeper", near=10)
+for line in sys.stdin:
+    print(near["k"].decode(), near.get_with_meta("k").state, flush=True)
+"""
+
+
+def test_a_program_that_slept_through_a_write_reads_the_new_value(
+    own: coterie.LocalCluster, clients: list[coterie.Client], tmp_path: Path
+) -> None:
+    cache = clients[2].cache("sleeper")
+    cache["k"] = b"1"
+    where = clean_environment(COTERIE_ENDPOINTS=",".join(own.endpoints))
+    command = [sys.executable, "-P", "-c", SLEEPER]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, cwd=tmp_path, env=where, text=True, **pipes) as process:  # type: ignore[call-overload]
+        try:
+
+            def reads() -> list[str]:
+                assert process.stdin is not None and process.stdout is not None
+                process.stdin.write("\n")
+                process.stdin.flush()
+                return str(process.stdout.readline()).split()
+
+            until(lambda: reads() in (["1", "E"], ["1", "S"]), "a line in the other program")
+            process.send_signal(signal.SIGSTOP)
+            cache["k"] = b"2"
+            process.send_signal(signal.SIGCONT)
+            assert reads()[0] == "2", "its first read"
+        finally:
+            process.kill()

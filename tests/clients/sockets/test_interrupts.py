@@ -1,0 +1,239 @@
+"""Interrupts strike wherever CPython looks for signals, and nothing is given away or kept.
+
+CPython runs a signal's handler at the start of a function and after a call of a C function. The
+only such place that cannot be guarded is the very start of a method that the program calls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from itertools import count
+from types import FrameType
+from typing import Any
+
+import pytest
+
+import coterie
+
+from support.processes import DEADLINE_S, until
+
+names = (f"interrupts/{number}" for number in count())
+
+
+@pytest.fixture
+def name() -> str:
+    """A name nobody else uses."""
+    return next(names)
+
+
+@pytest.fixture
+def client(cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
+    with cluster.client() as client:
+        yield client
+
+
+@pytest.fixture
+def watcher(cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
+    with cluster.client() as client:
+        yield client
+
+
+def moments(use: Callable[[], None], spared: tuple[str, ...] = ()) -> Iterator[int]:
+    """Call `use` again and again, interrupted one moment later each time, until it is not. `spared`
+    are functions whose very start is."""
+    moment = left = 0
+
+    def strike(frame: FrameType, event: str, argument: object) -> None:
+        nonlocal left
+        code = frame.f_code
+        if event not in ("call", "c_return") or "/clients/" not in code.co_filename:
+            return
+        if event == "call" and code.co_name in spared:
+            return
+        left -= 1
+        if left == 0:
+            sys.setprofile(None)
+            raise KeyboardInterrupt
+
+    while left <= 0:
+        moment += 1
+        left = moment
+        sys.setprofile(strike)
+        try:
+            use()
+        except KeyboardInterrupt:
+            pass
+        finally:
+            sys.setprofile(None)
+        yield moment
+    assert moment > 15
+
+
+def test_what_was_to_be_given_back_is(
+    client: coterie.Client, watcher: coterie.Client, name: str
+) -> None:
+    semaphore, watched = client.semaphore(name), watcher.semaphore(name)
+
+    def take_a_permit() -> None:
+        with semaphore:
+            pass
+
+    def take_a_lock() -> None:
+        with client.transaction() as t:
+            t.lock(name)
+
+    for _ in moments(take_a_permit, ("call",)):
+        assert watched.acquire(timeout=DEADLINE_S)
+        watched.release()
+    for _ in moments(take_a_lock, ("call",)):
+        until(lambda: not watcher.locks(name), "the end of the transaction")
+
+
+def test_an_inner_with_leaves_the_lock_to_the_outer_one(
+    client: coterie.Client, watcher: coterie.Client, name: str
+) -> None:
+    lock, other = client.rlock(name), watcher.lock(name)
+
+    def take_it_again() -> None:
+        with lock:
+            pass
+
+    lock.acquire()
+    for _ in moments(take_it_again, ("__enter__", "__exit__")):
+        assert lock._held[threading.get_ident()] == [lock._present()]
+        assert not other.acquire(blocking=False)
+    lock.release()
+    assert other.acquire(timeout=DEADLINE_S)
+    other.release()
+
+
+def test_a_closed_client_holds_nothing(
+    cluster: coterie.LocalCluster, watcher: coterie.Client, name: str
+) -> None:
+    closing: list[coterie.Client] = []
+
+    def close() -> None:
+        sys.setprofile(None)  # what it takes to make one does not count
+        client = cluster.client(session_ttl=600.0)
+        client.lock(name).acquire()
+        closing.append(client)
+        sys.setprofile(strike)
+        client.close()
+
+    def strike(frame: FrameType, event: str, argument: object) -> None:
+        nonlocal left
+        ours = "/clients/" in frame.f_code.co_filename
+        if event in ("call", "c_return") and ours and frame.f_code.co_name != "close":
+            left -= 1
+            if left == 0:
+                sys.setprofile(None)
+                raise KeyboardInterrupt
+
+    moment = left = 0
+    while left <= 0:
+        moment += 1
+        left = moment
+        try:
+            close()
+        except KeyboardInterrupt:
+            closing[-1].close()  # as the end of a `with`, or of the interpreter, does
+        finally:
+            sys.setprofile(None)
+        until(lambda: not watcher.locks(name), "the end of the session")
+    assert moment > 1
+
+
+@pytest.mark.parametrize("kind", ["lock", "rlock"])
+def test_who_is_interrupted_at_a_condition_has_the_lock(
+    client: coterie.Client, watcher: coterie.Client, name: str, kind: str
+) -> None:
+    """It was notified, and stands in line for the lock."""
+    condition = client.condition(getattr(client, kind)(name))
+    notifying = watcher.condition(watcher.lock(name))
+    main, inside = threading.get_ident(), threading.Event()
+
+    def notify_and_interrupt() -> None:
+        assert inside.wait(DEADLINE_S)
+        with notifying:  # had as soon as the other waits
+            notifying.notify_all()
+            until(lambda: any(lock.waiters for lock in watcher.locks(name)), "it stands in line")
+            signal.pthread_kill(main, signal.SIGINT)
+
+    held: list[bool] = []
+    with condition:
+        thread = threading.Thread(target=notify_and_interrupt)
+        thread.start()
+        inside.set()
+        with pytest.raises(KeyboardInterrupt):
+            condition.wait()
+        held.append(condition._lock._is_owned())
+    thread.join(DEADLINE_S)
+    assert held == [True]
+
+
+def test_a_second_interrupt_gets_out_of_a_condition_without_the_lock(
+    client: coterie.Client, watcher: coterie.Client, name: str
+) -> None:
+    condition, main = client.condition(client.lock(name)), threading.get_ident()
+    entered, out = threading.Event(), threading.Event()
+
+    def interrupt_twice() -> None:
+        assert entered.wait(DEADLINE_S)
+        with watcher.lock(name):  # had as soon as the other waits
+            signal.pthread_kill(main, signal.SIGINT)
+            until(lambda: any(lock.waiters for lock in watcher.locks(name)), "it stands in line")
+            signal.pthread_kill(main, signal.SIGINT)
+            assert out.wait(DEADLINE_S)
+
+    thread = threading.Thread(target=interrupt_twice)
+    with pytest.raises(KeyboardInterrupt), condition:
+        thread.start()
+        entered.set()
+        condition.wait()
+    out.set()
+    thread.join(DEADLINE_S)
+    assert not any(lock.waiters for lock in watcher.locks(name))
+
+
+def test_a_finalizer_may_ask_while_its_thread_is_waking_the_loop(
+    client: coterie.Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The collector runs anywhere: here amid a call, and it closes a generator that has a lock."""
+    event = client.event(name)
+    assert not event.is_set()
+    loop: Any = client._runner._loop
+    wake, nested = loop.call_soon_threadsafe, []
+
+    def interrupted(*arguments: Any, **named: Any) -> Any:
+        if not nested:
+            nested.append(None)
+            nested.append(event.is_set())
+        return wake(*arguments, **named)
+
+    monkeypatch.setattr(loop, "call_soon_threadsafe", interrupted)
+    asking = threading.Thread(target=event.set, daemon=True)
+    asking.start()
+    asking.join(DEADLINE_S)
+    assert not asking.is_alive() and nested == [None, False] and event.is_set()
+
+
+def test_a_signals_handler_may_be_the_first_to_use_a_client(
+    cluster: coterie.LocalCluster, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It interrupts the program, which is just about to be the first."""
+    with cluster.client() as client:
+        make = asyncio.new_event_loop
+
+        def interrupted() -> asyncio.AbstractEventLoop:
+            monkeypatch.undo()
+            client.event(name).set()
+            return make()
+
+        monkeypatch.setattr(asyncio, "new_event_loop", interrupted)
+        assert client.event(name).is_set()
+        with client.lock(name) as grant:
+            assert not grant.lost

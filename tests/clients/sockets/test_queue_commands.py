@@ -1,0 +1,183 @@
+"""`coterie queue` as a shell uses it, against real nodes."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Iterator
+from itertools import count
+from pathlib import Path
+from typing import Protocol
+
+import pytest
+
+import coterie
+
+from support.processes import DEADLINE_S, clean_environment, until
+
+names = (f"command/{number}" for number in count())
+
+
+@pytest.fixture
+def name() -> str:
+    return next(names)
+
+
+@pytest.fixture(scope="module")
+def client(cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
+    with cluster.client() as client:
+        yield client
+
+
+class Command(Protocol):
+    def __call__(
+        self, *arguments: object, sent: bytes = b""
+    ) -> subprocess.CompletedProcess[bytes]: ...
+
+
+@pytest.fixture
+def queue(cluster: coterie.LocalCluster, tmp_path: Path) -> Command:
+    """`coterie queue …`, run to its end."""
+
+    def run(*arguments: object, sent: bytes = b"") -> subprocess.CompletedProcess[bytes]:
+        return subprocess.run(
+            [sys.executable, "-P", "-m", "coterie", "queue", *map(str, arguments)],
+            cwd=tmp_path,
+            env=clean_environment(COTERIE_ENDPOINTS=",".join(cluster.endpoints)),
+            input=sent,
+            capture_output=True,
+            timeout=DEADLINE_S,
+        )
+
+    return run
+
+
+def test_put_and_get(queue: Command, name: str) -> None:
+    put = queue("put", name, "first", "second", "--header", "kind=test")
+    assert put.returncode == 0 and len(put.stdout.split()) == 2, put.stderr
+    got = queue("get", name)
+    assert (got.returncode, got.stdout) == (0, b"first")
+    got = queue("get", name, "--json")
+    message = json.loads(got.stdout)
+    assert message["body"] == "second" and message["headers"] == {"kind": "test"}
+    assert message["id"] == put.stdout.split()[1].decode() and message["deliveries"] == 1
+    empty = queue("get", name, "--timeout", "0")
+    assert empty.returncode == 75 and b"nothing to give" in empty.stderr
+    assert queue("get", name, "--timeout", "-1").returncode == 64
+    wrong = queue("redrive", name, "abc")
+    assert wrong.returncode == 64 and b"'abc' is no message id" in wrong.stderr
+
+
+def test_standard_input(queue: Command, client: coterie.Client, name: str) -> None:
+    body = bytes(range(256))
+    assert queue("put", name, "-", sent=body).returncode == 0
+    assert queue("get", name).stdout == body
+    lines = b"".join(b"%d\n" % number for number in range(600))
+    put = queue("put", name, "-", "--lines", sent=lines)
+    assert len(put.stdout.split()) == 600
+    assert b"".join(b"%s\n" % seen.body for seen in client.queue(name).peek(600)) == lines
+    assert queue("get", name, "-n", "100").stdout == b"".join(lines.splitlines(True)[:100])
+    assert client.queue(name).purge() == 500
+    short = queue("put", name, "x")
+    assert short.returncode == 0
+    few = queue("get", name, "-n", "2", "--timeout", "0.1")
+    assert (few.returncode, few.stdout) == (75, b"x\n")
+
+
+def test_closed_and_full_streams(
+    cluster: coterie.LocalCluster, client: coterie.Client, name: str
+) -> None:
+    """What could not be written out is not acked; what is wrong is told in one line."""
+    client.queue(name).put(b"precious")
+
+    def shell(line: str) -> tuple[int, str]:
+        done = subprocess.run(
+            ["sh", "-c", f"{sys.executable} -P -m coterie {line}"],
+            env=clean_environment(COTERIE_ENDPOINTS=",".join(cluster.endpoints)),
+            capture_output=True,
+            timeout=DEADLINE_S,
+        )
+        return done.returncode, done.stderr.decode()
+
+    assert shell(f"queue get {name} >&-") == (
+        1, "Error: standard output is closed: no message was taken\n",
+    )  # fmt: skip
+    assert shell(f"queue put {name} - <&-")[0] == 64
+    assert shell(f"cache set {name} key - <&-")[0] == 64
+    if Path("/dev/full").exists():
+        code, text = shell(f"queue get {name} >/dev/full")
+        assert code == 1 and text.startswith("Error: ") and text.count("\n") == 1
+    assert client.queue(name).stats()["acked"] == 0
+
+
+def test_lines_are_put_as_they_come(
+    cluster: coterie.LocalCluster, client: coterie.Client, name: str
+) -> None:
+    """What a log has told so far is put, though it goes on: who ends it loses nothing."""
+    with subprocess.Popen(
+        [sys.executable, "-P", "-m", "coterie", "queue", "put", name, "-", "--lines"],
+        env=clean_environment(COTERIE_ENDPOINTS=",".join(cluster.endpoints)),
+        stdin=subprocess.PIPE,
+        stdout=subprocess.DEVNULL,
+    ) as log:
+        assert log.stdin is not None
+        log.stdin.write(b"one\ntwo\r\nthr")
+        log.stdin.flush()
+        until(lambda: client.queue(name).qsize() == 2, "the lines that ended")
+        log.stdin.write(b"ee\n\nlast")
+    assert [seen.body for seen in client.queue(name).peek(9)] == [
+        b"one", b"two", b"three", b"", b"last",
+    ]  # fmt: skip
+
+
+def test_peek_stats_purge_redrive(queue: Command, client: coterie.Client, name: str) -> None:
+    queue("put", name, "a", "b\x07", "c" * 100)
+    peeked = queue("peek", name)
+    assert peeked.returncode == 0
+    assert [line.split()[-1] for line in peeked.stdout.decode().splitlines()] == [
+        "BODY", "a", "b\N{MIDDLE DOT}", "c" * 59 + "\N{HORIZONTAL ELLIPSIS}",
+    ]  # fmt: skip
+    found = client.queue(name)
+    found.get().reject("unreadable")
+    dead = json.loads(queue("peek", name, "--dead", "--json").stdout)
+    assert [(letter["body"], letter["reason"]) for letter in dead] == [("a", "unreadable")]
+    assert b"unreadable" in queue("peek", name, "--dead").stdout
+    stats = json.loads(queue("stats", name, "--json").stdout)
+    assert (stats["ready"], stats["dead"], stats["name"]) == (2, 1, name)
+    shown = queue("stats", name).stdout.decode()
+    assert "visibility" in shown and "ready           2" in shown
+    assert queue("redrive", name).stdout == b"1\n"
+    assert queue("purge", name).stdout == b"3\n"
+    missing = queue("stats", f"{name}/none")
+    assert missing.returncode == 1 and b"there is no queue" in missing.stderr
+
+
+def test_ls_shows_where_queues_are(queue: Command, client: coterie.Client, name: str) -> None:
+    client.queue(name).put(b"a")
+    client.queue(f"{name}/paused").pause()
+    listed = {one["name"]: one for one in json.loads(queue("ls", "--json").stdout)}
+    one = listed[name]
+    assert one["ready"] == 1 and one["partition"] in range(1, 13)
+    assert sorted(one["replicas"]) == ["node1", "node2", "node3"]
+    assert one["primary"] in one["replicas"]
+    table = queue("ls").stdout.decode().splitlines()
+    assert table[0].split() == [
+        "QUEUE", "PARTITION", "PRIMARY", "REPLICAS", "READY", "DELAYED", "LEASED", "DEAD",
+    ]  # fmt: skip
+    (row,) = [line.split() for line in table if line.split()[0] == name]
+    assert row[1:3] == [str(one["partition"]), one["primary"]] and row[-4:] == ["1", "0", "0", "0"]
+    assert any(line.startswith(f"{name}/paused (paused)") for line in table)
+
+
+def test_a_full_queue_and_wrong_usage(queue: Command, client: coterie.Client, name: str) -> None:
+    client.queue(name, max_length=1).put(b"a")
+    full = queue("put", name, "b")
+    assert full.returncode == 75 and b"takes no more" in full.stderr
+    assert queue("put", name).returncode == 64
+    assert queue("put", name, "b", "--header", "x").returncode == 64
+    several = queue("put", name, "b", "c", "--dedup-id", "x")
+    assert several.returncode == 64 and b"one message" in several.stderr
+    assert queue("put", name, "-", "--lines", "--dedup-id", "x").returncode == 64
+    assert queue("put", name, "b", "--priority", "999").returncode == 64
+    assert queue("put", "..", "b").returncode == 64

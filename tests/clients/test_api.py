@@ -1,0 +1,287 @@
+"""The public names of the client, as the contract in the documentation writes them."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import queue
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import zmq
+
+import coterie
+from coterie.clients import errors
+from coterie.clients.cache.requests import all_written, first_failure
+from coterie.clients.queues.core import receivers as core_hands
+from coterie.protocols.errors import KINDS, Code, definite
+from coterie.protocols.plugin import Failure
+
+# Without annotations: names, kinds and defaults are the contract.
+SIGNATURES = {
+    "Client": "(endpoints=None, *, name=None, session_ttl=10.0, timeout=5.0, keys=None)",
+    "Client.lock": "(self, name, *, shared=False, timeout=None, lock_delay=0.0)",
+    "Client.call": "(self, plugin, request, *, key=None)",
+    "Client.status": "(self)",
+    "Client.locks": "(self, prefix='')",
+    "Client.wait_graph": "(self)",
+    "Client.rlock": "(self, name)",
+    "Client.transaction": "(self)",
+    "Client.run": "(self, function, *, attempts=10)",
+    "Client.semaphore": "(self, name, value=1)",
+    "Client.bounded_semaphore": "(self, name, value=1)",
+    "Client.event": "(self, name)",
+    "Client.barrier": "(self, name, parties, *, timeout=None)",
+    "Client.condition": "(self, lock, name=None)",
+    "Client.election": "(self, name)",
+    "Client.fence": "(self, name)",
+    "Client.watch_locks": "(self, prefix='')",
+    "Client.force_release": "(self, name)",
+    "Transaction.lock": "(self, name, *, shared=False, timeout=None)",
+    "Transaction.lock_all": "(self, names, *, shared=False, timeout=None)",
+    "Transaction.commit": "(self)",
+    "Transaction.abort": "(self)",
+    "Lock.upgrade": "(self, timeout=None)",
+    "Lock.downgrade": "(self)",
+    "Client.close": "(self)",
+    "Lock.acquire": "(self, blocking=True, timeout=-1)",
+    "Lock.release": "(self)",
+    "Lock.locked": "(self)",
+    "Lock.ensure_held": "(self)",
+    "Lock.on_lost": "(self, callback)",
+    "Grant.ensure_held": "(self)",
+    "Grant.on_lost": "(self, callback)",
+    "Fence": "(name)",
+    "Fence.check": "(self, token)",
+}
+
+BASES: dict[str, tuple[type[BaseException], ...]] = {
+    "Timeout": (TimeoutError,),
+    "Unavailable": (ConnectionError,),
+    "LockLost": (RuntimeError,),
+    "Full": (queue.Full, asyncio.QueueFull),
+    "Empty": (queue.Empty, asyncio.QueueEmpty),
+    "BrokenBarrier": (threading.BrokenBarrierError,),
+    "BadName": (ValueError,),
+    "PermissionDenied": (PermissionError,),
+}
+
+
+def named(path: str) -> Any:
+    found: Any = coterie
+    for part in path.split("."):
+        found = getattr(found, part)
+    return found
+
+
+def signature(callable_: Any) -> str:
+    found = inspect.signature(callable_)
+    bare = [p.replace(annotation=inspect.Parameter.empty) for p in found.parameters.values()]
+    return str(inspect.Signature(bare))
+
+
+@pytest.mark.parametrize("path", SIGNATURES)
+def test_the_signature_is_the_promised_one(path: str) -> None:
+    assert signature(named(path)) == SIGNATURES[path]
+
+
+@pytest.mark.parametrize(("sync", "aio"), [("Client", "AsyncClient"), ("Lock", "AsyncLock")])
+def test_sync_and_async_are_the_same_but_for_await(sync: str, aio: str) -> None:
+    def public(kind: Any) -> dict[str, Any]:
+        return {name: value for name, value in inspect.getmembers(kind) if name[0] != "_"}
+
+    ours, theirs = public(named(sync)), public(named(aio))
+    assert ours.keys() == theirs.keys()
+    for name in ours:
+        if callable(ours[name]):
+            assert signature(ours[name]) == signature(theirs[name]), name
+    talking = {name for name, value in theirs.items() if inspect.iscoroutinefunction(value)}
+    assert talking == (
+        {"acquire", "release", "locked", "upgrade", "downgrade"}
+        if aio == "AsyncLock"
+        else {"call", "close", "force_release", "locks", "queues", "run", "status", "wait_graph"}
+    )
+
+
+@pytest.mark.parametrize("name", BASES)
+def test_errors_are_the_standard_librarys_too(name: str) -> None:
+    kind = named(name)
+    assert issubclass(kind, (coterie.CoterieError,)) and issubclass(kind, BASES[name])
+    assert str(kind("what to do next")) == "what to do next"
+
+
+@pytest.mark.parametrize("code", list(Code))
+def test_every_code_has_a_public_error_that_keeps_its_promise(code: Code) -> None:
+    error = errors.error_of(Failure(code, "text"))
+    assert type(error) is errors.CLASSES[code] and str(error) == "text"
+    if not definite(code):
+        assert isinstance(error, coterie.Indeterminate)
+    assert errors.error_of(Failure(code)).args[0]
+    assert code in KINDS
+
+
+def test_making_a_client_does_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    threads = threading.active_count()
+    monkeypatch.setenv("COTERIE_ENDPOINTS", "tcp://127.0.0.1:1, tcp://127.0.0.1:2")
+    for kind in (coterie.Client, coterie.AsyncClient):
+        client = kind()
+        client.lock("a")
+        assert client._shell.core is None if kind is coterie.AsyncClient else True
+        assert client.session_id is None and client.name
+    assert threading.active_count() == threads
+
+
+def test_endpoints_come_from_argument_environment_or_default(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def endpoints(given: Any = None) -> tuple[str, ...]:
+        return coterie.AsyncClient(given)._shell.settings.endpoints
+
+    monkeypatch.setenv("COTERIE_ENDPOINTS", "tcp://h:1,tcp://h:2")
+    assert endpoints() == ("tcp://h:1", "tcp://h:2")
+    assert endpoints("tcp://a:1") == ("tcp://a:1",)
+    assert endpoints(["tcp://a:1", "tcp://b:2"]) == ("tcp://a:1", "tcp://b:2")
+    monkeypatch.delenv("COTERIE_ENDPOINTS")
+    assert endpoints() == ("tcp://127.0.0.1:7001",)
+    for bad in ("", "127.0.0.1:7001", "http://h:1", ["tcp://h"], "tcp://h:99999"):
+        with pytest.raises(ValueError):
+            endpoints(bad)
+
+
+@pytest.mark.parametrize(
+    "wrong", [{"session_ttl": 0.5}, {"session_ttl": 1e9}, {"timeout": 0.0}, {"name": "a\n"}]
+)
+def test_wrong_settings_are_refused_at_once(wrong: dict[str, Any]) -> None:
+    with pytest.raises(ValueError):
+        coterie.Client(**wrong)
+
+
+def test_keys_are_refused_until_they_exist() -> None:
+    with pytest.raises(NotImplementedError, match="keys are not supported yet"):
+        coterie.Client(keys="directory")
+
+
+def test_a_fence_lets_rising_tokens_pass() -> None:
+    fence = coterie.Fence("disk")
+    for token in (3, 3, 5):
+        fence.check(token)
+    with pytest.raises(coterie.StaleToken, match="4 is stale"):
+        fence.check(4)
+    fence.check(5)
+
+
+@pytest.mark.parametrize(
+    "ask",
+    [
+        lambda client: client.queue("q").put(b"", priority=1.5),
+        lambda client: client.queue("q").get_many(1.5, timeout=0.1),
+        lambda client: client.queue("q", max_deliveries=1.5),
+        lambda client: client.queue("q", max_length=2.5),
+    ],
+)
+def test_what_would_fail_others_with_it_is_refused_where_it_is_given(
+    ask: Callable[[coterie.Client], object],
+) -> None:
+    """What several callers ask of a queue in a turn is one operation."""
+    with pytest.raises(TypeError):
+        ask(coterie.Client(["tcp://127.0.0.1:1"], timeout=0.1))
+
+
+def test_who_gets_no_lock_for_want_of_a_cluster_is_told_so() -> None:
+    with coterie.Client(["tcp://127.0.0.1:1"]) as client:
+        lock = client.lock("a", timeout=0.1)
+        assert repr(lock) == "<Lock 'a'>"
+        with pytest.raises(coterie.Timeout, match="try 'coterie status'"), lock:
+            pass
+
+
+def test_keys_that_were_not_written_are_named() -> None:
+    failure = errors.Indeterminate("no answer")
+    with pytest.raises(errors.Indeterminate) as raised:
+        all_written(["a", "b", "c"], [1, failure, errors.Unavailable("no leader")])
+    assert raised.value is failure and "'b', 'c'" in raised.value.__notes__[0]
+
+
+def test_what_was_done_in_part_may_have_been_done() -> None:
+    silent = errors.Unavailable("no leader")
+    assert first_failure([silent, silent]) is silent
+    assert first_failure([1, 2]) is None
+    found = first_failure([1, silent])
+    assert isinstance(found, errors.Indeterminate) and "no leader" in str(found)
+    refused = errors.TooLarge("a megabyte")
+    assert first_failure([1, refused, silent]) is refused
+
+
+def test_the_value_of_an_election_is_measured_where_it_is_given() -> None:
+    async def run() -> None:
+        async with coterie.AsyncClient(["tcp://127.0.0.1:1"]) as client:
+            with pytest.raises(coterie.TooLarge):
+                await client.election("a").campaign(bytes(65_537), timeout=0.1)
+
+    asyncio.run(run())
+
+
+def test_a_consumer_that_cannot_go_on_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(core_hands, "STREAMS_MAX", 0)
+    heard: list[object] = []
+
+    async def consume() -> None:
+        asyncio.get_running_loop().set_exception_handler(lambda _, told: heard.append(told))
+        async with coterie.AsyncClient(["tcp://127.0.0.1:1"]) as client:
+            await asyncio.wait_for(client.queue("jobs").consume(print).join(), 10)
+
+    asyncio.run(consume())
+    [told] = heard
+    assert isinstance(told, dict) and isinstance(told["exception"], coterie.Busy)
+
+
+def test_a_consumer_that_is_stopped_before_it_begins_ends() -> None:
+    """Though it is the first that its client is used for, and there is no cluster."""
+
+    async def stop_at_once() -> None:
+        async with coterie.AsyncClient(["tcp://127.0.0.1:1"]) as client:
+            consumer = client.queue("jobs").consume(print)
+            await consumer.stop()
+            await asyncio.wait_for(consumer.join(), 10)
+
+    asyncio.run(stop_at_once())
+    with coterie.Client(["tcp://127.0.0.1:1"]) as client:
+        consumer = client.queue("jobs").consume(print)
+        consumer.stop()
+        joining = threading.Thread(target=consumer.join, daemon=True)
+        joining.start()
+        joining.join(10)
+        assert not joining.is_alive()
+
+
+def test_who_has_no_descriptor_left_for_a_socket_is_told_in_time() -> None:
+    async def run() -> None:
+        nodes = ["tcp://127.0.0.1:1", "tcp://127.0.0.1:2"]
+        async with coterie.AsyncClient(nodes, timeout=0.1) as client, asyncio.timeout(10):
+            client._shell.attach()
+            assert client._shell._context is not None
+            client._shell._context.set(zmq.MAX_SOCKETS, 1)
+            with pytest.raises(coterie.Unavailable):
+                await client.queue("jobs").put(b"a")
+
+    asyncio.run(run())
+
+
+def test_closing_ends_what_another_thread_asks_of_all_nodes() -> None:
+    client = coterie.Client(["tcp://127.0.0.1:1"], timeout=60.0)
+    told: queue.Queue[BaseException] = queue.Queue()
+
+    def ask() -> None:
+        try:
+            client.cache("a").size()
+        except coterie.CoterieError as error:
+            told.put(error)
+
+    asking = threading.Thread(target=ask, daemon=True)
+    asking.start()
+    while client._runner._shell.core is None:  # until it asks
+        asking.join(0.001)
+    client.close()
+    assert "closed" in str(told.get(timeout=10))

@@ -1,0 +1,150 @@
+"""What the gateway makes of the cluster's answers to those who ask for locks, without a network."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from coterie.clients.core.core import OURS, Call
+from coterie.clients.errors import CoterieError, SessionExpired, Timeout
+from coterie.nodes.gateway import cluster as gateway
+from coterie.protocols.lock.messages import Abort, Acquire, BeginTransaction
+from coterie.protocols.session.messages import OpenSession
+
+from support.client_harness import Cluster, Driven, DrivenShell
+
+ALICE = 501
+"""The client behind an HTTP session."""
+
+
+def test_who_holds_nothing_is_no_victim_to_its_caller() -> None:
+    """It stood between two transactions in a queue, and was the youngest of the circle."""
+    cluster = Cluster()
+    client, other = Driven(cluster, plugins=("session", *OURS)), Driven(cluster, 2)
+    shell: Any = DrivenShell(client)
+    asked = gateway.Cluster(["tcp://n1:7001"], "http@n1")
+    asked._shell = shell
+
+    def ask(operation: Any) -> Any:
+        call = Call("lock", operation, waits=True)
+        other.core.submit(call, other.now)
+        other.exchange()
+        return call.result
+
+    async def turn() -> None:
+        client.hear()
+        shell.turn()
+        for _ in range(5):
+            await asyncio.sleep(0)
+
+    async def run() -> int:
+        await asked.open_session(ALICE, 30.0, "web")
+        one, two = (ask(BeginTransaction()).transaction for _ in range(2))
+        ask(Acquire("a", shared=True, owner=one))
+        ask(Acquire("b", owner=two))
+        asking = asked.ask(ALICE, "a", False, 0)
+        waiting = asyncio.create_task(asking.granted(60.0))
+        await asyncio.sleep(0)
+        ask(Acquire("a", shared=True, owner=two))
+        ask(Acquire("b", owner=one))
+        assert cluster.locks()["a"] == 2, "it was the victim"
+        await turn()
+        for transaction in (two, one):
+            ask(Abort(transaction))
+        await turn()
+        return await waiting
+
+    assert asyncio.run(run())
+    table: Any = cluster.replica.machines["lock"]
+    assert cluster.locks() == {"a": 1}
+    assert not table.transactions, "no victim is remembered that nobody asks about"
+
+
+@pytest.mark.parametrize("gone_after_s", [0.0, 3.0, 15.0])
+def test_who_hangs_up_leaves_no_wait_though_the_gateways_session_ended(
+    gone_after_s: float,
+) -> None:
+    """An outage takes longer than that session's time. The wait stands in the caller's own; it is
+    asked for anew, and keeps its place."""
+    cluster = Cluster()
+    client, holder = Driven(cluster, plugins=("session", *OURS)), Driven(cluster, 2)
+
+    def ask(plugin: str, operation: Any) -> Call:
+        call = Call(plugin, operation, waits=True, principal=ALICE)
+        client.core.submit(call, client.now)
+        client.exchange()
+        return call
+
+    ask("session", OpenSession(1, 600_000_000, "web"))
+    holder.acquire("a")
+    waiting = ask("lock", Acquire("a", once=True))
+    session, place = client.core.session, waiting.wait
+    leader = cluster.leader
+    cluster.elect(None)
+    if gone_after_s < 12.0:
+        client.pass_time(gone_after_s)
+        client.cancel(waiting)
+    client.pass_time(12.0)
+    cluster.elect(leader)
+    client.pass_time(3.0)
+    assert client.core.session is not session
+    if not waiting.completed:
+        assert waiting.wait == place
+        client.cancel(waiting)
+    assert cluster.locks() == {"a": 1}
+
+
+@pytest.mark.parametrize(("silence_s", "told"), [(2.0, Timeout), (12.0, SessionExpired)])
+def test_of_a_transaction_a_timeout_is_told_once_it_is_undone(
+    monkeypatch: pytest.MonkeyPatch, silence_s: float, told: type[CoterieError]
+) -> None:
+    """Who goes on at another node would count on a grant that the cancel takes away. When the
+    gateway's own session ends, nobody knows (which is told as `Indeterminate`)."""
+    monkeypatch.setattr(gateway, "CANCEL_S", 0.0)
+    cluster = Cluster()
+    client, holder = Driven(cluster, plugins=("session", *OURS)), Driven(cluster, 2)
+    shell: Any = DrivenShell(client)
+    asked = gateway.Cluster(["tcp://n1:7001"], "http@n1")
+    asked._shell = shell
+
+    async def run() -> None:
+        await asked.open_session(ALICE, 30.0, "web")
+        transaction = await asked.begin(ALICE)
+        holder.acquire("a")
+        asking = asked.ask(ALICE, "a", False, transaction)
+        client.lose = lambda endpoint, frame: True
+        waiting = asyncio.create_task(asking.granted(1e-9))
+        for _ in range(10):
+            await asyncio.sleep(0)
+        assert not waiting.done() and cluster.locks() == {"a": 2}
+        shell.turn(silence_s)
+        client.lose = lambda endpoint, frame: False
+        shell.turn(2.0)
+        with pytest.raises(told):
+            await waiting
+        assert cluster.locks() == {"a": 1 if told is Timeout else 2}
+
+    asyncio.run(run())
+
+
+def test_what_is_free_is_had_however_short_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As it is with a timeout of 0, which waits for the answer."""
+    monkeypatch.setattr(gateway, "ANSWER_GRACE_S", 60.0, raising=False)
+    client = Driven(Cluster(), plugins=("session", *OURS))
+    shell: Any = DrivenShell(client)
+    asked = gateway.Cluster(["tcp://n1:7001"], "http@n1")
+    asked._shell = shell
+
+    async def run() -> int:
+        await asked.open_session(ALICE, 30.0, "web")
+        client.lose = lambda endpoint, frame: True
+        waiting = asyncio.create_task(asked.ask(ALICE, "a", False, 0).granted(1e-9))
+        for _ in range(10):
+            await asyncio.sleep(0)
+        client.lose = lambda endpoint, frame: False
+        shell.turn(2.0)
+        return await waiting
+
+    assert asyncio.run(run())

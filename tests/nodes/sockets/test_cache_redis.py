@@ -1,0 +1,181 @@
+"""The cache with its values in a real Redis: nodes that die, a Redis that restarts, stops, is
+flushed, or is a cluster of three. No divergence, typed errors, and hits go on.
+
+Skipped by name where there is no redis-server.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import coterie
+from coterie.protocols.placement.ring import partition_of
+
+from support.processes import until
+from support.redis_server import NEEDED, RedisServer, redis_cluster, redis_server
+from support.register import OUTAGES, Registers
+
+pytestmark = NEEDED
+
+PARTITIONS = 12
+
+
+@pytest.fixture(scope="module")
+def redis() -> Iterator[RedisServer]:
+    with redis_server(append=True) as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def stored(redis: RedisServer) -> Iterator[coterie.LocalCluster]:
+    with coterie.LocalCluster(3, store=redis.url) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def clients(stored: coterie.LocalCluster) -> Iterator[list[coterie.Client]]:
+    with contextlib.ExitStack() as stack:
+        yield [stack.enter_context(stored.client(name=f"client{n}")) for n in range(4)]
+
+
+def registers(clients: list[coterie.Client], name: str) -> Registers:
+    near = [client.cache(name, near=100) for client in clients[:2]]
+    far = [client.cache(name) for client in clients[2:]]
+    return Registers([*near, *far], [far[0], near[0], far[1]])
+
+
+def home(cluster: coterie.LocalCluster, cache: str, key: str) -> int:
+    return cluster.leader(partition_of(f"{cache}/{key}", PARTITIONS))
+
+
+def test_it_is_the_same_cache(redis: RedisServer, clients: list[coterie.Client]) -> None:
+    cache, near = clients[0].cache("same"), clients[1].cache("same", near=20)
+    version = cache.set("k", b"1")
+    assert near["k"] == b"1" and near.get_with_meta("k").version == version
+    assert not cache.add("k", b"x") and cache.cas("k", b"2", version + 9) is None
+    newer = cache.cas("k", b"2", version)
+    assert newer is not None and newer > version and near["k"] == b"2"
+    assert (near.incr("n"), cache.incr("n", 10), near.incr("n", -1)) == (1, 11, 10)
+    with pytest.raises(coterie.CoterieError, match="number"):
+        cache.incr("text") if cache.set("text", b"x") else None
+    assert cache.setdefault("d", b"1") == b"1" and near.setdefault("d", b"2") == b"1"
+    assert near.pop("d") == b"1" and near.get("d") is None and cache.pop("d", None) is None
+    assert cache.delete("k") and not cache.delete("k") and near.get("k") is None
+    cache.set_many({f"m{number:03d}": b"%d" % number for number in range(300)})
+    assert len(cache) == 302 and sorted(near)[:2] == ["m000", "m001"]
+    assert near.get_many(["m007", "absent"]) == {"m007": b"7"}
+    cache.set("short", b"v", ttl=1.0)
+    assert near["short"] == b"v" and cache.touch("m001", 60)
+    until(lambda: near.get("short") is None and cache.get("short") is None, "its end")
+    assert near.clear() == 302 and not list(cache) and near.get("m007") is None
+    assert redis.ask.dbsize() > 0, "it was there all the time"
+
+
+def test_a_home_that_slept_is_fenced(
+    stored: coterie.LocalCluster, clients: list[coterie.Client]
+) -> None:
+    with registers(clients, "slept") as running:
+        until(running.progress(), "reads and writes")
+        victim = home(stored, "slept", "k0")
+        stored.pause(victim)
+        try:
+            until(running.progress(), "reads and writes without the home", 60)
+        finally:
+            stored.resume(victim)
+        until(running.progress(), "reads and writes with all nodes", 60)
+
+
+def test_a_redis_that_restarts_loses_nothing_it_kept(
+    redis: RedisServer, clients: list[coterie.Client]
+) -> None:
+    with registers(clients, "restarted") as running:
+        until(running.progress(), "reads and writes")
+        redis.restart()
+        until(running.progress(), "reads and writes with the new process", 60)
+
+
+def test_a_stopped_redis_stops_writes_and_not_hits(
+    redis: RedisServer, clients: list[coterie.Client]
+) -> None:
+    near, cache = clients[0].cache("stopped", near=20), clients[2].cache("stopped")
+    cache["k"] = b"1"
+    assert near["k"] == b"1"
+    with registers(clients, "stopped") as running:
+        until(running.progress(), "reads and writes")
+        redis.pause()
+        try:
+            failed = 0
+            deadline = time.monotonic() + 40
+            while not failed:
+                assert time.monotonic() < deadline, "a miss must fail"
+                assert near["k"] == b"1", "a hit asks no store"
+                try:
+                    cache.get(f"absent/{time.monotonic_ns()}")
+                except OUTAGES:
+                    failed += 1
+        finally:
+            redis.resume()
+        until(running.progress(), "reads and writes after it, whatever landed late", 60)
+    cache["k"] = b"2"
+    assert near["k"] == b"2" and cache["k"] == b"2"
+
+
+def test_a_flushed_redis_makes_everybody_forget(
+    redis: RedisServer, clients: list[coterie.Client]
+) -> None:
+    caches = [clients[0].cache("flushed", near=20), clients[1].cache("flushed", near=20)]
+    far = clients[2].cache("flushed")
+    far.set_many({"a": b"1", "b": b"1"})
+    assert all(cache.get_many(["a", "b"]) == {"a": b"1", "b": b"1"} for cache in caches)
+
+    def nothing_is_unsaved() -> bool:
+        """What is not known to be saved would be saved once more."""
+        with contextlib.suppress(*OUTAGES):
+            nodes = far.stats()["nodes"].values()
+            return all(said["homes"]["keys"] == 0 for said in nodes)
+        return False
+
+    def forgotten() -> bool:
+        with contextlib.suppress(*OUTAGES):
+            return [cache.get(key) for key in "ab" for cache in (*caches, far)] == [None] * 6
+        return False
+
+    until(nothing_is_unsaved, "an entry that tells what is saved")
+    redis.flush()
+    until(forgotten, "an end of the lines of what the store has lost", 60)
+    assert far.add("a", b"2") and [cache["a"] for cache in (*caches, far)] == [b"2"] * 3
+
+
+def test_a_redis_cluster_of_three_masters() -> None:
+    with redis_cluster() as servers, contextlib.ExitStack() as stack:
+        store = ",".join(server.url for server in servers[:2])
+        cluster = stack.enter_context(coterie.LocalCluster(3, store=store))
+        made = [stack.enter_context(cluster.client()) for _ in range(4)]
+        with registers(made, "clustered") as running:
+            until(running.progress(), "reads and writes")
+            victim = home(cluster, "clustered", "k0")
+            cluster.kill(victim)
+            until(running.progress(), "reads and writes without the home", 60)
+        assert all(server.ask.dbsize() for server in servers), "each has a part"
+
+
+def test_a_cluster_keeps_its_values_in_one_place(redis: RedisServer, tmp_path: Path) -> None:
+    with coterie.LocalCluster(1, data_dir=tmp_path) as cluster, cluster.client() as client:
+        client.cache("c")["k"] = b"embedded"
+    with (
+        pytest.raises(coterie.Unavailable, match="give every node of it the same --store"),
+        coterie.LocalCluster(1, data_dir=tmp_path, store=redis.url),
+    ):
+        pass
+    with coterie.LocalCluster(1, data_dir=tmp_path) as cluster, cluster.client() as client:
+        assert client.cache("c")["k"] == b"embedded"
+
+
+def test_what_is_no_store_is_refused_at_once() -> None:
+    with pytest.raises(ValueError, match="embedded nor redis://"):
+        coterie.LocalCluster(3, store="http://user:secret@host")

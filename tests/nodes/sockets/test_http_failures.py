@@ -1,0 +1,110 @@
+"""Nodes killed and paused under callers that have only HTTP."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import coterie
+from coterie.clients.settings import Settings, settings
+from coterie.nodes.gateway import cluster as gateway_cluster
+
+from support.http_client import Reply, ask, at_own_gateway, look, open_session, release, take
+from support.processes import until
+
+
+def health(url: str) -> Reply:
+    return ask(url, "GET", "/health")
+
+
+def healthy(cluster: coterie.LocalCluster) -> None:
+    def all_are() -> bool:
+        told = [health(url) for url in cluster.http]
+        leaders = {reply.json["leader"] for reply in told}
+        return {reply.status for reply in told} == {200} and len(leaders) == 1
+
+    until(all_are, "all nodes are healthy")
+
+
+def test_a_lock_survives_the_node_it_was_taken_at(whole: coterie.LocalCluster) -> None:
+    healthy(whole)
+    leader = whole.leader()
+    second, third = (url for index, url in enumerate(whole.http) if index != leader)
+    session = open_session(whole.http[leader])
+    taken = take(whole.http[leader], "kept", session=session).json
+    with ThreadPoolExecutor(2) as threads:
+        asked = threads.submit(take, second, "kept", timeout=60)
+        until(lambda: look(third, "kept")["waiters"], "somebody waits")
+        whole.kill(leader)
+        until(lambda: health(second).status == 200, "there is a leader again")
+        assert ask(second, "PUT", f"/session/{session}").status == 200
+        assert look(third, "kept")["token"] == taken["token"]
+        assert take(third, "kept", session=session).json == taken, "still its own"
+        assert release(third, "kept", session, taken["token"]).status == 200
+        assert asked.result().json["token"] > taken["token"]
+    whole.restart(leader)
+    healthy(whole)
+    until(lambda: look(whole.http[leader], "kept")["token"] > taken["token"], "it has caught up")
+
+
+def test_health_tells_of_the_quorum_and_life_goes_on(whole: coterie.LocalCluster) -> None:
+    healthy(whole)
+    first = whole.http[0]
+    until(lambda: health(first).json["answering"] == 3, "all answer within its 100 ms")
+    told = health(first).json
+    assert told["status"] == "healthy" and told["quorum"] and told["leader"]
+    assert told["members"] == 3 and told["node_id"] == "node1"
+    assert told["role"] in ("leader", "follower") and told["term"] > 0
+    assert told["durability"] == "fsync" and told["insecure"] is False and told["version"]
+    for index in (1, 2):
+        whole.pause(index)
+    until(lambda: health(first).status == 503, "the lost quorum is told")
+    told = health(first).json
+    assert told["status"] == "no quorum" and not told["quorum"]
+    until(lambda: health(first).json["answering"] == 1, "it answers itself")
+    assert ask(first, "GET", "/live").status == 200
+    assert ask(first, "GET", "/metrics").status == 200
+    refused = ask(first, "GET", "/lock")
+    assert refused.status == 503 and refused.headers["retry-after"] and refused.error
+    for index in (1, 2):
+        whole.resume(index)
+    healthy(whole)
+    assert take(first, "after").status == 200
+
+
+def test_a_session_opened_without_a_quorum_is_not_there(
+    whole: coterie.LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The gateway gives up after three time-outs of 5 s each; here they are shorter."""
+
+    def impatient(endpoints: list[str], name: str, ttl: float, _: float, keys: None) -> Settings:
+        return settings(endpoints, name, ttl, 1.0, keys)
+
+    def test(url: str) -> None:
+        refused = take(url, "nobody")
+        assert refused.status == 503 and refused.error in ("Unavailable", "Indeterminate")
+        for index in (1, 2):
+            whole.resume(index)
+        healthy(whole)
+        assert look(url, "nobody")["holders"] == look(url, "nobody")["waiters"] == []
+
+    healthy(whole)
+    monkeypatch.setattr(gateway_cluster, "settings", impatient)
+    for index in (1, 2):
+        whole.pause(index)
+    until(lambda: health(whole.http[0]).status == 503, "the lost quorum is told")
+    at_own_gateway(whole.endpoints, test)
+
+
+def test_a_node_that_was_paused_answers_for_what_others_did(whole: coterie.LocalCluster) -> None:
+    healthy(whole)
+    follower = next(index for index in range(3) if index != whole.leader())
+    other = whole.http[whole.leader()]
+    session = open_session(whole.http[follower], ttl=60)
+    whole.pause(follower)
+    taken = take(other, "meanwhile", session=session).json
+    whole.resume(follower)
+    until(lambda: health(whole.http[follower]).status == 200, "the node is back")
+    assert take(whole.http[follower], "meanwhile", session=session).json == taken
+    assert release(whole.http[follower], "meanwhile", session, taken["token"]).status == 200

@@ -1,0 +1,492 @@
+"""The store on a real Redis: it does what its model in memory does, and fails as it should.
+
+Skipped by name where there is no redis-server. Each test has servers of its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import random
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+
+from coterie.nodes.stores.memory import MemoryStore
+from coterie.nodes.stores.redis_store import RedisStore
+from coterie.protocols.errors import Code
+from coterie.protocols.mesi.store import (
+    SAME_END,
+    WIPED_MAX,
+    Fenced,
+    Keep,
+    Kept,
+    Load,
+    Loaded,
+    Outcome,
+    RaiseFence,
+    Save,
+    Scan,
+    Scanned,
+    Stored,
+    Tallied,
+    Tally,
+    Task,
+    Wipe,
+    Wiped,
+)
+from coterie.protocols.plugin import Failure
+
+from support.processes import eventually
+from support.redis_server import NEEDED, RedisServer, redis_cluster, redis_server
+
+pytestmark = NEEDED
+
+CLUSTER = 0xC07E
+PARTITION = 7
+
+
+@asynccontextmanager
+async def store_at(*urls: str) -> AsyncIterator[RedisStore]:
+    words = (f"word{number}" for number in itertools.count())
+    store = RedisStore(urls, lambda: CLUSTER, lambda: next(words))
+    try:
+        yield store
+    finally:
+        await store.close()
+
+
+def keep(key: str, version: int, value: bytes | None, ttl_us: int = 0) -> Keep:
+    return Keep("c", key, version, value, ttl_us)
+
+
+async def save(store: RedisStore, *rows: Keep, token: int = 1) -> Outcome | Failure:
+    return await store.carry_out(PARTITION, Save(token, rows))
+
+
+async def load(store: RedisStore, *keys: str, token: int = 1) -> list[tuple[int, bytes] | None]:
+    """(version, value) of each key."""
+    loaded = await store.carry_out(PARTITION, Load(token, tuple(("c", key) for key in keys)))
+    assert isinstance(loaded, Loaded), loaded
+    return [None if row is None else (row.version, row.value) for row in loaded.rows]
+
+
+async def raised(store: RedisStore, token: int = 1) -> Fenced:
+    fenced = await store.carry_out(PARTITION, RaiseFence(token))
+    assert isinstance(fenced, Fenced), fenced
+    return fenced
+
+
+def code(outcome: Outcome | Failure) -> Code:
+    assert isinstance(outcome, Failure), outcome
+    return outcome.code
+
+
+# --- the model --------------------------------------------------------------------------------
+
+
+def drawn_task(source: random.Random, version: int) -> Task:
+    cache = source.choice(("c", "d:e"))
+    token = source.choice((3, 3, 3, 3, 2, 4))
+    names = tuple((cache, drawn_key(source)) for _ in range(source.randint(0, 5)))
+    kind = source.randrange(10)
+    if kind == 0:
+        return RaiseFence(source.choice((1, 3, 3, 4)))
+    if kind == 1:
+        return Tally(cache)
+    if kind == 2:
+        return Scan(cache, source.choice(("", drawn_key(source))), source.randint(1, 4))
+    if kind == 3:
+        after = source.choice(("", "", drawn_key(source)))
+        return Wipe(token, cache, max(1, version - source.randrange(20)), after)
+    if kind < 6:
+        return Load(token, names)
+    rows = [
+        Keep(
+            cache,
+            key,
+            max(1, version - source.choice((0, 0, 0, 1, 30))),
+            source.choice((None, b"", b"=-", source.randbytes(source.choice((3, 5000))))),
+            source.choice((0, 0, 3_600_000_000, SAME_END)),
+        )
+        for _, key in names
+    ]
+    return Save(token, tuple(rows))
+
+
+def drawn_key(source: random.Random) -> str:
+    return source.choice(("a", "b", "ä", "a b", "{x}", "z" * 255, "\U0001f600", "("))
+
+
+def comparable(outcome: Outcome | Failure) -> Any:
+    """Without the server's name, and with the time that is left only told apart from none."""
+    if isinstance(outcome, Failure):
+        return outcome.code
+    if isinstance(outcome, Loaded):
+        rows = [row and (row.version, row.value, row.ttl_us > 0) for row in outcome.rows]
+        return "Loaded", rows
+    fields = {name: getattr(outcome, name) for name in outcome.__struct_fields__}
+    return type(outcome).__name__, fields | {"run": None}
+
+
+async def compare(urls: Sequence[str], flush: Callable[[], object], seed: int) -> None:
+    source = random.Random(seed)
+    model = MemoryStore(lambda: 0.0, lambda: "word")
+    async with store_at(*urls) as store:
+        for version in range(1, 400):
+            if source.random() < 0.01:
+                flush()
+                model.flush()
+            task = drawn_task(source, version)
+            expected = model.carry_out(PARTITION, task)
+            outcome = await store.carry_out(PARTITION, task)
+            assert comparable(outcome) == comparable(expected), (seed, version, task)
+
+
+def test_redis_does_what_the_model_does() -> None:
+    with redis_server() as server:
+        for seed in range(1, 6):
+            server.flush()
+            asyncio.run(compare([server.url], server.flush, seed))
+
+
+def test_a_redis_cluster_does_what_the_model_does() -> None:
+    with redis_cluster() as servers:
+
+        def flush() -> None:
+            for server in servers:
+                server.flush()
+
+        asyncio.run(compare([servers[1].url], flush, 6))
+
+
+# --- the law ----------------------------------------------------------------------------------
+
+
+def test_nobody_comes_in_below_the_fence() -> None:
+    async def test(server: RedisServer) -> None:
+        async with store_at(server.url) as old, store_at(server.url) as new:
+            assert (await raised(old, 4)).empty
+            assert not (await raised(new, 5)).empty
+            await save(new, keep("k", 10, b"new"), token=5)
+            wipe = Wipe(4, "c", 99)
+            for task in (RaiseFence(4), Load(4, (("c", "k"),)), wipe):
+                assert code(await old.carry_out(PARTITION, task)) is Code.NOT_LEADER
+            assert code(await save(old, keep("k", 11, b"old"), token=4)) is Code.NOT_LEADER
+            assert await load(new, "k", token=5) == [(10, b"new")]
+            assert type(await old.carry_out(PARTITION + 1, RaiseFence(1))) is Fenced
+
+    on_server(test)
+
+
+def test_what_comes_late_replaces_nothing_newer() -> None:
+    async def test(server: RedisServer) -> None:
+        async with store_at(server.url) as store:
+            await raised(store)
+            await save(store, keep("k", 2**53 + 1, b"later"), keep("gone", 8, None))
+            assert type(await save(store, keep("k", 2**53, b"x"), keep("gone", 7, b"x"))) is Stored
+            assert await load(store, "k", "gone") == [(2**53 + 1, b"later"), None]
+            await store.carry_out(PARTITION, Wipe(1, "c", 2**53 + 2))
+            await save(store, keep("k", 2**53 + 2, b"late too"))
+            assert await load(store, "k") == [None]
+
+    on_server(test)
+
+
+def test_what_has_come_to_its_end_is_not_there() -> None:
+    async def test(server: RedisServer) -> None:
+        async with store_at(server.url) as store:
+            await raised(store)
+            rows = [keep(f"k{n}", 5, b"v", 20_000 if n % 2 else 0) for n in range(300)]
+            await save(store, *rows, keep("hour", 5, b"v", 3_600_000_000))
+            loaded = await store.carry_out(PARTITION, Load(1, (("c", "hour"), ("c", "k0"))))
+            assert isinstance(loaded, Loaded)
+            assert [row.ttl_us for row in loaded.rows if row] == [
+                pytest.approx(3.6e9, rel=1e-2),
+                -1,
+            ]
+
+            async def ended() -> bool:
+                return await load(store, "k299") == [None]
+
+            await eventually(ended, "an end of what lives 20 ms")
+            tally = await store.carry_out(PARTITION, Tally("c"))
+            assert isinstance(tally, Tallied) and tally.count == 151
+            scan = await store.carry_out(PARTITION, Scan("c", "k10", 3))
+            assert isinstance(scan, Scanned) and scan.keys == ("k100", "k102", "k104")
+            for _ in range(3):  # those that come by clear up
+                await store.carry_out(PARTITION, Tally("c"))
+            assert server.ask.zcard(f"coterie:{CLUSTER:016x}:{{{PARTITION}}}:k:c") == 151
+
+    on_server(test)
+
+
+def test_a_large_cache_is_scanned_and_wiped_in_steps() -> None:
+    async def test(server: RedisServer) -> None:
+        async with store_at(server.url) as store:
+            await raised(store)
+            keys = [f"k{number:04d}" for number in range(1_203)]
+            for start in range(0, len(keys), 400):
+                await save(store, *(keep(key, 9, b"v") for key in keys[start : start + 400]))
+            await save(store, keep("k9999", 20, b"written after the wipe"))
+            found: list[str] = []
+            scan = Scanned("", (), True)
+            while scan.more:
+                after = found[-1] if found else ""
+                outcome = await store.carry_out(PARTITION, Scan("c", after, 500))
+                assert isinstance(outcome, Scanned)
+                scan = outcome
+                found += scan.keys
+            assert found == [*keys, "k9999"]
+            wiped = await store.carry_out(PARTITION, Wipe(1, "c", 10))
+            assert isinstance(wiped, Wiped) and wiped.count == WIPED_MAX + 1
+            rest = await store.carry_out(PARTITION, Wipe(1, "c", 10, wiped.after))
+            assert isinstance(rest, Wiped) and (rest.count, rest.after) == (202, "")
+            scan = await store.carry_out(PARTITION, Scan("c", "", 10))  # type: ignore[assignment]
+            assert scan.keys == ("k9999",) and not scan.more
+
+    on_server(test)
+
+
+# --- what befalls a server --------------------------------------------------------------------
+
+
+def test_a_value_that_keeps_its_end_has_one() -> None:
+    async def test(server: RedisServer) -> None:
+        async with store_at(server.url) as store:
+            await raised(store)
+            await save(store, keep("k", 1, b"1", ttl_us=60_000_000), keep("gone", 1, b"1", 1))
+
+            async def ended() -> bool:
+                return await load(store, "gone") == [None]
+
+            await eventually(ended, "an end of what lives a millisecond")
+            await save(store, keep("k", 2, b"2", SAME_END), keep("gone", 2, b"2", SAME_END))
+            loaded = await store.carry_out(PARTITION, Load(1, (("c", "k"), ("c", "gone"))))
+            assert isinstance(loaded, Loaded)
+            row, gone = loaded.rows
+            assert row is not None and row.value == b"2" and 0 < row.ttl_us < 60_000_000
+            assert gone is None, "it had ended"
+
+    on_server(test)
+
+
+def test_a_flushed_redis_says_so() -> None:
+    async def test(server: RedisServer) -> None:
+        async with store_at(server.url) as store:
+            before = await raised(store)
+            server.flush()
+            tasks = (Load(1, (("c", "k"),)), Save(1, (keep("k", 5, b"v"),)), Tally("c"))
+            for task in (*tasks, Scan("c", "", 1), Wipe(1, "c", 9)):
+                assert await store.carry_out(PARTITION, task) == Fenced("", True)
+            after = await raised(store)
+            assert after.empty and after.run != before.run
+            assert await load(store, "k") == [None], "the save did nothing"
+
+    on_server(test)
+
+
+@pytest.mark.parametrize("append", [False, True])
+def test_a_redis_begun_anew_is_another_run(append: bool) -> None:
+    async def test(server: RedisServer) -> None:
+        async with store_at(server.url) as store:
+            before = await raised(store)
+            await save(store, keep("k", 5, b"v"))
+            server.kill()
+            assert code(await store.carry_out(PARTITION, Load(1, ()))) is Code.NO_STORE
+            assert code(await save(store, keep("k", 6, b"w"))) is Code.STORE_UNSURE
+            server.start()
+            if append:
+                assert await load(store, "k") == [(5, b"v")]
+            else:
+                assert await store.carry_out(PARTITION, Load(1, ())) == Fenced("", True)
+            after = await raised(store, 2)
+            assert after.empty is not append and after.run != before.run
+
+    on_server(test, append=append)
+
+
+def test_a_stopped_redis_makes_no_answer_of_another_question() -> None:
+    async def test(server: RedisServer) -> None:
+        async with store_at(server.url) as store:
+            await raised(store)
+            await save(store, *(keep(f"k{n}", 5, b"%d" % n) for n in range(50)))
+            server.pause()
+            try:
+                saves = [save(store, keep(f"k{n}", 6, b"late")) for n in range(10)]
+                loads = [store.carry_out(PARTITION, Load(1, (("c", "k1"),))) for _ in range(10)]
+                codes = [code(outcome) for outcome in await asyncio.gather(*saves, *loads)]
+                assert codes == [Code.STORE_UNSURE] * 10 + [Code.NO_STORE] * 10
+            finally:
+                server.resume()
+            # The home repeats the newest version it has; what lands late is no newer.
+            repeated = [save(store, keep(f"k{n}", 7, b"newest")) for n in range(10)]
+            assert {type(outcome) for outcome in await asyncio.gather(*repeated)} == {Stored}
+            for _ in range(20):
+                found = await asyncio.gather(*(load(store, f"k{n}") for n in range(50)))
+                expected = [(7, b"newest") if n < 10 else (5, b"%d" % n) for n in range(50)]
+                assert [row for (row,) in found] == expected
+
+    on_server(test)
+
+
+def test_a_redis_that_is_not_there_yet_is_found_later() -> None:
+    server = RedisServer()
+
+    async def test() -> None:
+        async with store_at(server.url) as store:
+            assert code(await store.carry_out(PARTITION, RaiseFence(1))) is Code.NO_STORE
+            assert code(await save(store, keep("k", 1, b"v"))) is Code.NO_STORE, "never sent"
+            assert store.status()["kind"] == ""
+            server.start()
+            assert (await raised(store)).empty
+            assert store.status()["kind"] == "redis"
+
+    try:
+        asyncio.run(test())
+    finally:
+        server.close()
+
+
+def test_large_values_come_in_parts() -> None:
+    async def test(server: RedisServer) -> None:
+        model = MemoryStore(lambda: 0.0, lambda: "word")
+        model.carry_out(PARTITION, RaiseFence(1))
+        rows = tuple(keep(f"k{number}", 1, bytes(400_000)) for number in range(5))
+        names = tuple((row.cache, row.key) for row in rows)
+        async with store_at(server.url) as store:
+            await raised(store)
+            for row in rows:
+                assert isinstance(await save(store, row), Stored)
+            model.carry_out(PARTITION, Save(1, rows))
+            found = await store.carry_out(PARTITION, Load(1, names))
+            expected = model.carry_out(PARTITION, Load(1, names))
+            assert isinstance(found, Loaded) and isinstance(expected, Loaded)
+            assert found.rows == expected.rows and len(found.rows) == 3
+
+    on_server(test)
+
+
+def test_a_redis_behind_some_that_hang_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Who asks gives up before all of them were tried: the next one goes on behind them."""
+    monkeypatch.setattr("coterie.nodes.stores.redis_store.SOCKET_S", 0.3)
+
+    async def test(server: RedisServer) -> None:
+        hanging = [await asyncio.start_server(lambda *_: None, "127.0.0.1", 0) for _ in range(2)]
+        ports = [one.sockets[0].getsockname()[1] for one in hanging]
+        urls = (*(f"redis://127.0.0.1:{port}/0" for port in ports), server.url)
+        store = RedisStore(urls, lambda: 1, lambda: "word")
+        for _ in range(20):
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(0.4):
+                    await store.carry_out(PARTITION, RaiseFence(1))
+                    break
+        assert store.status()["kind"] == "redis"
+        await store.close()
+        for one in hanging:
+            one.close()
+
+    on_server(test)
+
+
+def test_scripts_are_sent_again_where_they_were_forgotten() -> None:
+    async def test(server: RedisServer) -> None:
+        async with store_at(server.url) as store:
+            await raised(store)
+            server.ask.script_flush()
+            assert type(await save(store, keep("k", 5, b"v"))) is Stored
+            assert await load(store, "k") == [(5, b"v")]
+
+    on_server(test)
+
+
+def test_a_full_redis_refuses() -> None:
+    async def test(server: RedisServer) -> None:
+        async with store_at(server.url) as store:
+            await raised(store)
+            server.ask.config_set("maxmemory", 1)
+            refused = await save(store, keep("k", 5, b"v"))
+            assert code(refused) is Code.NO_STORE and "maxmemory" in refused.text  # type: ignore[union-attr]
+            server.ask.config_set("maxmemory", 0)
+            assert type(await save(store, keep("k", 5, b"v"))) is Stored
+
+    on_server(test)
+
+
+def test_a_full_redis_can_be_emptied_and_has_a_next_home() -> None:
+    async def test(server: RedisServer) -> None:
+        async with store_at(server.url) as store:
+            server.ask.config_set("maxmemory", 1)
+            await raised(store)
+            server.ask.config_set("maxmemory", 0)
+            await save(store, *(keep(key, 5, b"v") for key in "abc"))
+            server.ask.config_set("maxmemory", 1)
+            await raised(store, 2)
+            assert await load(store, "a", token=2) == [(5, b"v")]
+            assert type(await save(store, keep("a", 6, None), token=2)) is Stored
+            # Writes that wait beside a deletion must not keep it from making room.
+            both = keep("b", 7, b"w"), keep("c", 7, None)
+            assert type(await save(store, *both, token=2)) is Stored
+            wiped = await store.carry_out(PARTITION, Wipe(2, "c", 8))
+            assert isinstance(wiped, Wiped) and wiped.count == 1
+            assert await load(store, *"abc", token=2) == [None, None, None]
+
+    on_server(test)
+
+
+def test_a_redis_that_evicts_is_warned_of(caplog: pytest.LogCaptureFixture) -> None:
+    async def test(server: RedisServer) -> None:
+        server.ask.config_set("maxmemory-policy", "allkeys-lru")
+        server.ask.config_set("maxmemory", 100_000_000)
+        async with store_at(server.url) as store:
+            await raised(store)
+        assert "maxmemory-policy is allkeys-lru" in str([r.__dict__ for r in caplog.records])
+
+    on_server(test)
+
+
+def test_passwords_are_used_and_never_told() -> None:
+    async def test(server: RedisServer) -> None:
+        async with store_at(server.url) as store:
+            assert (await raised(store)).empty
+            assert "secret" not in str(store.status())
+            assert str(server.port) in store.status()["url"]
+        async with store_at(server.url.replace("secret", "wrong")) as store:
+            refused = await store.carry_out(PARTITION, RaiseFence(1))
+            assert code(refused) is Code.NO_STORE and "secret" not in str(refused)
+
+    with redis_server(password="secret") as server:
+        asyncio.run(test(server))
+
+
+# --- a cluster of three masters ---------------------------------------------------------------
+
+
+def test_partitions_go_to_the_master_of_their_slot() -> None:
+    async def test(servers: list[RedisServer]) -> None:
+        async with store_at("redis://127.0.0.1:1/0", servers[0].url) as store:
+            for group in range(1, 13):
+                row = Keep("c", "k", 5, b"%d" % group)
+                assert type(await store.carry_out(group, RaiseFence(2))) is Fenced
+                assert type(await store.carry_out(group, Save(2, (row,)))) is Stored
+            assert store.status()["kind"] == "cluster"
+            assert all(server.ask.dbsize() > 0 for server in servers), "each has a part"
+            for group in range(1, 13):
+                loaded = await store.carry_out(group, Load(2, (("c", "k"),)))
+                assert isinstance(loaded, Loaded) and loaded.rows == (Kept(5, b"%d" % group),)
+                assert code(await store.carry_out(group, Load(1, ()))) is Code.NOT_LEADER
+            servers[2].kill()
+            outcomes = [await store.carry_out(group, Load(2, ())) for group in range(1, 13)]
+            failed = [outcome for outcome in outcomes if isinstance(outcome, Failure)]
+            assert 0 < len(failed) < 12 and {f.code for f in failed} == {Code.NO_STORE}
+
+    with redis_cluster() as servers:
+        asyncio.run(test(servers))
+
+
+def on_server(test: Callable[[RedisServer], Awaitable[None]], *, append: bool = False) -> None:
+    with redis_server(append=append) as server:
+        asyncio.run(test(server))  # type: ignore[arg-type]

@@ -1,0 +1,277 @@
+"""Tasks for a store outside the cluster: each is answered once, in a later turn, in time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+
+from coterie.bench.verification.simulation.simulator import Options, World
+from coterie.bench.verification.simulation.store import SimulatedStore
+from coterie.nodes.engine.assembly import assemble
+from coterie.nodes.engine.engine import Engine
+from coterie.nodes.stores import dispatcher as storing
+from coterie.nodes.stores.dispatcher import Storing
+from coterie.protocols.errors import Code
+from coterie.protocols.mesi.store import Fenced, Keep, Kept, Load, Loaded, RaiseFence, Save, Stored
+from coterie.protocols.plugin import Failure, Plugin, Replicated
+from coterie.protocols.raft.settings import Settings
+from coterie.protocols.records import Identity
+from coterie.protocols.registry import builtin
+
+
+class Asker(Replicated):
+    """A plugin that asks the store what it is told to, and keeps the outcomes."""
+
+    name = "asker"
+
+    def __init__(self) -> None:
+        self.ended: list[tuple[int, Any, Any]] = []
+
+    def machine(self, group: int) -> None:
+        return None
+
+    def on_stored(self, group: int, token: Any, outcome: Any) -> None:
+        self.ended.append((group, token, outcome))
+
+
+class Gate:
+    """A store whose tasks go on one by one, when the test says so."""
+
+    def __init__(self) -> None:
+        self.begun: list[Any] = []
+        self.open = asyncio.Event()
+        self.closed = False
+
+    async def carry_out(self, group: int, task: Any) -> Any:
+        self.begun.append(task)
+        if task == "defect":
+            raise KeyError(task)
+        await self.open.wait()
+        return group, task
+
+    async def close(self) -> None:
+        self.closed = True
+
+    def status(self) -> dict[str, Any]:
+        return {"url": "gate"}
+
+
+class Driver:
+    """An engine and its storing; a turn is taken when one is asked for."""
+
+    def __init__(self, store: storing.Store | None) -> None:
+        self.asker = Asker()
+        self.loop = asyncio.get_running_loop()
+        self.storing = Storing(store, self.loop, self.schedule)
+        self.engine = engine_of(self.asker)
+        self.turns = 0
+
+    def schedule(self) -> None:
+        self.loop.call_soon(self.turn)
+
+    def turn(self) -> None:
+        self.turns += 1
+        self.engine.begin(self.loop.time())
+        self.storing.tell(self.engine)
+        self.storing.carry_out(self.engine.end().store_tasks)
+
+    def ask(self, *tasks: Any) -> None:
+        for token, task in enumerate(tasks):
+            self.asker.port.store(3, task, token)
+        self.turn()
+
+    async def ended(self, count: int) -> list[Any]:
+        async with asyncio.timeout(10):
+            while len(self.asker.ended) < count:
+                await asyncio.sleep(0.001)
+        return [outcome for _, _, outcome in self.asker.ended]
+
+
+def engine_of(asker: Asker) -> Engine:
+    plugins: list[Plugin] = [*builtin(), asker]
+    engine = assemble(Identity(1, "n1", 1), plugins, Settings(partitions=1), (), {}, 1)
+    engine.start(0.0)
+    return engine
+
+
+def run(test: Callable[[], Awaitable[None]]) -> None:
+    asyncio.run(test())  # type: ignore[arg-type]
+
+
+def test_each_task_is_answered_once_in_a_later_turn() -> None:
+    async def test() -> None:
+        gate = Gate()
+        driver = Driver(gate)
+        driver.ask("a", "b")
+        assert driver.asker.ended == []
+        gate.open.set()
+        assert await driver.ended(2) == [(3, "a"), (3, "b")]
+        assert [token for _, token, _ in driver.asker.ended] == [0, 1]
+        status = driver.storing.status()
+        assert status == {"url": "gate", "running": 0, "waiting": 0, "outcomes": {"done": 2}}
+        await driver.storing.close()
+        assert gate.closed
+
+    run(test)
+
+
+def test_without_a_store_a_task_is_refused() -> None:
+    async def test() -> None:
+        driver = Driver(None)
+        driver.ask("a")
+        assert driver.asker.ended == [], "not within the turn that asked"
+        [failure] = await driver.ended(1)
+        assert failure.code is Code.NO_STORE and "--store" in failure.text
+        assert driver.storing.status() is None
+
+    run(test)
+
+
+def test_a_store_that_is_silent_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test() -> None:
+        monkeypatch.setattr(storing, "TASK_S", 0.05)
+        driver = Driver(Gate())
+        driver.ask("silence")
+        [failure] = await driver.ended(1)
+        assert failure.code is Code.STORE_UNSURE
+
+    run(test)
+
+
+def test_what_waited_too_long_is_never_begun(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test() -> None:
+        monkeypatch.setattr(storing, "TASK_S", 0.05)
+        monkeypatch.setattr(storing, "RUNNING_MAX", 1)
+        gate = Gate()
+        driver = Driver(gate)
+        driver.ask("a", "b")
+        unsure, refused = await driver.ended(2)
+        assert unsure.code is Code.STORE_UNSURE and refused.code is Code.NO_STORE
+        assert gate.begun == ["a"]
+
+    run(test)
+
+
+def test_only_so_many_run_and_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test() -> None:
+        monkeypatch.setattr(storing, "RUNNING_MAX", 2)
+        monkeypatch.setattr(storing, "WAITING_MAX", 3)
+        gate = Gate()
+        driver = Driver(gate)
+        driver.ask("a", "b", "c", "d", "e")
+        outcomes = await driver.ended(2)
+        assert outcomes == [storing.TOO_MANY] * 2
+        assert gate.begun == ["a", "b"]
+        gate.open.set()
+        assert (await driver.ended(5))[2:] == [(3, "a"), (3, "b"), (3, "c")]
+
+    run(test)
+
+
+def test_a_defect_of_the_store_is_told_and_typed(caplog: pytest.LogCaptureFixture) -> None:
+    async def test() -> None:
+        driver = Driver(Gate())
+        driver.ask("defect")
+        [failure] = await driver.ended(1)
+        assert failure.code is Code.STORE_UNSURE
+        assert "a defect of the store" in caplog.text
+
+    run(test)
+
+
+def test_closing_ends_what_is_under_way() -> None:
+    async def test() -> None:
+        gate = Gate()
+        driver = Driver(gate)
+        driver.ask("a", "b")
+        while not gate.begun:
+            await asyncio.sleep(0.001)
+        await driver.storing.close()
+        assert gate.closed and driver.asker.ended == []
+
+    run(test)
+
+
+ALONE = 99
+"""A group without a home: in some worlds the homes of caches raise the fences of theirs."""
+
+
+class StoreWorld(World):
+    """Every node saves to the store all the time, and keeps what it was told."""
+
+    def __init__(self, seed: int) -> None:
+        self.askers: list[Saver] = []
+        super().__init__(seed, Options(seconds=5.0, faults="pause"))
+        self.store = SimulatedStore(self)
+
+    def plugins(self) -> list[Plugin]:
+        self.askers.append(Saver())
+        return [*super().plugins(), self.askers[-1]]
+
+
+class Saver(Asker):
+    name = "saver"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.asked = 0
+        self.at = 0.0
+
+    def deadline(self) -> float:
+        return self.at
+
+    def on_deadline(self) -> None:
+        self.at = self.port.now() + 0.05
+        self.asked += 1
+        task = RaiseFence(1) if self.asked % 8 == 1 else Save(1, (keep(self.asked),))
+        self.port.store(ALONE, task, self.asked)
+
+
+def keep(version: int) -> Keep:
+    return Keep("c", "k", version, b"%d" % version)
+
+
+def test_in_a_simulated_world_a_store_fails_in_every_way() -> None:
+    kinds: set[str] = set()
+    for seed in range(1, 6):
+        world = StoreWorld(seed)
+        world.run()
+        assert world.store is not None
+        for saver in world.askers:
+            tokens = [token for _, token, _ in saver.ended]
+            assert len(tokens) == len(set(tokens)), "a task was answered twice"
+            assert len(tokens) >= saver.asked - 40
+            for _, _, outcome in saver.ended:
+                failed = type(outcome) is Failure
+                kinds.add(outcome.code.name if failed else type(outcome).__name__)
+                if type(outcome) is Fenced and outcome.empty:
+                    kinds.add("empty")
+    assert kinds == {"NO_STORE", "STORE_UNSURE", "Fenced", "Stored", "empty"}
+
+
+def test_one_seed_gives_one_life_of_the_store() -> None:
+    def story() -> list[Any]:
+        world = StoreWorld(3)
+        world.run()
+        return [saver.ended for saver in world.askers]
+
+    assert story() == story()
+
+
+def test_what_lands_late_replaces_nothing_newer() -> None:
+    world = StoreWorld(1)
+    assert world.store is not None
+    memory = world.store.memory
+    assert type(memory.carry_out(1, RaiseFence(5))) is Fenced
+    run = memory.run
+    assert type(memory.carry_out(1, Save(5, (keep(9),)))) is Stored
+    assert type(memory.carry_out(1, Save(5, (keep(8),)))) is Stored
+    loaded = memory.carry_out(1, Load(5, (("c", "k"), ("c", "x"))))
+    assert isinstance(loaded, Loaded)
+    assert loaded.run.startswith(run)
+    assert loaded.rows == (Kept(9, b"9"), None)
+    refused = memory.carry_out(1, Save(4, (keep(10),)))
+    assert isinstance(refused, Failure) and refused.code is Code.NOT_LEADER

@@ -1,0 +1,472 @@
+"""The queue's state machine against a naive one, in any order of events; and against a replica of
+itself that was restored from a snapshot at some moment, byte by byte."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+import pytest
+from hypothesis import Phase, settings
+from hypothesis import strategies as st
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
+
+from coterie.protocols.plugin import Failure
+from coterie.protocols.queue import leasing, putting, snapshot
+from coterie.protocols.queue import queue as whole
+from coterie.protocols.queue.messages import (
+    DONE,
+    DROP_OLDEST,
+    PLACES,
+    REJECT,
+    STALE,
+    Configure,
+    Counted,
+    DeleteQueue,
+    Expire,
+    Lease,
+    Look,
+    Peek,
+    Purge,
+    Put,
+    QueueSettings,
+    Recall,
+    Redrive,
+    Row,
+    Settle,
+    Settlement,
+)
+
+from support.queue_partition import SECOND, VERBS, Partition
+
+LEASED_MAX, DEAD_MAX, REMEMBERED_MAX, STEP = 6, 3, 3, 2
+VISIBILITY_US, DEDUP_US = 2 * SECOND, 5 * SECOND
+TICK_US = 1 << 14
+
+
+@dataclasses.dataclass
+class Message:
+    """A message of the naive queue; `place` is ready, delayed, leased or dead."""
+
+    id: int
+    row: Row
+    at_us: int
+    place: str = "ready"
+    due_us: int = 0
+    deliveries: int = 0
+    token: int = 0
+    holder: tuple[int, int] = (0, 0)
+    begun: bool = False
+    since: int = 0
+
+
+def size(row: Row) -> int:
+    return len(row.body) + sum(len(name) + len(value) for name, value in row.headers)
+
+
+class Naive:
+    """A queue as one would first write it: one list, looked through for everything."""
+
+    def __init__(self, given: QueueSettings) -> None:
+        self.settings = given
+        self.messages: list[Message] = []
+        self.known: list[tuple[str, int, int]] = []
+        self.paused = False
+        self.counts = dict.fromkeys(
+            ("put", "delivered", "redelivered", "acked", "dropped", "expired", "duplicates"), 0
+        )
+        self.moves = 0
+
+    def at(self, *places: str) -> list[Message]:
+        return [m for m in self.messages if m.place in places]
+
+    def find(self, message: int) -> Message | None:
+        return next((m for m in self.messages if m.id == message), None)
+
+    def move(self, message: Message, place: str, due_us: int = 0) -> None:
+        self.moves += 1
+        message.place, message.due_us, message.since = place, due_us, self.moves
+
+    def open(self) -> list[Message]:
+        """What may be leased, the next one first."""
+        flying = {m.row.group for m in self.at("leased")} - {""}
+        firsts: dict[str, int] = {}
+        for m in self.at("ready", "delayed"):
+            firsts[m.row.group] = min(firsts.get(m.row.group, m.id), m.id)
+        found = [
+            m
+            for m in self.at("ready")
+            if not m.row.group or (m.row.group not in flying and firsts[m.row.group] == m.id)
+        ]
+        return sorted(found, key=lambda m: (-m.row.priority, m.id))
+
+    def full(self, count: int, total: int) -> str:
+        given, now = self.settings, self.at("ready", "delayed")
+        length, present = len(now), sum(size(m.row) for m in now)
+        if given.max_length and count > given.max_length:
+            return "large"
+        if given.max_length and length + count > given.max_length:
+            return "full"
+        if given.max_bytes and total > given.max_bytes:
+            return "large"
+        return "full" if given.max_bytes and present + total > given.max_bytes else ""
+
+    def make_room(self, count: int, total: int) -> bool:
+        while (why := self.full(count, total)) == "full":
+            if self.settings.on_full != DROP_OLDEST or not self.drops:
+                return False
+            oldest = sorted(self.open(), key=lambda m: m.id) or sorted(
+                self.at("delayed"), key=lambda m: m.since
+            )
+            if not oldest:
+                return False
+            self.messages.remove(oldest[0])
+            self.counts["dropped"] += 1
+            self.drops -= 1
+        return why == ""
+
+    def put(self, number: int, time_us: int, put: Put) -> tuple[int, ...] | None:
+        """The ids; None if nothing at all was taken of a whole put."""
+        for _ in range(STEP):
+            if self.known and self.known[0][2] + self.settings.dedup_us <= time_us:
+                del self.known[0]
+        self.drops = STEP + len(put.rows)
+        ids: list[int] = []
+        if put.whole:
+            seen: set[str] = set()
+            new: list[Row] = []
+            for row in put.rows:
+                if row.dedup_id in seen or self.recall(row.dedup_id, time_us):
+                    continue
+                seen |= {row.dedup_id} - {""}
+                new.append(row)
+            if new and not self.make_room(len(new), sum(map(size, new))):
+                return None
+        for place, row in enumerate(put.rows):
+            found = self.recall(row.dedup_id, time_us)
+            if found:
+                ids.append(found)
+                self.counts["duplicates"] += 1
+                continue
+            if not put.whole and not self.make_room(1, size(row)):
+                break
+            message = Message(number * PLACES + place, row, time_us)
+            if row.dedup_id:
+                self.known.append((row.dedup_id, message.id, time_us))
+                del self.known[:-REMEMBERED_MAX]
+            if row.delay_us:
+                self.move(message, "delayed", time_us + row.delay_us)
+            self.messages.append(message)
+            self.counts["put"] += 1
+            ids.append(message.id)
+        return tuple(ids)
+
+    def recall(self, dedup_id: str, time_us: int) -> int:
+        for known, message, at_us in reversed(self.known):
+            if dedup_id and known == dedup_id:
+                return message if at_us + self.settings.dedup_us > time_us else 0
+        return 0
+
+    def lease(self, number: int, time_us: int, lease: Lease) -> list[tuple[int, int]]:
+        given: list[tuple[int, int]] = []
+        while len(given) < min(lease.count, LEASED_MAX) and not self.paused:
+            found = self.open()
+            if not found or len(self.at("leased")) >= LEASED_MAX:
+                break
+            message = found[0]
+            message.token = number * PLACES + len(given)
+            message.holder, message.begun = (lease.client, lease.consumer), lease.begun
+            self.move(message, "leased", time_us + self.settings.visibility_us)
+            if lease.begun:
+                self.count(message)
+            given.append((message.id, message.token))
+        return given
+
+    def count(self, message: Message) -> None:
+        self.counts["delivered"] += 1
+        self.counts["redelivered"] += message.deliveries > 0
+        message.deliveries += 1
+        message.begun = True
+
+    def settle(self, time_us: int, said: Settlement) -> int:
+        message = self.find(said.id)
+        if message is None or not said.token or message.token != said.token:
+            return STALE
+        verb = next(name for name, code in VERBS.items() if code == said.verb)
+        leased, argument_us = message.place == "leased", said.argument_us
+        if verb in ("extend", "begin"):
+            flying = [m for m in self.at("leased") if m.row.group and m is not message]
+            barred = message.row.group in [m.row.group for m in flying]
+            full = len(self.at("leased")) >= LEASED_MAX
+            if message.place == "dead" or (not leased and (barred or full)):
+                return STALE
+            if verb == "extend":
+                self.move(message, "leased", time_us + argument_us)
+            elif not leased or not message.begun:
+                if not message.begun:
+                    self.count(message)
+                self.move(message, "leased", time_us + self.settings.visibility_us)
+            return DONE
+        if message.place == "dead" and verb not in ("ack", "reject"):
+            return STALE
+        if verb == "ack":
+            self.messages.remove(message)
+            self.counts["acked"] += 1
+            return DONE
+        begun, message.token, message.begun = message.begun, 0, False
+        if verb == "release":
+            message.deliveries -= begun
+            self.back(message, time_us, 0)
+        elif verb == "reject" or (leased and begun and self.worn_out(message)):
+            self.bury(message)
+        else:
+            self.back(message, time_us, argument_us)
+        return DONE
+
+    def worn_out(self, message: Message) -> bool:
+        return message.deliveries >= self.settings.max_deliveries
+
+    def back(self, message: Message, time_us: int, delay_us: int) -> None:
+        if delay_us:
+            self.move(message, "delayed", time_us + delay_us)
+        elif message.row.ttl_us and message.at_us + message.row.ttl_us <= time_us:
+            self.messages.remove(message)
+            self.counts["expired"] += 1
+        else:
+            self.move(message, "ready")
+
+    def bury(self, message: Message) -> None:
+        self.move(message, "dead")
+        dead = sorted(self.at("dead"), key=lambda m: m.id)
+        if len(dead) > DEAD_MAX:
+            self.messages.remove(dead[0])
+            self.counts["dropped"] += 1
+
+    def deadline(self, message: Message) -> int:
+        if message.place in ("leased", "delayed"):
+            return message.due_us
+        if message.place == "ready" and message.row.ttl_us:
+            return message.at_us + message.row.ttl_us
+        return 0
+
+    def expire(self, time_us: int, message: int) -> None:
+        found = self.find(message)
+        assert found is not None
+        if found.place == "leased":
+            if found.begun and found.deliveries >= self.settings.max_deliveries:
+                self.bury(found)
+            else:
+                self.back(found, time_us, 0)
+        elif found.place == "delayed":
+            self.back(found, time_us, 0)
+        else:
+            self.messages.remove(found)
+            self.counts["expired"] += 1
+
+
+ROWS = st.builds(
+    Row,
+    st.sampled_from([b"", b"a", b"bc", b"def"]),
+    delay_us=st.sampled_from([0, 0, 0, SECOND]),
+    ttl_us=st.sampled_from([0, 0, 0, 3 * SECOND]),
+    priority=st.sampled_from([0, 0, 0, 5, -1]),
+    dedup_id=st.sampled_from(["", "", "", "x", "y", "z", "u"]),
+    group=st.sampled_from(["", "", "", "g", "h"]),
+    headers=st.sampled_from([(), (), (("a", "b"),)]),
+)
+PLAIN = st.builds(Row, st.sampled_from([b"a", b"bc"]))
+SETTINGS = st.builds(
+    QueueSettings,
+    visibility_us=st.just(VISIBILITY_US),
+    max_deliveries=st.sampled_from([1, 2, 20]),
+    max_length=st.sampled_from([0, 0, 4]),
+    max_bytes=st.sampled_from([0, 0, 9]),
+    on_full=st.sampled_from([REJECT, DROP_OLDEST]),
+    dedup_us=st.just(DEDUP_US),
+)
+
+
+class Twins(RuleBasedStateMachine):
+    @initialize(given=SETTINGS)
+    def begin(self, given: QueueSettings) -> None:
+        self.one = Partition()
+        self.naive = Naive(given)
+        self.one.declare("q", **{f: getattr(given, f) for f in given.__struct_fields__})
+        self.two = self.one.twin()
+        self.leases: list[tuple[int, int]] = []
+
+    def apply(self, operation: Any) -> Any:
+        result = self.one.apply(operation)
+        assert self.two.apply(operation) == result
+        return result
+
+    @property
+    def number(self) -> int:
+        return self.one.moment.number
+
+    @property
+    def time_us(self) -> int:
+        return self.one.moment.time_us
+
+    @rule(rows=st.lists(ROWS, min_size=1, max_size=5) | st.lists(PLAIN, min_size=1, max_size=9),
+          all_or_none=st.booleans())  # fmt: skip
+    def put(self, rows: list[Row], all_or_none: bool) -> None:
+        put = Put("q", tuple(rows), all_or_none)
+        result = self.apply(put)
+        ids = self.naive.put(self.number, self.time_us, put)
+        if isinstance(result, Failure):
+            assert ids is None
+        else:
+            assert result.ids == ids
+            assert (result.failure is None) == (len(rows) == len(result.ids))
+
+    @rule(count=st.integers(1, 8), consumer=st.integers(1, 2), begun=st.booleans())
+    def lease(self, count: int, consumer: int, begun: bool) -> None:
+        lease = Lease("q", 7, consumer, count, begun)
+        leased = self.apply(lease)
+        held = self.one.by_tokens(leased.first, leased.count)
+        given = [(one.id, one.token) for one in held]
+        assert given == self.naive.lease(self.number, self.time_us, lease)
+        self.leases += given
+
+    @precondition(lambda self: self.leases)
+    @rule(data=st.data())
+    def settle(self, data: st.DataObject) -> None:
+        said = [
+            Settlement(
+                *data.draw(st.sampled_from(self.leases[-12:])),
+                data.draw(st.sampled_from([*VERBS.values()])),
+                data.draw(st.sampled_from([0, SECOND])),
+            )
+            for _ in range(data.draw(st.integers(1, 4)))
+        ]
+        said = [dataclasses_replace(one) if one.verb == VERBS["extend"] else one for one in said]
+        outcomes = self.apply(Settle("q", tuple(said))).outcomes
+        assert outcomes == tuple(self.naive.settle(self.time_us, one) for one in said)
+
+    @rule(ticks=st.sampled_from([1, 40, 70, 140, 200, 330]))
+    def pass_time(self, ticks: int) -> None:
+        for partition in (self.one, self.two):
+            partition.moment.time_us += ticks * TICK_US
+        while (rows := self.one.table.passed(self.time_us, 3)) or self.one.table.has_garbage:
+            if not rows:  # garbage may stand before them
+                self.one.table.free()
+                continue
+            messages = [row for row in rows if row[1]]  # the others forget `dedup_id`s
+            assert set(self.two.table.passed(self.time_us, 1_000)) >= set(messages)
+            for name, message, deadline_us in messages:
+                found = self.naive.find(message)
+                assert name == "q" and found is not None and deadline_us <= self.time_us
+                assert self.naive.deadline(found) == deadline_us
+            assert self.apply(Expire(rows)).count == len(rows)
+            for _, message, _ in messages:
+                self.naive.expire(self.time_us, message)
+        for message in self.naive.messages:
+            deadline_us = self.naive.deadline(message)
+            assert not deadline_us or deadline_us > self.time_us - TICK_US, "it was not found"
+
+    @rule(consumer=st.integers(1, 2))
+    def recall(self, consumer: int) -> None:
+        up_to = self.leases[-1][1] if self.leases else 0
+        fetched = [
+            m
+            for m in self.naive.at("leased")
+            if m.holder == (7, consumer) and not m.begun and m.token <= up_to
+        ]
+        assert self.apply(Recall("q", 7, consumer, up_to)).count == len(fetched)
+        for message in sorted(fetched, key=lambda m: m.since):
+            message.token = 0
+            self.naive.back(message, self.time_us, 0)
+
+    @rule(given=SETTINGS, paused=st.booleans())
+    def configure(self, given: QueueSettings, paused: bool) -> None:
+        self.apply(Configure("q", given, paused))
+        self.naive.settings, self.naive.paused = given, paused
+
+    @rule(by_id=st.booleans())
+    def redrive(self, by_id: bool) -> None:
+        dead = sorted(self.naive.at("dead"), key=lambda m: m.id)
+        chosen = dead[::2][:STEP] if by_id else dead[:STEP]
+        if not chosen and by_id:
+            return
+        ids = tuple(m.id for m in chosen) if by_id else ()
+        more = not by_id and len(dead) > STEP
+        step = self.apply(Redrive("q", ids))
+        assert (step.count, step.more) == (len(chosen), more)
+        for message in chosen:
+            message.at_us, message.deliveries, message.token = self.time_us, 0, 0
+            self.naive.move(message, "ready")
+
+    @rule(sure=st.integers(0, 4))
+    def purge(self, sure: int) -> None:
+        if sure:
+            return
+        gone = self.naive.at("ready", "delayed")
+        assert self.apply(Purge("q")) == Counted(len(gone))
+        self.naive.messages = self.naive.at("leased", "dead")
+
+    @rule(sure=st.integers(0, 9))
+    def delete(self, sure: int) -> None:
+        if sure:
+            return
+        assert self.apply(DeleteQueue("q")) == Counted(len(self.naive.messages))
+        given = self.naive.settings
+        self.naive = Naive(given)
+        for partition in (self.one, self.two):
+            partition.declare("q", **{f: getattr(given, f) for f in given.__struct_fields__})
+
+    @rule()
+    def restore(self) -> None:
+        """The other replica is restored from a snapshot, now."""
+        self.two = self.one.twin()
+
+    @rule()
+    def exchange(self) -> None:
+        self.one, self.two = self.two, self.one
+
+    @rule()
+    def free(self) -> None:
+        self.one.table.free()
+
+    @invariant()
+    def equal(self) -> None:
+        if not hasattr(self, "one"):
+            return
+        self.one.table.check()
+        self.two.table.check()
+        assert list(self.one.table.snapshot()) == list(self.two.table.snapshot())
+        assert self.one.table.size() == self.two.table.size()
+        (found,) = self.one.query(Look("q", exact=True)).queues
+        naive = self.naive
+        for place in ("ready", "delayed", "leased", "dead"):
+            assert getattr(found, place) == len(naive.at(place)), place
+        assert {name: getattr(found, name) for name in naive.counts} == naive.counts
+        assert found.ready - found.held == len(naive.open())
+        seen = self.one.query(Peek("q", 1_000)).messages
+        assert [one.id for one in seen] == [m.id for m in naive.open()]
+        oldest = min((m.id, m.at_us) for m in naive.open()) if naive.open() else (0, self.time_us)
+        assert found.oldest_us == self.time_us - oldest[1]
+
+
+def dataclasses_replace(said: Settlement) -> Settlement:
+    """An extension is for some time."""
+    return Settlement(said.id, said.token, said.verb, SECOND)
+
+
+def test_it_does_what_a_naive_queue_does(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(leasing, "LEASED_MAX", LEASED_MAX)
+    monkeypatch.setattr(leasing, "DEAD_MAX", DEAD_MAX)
+    monkeypatch.setattr(putting, "REMEMBERED_MAX", REMEMBERED_MAX)
+    monkeypatch.setattr(putting, "STEP", STEP)
+    monkeypatch.setattr(whole, "STEP", STEP)
+    monkeypatch.setattr(snapshot, "CHUNK_RECORDS", 3)
+    phases = (Phase.explicit, Phase.reuse, Phase.generate, Phase.shrink)
+    given = settings(max_examples=150, stateful_step_count=50, deadline=None, phases=phases)
+    run_state_machine_as_test(Twins, settings=given)

@@ -1,0 +1,62 @@
+"""A cluster whose nodes a test killed, stopped or paused, made whole again."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+
+import coterie
+from coterie.nodes.admin.probe import NodeAsker, located
+from coterie.nodes.local.cluster import NodeNotRunning
+from coterie.protocols.session.messages import Locate, Located
+
+from support.processes import until
+
+
+def locate(endpoints: Sequence[str]) -> list[Located]:
+    """What each node that answers knows of its cluster; a busy one may be late, so at least one is
+    waited for."""
+    found: list[Located] = []
+
+    def answered() -> bool:
+        with NodeAsker() as asker:
+            found.extend(located(asker.ask(endpoints, Locate())).values())
+        return bool(found)
+
+    until(answered, "a node answers")
+    return found
+
+
+def recorded(endpoints: Sequence[str]) -> Located:
+    """The same of one node, once it follows a leader and every member was heard of: who founds does
+    not wait for all, and who comes later knows nobody yet."""
+    found: list[Located] = []
+
+    def complete() -> bool:
+        found[:] = [answer for answer in locate(endpoints) if answer.leader and answer.members][:1]
+        return bool(found) and all(member.incarnation for member in found[0].members)
+
+    until(complete, "all members are recorded")
+    return found[0]
+
+
+def agreed(cluster: coterie.LocalCluster) -> bool:
+    """All nodes answer, and follow one leader."""
+    answers = locate(cluster.endpoints)
+    leaders = {answer.leader for answer in answers}
+    return len(answers) == len(cluster.endpoints) and len(leaders) == 1 and "" not in leaders
+
+
+def heal(cluster: coterie.LocalCluster) -> None:
+    """Let every node run, and wait until they agree."""
+
+    def one(index: int) -> None:
+        try:
+            cluster.resume(index)
+        except NodeNotRunning:
+            cluster.restart(index)
+
+    nodes = range(len(cluster.endpoints))
+    with ThreadPoolExecutor(len(nodes)) as pool:
+        list(pool.map(one, nodes))
+    until(lambda: agreed(cluster), "all nodes agree on a leader again")

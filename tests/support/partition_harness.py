@@ -1,0 +1,231 @@
+"""A cluster of several groups for the client's pure core: a real replica for each partition, no
+network. Each partition has a leader and a term of its own, and a counter (`tally`) in it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from coterie.bench.verification.simulation.counter import AddHere, GetHere, Tally
+from coterie.bus.codec import Ask, Codec, Vocabulary
+from coterie.bus.frame import Kind
+from coterie.clients.core.core import Call
+from coterie.protocols.commands import CommandCodec
+from coterie.protocols.errors import Code
+from coterie.protocols.plugin import Failure, Hint, Query, Result
+from coterie.protocols.registry import Registry, builtin, vocabulary
+from coterie.protocols.replica import Replica
+from coterie.protocols.session.messages import Located, Pulsed
+
+from support.client_harness import CLUSTER, ENDPOINTS, Cluster, Driven
+
+PARTITIONS = 6
+
+
+class Attend(Query, frozen=True, tag=3):
+    """A beat of the test's attendant."""
+
+    number: int
+
+
+class Attended(Result, frozen=True, tag=4):
+    number: int
+
+
+class Told(Hint, frozen=True, tag=5):
+    number: int
+
+
+class Attending(Tally):
+    """The counter, with something to attend."""
+
+    messages = (*Tally.messages, Attend, Attended, Told)
+
+
+def codec() -> Codec:
+    plugins = [*builtin(), Attending()]
+    spoken = {plugin.name: vocabulary(plugin.messages) for plugin in plugins}
+    return Codec({name: Vocabulary(**roles) for name, roles in spoken.items()})
+
+
+class Partitioned(Cluster):
+    """Three nodes; partition g is led by `leaders[g]` in `terms[g]`, copies are on all of them.
+    `told` is what leaders were told by attendants, `late` who answers nothing but `Locate`."""
+
+    def __init__(self, partitions: int = PARTITIONS) -> None:
+        super().__init__()
+        registry = Registry([*builtin(), Attending()])
+        log_codec = CommandCodec(registry.messages())
+        self.codec = codec()
+        self.partitions = partitions
+        groups = range(1, partitions + 1)
+        self.replicas = {g: Replica(g, registry.machines(g), log_codec) for g in groups}
+        self.leaders: dict[int, str | None] = {g: ENDPOINTS[g % 3] for g in groups}
+        self.terms = dict.fromkeys(groups, 1)
+        self.times_us = {g: 1_000_000 * g for g in groups}
+        self.homeless: list[str] = []
+        """Nodes that hold no copy of any partition, and do not know where one is."""
+        self.told: list[tuple[str, int, Attend]] = []
+        self.stuck: list[int] = []
+        """Partitions whose leader takes requests in and answers nothing."""
+
+    def lead(self, group: int, endpoint: str | None) -> None:
+        self.leaders[group] = endpoint
+        if endpoint is not None:
+            self.terms[group] += 1
+
+    def kill(self, endpoint: str) -> list[int]:
+        """The node is gone; nobody leads its groups now."""
+        self.dead.append(endpoint)
+        led = [group for group, leader in self.leaders.items() if leader == endpoint]
+        for group in led:
+            self.leaders[group] = None
+        if self.leader == endpoint:
+            self.elect(None)
+        return led
+
+    def total(self, group: int) -> int:
+        machine: Any = self.replicas[group].machines["tally"]
+        return int(machine.total)
+
+    def handle(self, endpoint: str, frame: bytes) -> list[bytes]:
+        plugin, _, ask = self.codec.decode(frame, CLUSTER, (Kind.ASK,), first_contact=True)
+        assert isinstance(ask, Ask)
+        if not ask.group:
+            return super().handle(endpoint, frame)
+        if endpoint in self.dead:
+            return []
+        self.asks.append((endpoint, plugin, ask))
+        if ask.group in self.stuck:
+            return []
+        results = self._at_partition(endpoint, plugin, ask)
+        return self.codec.encode_answer(plugin, CLUSTER, ask.group, ask.sequences, results)
+
+    def _at_partition(self, endpoint: str, plugin: str, ask: Ask[Any]) -> list[Any]:
+        leader, replica = self.leaders[ask.group], self.replicas[ask.group]
+        count = len(ask.operations)
+        if endpoint in self.homeless:
+            return [Failure(Code.UNKNOWN_GROUP, f"no group {ask.group} here")] * count
+        if endpoint != leader:
+            named = (f"n{leader[-1]}",) if leader else ()
+            return [Failure(Code.NOT_LEADER, "", named)] * count
+        refusals = [self.refuse(plugin, operation) for operation in ask.operations]
+        if any(refusals):
+            return [refusal or Failure(Code.BUSY) for refusal in refusals]
+        if isinstance(ask.operations[0], Attend):
+            self.told.append((endpoint, ask.group, ask.operations[0]))
+            return [Attended(attend.number) for attend in ask.operations]
+        if isinstance(ask.operations[0], Query):
+            machine = replica.machines[plugin]
+            return [machine.query(replica.moment, query) for query in ask.operations]
+        command = self._command(plugin, ask, ask.sequences, ask.operations)
+        control, self.replica = self.replica, replica
+        time_us, self.time_us = self.time_us, self.times_us[ask.group]
+        try:
+            return self._apply(command)
+        finally:
+            self.replica, self.time_us = control, time_us
+
+    def _led(self, endpoint: str) -> tuple[tuple[int, int, int], ...]:
+        led = [g for g, leader in self.leaders.items() if leader == endpoint]
+        return tuple((g, self.terms[g], self.times_us[g]) for g in led)
+
+    def _located(self, endpoint: str) -> Located:
+        found = super()._located(endpoint)
+        led, partitions = self._led(endpoint), self.partitions
+        return Located(
+            found.cluster, found.node, found.leader, found.term, found.log_time_us, found.members,
+            led=led, partitions=partitions,
+        )  # fmt: skip
+
+    def _pulsed(self, ask: Ask[Any], pulse: Any) -> Any:
+        found = super()._pulsed(ask, pulse)
+        assert isinstance(found, Pulsed)
+        led, partitions = self._led(self.leader or ""), self.partitions
+        return Pulsed(
+            found.alive, found.kept_alive, found.leader, found.term, found.log_time_us, found.news,
+            led=led, partitions=partitions,
+        )  # fmt: skip
+
+
+class Counting(Driven):
+    """A client that counts in partitions. Log time passes where there is a leader."""
+
+    cluster: Partitioned
+
+    def __init__(self, cluster: Partitioned, seed: int = 1, **settings: Any) -> None:
+        super().__init__(cluster, seed, **settings)
+        self.core.speak(codec(), ["tally"])
+        self.reported: list[Call] = []
+
+    def _move_to(self, now: float) -> None:
+        for group, leader in self.cluster.leaders.items():
+            if leader is not None:
+                self.cluster.times_us[group] += round((now - self.now) * 1e6)
+        super()._move_to(now)
+
+    def submit(self, *calls: Call) -> None:
+        for call in calls:
+            self.core.submit(call, self.now)
+
+    def add(self, group: int, amount: int = 1, *, waits: bool = False) -> Call:
+        call = Call("tally", AddHere(amount), waits=waits, group=group)
+        self.submit(call)
+        self.exchange()
+        return call
+
+    def get(self, group: int) -> Call:
+        call = Call("tally", GetHere(), group=group)
+        self.submit(call)
+        self.exchange()
+        return call
+
+
+class Watching:
+    """An attendant that tells leaders a number, and keeps what it hears."""
+
+    plugin = "tally"
+
+    def __init__(self, client: Counting, groups: Iterable[int] = ()) -> None:
+        self.client = client
+        self.wanted = list(groups)
+        self.number = 0
+        self.flushed = 0
+        self.gathered: list[Call] = []
+        self.last_words: list[Call] = []
+        self.heard: list[tuple[int, int, float, Any]] = []
+        self.hints: list[Any] = []
+        self.leaders: list[tuple[int, int]] = []
+        self.due_at: float | None = None
+        self.rang: list[float] = []
+
+    def flush(self, now: float) -> None:
+        self.flushed += 1
+        calls, self.gathered = self.gathered, []
+        self.client.submit(*calls)
+
+    def groups(self) -> list[int]:
+        return self.wanted
+
+    def beat(self, group: int, now: float) -> Query | None:
+        return Attend(self.number) if group in self.wanted else None
+
+    def answered(self, group: int, term: int, sent_at: float, result: Result, now: float) -> None:
+        self.heard.append((group, term, sent_at, result))
+
+    def told(self, hint: Hint, now: float) -> None:
+        self.hints.append(hint)
+
+    def led(self, group: int, term: int, now: float) -> None:
+        self.leaders.append((group, term))
+
+    def deadline(self) -> float | None:
+        return self.due_at
+
+    def on_deadline(self, now: float) -> None:
+        self.rang.append(now)
+        self.due_at = None
+
+    def close(self, now: float) -> None:
+        self.client.submit(*self.last_words)

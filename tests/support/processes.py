@@ -1,0 +1,171 @@
+"""Real processes in tests: waiting for conditions, and seeing that nothing is left behind."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from inspect import isawaitable
+from pathlib import Path
+from typing import Any
+
+from coterie.nodes.local.launcher import environment
+from coterie.nodes.ports import LOWEST, is_free
+
+DEADLINE_S = 30.0
+
+
+def until(condition: Callable[[], object], what: str, deadline_s: float = DEADLINE_S) -> None:
+    """Wait for a condition; fails after a deadline, naming what did not happen."""
+    deadline = time.monotonic() + deadline_s
+    while not condition():
+        assert time.monotonic() < deadline, f"not within {deadline_s:g} s: {what}"
+        time.sleep(0.01)
+
+
+async def eventually(condition: Callable[[], Any], what: str) -> None:
+    """The same on a loop; the condition may have to be awaited."""
+    deadline = time.monotonic() + DEADLINE_S
+    while not (await found if isawaitable(found := condition()) else found):
+        assert time.monotonic() < deadline, f"not within {DEADLINE_S:g} s: {what}"
+        await asyncio.sleep(0.005)
+
+
+def processes_of(directory: Path | str) -> list[str]:
+    """The command lines of all living processes that name this directory."""
+    found = []
+    for path in Path("/proc").glob("[0-9]*/cmdline"):
+        if int(path.parent.name) == os.getpid():
+            continue
+        try:
+            command = path.read_bytes().replace(b"\0", b" ").decode(errors="replace")
+        except OSError:
+            continue
+        if f"{directory}" in command:
+            found.append(f"{path.parent.name} {command}")
+    return found
+
+
+def clean_environment(**more: str) -> dict[str, str]:
+    """The environment of a command under test: none of our variables but those given."""
+    kept = environment(None)
+    for name in list(kept):
+        if name.startswith("COTERIE_"):
+            del kept[name]
+    return {**kept, **more}
+
+
+def command_line(*arguments: object, changes: str = "") -> list[str]:
+    """A command of ours. `changes` are made in its process first, such as to how long it waits."""
+    program = ["-m", "coterie"]
+    if changes:
+        program = ["-c", f"{changes}\nfrom coterie.__main__ import main\nmain()"]
+    return [sys.executable, "-P", *program, *map(str, arguments)]
+
+
+def coterie(
+    *arguments: object,
+    cwd: Path,
+    deadline_s: float = DEADLINE_S,
+    changes: str = "",
+    **more: str,
+) -> subprocess.CompletedProcess[str]:
+    """Run a command of ours to its end."""
+    return subprocess.run(
+        command_line(*arguments, changes=changes),
+        cwd=cwd,
+        env=clean_environment(**more),
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=deadline_s,
+    )
+
+
+@contextmanager
+def running(*arguments: object, cwd: Path, **more: str) -> Iterator[subprocess.Popen[str]]:
+    """A command of ours that goes on; its output is in `cwd`/output. Killed at the end."""
+    with open(cwd / "output", "a", encoding="utf-8") as output:
+        process = subprocess.Popen(
+            [sys.executable, "-P", "-u", "-m", "coterie", *map(str, arguments)],
+            cwd=cwd,
+            env=clean_environment(**more),
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            text=True,
+        )
+    try:
+        yield process
+    finally:
+        process.kill()
+        process.wait()
+
+
+@contextmanager
+def script(source: str, cwd: Path) -> Iterator[subprocess.Popen[str]]:
+    """A Python program of a user, with pipes. Killed at the end."""
+    process = subprocess.Popen(
+        [sys.executable, "-c", source],
+        cwd=cwd,
+        env=clean_environment(),
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    )
+    try:
+        yield process
+    finally:
+        process.kill()
+        process.communicate()
+
+
+def user_program(endpoints: Iterable[str], source: str) -> subprocess.Popen[str]:
+    """A user's program; `c` is its client, whose session ends by its own doing or not before the
+    test. Who starts the program ends it."""
+    begin = "import asyncio, os, signal, sys, threading, time, coterie\n"
+    begin += "c = coterie.Client(session_ttl=600)\n"
+    return subprocess.Popen(
+        [sys.executable, "-P", "-c", begin + source],
+        env=clean_environment(COTERIE_ENDPOINTS=",".join(endpoints)),
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+    )
+
+
+def line(process: subprocess.Popen[str]) -> str:
+    """The next line a program says."""
+    assert process.stdout is not None
+    return process.stdout.readline().strip()
+
+
+def ended(process: subprocess.Popen[str]) -> tuple[int, str, str]:
+    """The code, output and complaints of a program that comes to its end."""
+    try:
+        output, complaints = process.communicate(timeout=DEADLINE_S)
+    finally:
+        process.kill()
+    return process.returncode, output, complaints
+
+
+def ended_after(process: subprocess.Popen[str], line: str) -> tuple[int, str, str]:
+    """The same of a program that goes on when it is told a line."""
+    output, complaints = process.communicate(line, timeout=DEADLINE_S)
+    return process.returncode, output, complaints
+
+
+def free_base(nodes: int = 3) -> int:
+    """A port such that it and all that `up` derives from it are free. They are below those that a
+    `LocalCluster` draws: one that starts meanwhile must not take them."""
+    source = iter(range(10_000 + os.getpid() % 300 * 10, LOWEST - 1_000 - nodes, nodes))
+    for base in source:
+        ports = [base + offset + node for offset in (0, 100, 200, 1000) for node in range(nodes)]
+        if all(is_free(port) for port in ports):
+            return base
+    raise AssertionError("no free ports")

@@ -1,0 +1,333 @@
+"""Queues for the client's pure core: the real state machine in real replicas, and a plain leader.
+
+The leader keeps what consumers tell it for a second, leases to the hungry first, tells what it
+leased by hints, and gives back nothing by itself. A test says which frames and hints are lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from coterie.bus.codec import Ask, Codec, Vocabulary
+from coterie.clients.core.core import Call
+from coterie.clients.queues.core.plugin import Queues
+from coterie.clients.queues.core.records import Draining, Ending, Hand, Held, Putting, Settling, Tap
+from coterie.protocols.commands import CommandCodec
+from coterie.protocols.placement.ring import partition_of
+from coterie.protocols.plugin import Command, Query, Replicated
+from coterie.protocols.queue import messages as queue
+from coterie.protocols.queue.table import QueueTable
+from coterie.protocols.records import COMMANDS, Entry
+from coterie.protocols.registry import Registry, builtin
+from coterie.protocols.replica import MEMORYLESS, Replica
+
+from support.client_harness import CLUSTER, ENDPOINTS, Driven
+from support.partition_harness import Partitioned
+
+LEADER_KEEPS_S = 1.0
+PLAIN = queue.QueueSettings()
+
+
+class Plain(Replicated):
+    """The queue plugin, as far as a replica knows it."""
+
+    name = "queue"
+    placement = "partitioned"
+    messages = queue.MESSAGES
+
+    def machine(self, group: int) -> Any:
+        return QueueTable() if group else None
+
+
+class Consumer(msgspec.Struct):
+    """What a leader keeps of one, by client and number."""
+
+    row: queue.Attending
+    told: int
+    heard_at_us: int
+    given: list[int] = []
+    """Tokens leased beyond what it knows."""
+
+
+class QueueCluster(Partitioned):
+    """Three nodes with queues in their partitions."""
+
+    def __init__(self, partitions: int = 4) -> None:
+        super().__init__(partitions)
+        plugins = [plugin for plugin in builtin() if plugin.name != "queue"]
+        registry = Registry([*plugins, Plain()])
+        log_codec = CommandCodec(registry.messages())
+        spoken = registry.vocabularies()
+        self.codec = Codec({name: Vocabulary(**roles) for name, roles in spoken.items()})
+        groups = range(1, partitions + 1)
+        self.replicas = {g: Replica(g, registry.machines(g), log_codec) for g in groups}
+        self.consumers: dict[int, dict[tuple[int, str, int], Consumer]] = {g: {} for g in groups}
+        self.waits: dict[int, dict[tuple[int, str, int], int]] = {g: {} for g in groups}
+        self.holds_back = False
+        """True: leases are proposed, and not applied yet."""
+        self.lose_hint: Callable[[Any], bool] = lambda hint: False
+
+    def lead(self, group: int, endpoint: str | None) -> None:
+        super().lead(group, endpoint)
+        self.consumers[group].clear()
+        self.waits[group].clear()
+
+    def table(self, name: str) -> QueueTable:
+        machine: Any = self.replicas[partition_of(name, self.partitions)].machines["queue"]
+        assert isinstance(machine, QueueTable)
+        return machine
+
+    def standing(self, name: str) -> queue.Standing:
+        (standing,) = self.table(name).look(queue.Look(name, exact=True), 0)
+        return standing
+
+    def counts(self, name: str) -> tuple[int, int, int, int]:
+        """Ready, delayed, leased, dead."""
+        standing = self.standing(name)
+        return standing.ready, standing.delayed, standing.leased, standing.dead
+
+    def deliveries(self, name: str) -> list[int]:
+        """Of the ready messages."""
+        return [seen.deliveries for seen in self.peek(name)]
+
+    def peek(self, name: str, dead: bool = False) -> tuple[queue.Seen, ...]:
+        table = self.table(name)
+        result: Any = table.query(self.replicas[1].moment, queue.Peek(name, 1_000, dead))
+        seen: tuple[queue.Seen, ...] = result.messages
+        return seen
+
+    def _at_partition(self, endpoint: str, plugin: str, ask: Ask[Any]) -> list[Any]:
+        first = ask.operations[0]
+        leads = endpoint == self.leaders[ask.group] and endpoint not in self.homeless
+        if leads and type(first) is queue.Attend:
+            if any(self.refuse(plugin, operation) for operation in ask.operations):
+                return super()._at_partition(endpoint, plugin, ask)
+            return [self._attended(ask.group, ask.client, attend) for attend in ask.operations]
+        if leads and isinstance(first, Query):
+            for query in ask.operations:
+                if type(query) is queue.Await:
+                    key = (ask.client, query.queue, query.what)
+                    self.waits[ask.group][key] = query.size
+        results = super()._at_partition(endpoint, plugin, ask)
+        if leads and not isinstance(first, Query):
+            self.come(ask.group)
+            self.work(ask.group)
+        return results
+
+    def _attended(self, group: int, client: int, attend: queue.Attend) -> queue.Attended:
+        table: Any = self.replicas[group].machines["queue"]
+        consumers = self.consumers[group]
+        told_gone: dict[tuple[int, str, int], int] = {}
+        for row in attend.rows:
+            key = (client, row.queue, row.consumer)
+            if row.queue in table.queues and not row.credit:
+                places = table.queues[row.queue]
+                held = self._leased_beyond(places, client, row.consumer, row.known)
+                so_far = getattr(consumers.pop(key, None), "told", row.known)
+                told_gone[key] = max(so_far, *(one.token for one in held), 0)
+                if row.again and held:
+                    self._tell(client, self._delivered(group, row, row.known, held))
+            elif row.queue in table.queues:
+                old = consumers.get(key)
+                so_far, given = (old.told, old.given) if old is not None else (0, [])
+                given = [token for token in given if token > row.known]
+                now_us = self.times_us[group]
+                consumers[key] = Consumer(row, max(row.known, so_far), now_us, given)
+                if row.again or old is None:
+                    self._tell_again(group, client, row)
+        told: list[int] = []
+        for row in attend.rows:
+            key = (client, row.queue, row.consumer)
+            found = consumers.get(key)
+            told.append(found.told if found is not None else told_gone.get(key, -1))
+        self.work(group)
+        return queue.Attended(tuple(told))
+
+    def work(self, group: int) -> None:
+        """Lease to who is there, the hungry first; say to who waits that it may look."""
+        if self.holds_back or self.leaders[group] is None:
+            return
+        now_us = self.times_us[group]
+        gone = [
+            key
+            for key, found in self.consumers[group].items()
+            if now_us - found.heard_at_us > LEADER_KEEPS_S * 1e6
+        ]
+        for key in gone:
+            del self.consumers[group][key]
+        table: Any = self.replicas[group].machines["queue"]
+        for wanted in ("hungry", "credit"):
+            for (client, name, _), found in list(self.consumers[group].items()):
+                count = getattr(found.row, wanted) - len(found.given)
+                if count > 0 and name in table.queues:
+                    self._lease(group, client, found, count, wanted == "hungry")
+
+    def come(self, group: int) -> None:
+        """Something changed: who waits may look."""
+        waits, self.waits[group] = self.waits[group], {}
+        for client, name, what in waits:
+            self._tell(client, queue.Came(name, what))
+
+    @staticmethod
+    def _leased_beyond(places: Any, client: int, number: int, token: int) -> list[Any]:
+        held = [h for h in places.leased.values() if (h.client, h.consumer) == (client, number)]
+        return sorted((h for h in held if h.token > token), key=lambda h: h.token)
+
+    def _lease(self, group: int, client: int, found: Consumer, count: int, at_once: bool) -> None:
+        row = found.row
+        lease = queue.Lease(row.queue, client, row.consumer, count, at_once or row.begun)
+        (leased,) = self._apply_at(group, Command("queue", 0, 0, 0, 0, [MEMORYLESS], [lease]))
+        if not leased.count:
+            return
+        places = self.replicas[group].machines["queue"].queues[row.queue]  # type: ignore[attr-defined]
+        after, found.told = found.told, leased.first + leased.count - 1
+        found.given += range(leased.first, leased.first + leased.count)
+        held = self._leased_beyond(places, client, row.consumer, leased.first - 1)
+        self._tell(client, self._delivered(group, row, after, held))
+
+    def _tell_again(self, group: int, client: int, row: queue.Attending) -> None:
+        places = self.replicas[group].machines["queue"].queues[row.queue]  # type: ignore[attr-defined]
+        held = self._leased_beyond(places, client, row.consumer, row.known)
+        if held:
+            found = self.consumers[group][client, row.queue, row.consumer]
+            found.told = max(found.told, held[-1].token)
+            found.given = [h.token for h in held]
+            self._tell(client, self._delivered(group, row, row.known, held))
+
+    def _delivered(self, group: int, row: queue.Attending, after: int, held: list[Any]) -> Any:
+        now_us = self.times_us[group]
+        deliveries = [
+            queue.Delivery(
+                h.id, h.token, h.deliveries + (not h.begun), h.row.body, h.row.headers,
+                h.row.wall_us, max(0, h.due_us - now_us), h.begun,
+            )
+            for h in held
+        ]  # fmt: skip
+        return queue.Delivered(row.queue, row.consumer, after, tuple(deliveries))
+
+    def _tell(self, client: int, hint: Any) -> None:
+        if not self.lose_hint(hint):
+            frames = self.codec.encode_tell("queue", CLUSTER, [hint])
+            self.hints.setdefault(client, []).extend(frames)
+
+    def _apply_at(self, group: int, command: Command) -> list[Any]:
+        replica = self.replicas[group]
+        entry = Entry(replica.applied + 1, self.terms[group], self.times_us[group], COMMANDS)
+        return replica.apply(entry, [command])[0]
+
+    def lease_to_another(self, name: str) -> None:
+        """Somebody else was quicker."""
+        lease = queue.Lease(name, 99, 1, 1, True)
+        group = partition_of(name, self.partitions)
+        self._apply_at(group, Command("queue", 0, 0, 0, 0, [MEMORYLESS], [lease]))
+
+    def expire(self) -> None:
+        """What has passed is expired, where there is a leader."""
+        for group, replica in self.replicas.items():
+            table: Any = replica.machines["queue"]
+            while self.leaders[group] and (rows := table.passed(self.times_us[group], 256)):
+                expire = queue.Expire(rows)
+                self._apply_at(group, Command("queue", 0, 0, 0, 0, [MEMORYLESS], [expire]))
+            self.work(group)
+
+    def check(self) -> None:
+        for replica in self.replicas.values():
+            replica.machines["queue"].check()  # type: ignore[attr-defined]
+
+
+class User(Driven):
+    """A client with queues."""
+
+    cluster: QueueCluster
+
+    def __init__(self, cluster: QueueCluster, seed: int = 1, **settings: Any) -> None:
+        super().__init__(cluster, seed, **settings)
+        self.queues = Queues(self.core)
+        self.core.attend(self.queues)
+
+    def exchange(self) -> None:
+        super().exchange()
+        while self.cluster.hints.get(self.core.client):
+            self._hear()
+            super().exchange()
+
+    def _hear(self) -> None:
+        for frame in self.cluster.hints.pop(self.core.client, []):
+            self.core.receive(self.cluster.leader or ENDPOINTS[0], frame, self.now)
+
+    def _move_to(self, now: float) -> None:
+        passed_us = round((now - self.now) * 1e6)
+        for group, leader in self.cluster.leaders.items():
+            if leader is not None and passed_us > 0:
+                self.cluster.times_us[group] += passed_us
+        super()._move_to(now)
+        self.cluster.expire()
+        self._hear()
+
+    def pass_time(self, seconds: float, step: float = 0.05) -> None:
+        """Time passes for client and cluster alike."""
+        end = self.now + seconds
+        while self.now < end - 1e-9:
+            super().pass_time(min(step, end - self.now))
+            self.exchange()
+
+    def submit(self, errand: Any) -> Any:
+        self.queues.submit(errand, self.now)
+        self.exchange()
+        return errand
+
+    def cancel(self, errand: Call) -> None:
+        self.queues.cancel(errand, self.now)
+        self.exchange()
+
+    def close(self, grace_s: float = 2.0) -> None:
+        self.core.close(self.now, grace_s)
+        self.exchange()
+
+    # Short forms of what most tests do
+
+    def putting(self, name: str, *bodies: bytes, **more: Any) -> Putting:
+        rows = tuple(queue.Row(body) for body in bodies)
+        more = {"wish": PLAIN, "whole": len(rows) > 1, **more}
+        return Putting(key=name, rows=rows, future=object(), **more)
+
+    def put(self, name: str, *bodies: bytes, **more: Any) -> Putting:
+        putting: Putting = self.submit(self.putting(name, *bodies, **more))
+        return putting
+
+    def hand(self, name: str, most: int = 1, timeout: float | None = None, **more: Any) -> Hand:
+        deadline = self.now + timeout if timeout else None
+        more = {"wish": PLAIN, "looks": timeout == 0, "waits": True, **more}
+        return Hand(key=name, most=most, deadline=deadline, future=object(), **more)
+
+    def get(self, name: str, most: int = 1, timeout: float | None = None, **more: Any) -> Hand:
+        hand: Hand = self.submit(self.hand(name, most, timeout, **more))
+        return hand
+
+    def take(self, tap: Tap) -> Hand:
+        """The next message of an iteration."""
+        return self.get(tap.name, tap=tap)
+
+    def end(self, tap: Tap) -> None:
+        self.submit(Ending(key=tap.name, tap=tap))
+
+    def settling(self, held: Held, verb: int, **more: Any) -> Settling:
+        row = queue.Settlement(held.delivery.id, held.delivery.token, verb, **more)
+        return Settling(key=held.known.name, row=row, held=held, future=object())
+
+    def settle(self, held: Held, verb: int, **more: Any) -> Settling:
+        settling: Settling = self.submit(self.settling(held, verb, **more))
+        return settling
+
+    def join(self, name: str) -> Draining:
+        draining: Draining = self.submit(Draining(key=name, future=object(), waits=True))
+        return draining
+
+
+def bodies(hand: Hand) -> list[bytes]:
+    """What a hand was given."""
+    assert isinstance(hand.result, list), hand.result
+    return [held.delivery.body for held in hand.result]

@@ -1,0 +1,129 @@
+"""A real Redis for tests, alone or as a cluster of three masters, on free ports, in a directory
+that goes with it. It dies with the test, even if that is killed."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import signal
+import socket
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import redis
+
+from support.processes import until
+
+NEEDED = pytest.mark.skipif(
+    shutil.which("redis-server") is None,
+    reason="no redis-server here: apt-get install redis-server",
+)
+
+
+def free_port() -> int:
+    """A port whose number with 10000 added (the cluster's bus) is a port as well."""
+    while True:
+        with socket.socket() as probe:
+            probe.bind(("127.0.0.1", 0))
+            port: int = probe.getsockname()[1]
+        if port < 55_000:
+            return port
+
+
+class RedisServer:
+    """One server. `append`: it keeps all it acknowledged over `kill` and `start`."""
+
+    def __init__(
+        self, *, append: bool = False, clustered: bool = False, password: str = ""
+    ) -> None:
+        self.port = free_port()
+        self.directory = Path(tempfile.mkdtemp(prefix="coterie-redis-"))
+        secret = f":{password}@" if password else ""
+        self.url = f"redis://{secret}127.0.0.1:{self.port}/0"
+        self.ask = redis.Redis.from_url(self.url, socket_timeout=10)
+        self._process: subprocess.Popen[bytes] | None = None
+        self._options = ["--appendonly", "yes", "--appendfsync", "always"] if append else []
+        if clustered:
+            self._options += ["--cluster-enabled", "yes"]
+        if password:
+            self._options += ["--requirepass", password]
+
+    def start(self) -> None:
+        command = ["redis-server", "--port", str(self.port), "--bind", "127.0.0.1", "--save", ""]
+        death = ["setpriv", "--pdeathsig", "KILL"] if shutil.which("setpriv") else []
+        self._process = subprocess.Popen(
+            [*death, *command, "--dir", str(self.directory), *self._options],
+            stdout=subprocess.DEVNULL,
+        )
+        until(self._answers, f"an answer of redis-server at {self.port}")
+
+    def kill(self) -> None:
+        """SIGKILL. What it did not append is gone."""
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait()
+            self._process = None
+
+    def restart(self) -> None:
+        self.kill()
+        self.start()
+
+    def pause(self) -> None:
+        assert self._process is not None
+        self._process.send_signal(signal.SIGSTOP)
+
+    def resume(self) -> None:
+        assert self._process is not None
+        self._process.send_signal(signal.SIGCONT)
+
+    def flush(self) -> None:
+        self.ask.flushall()
+
+    def close(self) -> None:
+        self.kill()
+        self.ask.close()
+        shutil.rmtree(self.directory, ignore_errors=True)
+
+    def _answers(self) -> bool:
+        try:
+            return bool(self.ask.ping())
+        except redis.ConnectionError:
+            return False
+
+
+@contextlib.contextmanager
+def redis_server(*, append: bool = False, password: str = "") -> Iterator[RedisServer]:
+    server = RedisServer(append=append, password=password)
+    try:
+        server.start()
+        yield server
+    finally:
+        server.close()
+
+
+@contextlib.contextmanager
+def redis_cluster() -> Iterator[list[RedisServer]]:
+    """Three masters, a third of the slots each."""
+    servers = [RedisServer(clustered=True) for _ in range(3)]
+    try:
+        for server in servers:
+            server.start()
+        bounds = (0, 5461, 10923, 16384)
+        for server, low, high in zip(servers, bounds, bounds[1:], strict=False):
+            server.ask.execute_command("CLUSTER ADDSLOTSRANGE", low, high - 1)
+            servers[0].ask.execute_command("CLUSTER MEET", "127.0.0.1", server.port)
+        for server in servers:
+            until(lambda server=server: whole(server), "a whole cluster")  # type: ignore[misc]
+        yield servers
+    finally:
+        for server in servers:
+            server.close()
+
+
+def whole(server: RedisServer) -> bool:
+    about = server.ask.execute_command("CLUSTER INFO")
+    text = about if isinstance(about, dict) else {}
+    return text.get("cluster_state") == "ok" and text.get("cluster_known_nodes") == "3"

@@ -1,0 +1,166 @@
+"""Safeguards of elections, leadership, windows and log time, taken out one at a time."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from coterie.protocols import replica
+from coterie.protocols.lock import granting
+from coterie.protocols.raft import catch_up as catching_up
+from coterie.protocols.raft import election, group, replication
+from coterie.protocols.session import machine as sessions
+
+from support.safeguard_registry import Patch, safeguard
+
+
+@safeguard("isolate,crash")
+def pre_votes_come_first(patch: Patch) -> None:
+    """Who hears no leader stands at once (thesis §9.6: PreVote)."""
+
+    def timeout(found: Any) -> None:
+        if found.voting:
+            found.become_pre_candidate()
+            election.stand(found, transfer=False)
+        else:
+            original(found)
+
+    original = election.on_election_timeout
+    patch.setattr(election, "on_election_timeout", timeout)
+
+
+@safeguard("isolate")
+def a_leader_without_a_majority_steps_down(patch: Patch) -> None:
+    """An isolated leader goes on leading (thesis §6.2: CheckQuorum)."""
+    patch.setattr(replication, "quorate", lambda found: True)
+
+
+@safeguard()
+def a_term_opens_with_a_noop(patch: Patch) -> None:
+    """A new leader waits for somebody's command to commit what came before (paper §8)."""
+    lead = group.Group.lead
+
+    def without(self: Any, kind: int, payload: bytes) -> int:
+        opens = kind == group.NOOP and self.role is group.Role.LEADER and not self.proposed
+        if opens and self.log.last_term != self.term:
+            return int(self.log.last_index)
+        return lead(self, kind, payload)
+
+    patch.setattr(group.Group, "lead", without)
+
+
+@safeguard(
+    "add_node,remove_node,replace_disk,crash",
+    test="protocols/raft/test_thesis.py::test_a_vote_of_another_incarnation_does_not_count",
+)
+def a_vote_counts_by_incarnation(patch: Patch) -> None:
+    """Who answers under a node's name is that node, whatever its disk."""
+
+    def counts(self: Any, node: str, incarnation: int) -> bool:
+        member = self.members.get(node)
+        return member is not None and member.voter
+
+    patch.setattr(group.Group, "counts", counts)
+
+
+@safeguard(
+    "add_node,remove_node,isolate,crash",
+    test="protocols/raft/test_hosted_groups.py::test_a_copy_begun_anew_has_no_vote_before_it_is_given_one",
+)
+def a_copy_begun_anew_has_no_vote_yet(patch: Patch) -> None:
+    """A copy that is being filled votes by the configuration before it was given up."""
+    patch.setattr(group.Group, "may_vote", property(lambda self: True))
+
+
+@safeguard()
+def windows_bound_what_is_under_way(patch: Patch) -> None:
+    """A leader sends a peer as much as there is."""
+    always = lambda found, peer: not (peer.probing and peer.paused)  # noqa: E731
+    patch.setattr(catching_up, "has_room", always)
+
+
+@safeguard()
+def log_time_is_no_machines_clock(patch: Patch) -> None:
+    """A new leader goes on from what its own clock shows, if that is later."""
+
+    def take_over(self: Any) -> None:
+        original(self)
+        self.time_us = max(self.time_us, int(self.turn.port.now() * 1e6))
+
+    original = group.Group._take_over_time
+    patch.setattr(group.Group, "_take_over_time", take_over)
+
+
+@safeguard(
+    "isolate,pause,cut_one_way",
+    test="protocols/raft/test_log_time.py::test_a_leader_goes_on_from_the_time_its_log_was_counted_by",
+)
+def log_time_goes_on_from_the_log(patch: Patch) -> None:
+    """A new leader goes on from the latest time it heard of, whoever told it."""
+
+    def take_over(self: Any) -> None:
+        self.time_term = self.term
+
+    def hear(self: Any, term: int, time_us: int) -> None:
+        self.time_us = max(self.time_us, time_us)
+
+    patch.setattr(group.Group, "_take_over_time", take_over)
+    patch.setattr(group.Group, "hear_time", hear)
+
+
+@safeguard(
+    "pause_client,clog,slow_disk",
+    test="protocols/test_session.py::TestTable::test_an_expiry_is_checked_again",
+)
+def an_expiry_is_checked_again(patch: Patch) -> None:
+    """A session ends by the deadline a leader saw, though it was renewed since."""
+
+    def expire(self: Any, moment: Any, operation: Any) -> Any:
+        session = self.sessions.get(operation.session)
+        if session is not None:
+            self._end(moment, operation.session, expired=True, limit=sessions.EXPIRY_STEP)
+        return original(self, moment, operation)
+
+    original = sessions.SessionTable._expire
+    patch.setattr(sessions.SessionTable, "_expire", expire)
+
+
+@safeguard(
+    "storm,clog,isolate", test="protocols/test_replica.py::test_a_request_after_its_time_is_refused"
+)
+def what_comes_after_its_time_is_refused(patch: Patch) -> None:
+    """A late copy is applied though its answer was forgotten (`not_after`)."""
+
+    def apply(self: Any, command: Any) -> Any:
+        if self.moment.time_us > command.not_after_us:
+            command.not_after_us = self.moment.time_us if command.not_after_us else 0
+        return original(self, command)
+
+    original = replica.Replica._apply
+    patch.setattr(replica.Replica, "_apply", apply)
+
+
+@safeguard()
+def an_exclusive_grant_begins_an_era(patch: Patch) -> None:
+    """The token of a grant is that of the one before it."""
+
+    def era(self: Any, moment: Any, name: str) -> int:
+        tokens = self.__dict__.setdefault("_last_tokens", {})
+        holders = self.holders.get(name)
+        token = next(iter(holders.values())).token if holders else tokens.get(name, moment.number)
+        tokens[name] = token
+        return int(token)
+
+    patch.setattr(granting.Granting, "_era", era)
+
+
+@safeguard(test="protocols/lock/test_table.py::test_an_upgrade_has_a_token_of_its_own")
+def an_upgrade_begins_an_era(patch: Patch) -> None:
+    """Who alone goes on with a shared lock keeps the token it shared."""
+
+    def make_exclusive(self: Any, moment: Any, claim: Any, upgrade: int) -> Any:
+        upgraded = granting.converted(claim, False, claim.token, upgrade, claim.token)
+        self.put(upgraded)
+        self._record("upgraded", upgraded)
+        return upgraded
+
+    patch.setattr(granting.Granting, "_make_exclusive", make_exclusive)
