@@ -18,7 +18,7 @@ from .arguments import check_key
 from .cache.cache import AsyncCache
 from .cache.requests import Consistency
 from .codecs import Codec
-from .core.core import OURS, Call
+from .core.core import CONTROL_PLUGINS, Call
 from .errors import CLOSED, CoterieError, TooLarge, result_of
 from .locks.barrier import AsyncBarrier
 from .locks.condition import AsyncCondition
@@ -205,7 +205,9 @@ class AsyncClient:
 
         Raises `CoterieError` for an unknown plugin, and what its failures stand for.
         """
-        placement = "control" if plugin in (*OURS, "session") else self._load(plugin).placement
+        placement = (
+            "control" if plugin in (*CONTROL_PLUGINS, "session") else self._load(plugin).placement
+        )
         if placement == "control" and key is not None:
             raise CoterieError(f"{plugin!r} does not live in partitions; call it without key")
         if placement == "partitioned" and key is None:

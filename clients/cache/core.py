@@ -35,7 +35,7 @@ from ...protocols.mesi.messages import (
     topic,
 )
 from ...protocols.plugin import Failure, GroupId, Hint, Message, NodeId, Query, Result
-from ..core.reads import Reading, Reads
+from ..core.reads import ReadRequest, Reads
 from ..core.records import Call
 from ..errors import CLOSED, Busy, CoterieError, Unavailable
 
@@ -51,7 +51,7 @@ SHELVES_MAX = 1_000
 for each of their users."""
 
 
-class Writing(Call, eq=False, kw_only=True):
+class WriteRequest(Call, eq=False, kw_only=True):
     """A write of the line `name` by a client that has a near cache of it; `key` decides its
     partition. (Without one, a plain `Call` goes to the home.)"""
 
@@ -59,7 +59,7 @@ class Writing(Call, eq=False, kw_only=True):
     name: Name
 
 
-class Caches:
+class CacheClientPlugin:
     """The attendant of the plugin "mesi"."""
 
     plugin = PLUGIN
@@ -79,7 +79,7 @@ class Caches:
         self.cacher: Cacher | None = None
         """There is one as soon as something is to be kept near."""
         self._shelves: dict[str, Shelf] = {}
-        core.listening.listen(PLUGIN, self._heard)
+        core.subscriptions.listen(PLUGIN, self._heard)
 
     def shelf(self, cache: str, lines: int) -> Shelf:
         """The near lines of a cache, at least so many. They are there as long as they have a
@@ -87,7 +87,7 @@ class Caches:
         if self.cacher is None:
             name = str(self._core.client)
             self.cacher = Cacher(name, self._clock, self._group_of, self._timeout_s)
-        self._core.listening.topics[topic(cache)] = None
+        self._core.subscriptions.topics[topic(cache)] = None
         self._shelves.pop(cache, None)
         shelf = self._shelves[cache] = self.cacher.shelf(cache, lines)
         if len(self._shelves) > SHELVES_MAX:
@@ -95,7 +95,7 @@ class Caches:
             idle = (one for one in self._shelves if one not in busy and one != cache)
             for oldest in list(islice(idle, len(self._shelves) - SHELVES_MAX)):
                 self.cacher.unshelve(oldest)
-                del self._shelves[oldest], self._core.listening.topics[topic(oldest)]
+                del self._shelves[oldest], self._core.subscriptions.topics[topic(oldest)]
         return shelf
 
     def _group_of(self, name: Name) -> GroupId:
@@ -107,10 +107,10 @@ class Caches:
         """Take on a read or a write. Raises `Busy`, or `CoterieError` once closed."""
         if self._core.closing:
             raise CoterieError(CLOSED)
-        if isinstance(call, Writing):
+        if isinstance(call, WriteRequest):
             self._write(call, now)
             return
-        assert isinstance(call, Reading)
+        assert isinstance(call, ReadRequest)
         if call.name is None:
             self._reads.submit(call, now)
         else:
@@ -118,7 +118,7 @@ class Caches:
             self.cacher.read(call.name, call, now, bounded=call.bounded)
             self._answer()
 
-    def _write(self, call: Writing, now: float) -> None:
+    def _write(self, call: WriteRequest, now: float) -> None:
         cacher = self.cacher
         assert cacher is not None
         number = cacher.begin_write(call.name, now)
@@ -130,11 +130,11 @@ class Caches:
             self._end_write(call, number, sent)
             raise
 
-    def _written(self, call: Writing, number: int, sent: Call) -> None:
+    def _written(self, call: WriteRequest, number: int, sent: Call) -> None:
         self._end_write(call, number, sent)
         self._core.complete(call, sent.result)
 
-    def _end_write(self, call: Writing, number: int, sent: Call) -> None:
+    def _end_write(self, call: WriteRequest, number: int, sent: Call) -> None:
         """Of what these operations wrote the value is known here, and may be kept."""
         if self._core.closing:
             return  # all was let go
@@ -148,7 +148,7 @@ class Caches:
 
     def cancel(self, call: Call, now: float) -> None:
         """Nobody waits for it any more. A write goes on."""
-        if type(call) is Reading:
+        if type(call) is ReadRequest:
             if call.name is None:
                 self._reads.cancel(call)
             elif self.cacher is not None:
@@ -156,7 +156,7 @@ class Caches:
 
     # What comes
 
-    def told(self, hint: Hint, now: float) -> None:
+    def on_notification(self, hint: Hint, now: float) -> None:
         if type(hint) is Given and self.cacher is not None:
             self.cacher.granted(hint.group, hint.grants)
             self._answer()
@@ -165,7 +165,7 @@ class Caches:
         if type(message) is Invalidate and self.cacher is not None:
             self.cacher.invalidated(message)
 
-    def led(self, group: GroupId, term: int, now: float) -> None:
+    def on_leader(self, group: GroupId, term: int, now: float) -> None:
         if self.cacher is not None:
             self.cacher.led(group)
 
@@ -207,16 +207,16 @@ class Caches:
             except Busy:
                 continue  # the same as lost on the way: it is asked again
         if cacher.flights and not self._core.partitions:
-            self._core.beat_soon(1)  # lets the core find out how many there are
+            self._core.keepalive_soon(1)  # lets the core find out how many there are
 
     def groups(self) -> Iterable[GroupId]:
         """None: leases are renewed in the cacher's own time."""
         return ()
 
-    def beat(self, group: GroupId, now: float) -> Query | None:
+    def keepalive(self, group: GroupId, now: float) -> Query | None:
         return None
 
-    def answered(
+    def on_keepalive(
         self, group: GroupId, term: int, sent_at: float, result: Result, now: float
     ) -> None:
         """There are no beats to answer."""
@@ -265,17 +265,17 @@ def partition_key(name: Name) -> str:
     return f"{name[0]}/{name[1]}"
 
 
-def node_read(cache: str, key: str, bounded: bool) -> Reading:
+def node_read(cache: str, key: str, bounded: bool) -> ReadRequest:
     """A read at a node."""
-    return Reading(operation=Read(cache, key, bounded))
+    return ReadRequest(operation=Read(cache, key, bounded))
 
 
-def node_read_many(cache: str, keys: Sequence[str], bounded: bool) -> list[Reading]:
+def node_read_many(cache: str, keys: Sequence[str], bounded: bool) -> list[ReadRequest]:
     """The same of many keys, in their order."""
     parts = [keys[start : start + READS_MAX] for start in range(0, len(keys), READS_MAX)]
-    return [Reading(operation=ReadMany(cache, tuple(part), bounded)) for part in parts]
+    return [ReadRequest(operation=ReadMany(cache, tuple(part), bounded)) for part in parts]
 
 
-def near_read(name: Name, bounded: bool) -> Reading:
+def near_read(name: Name, bounded: bool) -> ReadRequest:
     """A read by the near cache."""
-    return Reading(operation=Read(*name), name=name, bounded=bounded)
+    return ReadRequest(operation=Read(*name), name=name, bounded=bounded)

@@ -17,7 +17,7 @@ from ..codecs import Codec, encoder_of
 from ..core.core import Call
 from ..errors import CoterieError, Indeterminate, Unavailable, error_of, result_of
 from ..runtime.clock import now
-from .core import PLUGIN, Writing, near_read, node_read, partition_key
+from .core import PLUGIN, WriteRequest, near_read, node_read, partition_key
 
 if TYPE_CHECKING:
     from ..runtime.driver import Shell
@@ -107,7 +107,7 @@ class Asking:
         name = (self.name, operation.key)
         if self._hit is None:
             return Call(PLUGIN, operation, key=partition_key(name))
-        return Writing(operation=operation, name=name, key=partition_key(name))
+        return WriteRequest(operation=operation, name=name, key=partition_key(name))
 
     def set_of(self, key: str, value: Any, ttl: float | None) -> Call:
         return self.writing(mesi.Set(self.name, key, self._encoder.dumps(value), ttl_us(ttl)))
@@ -123,7 +123,7 @@ class Asking:
         if not core.partitions:
             began, timeout_s = now(), shell.settings.timeout
             shell.caches()  # takes part, so that there is somebody to beat
-            core.beat_soon(1)
+            core.keepalive_soon(1)
             shell.flush_soon()
             if not await shell.until(lambda: bool(core.partitions), timeout_s):
                 raise Unavailable(core.nodes.silence(now() - began, began, "answer"))

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from ...protocols.mesi import messages as mesi
 from ...protocols.plugin import Query
-from ..core.reads import Reading
+from ..core.reads import ReadRequest
 from ..errors import CoterieError
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ async def ask_nodes(cache: Asking, query: Query) -> list[Any]:
     await cache.groups()  # by then the nodes are known
     core = cache._shell.core
     assert core is not None
-    calls = [Reading(operation=query, node=node) for node in core.nodes.distinct()]
+    calls = [ReadRequest(operation=query, node=node) for node in core.nodes.distinct()]
     return [r for r in await cache.ask_all(calls) if not isinstance(r, CoterieError)]
 
 

@@ -19,9 +19,9 @@ from .nodes import Nodes
 from .outbox import Outbox
 from .records import CANCELLING, DONE, IS_QUERY, SENT, UNSENT, WAITING, Call, Partition, Session
 from .waits import (
+    ACQUIRING,
     GIVES_BACK,
     LETS_GO,
-    TAKES,
     Told,
     begins_anew,
     concerned,
@@ -37,7 +37,7 @@ CALLS_MAX = 65_536
 CANCEL_GRACE_S = 0.25
 """How long a call that ran out of time waits for its `Cancel` to be confirmed."""
 
-ANSWER_GRACE_S = 0.1
+RESPONSE_GRACE_S = 0.1
 """How long the first answer is waited for, however short a time the caller would wait in line:
 what is free is had."""
 
@@ -77,7 +77,7 @@ class Calls:
         self._room = CALLS_MAX
         self._abandoned = 0
         """Calls among the unsent that nobody wants any more."""
-        self.losing: list[Session] = []
+        self.losses: list[Session] = []
         """Sessions that lost something, or themselves, since somebody last emptied this list."""
 
     def submit(self, call: Call, now: float) -> None:
@@ -124,14 +124,14 @@ class Calls:
             self._undo(call, undo, now)
         elif call.state == DONE:
             # completed into the hands of a caller that had just gone
-            self.take_back(call, now)
+            self.undo(call, now)
 
-    def limit(self, call: Call, deadline: float) -> None:
+    def set_deadline(self, call: Call, deadline: float) -> None:
         """Let a call under way end at `deadline`."""
         if not call.completed:
             self._set_deadline(call, deadline)
 
-    def take_back(self, call: Call, now: float) -> None:
+    def undo(self, call: Call, now: float) -> None:
         """Undo what a completed call stands for; nobody waits for that."""
         undo = taken_back(call.operation, call.result)
         if undo is not None:
@@ -212,14 +212,14 @@ class Calls:
         if failure.code is Code.DEADLOCK and session is not None:
             owner = max(map(int, failure.detail[::3]))
             # An answer to what was asked in an earlier life says nothing of this one.
-            if call.sequence >= session.lives.get(owner, 0):
+            if call.sequence >= session.restarts.get(owner, 0):
                 self._abort(session, owner)
 
     def _abort(self, session: Session, owner: int) -> None:
         """A victim of a deadlock: it has lost all it held, and the cluster is told we know."""
         if owner not in session.aborted:
             session.abort(owner)
-            self.losing.append(session)
+            self.losses.append(session)
             if session is self.session:
                 undo = Call("lock", Abort(owner), waits=True, session=session)
                 undo.target = undo
@@ -332,8 +332,8 @@ class Calls:
             elif call.state == UNSENT or (call.state == CANCELLING and not owned):
                 self.cancel(call, now)
                 self._complete(call, Timeout("not granted in time"))
-            elif call.state == SENT and now < call.submitted_at + ANSWER_GRACE_S:
-                self._set_deadline(call, now + ANSWER_GRACE_S / 10)
+            elif call.state == SENT and now < call.submitted_at + RESPONSE_GRACE_S:
+                self._set_deadline(call, now + RESPONSE_GRACE_S / 10)
             else:
                 self.cancel(call, now)
                 if not owned:
@@ -344,8 +344,8 @@ class Calls:
         if call.state == UNSENT:
             self.cancel(call, now)
             self._complete(call, Timeout("not done in time"))
-        elif now < call.submitted_at + ANSWER_GRACE_S:
-            self._set_deadline(call, now + ANSWER_GRACE_S / 10)
+        elif now < call.submitted_at + RESPONSE_GRACE_S:
+            self._set_deadline(call, now + RESPONSE_GRACE_S / 10)
         elif isinstance(call.operation, Query) or call.copies <= 0:
             self._finish(call, Timeout("not done in time"))
         else:
@@ -362,7 +362,7 @@ class Calls:
             text = self._silence(call, now, limit)
             if type(call.operation) in LETS_GO:
                 self._complete(call, Indeterminate(f"the release is still under way: {text}"))
-            elif type(call.operation) in TAKES or call.state == UNSENT:
+            elif type(call.operation) in ACQUIRING or call.state == UNSENT:
                 self._complete(call, Unavailable(text))
                 self.cancel(call, now)
             elif isinstance(call.operation, Query) or call.copies <= 0:

@@ -29,17 +29,17 @@ from ...protocols.session.messages import EndSession, Located, Pulsed, SessionOp
 from ..errors import CLOSED, CoterieError, Indeterminate
 from .nodes import Nodes
 from .outbox import Outbox
-from .partitions import RETRIED, Attendant, Partitions
+from .partitions import RETRIED, ClientPlugin, Partitions
 from .records import CANCELLING, DONE, SENT, WAITING, Call, Session
 from .sessions import PULSE_S
 from .subscriptions import Listening
-from .waits import LETS_GO, TAKES, Told
+from .waits import ACQUIRING, LETS_GO, Told
 
 HearNode: TypeAlias = Callable[[str, Sequence[int], Sequence[Any], float], None]
 """Called with the node's endpoint, the sequences answered, their results, and the time."""
 
 KINDS = (Kind.ANSWER, Kind.TELL)
-OURS = ("lock", "coordination")
+CONTROL_PLUGINS = ("lock", "coordination")
 ABANDONED_MAX = 1_024
 
 
@@ -52,7 +52,7 @@ class Core(Partitions):
         codec: Codec,
         source: random.Random,
         *,
-        plugins: Iterable[str] = OURS,
+        plugins: Iterable[str] = CONTROL_PLUGINS,
         name: str = "",
         session_ttl: float = 10.0,
         timeout: float = 5.0,
@@ -66,7 +66,7 @@ class Core(Partitions):
         """Frames that made no sense."""
         self.queued: list[Call] = []
         """Calls with somebody to be told that they were queued, since this was last emptied."""
-        self.listening = Listening()
+        self.subscriptions = Listening()
         self._hear_nodes: dict[str, HearNode] = {}
         self._codec = codec
         self._close_by: float | None = None
@@ -92,7 +92,7 @@ class Core(Partitions):
             session.lost = True
             self._end(session, now)
 
-    def speak(self, codec: Codec, plugins: Iterable[str]) -> None:
+    def set_codec(self, codec: Codec, plugins: Iterable[str]) -> None:
         """Use another codec from now on, one that knows more plugins."""
         self._codec = self._outbox.codec = codec
         for plugin in plugins:
@@ -135,7 +135,7 @@ class Core(Partitions):
             self._hear(endpoint, plugin, envelope, now)
         elif type(envelope) is Tell:
             attendant = self._attendants.get(plugin)
-            tell = self._told if attendant is None else attendant.told
+            tell = self._told if attendant is None else attendant.on_notification
             for hint in envelope.hints:
                 tell(hint, now)
 
@@ -150,7 +150,7 @@ class Core(Partitions):
 
     def receive_published(self, topic: bytes, frame: bytes, now: float) -> None:
         """A frame came that a node published."""
-        self.listening.receive(self._codec, self.nodes.cluster, topic, frame, now)
+        self.subscriptions.receive(self._codec, self.nodes.cluster, topic, frame, now)
 
     def hear_nodes(self, plugin: str, hear: HearNode) -> None:
         """Let `hear` be told what any node answers for this plugin in group 0."""
@@ -316,7 +316,7 @@ class Core(Partitions):
             if type(call.operation) in LETS_GO:
                 text = f"the release is still under way: {failure.text or failure.code.name}"
                 self._complete(call, Indeterminate(text))
-            elif type(call.operation) in TAKES:
+            elif type(call.operation) in ACQUIRING:
                 # A copy the network made may still be applied: nothing must stay held by it.
                 self._complete(call, failure)
                 self.cancel(call, now)
@@ -345,7 +345,7 @@ class Core(Partitions):
                 self._told_wait(session, wait, hint.failure, now)
         elif type(hint) is LostLater:
             session.take(hint.grant)
-            self.losing.append(session)
+            self.losses.append(session)
 
     def _told_wait(self, session: Session, wait: int, told: Told, now: float) -> None:
         call = session.waits.get(wait)
@@ -367,4 +367,4 @@ class Core(Partitions):
             self._ended(call, told, now)
 
 
-__all__ = ["Attendant", "Call", "Core"]
+__all__ = ["Call", "ClientPlugin", "Core"]

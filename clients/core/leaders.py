@@ -21,7 +21,7 @@ HOW_MANY = 0
 """Among the partitions sought: nobody has told how many there are."""
 
 
-class Attendant(Protocol):
+class ClientPlugin(Protocol):
     """The pure client side of a partitioned plugin; one for each plugin of a client. It gathers
     what is said in a turn, and keeps up what leaders know of this client for a second only."""
 
@@ -34,20 +34,20 @@ class Attendant(Protocol):
     def groups(self) -> Iterable[GroupId]:
         """Where it wants a pulse now."""
 
-    def beat(self, group: GroupId, now: float) -> Query | None:
+    def keepalive(self, group: GroupId, now: float) -> Query | None:
         """What to tell the leader of that partition: every 333 ms, and at once when the leader or
         its term changed, or `Core.beat_soon` was called."""
 
-    def answered(
+    def on_keepalive(
         self, group: GroupId, term: int, sent_at: float, result: Result, now: float
     ) -> None:
         """The answer to a beat of `sent_at`, sent to the leader of `term`; never a failure that
         the core handles by itself."""
 
-    def told(self, hint: Hint, now: float) -> None:
+    def on_notification(self, hint: Hint, now: float) -> None:
         """A hint of its plugin."""
 
-    def led(self, group: GroupId, term: int, now: float) -> None:
+    def on_leader(self, group: GroupId, term: int, now: float) -> None:
         """A leader of this partition became known, or its term changed."""
 
     def deadline(self) -> float | None:
@@ -63,7 +63,7 @@ class Attendant(Protocol):
 class Told(msgspec.Struct):
     """A beat under way."""
 
-    attendant: Attendant
+    attendant: ClientPlugin
     term: int
     sent_at: float
 
@@ -75,7 +75,7 @@ class Leaders(Sessions):
     """How many there are, from 1 on; 0 while unknown."""
 
     def _begin_partitions(self) -> None:
-        self._attendants: dict[str, Attendant] = {}
+        self._attendants: dict[str, ClientPlugin] = {}
         self._sought: dict[int, None] = {}
         """Whose leader is unknown, or silent."""
         self._sought_at = float("-inf")
@@ -86,13 +86,13 @@ class Leaders(Sessions):
 
     # --- what attendants and their objects ask --------------------------------------------------
 
-    def attend(self, attendant: Attendant) -> None:
+    def add_plugin(self, attendant: ClientPlugin) -> None:
         """Let this attendant take part from now on. Raises ValueError for a second one."""
         if attendant.plugin in self._attendants:
             raise ValueError(f"{attendant.plugin!r} has an attendant already")
         self._attendants[attendant.plugin] = attendant
 
-    def beat_soon(self, group: GroupId) -> None:
+    def keepalive_soon(self, group: GroupId) -> None:
         """Send beats to this partition at the end of this turn."""
         self._soon[group] = None
 
@@ -181,7 +181,7 @@ class Leaders(Sessions):
         if moved:
             self._take_up_at(group, now)
             for attendant in self._attendants.values():
-                attendant.led(group.number, term, now)
+                attendant.on_leader(group.number, term, now)
         elif now - group.taken_up_at >= REPEAT_S:
             # alive, though silent: something was lost on the way
             group.taken_up_at = now
@@ -221,14 +221,14 @@ class Leaders(Sessions):
                 for attendant in self._attendants.values():
                     self._beat_at(attendant, number, now)
 
-    def _beat_at(self, attendant: Attendant, number: GroupId, now: float) -> None:
+    def _beat_at(self, attendant: ClientPlugin, number: GroupId, now: float) -> None:
         group = self._partition(number)
         if group is None or group.leader is None:
             self._search(number if group is not None else HOW_MANY, now)
             return
         if self._is_silent(group, None, now):
             self._search(number, now)
-        query = attendant.beat(number, now)
+        query = attendant.keepalive(number, now)
         if query is not None:
             told = self._outbox.tell_at(group, attendant.plugin, query)
             self._told_at[told] = Told(attendant, group.term, now)

@@ -14,7 +14,7 @@ from ...protocols.errors import NOT_REMEMBERED, Code, definite
 from ...protocols.placement.ring import partition_of
 from ...protocols.plugin import Failure, Message, Query
 from ..errors import CLOSED, CoterieError, Indeterminate, Unavailable
-from .leaders import HOW_MANY, Attendant, Leaders
+from .leaders import HOW_MANY, ClientPlugin, Leaders
 from .records import DONE, FIRST_PAUSE_S, NOT_UNDER_WAY, UNSENT, Call, Partition
 from .sessions import LOG_TIME_AGE_S, NOT_AFTER_US, PULSE_S, REPEAT_S
 
@@ -118,7 +118,7 @@ class Partitions(Leaders):
         call = group.queries.get(sequence)
         if told is not None:
             if type(result) is not Failure or result.code not in RETRIED:
-                told.attendant.answered(group.number, told.term, told.sent_at, result, now)  # type: ignore[arg-type]
+                told.attendant.on_keepalive(group.number, told.term, told.sent_at, result, now)  # type: ignore[arg-type]
             elif result.code is Code.BUSY:
                 group.heard_at = now
             else:
@@ -316,4 +316,4 @@ class Partitions(Leaders):
         self._round_at = self._retry_at = None
 
 
-__all__ = ["Attendant", "Partitions"]
+__all__ = ["ClientPlugin", "Partitions"]

@@ -31,7 +31,7 @@ PAUSE_S = (0.005, 0.05)
 BATCH = 1_000
 
 
-class Reading(Call, eq=False, kw_only=True):
+class ReadRequest(Call, eq=False, kw_only=True):
     """A read. `name`: of the line, where it is read near; else it is asked of a node. `node`: asked
     of this one and no other, and given up if that is silent."""
 
@@ -54,14 +54,14 @@ class Reads:
         self._timeout_s = timeout_s
         self._node: str | None = None
         self._heard_at = float("-inf")
-        self._open: dict[int, Reading] = {}
+        self._open: dict[int, ReadRequest] = {}
         """By sequence, in the order in which they were first asked."""
-        self._unsent: list[Reading] = []
-        self._refused: list[Reading] = []
+        self._unsent: list[ReadRequest] = []
+        self._refused: list[ReadRequest] = []
         self._again_at = self._look_at = float("inf")
         core.hear_nodes(plugin, self._answered)
 
-    def submit(self, call: Reading, now: float) -> None:
+    def submit(self, call: ReadRequest, now: float) -> None:
         """Take on a read; it leaves at the next `flush`. Raises `Busy`."""
         if len(self._open) + len(self._unsent) >= READS_MAX:
             raise Busy(f"{READS_MAX} reads are under way; wait for some of them")
@@ -77,7 +77,7 @@ class Reads:
             self._heard_at = now
         calls, self._unsent = self._unsent, []
         draw, opened = self._core.draw, self._open
-        sticky: list[Reading] = []
+        sticky: list[ReadRequest] = []
         for call in calls:
             call.sequence = draw()
             opened[call.sequence] = call
@@ -88,7 +88,7 @@ class Reads:
         self._ask(self._node, sticky, now)
         self._look_at = min(self._look_at, now + LOOK_S)
 
-    def _ask(self, node: str, calls: Sequence[Reading], now: float) -> None:
+    def _ask(self, node: str, calls: Sequence[ReadRequest], now: float) -> None:
         for start in range(0, len(calls), BATCH):
             part = calls[start : start + BATCH]
             for call in part:
@@ -115,7 +115,7 @@ class Reads:
                 del opened[sequence]
                 complete(call, result)
 
-    def cancel(self, call: Reading) -> None:
+    def cancel(self, call: ReadRequest) -> None:
         """Nobody waits for this read any more."""
         call.state = DONE
         self._open.pop(call.sequence, None)

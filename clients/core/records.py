@@ -111,9 +111,9 @@ class Session(msgspec.Struct, eq=False):
     open: dict[int, Call] = {}
     waits: dict[int, Call] = {}
     early: dict[int, Told] = {}
-    taken: dict[int, None] = {}
+    revoked: dict[int, None] = {}
     aborted: dict[int, None] = {}
-    lives: dict[int, int] = {}
+    restarts: dict[int, int] = {}
     watched: dict[tuple[str, int], tuple[Watched, list[Callable[[], object]]]] = {}
 
     def is_lost(self, now: float) -> bool:
@@ -128,10 +128,10 @@ class Session(msgspec.Struct, eq=False):
             self.confirmed_at = sent_at
             self.lost_at = sent_at + part * self.ttl_s
 
-    def unwatched(self, grant: Watched) -> list[Callable[[], object]]:
+    def unwatch(self, grant: Watched) -> list[Callable[[], object]]:
         """Nobody is to hear of a grant's loss any more; who was."""
         found = self.watched.pop((grant.plugin, grant.number), None)
-        return [] if found is None else emptied(found[1])
+        return [] if found is None else pop_all(found[1])
 
     def everything(self) -> list[Call]:
         """The calls that are not done: those open, then the parked waits."""
@@ -148,14 +148,14 @@ class Session(msgspec.Struct, eq=False):
 
     def take(self, number: int) -> None:
         """A grant was taken away from this session."""
-        _remember(self.taken, number)
+        _remember(self.revoked, number)
 
     def abort(self, owner: int) -> None:
         """An owner lost all it held."""
         _remember(self.aborted, owner)
 
 
-def emptied(callbacks: list[Callable[[], object]]) -> list[Callable[[], object]]:
+def pop_all(callbacks: list[Callable[[], object]]) -> list[Callable[[], object]]:
     """Take them out one by one: of two threads that do so, one gets each."""
     found: list[Callable[[], object]] = []
     while callbacks:

@@ -166,7 +166,7 @@ class Sessions(Calls):
         calls, undos = session.everything() + self._undoing(), self._undos()
         self.session = None
         self._beats.clear()
-        self.losing.append(session)
+        self.losses.append(session)
         session.open.clear()
         session.waits.clear()
         session.early.clear()
@@ -282,7 +282,7 @@ class Sessions(Calls):
         for grant, (kind, _) in zip(grants, news, strict=False):
             if kind != GRANTED and (grant.plugin, grant.number) in session.watched:
                 session.take(grant.number)
-                self.losing.append(session)
+                self.losses.append(session)
 
     def _pulse_refused(self, endpoint: str, beat: Beat, failure: Failure, now: float) -> None:
         if failure.code is Code.SESSION_EXPIRED:

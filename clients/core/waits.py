@@ -64,7 +64,7 @@ ENDED_WITH_SESSION = frozenset(
 )
 """Operations on what went with the session: surely not done, or done by its end."""
 
-TAKES = frozenset((*_OUTCOMES, lock.BeginTransaction, lock.Downgrade))
+ACQUIRING = frozenset((*_OUTCOMES, lock.BeginTransaction, lock.Downgrade))
 """Operations that may leave something held, waiting or converted: never given up without a
 `Cancel`."""
 
@@ -108,7 +108,7 @@ def concerned(operation: Any) -> int:
     While it is unsure whether such a request was undone, so is what the owner or grant has."""
     if isinstance(operation, (lock.Upgrade, lock.Downgrade)):
         return operation.grant
-    owner: int = getattr(operation, "owner", 0) if type(operation) in TAKES else 0
+    owner: int = getattr(operation, "owner", 0) if type(operation) in ACQUIRING else 0
     return owner
 
 

@@ -22,7 +22,7 @@ from ...protocols.coordination.messages import (
 from ...protocols.errors import Code
 from ...protocols.plugin import Failure, Message
 from ..arguments import bounded, check_name
-from ..core.calls import ANSWER_GRACE_S
+from ..core.calls import RESPONSE_GRACE_S
 from ..core.core import Call
 from ..errors import BrokenBarrier, CoterieError, Indeterminate, result_of
 from ..runtime.driver import Shell
@@ -67,7 +67,7 @@ class AsyncBarrier:
         call.queued = self._shell.future()
         self._shell.submit(call)
         try:
-            wanted_s = None if limit == -1 else max(limit, ANSWER_GRACE_S)
+            wanted_s = None if limit == -1 else max(limit, RESPONSE_GRACE_S)
             await asyncio.wait([call.future], timeout=wanted_s)
             late = not call.completed
             async with asyncio.timeout(BREAK_S if late else None):

@@ -149,7 +149,7 @@ class Holding:
     def _releasing(self, grant: Grant, future: Any) -> Call:
         call = Call("lock", Release(grant.name, grant._number), future)
         call.session = grant._session
-        grant._session.unwatched(grant)
+        grant._session.unwatch(grant)
         return call
 
     @staticmethod

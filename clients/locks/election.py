@@ -95,7 +95,7 @@ class AsyncElection:
             self._grant = None
         if grant.lost:
             raise lost_error(grant)
-        grant._session.unwatched(grant)
+        grant._session.unwatch(grant)
         end(grant)
         call = Call("coordination", Resign(self.name, grant._number), session=grant._session)
         result = await self._shell.ask(call)

@@ -14,7 +14,7 @@ from typing import Any, Literal
 import msgspec
 
 from ...protocols.lock.messages import LockStates
-from ..core.records import Session, emptied
+from ..core.records import Session, pop_all
 from ..errors import CoterieError, LockLost, SessionExpired, Timeout, result_of
 from ..runtime.clock import now
 
@@ -56,7 +56,7 @@ class Grant(msgspec.Struct, frozen=True, eq=False):
         session = self._session
         if session.is_lost(now()):
             return True
-        return self._number in session.taken or self._owner in session.aborted
+        return self._number in session.revoked or self._owner in session.aborted
 
     def ensure_held(self) -> None:
         """Raise `LockLost` if the lock is lost."""
@@ -77,7 +77,7 @@ class Grant(msgspec.Struct, frozen=True, eq=False):
         watching.append(callback)
         if self.lost:  # nobody may look there any more
             session.watched.pop((self._plugin, self._number), None)
-            self._call_back(emptied(watching))
+            self._call_back(pop_all(watching))
 
 
 def end(grant: Grant) -> None:

@@ -184,7 +184,7 @@ class AsyncTransaction:
                     if self._session is not None:  # the id of a victim, in its next life
                         self._session.aborted.pop(self._number, None)
                         if self._number == self._first:
-                            self._session.lives[self._number] = call.sequence
+                            self._session.restarts[self._number] = call.sequence
         return self._number
 
     @contextlib.asynccontextmanager
@@ -233,9 +233,9 @@ class AsyncTransaction:
             return False
         self._ended = True
         if self._session is not None:
-            self._session.lives.pop(self._number, None)
+            self._session.restarts.pop(self._number, None)
             for grant in self._grants.values():
-                self._session.unwatched(grant)
+                self._session.unwatch(grant)
                 end(grant)
         return self._session is not None and self._failure is None
 

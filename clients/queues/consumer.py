@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from ..arguments import refuse_awaitable
 from ..errors import CoterieError
 from ..runtime.faces import awaited, waited
-from .core.records import Ending, Hand, Tap
+from .core.records import Receiver, Subscription, Unsubscribe
 from .message import AsyncMessage, Message, is_cancelled
 from .requests import Asking, message_got, nothing_left
 
@@ -29,17 +29,17 @@ CONCURRENCY_MAX = 10_000
 class Taking:
     """What both kinds of iteration share."""
 
-    def __init__(self, queue: Asking[Any], tap: Tap) -> None:
+    def __init__(self, queue: Asking[Any], tap: Subscription) -> None:
         self._queue = queue
         self._tap = tap
 
     def _end(self) -> None:
         raise NotImplementedError
 
-    def _ending(self) -> Ending:
+    def _ending(self) -> Unsubscribe:
         tap = self._tap
         tap.ended = True  # here, too: the loop that is to hear of it may not have begun
-        return Ending(key=tap.name, wish=tap.wish, tap=tap)
+        return Unsubscribe(key=tap.name, defaults=tap.defaults, subscription=tap)
 
     def __del__(self) -> None:
         tap = getattr(self, "_tap", None)  # not there if a signal's handler raised in `__init__`
@@ -47,13 +47,13 @@ class Taking:
             self._end()
 
 
-def next_message(self: Any) -> Hand:
+def next_message(self: Any) -> Receiver:
     """The next message, once there is one."""
     tap = self._tap
-    return Hand(key=tap.name, wish=tap.wish, tap=tap, waits=True)
+    return Receiver(key=tap.name, defaults=tap.defaults, subscription=tap, waits=True)
 
 
-def message_taken(self: Any, hand: Hand, result: Any) -> Any:
+def message_taken(self: Any, hand: Receiver, result: Any) -> Any:
     """The message that came."""
     return message_got(self._queue, hand, result)
 
@@ -61,7 +61,7 @@ def message_taken(self: Any, hand: Hand, result: Any) -> Any:
 class AsyncMessages(Taking):
     """One iteration over a queue, for tasks. Several of them may take from it."""
 
-    def __init__(self, queue: AsyncQueue, tap: Tap) -> None:
+    def __init__(self, queue: AsyncQueue, tap: Subscription) -> None:
         super().__init__(queue, tap)
         self._shell = queue._shell
 
@@ -86,7 +86,7 @@ class AsyncMessages(Taking):
 class Messages(Taking):
     """One iteration over a queue, for threads. Several of them may take from it."""
 
-    def __init__(self, queue: Queue, tap: Tap) -> None:
+    def __init__(self, queue: Queue, tap: Subscription) -> None:
         super().__init__(queue, tap)
         self._runner = queue._runner
 
@@ -120,7 +120,7 @@ class AsyncConsumer:
     ) -> None:
         _check(concurrency)
         self.handler = handler
-        self._messages = AsyncMessages(queue, Tap(queue.name, queue._wish, auto_extend))
+        self._messages = AsyncMessages(queue, Subscription(queue.name, queue._wish, auto_extend))
         self._loop = loop = asyncio.get_running_loop()
         self._tasks = [loop.create_task(self._work()) for _ in range(concurrency)]
 
@@ -188,7 +188,7 @@ class Consumer:
     ) -> None:
         _check(concurrency)
         self.handler = handler
-        self._messages = Messages(queue, Tap(queue.name, queue._wish, auto_extend))
+        self._messages = Messages(queue, Subscription(queue.name, queue._wish, auto_extend))
         self._threads = [
             threading.Thread(target=self._work, name=f"coterie-worker-{number}", daemon=True)
             for number in range(concurrency)

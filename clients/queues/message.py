@@ -16,7 +16,7 @@ from ..core.records import Call
 from ..errors import Busy, CoterieError, StaleLease, result_of
 from ..runtime.clock import now
 from ..runtime.faces import awaited, waited
-from .core.records import Held, Settling
+from .core.records import Lease, SettleRequest
 
 if TYPE_CHECKING:
     from ..runtime.driver import Shell
@@ -37,7 +37,7 @@ class Received:
 
     __slots__ = ("_held", "_owner", "_settled", "body", "deliveries", "id", "token")
 
-    def __init__(self, held: Held, owner: Owner) -> None:
+    def __init__(self, held: Lease, owner: Owner) -> None:
         delivery = held.delivery
         self._held = held
         self._owner = owner
@@ -58,20 +58,20 @@ class Received:
         return self._held.delivery.wall_us / 1e6
 
     def __repr__(self) -> str:
-        name = self._held.known.name
+        name = self._held.queue.name
         return f"<message {self.id} of {name!r}, delivery {self.deliveries}>"
 
-    def _settling(self, verb: int, argument_us: int = 0, reason: str = "") -> Settling:
+    def _settling(self, verb: int, argument_us: int = 0, reason: str = "") -> SettleRequest:
         if self._settled:
             raise StaleLease("this message is settled already; a message is settled once")
         held = self._held
-        known, delivery = held.known, held.delivery
+        known, delivery = held.queue, held.delivery
         row = Settlement(delivery.id, delivery.token, verb, argument_us, reason)
-        return Settling(key=known.name, row=row, held=held)
+        return SettleRequest(key=known.name, row=row, lease=held)
 
     def _was_settled(self) -> None:
         self._settled = True
-        self._held.extends = False
+        self._held.auto_extend = False
         self._owner._is_settled(self)
 
     def _growing_delay(self) -> float:
@@ -90,25 +90,25 @@ def is_cancelled(error: BaseException) -> bool:
     return isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling() > 0
 
 
-def ack(self: Received) -> Settling:
+def ack(self: Received) -> SettleRequest:
     """Done with. Confirmed, it is never delivered again; raises `StaleLease` if it was already.
     Unconfirmed (`Indeterminate`), or said after its lease ran out, it may be: delivery is at least
     once. Interrupted, it goes on by itself, as do those below."""
     return self._settling(ACK)
 
 
-def nack(self: Received, delay: float = 0.0) -> Settling:
+def nack(self: Received, delay: float = 0.0) -> SettleRequest:
     """Not done: it is delivered again, `delay` seconds from now at the earliest."""
     check_seconds("delay", delay)
     return self._settling(NACK, round(delay * 1e6))
 
 
-def release(self: Received) -> Settling:
+def release(self: Received) -> SettleRequest:
     """Not even tried: it is delivered again at once, and this delivery is not counted."""
     return self._settling(RELEASE)
 
 
-def reject(self: Received, reason: str = "") -> Settling:
+def reject(self: Received, reason: str = "") -> SettleRequest:
     """Never to be delivered again: it goes to the dead letters, with the reason."""
     if not isinstance(reason, str):
         raise TypeError(f"a reason is a string, not {reason!r}")
@@ -117,13 +117,13 @@ def reject(self: Received, reason: str = "") -> Settling:
     return self._settling(REJECTED, 0, reason)
 
 
-def extend(self: Received, seconds: float) -> Settling:
+def extend(self: Received, seconds: float) -> SettleRequest:
     """Keep it for so many seconds from now on."""
     check_lease("seconds", seconds)
     return self._settling(EXTEND, round(seconds * 1e6))
 
 
-def settled(self: Received, settling: Settling, result: Any) -> None:
+def settled(self: Received, settling: SettleRequest, result: Any) -> None:
     """The settlement is done. Raises `StaleLease` if the message was delivered again."""
     extends = settling.row.verb == EXTEND
     try:
@@ -134,7 +134,7 @@ def settled(self: Received, settling: Settling, result: Any) -> None:
             self._was_settled()  # by another: `task_done` shall name the next one
         raise
     if extends:
-        self._held.until = now() + settling.row.argument_us / 1e6
+        self._held.expires_at = now() + settling.row.argument_us / 1e6
     else:
         self._was_settled()
 
@@ -142,7 +142,7 @@ def settled(self: Received, settling: Settling, result: Any) -> None:
 async def ack_all(shell: Shell, messages: Sequence[Received]) -> None:
     """Ack messages together: what one turn says of a queue is one operation. Those that can be are
     acked; for the others the first error is raised, with a note of how many they are."""
-    settlings: list[Settling] = []
+    settlings: list[SettleRequest] = []
     failures: list[CoterieError] = []
     asked: list[Received] = []
     for message in messages:
@@ -178,7 +178,7 @@ async def ack_all(shell: Shell, messages: Sequence[Received]) -> None:
         raise failures[0]
 
 
-def go_on(self: Message, settling: Settling) -> None:
+def go_on(self: Message, settling: SettleRequest) -> None:
     """A settlement was interrupted: see that it is made, without waiting. Said twice, it is stale
     the second time, and does nothing."""
     if not self._settled and not settling.completed:
@@ -194,7 +194,7 @@ class AsyncMessage(Received):
 
     __slots__ = ("_shell",)
 
-    def __init__(self, held: Held, owner: Owner, shell: Shell) -> None:
+    def __init__(self, held: Lease, owner: Owner, shell: Shell) -> None:
         super().__init__(held, owner)
         self._shell = shell
 
@@ -238,7 +238,7 @@ class Message(Received):
 
     __slots__ = ("_runner",)
 
-    def __init__(self, held: Held, owner: Owner, runner: Runner) -> None:
+    def __init__(self, held: Lease, owner: Owner, runner: Runner) -> None:
         super().__init__(held, owner)
         self._runner = runner
 

@@ -34,7 +34,7 @@ from ..runtime.faces import awaited, waited
 from ..runtime.sync_api import mirrored
 from . import requests as asking
 from .consumer import AsyncConsumer, AsyncMessages, Consumer, Messages
-from .core.records import PLUGIN, Held, Tap, is_missing
+from .core.records import PLUGIN, Lease, Subscription, is_missing
 from .message import AsyncMessage, Message, Received, ack_all
 from .requests import Asking, settings_of
 from .views import PeekedMessage, peeked, settings_shown, standing_shown
@@ -85,7 +85,7 @@ class AsyncQueue(Asking[AsyncMessage]):
         await self._oldest().ack()
 
     def __aiter__(self) -> AsyncMessages:
-        return AsyncMessages(self, Tap(self.name, self._wish))
+        return AsyncMessages(self, Subscription(self.name, self._wish))
 
     def consume(
         self,
@@ -234,7 +234,7 @@ class AsyncQueue(Asking[AsyncMessage]):
             raise CoterieError(f"the cluster answered {result!r} about a queue")
         return result
 
-    def _message(self, held: Held) -> AsyncMessage:
+    def _message(self, held: Lease) -> AsyncMessage:
         return AsyncMessage(held, self, self._shell)
 
     def _taker(self) -> object:
@@ -264,7 +264,7 @@ class Queue(Asking[Message]):
         self._oldest().ack()
 
     def __iter__(self) -> Messages:
-        return Messages(self, Tap(self.name, self._wish))
+        return Messages(self, Subscription(self.name, self._wish))
 
     def consume(
         self,
@@ -299,7 +299,7 @@ class Queue(Asking[Message]):
     stats = mirrored(AsyncQueue.stats)
     delete = mirrored(AsyncQueue.delete)
 
-    def _message(self, held: Held) -> Message:
+    def _message(self, held: Lease) -> Message:
         return Message(held, self, self._runner)
 
     def _taker(self) -> object:

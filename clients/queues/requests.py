@@ -19,7 +19,7 @@ from ...protocols.queue.messages import BLOCK, DROP_OLDEST, REJECT, QueueSetting
 from ..arguments import check_lease, check_name, check_seconds, wait_of
 from ..errors import CLOSED, CoterieError, Empty, Full, TooLarge, error_of, result_of
 from ..runtime.clock import now
-from .core.records import Draining, Hand, Held, Putting, Settling
+from .core.records import JoinRequest, Lease, PutRequest, Receiver, SettleRequest
 from .message import AsyncMessage, Message
 
 M = TypeVar("M", AsyncMessage, Message)
@@ -89,14 +89,14 @@ class Asking(Generic[M]):
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r}>"
 
-    def _message(self, held: Held) -> M:
+    def _message(self, held: Lease) -> M:
         raise NotImplementedError
 
     def _taker(self) -> object:
         """Who takes messages now: the thread or task."""
         raise NotImplementedError
 
-    def _got(self, result: list[Held]) -> list[M]:
+    def _got(self, result: list[Lease]) -> list[M]:
         """Messages into the caller's hands."""
         messages: list[M] = []
         unacked = self._unacked
@@ -167,24 +167,24 @@ class Asking(Generic[M]):
 
     def _putting(
         self, rows: tuple[Row, ...], block: bool, timeout: float | None, whole: bool
-    ) -> Putting:
+    ) -> PutRequest:
         limit = wait_of(block, timeout)
         deadline = None if limit is None or not block else now() + limit
-        return Putting(
+        return PutRequest(
             key=self.name,
-            wish=self._wish,
+            defaults=self._wish,
             rows=rows,
             waits=limit != 0.0,
             deadline=deadline,
             whole=whole,
         )
 
-    def _hand(self, most: int, limit: float | None) -> Hand:
-        return Hand(
+    def _hand(self, most: int, limit: float | None) -> Receiver:
+        return Receiver(
             key=self.name,
-            wish=self._wish,
-            most=most,
-            looks=limit == 0.0,
+            defaults=self._wish,
+            max_messages=most,
+            nonblocking=limit == 0.0,
             deadline=now() + limit if limit else None,
             waits=True,
         )
@@ -237,7 +237,7 @@ def put(
     dedup_id: str | None = None,
     group: str | None = None,
     headers: Mapping[str, str] | None = None,
-) -> Putting:
+) -> PutRequest:
     """Put a message; its id, once a majority of the replicas has it on disk.
 
     `delay`: seconds until it can be got; `ttl`: seconds after which it is dropped; `priority`:
@@ -250,13 +250,15 @@ def put(
     return self._putting((row,), block, timeout, False)
 
 
-def put_nowait(self: Asking[Any], /, body: bytes, **same: Unpack[PutOptions]) -> Putting:
+def put_nowait(self: Asking[Any], /, body: bytes, **same: Unpack[PutOptions]) -> PutRequest:
     """Put a message without waiting for room; arguments as of `put`."""
     same["block"] = False
     return put(self, body, **same)
 
 
-def put_many(self: Asking[Any], /, bodies: Iterable[bytes], **same: Unpack[PutOptions]) -> Putting:
+def put_many(
+    self: Asking[Any], /, bodies: Iterable[bytes], **same: Unpack[PutOptions]
+) -> PutRequest:
     """Put messages, all or none; their ids. At most 10,000 and 4 MiB of them (`TooLarge`). Further
     arguments as of `put`, for each of them."""
     unknown = [name for name in same if name not in _DEFAULTS]
@@ -278,17 +280,17 @@ def put_many(self: Asking[Any], /, bodies: Iterable[bytes], **same: Unpack[PutOp
     return self._putting(rows, block, timeout, True)
 
 
-def put_rows(self: Asking[Any], rows: tuple[Row, ...]) -> Putting:
+def put_rows(self: Asking[Any], rows: tuple[Row, ...]) -> PutRequest:
     """Put messages as they are, all or none, without waiting for room."""
     return self._putting(rows, False, None, len(rows) > 1)
 
 
 def settle(
     self: Asking[Any], message: int, token: int, verb: int, argument_us: int, reason: str
-) -> Settling:
+) -> SettleRequest:
     """Say something of a message by its id and token."""
     row = Settlement(message, token, verb, argument_us, reason)
-    return Settling(key=self.name, wish=self._wish, row=row)
+    return SettleRequest(key=self.name, defaults=self._wish, row=row)
 
 
 _DEFAULTS: dict[str, Any] = {
@@ -303,18 +305,18 @@ _DEFAULTS: dict[str, Any] = {
 }
 
 
-def get(self: Asking[Any], block: bool = True, timeout: float | None = None) -> Hand:
+def get(self: Asking[Any], block: bool = True, timeout: float | None = None) -> Receiver:
     """The next message, once it is leased to this client. Raises `Empty` if there was none within
     `timeout` seconds or, unless `block`, at once."""
     return self._hand(1, wait_of(block, timeout))
 
 
-def get_nowait(self: Asking[Any]) -> Hand:
+def get_nowait(self: Asking[Any]) -> Receiver:
     """The next message, or `Empty`."""
     return self._hand(1, 0.0)
 
 
-def get_many(self: Asking[Any], n: int, timeout: float | None = None) -> Hand:
+def get_many(self: Asking[Any], n: int, timeout: float | None = None) -> Receiver:
     """From 1 to `n` messages: what there is once there is one. Raises `Empty` if there was none
     within `timeout` seconds."""
     if n < 1:
@@ -322,20 +324,20 @@ def get_many(self: Asking[Any], n: int, timeout: float | None = None) -> Hand:
     return self._hand(min(index(n), GET_MAX), wait_of(True, timeout))
 
 
-def get_within(self: Asking[Any], n: int, limit: float | None) -> Hand:
+def get_within(self: Asking[Any], n: int, limit: float | None) -> Receiver:
     """As `get_many`; with a `limit` of 0 only what there is at once."""
     return self._hand(min(n, GET_MAX), limit)
 
 
-def join(self: Asking[Any]) -> Draining:
+def join(self: Asking[Any]) -> JoinRequest:
     """Wait until the queue is drained, for the whole cluster: nothing ready, delayed or leased."""
-    return Draining(key=self.name, wish=self._wish, waits=True)
+    return JoinRequest(key=self.name, defaults=self._wish, waits=True)
 
 
 # --- and what is answered -------------------------------------------------------------------------
 
 
-def ids_put(self: Asking[Any], putting: Putting, result: Any) -> list[str]:
+def ids_put(self: Asking[Any], putting: PutRequest, result: Any) -> list[str]:
     """The ids of what was put."""
     if type(result) is tuple:
         return [str(number) for number in result]
@@ -347,12 +349,12 @@ def ids_put(self: Asking[Any], putting: Putting, result: Any) -> list[str]:
     raise unexpected(result)
 
 
-def id_put(self: Asking[Any], putting: Putting, result: Any) -> str:
+def id_put(self: Asking[Any], putting: PutRequest, result: Any) -> str:
     """The id of what was put."""
     return ids_put(self, putting, result)[0]
 
 
-def messages_got(self: Asking[Any], hand: Hand, result: Any) -> list[Any]:
+def messages_got(self: Asking[Any], hand: Receiver, result: Any) -> list[Any]:
     """The messages that came."""
     if type(result) is list:
         return self._got(result)
@@ -361,17 +363,17 @@ def messages_got(self: Asking[Any], hand: Hand, result: Any) -> list[Any]:
     raise unexpected(result)
 
 
-def message_got(self: Asking[Any], hand: Hand, result: Any) -> Any:
+def message_got(self: Asking[Any], hand: Receiver, result: Any) -> Any:
     """The message that came."""
     return messages_got(self, hand, result)[0]
 
 
-def settled(self: Asking[Any], settling: Settling, result: Any) -> None:
+def settled(self: Asking[Any], settling: SettleRequest, result: Any) -> None:
     """It is settled; raises `StaleLease` if the message was delivered again since."""
     result_of(result)
 
 
-def joined(self: Asking[Any], draining: Draining, result: Any) -> None:
+def joined(self: Asking[Any], draining: JoinRequest, result: Any) -> None:
     """The queue was drained."""
     result_of(result)
 

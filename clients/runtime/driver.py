@@ -24,16 +24,16 @@ from ...bus.client_sockets import ClientSockets
 from ...bus.frame import PEER_FRAME_BYTES
 from ...bus.options import new_socket
 from ...protocols.plugin import Plugin
-from ..cache.core import Caches, Writing
-from ..core.core import OURS, Attendant, Call, Core
-from ..core.reads import Reading
+from ..cache.core import CacheClientPlugin, WriteRequest
+from ..core.core import CONTROL_PLUGINS, Call, ClientPlugin, Core
+from ..core.reads import ReadRequest
 from ..core.records import Session
-from ..core.waits import TAKES
+from ..core.waits import ACQUIRING
 from ..errors import CLOSED, FORKED, CoterieError, Unavailable
 from ..locks.grant import tell
 from ..locks.held_locks import Nests
-from ..queues.core.plugin import Queues
-from ..queues.core.records import Errand
+from ..queues.core.plugin import QueueClientPlugin
+from ..queues.core.records import QueueRequest
 from ..settings import Settings
 from . import lifecycle as endings
 from .clock import now
@@ -72,8 +72,8 @@ class Shell:
         """Of each semaphore, the permits in hand, oldest first."""
         self.read_at: tuple[str, ...] = ()
         """The endpoints one of which caches are read at; empty: any of those given."""
-        self._caches: Caches | None = None
-        self._queues: Queues | None = None
+        self._caches: CacheClientPlugin | None = None
+        self._queues: QueueClientPlugin | None = None
         self._plugins: list[Plugin] = []
         self._pid = os.getpid()
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -149,36 +149,36 @@ class Shell:
     def cancel(self, call: Call) -> None:
         """Nobody waits for this call any more."""
         if self.core is not None and self._loop is not None and not self._loop.is_closed():
-            self._under_way -= type(call) is Reading and not call.completed  # it never will be
+            self._under_way -= type(call) is ReadRequest and not call.completed  # it never will be
             self._taker(call).cancel(call, now())
             self._schedule_flush()
 
-    def _taker(self, call: Call) -> Core | Caches | Queues:
+    def _taker(self, call: Call) -> Core | CacheClientPlugin | QueueClientPlugin:
         """Whose kind of call this is."""
-        if isinstance(call, Errand):
+        if isinstance(call, QueueRequest):
             return self.queues()
-        if isinstance(call, Reading | Writing):
+        if isinstance(call, ReadRequest | WriteRequest):
             return self.caches()
         assert self.core is not None
         return self.core
 
-    def caches(self) -> Caches:
+    def caches(self) -> CacheClientPlugin:
         """The pure client side of caches; takes part from its first use on."""
         if self._caches is None:
             core, made = self.core, self.settings
             assert core is not None
             source = random.Random(core.client)
             read_at = self.read_at or made.endpoints
-            self._caches = Caches(core, now, read_at, source, made.timeout)
-            core.attend(self._caches)
+            self._caches = CacheClientPlugin(core, now, read_at, source, made.timeout)
+            core.add_plugin(self._caches)
         return self._caches
 
-    def queues(self) -> Queues:
+    def queues(self) -> QueueClientPlugin:
         """The pure client side of queues; takes part from its first use on."""
         if self._queues is None:
             assert self.core is not None
-            self._queues = Queues(self.core)
-            self.core.attend(self._queues)
+            self._queues = QueueClientPlugin(self.core)
+            self.core.add_plugin(self._queues)
         return self._queues
 
     async def ask(self, call: Call) -> Any:
@@ -189,33 +189,33 @@ class Shell:
         try:
             return await call.future
         except BaseException:
-            if type(call.operation) in TAKES:
+            if type(call.operation) in ACQUIRING:
                 self.cancel(call)
             raise
 
     def limit(self, call: Call, deadline: float | None) -> None:
         """Let a call under way end at `deadline`."""
         if self.core is not None and deadline is not None:
-            self.core.limit(call, deadline)
+            self.core.set_deadline(call, deadline)
             self._schedule_flush()
 
     def take_back(self, call: Call) -> None:
         """Undo what a completed call stands for, without waiting."""
         if self.core is not None and self._loop is not None and not self._loop.is_closed():
-            self.core.take_back(call, now())
+            self.core.undo(call, now())
             self._schedule_flush()
 
     def use(self, plugins: list[Plugin]) -> None:
         """Understand further plugins from now on."""
         self._plugins = plugins
         if self.core is not None:
-            self.core.speak(codec_for(plugins), [plugin.name for plugin in plugins])
+            self.core.set_codec(codec_for(plugins), [plugin.name for plugin in plugins])
 
-    def attend(self, attendant: Attendant) -> None:
+    def attend(self, attendant: ClientPlugin) -> None:
         """Let the pure client side of a partitioned plugin take part. Raises `CoterieError`."""
         self.attach()
         assert self.core is not None
-        self.core.attend(attendant)
+        self.core.add_plugin(attendant)
 
     def flush_soon(self) -> None:
         """An attendant has gathered something, or a beat is wanted: let this turn end with it."""
@@ -299,7 +299,7 @@ class Shell:
             made.endpoints,
             codec_for(self._plugins),
             random.Random(random.SystemRandom().getrandbits(128)),
-            plugins=("session", *OURS, *(plugin.name for plugin in self._plugins)),
+            plugins=("session", *CONTROL_PLUGINS, *(plugin.name for plugin in self._plugins)),
             name=made.name,
             session_ttl=made.session_ttl,
             timeout=made.timeout,
@@ -316,7 +316,7 @@ class Shell:
         at = now()
         for endpoint, frame in sockets.receive(MESSAGES_PER_TURN):
             core.receive(endpoint, frame, at)
-        if core.listening.topics:
+        if core.subscriptions.topics:
             for topic, frame in sockets.receive_published(MESSAGES_PER_TURN):
                 core.receive_published(topic, frame, at)
         self._complete(core)
@@ -347,7 +347,7 @@ class Shell:
                 if endpoint not in self._connected:
                     self._connect(sockets, endpoint)
                 sockets.send(endpoint, *frames)
-            sockets.listen(core.nodes.publishers, core.listening.topics)
+            sockets.listen(core.nodes.publishers, core.subscriptions.topics)
         finally:
             sockets.attended = False
         self._complete(core)
@@ -382,8 +382,8 @@ class Shell:
             for call in calls:
                 if not call.queued.done():
                     call.queued.set_result(None)
-        if core.losing:
-            sessions, core.losing = core.losing, []
+        if core.losses:
+            sessions, core.losses = core.losses, []
             for session in sessions:
                 self.tell_lost(session)
         if not self._turned.is_set():
@@ -394,7 +394,7 @@ class Shell:
         callbacks: list[Callable[[], object]] = []
         for grant, _ in list(session.watched.values()):  # other threads may add to it now
             if grant.lost:
-                callbacks += session.unwatched(grant)
+                callbacks += session.unwatch(grant)
         if callbacks:
             self.call_back(callbacks)
 

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from typing import TypeAlias, TypeVar
 
 from ...clients.cache.cache import AsyncCache
-from ...clients.core.calls import ANSWER_GRACE_S
+from ...clients.core.calls import RESPONSE_GRACE_S
 from ...clients.core.core import Call
 from ...clients.core.records import DONE, SENT, UNSENT
 from ...clients.errors import (
@@ -329,8 +329,8 @@ class Asking:
         future, loop = shared.call.future, asyncio.get_running_loop()
         while not future.done():
             left_s = deadline - loop.time()
-            if -ANSWER_GRACE_S < left_s <= 0 and shared.call.state in (UNSENT, SENT):
-                left_s += ANSWER_GRACE_S  # what is free is had, however short the time
+            if -RESPONSE_GRACE_S < left_s <= 0 and shared.call.state in (UNSENT, SENT):
+                left_s += RESPONSE_GRACE_S  # what is free is had, however short the time
             if left_s <= 0:
                 await cluster.withdraw(shared)
                 if shared.key[3] and future.done():

@@ -13,7 +13,7 @@ from coterie.clients.locks.grant import Grant, end
 from coterie.clients.locks.lock import Lock
 from coterie.clients.locks.rlock import RLock
 from coterie.clients.queues import requests as queue_asking
-from coterie.clients.queues.core.records import Held, Known
+from coterie.clients.queues.core.records import Lease, QueueState
 from coterie.clients.queues.queue import AsyncQueue, Queue
 from coterie.clients.runtime.driver import Shell
 from coterie.clients.settings import settings
@@ -92,5 +92,5 @@ def test_threads_that_have_too_many_messages_unacked_forget_the_oldest_side_by_s
 
     jobs._unacked = Switching()
     deliveries = [Delivery(number, 1, 1, b"", (), 0, 0) for number in range(3)]
-    got = jobs._got([Held(Known("jobs"), delivery, 0.0) for delivery in deliveries])
+    got = jobs._got([Lease(QueueState("jobs"), delivery, 0.0) for delivery in deliveries])
     assert len(got) == 3 and len(jobs._unacked) == 1

@@ -256,12 +256,12 @@ class DrivenShell:
         self.turn()
 
     def take_back(self, call: Call) -> None:
-        self.client.core.take_back(call, self.client.now)
+        self.client.core.undo(call, self.client.now)
         self.turn()
 
     def limit(self, call: Call, deadline: float | None) -> None:
         if deadline is not None:
-            self.client.core.limit(call, deadline)
+            self.client.core.set_deadline(call, deadline)
 
     ask: Any = Shell.ask
 

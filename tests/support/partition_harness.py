@@ -156,7 +156,7 @@ class Counting(Driven):
 
     def __init__(self, cluster: Partitioned, seed: int = 1, **settings: Any) -> None:
         super().__init__(cluster, seed, **settings)
-        self.core.speak(codec(), ["tally"])
+        self.core.set_codec(codec(), ["tally"])
         self.reported: list[Call] = []
 
     def _move_to(self, now: float) -> None:
@@ -208,16 +208,18 @@ class Watching:
     def groups(self) -> list[int]:
         return self.wanted
 
-    def beat(self, group: int, now: float) -> Query | None:
+    def keepalive(self, group: int, now: float) -> Query | None:
         return Attend(self.number) if group in self.wanted else None
 
-    def answered(self, group: int, term: int, sent_at: float, result: Result, now: float) -> None:
+    def on_keepalive(
+        self, group: int, term: int, sent_at: float, result: Result, now: float
+    ) -> None:
         self.heard.append((group, term, sent_at, result))
 
-    def told(self, hint: Hint, now: float) -> None:
+    def on_notification(self, hint: Hint, now: float) -> None:
         self.hints.append(hint)
 
-    def led(self, group: int, term: int, now: float) -> None:
+    def on_leader(self, group: int, term: int, now: float) -> None:
         self.leaders.append((group, term))
 
     def deadline(self) -> float | None:

@@ -13,8 +13,16 @@ import msgspec
 
 from coterie.bus.codec import Ask, Codec, Vocabulary
 from coterie.clients.core.core import Call
-from coterie.clients.queues.core.plugin import Queues
-from coterie.clients.queues.core.records import Draining, Ending, Hand, Held, Putting, Settling, Tap
+from coterie.clients.queues.core.plugin import QueueClientPlugin
+from coterie.clients.queues.core.records import (
+    JoinRequest,
+    Lease,
+    PutRequest,
+    Receiver,
+    SettleRequest,
+    Subscription,
+    Unsubscribe,
+)
 from coterie.protocols.commands import CommandCodec
 from coterie.protocols.placement.ring import partition_of
 from coterie.protocols.plugin import Command, Query, Replicated
@@ -125,11 +133,11 @@ class QueueCluster(Partitioned):
             key = (client, row.queue, row.consumer)
             if row.queue in table.queues and not row.credit:
                 places = table.queues[row.queue]
-                held = self._leased_beyond(places, client, row.consumer, row.known)
+                lease = self._leased_beyond(places, client, row.consumer, row.known)
                 so_far = getattr(consumers.pop(key, None), "told", row.known)
-                told_gone[key] = max(so_far, *(one.token for one in held), 0)
-                if row.again and held:
-                    self._tell(client, self._delivered(group, row, row.known, held))
+                told_gone[key] = max(so_far, *(one.token for one in lease), 0)
+                if row.again and lease:
+                    self._tell(client, self._delivered(group, row, row.known, lease))
             elif row.queue in table.queues:
                 old = consumers.get(key)
                 so_far, given = (old.told, old.given) if old is not None else (0, [])
@@ -173,8 +181,8 @@ class QueueCluster(Partitioned):
 
     @staticmethod
     def _leased_beyond(places: Any, client: int, number: int, token: int) -> list[Any]:
-        held = [h for h in places.leased.values() if (h.client, h.consumer) == (client, number)]
-        return sorted((h for h in held if h.token > token), key=lambda h: h.token)
+        lease = [h for h in places.leased.values() if (h.client, h.consumer) == (client, number)]
+        return sorted((h for h in lease if h.token > token), key=lambda h: h.token)
 
     def _lease(self, group: int, client: int, found: Consumer, count: int, at_once: bool) -> None:
         row = found.row
@@ -185,26 +193,26 @@ class QueueCluster(Partitioned):
         places = self.replicas[group].machines["queue"].queues[row.queue]  # type: ignore[attr-defined]
         after, found.told = found.told, leased.first + leased.count - 1
         found.given += range(leased.first, leased.first + leased.count)
-        held = self._leased_beyond(places, client, row.consumer, leased.first - 1)
-        self._tell(client, self._delivered(group, row, after, held))
+        lease = self._leased_beyond(places, client, row.consumer, leased.first - 1)
+        self._tell(client, self._delivered(group, row, after, lease))
 
     def _tell_again(self, group: int, client: int, row: queue.Attending) -> None:
         places = self.replicas[group].machines["queue"].queues[row.queue]  # type: ignore[attr-defined]
-        held = self._leased_beyond(places, client, row.consumer, row.known)
-        if held:
+        lease = self._leased_beyond(places, client, row.consumer, row.known)
+        if lease:
             found = self.consumers[group][client, row.queue, row.consumer]
-            found.told = max(found.told, held[-1].token)
-            found.given = [h.token for h in held]
-            self._tell(client, self._delivered(group, row, row.known, held))
+            found.told = max(found.told, lease[-1].token)
+            found.given = [h.token for h in lease]
+            self._tell(client, self._delivered(group, row, row.known, lease))
 
-    def _delivered(self, group: int, row: queue.Attending, after: int, held: list[Any]) -> Any:
+    def _delivered(self, group: int, row: queue.Attending, after: int, lease: list[Any]) -> Any:
         now_us = self.times_us[group]
         deliveries = [
             queue.Delivery(
                 h.id, h.token, h.deliveries + (not h.begun), h.row.body, h.row.headers,
                 h.row.wall_us, max(0, h.due_us - now_us), h.begun,
             )
-            for h in held
+            for h in lease
         ]  # fmt: skip
         return queue.Delivered(row.queue, row.consumer, after, tuple(deliveries))
 
@@ -245,8 +253,8 @@ class User(Driven):
 
     def __init__(self, cluster: QueueCluster, seed: int = 1, **settings: Any) -> None:
         super().__init__(cluster, seed, **settings)
-        self.queues = Queues(self.core)
-        self.core.attend(self.queues)
+        self.queues = QueueClientPlugin(self.core)
+        self.core.add_plugin(self.queues)
 
     def exchange(self) -> None:
         super().exchange()
@@ -289,45 +297,51 @@ class User(Driven):
 
     # Short forms of what most tests do
 
-    def putting(self, name: str, *bodies: bytes, **more: Any) -> Putting:
+    def putting(self, name: str, *bodies: bytes, **more: Any) -> PutRequest:
         rows = tuple(queue.Row(body) for body in bodies)
-        more = {"wish": PLAIN, "whole": len(rows) > 1, **more}
-        return Putting(key=name, rows=rows, future=object(), **more)
+        more = {"defaults": PLAIN, "whole": len(rows) > 1, **more}
+        return PutRequest(key=name, rows=rows, future=object(), **more)
 
-    def put(self, name: str, *bodies: bytes, **more: Any) -> Putting:
-        putting: Putting = self.submit(self.putting(name, *bodies, **more))
+    def put(self, name: str, *bodies: bytes, **more: Any) -> PutRequest:
+        putting: PutRequest = self.submit(self.putting(name, *bodies, **more))
         return putting
 
-    def hand(self, name: str, most: int = 1, timeout: float | None = None, **more: Any) -> Hand:
+    def hand(
+        self, name: str, max_messages: int = 1, timeout: float | None = None, **more: Any
+    ) -> Receiver:
         deadline = self.now + timeout if timeout else None
-        more = {"wish": PLAIN, "looks": timeout == 0, "waits": True, **more}
-        return Hand(key=name, most=most, deadline=deadline, future=object(), **more)
+        more = {"defaults": PLAIN, "nonblocking": timeout == 0, "waits": True, **more}
+        return Receiver(
+            key=name, max_messages=max_messages, deadline=deadline, future=object(), **more
+        )
 
-    def get(self, name: str, most: int = 1, timeout: float | None = None, **more: Any) -> Hand:
-        hand: Hand = self.submit(self.hand(name, most, timeout, **more))
+    def get(
+        self, name: str, max_messages: int = 1, timeout: float | None = None, **more: Any
+    ) -> Receiver:
+        hand: Receiver = self.submit(self.hand(name, max_messages, timeout, **more))
         return hand
 
-    def take(self, tap: Tap) -> Hand:
+    def take(self, subscription: Subscription) -> Receiver:
         """The next message of an iteration."""
-        return self.get(tap.name, tap=tap)
+        return self.get(subscription.name, subscription=subscription)
 
-    def end(self, tap: Tap) -> None:
-        self.submit(Ending(key=tap.name, tap=tap))
+    def end(self, subscription: Subscription) -> None:
+        self.submit(Unsubscribe(key=subscription.name, subscription=subscription))
 
-    def settling(self, held: Held, verb: int, **more: Any) -> Settling:
-        row = queue.Settlement(held.delivery.id, held.delivery.token, verb, **more)
-        return Settling(key=held.known.name, row=row, held=held, future=object())
+    def settling(self, lease: Lease, verb: int, **more: Any) -> SettleRequest:
+        row = queue.Settlement(lease.delivery.id, lease.delivery.token, verb, **more)
+        return SettleRequest(key=lease.queue.name, row=row, lease=lease, future=object())
 
-    def settle(self, held: Held, verb: int, **more: Any) -> Settling:
-        settling: Settling = self.submit(self.settling(held, verb, **more))
+    def settle(self, lease: Lease, verb: int, **more: Any) -> SettleRequest:
+        settling: SettleRequest = self.submit(self.settling(lease, verb, **more))
         return settling
 
-    def join(self, name: str) -> Draining:
-        draining: Draining = self.submit(Draining(key=name, future=object(), waits=True))
+    def join(self, name: str) -> JoinRequest:
+        draining: JoinRequest = self.submit(JoinRequest(key=name, future=object(), waits=True))
         return draining
 
 
-def bodies(hand: Hand) -> list[bytes]:
+def bodies(hand: Receiver) -> list[bytes]:
     """What a hand was given."""
     assert isinstance(hand.result, list), hand.result
-    return [held.delivery.body for held in hand.result]
+    return [lease.delivery.body for lease in hand.result]

@@ -12,7 +12,13 @@ import random
 from collections import deque
 from typing import TYPE_CHECKING, Any
 
-from ....clients.cache.core import Caches, Writing, near_read, node_read, partition_key
+from ....clients.cache.core import (
+    CacheClientPlugin,
+    WriteRequest,
+    near_read,
+    node_read,
+    partition_key,
+)
 from ....clients.core.core import Call
 from ....protocols.mesi.eviction import Eviction
 from ....protocols.mesi.messages import (
@@ -210,10 +216,10 @@ class CacheUser(Program):
         self.reads = source.choice((0.5, 0.8, 0.95))
         self.pace_s = source.choice((0.002, 0.01, 0.1))
         self._number = 0
-        self.caches = Caches(
+        self.caches = CacheClientPlugin(
             client.core, client.now, list(world.nodes), random.Random(source.getrandbits(62)), 5.0
         )
-        client.core.attend(self.caches)
+        client.core.add_plugin(self.caches)
         lines = world.caches.near if source.random() < 0.6 else 0
         self.shelf = self.caches.shelf(CACHE, lines) if lines else None
         if self.shelf is not None:
@@ -289,7 +295,9 @@ class CacheUser(Program):
             call = Call("mesi", operation, group=group, future=ended)
             self.client.core.submit(call, self.client.now())
         elif self.shelf is not None:
-            near = Writing(operation=operation, key=partition_key(name), name=name, future=ended)
+            near = WriteRequest(
+                operation=operation, key=partition_key(name), name=name, future=ended
+            )
             self.caches.submit(near, self.client.now())
         else:
             call = Call("mesi", operation, key=partition_key(name), future=ended)

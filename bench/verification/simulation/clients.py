@@ -117,7 +117,7 @@ class SimulatedClient:
             sender, frame = self._inbox.popleft()
             if frame[3] == Kind.PUBLISH:
                 codec, cluster = self.world.codec, core.nodes.cluster
-                core.listening.receive(codec, cluster, b"", frame, now)
+                core.subscriptions.receive(codec, cluster, b"", frame, now)
             else:
                 core.receive(sender, frame, now)
         deadline = core.deadline()
@@ -130,7 +130,7 @@ class SimulatedClient:
                     self.completed += 1
                     call.future(call)
             completed = core.take_completed()
-        lost, core.losing = core.losing, []
+        lost, core.losses = core.losses, []
         for session in (session for session in lost if session.lost):
             self.locks.lost(self.name, session.number, session.lost_at - now)
         send = self.world.network.send

@@ -42,7 +42,7 @@ class AtPartitions(Program):
         self._terms: dict[GroupId, int] = {}
         self._floors: dict[tuple[GroupId, float], int] = {}
         client.core.not_after_us = source.choice(NOT_AFTER_US)
-        client.core.attend(self)
+        client.core.add_plugin(self)
 
     @classmethod
     def draw(cls, world: World, source: random.Random) -> int:
@@ -60,7 +60,7 @@ class AtPartitions(Program):
         if draw() < 0.2:
             self._wanted = [group for group in self._groups if draw() < 0.5]
             for group in self._wanted:
-                client.core.beat_soon(group)
+                client.core.keepalive_soon(group)
         key = f"key {self.random.randrange(100)}" if draw() < 0.5 else None
         group = self.random.choice(self._groups)
         if key is not None:
@@ -106,13 +106,13 @@ class AtPartitions(Program):
     def groups(self) -> list[GroupId]:
         return self._wanted
 
-    def beat(self, group: GroupId, now: float) -> Query | None:
+    def keepalive(self, group: GroupId, now: float) -> Query | None:
         if group not in self._wanted:
             return None
         self._floors[group, now] = self.judges[group].high
         return GetHere()
 
-    def answered(
+    def on_keepalive(
         self, group: GroupId, term: int, sent_at: float, result: Result, now: float
     ) -> None:
         if type(result) is ValueHere:
@@ -121,10 +121,10 @@ class AtPartitions(Program):
         elif not isinstance(result, Failure) or not definite(result.code):
             raise Violation(f"{self.client.name} was answered {result}")
 
-    def told(self, hint: Hint, now: float) -> None:
+    def on_notification(self, hint: Hint, now: float) -> None:
         """The counter tells nothing unasked."""
 
-    def led(self, group: GroupId, term: int, now: float) -> None:
+    def on_leader(self, group: GroupId, term: int, now: float) -> None:
         if term < self._terms.get(group, 0):
             raise Violation(f"{self.client.name}: group {group} went back to term {term}")
         self._terms[group] = term

@@ -11,8 +11,16 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING, Any
 
-from ....clients.queues.core.plugin import Queues
-from ....clients.queues.core.records import Ending, Errand, Hand, Held, Putting, Settling, Tap
+from ....clients.queues.core.plugin import QueueClientPlugin
+from ....clients.queues.core.records import (
+    Lease,
+    PutRequest,
+    QueueRequest,
+    Receiver,
+    SettleRequest,
+    Subscription,
+    Unsubscribe,
+)
 from ....protocols.errors import Code
 from ....protocols.placement.ring import partition_of
 from ....protocols.plugin import Failure
@@ -162,11 +170,11 @@ class QueueUser(Program):
     def __init__(self, client: SimulatedClient, source: random.Random, judgement: Any) -> None:
         super().__init__(client, source, judgement)
         self.world = client.world.queues
-        self.queues = Queues(client.core)
-        client.core.attend(self.queues)
+        self.queues = QueueClientPlugin(client.core)
+        client.core.add_plugin(self.queues)
         self.world.users.append(self)
         self.putting = 0
-        self._tap: Tap | None = None
+        self._tap: Subscription | None = None
 
     @classmethod
     def draw(cls, world: World, source: random.Random) -> int:
@@ -180,7 +188,7 @@ class QueueUser(Program):
         for chain in (self._get, *more):
             self.client.later(chain)
 
-    def _submit(self, errand: Errand, future: Any) -> None:
+    def _submit(self, errand: QueueRequest, future: Any) -> None:
         errand.future = future
         self.queues.submit(errand, self.client.now())
 
@@ -205,8 +213,8 @@ class QueueUser(Program):
             body = row.body.decode()
             notes.append(world.note(name, self.client.name, "put", body=body, **more))
             rows.append(row)
-        errand = Putting(
-            key=name, wish=world.wishes[name], rows=tuple(rows), whole=len(rows) > 1,
+        errand = PutRequest(
+            key=name, defaults=world.wishes[name], rows=tuple(rows), whole=len(rows) > 1,
             waits=self.random.random() < 0.7,
         )  # fmt: skip
         self.putting += 1
@@ -247,8 +255,8 @@ class QueueUser(Program):
                     client.ended()
                 return
             name = self.random.choice(left)
-        hand = Hand(
-            key=name, wish=self.world.wishes[name], most=self.random.choice((1, 1, 4)),
+        hand = Receiver(
+            key=name, defaults=self.world.wishes[name], max_messages=self.random.choice((1, 1, 4)),
             deadline=client.now() + self.random.random() * 2.0, waits=True,
         )  # fmt: skip
         self._submit(hand, lambda call: self._has_got(name, call.result, self._get))
@@ -261,14 +269,19 @@ class QueueUser(Program):
                 client.ended()
                 return
             name = self._name()
-            self._tap = Tap(name, self.world.wishes[name], extends=self.random.random() < 0.3)
+            self._tap = Subscription(
+                name, self.world.wishes[name], auto_extend=self.random.random() < 0.3
+            )
         tap = self._tap
         if client.finishing or self.random.random() < 0.1:
             self._tap = None
-            self._submit(Ending(key=tap.name, tap=tap), lambda call: client.later(self._iterate))
+            self._submit(
+                Unsubscribe(key=tap.name, subscription=tap),
+                lambda call: client.later(self._iterate),
+            )
             return
-        hand = Hand(
-            key=tap.name, wish=tap.wish, tap=tap,
+        hand = Receiver(
+            key=tap.name, defaults=tap.defaults, subscription=tap,
             deadline=client.now() + self.random.random() * 2.0, waits=True,
         )  # fmt: skip
         self._submit(hand, lambda call: self._has_got(tap.name, call.result, self._iterate))
@@ -286,7 +299,7 @@ class QueueUser(Program):
                 self._work(name, held)
         self.client.later(go_on)
 
-    def _work(self, name: str, held: Held) -> None:
+    def _work(self, name: str, held: Lease) -> None:
         """A while later, most often, it says how it went."""
         draw = self.random.random()
         if self.client.finishing or draw < 0.7:
@@ -298,14 +311,14 @@ class QueueUser(Program):
             return
         self.client.later(self._settle, name, held, verb)
 
-    def _settle(self, name: str, held: Held, verb: int) -> None:
+    def _settle(self, name: str, held: Lease, verb: int) -> None:
         told = held.delivery
         delay_us = round(self.random.random() * 1e6) if verb == NACK else 0
         note = self.world.note(
             name, self.client.name, VERBS[verb], body=told.body.decode(), token=told.token
         )
         row = Settlement(told.id, told.token, verb, delay_us)
-        settling = Settling(key=name, row=row, held=held)
+        settling = SettleRequest(key=name, row=row, lease=held)
 
         def done(call: Any) -> None:
             result = call.result

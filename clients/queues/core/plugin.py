@@ -28,15 +28,15 @@ from .puts import Puts
 from .records import (
     NO_STREAM,
     PLUGIN,
-    Draining,
-    Ending,
-    Errand,
     Errands,
-    Hand,
-    Known,
-    Putting,
-    Settling,
+    JoinRequest,
+    PutRequest,
+    QueueRequest,
+    QueueState,
+    Receiver,
+    SettleRequest,
     Stream,
+    Unsubscribe,
 )
 from .settlements import Settlements
 from .streams import Streams
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from ...core.core import Core
 
 
-class Queues:
+class QueueClientPlugin:
     """The pure client side of queues."""
 
     plugin = PLUGIN
@@ -66,45 +66,47 @@ class Queues:
         once closed."""
         if self._closing:
             raise CoterieError(CLOSED)
-        assert isinstance(errand, Errand) and errand.key is not None
-        if type(errand) is Ending:
+        assert isinstance(errand, QueueRequest) and errand.key is not None
+        if type(errand) is Unsubscribe:
             self._end(errand)
             return
-        errand.known = self._errands.queue(errand.key)
+        errand.queue = self._errands.queue(errand.key)
         try:
-            self._take_on(errand, errand.known, now)
+            self._take_on(errand, errand.queue, now)
         except Busy:
             # A thread cancels it all the same, and it was counted nowhere. A settlement may go on.
-            errand.completed = type(errand) is not Settling
+            errand.completed = type(errand) is not SettleRequest
             raise
 
-    def _take_on(self, errand: Errand, known: Known, now: float) -> None:
-        if type(errand) is Putting:
+    def _take_on(self, errand: QueueRequest, queue: QueueState, now: float) -> None:
+        if type(errand) is PutRequest:
             self._puts.submit(errand)
-        elif type(errand) is Settling:
+        elif type(errand) is SettleRequest:
             self._settlements.submit(errand)
-        elif type(errand) is Hand:
-            errand.stream = self._stream_of(errand, known)
+        elif type(errand) is Receiver:
+            errand.stream = self._stream_of(errand, queue)
             self._streams.submit(errand, now)
-        elif type(errand) is Draining:
-            known.draining.append(errand)
-            self._awaits.wait(known, DRAINED, 1, 0, lambda: self._drained(known))
+        elif type(errand) is JoinRequest:
+            queue.draining.append(errand)
+            self._awaits.wait(queue, DRAINED, 1, 0, lambda: self._drained(queue))
 
-    def _stream_of(self, hand: Hand, known: Known) -> Stream:
-        tap = hand.tap
-        if tap is None:
-            if known.hands is None:
-                known.hands = self._streams.open(known, begun=True)
-            return known.hands
-        if tap.stream is None and not tap.ended:
-            tap.stream = self._streams.open(known, begun=False, extends=tap.extends)
-        return tap.stream or NO_STREAM
+    def _stream_of(self, hand: Receiver, queue: QueueState) -> Stream:
+        subscription = hand.subscription
+        if subscription is None:
+            if queue.hands is None:
+                queue.hands = self._streams.open(queue, begun=True)
+            return queue.hands
+        if subscription.stream is None and not subscription.ended:
+            subscription.stream = self._streams.open(
+                queue, begun=False, auto_extend=subscription.auto_extend
+            )
+        return subscription.stream or NO_STREAM
 
-    def _end(self, ending: Ending) -> None:
-        tap = ending.tap
-        tap.ended = True
-        if tap.stream is not None:
-            self._streams.end(tap.stream)
+    def _end(self, ending: Unsubscribe) -> None:
+        subscription = ending.subscription
+        subscription.ended = True
+        if subscription.stream is not None:
+            self._streams.end(subscription.stream)
         self._errands.finish(ending, None)
 
     def configured(self, name: str, settings: QueueSettings) -> None:
@@ -113,18 +115,18 @@ class Queues:
 
     def cancel(self, errand: Call, now: float) -> None:
         """Nobody waits for an errand any more. What was put or settled already stays so."""
-        if type(errand) is Putting:
+        if type(errand) is PutRequest:
             self._puts.cancel(errand)
-        elif type(errand) is Hand:
+        elif type(errand) is Receiver:
             self._streams.cancel(errand)
-        elif type(errand) is Draining and errand in errand.known.draining:
-            errand.known.draining.remove(errand)
+        elif type(errand) is JoinRequest and errand in errand.queue.draining:
+            errand.queue.draining.remove(errand)
             self._errands.finish(errand, None)
-            if not errand.known.draining:
-                self._awaits.drop(errand.known, DRAINED)
+            if not errand.queue.draining:
+                self._awaits.drop(errand.queue, DRAINED)
 
-    def _drained(self, known: Known) -> None:
-        draining, known.draining = known.draining, []
+    def _drained(self, queue: QueueState) -> None:
+        draining, queue.draining = queue.draining, []
         for errand in draining:
             self._errands.finish(errand, None)
 
@@ -140,17 +142,17 @@ class Queues:
     def groups(self) -> Iterable[GroupId]:
         return self._streams.groups()
 
-    def beat(self, group: GroupId, now: float) -> Query | None:
+    def keepalive(self, group: GroupId, now: float) -> Query | None:
         return self._streams.beat(group, now)
 
-    def answered(
+    def on_keepalive(
         self, group: GroupId, term: int, sent_at: float, result: Result, now: float
     ) -> None:
         """A leader has taken in a beat."""
         if type(result) is Attended:
             self._streams.answered(group, sent_at, result, now)
 
-    def told(self, hint: Hint, now: float) -> None:
+    def on_notification(self, hint: Hint, now: float) -> None:
         """A hint came."""
         if type(hint) is Delivered:
             self._streams.told(hint, now)
@@ -159,7 +161,7 @@ class Queues:
         elif type(hint) is Came:
             self._awaits.told(hint)
 
-    def led(self, group: GroupId, term: int, now: float) -> None:
+    def on_leader(self, group: GroupId, term: int, now: float) -> None:
         """Another leader: it knows nothing of what the old one kept in memory."""
         self._streams.led(group)
         self._awaits.led(group)
@@ -172,9 +174,9 @@ class Queues:
     def on_deadline(self, now: float) -> None:
         """Time has passed; what follows from it leaves at the end of the turn."""
         for errand in self._errands.run_out(now):
-            if type(errand) is Putting:
+            if type(errand) is PutRequest:
                 self._puts.run_out(errand)
-            elif type(errand) is Hand:
+            elif type(errand) is Receiver:
                 self._streams.run_out(errand, now)
         self._settlements.on_deadline(now)
 
@@ -187,10 +189,10 @@ class Queues:
         self._puts.close(error)
         self._awaits.close()
         leased = self._streams.close(error)
-        for known in self._errands.known.values():
-            for errand in known.draining:
+        for queue in self._errands.queues.values():
+            for errand in queue.draining:
                 self._errands.finish(errand, error)
-            known.draining.clear()
+            queue.draining.clear()
         self._settlements.flush(now)
         for stream in leased:
             self._leave(stream, now)
@@ -199,12 +201,12 @@ class Queues:
         """Take back our credit: nothing more is leased to us then, but what may have been before.
         That stands in the log before a settlement that we make now (of no message there is), so it
         is told before an answer to what we ask after that."""
-        name, number, known = stream.known.name, stream.number, stream.known_token
-        attend = Attend((Attending(name, number, known, 0, 0, stream.begun),))
+        name, number, queue = stream.queue.name, stream.number, stream.known_token
+        attend = Attend((Attending(name, number, queue, 0, 0, stream.begun),))
         settle = Settle(name, (Settlement(0, 0, ACK),))
         ask = self._errands.ask
-        ask(stream.known, attend, lambda call: None, now)
-        ask(stream.known, settle, lambda call: self._last_word(stream, attend, now), now)
+        ask(stream.queue, attend, lambda call: None, now)
+        ask(stream.queue, settle, lambda call: self._last_word(stream, attend, now), now)
 
     def _last_word(self, stream: Stream, attend: Attend, now: float) -> None:
-        self._errands.ask(stream.known, attend, lambda call: None, now)
+        self._errands.ask(stream.queue, attend, lambda call: None, now)

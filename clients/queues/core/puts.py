@@ -25,7 +25,7 @@ from ....protocols.queue.messages import (
 )
 from ...core.records import Call
 from ...errors import Busy, CoterieError, Unavailable
-from .records import Errands, Known, Putting, is_missing
+from .records import Errands, PutRequest, QueueState, is_missing
 from .waits import Awaits
 
 BATCH_ROWS = 1_000
@@ -80,8 +80,8 @@ class Puts:
     def __init__(self, errands: Errands, awaits: Awaits) -> None:
         self._errands = errands
         self._awaits = awaits
-        self._gathering: dict[str, Known] = {}
-        self._blocking: dict[str, Known] = {}
+        self._gathering: dict[str, QueueState] = {}
+        self._blocking: dict[str, QueueState] = {}
         self._under_way = 0
         """Operations that put, but for those of one caller: these are not held back, and hold back
         nobody."""
@@ -92,7 +92,7 @@ class Puts:
         self._bytes = 0
         self._closed: CoterieError | None = None
 
-    def submit(self, putting: Putting) -> None:
+    def submit(self, putting: PutRequest) -> None:
         """Take on a put. Raises `Busy`."""
         if not putting.rows:
             self._errands.finish(putting, ())
@@ -103,55 +103,55 @@ class Puts:
         self._count += 1
         self._number = putting.number = self._number + 1
         self._bytes += putting.size
-        known = putting.known
+        queue = putting.queue
         if putting.deadline is not None:
             self._errands.set_deadline(putting, putting.deadline)
-        if known.blocked and putting.waits:
+        if queue.blocked and putting.waits:
             putting.blocked = True
-            known.blocked.append(putting)
+            queue.blocked.append(putting)
         else:
-            known.gathered.append(putting)
-            self._gathering[known.name] = known
+            queue.gathered.append(putting)
+            self._gathering[queue.name] = queue
 
-    def cancel(self, putting: Putting) -> None:
+    def cancel(self, putting: PutRequest) -> None:
         """Nobody waits for it any more: what has not left is not put, nor waits what comes back."""
         putting.waits = False
         if not putting.sent:
             self._give_up(putting)
 
-    def run_out(self, putting: Putting) -> None:
+    def run_out(self, putting: PutRequest) -> None:
         """It shall wait for room no longer."""
         putting.waits = False
         if putting.blocked:
             self._give_up(putting)
 
-    def _give_up(self, putting: Putting) -> None:
+    def _give_up(self, putting: PutRequest) -> None:
         if putting.blocked and not putting.completed:
-            putting.known.blocked.remove(putting)
+            putting.queue.blocked.remove(putting)
         self._finish(putting, FULL)
 
     def flush(self, now: float) -> None:
         """What was gathered leaves."""
-        for known in list(self._blocking.values()):
-            self._look_after(known, now)
+        for queue in list(self._blocking.values()):
+            self._look_after(queue, now)
         if self._gathering:
             gathering, self._gathering = self._gathering, {}
             crowded = self._under_way >= PUTS_UNDER_WAY
             self._leaves_at = now + HELD_BACK_S
-            for known in gathering.values():
-                if crowded and self._holds_back(known, now):
-                    self._gathering[known.name] = known
+            for queue in gathering.values():
+                if crowded and self._holds_back(queue, now):
+                    self._gathering[queue.name] = queue
                 else:
-                    self._leave(known, now)
+                    self._leave(queue, now)
 
-    def _holds_back(self, known: Known, now: float) -> bool:
+    def _holds_back(self, queue: QueueState, now: float) -> bool:
         """Had what was gathered better leave with what comes next?"""
-        gathered = known.gathered
+        gathered = queue.gathered
         if not gathered or gathered[-1].whole or len(gathered) >= BATCH_ROWS:
             return False
-        if known.held_at is None:
-            known.held_at = now
-        leaves_at = known.held_at + HELD_BACK_S
+        if queue.held_at is None:
+            queue.held_at = now
+        leaves_at = queue.held_at + HELD_BACK_S
         if now >= leaves_at:
             return False
         self._leaves_at = min(self._leaves_at, leaves_at)
@@ -160,7 +160,7 @@ class Puts:
     def deadline(self) -> float | None:
         """When settings are looked at again on account of who waits, or what is held back leaves
         in any case."""
-        times = [known.asked_at + SETTINGS_AGE_S for known in self._blocking.values()]
+        times = [queue.asked_at + SETTINGS_AGE_S for queue in self._blocking.values()]
         if self._gathering:
             times.append(self._leaves_at)
         return min(times, default=None)
@@ -168,66 +168,66 @@ class Puts:
     def close(self, error: CoterieError) -> None:
         """End what has not left."""
         self._closed = error
-        for known in self._errands.known.values():
-            self._end(known, error)
+        for queue in self._errands.queues.values():
+            self._end(queue, error)
         self._gathering.clear()
         self._blocking.clear()
 
-    def _end(self, known: Known, error: CoterieError) -> None:
-        for putting in (*known.gathered, *known.blocked):
+    def _end(self, queue: QueueState, error: CoterieError) -> None:
+        for putting in (*queue.gathered, *queue.blocked):
             self._finish(putting, error)
-        known.gathered.clear()
-        known.blocked.clear()
+        queue.gathered.clear()
+        queue.blocked.clear()
 
-    def _leave(self, known: Known, now: float) -> None:
-        gathered, known.gathered = known.gathered, []
-        known.held_at = None
+    def _leave(self, queue: QueueState, now: float) -> None:
+        gathered, queue.gathered = queue.gathered, []
+        queue.held_at = None
         if gathered:
             self._errands.declare(gathered[0], now)
-        batch: list[Putting] = []
+        batch: list[PutRequest] = []
         size = 0
         for place, putting in enumerate(gathered):
             if putting.completed:
                 continue
-            if known.put_bytes + size >= WINDOW_BYTES:
-                known.gathered = gathered[place:]
+            if queue.put_bytes + size >= WINDOW_BYTES:
+                queue.gathered = gathered[place:]
                 break  # an answer lets them go on
             full = size + putting.size > BATCH_BYTES or len(batch) >= BATCH_ROWS
             if batch and (full or putting.whole):
-                self._put(known, batch, now)
+                self._put(queue, batch, now)
                 batch, size = [], 0
             if putting.whole:
-                self._put(known, [putting], now)
+                self._put(queue, [putting], now)
                 continue
             batch.append(putting)
             size += putting.size
         if batch:
-            self._put(known, batch, now)
+            self._put(queue, batch, now)
 
-    def _put(self, known: Known, batch: list[Putting], now: float) -> None:
+    def _put(self, queue: QueueState, batch: list[PutRequest], now: float) -> None:
         rows = batch[0].rows if len(batch) == 1 else tuple([p.rows[0] for p in batch])
         for putting in batch:
             putting.sent = True
-            known.put_bytes += putting.size
+            queue.put_bytes += putting.size
         self._under_way += not batch[0].whole
-        operation = Put(known.name, rows, batch[0].whole)
-        self._errands.ask(known, operation, lambda call: self._put_answered(batch, call), now)
+        operation = Put(queue.name, rows, batch[0].whole)
+        self._errands.ask(queue, operation, lambda call: self._put_answered(batch, call), now)
 
-    def _put_answered(self, batch: list[Putting], call: Call) -> None:
-        known = batch[0].known
+    def _put_answered(self, batch: list[PutRequest], call: Call) -> None:
+        queue = batch[0].queue
         self._under_way -= not batch[0].whole
-        known.put_bytes -= sum([putting.size for putting in batch])
-        if known.gathered:  # for want of room in the window
-            self._gathering[known.name] = known
+        queue.put_bytes -= sum([putting.size for putting in batch])
+        if queue.gathered:  # for want of room in the window
+            self._gathering[queue.name] = queue
             if isinstance(call.result, CoterieError):  # nor would they get an answer
-                waiting, known.gathered = known.gathered, []
+                waiting, queue.gathered = queue.gathered, []
                 for putting in waiting:
                     self._finish(putting, Unavailable(f"not put, as for one before: {call.result}"))
         self._take_in(batch, call.result)
         if self._closed is not None:  # what would be tried anew leaves no more
-            self._end(known, self._closed)
+            self._end(queue, self._closed)
 
-    def _take_in(self, batch: list[Putting], result: Any) -> None:
+    def _take_in(self, batch: list[PutRequest], result: Any) -> None:
         if type(result) is not Stored:
             self._refused(batch, result)
             return
@@ -239,108 +239,108 @@ class Puts:
             self._finish(putting, (number,))
         rest, failure = batch[len(ids) :], result.failure or FULL
         if len(rest) > 1 and failure.code is Code.TOO_LARGE:  # that is so of the first alone
-            self._gather_again(batch[0].known, rest[1:])
+            self._gather_again(batch[0].queue, rest[1:])
             del rest[1:]
         if rest:
             self._refused(rest, failure)
 
-    def _refused(self, batch: list[Putting], result: object) -> None:
+    def _refused(self, batch: list[PutRequest], result: object) -> None:
         """These were not put, or it is not known."""
-        known = batch[0].known
+        queue = batch[0].queue
         if is_missing(result):
-            known.declared = False
+            queue.declared = False
             again = [putting for putting in batch if putting.again < DECLARED_MAX]
             for putting in again:
                 putting.again += 1
-            self._gather_again(known, again)
+            self._gather_again(queue, again)
             batch = [putting for putting in batch if putting.sent]
-            result = known.refused or result  # why it could not be made
+            result = queue.refused or result  # why it could not be made
         elif type(result) is Failure and result.code is Code.FULL:
             if DROPPING in result.detail:
-                self._gather_again(known, batch)
+                self._gather_again(queue, batch)
             else:
-                self._full(known, batch, result)
+                self._full(queue, batch, result)
             return
         for putting in batch:
             self._finish(putting, result)
 
-    def _gather_again(self, known: Known, batch: list[Putting]) -> None:
+    def _gather_again(self, queue: QueueState, batch: list[PutRequest]) -> None:
         """These were surely not put, and are tried anew."""
         for putting in batch:
             putting.sent = False
-        known.gathered = sorted((*batch, *known.gathered), key=_number)
-        self._gathering[known.name] = known
+        queue.gathered = sorted((*batch, *queue.gathered), key=_number)
+        self._gathering[queue.name] = queue
 
-    def _full(self, known: Known, batch: list[Putting], failure: Failure) -> None:
-        lets_wait = known.settings is None or known.settings.on_full == BLOCK
-        waiting: list[Putting] = []
+    def _full(self, queue: QueueState, batch: list[PutRequest], failure: Failure) -> None:
+        lets_wait = queue.settings is None or queue.settings.on_full == BLOCK
+        waiting: list[PutRequest] = []
         for putting in batch:
             if putting.waits and lets_wait:
                 waiting.append(putting)
             else:
                 self._finish(putting, failure)
         if waiting:
-            known.blocked = deque(sorted((*known.blocked, *waiting), key=_number))
+            queue.blocked = deque(sorted((*queue.blocked, *waiting), key=_number))
         for putting in waiting:
             putting.sent, putting.blocked = False, True
             self._back(putting)
-        known.doubtful = True
-        self._blocking[known.name] = known
+        queue.doubtful = True
+        self._blocking[queue.name] = queue
 
-    def _look_after(self, known: Known, now: float) -> None:
+    def _look_after(self, queue: QueueState, now: float) -> None:
         """See how it stands with a queue that was full: what are its settings now, and is there
         room again?"""
-        if not known.blocked and not known.doubtful:
-            del self._blocking[known.name]
-            self._awaits.drop(known, ROOM)
+        if not queue.blocked and not queue.doubtful:
+            del self._blocking[queue.name]
+            self._awaits.drop(queue, ROOM)
             return
-        if now - known.asked_at >= SETTINGS_AGE_S:
-            known.doubtful = False
-            known.asked_at = now
-            look = Look(known.name, exact=True)
-            self._errands.ask(known, look, lambda call: self._looked(known, call), now)
-        if known.blocked and not known.unblocking:
-            first = known.blocked[0]
+        if now - queue.asked_at >= SETTINGS_AGE_S:
+            queue.doubtful = False
+            queue.asked_at = now
+            look = Look(queue.name, exact=True)
+            self._errands.ask(queue, look, lambda call: self._looked(queue, call), now)
+        if queue.blocked and not queue.unblocking:
+            first = queue.blocked[0]
             count = len(first.rows)
             total = first.size - count * ROW_BYTES
-            self._awaits.wait(known, ROOM, count, total, lambda: self._unblock(known))
+            self._awaits.wait(queue, ROOM, count, total, lambda: self._unblock(queue))
 
-    def _looked(self, known: Known, call: Call) -> None:
+    def _looked(self, queue: QueueState, call: Call) -> None:
         result: Any = call.result
         if type(result) is Looked and result.queues:
-            known.settings = result.queues[0].settings
-            if known.settings.on_full != BLOCK:
-                blocked = list(known.blocked)
-                known.blocked.clear()
+            queue.settings = result.queues[0].settings
+            if queue.settings.on_full != BLOCK:
+                blocked = list(queue.blocked)
+                queue.blocked.clear()
                 for putting in blocked:
                     putting.blocked = False
-                if known.settings.on_full == DROP_OLDEST:
-                    self._gather_again(known, blocked)
+                if queue.settings.on_full == DROP_OLDEST:
+                    self._gather_again(queue, blocked)
                     return
                 for putting in blocked:
                     self._finish(putting, FULL)
 
-    def _unblock(self, known: Known) -> None:
+    def _unblock(self, queue: QueueState) -> None:
         """There may be room: the first in line try anew."""
-        trying: list[Putting] = []
-        while known.blocked and len(trying) < UNBLOCKED:
-            putting = known.blocked.popleft()
+        trying: list[PutRequest] = []
+        while queue.blocked and len(trying) < UNBLOCKED:
+            putting = queue.blocked.popleft()
             putting.blocked, putting.unblocked = False, True
             trying.append(putting)
-        known.unblocking = len(trying)
-        known.gathered[:0] = trying
-        self._gathering[known.name] = known
+        queue.unblocking = len(trying)
+        queue.gathered[:0] = trying
+        self._gathering[queue.name] = queue
 
-    def _back(self, putting: Putting) -> None:
+    def _back(self, putting: PutRequest) -> None:
         """An answer came for one that had waited in line; the last of them lets others try."""
-        known = putting.known
+        queue = putting.queue
         if putting.unblocked:
             putting.unblocked = False
-            known.unblocking -= 1
-            if not known.unblocking and known.blocked:
-                self._blocking[known.name] = known
+            queue.unblocking -= 1
+            if not queue.unblocking and queue.blocked:
+                self._blocking[queue.name] = queue
 
-    def _finish(self, putting: Putting, result: object) -> None:
+    def _finish(self, putting: PutRequest, result: object) -> None:
         if not putting.completed:
             self._count -= 1
             self._bytes -= putting.size

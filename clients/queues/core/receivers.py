@@ -15,7 +15,7 @@ from ....protocols.plugin import Failure
 from ....protocols.queue.messages import BEGIN, EXTEND, RELEASE, Look, Looked
 from ...core.records import Call
 from ...errors import Busy, CoterieError
-from .records import Errands, Hand, Held, Known, Stream
+from .records import Errands, Lease, QueueState, Receiver, Stream
 from .settlements import Settlements
 
 RESERVE_MAX = 1_000
@@ -52,23 +52,23 @@ class Hands:
         self._streams: dict[int, Stream] = {}
         self._next = 1
         self._changed: list[Stream] = []
-        self._looked: list[tuple[Hand, object]] = []
-        self._looking: list[Hand] = []
+        self._looked: list[tuple[Receiver, object]] = []
+        self._looking: list[Receiver] = []
         self._hands = 0
         self._closed: CoterieError | None = None
 
     # --- what programs do -----------------------------------------------------------------------
 
-    def open(self, known: Known, begun: bool, extends: bool = False) -> Stream:
+    def open(self, queue: QueueState, begun: bool, auto_extend: bool = False) -> Stream:
         """A new stream of a queue. Raises `Busy`."""
         if len(self._streams) >= STREAMS_MAX:
             self._drop_idle()
-        stream = Stream(known, self._next, begun, extends)
+        stream = Stream(queue, self._next, begun, auto_extend)
         self._next += 1
-        self._streams[stream.number] = known.streams[stream.number] = stream
+        self._streams[stream.number] = queue.streams[stream.number] = stream
         return stream
 
-    def submit(self, hand: Hand, now: float) -> None:
+    def submit(self, hand: Receiver, now: float) -> None:
         """Somebody waits for messages. Raises `Busy`."""
         if self._hands >= HANDS_MAX:
             raise Busy("too many wait for messages at this client; let some of them end")
@@ -82,24 +82,24 @@ class Hands:
             stream.taken_since = stream.taken_at = now
         if hand.deadline is not None:
             self._errands.set_deadline(hand, hand.deadline)
-        if hand.looks and not stream.fetched:
+        if hand.nonblocking and not stream.fetched:
             self._look(hand)
         else:
             self._join(hand)
-            if hand.looks:  # others in line may take what came
+            if hand.nonblocking:  # others in line may take what came
                 self._errands.set_deadline(hand, now + LOOK_AGAIN_S)
 
-    def cancel(self, hand: Hand) -> None:
+    def cancel(self, hand: Receiver) -> None:
         """Nobody waits there any more: what had just been handed over goes back."""
         if not hand.completed:
             self._leave(hand)
             self._finish(hand, EMPTY)
         elif isinstance(hand.result, list):
-            for held in hand.result:
-                self._release(held)
+            for lease in hand.result:
+                self._release(lease)
             hand.result = []
 
-    def run_out(self, hand: Hand, now: float) -> None:
+    def run_out(self, hand: Receiver, now: float) -> None:
         """A hand's time is up. If it has waited only briefly, it first sees whether there is
         anything: what is free is had, however short a time one would wait."""
         end = hand.submitted_at + PROBE_S
@@ -131,12 +131,12 @@ class Hands:
         for hand in looking:
             self._ask_whether(hand, now)
         declared, self._errands.declared = self._errands.declared, []
-        for known in declared:
-            for stream in known.streams.values():
+        for queue in declared:
+            for stream in queue.streams.values():
                 self._change(stream)
-                for hand in list(stream.hands) if known.refused is not None else ():
+                for hand in list(stream.hands) if queue.refused is not None else ():
                     self._leave(hand)
-                    self._finish(hand, known.refused)
+                    self._finish(hand, queue.refused)
         changed, self._changed = self._changed, []
         for stream in changed:
             self._hand_over(stream, now)
@@ -148,14 +148,14 @@ class Hands:
         stream.idle_most = max(stream.idle_most, stream.wanted)
         while fetched and hands:
             hand = hands[0]
-            given: list[Held] = []
-            while fetched and len(given) < hand.most:
-                held = fetched.popleft()
-                if held.until > now:
-                    given.append(held)
-                    self._begin(stream, held, now)
+            given: list[Lease] = []
+            while fetched and len(given) < hand.max_messages:
+                lease = fetched.popleft()
+                if lease.expires_at > now:
+                    given.append(lease)
+                    self._begin(stream, lease, now)
                 else:
-                    self._release(held)
+                    self._release(lease)
             if given:
                 self._leave(hand)
                 self._finish(hand, given)
@@ -166,17 +166,19 @@ class Hands:
                 self._release(fetched.pop())
         self._measure(stream, now)
 
-    def _begin(self, stream: Stream, held: Held, now: float) -> None:
-        settings = held.known.settings
+    def _begin(self, stream: Stream, lease: Lease, now: float) -> None:
+        settings = lease.queue.settings
         visibility_us = 0 if settings is None else settings.visibility_us
-        if not held.delivery.begun:
-            self._settlements.say(held, BEGIN)
-            held.until = max(held.until, now + visibility_us / 1e6)
-        elif held.until - now < PROMPT * visibility_us / 1e6:  # begun for a hand that had gone
-            self._settlements.say(held, EXTEND, visibility_us)
-            held.until = now + visibility_us / 1e6
-        if stream.extends:
-            self._settlements.extend(held, now)
+        if not lease.delivery.begun:
+            self._settlements.say(lease, BEGIN)
+            lease.expires_at = max(lease.expires_at, now + visibility_us / 1e6)
+        elif (
+            lease.expires_at - now < PROMPT * visibility_us / 1e6
+        ):  # begun for a hand that had gone
+            self._settlements.say(lease, EXTEND, visibility_us)
+            lease.expires_at = now + visibility_us / 1e6
+        if stream.auto_extend:
+            self._settlements.extend(lease, now)
 
     def _measure(self, stream: Stream, now: float) -> None:
         """How much to fetch ahead."""
@@ -207,9 +209,9 @@ class Hands:
             self._drop(stream)
 
     def _beat_soon(self, stream: Stream) -> None:
-        group = self._errands.group_of(stream.known)
-        if group and not stream.known.declaring:
-            self._errands.core.beat_soon(group)
+        group = self._errands.group_of(stream.queue)
+        if group and not stream.queue.declaring:
+            self._errands.core.keepalive_soon(group)
 
     # --- details --------------------------------------------------------------------------------
 
@@ -225,22 +227,22 @@ class Hands:
 
     def _drop(self, stream: Stream) -> None:
         self._streams.pop(stream.number, None)
-        stream.known.streams.pop(stream.number, None)
-        if stream.known.hands is stream:
-            stream.known.hands = None
+        stream.queue.streams.pop(stream.number, None)
+        if stream.queue.hands is stream:
+            stream.queue.hands = None
 
     def _change(self, stream: Stream) -> None:
         if not stream.changed:
             stream.changed = True
             self._changed.append(stream)
 
-    def _join(self, hand: Hand) -> None:
+    def _join(self, hand: Receiver) -> None:
         stream = hand.stream
         stream.hands.append(hand)
-        stream.wanted += hand.most
+        stream.wanted += hand.max_messages
         self._change(stream)
 
-    def _leave(self, hand: Hand) -> None:
+    def _leave(self, hand: Receiver) -> None:
         stream = hand.stream
         if stream.hands and stream.hands[0] is hand:
             stream.hands.popleft()
@@ -249,32 +251,32 @@ class Hands:
                 stream.hands.remove(hand)
             except ValueError:
                 return
-        stream.wanted -= hand.most
+        stream.wanted -= hand.max_messages
         self._change(stream)
 
-    def _finish(self, hand: Hand, result: object) -> None:
+    def _finish(self, hand: Receiver, result: object) -> None:
         if not hand.completed:
             self._hands -= 1
             self._errands.finish(hand, result)
 
-    def _release(self, held: Held) -> None:
-        self._settlements.say(held, RELEASE)
+    def _release(self, lease: Lease) -> None:
+        self._settlements.say(lease, RELEASE)
 
-    def _look(self, hand: Hand) -> None:
+    def _look(self, hand: Receiver) -> None:
         if not hand.looking:
             hand.looking = True
             self._looking.append(hand)
 
-    def _ask_whether(self, hand: Hand, now: float) -> None:
+    def _ask_whether(self, hand: Receiver, now: float) -> None:
         def answered(call: Call) -> None:
             self._looked.append((hand, call.result))
             if self._closed is not None:  # no turn will end that sees to it
                 self._finish(hand, self._closed)
 
-        look = Look(hand.stream.known.name, exact=True)
-        self._errands.ask(hand.stream.known, look, answered, now)
+        look = Look(hand.stream.queue.name, exact=True)
+        self._errands.ask(hand.stream.queue, look, answered, now)
 
-    def _has_looked(self, hand: Hand, result: Any, now: float) -> None:
+    def _has_looked(self, hand: Receiver, result: Any, now: float) -> None:
         """There is something, or there is not; a hand that waits already may have it coming."""
         hand.looking = False
         if hand.completed:

@@ -31,7 +31,7 @@ DEADLINES_MIN = 16
 """So many deadlines are kept without looking whether their errands are done."""
 
 
-class Known(msgspec.Struct, eq=False):
+class QueueState(msgspec.Struct, eq=False):
     """A queue as this client knows it.
 
     `group`: its partition, 0 while their number is unknown (`Errands.group_of`). `settings`: those
@@ -52,10 +52,10 @@ class Known(msgspec.Struct, eq=False):
     refused: Any = None
     doubtful: bool = False
     asked_at: float = float("-inf")
-    gathered: list[Putting] = []
-    settling: list[Settling] = []
-    saying: list[tuple[Held, int, int]] = []
-    blocked: deque[Putting] = msgspec.field(default_factory=deque)
+    gathered: list[PutRequest] = []
+    settling: list[SettleRequest] = []
+    saying: list[tuple[Lease, int, int]] = []
+    blocked: deque[PutRequest] = msgspec.field(default_factory=deque)
     unblocking: int = 0
     draining: list[Call] = []
     streams: dict[int, Stream] = {}
@@ -72,22 +72,22 @@ class Known(msgspec.Struct, eq=False):
         return not busy and all(stream.idle for stream in self.streams.values())
 
 
-UNKNOWN = Known("")
+UNKNOWN = QueueState("")
 USUAL = QueueSettings()
 
 
-class Errand(Call, eq=False, kw_only=True):
+class QueueRequest(Call, eq=False, kw_only=True):
     """What a caller wants of the queue `key`; never sent itself, so that it has no `operation`.
     `wish`: the queue's settings, if there is none of that name. `known` is filled in when it is
     taken on."""
 
     plugin: str = PLUGIN
     operation: Message = USUAL
-    wish: QueueSettings = USUAL
-    known: Known = msgspec.field(default_factory=lambda: UNKNOWN)
+    defaults: QueueSettings = USUAL
+    queue: QueueState = msgspec.field(default_factory=lambda: UNKNOWN)
 
 
-class Putting(Errand, eq=False, kw_only=True):
+class PutRequest(QueueRequest, eq=False, kw_only=True):
     """Messages of one caller. `whole`: all or none; else it is one. `waits`: for room, if the queue
     is one that lets wait. `sent`: it may be stored. `blocked`: it waits for room; `unblocked`: it
     had, and tries anew. `again`: how often the queue was made for it. `number`: in order of their
@@ -103,46 +103,46 @@ class Putting(Errand, eq=False, kw_only=True):
     number: int = 0
 
 
-class Settling(Errand, eq=False, kw_only=True):
+class SettleRequest(QueueRequest, eq=False, kw_only=True):
     """What is said of one message; without a `future` nobody waits to hear how it went. `held`: the
     message, if the core keeps it."""
 
     row: Settlement
-    held: Held | None = None
+    lease: Lease | None = None
 
 
-class Draining(Errand, eq=False, kw_only=True):
+class JoinRequest(QueueRequest, eq=False, kw_only=True):
     """A caller waits for the queue to be drained."""
 
 
-class Held(msgspec.Struct, eq=False):
+class Lease(msgspec.Struct, eq=False):
     """A message that was leased to this client. `until`: when the lease surely has run out, on our
     clock. `extends`: it is extended until it is settled."""
 
-    known: Known
+    queue: QueueState
     delivery: Delivery
-    until: float
-    extends: bool = False
+    expires_at: float
+    auto_extend: bool = False
 
 
-class Tap(msgspec.Struct, eq=False):
+class Subscription(msgspec.Struct, eq=False):
     """Where one iteration, or one consumer, takes its messages from. Its stream is opened at the
     first use and `ended` once. `extends`: what is handed over is kept leased until settled."""
 
     name: str
-    wish: QueueSettings
-    extends: bool = False
+    defaults: QueueSettings
+    auto_extend: bool = False
     stream: Stream | None = None
     ended: bool = False
 
 
-class Ending(Errand, eq=False, kw_only=True):
+class Unsubscribe(QueueRequest, eq=False, kw_only=True):
     """Nobody takes from a tap any more: what was fetched ahead goes back."""
 
-    tap: Tap
+    subscription: Subscription
 
 
-class Hand(Errand, eq=False, kw_only=True):
+class Receiver(QueueRequest, eq=False, kw_only=True):
     """A caller waits for at most `most` messages; its result is a list of `Held`. `tap`: where;
     without one, where those wait who `get` from the queue.
 
@@ -150,10 +150,10 @@ class Hand(Errand, eq=False, kw_only=True):
     `leaves_at`: there was nothing then; it goes unless something is on its way.
     """
 
-    tap: Tap | None = None
+    subscription: Subscription | None = None
     stream: Stream = msgspec.field(default_factory=lambda: nowhere())
-    most: int = 1
-    looks: bool = False
+    max_messages: int = 1
+    nonblocking: bool = False
     looking: bool = False
     leaves_at: float | None = None
 
@@ -170,14 +170,14 @@ class Stream(msgspec.Struct, eq=False):
     `doubt`: a token that was told, and had not come at `doubt_at`; `again`: have it told once more.
     """
 
-    known: Known
+    queue: QueueState
     number: int
     begun: bool
-    extends: bool = False
-    hands: deque[Hand] = msgspec.field(default_factory=deque)
+    auto_extend: bool = False
+    hands: deque[Receiver] = msgspec.field(default_factory=deque)
     wanted: int = 0
     leaving: bool = False
-    fetched: deque[Held] = msgspec.field(default_factory=deque)
+    fetched: deque[Lease] = msgspec.field(default_factory=deque)
     known_token: int = 0
     allowance: int = 0
     reserve: int = 0
@@ -214,36 +214,36 @@ class Errands:
 
     def __init__(self, core: Core) -> None:
         self.core = core
-        self.known: dict[str, Known] = {}
-        self.declared: list[Known] = []
+        self.queues: dict[str, QueueState] = {}
+        self.declared: list[QueueState] = []
         """Queues of which a `Declare` was answered, since somebody last emptied this list."""
         self._deadlines: list[tuple[float, int, Call]] = []
         self._deadlines_most = DEADLINES_MIN
         self._count = 0
 
-    def queue(self, name: str) -> Known:
+    def queue(self, name: str) -> QueueState:
         """A queue by its name."""
-        found = self.known.get(name)
+        found = self.queues.get(name)
         if found is None:
-            if len(self.known) >= KNOWN_MAX:
+            if len(self.queues) >= KNOWN_MAX:
                 self._forget_some()
-            found = self.known[name] = Known(name)
+            found = self.queues[name] = QueueState(name)
         return found
 
     def _forget_some(self) -> None:
-        idle = [name for name, known in self.known.items() if known.idle]
+        idle = [name for name, queue in self.queues.items() if queue.idle]
         for name in idle[: KNOWN_MAX // 10]:
-            del self.known[name]
+            del self.queues[name]
 
-    def group_of(self, known: Known) -> GroupId:
+    def group_of(self, queue: QueueState) -> GroupId:
         """The partition of a queue; 0 while unknown."""
-        if not known.group:
-            known.group = self.core.group_of(known.name)
-        return known.group
+        if not queue.group:
+            queue.group = self.core.group_of(queue.name)
+        return queue.group
 
     def ask(
         self,
-        known: Known,
+        queue: QueueState,
         operation: Message,
         done: Callable[[Call], None],
         now: float,
@@ -251,39 +251,39 @@ class Errands:
     ) -> None:
         """Send an operation or query about a queue; `done` is called with its call, also when it
         is refused here."""
-        known.under_way += 1
+        queue.under_way += 1
 
         def answered(call: Call) -> None:
-            known.under_way -= 1
+            queue.under_way -= 1
             done(call)
 
-        call = Call(PLUGIN, operation, waits=waits, key=known.name, done=answered)
+        call = Call(PLUGIN, operation, waits=waits, key=queue.name, done=answered)
         try:
             self.core.submit(call, now)
         except CoterieError as error:
             call.result = error
             answered(call)
 
-    def declare(self, errand: Errand, now: float) -> None:
+    def declare(self, errand: QueueRequest, now: float) -> None:
         """See to it that there is such a queue, before what is asked next of it; if it has to be
         made, as this errand wishes."""
-        known = errand.known
-        if not known.declared:
-            known.declared = known.declaring = True
-            operation = Declare(known.name, errand.wish)
-            self.ask(known, operation, lambda call: self._declared(known, call), now, waits=True)
+        queue = errand.queue
+        if not queue.declared:
+            queue.declared = queue.declaring = True
+            operation = Declare(queue.name, errand.defaults)
+            self.ask(queue, operation, lambda call: self._declared(queue, call), now, waits=True)
 
-    def _declared(self, known: Known, call: Call) -> None:
+    def _declared(self, queue: QueueState, call: Call) -> None:
         result: Any = call.result
-        known.declaring = False
+        queue.declaring = False
         if type(result) is Declared:
-            known.settings, known.refused = result.settings, None
+            queue.settings, queue.refused = result.settings, None
         elif type(result) is Indeterminate:
             # Who waits outlives the silence; said again it does no harm.
-            known.declared, known.refused = False, None
+            queue.declared, queue.refused = False, None
         else:
-            known.declared, known.refused = False, result
-        self.declared.append(known)
+            queue.declared, queue.refused = False, result
+        self.declared.append(queue)
 
     def finish(self, errand: Call, result: object) -> None:
         """Answer an errand, once."""

@@ -13,7 +13,7 @@ from ....protocols.plugin import GroupId
 from ....protocols.queue.messages import Attend, Attended, Attending, Delivered
 from ...errors import CoterieError
 from .receivers import EMPTY, Hands, credit, hunger
-from .records import Errands, Held, Stream
+from .records import Errands, Lease, Stream
 from .settlements import Settlements
 
 HOLD_S = 1.0
@@ -40,7 +40,7 @@ class Streams(Hands):
         groups: dict[GroupId, None] = {}
         for stream in self._streams.values():
             if not stream.idle:
-                groups[self._errands.group_of(stream.known)] = None
+                groups[self._errands.group_of(stream.queue)] = None
         groups.pop(0, None)
         return groups
 
@@ -50,13 +50,13 @@ class Streams(Hands):
         rows: list[Attending] = []
         streams: list[Stream] = []
         for stream in self._streams.values():
-            if group_of(stream.known) != group or not self._is_told_of(stream, now):
+            if group_of(stream.queue) != group or not self._is_told_of(stream, now):
                 continue
             wanted = credit(stream)
             streams.append(stream)
             rows.append(
                 Attending(
-                    stream.known.name,
+                    stream.queue.name,
                     stream.number,
                     stream.known_token,
                     wanted,
@@ -92,7 +92,7 @@ class Streams(Hands):
         streams = self._beats.pop((group, sent_at), [])
         for stream, told in zip(streams, result.told, strict=False):
             if told < 0:
-                stream.known.declared = False
+                stream.queue.declared = False
                 stream.allowance = 0
                 stream.lingers = 0
                 self._change(stream)
@@ -127,7 +127,7 @@ class Streams(Hands):
     def led(self, group: GroupId) -> None:
         """A leader that does not know what was told: it tells again what is leased to us."""
         for stream in self._streams.values():
-            if self._errands.group_of(stream.known) == group:
+            if self._errands.group_of(stream.queue) == group:
                 stream.again = True
                 if stream.allowance:  # something may have been leased that was not told
                     stream.lingers = max(1, stream.lingers)
@@ -137,11 +137,11 @@ class Streams(Hands):
     def told(self, hint: Delivered, now: float) -> None:
         """Messages came."""
         stream = self._streams.get(hint.consumer)
-        if stream is None or stream.known.name != hint.queue or not stream.open:
-            known = self._errands.queue(hint.queue)
+        if stream is None or stream.queue.name != hint.queue or not stream.open:
+            queue = self._errands.queue(hint.queue)
             for delivery in hint.deliveries:
                 if stream is None or delivery.token > stream.known_token:
-                    self._release(Held(known, delivery, now))
+                    self._release(Lease(queue, delivery, now))
             return
         if hint.after > stream.known_token:
             stream.again = True  # something before these was lost
@@ -152,8 +152,8 @@ class Streams(Hands):
         for delivery in hint.deliveries:
             if delivery.token > stream.known_token:
                 stream.known_token = delivery.token
-                until = now + delivery.left_us / 1e6
-                stream.fetched.append(Held(stream.known, delivery, until))
+                expires_at = now + delivery.left_us / 1e6
+                stream.fetched.append(Lease(stream.queue, delivery, expires_at))
                 size += len(delivery.body)
                 came += 1
         if came:
@@ -174,8 +174,8 @@ class Streams(Hands):
             for hand in list(stream.hands):
                 self._leave(hand)
                 self._finish(hand, error)
-            for held in stream.fetched:
-                self._release(held)
+            for lease in stream.fetched:
+                self._release(lease)
             stream.fetched.clear()
             stream.open = False
             stream.reserve = 0

@@ -15,7 +15,7 @@ from ....protocols.plugin import GroupId
 from ....protocols.queue.messages import Await, Awaited, Came
 from ...core.records import Call
 from ...core.sessions import PULSE_S
-from .records import Errands, Known, is_missing
+from .records import Errands, QueueState, is_missing
 
 AT_ONCE = float("-inf")
 
@@ -23,7 +23,7 @@ AT_ONCE = float("-inf")
 class Waiting(msgspec.Struct, eq=False):
     """One wait at a queue. `at`: when it is asked next; `asking`: it is asked now."""
 
-    known: Known
+    queue: QueueState
     what: int
     size: int
     bytes: int
@@ -40,19 +40,19 @@ class Awaits:
         self._waiting: dict[tuple[str, int], Waiting] = {}
 
     def wait(
-        self, known: Known, what: int, size: int, total: int, there: Callable[[], None]
+        self, queue: QueueState, what: int, size: int, total: int, there: Callable[[], None]
     ) -> None:
         """Call `there`, in the midst of a turn, once it is so. `size` and `total`: the messages
         for which there shall be room, and their bytes."""
-        found = self._waiting.get((known.name, what))
+        found = self._waiting.get((queue.name, what))
         if found is None:
-            self._waiting[known.name, what] = Waiting(known, what, size, total, there)
+            self._waiting[queue.name, what] = Waiting(queue, what, size, total, there)
         else:
             found.size, found.bytes = size, total
 
-    def drop(self, known: Known, what: int) -> None:
+    def drop(self, queue: QueueState, what: int) -> None:
         """Nobody waits any more."""
-        self._waiting.pop((known.name, what), None)
+        self._waiting.pop((queue.name, what), None)
 
     def flush(self, now: float) -> None:
         for waiting in list(self._waiting.values()):
@@ -70,7 +70,7 @@ class Awaits:
     def led(self, group: GroupId) -> None:
         """A leader that knows of no wait yet."""
         for waiting in self._waiting.values():
-            if self._errands.group_of(waiting.known) == group:
+            if self._errands.group_of(waiting.queue) == group:
                 waiting.at = AT_ONCE
 
     def deadline(self) -> float | None:
@@ -81,14 +81,14 @@ class Awaits:
         self._waiting.clear()
 
     def _ask(self, waiting: Waiting, now: float) -> None:
-        query = Await(waiting.known.name, waiting.what, waiting.size, waiting.bytes)
+        query = Await(waiting.queue.name, waiting.what, waiting.size, waiting.bytes)
         self._errands.ask(
-            waiting.known, query, lambda call: self._answered(waiting, call), now, waits=True
+            waiting.queue, query, lambda call: self._answered(waiting, call), now, waits=True
         )
 
     def _answered(self, waiting: Waiting, call: Call) -> None:
         waiting.asking = False
-        key = (waiting.known.name, waiting.what)
+        key = (waiting.queue.name, waiting.what)
         result: Any = call.result
         there = is_missing(result) or (type(result) is Awaited and result.there)
         if there and self._waiting.get(key) is waiting:

@@ -160,17 +160,17 @@ class Listener:
         self.reads = True
         self.core = Core([], codec_for([Crier()]), random.Random(1))
         self.core.nodes.cluster = node.cluster
-        self.core.listening.listen("crier", self.hear)
+        self.core.subscriptions.listen("crier", self.hear)
         self.want(topics)
         self.follow(node.sockets.publish_endpoint)
 
     def want(self, topics: list[bytes]) -> None:
-        self.core.listening.topics = dict.fromkeys(topics)
-        self.sockets.listen(self.core.nodes.publishers, self.core.listening.topics)
+        self.core.subscriptions.topics = dict.fromkeys(topics)
+        self.sockets.listen(self.core.nodes.publishers, self.core.subscriptions.topics)
 
     def follow(self, *publishers: str) -> None:
         self.core.nodes.learn([Member("n", 1, True, "", "", where) for where in publishers])
-        self.sockets.listen(self.core.nodes.publishers, self.core.listening.topics)
+        self.sockets.listen(self.core.nodes.publishers, self.core.subscriptions.topics)
 
     def hear(self, sender: str, message: Message, now: float) -> None:
         assert isinstance(message, Cry)
@@ -315,7 +315,7 @@ def test_a_client_hears_the_topics_it_wants() -> None:
                 lambda: heard(listener, node, b"a/2", "likewise"), "the same beginning"
             )
             assert {text for _, text in listener.heard} == {"joined", "likewise"}
-            assert listener.core.listening.lost == 0
+            assert listener.core.subscriptions.lost == 0
             listener.want([b"b/"])
             await eventually(lambda: heard(listener, node, b"b/1", "wanted now"), "the other topic")
             listener.heard.clear()
@@ -364,11 +364,11 @@ def test_who_does_not_read_loses_and_holds_up_nobody() -> None:
                     node.forge(node.cluster, "n1", 1, next(node.numbers), "x" * 1024)
                 text = f"{number}"
                 await eventually(lambda text=text: heard(quick, node, b"t", text), "the quick one")  # type: ignore[misc]
-            assert quick.core.listening.lost == 0
+            assert quick.core.subscriptions.lost == 0
             slow.reads = True
             slow.receive()
             await eventually(lambda: heard(slow, node, b"t", "at last"), "the slow one goes on")
-            assert slow.core.listening.lost > 0
+            assert slow.core.subscriptions.lost > 0
 
     run(test)
 

@@ -157,7 +157,7 @@ def test_what_waits_for_a_cancel_ends_with_it_or_with_the_session(cluster: Clust
     client.cancel(first)
     timed, tried = within(client, transaction, "b"), within(client, transaction, "c", wait=False)
     waiting = within(client, transaction, "d")
-    client.core.limit(timed, client.now + 1.0)
+    client.core.set_deadline(timed, client.now + 1.0)
     client.pass_time(1.1)
     assert not timed.completed, "what the transaction has is not known yet"
     client.pass_time(6.0)
@@ -176,7 +176,7 @@ def test_what_ran_out_of_time_behind_a_cancel_is_told_after_it(cluster: Cluster)
     cluster.dead = list(ENDPOINTS)
     client.cancel(first)
     timed, waiting = within(client, transaction, "b"), within(client, transaction, "c")
-    client.core.limit(timed, client.now + 1.0)
+    client.core.set_deadline(timed, client.now + 1.0)
     client.pass_time(2.0)
     assert not timed.completed
     cluster.dead = []
@@ -207,7 +207,7 @@ def test_a_victim_that_gave_up_its_wait_does_not_just_run_out_of_time(
     within(older, first, "b")
     assert cluster.locks() == {"a": 1, "b": 1}, "the younger one is the victim"
     younger.hear()
-    younger.core.limit(next_one, younger.now + 0.2)
+    younger.core.set_deadline(next_one, younger.now + 0.2)
     younger.pass_time(0.5)
     assert not next_one.completed
     younger.lose = lambda endpoint, frame: False
@@ -264,7 +264,7 @@ def test_a_parked_wait_of_a_transaction_that_ran_out_ends_with_its_session(
     client.pass_time(1.0)
     assert waiting.session is not None and waiting.sequence not in waiting.session.open
     cluster.dead = list(ENDPOINTS)
-    client.core.limit(waiting, client.now)
+    client.core.set_deadline(waiting, client.now)
     if unsent:
         client.core.nodes.leader = None
     client.core.on_deadline(client.now)
@@ -356,7 +356,7 @@ def test_a_late_hint_takes_nothing_from_the_next_life_of_a_victim(cluster: Clust
     asked_by(older, Acquire("a", owner=first.result.transaction), first.session)
     asked_by(younger, Acquire("b", owner=victim), session)
     waiting = asked_by(younger, Acquire("a", owner=victim), session)
-    younger.core.limit(waiting, younger.now + 0.5)
+    younger.core.set_deadline(waiting, younger.now + 0.5)
     asked_by(older, Acquire("b", owner=first.result.transaction), first.session)
     late = cluster.hints.pop(younger.core.client)  # in a socket of a leader that is paused
     cluster.elect(ENDPOINTS[1])
@@ -365,7 +365,7 @@ def test_a_late_hint_takes_nothing_from_the_next_life_of_a_victim(cluster: Clust
     assert asked_by(younger, BeginTransaction(victim), session).result == Begun(victim)
     session.aborted.pop(victim, None)
     grant = asked_by(younger, Acquire("z", owner=victim), session)
-    session.lives[victim] = grant.sequence
+    session.restarts[victim] = grant.sequence
     younger.core._was_aborted(waiting, waiting.result)  # a late answer says no more than a hint
     for frame in late:
         younger.core.receive(ENDPOINTS[0], frame, younger.now)

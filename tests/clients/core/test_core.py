@@ -539,7 +539,7 @@ def test_a_confirmation_read_after_the_deadline_is_too_late(cluster: Cluster) ->
     for endpoint, frame in late:
         client.core.receive(endpoint, frame, client.now)
     assert session is not None and session.lost
-    assert client.core.losing == [session]
+    assert client.core.losses == [session]
 
 
 def test_a_grant_that_comes_after_the_cancel_is_not_taken(cluster: Cluster) -> None:
@@ -572,7 +572,7 @@ def test_the_end_of_the_deadline_is_final(cluster: Cluster) -> None:
         client.core.receive(endpoint, frame, client.now)
     client.exchange()
     client.pass_time(2.0)
-    assert session.is_lost(client.now) and client.core.losing == [session]
+    assert session.is_lost(client.now) and client.core.losses == [session]
     for _, _, ask in cluster.asks:
         assert ask.session != session.number
         assert ask.operations[0] in (EndSession(session.number, lost=True), Locate())
@@ -592,7 +592,7 @@ def test_a_reader_of_the_clock_on_another_thread_decides_too(cluster: Cluster) -
     assert session.is_lost(client.now)
     client.exchange()
     assert client.core.session is None
-    assert client.core.losing == [session]
+    assert client.core.losses == [session]
 
 
 def test_a_wait_goes_on_in_the_next_session(cluster: Cluster) -> None:
@@ -654,7 +654,7 @@ def test_a_session_the_cluster_ended_is_lost(cluster: Cluster) -> None:
     cluster.expire_everything()
     client.pass_time(0.4)
     assert session is not None and session.lost
-    assert client.core.losing == [session]
+    assert client.core.losses == [session]
 
 
 def test_a_release_in_a_lost_session_says_so(cluster: Cluster) -> None:

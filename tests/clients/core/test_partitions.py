@@ -612,7 +612,7 @@ def test_a_session_and_partitions_live_side_by_side(cluster: Partitioned) -> Non
 def attended(cluster: Partitioned, *groups: int) -> tuple[Counting, Watching]:
     client = Counting(cluster)
     watching = Watching(client, groups)
-    client.core.attend(watching)
+    client.core.add_plugin(watching)
     client.exchange()
     return client, watching
 
@@ -633,7 +633,7 @@ def test_an_attendant_beats_where_it_wants_to(cluster: Partitioned) -> None:
     client.pass_time(60.0)
     assert cluster.asks == [] and client.core.deadline() is None
     with pytest.raises(ValueError, match="attendant"):
-        client.core.attend(watching)
+        client.core.add_plugin(watching)
 
 
 def test_a_beat_wanted_soon_leaves_with_the_turn(cluster: Partitioned) -> None:
@@ -641,7 +641,7 @@ def test_a_beat_wanted_soon_leaves_with_the_turn(cluster: Partitioned) -> None:
     client.pass_time(1.0)
     watching.number = 5
     del cluster.told[:]
-    client.core.beat_soon(1)
+    client.core.keepalive_soon(1)
     client.exchange()
     assert cluster.told == [(cluster.leaders[1], 1, Attend(5))]
 

@@ -14,7 +14,13 @@ from coterie.bus.codec import Ask
 from coterie.bus.frame import Kind
 from coterie.clients.cache import core as core_cache
 from coterie.clients.cache.cache import AsyncCache
-from coterie.clients.cache.core import Caches, Writing, near_read, node_read, partition_key
+from coterie.clients.cache.core import (
+    CacheClientPlugin,
+    WriteRequest,
+    near_read,
+    node_read,
+    partition_key,
+)
 from coterie.clients.cache.requests import AT_ONCE, BYTES_AT_ONCE, parts
 from coterie.clients.core import calls as core_calls
 from coterie.clients.core import reads as core_reads
@@ -37,8 +43,10 @@ class Reader:
         self.now = 100.0
         self.core = Core(NODES, codec_for([]), random.Random(5), timeout=timeout)
         self.core.nodes.cluster = CLUSTER
-        self.caches = Caches(self.core, lambda: self.now, given, random.Random(3), timeout)
-        self.core.attend(self.caches)
+        self.caches = CacheClientPlugin(
+            self.core, lambda: self.now, given, random.Random(3), timeout
+        )
+        self.core.add_plugin(self.caches)
         self.asked: list[tuple[str, list[int], list[str]]] = []
         self.done: list[Call] = []
 
@@ -219,7 +227,7 @@ def test_a_write_near_that_is_answered_after_the_client_closed_reaches_its_calle
     client.core._heard_led(NODES[0], [(1, 5, 1_000_000)], 1, client.now)
     client.caches.shelf("c", 10)
     name = ("c", "key")
-    write = Writing(operation=Set(*name, b"v"), name=name, key=partition_key(name))
+    write = WriteRequest(operation=Set(*name, b"v"), name=name, key=partition_key(name))
     client.caches.submit(write, client.now)
     client.caches.submit(near_read(("c", "other"), False), client.now)
     codec = client.core._codec
@@ -242,7 +250,7 @@ def test_only_so_many_caches_have_near_lines(monkeypatch: pytest.MonkeyPatch) ->
     assert (first.capacity, second.capacity) == (10, 0), "what is under way is not disturbed"
     caches.shelf("a", 10)
     caches.shelf("d", 10)
-    assert list(client.core.listening.topics) == [topic("a"), topic("d")]
+    assert list(client.core.subscriptions.topics) == [topic("a"), topic("d")]
     assert caches.cacher is not None and caches.cacher.status()["capacity"] == 20
 
 

@@ -22,7 +22,7 @@ def test_a_wait_whose_time_is_up_late_breaks_no_round_but_its_own(
     last: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All had come, but the news of it was lost; somebody waits for the next round already."""
-    monkeypatch.setattr(barriers, "ANSWER_GRACE_S", 0.0)
+    monkeypatch.setattr(barriers, "RESPONSE_GRACE_S", 0.0)
     cluster = Cluster()
     late, other = Driven(cluster), Driven(cluster, 2)
     late.acquire("a")  # by this it has a session
@@ -58,7 +58,7 @@ def test_a_wait_whose_time_is_up_late_breaks_no_round_but_its_own(
 def test_a_wait_that_the_cluster_never_took_on_ends_all_the_same(
     refused: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(barriers, "ANSWER_GRACE_S", 0.0)
+    monkeypatch.setattr(barriers, "RESPONSE_GRACE_S", 0.0)
     cluster = Cluster()
     client = Driven(cluster, session_ttl=60.0)
     client.acquire("a")  # by this it has a session

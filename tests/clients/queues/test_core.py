@@ -15,7 +15,7 @@ from coterie.clients.queues.core import puts as core_puts
 from coterie.clients.queues.core import receivers as core_hands
 from coterie.clients.queues.core import records as core_errands
 from coterie.clients.queues.core import settlements as core_settlements
-from coterie.clients.queues.core.records import Held
+from coterie.clients.queues.core.records import Lease
 from coterie.clients.queues.core.settlements import STALE
 from coterie.clients.queues.message import settled
 from coterie.clients.queues.queue import AsyncQueue, Queue
@@ -114,8 +114,8 @@ def test_puts_are_cut_by_bytes_too(cluster: QueueCluster) -> None:
 
 def test_a_queue_is_declared_once_in_front_of_what_is_first_put(cluster: QueueCluster) -> None:
     user = User(cluster)
-    user.put("jobs", b"a", wish=SMALL)
-    user.put("jobs", b"b", wish=PLAIN)
+    user.put("jobs", b"a", defaults=SMALL)
+    user.put("jobs", b"b", defaults=PLAIN)
     (declare,) = asked(cluster, Declare)
     assert declare.settings == SMALL
     operations = [op for ask in frames(cluster, Declare) for op in ask.operations]
@@ -125,13 +125,13 @@ def test_a_queue_is_declared_once_in_front_of_what_is_first_put(cluster: QueueCl
 def test_a_queue_is_made_as_who_needs_it_wishes(cluster: QueueCluster) -> None:
     """Not as somebody did who used the name before."""
     user = User(cluster)
-    user.put("jobs", b"a", wish=SMALL)
+    user.put("jobs", b"a", defaults=SMALL)
     moment = cluster.replicas[1].moment
     cluster.table("jobs").apply(moment, DeleteQueue("jobs"))
-    user.put("jobs", b"b", wish=BLOCKING)
+    user.put("jobs", b"b", defaults=BLOCKING)
     assert cluster.standing("jobs").settings == BLOCKING
-    user.get("others", timeout=0, wish=PLAIN)
-    user.get("others", wish=SMALL)
+    user.get("others", timeout=0, defaults=PLAIN)
+    user.get("others", defaults=SMALL)
     assert cluster.standing("others").settings == SMALL
 
 
@@ -156,7 +156,7 @@ def test_puts_stay_in_order_when_they_are_tried_anew(cluster: QueueCluster) -> N
 
 def test_many_at_once_are_put_whole_or_not_at_all(cluster: QueueCluster) -> None:
     user = User(cluster)
-    put = user.put("jobs", b"a", b"b", b"c", wish=QueueSettings(max_length=4))
+    put = user.put("jobs", b"a", b"b", b"c", defaults=QueueSettings(max_length=4))
     assert len(put.result) == 3
     more = user.put("jobs", b"d", b"e")
     assert code(more) is Code.FULL
@@ -166,7 +166,7 @@ def test_many_at_once_are_put_whole_or_not_at_all(cluster: QueueCluster) -> None
 
 def test_what_has_no_room_is_refused_row_by_row(cluster: QueueCluster) -> None:
     user = User(cluster)
-    puts = [user.putting("jobs", b"%d" % number, wish=SMALL) for number in range(5)]
+    puts = [user.putting("jobs", b"%d" % number, defaults=SMALL) for number in range(5)]
     for put in puts:
         user.queues.submit(put, user.now)
     user.exchange()
@@ -282,13 +282,13 @@ def test_puts_that_come_while_others_are_under_way_leave_together(
     user.lose_answer = lambda endpoint, frame: late.append((endpoint, frame)) is None
     for number in range(core_puts.PUTS_UNDER_WAY):
         user.put("jobs", b"%d" % number)
-    held = [user.put(queue, b"held"), user.put(queue, b"back")]
+    lease = [user.put(queue, b"held"), user.put(queue, b"back")]
     assert [len(put.rows) for put in asked(cluster, Put)] == [1] * core_puts.PUTS_UNDER_WAY
     user.lose_answer = lambda endpoint, frame: False
     user.core.receive(*late[0], user.now)
     user.exchange()
     assert [row.body for row in asked(cluster, Put)[-1].rows] == [b"held", b"back"]
-    assert all(type(put.result) is tuple for put in held)
+    assert all(type(put.result) is tuple for put in lease)
 
 
 def unanswered(cluster: QueueCluster) -> User:
@@ -306,13 +306,13 @@ def test_silence_holds_no_put_back_for_long(cluster: QueueCluster, queue: str) -
     user = unanswered(cluster)
     for number in range(core_puts.PUTS_UNDER_WAY):
         user.put("jobs", b"%d" % number)
-    held = user.put(queue, b"held", deadline=user.now + core_puts.HELD_BACK_S / 2, waits=True)
+    lease = user.put(queue, b"held", deadline=user.now + core_puts.HELD_BACK_S / 2, waits=True)
     count = cluster.counts(queue)[0]
     user.pass_time(core_puts.HELD_BACK_S * 1.1, step=core_puts.HELD_BACK_S / 5)
     assert cluster.counts(queue)[0] == count + 1
     user.lose_answer = lambda endpoint, frame: False
     user.pass_time(2.0)
-    assert type(held.result) is tuple  # its time was for waiting for room
+    assert type(lease.result) is tuple  # its time was for waiting for room
 
 
 def test_who_puts_many_holds_back_nobody(cluster: QueueCluster) -> None:
@@ -447,7 +447,7 @@ def test_deadlines_keep_nothing_of_what_is_done(cluster: QueueCluster) -> None:
 
 def test_who_may_wait_for_room_waits_in_line(cluster: QueueCluster) -> None:
     user = User(cluster)
-    puts = [user.putting("jobs", b"%d" % n, wish=BLOCKING, waits=True) for n in range(6)]
+    puts = [user.putting("jobs", b"%d" % n, defaults=BLOCKING, waits=True) for n in range(6)]
     for put in puts:
         user.queues.submit(put, user.now)
     user.exchange()
@@ -455,16 +455,16 @@ def test_who_may_wait_for_room_waits_in_line(cluster: QueueCluster) -> None:
     late = user.put("jobs", b"6", waits=True)
     assert not late.completed
     for expected in range(7):
-        (held,) = user.get("jobs").result
-        assert held.delivery.body == b"%d" % expected
-        user.settle(held, ACK)
+        (lease,) = user.get("jobs").result
+        assert lease.delivery.body == b"%d" % expected
+        user.settle(lease, ACK)
         user.pass_time(0.1)
     assert all(type(put.result) is tuple for put in (*puts, late))
 
 
 def test_who_does_not_wait_is_refused(cluster: QueueCluster) -> None:
     user = User(cluster)
-    user.put("jobs", b"a", wish=BLOCKING)
+    user.put("jobs", b"a", defaults=BLOCKING)
     user.put("jobs", b"b")
     assert code(user.put("jobs", b"c")) is Code.FULL
     waiting = user.put("jobs", b"d", waits=True, deadline=user.now + 1.0)
@@ -477,12 +477,12 @@ def test_who_does_not_wait_is_refused(cluster: QueueCluster) -> None:
 
 def test_a_lost_hint_of_room_costs_a_pulse(cluster: QueueCluster) -> None:
     user, other = User(cluster), User(cluster, seed=2)
-    user.put("jobs", b"a", wish=BLOCKING)
+    user.put("jobs", b"a", defaults=BLOCKING)
     user.put("jobs", b"b")
     waiting = user.put("jobs", b"c", waits=True)
     cluster.lose_hint = lambda hint: type(hint) is Came
-    (held,) = other.get("jobs").result
-    other.settle(held, ACK)
+    (lease,) = other.get("jobs").result
+    other.settle(lease, ACK)
     assert not waiting.completed
     user.pass_time(0.5)
     assert type(waiting.result) is tuple
@@ -490,7 +490,7 @@ def test_a_lost_hint_of_room_costs_a_pulse(cluster: QueueCluster) -> None:
 
 def test_waiting_for_room_outlives_a_leader(cluster: QueueCluster) -> None:
     user, other = User(cluster), User(cluster, seed=2)
-    user.put("jobs", b"a", wish=BLOCKING)
+    user.put("jobs", b"a", defaults=BLOCKING)
     user.put("jobs", b"b")
     waiting = user.put("jobs", b"c", waits=True)
     group = partition_of("jobs", cluster.partitions)
@@ -509,12 +509,12 @@ def test_waiting_for_room_outlives_a_leader(cluster: QueueCluster) -> None:
 
 def test_who_waits_for_room_can_go(cluster: QueueCluster) -> None:
     user = User(cluster)
-    user.put("jobs", b"a", wish=BLOCKING)
+    user.put("jobs", b"a", defaults=BLOCKING)
     user.put("jobs", b"b")
     waiting = [user.put("jobs", b"%d" % number, waits=True) for number in range(3)]
     user.cancel(waiting[0])
-    (held,) = user.get("jobs").result
-    user.settle(held, ACK)
+    (lease,) = user.get("jobs").result
+    user.settle(lease, ACK)
     user.pass_time(0.5)
     assert [type(put.result) is tuple for put in waiting] == [False, True, False]
     assert [message.body for message in cluster.peek("jobs")] == [b"b", b"1"]
@@ -524,7 +524,7 @@ def test_who_goes_while_a_put_is_tried_leaves_nothing_waiting_for_room(
     cluster: QueueCluster,
 ) -> None:
     user = User(cluster)
-    user.put("jobs", b"a", wish=BLOCKING)
+    user.put("jobs", b"a", defaults=BLOCKING)
     user.put("jobs", b"b")
     late: list[tuple[str, bytes]] = []
     user.lose_answer = lambda endpoint, frame: late.append((endpoint, frame)) is None
@@ -542,13 +542,13 @@ def test_who_goes_while_a_put_is_tried_leaves_nothing_waiting_for_room(
 
 def test_who_waits_for_room_no_longer_is_not_kept(cluster: QueueCluster) -> None:
     user = User(cluster)
-    user.put("jobs", b"a", wish=BLOCKING)
+    user.put("jobs", b"a", defaults=BLOCKING)
     user.put("jobs", b"b")
     first = user.put("jobs", b"c", waits=True)
     user.put("jobs", b"d", waits=True, deadline=user.now + 1.0)
     user.cancel(user.put("jobs", b"e", waits=True))
     user.pass_time(1.1)
-    assert list(user.queues._errands.known["jobs"].blocked) == [first]
+    assert list(user.queues._errands.queues["jobs"].blocked) == [first]
     user.cancel(first)
     user.pass_time(1.5)
     del cluster.asks[:]
@@ -558,15 +558,15 @@ def test_who_waits_for_room_no_longer_is_not_kept(cluster: QueueCluster) -> None
 
 def test_what_can_never_fit_is_refused_at_once(cluster: QueueCluster) -> None:
     user = User(cluster)
-    put = user.put("jobs", b"a", b"b", b"c", wish=BLOCKING, waits=True)
+    put = user.put("jobs", b"a", b"b", b"c", defaults=BLOCKING, waits=True)
     assert code(put) is Code.TOO_LARGE
 
 
 def test_one_that_can_never_fit_is_refused_alone(cluster: QueueCluster) -> None:
     user = User(cluster)
-    wish = QueueSettings(max_bytes=10)
+    defaults = QueueSettings(max_bytes=10)
     sent = (b"a", bytes(11), b"b", bytes(12), b"c")
-    puts = [user.putting("jobs", body, wish=wish) for body in sent]
+    puts = [user.putting("jobs", body, defaults=defaults) for body in sent]
     for put in puts:
         user.queues.submit(put, user.now)
     user.exchange()
@@ -577,14 +577,14 @@ def test_one_that_can_never_fit_is_refused_alone(cluster: QueueCluster) -> None:
 def test_a_queue_that_rejects_refuses_who_would_wait(cluster: QueueCluster) -> None:
     user = User(cluster)
     for body in (b"a", b"b"):
-        user.put("jobs", body, wish=SMALL, waits=True)
+        user.put("jobs", body, defaults=SMALL, waits=True)
     assert code(user.put("jobs", b"c", waits=True)) is Code.FULL
 
 
 def test_settings_changed_elsewhere_are_noticed(cluster: QueueCluster) -> None:
     user = User(cluster)
     for body in (b"a", b"b"):
-        user.put("jobs", body, wish=BLOCKING)
+        user.put("jobs", body, defaults=BLOCKING)
     waiting = user.put("jobs", b"c", waits=True)
     assert not waiting.completed
     moment = cluster.replicas[1].moment
@@ -603,7 +603,7 @@ def test_settings_changed_elsewhere_are_noticed(cluster: QueueCluster) -> None:
 def test_the_oldest_give_way_however_many_have_to(cluster: QueueCluster) -> None:
     """One operation drops 1,000; the put is tried anew until there is room."""
     user = User(cluster)
-    user.put("jobs", *[b"x"] * 5_000, wish=QueueSettings(max_bytes=5_000, on_full=DROP_OLDEST))
+    user.put("jobs", *[b"x"] * 5_000, defaults=QueueSettings(max_bytes=5_000, on_full=DROP_OLDEST))
     put = user.put("jobs", b"y" * 4_900)
     assert isinstance(put.result, tuple)
     assert cluster.counts("jobs") == (101, 0, 0, 0)
@@ -612,7 +612,7 @@ def test_the_oldest_give_way_however_many_have_to(cluster: QueueCluster) -> None
 def test_who_waits_for_room_is_let_in_where_the_oldest_give_way_now(cluster: QueueCluster) -> None:
     user = User(cluster)
     for body in (b"a", b"b"):
-        user.put("jobs", body, wish=BLOCKING)
+        user.put("jobs", body, defaults=BLOCKING)
     waiting = user.put("jobs", b"c", waits=True)
     assert not waiting.completed
     settings = QueueSettings(max_length=2, on_full=DROP_OLDEST)
@@ -625,8 +625,8 @@ def test_who_waits_for_room_is_let_in_where_the_oldest_give_way_now(cluster: Que
 # --- settlements ----------------------------------------------------------------------------------
 
 
-def got(user: User, name: str, count: int) -> list[Held]:
-    found: list[Held] = user.get(name, most=count).result
+def got(user: User, name: str, count: int) -> list[Lease]:
+    found: list[Lease] = user.get(name, max_messages=count).result
     assert len(found) == count
     return found
 
@@ -634,9 +634,9 @@ def got(user: User, name: str, count: int) -> list[Held]:
 def test_the_settlements_of_a_turn_leave_as_one_operation(cluster: QueueCluster) -> None:
     user = User(cluster)
     user.put("jobs", *[b"%d" % number for number in range(1_500)])
-    held = [*got(user, "jobs", 1_000), *got(user, "jobs", 500)]
+    lease = [*got(user, "jobs", 1_000), *got(user, "jobs", 500)]
     settlings = []
-    for each in held:
+    for each in lease:
         settling = user.settling(each, ACK)
         user.queues.submit(settling, user.now)
         settlings.append(settling)
@@ -661,21 +661,21 @@ def test_what_is_said_of_a_message_is_done(
 ) -> None:
     user = User(cluster)
     user.put("jobs", b"a")
-    (held,) = got(user, "jobs", 1)
-    settling = user.settle(held, verb, argument_us=5_000_000 if verb == EXTEND else 0)
+    (lease,) = got(user, "jobs", 1)
+    settling = user.settle(lease, verb, argument_us=5_000_000 if verb == EXTEND else 0)
     assert settling.completed and settling.result is None
     assert cluster.counts("jobs") == after
 
 
 def test_a_message_delivered_again_is_anothers(cluster: QueueCluster) -> None:
     user, other = User(cluster), User(cluster, seed=2)
-    user.put("jobs", b"a", wish=QueueSettings(visibility_us=1_000_000))
-    (held,) = got(user, "jobs", 1)
+    user.put("jobs", b"a", defaults=QueueSettings(visibility_us=1_000_000))
+    (lease,) = got(user, "jobs", 1)
     user.pass_time(1.2)
     other.pass_time(0.0)
     (again,) = got(other, "jobs", 1)
     assert again.delivery.deliveries == 2
-    assert code(user.settle(held, ACK)) is Code.STALE_LEASE
+    assert code(user.settle(lease, ACK)) is Code.STALE_LEASE
     assert other.settle(again, ACK).result is None
     assert code(other.settle(again, ACK)) is Code.STALE_LEASE
 
@@ -703,12 +703,12 @@ def test_task_done_names_no_message_of_a_thread_that_has_ended(cluster: QueueClu
     fetched = got(user, "jobs", 2)
     oldest: list[Any] = []
 
-    def work(held: Held) -> None:
-        jobs._got([held])
+    def work(lease: Lease) -> None:
+        jobs._got([lease])
         oldest.append(jobs._oldest())
 
-    for held in fetched:
-        thread = threading.Thread(target=work, args=(held,))
+    for lease in fetched:
+        thread = threading.Thread(target=work, args=(lease,))
         thread.start()
         thread.join()
     assert [message.body for message in oldest] == [b"a", b"b"]
@@ -717,9 +717,9 @@ def test_task_done_names_no_message_of_a_thread_that_has_ended(cluster: QueueClu
 def test_of_a_deleted_queue_every_message_is_gone(cluster: QueueCluster) -> None:
     user = User(cluster)
     user.put("jobs", b"a")
-    (held,) = got(user, "jobs", 1)
+    (lease,) = got(user, "jobs", 1)
     cluster.table("jobs").apply(cluster.replicas[1].moment, DeleteQueue("jobs"))
-    assert code(user.settle(held, ACK)) is Code.STALE_LEASE
+    assert code(user.settle(lease, ACK)) is Code.STALE_LEASE
 
 
 def test_settlements_under_way_are_bounded(
@@ -743,11 +743,11 @@ def test_join_waits_until_nothing_is_left(cluster: QueueCluster) -> None:
     user, other = User(cluster), User(cluster, seed=2)
     user.put("jobs", b"a", b"b")
     joined = [user.join("jobs"), user.join("jobs")]
-    held = got(other, "jobs", 2)
-    other.settle(held[0], ACK)
+    lease = got(other, "jobs", 2)
+    other.settle(lease[0], ACK)
     user.pass_time(1.0)
     assert not joined[0].completed
-    other.settle(held[1], ACK)
+    other.settle(lease[1], ACK)
     user.pass_time(0.0)
     user.exchange()
     user.pass_time(0.4)
@@ -775,7 +775,7 @@ def test_who_joins_can_go(cluster: QueueCluster) -> None:
 def test_closing_ends_every_errand(cluster: QueueCluster) -> None:
     user = User(cluster)
     for body in (b"a", b"b"):
-        user.put("jobs", body, wish=BLOCKING)
+        user.put("jobs", body, defaults=BLOCKING)
     errands: list[Any] = [
         user.put("jobs", b"c", waits=True),
         user.join("jobs"),
@@ -795,7 +795,7 @@ def test_closing_ends_what_is_being_asked(cluster: QueueCluster) -> None:
     full, gone, seen = "full", "gone", "seen"
     user, other = User(cluster), User(cluster, seed=2)
     for body in (b"a", b"b"):
-        user.put(full, body, wish=BLOCKING)
+        user.put(full, body, defaults=BLOCKING)
     user.put(gone, b"a")
     user.put(seen, b"a")
     other.core.submit(Call("queue", DeleteQueue(gone), key=gone), other.now)
@@ -826,7 +826,7 @@ def test_queues_without_errands_are_forgotten(
     for number in range(50):
         user.put(f"jobs/{number}", b"a")
         user.get(f"jobs/{number}")
-    assert len(user.queues._errands.known) <= 20
+    assert len(user.queues._errands.queues) <= 20
     user.put("waits", b"b")
     assert bodies(waiting) == [b"b"]
 

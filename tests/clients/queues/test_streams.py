@@ -15,7 +15,7 @@ from coterie.clients.queues.core import receivers as core_hands
 from coterie.clients.queues.core import settlements as core_settlements
 from coterie.clients.queues.core import streams as core_streams
 from coterie.clients.queues.core.receivers import PROBE_S, RESERVE_MAX
-from coterie.clients.queues.core.records import Held, Tap
+from coterie.clients.queues.core.records import Lease, Subscription
 from coterie.clients.queues.core.streams import HOLD_S
 from coterie.protocols.errors import Code
 from coterie.protocols.placement.ring import partition_of
@@ -72,8 +72,8 @@ def is_empty(hand: Any) -> bool:
     return isinstance(hand.result, Failure) and hand.result.code is Code.WOULD_BLOCK
 
 
-def iteration(name: str, **more: Any) -> Tap:
-    return Tap(name, more.pop("wish", PLAIN), **more)
+def iteration(name: str, **more: Any) -> Subscription:
+    return Subscription(name, more.pop("defaults", PLAIN), **more)
 
 
 def fill(user: User, name: str, count: int, **more: Any) -> None:
@@ -99,16 +99,16 @@ def test_who_waits_is_given_the_next_message_in_turn(cluster: QueueCluster) -> N
     assert [bodies(hand) for hand in hands[:2]] == [[b"0"], [b"1"]]
     assert not hands[2].completed
     assert cluster.counts("jobs") == (0, 0, 2, 0)
-    held = hands[0].result[0]
-    assert held.delivery.deliveries == 1 and held.delivery.left_us == 30_000_000
+    lease = hands[0].result[0]
+    assert lease.delivery.deliveries == 1 and lease.delivery.left_us == 30_000_000
     assert verbs(cluster, BEGIN) == [], "what comes for a hand counts as begun"
 
 
 def test_a_hand_may_take_many(cluster: QueueCluster) -> None:
     user = User(cluster)
     fill(user, "jobs", 5)
-    assert bodies(user.get("jobs", most=3)) == [b"0", b"1", b"2"]
-    assert bodies(user.get("jobs", most=10)) == [b"3", b"4"]
+    assert bodies(user.get("jobs", max_messages=3)) == [b"0", b"1", b"2"]
+    assert bodies(user.get("jobs", max_messages=10)) == [b"3", b"4"]
     user.pass_time(1.0)
     fill(user, "jobs", 2)
     user.pass_time(1.0)
@@ -117,7 +117,7 @@ def test_a_hand_may_take_many(cluster: QueueCluster) -> None:
 
 def test_the_first_get_makes_the_queue(cluster: QueueCluster) -> None:
     user = User(cluster)
-    hand = user.get("jobs", wish=SHORT)
+    hand = user.get("jobs", defaults=SHORT)
     user.pass_time(0.1)
     assert cluster.standing("jobs").settings == SHORT
     assert not hand.completed
@@ -258,13 +258,13 @@ def test_nothing_is_kept_of_an_iteration_that_was_at_work_when_a_leader_changed(
 ) -> None:
     user = User(cluster)
     fill(user, "jobs", 1)
-    tap = iteration("jobs")
-    (held,) = user.take(tap).result
+    subscription = iteration("jobs")
+    (lease,) = user.take(subscription).result
     cluster.lead(partition_of("jobs", cluster.partitions), ENDPOINTS[2])
-    user.settle(held, ACK)
+    user.settle(lease, ACK)
     user.pass_time(2.0)
     assert user.core._groups[partition_of("jobs", cluster.partitions)].leader == ENDPOINTS[2]
-    user.end(tap)
+    user.end(subscription)
     user.pass_time(1.0)
     assert not user.queues._streams._streams
 
@@ -302,7 +302,7 @@ def test_what_never_came_goes_back_though_who_waited_went_as_the_leader_changed(
     cluster.lose_hint = lambda hint: False
     group = partition_of("jobs", cluster.partitions)
     cluster.lead(group, cluster.leaders[group])  # it knows nothing of what the last one told
-    user.queues.led(group, 9, user.now)
+    user.queues.on_leader(group, 9, user.now)
     user.cancel(hand)  # in the same turn
     user.pass_time(3.0)
     assert cluster.counts("jobs") == (1, 0, 0, 0)
@@ -343,7 +343,7 @@ def test_a_hint_that_comes_twice_or_late_is_dropped(cluster: QueueCluster) -> No
 
     user.core.receive = keep  # type: ignore[method-assign]
     fill(user, "jobs", 3)
-    first = user.get("jobs", most=3)
+    first = user.get("jobs", max_messages=3)
     user.settle(first.result[0], ACK)
     waiting = user.get("jobs")
     for frame in list(hints):
@@ -489,19 +489,19 @@ def test_an_iteration_left_at_any_moment_gives_back_what_it_fetched(
 ) -> None:
     other, user = User(cluster), User(cluster, seed=2)
     fill(other, "jobs", 50)
-    tap = iteration("jobs")
+    subscription = iteration("jobs")
     for _ in range(20):  # fast enough for a reserve
-        user.settle(user.take(tap).result[0], ACK)
+        user.settle(user.take(subscription).result[0], ACK)
         user.pass_time(0.01, step=0.01)
-    assert tap.stream is not None and tap.stream.reserve > 3
+    assert subscription.stream is not None and subscription.stream.reserve > 3
     steps = Steps(user)
-    hand = user.hand("jobs", tap=tap)
+    hand = user.hand("jobs", subscription=subscription)
     user.queues.submit(hand, user.now)
     for _ in range(after):
         steps.step()
     taken = hand.result if hand.completed else []
     user.queues.cancel(hand, user.now)
-    user.queues.submit(_ending(tap), user.now)
+    user.queues.submit(_ending(subscription), user.now)
     steps.run()
     user.pass_time(1.5)
     assert cluster.counts("jobs") == (30, 0, 0, 0)
@@ -515,12 +515,12 @@ def test_a_client_closed_at_any_moment_gives_back_what_it_fetched(
 ) -> None:
     other, user = User(cluster), User(cluster, seed=2)
     fill(other, "jobs", 30)
-    tap = iteration("jobs")
+    subscription = iteration("jobs")
     for _ in range(15):
-        user.settle(user.take(tap).result[0], ACK)
+        user.settle(user.take(subscription).result[0], ACK)
         user.pass_time(0.01, step=0.01)
     steps = Steps(user)
-    hands = [user.hand("jobs", tap=tap), user.hand("jobs")]
+    hands = [user.hand("jobs", subscription=subscription), user.hand("jobs")]
     for hand in hands:
         user.queues.submit(hand, user.now)
     for _ in range(after):
@@ -576,22 +576,22 @@ def test_hands_that_go_one_after_the_other_take_their_credit_with_them(
 # --- fetched ahead --------------------------------------------------------------------------------
 
 
-def _ending(tap: Tap) -> Any:
-    from coterie.clients.queues.core.records import Ending
+def _ending(subscription: Subscription) -> Any:
+    from coterie.clients.queues.core.records import Unsubscribe
 
-    return Ending(key=tap.name, tap=tap)
+    return Unsubscribe(key=subscription.name, subscription=subscription)
 
 
-def drive(user: User, tap: Tap, count: int, pause_s: float) -> list[bytes]:
+def drive(user: User, subscription: Subscription, count: int, pause_s: float) -> list[bytes]:
     """Take and ack `count` messages, `pause_s` apart."""
     found: list[bytes] = []
     for _ in range(count):
-        hand = user.take(tap)
+        hand = user.take(subscription)
         if not hand.completed:
             user.pass_time(0.05)
-        (held,) = hand.result
-        found.append(held.delivery.body)
-        user.settle(held, ACK)
+        (lease,) = hand.result
+        found.append(lease.delivery.body)
+        user.settle(lease, ACK)
         user.pass_time(pause_s, step=pause_s)
     return found
 
@@ -599,19 +599,19 @@ def drive(user: User, tap: Tap, count: int, pause_s: float) -> list[bytes]:
 def test_a_slow_program_fetches_nothing_ahead(cluster: QueueCluster) -> None:
     user = User(cluster)
     fill(user, "jobs", 10)
-    tap = iteration("jobs")
-    drive(user, tap, 4, 0.5)
+    subscription = iteration("jobs")
+    drive(user, subscription, 4, 0.5)
     assert cluster.counts("jobs") == (6, 0, 0, 0)
 
 
 def test_a_fast_program_has_messages_at_hand(cluster: QueueCluster) -> None:
     user = User(cluster)
     fill(user, "jobs", 1_000)
-    tap = iteration("jobs")
-    assert drive(user, tap, 300, 0.002) == [b"%d" % n for n in range(300)]
-    assert tap.stream is not None and 20 <= tap.stream.reserve <= 60
+    subscription = iteration("jobs")
+    assert drive(user, subscription, 300, 0.002) == [b"%d" % n for n in range(300)]
+    assert subscription.stream is not None and 20 <= subscription.stream.reserve <= 60
     del cluster.asks[:]
-    drive(user, tap, 20, 0.002)
+    drive(user, subscription, 20, 0.002)
     assert len(attended(cluster)) < 6, "credit is renewed by the handful"
 
 
@@ -620,15 +620,15 @@ def test_the_reserve_is_bounded_by_count_and_bytes(cluster: QueueCluster) -> Non
     big = bytes(1_000_000)
     for _ in range(8):
         user.put("big", big)
-    tap = iteration("big")
+    subscription = iteration("big")
     for _ in range(4):
-        (held,) = user.take(tap).result
-        user.settle(held, ACK)
+        (lease,) = user.take(subscription).result
+        user.settle(lease, ACK)
         user.pass_time(0.001, step=0.001)
-    stream = tap.stream
+    stream = subscription.stream
     assert stream is not None
     stream.taken, stream.taken_since = 1_000_000, user.now - 0.2
-    user.take(tap)
+    user.take(subscription)
     assert stream.reserve <= 5
     stream.average_bytes = 10.0
     stream.taken, stream.taken_since = 1_000_000, user.now - 0.2
@@ -639,10 +639,10 @@ def test_the_reserve_is_bounded_by_count_and_bytes(cluster: QueueCluster) -> Non
 def test_a_message_is_begun_before_the_program_sees_it(cluster: QueueCluster) -> None:
     user = User(cluster)
     fill(user, "jobs", 60)
-    tap = iteration("jobs")
-    drive(user, tap, 50, 0.005)
-    assert tap.stream is not None and tap.stream.fetched
-    hand = user.hand("jobs", tap=tap)
+    subscription = iteration("jobs")
+    drive(user, subscription, 50, 0.005)
+    assert subscription.stream is not None and subscription.stream.fetched
+    hand = user.hand("jobs", subscription=subscription)
     user.queues.submit(hand, user.now)
     begun_first: list[bool] = []
     lose = user.lose
@@ -657,18 +657,18 @@ def test_a_message_is_begun_before_the_program_sees_it(cluster: QueueCluster) ->
 
     user.lose = watch
     user.exchange()
-    (held,) = hand.result
+    (lease,) = hand.result
     assert begun_first == [True]
-    leased = cluster.table("jobs").queues["jobs"].leased[held.delivery.id]
+    leased = cluster.table("jobs").queues["jobs"].leased[lease.delivery.id]
     assert leased.begun and leased.deliveries == 1
 
 
 def test_what_comes_for_idle_hands_counts_at_once(cluster: QueueCluster) -> None:
     user = User(cluster)
     fill(user, "jobs", 3)
-    tap = iteration("jobs")
-    (held,) = user.take(tap).result
-    assert held.delivery.begun and held.delivery.deliveries == 1
+    subscription = iteration("jobs")
+    (lease,) = user.take(subscription).result
+    assert lease.delivery.begun and lease.delivery.deliveries == 1
     assert verbs(cluster, BEGIN) == []
     assert cluster.counts("jobs") == (2, 0, 1, 0)
 
@@ -677,30 +677,30 @@ def test_what_was_begun_for_a_hand_that_went_has_all_its_time_in_another(
     cluster: QueueCluster,
 ) -> None:
     user = User(cluster)
-    fill(user, "jobs", 60, wish=SHORT)
-    tap = iteration("jobs")
-    drive(user, tap, 50, 0.005)
-    assert tap.stream is not None
-    tap.stream.fetched[0] = Held(
-        tap.stream.known,
-        msgspec.structs.replace(tap.stream.fetched[0].delivery, begun=True),
-        tap.stream.fetched[0].until,
+    fill(user, "jobs", 60, defaults=SHORT)
+    subscription = iteration("jobs")
+    drive(user, subscription, 50, 0.005)
+    assert subscription.stream is not None
+    subscription.stream.fetched[0] = Lease(
+        subscription.stream.queue,
+        msgspec.structs.replace(subscription.stream.fetched[0].delivery, begun=True),
+        subscription.stream.fetched[0].expires_at,
     )
     user.pass_time(0.5)
-    user.take(tap)
+    user.take(subscription)
     assert verbs(cluster, EXTEND) == [EXTEND]
 
 
 def test_visibility_begins_when_a_message_is_handed_over(cluster: QueueCluster) -> None:
     user = User(cluster)
-    fill(user, "jobs", 60, wish=SHORT)
-    tap = iteration("jobs")
-    drive(user, tap, 50, 0.005)
-    assert tap.stream is not None and len(tap.stream.fetched) >= 3
+    fill(user, "jobs", 60, defaults=SHORT)
+    subscription = iteration("jobs")
+    drive(user, subscription, 50, 0.005)
+    assert subscription.stream is not None and len(subscription.stream.fetched) >= 3
     user.pass_time(0.9)
-    (held,) = user.take(tap).result
+    (lease,) = user.take(subscription).result
     user.pass_time(1.5)
-    assert user.settle(held, ACK).result is None
+    assert user.settle(lease, ACK).result is None
     assert cluster.standing("jobs").redelivered == 0
 
 
@@ -709,15 +709,15 @@ def test_a_message_whose_lease_ran_out_is_not_handed_over(
 ) -> None:
     monkeypatch.setattr(core_streams, "HOLD_S", 100.0)
     user, other = User(cluster), User(cluster, seed=2)
-    fill(user, "jobs", 80, wish=SHORT)
-    tap = iteration("jobs")
-    drive(user, tap, 50, 0.005)
-    stale = [held.delivery.body for held in tap.stream.fetched]  # type: ignore[union-attr]
+    fill(user, "jobs", 80, defaults=SHORT)
+    subscription = iteration("jobs")
+    drive(user, subscription, 50, 0.005)
+    stale = [lease.delivery.body for lease in subscription.stream.fetched]  # type: ignore[union-attr]
     assert stale
     user.pass_time(2.5)
     other.pass_time(0.0)
-    elsewhere = bodies(other.get("jobs", most=10))
-    hand = user.take(tap)
+    elsewhere = bodies(other.get("jobs", max_messages=10))
+    hand = user.take(subscription)
     user.pass_time(0.2)
     assert hand.completed
     assert bodies(hand)[0] not in elsewhere
@@ -728,11 +728,11 @@ def test_a_message_whose_lease_ran_out_is_not_handed_over(
 def test_what_a_program_does_not_take_goes_to_others(cluster: QueueCluster) -> None:
     user, other = User(cluster), User(cluster, seed=2)
     fill(user, "jobs", 60)
-    tap = iteration("jobs")
-    drive(user, tap, 50, 0.005)
+    subscription = iteration("jobs")
+    drive(user, subscription, 50, 0.005)
     assert cluster.counts("jobs")[2] >= 3
-    waiting = other.get("jobs", most=20)
-    rest = [waiting] if not waiting.completed else [other.get("jobs", most=20)]
+    waiting = other.get("jobs", max_messages=20)
+    rest = [waiting] if not waiting.completed else [other.get("jobs", max_messages=20)]
     user.pass_time(HOLD_S + 1.0)
     other.pass_time(1.0)
     assert rest[0].completed
@@ -747,9 +747,9 @@ def test_what_a_program_does_not_take_goes_to_others(cluster: QueueCluster) -> N
 def test_the_idle_are_served_before_anybodys_reserve(cluster: QueueCluster) -> None:
     busy, idle = User(cluster), User(cluster, seed=2)
     fill(busy, "jobs", 50)
-    tap = iteration("jobs")
-    drive(busy, tap, 50, 0.005)
-    assert tap.stream is not None and tap.stream.reserve > 3
+    subscription = iteration("jobs")
+    drive(busy, subscription, 50, 0.005)
+    assert subscription.stream is not None and subscription.stream.reserve > 3
     hand = idle.get("jobs")
     busy.put("jobs", b"next")
     idle.exchange()
@@ -758,14 +758,14 @@ def test_the_idle_are_served_before_anybodys_reserve(cluster: QueueCluster) -> N
 
 def test_one_poisonous_message_does_not_count_for_its_neighbours(cluster: QueueCluster) -> None:
     user, other = User(cluster), User(cluster, seed=2)
-    fill(user, "jobs", 60, wish=SHORT)
-    tap = iteration("jobs")
-    drive(user, tap, 50, 0.005)
-    user.take(tap)
+    fill(user, "jobs", 60, defaults=SHORT)
+    subscription = iteration("jobs")
+    drive(user, subscription, 50, 0.005)
+    user.take(subscription)
     cluster.dead = []
     user.lose = lambda endpoint, frame: True  # the process died of it
     other.pass_time(4.0)
-    found = [held.delivery for held in other.get("jobs", most=20).result]
+    found = [lease.delivery for lease in other.get("jobs", max_messages=20).result]
     assert sorted(d.body for d in found if d.deliveries == 2) == [b"50"]
     assert all(d.deliveries == 1 for d in found if d.body != b"50")
 
@@ -773,12 +773,12 @@ def test_one_poisonous_message_does_not_count_for_its_neighbours(cluster: QueueC
 def test_an_ended_iteration_gives_nothing_more(cluster: QueueCluster) -> None:
     user = User(cluster)
     fill(user, "jobs", 2)
-    tap = iteration("jobs")
-    user.take(tap)
-    waiting = [user.take(tap), user.take(tap)]
-    user.end(tap)
+    subscription = iteration("jobs")
+    user.take(subscription)
+    waiting = [user.take(subscription), user.take(subscription)]
+    user.end(subscription)
     assert waiting[0].completed and is_empty(waiting[1])
-    assert is_empty(user.take(tap))
+    assert is_empty(user.take(subscription))
     never = iteration("jobs")
     user.end(never)
     assert is_empty(user.take(never)) and never.stream is None
@@ -792,8 +792,8 @@ def test_streams_are_bounded(cluster: QueueCluster, monkeypatch: pytest.MonkeyPa
     for number in range(20):
         user.get(f"jobs/{number}", timeout=0)
     taps = [iteration("jobs") for _ in range(5)]
-    for tap in taps:
-        user.take(tap)
+    for subscription in taps:
+        user.take(subscription)
     with pytest.raises(Busy):
         user.take(iteration("jobs"))
 
@@ -804,13 +804,13 @@ def test_an_iteration_at_work_is_not_forgotten_for_others(
     monkeypatch.setattr(core_hands, "STREAMS_MAX", 5)
     user = User(cluster)
     fill(user, "jobs", 2)
-    tap = iteration("jobs")
-    assert bodies(user.take(tap)) == [b"0"]
+    subscription = iteration("jobs")
+    assert bodies(user.take(subscription)) == [b"0"]
     for number in range(20):
         user.get(f"jobs/{number}", timeout=0)
         fill(user, f"jobs/{number}", 1)
         user.get(f"jobs/{number}")
-    hand = user.take(tap)
+    hand = user.take(subscription)
     user.pass_time(1.0)
     assert bodies(hand) == [b"1"]
 
@@ -835,14 +835,14 @@ def test_more_streams_than_a_beat_tells_of_are_told_in_turn(
 
 def test_what_is_being_handled_stays_leased(cluster: QueueCluster) -> None:
     user = User(cluster)
-    fill(user, "jobs", 1, wish=SHORT)
-    tap = iteration("jobs", extends=True)
-    (held,) = user.take(tap).result
+    fill(user, "jobs", 1, defaults=SHORT)
+    subscription = iteration("jobs", auto_extend=True)
+    (lease,) = user.take(subscription).result
     user.pass_time(11.0)
     assert 10 <= len(verbs(cluster, EXTEND)) <= 20
     assert cluster.counts("jobs") == (0, 0, 1, 0)
-    assert user.settle(held, ACK).result is None
-    held.extends = False
+    assert user.settle(lease, ACK).result is None
+    lease.auto_extend = False
     del cluster.asks[:]
     user.pass_time(5.0)
     assert verbs(cluster, EXTEND) == []
@@ -854,15 +854,15 @@ def test_what_is_being_handled_stays_leased_though_leases_became_shorter(
 ) -> None:
     user, other = User(cluster), User(cluster, seed=2)
     fill(other, "jobs", 60)
-    tap = iteration("jobs", extends=True)
-    drive(user, tap, 60, 0.005)
+    subscription = iteration("jobs", auto_extend=True)
+    drive(user, subscription, 60, 0.005)
     other.core.submit(Call("queue", Configure("jobs", SHORT), key="jobs"), other.now)
     other.exchange()
     fill(other, "jobs", 1)
     user.exchange()
-    assert tap.stream is not None and tap.stream.fetched, "ahead of any hand"
-    (held,) = user.take(tap).result
-    assert not held.delivery.begun
+    assert subscription.stream is not None and subscription.stream.fetched, "ahead of any hand"
+    (lease,) = user.take(subscription).result
+    assert not lease.delivery.begun
     for _ in range(10):
         user.pass_time(1.0)
         assert cluster.counts("jobs") == (0, 0, 1, 0)
@@ -870,16 +870,16 @@ def test_what_is_being_handled_stays_leased_though_leases_became_shorter(
 
 def test_a_lease_lost_in_an_outage_is_not_extended_for_ever(cluster: QueueCluster) -> None:
     user, other = User(cluster), User(cluster, seed=2)
-    fill(user, "jobs", 1, wish=SHORT)
-    tap = iteration("jobs", extends=True)
-    (held,) = user.take(tap).result
+    fill(user, "jobs", 1, defaults=SHORT)
+    subscription = iteration("jobs", auto_extend=True)
+    (lease,) = user.take(subscription).result
     user.lose = lambda endpoint, frame: True
     user.pass_time(3.0)
     other.pass_time(0.0)
     assert bodies(other.get("jobs")) == [b"0"]
     user.lose = lambda endpoint, frame: False
     user.pass_time(3.0)
-    assert not held.extends
+    assert not lease.auto_extend
     del cluster.asks[:]
     user.pass_time(3.0)
     assert verbs(cluster, EXTEND) == []
@@ -889,9 +889,9 @@ def test_what_could_not_be_acked_is_not_kept_for_ever(
     cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     user = User(cluster)
-    fill(user, "jobs", 2, wish=SHORT)
-    tap = iteration("jobs", extends=True)
-    first, second = user.take(tap).result[0], user.take(tap).result[0]
+    fill(user, "jobs", 2, defaults=SHORT)
+    subscription = iteration("jobs", auto_extend=True)
+    first, second = user.take(subscription).result[0], user.take(subscription).result[0]
     group = partition_of("jobs", cluster.partitions)
     cluster.lead(group, None)
     settling = user.settle(first, ACK)
@@ -907,11 +907,11 @@ def test_what_could_not_be_acked_is_not_kept_for_ever(
 
 def test_a_program_that_extends_further_itself_is_not_cut_short(cluster: QueueCluster) -> None:
     user = User(cluster)
-    fill(user, "jobs", 1, wish=SHORT)
-    tap = iteration("jobs", extends=True)
-    held: Held = user.take(tap).result[0]
-    user.settle(held, EXTEND, argument_us=60_000_000)
-    held.until = user.now + 60.0
+    fill(user, "jobs", 1, defaults=SHORT)
+    subscription = iteration("jobs", auto_extend=True)
+    lease: Lease = user.take(subscription).result[0]
+    user.settle(lease, EXTEND, argument_us=60_000_000)
+    lease.expires_at = user.now + 60.0
     del cluster.asks[:]
     user.pass_time(30.0)
     assert verbs(cluster, EXTEND) == []

@@ -71,7 +71,7 @@ def test_all_published_frames_lost_costs_no_truth(
         until(lambda: near.get("k0") is not None, "a first write")
         core = clients[0]._shell.core
         assert core is not None
-        core.listening.topics.clear()  # this one hears nothing, either; its sockets close
+        core.subscriptions.topics.clear()  # this one hears nothing, either; its sockets close
         until(running.progress(), "reads and writes")
         until(running.progress(), "more of them")
     assert running.reads > 200 and running.writes >= 12

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from coterie.clients.core.core import OURS, Call
+from coterie.clients.core.core import CONTROL_PLUGINS, Call
 from coterie.clients.errors import CoterieError, SessionExpired, Timeout
 from coterie.nodes.gateway import cluster as gateway
 from coterie.protocols.lock.messages import Abort, Acquire, BeginTransaction
@@ -22,7 +22,7 @@ ALICE = 501
 def test_who_holds_nothing_is_no_victim_to_its_caller() -> None:
     """It stood between two transactions in a queue, and was the youngest of the circle."""
     cluster = Cluster()
-    client, other = Driven(cluster, plugins=("session", *OURS)), Driven(cluster, 2)
+    client, other = Driven(cluster, plugins=("session", *CONTROL_PLUGINS)), Driven(cluster, 2)
     shell: Any = DrivenShell(client)
     asked = gateway.Cluster(["tcp://n1:7001"], "http@n1")
     asked._shell = shell
@@ -69,7 +69,7 @@ def test_who_hangs_up_leaves_no_wait_though_the_gateways_session_ended(
     """An outage takes longer than that session's time. The wait stands in the caller's own; it is
     asked for anew, and keeps its place."""
     cluster = Cluster()
-    client, holder = Driven(cluster, plugins=("session", *OURS)), Driven(cluster, 2)
+    client, holder = Driven(cluster, plugins=("session", *CONTROL_PLUGINS)), Driven(cluster, 2)
 
     def ask(plugin: str, operation: Any) -> Call:
         call = Call(plugin, operation, waits=True, principal=ALICE)
@@ -104,7 +104,7 @@ def test_of_a_transaction_a_timeout_is_told_once_it_is_undone(
     gateway's own session ends, nobody knows (which is told as `Indeterminate`)."""
     monkeypatch.setattr(gateway, "CANCEL_S", 0.0)
     cluster = Cluster()
-    client, holder = Driven(cluster, plugins=("session", *OURS)), Driven(cluster, 2)
+    client, holder = Driven(cluster, plugins=("session", *CONTROL_PLUGINS)), Driven(cluster, 2)
     shell: Any = DrivenShell(client)
     asked = gateway.Cluster(["tcp://n1:7001"], "http@n1")
     asked._shell = shell
@@ -131,8 +131,8 @@ def test_of_a_transaction_a_timeout_is_told_once_it_is_undone(
 
 def test_what_is_free_is_had_however_short_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """As it is with a timeout of 0, which waits for the answer."""
-    monkeypatch.setattr(gateway, "ANSWER_GRACE_S", 60.0, raising=False)
-    client = Driven(Cluster(), plugins=("session", *OURS))
+    monkeypatch.setattr(gateway, "RESPONSE_GRACE_S", 60.0, raising=False)
+    client = Driven(Cluster(), plugins=("session", *CONTROL_PLUGINS))
     shell: Any = DrivenShell(client)
     asked = gateway.Cluster(["tcp://n1:7001"], "http@n1")
     asked._shell = shell
