@@ -33,7 +33,7 @@ from .queues.queue import AsyncQueue
 from .queues.requests import OnFull, settings_of
 from .queues.views import all_queues, replicas
 from .runtime.clock import now
-from .runtime.driver import Shell
+from .runtime.driver import Driver
 from .settings import settings
 
 if TYPE_CHECKING:
@@ -62,19 +62,19 @@ class AsyncClient:
         timeout: float = 5.0,
         keys: Any = None,
     ) -> None:
-        self._shell = Shell(settings(endpoints, name, session_ttl, timeout, keys))
+        self._driver = Driver(settings(endpoints, name, session_ttl, timeout, keys))
         self._foreign: dict[str, Plugin] | None = None
-        self._seeing = Seeing(self._shell)
+        self._seeing = Seeing(self._driver)
 
     @property
     def name(self) -> str:
         """What this client calls itself; for display."""
-        return self._shell.settings.name
+        return self._driver.settings.name
 
     @property
     def session_id(self) -> int | None:
         """The session that holds this client's locks; None while there is none."""
-        core = self._shell.core
+        core = self._driver.core
         return core.session.number if core is not None and core.session is not None else None
 
     def lock(
@@ -87,56 +87,56 @@ class AsyncClient:
     ) -> AsyncLock:
         """A lock of the whole cluster. `timeout` bounds `async with` only. `lock_delay`: seconds
         nobody gets the lock after its holder's session was lost. Raises `BadName`."""
-        return AsyncLock(self._shell, name, shared, timeout, lock_delay)
+        return AsyncLock(self._driver, name, shared, timeout, lock_delay)
 
     def rlock(self, name: str) -> AsyncRLock:
         """A lock that its task may take again. All of one name are one. Raises `BadName`."""
-        found = self._shell.rlocks.get(name)
+        found = self._driver.rlocks.get(name)
         if found is None:
-            found = self._shell.rlocks.setdefault(name, AsyncRLock(self._shell, name))
+            found = self._driver.rlocks.setdefault(name, AsyncRLock(self._driver, name))
         assert isinstance(found, AsyncRLock)
         return found
 
     def transaction(self) -> AsyncTransaction:
         """Locks that go together: `async with` commits, or aborts on an exception. For all others
         it is an owner of its own: take nothing by `lock` that it may hold."""
-        return AsyncTransaction(self._shell)
+        return AsyncTransaction(self._driver)
 
     async def run(self, function: Callable[[AsyncTransaction], Any], *, attempts: int = 10) -> Any:
         """Call (and await) `function(t)` in a transaction. One that the cluster chose to break a
         deadlock is repeated after a pause, older each time in the eyes of the cluster, so that it
         is not chosen for ever; after `attempts` of them `Deadlock` is raised."""
-        return await run(partial(AsyncTransaction, self._shell), function, attempts)
+        return await run(partial(AsyncTransaction, self._driver), function, attempts)
 
     def semaphore(self, name: str, value: int = 1) -> AsyncSemaphore:
         """A semaphore of `value` permits; `value` is stored at first use. Raises `BadName`."""
-        return AsyncSemaphore(self._shell, name, value, False)
+        return AsyncSemaphore(self._driver, name, value, False)
 
     def bounded_semaphore(self, name: str, value: int = 1) -> AsyncSemaphore:
         """A semaphore that takes no more permits back than it gave out."""
-        return AsyncSemaphore(self._shell, name, value, True)
+        return AsyncSemaphore(self._driver, name, value, True)
 
     def event(self, name: str) -> AsyncEvent:
         """An event; it is forgotten, and unset, once no session that used it is left. Raises
         `BadName`."""
-        return AsyncEvent(self._shell, name)
+        return AsyncEvent(self._driver, name)
 
     def barrier(self, name: str, parties: int, *, timeout: float | None = None) -> AsyncBarrier:
         """A barrier for `parties`; `timeout` bounds every wait there. Raises `BadName`."""
-        return AsyncBarrier(self._shell, name, parties, timeout)
+        return AsyncBarrier(self._driver, name, parties, timeout)
 
     def condition(self, lock: AsyncLock, name: str | None = None) -> AsyncCondition:
         """A condition of what `lock` guards; without `name` it has the lock's. Two of one lock need
         names of their own, or who notifies one may wake who waits at the other."""
-        return AsyncCondition(self._shell, lock, name)
+        return AsyncCondition(self._driver, lock, name)
 
     def election(self, name: str) -> AsyncElection:
         """An election. Raises `BadName`."""
-        return AsyncElection(self._shell, name)
+        return AsyncElection(self._driver, name)
 
     def fence(self, name: str) -> AsyncClusterFence:
         """A fence kept by the cluster (`coterie.Fence` is one of this process)."""
-        return AsyncClusterFence(self._shell, name)
+        return AsyncClusterFence(self._driver, name)
 
     def queue(
         self,
@@ -153,14 +153,14 @@ class AsyncClient:
         delivered so often goes to the dead letters; `max_length`, `max_bytes`: of what is ready or
         delayed; `on_full`: what a put does beyond that. Raises `BadName` or ValueError."""
         wish = settings_of(visibility, max_deliveries, max_length, max_bytes, on_full)
-        return AsyncQueue(self._shell, name, wish)
+        return AsyncQueue(self._driver, name, wish)
 
     async def queues(self) -> list[dict[str, Any]]:
         """How the queues of the cluster stand, in order of name; as `stats` of each."""
-        return await all_queues(self._shell)
+        return await all_queues(self._driver)
 
     async def _replicas(self) -> dict[int, list[str]]:
-        return await replicas(self._shell)
+        return await replicas(self._driver)
 
     def cache(
         self,
@@ -174,7 +174,7 @@ class AsyncClient:
         cache per name and client, of the largest size asked). `consistency="bounded"`: reads may
         be up to 250 ms old, and no write waits for them. `codec`: None (values are bytes), "json",
         "msgpack", or an object with `dumps` and `loads`. Raises `BadName` or ValueError."""
-        return AsyncCache(self._shell, name, near, consistency, codec)
+        return AsyncCache(self._driver, name, near, consistency, codec)
 
     async def locks(self, prefix: str = "") -> list[LockInfo]:
         """The locks held or waited for whose names begin with `prefix`, in order of name. Of each
@@ -219,17 +219,17 @@ class AsyncClient:
         size = len(msgspec.msgpack.encode(request))
         if size > MESSAGE_BYTES_MAX:
             raise TooLarge(f"the request has {size} bytes, at most {MESSAGE_BYTES_MAX} are sent")
-        result = result_of(await self._shell.ask(Call(plugin, request, key=key)))
+        result = result_of(await self._driver.request(Call(plugin, request, key=key)))
         assert isinstance(result, Message)
         return result
 
     async def status(self) -> dict[str, Any]:
         """What the nodes say of the cluster and of who leads. Never raises `Unavailable`: nodes
         that did not answer are listed with "answers" false."""
-        self._shell.future()
+        self._driver.future()
         asked_at = now()
-        self._shell.locate()
-        core = self._shell.core
+        self._driver.locate()
+        core = self._driver.core
         assert core is not None
         if core.closed:
             raise CoterieError(CLOSED)
@@ -238,7 +238,7 @@ class AsyncClient:
         def answered() -> bool:
             return all(nodes.located.get(e, (-1.0,))[0] >= asked_at for e in nodes.distinct())
 
-        await self._shell.until(answered, STATUS_S)
+        await self._driver.until(answered, STATUS_S)
         listed: list[dict[str, Any]] = []
         for endpoint in nodes.distinct():
             at, located = nodes.located.get(endpoint, (-1.0, None))
@@ -265,7 +265,7 @@ class AsyncClient:
 
     async def close(self) -> None:
         """End the session, which frees its locks at once. Idempotent."""
-        await self._shell.close()
+        await self._driver.close()
 
     async def __aenter__(self) -> AsyncClient:
         return self
@@ -283,7 +283,7 @@ class AsyncClient:
             from .runtime.wire_codec import foreign_plugins
 
             self._foreign = {found.name: found for found in foreign_plugins()}
-            self._shell.use(list(self._foreign.values()))
+            self._driver.use(list(self._foreign.values()))
         found = self._foreign.get(plugin)
         if found is None:
             raise CoterieError(

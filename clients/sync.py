@@ -28,7 +28,7 @@ from .locks.semaphore import Semaphore
 from .locks.transaction import AsyncTransaction, Transaction, repeated
 from .queues.queue import Queue
 from .queues.requests import OnFull
-from .runtime.loop_thread import Runner
+from .runtime.loop_thread import LoopThread
 from .runtime.sync_api import mirrored, mirrored_iterator
 
 T = TypeVar("T")
@@ -46,16 +46,16 @@ class Client:
         timeout: float = 5.0,
         keys: Any = None,
     ) -> None:
-        self._mirrored = AsyncClient(
+        self._impl = AsyncClient(
             endpoints, name=name, session_ttl=session_ttl, timeout=timeout, keys=keys
         )
-        self._shell = self._mirrored._shell
-        self._runner = Runner(self._shell)
+        self._driver = self._impl._driver
+        self._channel = LoopThread(self._driver)
         self._making = threading.RLock()
 
     def __del__(self) -> None:
         # Its locks and queues may still be in use, so it is not closed here.
-        runner = getattr(self, "_runner", None)  # not there if the arguments were wrong
+        runner = getattr(self, "_channel", None)  # not there if the arguments were wrong
         if runner is not None and runner.is_open():
             text = f"client {self.name!r} was not closed: it keeps its locks until the process ends"
             warnings.warn(text, ResourceWarning, source=self, stacklevel=2)
@@ -63,12 +63,12 @@ class Client:
     @property
     def name(self) -> str:
         """What this client calls itself; for display."""
-        return self._mirrored.name
+        return self._impl.name
 
     @property
     def session_id(self) -> int | None:
         """The session that holds this client's locks; None while there is none."""
-        return self._mirrored.session_id
+        return self._impl.session_id
 
     def lock(
         self,
@@ -80,14 +80,14 @@ class Client:
     ) -> Lock:
         """A lock of the whole cluster. `timeout` bounds `with` only. `lock_delay`: seconds nobody
         gets the lock after its holder's session was lost. Raises `BadName`."""
-        return Lock(self._runner, self._shell, name, shared, timeout, lock_delay)
+        return Lock(self._channel, self._driver, name, shared, timeout, lock_delay)
 
     def rlock(self, name: str) -> RLock:
         """A lock that its thread may take again. All of one name are one. Raises `BadName`."""
         with self._making:  # a second object of the name would be another owner's
-            found = self._shell.rlocks.get(name)
+            found = self._driver.rlocks.get(name)
             if found is None:
-                found = self._shell.rlocks[name] = RLock(self._runner, self._shell, name)
+                found = self._driver.rlocks[name] = RLock(self._channel, self._driver, name)
         assert isinstance(found, RLock)
         return found
 
@@ -103,37 +103,37 @@ class Client:
         return repeated(self._transaction, time.sleep, function, attempts)
 
     def _transaction(self, first: int) -> Transaction:
-        return Transaction(self._runner, AsyncTransaction(self._shell, first))
+        return Transaction(self._channel, AsyncTransaction(self._driver, first))
 
     def semaphore(self, name: str, value: int = 1) -> Semaphore:
         """A semaphore of `value` permits; `value` is stored at first use. Raises `BadName`."""
-        return Semaphore(self._runner, self._mirrored.semaphore(name, value))
+        return Semaphore(self._channel, self._impl.semaphore(name, value))
 
     def bounded_semaphore(self, name: str, value: int = 1) -> Semaphore:
         """A semaphore that takes no more permits back than it gave out."""
-        return Semaphore(self._runner, self._mirrored.bounded_semaphore(name, value))
+        return Semaphore(self._channel, self._impl.bounded_semaphore(name, value))
 
     def event(self, name: str) -> Event:
         """An event; it is forgotten, and unset, once no session that used it is left. Raises
         `BadName`."""
-        return Event(self._runner, self._mirrored.event(name))
+        return Event(self._channel, self._impl.event(name))
 
     def barrier(self, name: str, parties: int, *, timeout: float | None = None) -> Barrier:
         """A barrier for `parties`; `timeout` bounds every wait there. Raises `BadName`."""
-        return Barrier(self._runner, self._mirrored.barrier(name, parties, timeout=timeout))
+        return Barrier(self._channel, self._impl.barrier(name, parties, timeout=timeout))
 
     def condition(self, lock: Lock, name: str | None = None) -> Condition:
         """A condition of what `lock` guards; without `name` it has the lock's. Two of one lock need
         names of their own, or who notifies one may wake who waits at the other."""
-        return Condition(self._runner, self._shell, lock, name)
+        return Condition(self._channel, self._driver, lock, name)
 
     def election(self, name: str) -> Election:
         """An election. Raises `BadName`."""
-        return Election(self._runner, self._mirrored.election(name))
+        return Election(self._channel, self._impl.election(name))
 
     def fence(self, name: str) -> ClusterFence:
         """A fence kept by the cluster (`coterie.Fence` is one of this process)."""
-        return ClusterFence(self._runner, self._mirrored.fence(name))
+        return ClusterFence(self._channel, self._impl.fence(name))
 
     def cache(
         self,
@@ -147,8 +147,8 @@ class Client:
         cache per name and client, of the largest size asked). `consistency="bounded"`: reads may
         be up to 250 ms old, and no write waits for them. `codec`: None (values are bytes), "json",
         "msgpack", or an object with `dumps` and `loads`. Raises `BadName` or ValueError."""
-        made = self._mirrored.cache(name, near=near, consistency=consistency, codec=codec)
-        return Cache(self._runner, made)
+        made = self._impl.cache(name, near=near, consistency=consistency, codec=codec)
+        return Cache(self._channel, made)
 
     def queue(
         self,
@@ -164,7 +164,7 @@ class Client:
         change by `configure`. `visibility`: seconds a message got is leased; `max_deliveries`: one
         delivered so often goes to the dead letters; `max_length`, `max_bytes`: of what is ready or
         delayed; `on_full`: what a put does beyond that. Raises `BadName` or ValueError."""
-        made = self._mirrored.queue(
+        made = self._impl.queue(
             name,
             visibility=visibility,
             max_deliveries=max_deliveries,
@@ -172,7 +172,7 @@ class Client:
             max_bytes=max_bytes,
             on_full=on_full,
         )
-        return Queue(self._runner, made)
+        return Queue(self._channel, made)
 
     queues = mirrored(AsyncClient.queues)
     _replicas = mirrored(AsyncClient._replicas)
@@ -186,7 +186,7 @@ class Client:
 
     def close(self) -> None:
         """End the session, which frees its locks at once. Idempotent."""
-        self._runner.close()
+        self._channel.close()
 
     def __enter__(self) -> Client:
         return self

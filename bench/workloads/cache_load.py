@@ -93,7 +93,7 @@ async def working(load: CacheLoad) -> dict[str, Any]:
     async with AsyncClient(load.endpoints, name=f"bench {load.role}") as client:
         cache = client.cache(load.cache, near=load.lines)
         await cache.get_many([f"k{number}" for number in reversed(range(load.keys))])
-        near = client._shell.caches().cacher
+        near = client._driver.caches().cacher
         operations = [operation_of(load, cache, number) for number in range(load.tasks)]
         waits: list[float] = []
         print("ready", flush=True)

@@ -25,7 +25,7 @@ from ...protocols.mesi.eviction import Line
 from ..codecs import Codec
 from ..core.core import Call
 from ..locks.lock import AsyncLock, Lock
-from ..runtime.driver import Shell
+from ..runtime.driver import Driver
 from ..runtime.sync_api import mirrored, mirrored_iterator, pairs
 from .core import PLUGIN, node_read, node_read_many
 from .memoize import AsyncMemoizer, Memoizer
@@ -43,7 +43,7 @@ from .requests import (
 from .stats import cluster_stats, line_states
 
 if TYPE_CHECKING:
-    from ..runtime.loop_thread import Runner
+    from ..runtime.loop_thread import LoopThread
 
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
@@ -56,12 +56,12 @@ class AsyncCache(Asking):
     """A cache of the whole cluster for asyncio, made by `AsyncClient.cache`."""
 
     def __init__(
-        self, shell: Shell, name: str, near: int, consistency: Consistency, codec: Codec
+        self, driver: Driver, name: str, near: int, consistency: Consistency, codec: Codec
     ) -> None:
-        super().__init__(shell, name, near, consistency, codec)
-        lock = functools.partial(AsyncLock, shell, shared=False, timeout=None, lock_delay=0.0)
+        super().__init__(driver, name, near, consistency, codec)
+        lock = functools.partial(AsyncLock, driver, shared=False, timeout=None, lock_delay=0.0)
         self._memoizer = AsyncMemoizer(
-            self, self._encoder, lock, lambda: shell.nests.of_task(shell.task())
+            self, self._encoder, lock, lambda: driver.nests.of_task(driver.task())
         )
 
     async def get(self, key: str, default: Any = None) -> Any:
@@ -241,16 +241,16 @@ class Cache(MutableMapping[str, Any]):
     """A cache of the whole cluster, made by `Client.cache`: a mapping of str to bytes, or to what
     the codec makes of bytes. It is true, hashable, and equal only to itself."""
 
-    def __init__(self, runner: Runner, made: AsyncCache) -> None:
+    def __init__(self, runner: LoopThread, made: AsyncCache) -> None:
         self.name = made.name
-        self._runner = runner
-        self._mirrored = made
+        self._channel = runner
+        self._impl = made
         self._loads = made._encoder.loads
         self._hit: Callable[[mesi.Name], Line | None] | None = None
         lock = functools.partial(
-            Lock, runner, made._shell, shared=False, timeout=None, lock_delay=0.0
+            Lock, runner, made._driver, shared=False, timeout=None, lock_delay=0.0
         )
-        self._memoizer = Memoizer(self, made._encoder, lock, made._shell.nests.of_thread)
+        self._memoizer = Memoizer(self, made._encoder, lock, made._driver.nests.of_thread)
 
     def get(self, key: str, default: Any = None) -> Any:
         """The value of a key, or `default`. Raises `Unavailable`."""
@@ -263,7 +263,7 @@ class Cache(MutableMapping[str, Any]):
                     return default
                 return value if self._loads is None else self._loads(value)
         value = self._get(key, default)
-        self._hit = self._mirrored._hit
+        self._hit = self._impl._hit
         return value
 
     _get = mirrored(AsyncCache.get)

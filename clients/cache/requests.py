@@ -20,7 +20,7 @@ from ..runtime.clock import now
 from .core import PLUGIN, WriteRequest, near_read, node_read, partition_key
 
 if TYPE_CHECKING:
-    from ..runtime.driver import Shell
+    from ..runtime.driver import Driver
 
 Consistency: TypeAlias = Literal["linearizable", "bounded"]
 NEAR_MAX = 10_000_000
@@ -44,7 +44,7 @@ class Asking:
     """The part of a cache object that is the same for tasks and threads."""
 
     def __init__(
-        self, shell: Shell, name: str, near: int, consistency: Consistency, codec: Codec
+        self, driver: Driver, name: str, near: int, consistency: Consistency, codec: Codec
     ) -> None:
         check_name(name, "cache")
         if isinstance(near, bool) or not isinstance(near, int) or not 0 <= near <= NEAR_MAX:
@@ -53,7 +53,7 @@ class Asking:
             text = "it is 'linearizable' or 'bounded' (up to 250 ms old)"
             raise ValueError(f"consistency={consistency!r}: {text}")
         self.name = name
-        self._shell = shell
+        self._driver = driver
         self._near = near
         self._bounded = consistency == "bounded"
         self._encoder = encoder_of(codec)
@@ -69,8 +69,8 @@ class Asking:
     def bring_near(self) -> None:
         """On the loop: let there be near lines, if they are wanted."""
         if self._near and (self._shelf is None or not self._shelf.capacity):
-            self._shell.attach()
-            shelf = self._shelf = self._shell.caches().shelf(self.name, self._near)
+            self._driver.attach()
+            shelf = self._shelf = self._driver.caches().shelf(self.name, self._near)
             self._hit = shelf.hit_bounded if self._bounded else shelf.hit
 
     def reading(self, key: str) -> Call | Line:
@@ -116,28 +116,28 @@ class Asking:
 
     async def groups(self) -> range:
         """The numbers of all partitions. Raises `Unavailable`."""
-        shell = self._shell
-        shell.attach()
-        core = shell.core
+        driver = self._driver
+        driver.attach()
+        core = driver.core
         assert core is not None
         if not core.partitions:
-            began, timeout_s = now(), shell.settings.timeout
-            shell.caches()  # takes part, so that there is somebody to beat
+            began, timeout_s = now(), driver.settings.timeout
+            driver.caches()  # takes part, so that there is somebody to beat
             core.keepalive_soon(1)
-            shell.flush_soon()
-            if not await shell.until(lambda: bool(core.partitions), timeout_s):
+            driver.flush_soon()
+            if not await driver.until(lambda: bool(core.partitions), timeout_s):
                 raise Unavailable(core.nodes.silence(now() - began, began, "answer"))
         return range(1, core.partitions + 1)
 
     async def ask(self, call: Call) -> Any:
         """The result of a call, or raise what it stands for. Cancelled, a read leaves nothing
         behind; a write goes on."""
-        call.future = self._shell.future()
-        self._shell.submit(call)
+        call.future = self._driver.future()
+        self._driver.submit(call)
         try:
             return result_of(await call.future)
         except BaseException:
-            self._shell.cancel(call)
+            self._driver.cancel(call)
             raise
 
     async def ask_all(self, calls: Iterable[Call], at_once: int = AT_ONCE) -> list[Any]:
@@ -147,13 +147,13 @@ class Asking:
         for part in parts(list(calls), at_once):
             try:
                 for call in part:
-                    call.future = self._shell.future()
-                    self._shell.submit(call)
+                    call.future = self._driver.future()
+                    self._driver.submit(call)
                 results += [failed_or_not(await call.future) for call in part]
             except BaseException:
                 for call in part:
                     if call.future is not None and not call.future.done():
-                        self._shell.cancel(call)
+                        self._driver.cancel(call)
                 raise
         return results
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 async def ask_nodes(cache: Asking, query: Query) -> list[Any]:
     """What each node answers that does."""
     await cache.groups()  # by then the nodes are known
-    core = cache._shell.core
+    core = cache._driver.core
     assert core is not None
     calls = [ReadRequest(operation=query, node=node) for node in core.nodes.distinct()]
     return [r for r in await cache.ask_all(calls) if not isinstance(r, CoterieError)]
@@ -31,7 +31,7 @@ async def cluster_stats(cache: Asking) -> dict[str, Any]:
     sizes = await cache.ask_everywhere(mesi.Size(cache.name))
     told = await ask_nodes(cache, mesi.Report())
     nodes = {one.node: json.loads(one.status) for one in told if isinstance(one, mesi.Reported)}
-    cacher = cache._shell.caches().cacher
+    cacher = cache._driver.caches().cacher
     near = cacher.status() if cacher is not None else None
     return {
         "keys": sum(sized.count for sized in sizes),

@@ -45,7 +45,7 @@ def _in_time(client: Client) -> Iterator[None]:
     try:
         yield
     except (Full, Empty) as error:
-        if client._shell.leader is None:
+        if client._driver.leader is None:
             raise NoQuorum("no node that leads was found; try 'coterie status'") from error
         raise NotInTime(str(error)) from error
 

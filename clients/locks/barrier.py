@@ -25,8 +25,8 @@ from ..arguments import bounded, check_name
 from ..core.calls import RESPONSE_GRACE_S
 from ..core.core import Call
 from ..errors import BrokenBarrier, CoterieError, Indeterminate, result_of
-from ..runtime.driver import Shell
-from ..runtime.loop_thread import Runner
+from ..runtime.driver import Driver
+from ..runtime.loop_thread import LoopThread
 from ..runtime.sync_api import mirrored
 
 BREAK_S = 1.0
@@ -37,7 +37,7 @@ became of the others. The barrier breaks all the same."""
 class AsyncBarrier:
     """A barrier for asyncio, made by `AsyncClient.barrier`."""
 
-    def __init__(self, shell: Shell, name: str, parties: int, timeout: float | None) -> None:
+    def __init__(self, driver: Driver, name: str, parties: int, timeout: float | None) -> None:
         check_name(name, "barrier")
         if parties < 1:
             raise ValueError("parties must be > 0")
@@ -45,7 +45,7 @@ class AsyncBarrier:
         self.name = name
         self.parties = parties
         """How many must arrive."""
-        self._shell = shell
+        self._driver = driver
         self._timeout = timeout
 
     @property
@@ -63,9 +63,9 @@ class AsyncBarrier:
         `BrokenBarrier`, also when `timeout` (or the barrier's own) is over."""
         limit = bounded(self._timeout if timeout is None else timeout)
         operation = WaitBarrier(self.name, self.parties)
-        call = Call("coordination", operation, self._shell.future(), True)
-        call.queued = self._shell.future()
-        self._shell.submit(call)
+        call = Call("coordination", operation, self._driver.future(), True)
+        call.queued = self._driver.future()
+        self._driver.submit(call)
         try:
             wanted_s = None if limit == -1 else max(limit, RESPONSE_GRACE_S)
             await asyncio.wait([call.future], timeout=wanted_s)
@@ -75,13 +75,13 @@ class AsyncBarrier:
                     await self._run_out(call)
                 result = await call.future
         except TimeoutError:
-            self._shell.cancel(call)
+            self._driver.cancel(call)
             raise Indeterminate(
                 f"not all came to the barrier {self.name!r} in {limit:g} s, as far as is known; "
                 "the cluster does not answer"
             ) from None
         except BaseException:
-            self._shell.cancel(call)
+            self._driver.cancel(call)
             raise
         if type(result) is Passed:
             return result.index
@@ -124,7 +124,7 @@ class AsyncBarrier:
             try:
                 await self._state(breaking)
             except BaseException:  # the cluster is silent: it is broken as soon as it is not
-                self._shell.submit(Call("coordination", breaking, None, True))
+                self._driver.submit(Call("coordination", breaking, None, True))
                 raise
 
     async def _waiting(self) -> int:
@@ -134,7 +134,7 @@ class AsyncBarrier:
         return (await self._state(InspectBarrier(self.name))).broken
 
     async def _state(self, operation: Message) -> BarrierState:
-        state = result_of(await self._shell.ask(Call("coordination", operation)))
+        state = result_of(await self._driver.request(Call("coordination", operation)))
         if type(state) is not BarrierState:
             raise CoterieError(f"the cluster answered {state!r} of a barrier")
         return state
@@ -143,11 +143,11 @@ class AsyncBarrier:
 class Barrier:
     """A barrier, made by `Client.barrier`; honours `threading.Barrier`."""
 
-    def __init__(self, runner: Runner, mirrored: AsyncBarrier) -> None:
+    def __init__(self, runner: LoopThread, mirrored: AsyncBarrier) -> None:
         self.name = mirrored.name
         self.parties = mirrored.parties
-        self._runner = runner
-        self._mirrored = mirrored
+        self._channel = runner
+        self._impl = mirrored
 
     wait = mirrored(AsyncBarrier.wait)
     reset = mirrored(AsyncBarrier.reset)

@@ -18,7 +18,7 @@ from ..arguments import check_name, check_timeout
 from ..core.core import Call
 from ..errors import CoterieError, Timeout, result_of
 from ..runtime.clock import now
-from ..runtime.driver import Shell
+from ..runtime.driver import Driver
 from .grant import Grant, converted_error, end
 from .held_locks import owner_of
 
@@ -30,7 +30,7 @@ class Holding:
     """What both kinds of lock share: the questions they ask, and the grants in hand."""
 
     def __init__(
-        self, shell: Shell, name: str, shared: bool, timeout: float | None, lock_delay: float
+        self, driver: Driver, name: str, shared: bool, timeout: float | None, lock_delay: float
     ) -> None:
         check_name(name)
         if timeout is not None:
@@ -39,7 +39,7 @@ class Holding:
             raise ValueError(f"lock_delay must be from 0 seconds to 1 hour, not {lock_delay!r}")
         self.name = name
         self.mode: Literal["exclusive", "shared"] = "shared" if shared else "exclusive"
-        self._shell = shell
+        self._driver = driver
         self._timeout = -1 if timeout is None else timeout
         delay_us = round(lock_delay * 1e6)
         self._waiting = Acquire(name, bool(shared), True, 0, delay_us)
@@ -96,7 +96,7 @@ class Holding:
             return None
         number = granted.grant
         owner = call.operation.owner or number  # type: ignore[attr-defined]
-        call_back = self._shell.call_back
+        call_back = self._driver.call_back
         mode: Any = "shared" if call.operation.shared else "exclusive"  # type: ignore[attr-defined]
         grant = Grant(self.name, mode, granted.token, number, session, call_back, owner, nest)
         self._held.setdefault(holder, []).append(grant)
@@ -181,7 +181,7 @@ class Holding:
             return None
         operation = Upgrade(grant.name, grant._number, timeout != 0)
         call = self._converting(grant, operation, timeout)
-        result = await self._shell.ask(call)
+        result = await self._driver.request(call)
         if type(result) is Converted:
             return self._convert(grant, result), call
         raise converted_error(grant, result, timeout)
@@ -194,7 +194,7 @@ class Holding:
         call = self._converting(grant, operation, -1)
         # From now on others may share it, whenever this comes to be known here, if ever.
         grant = self._convert(grant, Converted(grant._number, grant.token, True))
-        result = await self._shell.ask(call)
+        result = await self._driver.request(call)
         if type(result) is Converted:
             return grant
         raise converted_error(grant, result, -1)
@@ -214,5 +214,5 @@ class Holding:
         """Nobody waited for the upgrade any more."""
         if upgraded is not None:
             made, call = upgraded
-            self._shell.take_back(call)
+            self._driver.take_back(call)
             self._convert(made, Converted(made._number, made.token, True))

@@ -21,8 +21,8 @@ from ..arguments import bounded, check_name
 from ..core.core import Call
 from ..errors import CoterieError, Timeout, result_of
 from ..runtime.clock import now
-from ..runtime.driver import Shell
-from ..runtime.loop_thread import Runner
+from ..runtime.driver import Driver
+from ..runtime.loop_thread import LoopThread
 from ..runtime.sync_api import mirrored
 from .grant import Grant
 from .lock import AsyncLock, Lock
@@ -35,21 +35,21 @@ COUNT_MAX = 1_000_000
 class Queue:
     """The cluster's queue of those who wait at a condition."""
 
-    def __init__(self, shell: Shell, name: str) -> None:
+    def __init__(self, driver: Driver, name: str) -> None:
         check_name(name, "condition")
         self.name = name
-        self._shell = shell
+        self._driver = driver
 
     async def enlist(self) -> Call:
         """Wait from now on: in the queue when this returns."""
-        future = self._shell.future()
+        future = self._driver.future()
         call = Call("coordination", WaitCondition(self.name), future, True)
         call.queued = type(future)(loop=future.get_loop())
-        self._shell.submit(call)
+        self._driver.submit(call)
         try:
             await call.queued
         except BaseException:
-            self._shell.cancel(call)
+            self._driver.cancel(call)
             raise
         if call.completed:
             self._woken(call.result)
@@ -59,22 +59,22 @@ class Queue:
         """Wait for the notification; false if none came in `limit` seconds."""
         deadline = None if limit == -1 else now() + limit
         try:
-            self._shell.limit(call, deadline)
+            self._driver.limit(call, deadline)
             return self._woken(await call.future)
         except Timeout:
             return False
         except BaseException:
-            self._shell.cancel(call)
+            self._driver.cancel(call)
             raise
 
     def forsake(self, call: Call) -> None:
         """Nobody waits any more; a notification that had just come goes to another."""
-        self._shell.cancel(call)
+        self._driver.cancel(call)
 
     async def notify(self, count: int) -> None:
         """Wake `count` of those who wait, or all."""
         result = result_of(
-            await self._shell.ask(Call("coordination", NotifyCondition(self.name, count)))
+            await self._driver.request(Call("coordination", NotifyCondition(self.name, count)))
         )
         if type(result) is not Notified:
             raise CoterieError(f"the cluster answered {result!r} to a notification")
@@ -91,9 +91,9 @@ class Queue:
 class AsyncCondition:
     """A condition for asyncio, made by `AsyncClient.condition`."""
 
-    def __init__(self, shell: Shell, lock: AsyncLock, name: str | None) -> None:
+    def __init__(self, driver: Driver, lock: AsyncLock, name: str | None) -> None:
         self.name = lock.name if name is None else name
-        self._queue = Queue(shell, self.name)
+        self._queue = Queue(driver, self.name)
         self._lock = lock
 
     async def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
@@ -173,10 +173,10 @@ class AsyncCondition:
 class Condition:
     """A condition, made by `Client.condition`; honours `threading.Condition`."""
 
-    def __init__(self, runner: Runner, shell: Shell, lock: Lock, name: str | None) -> None:
+    def __init__(self, runner: LoopThread, driver: Driver, lock: Lock, name: str | None) -> None:
         self.name = lock.name if name is None else name
-        self._runner = runner
-        self._mirrored = self._queue = Queue(shell, self.name)
+        self._channel = runner
+        self._impl = self._queue = Queue(driver, self.name)
         self._lock = lock
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
@@ -197,15 +197,15 @@ class Condition:
         self._check_owned("wait on")
         limit = bounded(timeout)
         queue = self._queue
-        call = self._runner.run(queue.enlist, queue.forsake)
+        call = self._channel.run(queue.enlist, queue.forsake)
         try:
             state = self._lock._release_save()
         except BaseException:
-            self._runner.cancel(call)
+            self._channel.cancel(call)
             raise
         try:
             begin = partial(queue.woken, call, limit)
-            woken = self._runner.run(begin, lambda woken: queue.forsake(call))
+            woken = self._channel.run(begin, lambda woken: queue.forsake(call))
         except BaseException as error:
             interrupt = None if isinstance(error, Exception) else error
             self._lock._acquire_restore(state, interrupt=interrupt)
@@ -213,7 +213,7 @@ class Condition:
         try:
             self._lock._acquire_restore(state)
         except BaseException:
-            self._runner.cancel(call)  # the notification goes to another
+            self._channel.cancel(call)  # the notification goes to another
             raise
         return woken
 

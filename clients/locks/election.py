@@ -24,8 +24,8 @@ from ..arguments import bounded, check_name
 from ..core.core import Call
 from ..errors import CoterieError, Timeout, TooLarge, result_of
 from ..runtime.clock import now
-from ..runtime.driver import LINGER_US, Shell
-from ..runtime.loop_thread import Runner, holder
+from ..runtime.driver import LINGER_US, Driver
+from ..runtime.loop_thread import LoopThread, holder
 from ..runtime.sync_api import giving_back, mirrored, mirrored_iterator
 from .grant import Grant, end, lost_error
 
@@ -42,10 +42,10 @@ class AsyncElection:
     """An election for asyncio, made by `AsyncClient.election`. `async with` campaigns and, at the
     end, resigns."""
 
-    def __init__(self, shell: Shell, name: str) -> None:
+    def __init__(self, driver: Driver, name: str) -> None:
         check_name(name, "election")
         self.name = name
-        self._shell = shell
+        self._driver = driver
         self._grant: Grant | None = None
         self._led: dict[object, Grant] = {}
         """By task or thread, what its `with` was given."""
@@ -65,7 +65,7 @@ class AsyncElection:
         call = Call("coordination", Campaign(self.name, value, waits), None, waits)
         call.deadline = now() + limit if waits and limit != -1 else None
         try:
-            result = result_of(await self._shell.ask(call))
+            result = result_of(await self._driver.request(call))
         except Timeout:
             raise Timeout(f"not elected in {limit:g} s; leader() tells who leads") from None
         if type(result) is not Elected or call.session is None:
@@ -76,7 +76,7 @@ class AsyncElection:
             result.token,
             result.leadership,
             call.session,
-            self._shell.call_back,
+            self._driver.call_back,
             result.leadership,
             None,
             "coordination",
@@ -98,7 +98,7 @@ class AsyncElection:
         grant._session.unwatch(grant)
         end(grant)
         call = Call("coordination", Resign(self.name, grant._number), session=grant._session)
-        result = await self._shell.ask(call)
+        result = await self._driver.request(call)
         if isinstance(result, Failure) and result.code in (Code.NOT_HELD, Code.SESSION_EXPIRED):
             raise lost_error(grant)
         result_of(result)
@@ -134,7 +134,7 @@ class AsyncElection:
 
     async def _inspect(self, query: InspectElection, waits: bool) -> ElectionState:
         call = Call("coordination", query, None, waits)
-        state = result_of(await self._shell.ask(call))
+        state = result_of(await self._driver.request(call))
         if type(state) is not ElectionState:
             raise CoterieError(f"the cluster answered {state!r} of an election")
         return state
@@ -148,7 +148,7 @@ class AsyncElection:
             del self._led[entered]
         operation = Resign(self.name, grant._number)
         call = Call("coordination", operation, waits=True, session=grant._session)
-        self._shell.submit(call)
+        self._driver.submit(call)
 
 
 class Observer(AsyncIterator["Leader | None"]):
@@ -175,10 +175,10 @@ def _leader(state: ElectionState) -> Leader | None:
 class Election:
     """An election, made by `Client.election`. `with` campaigns and, at the end, resigns."""
 
-    def __init__(self, runner: Runner, mirrored: AsyncElection) -> None:
+    def __init__(self, runner: LoopThread, mirrored: AsyncElection) -> None:
         self.name = mirrored.name
-        self._runner = runner
-        self._mirrored = mirrored
+        self._channel = runner
+        self._impl = mirrored
 
     campaign = mirrored(AsyncElection.campaign, AsyncElection._take_back)
     resign = giving_back(AsyncElection.resign)

@@ -18,18 +18,18 @@ from ..arguments import bounded, check_name
 from ..core.core import Call
 from ..errors import CoterieError, Timeout, result_of
 from ..runtime.clock import now
-from ..runtime.driver import Shell
-from ..runtime.loop_thread import Runner
+from ..runtime.driver import Driver
+from ..runtime.loop_thread import LoopThread
 from ..runtime.sync_api import mirrored
 
 
 class AsyncEvent:
     """An event for asyncio, made by `AsyncClient.event`."""
 
-    def __init__(self, shell: Shell, name: str) -> None:
+    def __init__(self, driver: Driver, name: str) -> None:
         check_name(name, "event")
         self.name = name
-        self._shell = shell
+        self._driver = driver
 
     async def is_set(self) -> bool:
         """True if the event is set."""
@@ -51,12 +51,12 @@ class AsyncEvent:
         call = Call("coordination", WaitEvent(self.name), None, True)
         call.deadline = None if limit == -1 else now() + limit
         try:
-            return _is_set(await self._shell.ask(call))
+            return _is_set(await self._driver.request(call))
         except Timeout:
             return False
 
     async def _state(self, operation: Message) -> bool:
-        return _is_set(await self._shell.ask(Call("coordination", operation)))
+        return _is_set(await self._driver.request(Call("coordination", operation)))
 
 
 def _is_set(result: object) -> bool:
@@ -69,10 +69,10 @@ def _is_set(result: object) -> bool:
 class Event:
     """An event, made by `Client.event`; honours `threading.Event`."""
 
-    def __init__(self, runner: Runner, mirrored: AsyncEvent) -> None:
+    def __init__(self, runner: LoopThread, mirrored: AsyncEvent) -> None:
         self.name = mirrored.name
-        self._runner = runner
-        self._mirrored = mirrored
+        self._channel = runner
+        self._impl = mirrored
 
     is_set = mirrored(AsyncEvent.is_set)
     set = mirrored(AsyncEvent.set)

@@ -26,8 +26,8 @@ from ...protocols.plugin import Message
 from ..arguments import check_name
 from ..core.core import Call
 from ..errors import CoterieError, result_of
-from ..runtime.driver import LINGER_US, Shell
-from ..runtime.loop_thread import Runner
+from ..runtime.driver import LINGER_US, Driver
+from ..runtime.loop_thread import LoopThread
 from ..runtime.sync_api import mirrored
 
 FORCED_MAX = 1_000
@@ -88,8 +88,8 @@ class Owner(NamedTuple):
 class Seeing:
     """The questions about the whole cluster."""
 
-    def __init__(self, shell: Shell) -> None:
-        self._shell = shell
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
 
     async def locks(self, prefix: str) -> list[LockInfo]:
         return (await self.listed(prefix))[0]
@@ -125,12 +125,12 @@ class Seeing:
 
     async def events(self, prefix: str, after: int) -> LockEvents:
         call = Call("lock", Watch(prefix, after, LINGER_US), None, True)
-        events = result_of(await self._shell.ask(call))
+        events = result_of(await self._driver.request(call))
         assert isinstance(events, LockEvents)
         return events
 
     async def _ask(self, request: Message) -> object:
-        return result_of(await self._shell.ask(Call("lock", request)))
+        return result_of(await self._driver.request(Call("lock", request)))
 
 
 class Watcher(AsyncIterator[LockEvent]):
@@ -159,15 +159,15 @@ class Watcher(AsyncIterator[LockEvent]):
 class AsyncClusterFence:
     """A fence in the cluster, for a resource of many processes; made by `AsyncClient.fence`."""
 
-    def __init__(self, shell: Shell, name: str) -> None:
+    def __init__(self, driver: Driver, name: str) -> None:
         check_name(name, "fence")
         self.name = name
-        self._shell = shell
+        self._driver = driver
 
     async def check(self, token: int) -> None:
         """Let `token` pass if none higher was seen; an equal one passes. Raises `StaleToken`."""
         call = Call("coordination", CheckFence(self.name, token))
-        result = result_of(await self._shell.ask(call))
+        result = result_of(await self._driver.request(call))
         if type(result) is not FencePassed:
             raise CoterieError(f"the cluster answered {result!r} at a fence")
 
@@ -175,10 +175,10 @@ class AsyncClusterFence:
 class ClusterFence:
     """A fence in the cluster, for a resource of many processes; made by `Client.fence`."""
 
-    def __init__(self, runner: Runner, mirrored: AsyncClusterFence) -> None:
+    def __init__(self, runner: LoopThread, mirrored: AsyncClusterFence) -> None:
         self.name = mirrored.name
-        self._runner = runner
-        self._mirrored = mirrored
+        self._channel = runner
+        self._impl = mirrored
 
     check = mirrored(AsyncClusterFence.check)
 

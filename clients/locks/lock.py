@@ -18,12 +18,12 @@ from ..arguments import bounded, check_timeout
 from ..core.core import Call
 from ..errors import CoterieError
 from ..runtime.clock import now
-from ..runtime.driver import Shell
+from ..runtime.driver import Driver
 from .base import Holding
 from .grant import Grant, is_held, lost_error, released_error, timeout_error
 
 if TYPE_CHECKING:
-    from ..runtime.loop_thread import Runner
+    from ..runtime.loop_thread import LoopThread
 
 
 RELEASED = Released()
@@ -55,17 +55,17 @@ class AsyncLock(Holding):
     async def _acquire(
         self, blocking: bool, timeout: float, nest: list[Grant] | None = None
     ) -> Grant | None:
-        shell = self._shell
+        driver = self._driver
         while True:
-            call = self._call(shell.future(), blocking, timeout, nest)
-            shell.submit(call)
+            call = self._call(driver.future(), blocking, timeout, nest)
+            driver.submit(call)
             try:
                 result = await call.future
             except BaseException:
-                shell.cancel(call)
+                driver.cancel(call)
                 raise
             if type(result) is Granted:
-                grant = self._keep(shell.task(), call, result, nest)
+                grant = self._keep(driver.task(), call, result, nest)
                 if grant is not None:
                     return grant
             elif not self._asked_anew(call, result):
@@ -84,8 +84,8 @@ class AsyncLock(Holding):
         if grant.lost:
             self._drop(grant)
             raise lost_error(grant)
-        call = self._releasing(grant, self._shell.future())
-        self._shell.submit(call)
+        call = self._releasing(grant, self._driver.future())
+        self._driver.submit(call)
         self._drop(grant)
         result = await call.future
         if type(result) is not Released:
@@ -104,15 +104,15 @@ class AsyncLock(Holding):
 
     async def locked(self) -> bool:
         """True if anyone, anywhere, holds the lock."""
-        call = Call("lock", Inspect(self.name), self._shell.future())
-        self._shell.submit(call)
+        call = Call("lock", Inspect(self.name), self._driver.future())
+        self._driver.submit(call)
         return is_held(await call.future)
 
     async def __aenter__(self) -> Grant:
-        shell = self._shell
-        grant = await self._acquire(True, self._timeout, shell.nests.of_task(shell.task()))
+        driver = self._driver
+        grant = await self._acquire(True, self._timeout, driver.nests.of_task(driver.task()))
         if grant is None:
-            raise timeout_error(self.name, self._timeout, self._shell.leader)
+            raise timeout_error(self.name, self._timeout, self._driver.leader)
         return grant
 
     async def __aexit__(
@@ -127,7 +127,7 @@ class AsyncLock(Holding):
             leave(error, failure)
 
     def _owner(self) -> object:
-        return self._shell.task()
+        return self._driver.task()
 
     def _is_owned(self) -> bool:
         return bool(self._held)
@@ -150,8 +150,8 @@ class AsyncLock(Holding):
         nest = before._nest
         cancelled: asyncio.CancelledError | None = None
         while not self._has(kept):
-            call = self._call(self._shell.future(), True, -1, nest, before)
-            self._shell.submit(call)
+            call = self._call(self._driver.future(), True, -1, nest, before)
+            self._driver.submit(call)
             while not call.future.done():
                 try:
                     await asyncio.wait([call.future])
@@ -159,7 +159,7 @@ class AsyncLock(Holding):
                     cancelled = error
             result = call.future.result()
             if type(result) is Granted:
-                kept = self._keep(self._shell.task(), call, result, nest)
+                kept = self._keep(self._driver.task(), call, result, nest)
             else:
                 self._asked_anew(call, result)
         self._deepen(depth)
@@ -172,15 +172,15 @@ class Lock(Holding):
 
     def __init__(
         self,
-        runner: Runner,
-        shell: Shell,
+        runner: LoopThread,
+        driver: Driver,
         name: str,
         shared: bool,
         timeout: float | None,
         lock_delay: float,
     ) -> None:
-        super().__init__(shell, name, shared, timeout, lock_delay)
-        self._runner = runner
+        super().__init__(driver, name, shared, timeout, lock_delay)
+        self._channel = runner
         self._mutex = threading.RLock()
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
@@ -197,7 +197,7 @@ class Lock(Holding):
         nest: list[Grant] | None = None,
         as_it_was: Grant | None = None,
     ) -> Grant | None:
-        runner = self._runner
+        runner = self._channel
         while True:
             call = self._call(runner.waiter(), blocking, timeout, nest, as_it_was)
             grant = None
@@ -263,12 +263,12 @@ class Lock(Holding):
         if grant.lost:
             self._drop(grant)
             raise lost_error(grant)
-        if self._runner.is_here():  # a generator that the collector closed: nobody can wait
-            self._runner.submit_soon(self._releasing(grant, None))
+        if self._channel.is_here():  # a generator that the collector closed: nobody can wait
+            self._channel.submit_soon(self._releasing(grant, None))
             self._drop(grant)
             return RELEASED
-        call = self._releasing(grant, self._runner.waiter())
-        self._runner.submit(call)
+        call = self._releasing(grant, self._channel.waiter())
+        self._channel.submit(call)
         self._drop(grant)  # in this order: what is still in hand was not surely submitted
         return call.future.wait()
 
@@ -276,7 +276,7 @@ class Lock(Holding):
         """A release was interrupted: see that it goes on, without waiting for it."""
         grant = grant or self._present()
         if self._has(grant):
-            self._runner.submit(self._releasing(grant, self._runner.waiter()))
+            self._channel.submit(self._releasing(grant, self._channel.waiter()))
             self._drop(grant)
 
     def upgrade(self, timeout: float | None = None) -> Grant:
@@ -284,24 +284,24 @@ class Lock(Holding):
         stays shared), `LockLost`, or `Deadlock` for one of two that upgrade at once."""
         grant = self._present()
         begin = partial(self._upgrade, grant, bounded(timeout))
-        upgraded = self._runner.run(begin, self._unconvert)
+        upgraded = self._channel.run(begin, self._unconvert)
         return grant if upgraded is None else upgraded[0]
 
     def downgrade(self) -> Grant:
         """Make the present exclusive grant shared: those who wait to share it get it now. The
         token stays. Raises `LockLost`."""
-        return self._runner.run(partial(self._downgrade, self._present()))
+        return self._channel.run(partial(self._downgrade, self._present()))
 
     def locked(self) -> bool:
         """True if anyone, anywhere, holds the lock."""
-        call = Call("lock", Inspect(self.name), self._runner.waiter())
-        self._runner.submit(call)
+        call = Call("lock", Inspect(self.name), self._channel.waiter())
+        self._channel.submit(call)
         return is_held(call.future.wait())
 
     def __enter__(self) -> Grant:
-        grant = self._acquire(True, self._timeout, self._shell.nests.of_thread())
+        grant = self._acquire(True, self._timeout, self._driver.nests.of_thread())
         if grant is None:
-            raise timeout_error(self.name, self._timeout, self._shell.leader)
+            raise timeout_error(self.name, self._timeout, self._driver.leader)
         return grant
 
     def __exit__(

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING
 from ...protocols.lock.messages import Granted
 from ..core.core import Call
 from ..errors import CoterieError
-from ..runtime.driver import Shell
+from ..runtime.driver import Driver
 from .base import Holding
 from .grant import Grant
 from .lock import AsyncLock, Lock, leave
 
 if TYPE_CHECKING:
-    from ..runtime.loop_thread import Runner
+    from ..runtime.loop_thread import LoopThread
 
 
 class Reentrant(Holding):
@@ -52,15 +52,15 @@ class Reentrant(Holding):
         self, holder: object, call: Call, granted: Granted, nest: list[Grant] | None
     ) -> Grant | None:
         grant = super()._keep(holder, call, granted, nest)
-        self._shell.rlocks_held[self.name] = self  # a forgotten object must not be made twice
+        self._driver.rlocks_held[self.name] = self  # a forgotten object must not be made twice
         return grant
 
     def _drop(self, grant: Grant) -> None:
         super()._drop(grant)
         if not self._held:
-            self._shell.rlocks_held.pop(self.name, None)
+            self._driver.rlocks_held.pop(self.name, None)
             if self._held:  # another thread was given it meanwhile
-                self._shell.rlocks_held[self.name] = self
+                self._driver.rlocks_held[self.name] = self
 
     def _is_owned(self) -> bool:
         return bool(self._held.get(self._owner()))
@@ -83,8 +83,8 @@ class AsyncRLock(Reentrant, AsyncLock):
     its own: bound a wait by `timeout=` or `asyncio.timeout`.
     """
 
-    def __init__(self, shell: Shell, name: str) -> None:
-        super().__init__(shell, name, False, None, 0.0)
+    def __init__(self, driver: Driver, name: str) -> None:
+        super().__init__(driver, name, False, None, 0.0)
 
     def _mine(self) -> list[Grant]:
         """Also what a task took that has ended: else nobody could ever give it back."""
@@ -101,8 +101,8 @@ class AsyncRLock(Reentrant, AsyncLock):
         again = self._taken_again()
         if again is not None:
             return again
-        shell = self._shell
-        return await super()._acquire(blocking, timeout, shell.nests.of_task(shell.task()))
+        driver = self._driver
+        return await super()._acquire(blocking, timeout, driver.nests.of_task(driver.task()))
 
     async def release(self) -> None:
         """Undo one acquire; the last gives the lock back. Raises RuntimeError if the lock is not
@@ -115,8 +115,8 @@ class RLock(Reentrant, Lock):
     """A re-entrant lock of the whole cluster, made by `Client.rlock`; honours
     `threading.RLock`."""
 
-    def __init__(self, runner: Runner, shell: Shell, name: str) -> None:
-        Lock.__init__(self, runner, shell, name, False, None, 0.0)
+    def __init__(self, runner: LoopThread, driver: Driver, name: str) -> None:
+        Lock.__init__(self, runner, driver, name, False, None, 0.0)
 
     def _acquire(
         self,
@@ -128,7 +128,7 @@ class RLock(Reentrant, Lock):
         again = self._taken_again()
         if again is not None:
             return again
-        return super()._acquire(blocking, timeout, self._shell.nests.of_thread(), as_it_was)
+        return super()._acquire(blocking, timeout, self._driver.nests.of_thread(), as_it_was)
 
     def release(self) -> None:
         """Undo one acquire; the last gives the lock back. Raises RuntimeError if the lock is not

@@ -25,8 +25,8 @@ from ..core.core import Call
 from ..core.records import Session
 from ..errors import CoterieError, LockLost, Timeout, result_of
 from ..runtime.clock import now
-from ..runtime.driver import Shell
-from ..runtime.loop_thread import Runner, holder
+from ..runtime.driver import Driver
+from ..runtime.loop_thread import LoopThread, holder
 from ..runtime.sync_api import giving_back, mirrored
 
 GIVEN_MAX = 1_000
@@ -46,12 +46,12 @@ class Permit(NamedTuple):
 class AsyncSemaphore:
     """A semaphore for asyncio, made by `AsyncClient.semaphore` and `bounded_semaphore`."""
 
-    def __init__(self, shell: Shell, name: str, value: int, bounded: bool) -> None:
+    def __init__(self, driver: Driver, name: str, value: int, bounded: bool) -> None:
         check_name(name, "semaphore")
         if value < 0:
             raise ValueError("semaphore initial value must be >= 0")
         self.name = name
-        self._shell = shell
+        self._driver = driver
         self._value = value
         self._bounded = bounded
 
@@ -66,10 +66,10 @@ class AsyncSemaphore:
         call = Call("coordination", operation, None, waits)
         if waits and limit != -1:
             call.deadline = now() + limit
-        result = await self._shell.ask(call)
+        result = await self._driver.request(call)
         if type(result) is Permitted and call.session is not None:
             permit = Permit(call.session, result.permit, holder())
-            self._shell.permits.setdefault(self.name, []).append(permit)
+            self._driver.permits.setdefault(self.name, []).append(permit)
             return True
         try:
             result_of(result)
@@ -83,7 +83,7 @@ class AsyncSemaphore:
         n = index(n)
         if n < 1:
             raise ValueError("n must be one or more")
-        if self._bounded and n > len(self._shell.permits.get(self.name, ())):
+        if self._bounded and n > len(self._driver.permits.get(self.name, ())):
             raise ValueError(TOO_MANY)  # and none is given back
         lost = 0
         while n:
@@ -98,7 +98,9 @@ class AsyncSemaphore:
 
     async def locked(self) -> bool:
         """True if no permit is free."""
-        state = result_of(await self._shell.ask(Call("coordination", InspectSemaphore(self.name))))
+        state = result_of(
+            await self._driver.request(Call("coordination", InspectSemaphore(self.name)))
+        )
         if type(state) is not SemaphoreState:
             raise CoterieError(f"the cluster answered {state!r} of a semaphore")
         return not (state.free if state.exists else self._value)
@@ -122,14 +124,14 @@ class AsyncSemaphore:
     def _next(self, most: int) -> list[Permit]:
         """The oldest permits in hand that are of one session, to give back now, first those of who
         calls; none if there are none: an unbounded semaphore takes more than it gave."""
-        held = self._shell.permits.get(self.name, [])
+        held = self._driver.permits.get(self.name, [])
         caller = holder()
         own = [permit for permit in held if permit.holder == caller] or held
         found = [permit for permit in own if permit.session is own[0].session][:most]
         numbers = {permit.number for permit in found}
-        self._shell.permits[self.name] = [one for one in held if one.number not in numbers]
+        self._driver.permits[self.name] = [one for one in held if one.number not in numbers]
         if len(found) == len(held):
-            del self._shell.permits[self.name]
+            del self._driver.permits[self.name]
         return found
 
     def _giving(self, count: int, permits: list[Permit]) -> Call:
@@ -142,7 +144,7 @@ class AsyncSemaphore:
         """False if they were lost."""
         if permits and permits[0].session.is_lost(now()):
             return False
-        result = await self._shell.ask(self._giving(count, permits))
+        result = await self._driver.request(self._giving(count, permits))
         if type(result) is Given:
             return True
         if isinstance(result, Failure):
@@ -151,7 +153,7 @@ class AsyncSemaphore:
             if result.code is Code.NOT_HELD:
                 raise ValueError(TOO_MANY)
             if definite(result.code) and permits:  # they are in hand still
-                held = self._shell.permits.setdefault(self.name, [])
+                held = self._driver.permits.setdefault(self.name, [])
                 held[:0] = permits
         result_of(result)
         raise CoterieError(f"the cluster answered {result!r} to a release")
@@ -161,17 +163,17 @@ class AsyncSemaphore:
         if taken:
             call = self._giving(1, self._next(1))
             call.waits = True
-            self._shell.submit(call)
+            self._driver.submit(call)
 
 
 class Semaphore:
     """A semaphore, made by `Client.semaphore` and `bounded_semaphore`; honours
     `threading.Semaphore` and `threading.BoundedSemaphore`."""
 
-    def __init__(self, runner: Runner, mirrored: AsyncSemaphore) -> None:
+    def __init__(self, runner: LoopThread, mirrored: AsyncSemaphore) -> None:
         self.name = mirrored.name
-        self._runner = runner
-        self._mirrored = mirrored
+        self._channel = runner
+        self._impl = mirrored
 
     acquire = mirrored(AsyncSemaphore.acquire, AsyncSemaphore._give_back)
     release = giving_back(AsyncSemaphore.release)

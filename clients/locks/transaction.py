@@ -36,8 +36,8 @@ from ..core.core import Call
 from ..core.records import Session
 from ..errors import CoterieError, Deadlock, LockLost, Timeout, result_of
 from ..runtime.clock import now
-from ..runtime.driver import Shell
-from ..runtime.loop_thread import Runner
+from ..runtime.driver import Driver
+from ..runtime.loop_thread import LoopThread
 from ..runtime.sync_api import giving_back, mirrored
 from .grant import Grant, end, forced_error, timeout_error
 
@@ -54,8 +54,8 @@ class AsyncTransaction:
     """A transaction for asyncio, made by `AsyncClient.transaction`. `async with` commits it, or
     aborts it on an exception."""
 
-    def __init__(self, shell: Shell, first: int = 0) -> None:
-        self._shell = shell
+    def __init__(self, driver: Driver, first: int = 0) -> None:
+        self._driver = driver
         self._first = first
         self._number = 0
         self._session: Session | None = None
@@ -83,7 +83,7 @@ class AsyncTransaction:
             self._grants[name].ensure_held()
         operation = Acquire(name, bool(shared), limit != 0, number)
         call = self._waiting(operation, until)
-        result = await self._shell.ask(call)
+        result = await self._driver.request(call)
         if type(result) is Granted:
             held = self._grants.get(name)
             if held is None:
@@ -117,11 +117,11 @@ class AsyncTransaction:
         if missing:
             operation = AcquireAll(missing, bool(shared), limit != 0, number)
             call = self._waiting(operation, until)
-            result = await self._shell.ask(call)
+            result = await self._driver.request(call)
             if type(result) is not GrantedAll:
                 raise self._refused(result, ", ".join(missing), limit)
             if len(result.tokens) != len(missing):  # all or none: the others go back
-                self._shell.take_back(call)
+                self._driver.take_back(call)
                 raise forced_error(", ".join(missing))
             for place, name in enumerate(missing):
                 self._keep(name, shared, result.tokens[place], result.grant + place)
@@ -133,7 +133,7 @@ class AsyncTransaction:
         self._check_open()
         if not self._end():
             return
-        result = await self._shell.ask(self._call(Commit(self._number)))
+        result = await self._driver.request(self._call(Commit(self._number)))
         if type(result) is not Ended:
             raise self._refused(result, "", -1)
         if result.taken:
@@ -142,7 +142,7 @@ class AsyncTransaction:
     async def abort(self) -> None:
         """End the transaction; its locks go. Harmless on one that has ended."""
         if self._end() and self._session is not None and not self._session.lost:
-            result = await self._shell.ask(self._call(Abort(self._number)))
+            result = await self._driver.request(self._call(Abort(self._number)))
             if not (isinstance(result, Failure) and result.code is Code.SESSION_EXPIRED):
                 result_of(result)
 
@@ -174,7 +174,7 @@ class AsyncTransaction:
                     waits = waits and (until is None or until > now())
                     beginning = BeginTransaction(self._first)
                     call = Call("lock", beginning, None, waits, until if waits else None)
-                    result = await self._shell.ask(call)
+                    result = await self._driver.request(call)
                     if type(result) is not Begun:
                         if isinstance(result, Timeout):
                             raise Timeout(LATE)
@@ -221,7 +221,7 @@ class AsyncTransaction:
         session = self._session
         assert session is not None
         mode = "shared" if shared else "exclusive"
-        grant = Grant(name, mode, token, number, session, self._shell.call_back, self._number)  # type: ignore[arg-type]
+        grant = Grant(name, mode, token, number, session, self._driver.call_back, self._number)  # type: ignore[arg-type]
         if name in self._grants:  # upgraded: both go together
             grant = msgspec.structs.replace(grant, _ended=self._grants[name]._ended)
         self._grants[name] = grant
@@ -260,7 +260,7 @@ class AsyncTransaction:
         try:
             result_of(result)
         except Timeout:
-            return timeout_error(name, max(limit, 0.0), self._shell.leader)
+            return timeout_error(name, max(limit, 0.0), self._driver.leader)
         except CoterieError as error:
             return error
         return CoterieError(f"the cluster answered {result!r} to a transaction")
@@ -269,22 +269,22 @@ class AsyncTransaction:
         """Nobody waited for the beginning any more."""
         if self._end():
             call = Call("lock", Abort(self._number), session=self._session)
-            self._shell.submit(call)
+            self._driver.submit(call)
 
 
 class Transaction:
     """A transaction, made by `Client.transaction`. `with` commits it, or aborts it on an
     exception."""
 
-    def __init__(self, runner: Runner, mirrored: AsyncTransaction) -> None:
-        self._runner = runner
-        self._mirrored = mirrored
+    def __init__(self, runner: LoopThread, mirrored: AsyncTransaction) -> None:
+        self._channel = runner
+        self._impl = mirrored
 
     @property
     def id(self) -> int:
         """Its number: a later transaction has a higher one. Raises RuntimeError before it began:
         by `with`, or by its first lock."""
-        return self._mirrored.id
+        return self._impl.id
 
     # An interrupted lock is the transaction's all the same, and goes with it.
     lock = mirrored(AsyncTransaction.lock)
@@ -343,7 +343,7 @@ def repeated(
                 refuse_awaitable(result, "what `run` calls")
                 return result
         except Deadlock:
-            pause = next(waiting, None) if transaction._mirrored._failure is not None else None
+            pause = next(waiting, None) if transaction._impl._failure is not None else None
             if pause is None:
                 raise
         first = first or transaction.id

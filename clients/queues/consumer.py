@@ -63,7 +63,7 @@ class AsyncMessages(Taking):
 
     def __init__(self, queue: AsyncQueue, tap: Subscription) -> None:
         super().__init__(queue, tap)
-        self._shell = queue._shell
+        self._driver = queue._driver
 
     def __aiter__(self) -> AsyncMessages:
         return self
@@ -80,7 +80,7 @@ class AsyncMessages(Taking):
     _next = awaited(next_message, message_taken)
 
     def _end(self) -> None:
-        self._shell.submit_soon(self._ending())
+        self._driver.submit_soon(self._ending())
 
 
 class Messages(Taking):
@@ -88,7 +88,7 @@ class Messages(Taking):
 
     def __init__(self, queue: Queue, tap: Subscription) -> None:
         super().__init__(queue, tap)
-        self._runner = queue._runner
+        self._channel = queue._channel
 
     def __iter__(self) -> Messages:
         return self
@@ -104,7 +104,7 @@ class Messages(Taking):
     _next = waited(next_message, message_taken)
 
     def _end(self) -> None:
-        self._runner.submit_soon(self._ending())
+        self._channel.submit_soon(self._ending())
 
 
 class AsyncConsumer:

@@ -19,8 +19,8 @@ from ..runtime.faces import awaited, waited
 from .core.records import Lease, SettleRequest
 
 if TYPE_CHECKING:
-    from ..runtime.driver import Shell
-    from ..runtime.loop_thread import Runner
+    from ..runtime.driver import Driver
+    from ..runtime.loop_thread import LoopThread
 
 NACK_S, NACK_MAX_S = 1.0, 60.0
 REASON_BYTES_MAX = 1_024
@@ -139,7 +139,7 @@ def settled(self: Received, settling: SettleRequest, result: Any) -> None:
         self._was_settled()
 
 
-async def ack_all(shell: Shell, messages: Sequence[Received]) -> None:
+async def ack_all(driver: Driver, messages: Sequence[Received]) -> None:
     """Ack messages together: what one turn says of a queue is one operation. Those that can be are
     acked; for the others the first error is raised, with a note of how many they are."""
     settlings: list[SettleRequest] = []
@@ -151,7 +151,7 @@ async def ack_all(shell: Shell, messages: Sequence[Received]) -> None:
             asked.append(message)
         except StaleLease as error:
             failures.append(error)
-    future, left = shell.future(), len(settlings)
+    future, left = driver.future(), len(settlings)
 
     def ended(call: Call) -> None:
         nonlocal left
@@ -162,7 +162,7 @@ async def ack_all(shell: Shell, messages: Sequence[Received]) -> None:
     for settling in settlings:
         settling.future, settling.done = future, ended
         try:
-            shell.submit(settling)
+            driver.submit(settling)
         except Busy as error:
             settling.result = error
             ended(settling)
@@ -183,7 +183,7 @@ def go_on(self: Message, settling: SettleRequest) -> None:
     the second time, and does nothing."""
     if not self._settled and not settling.completed:
         row = settling.row
-        self._runner.submit_soon(self._settling(row.verb, row.argument_us, row.reason))
+        self._channel.submit_soon(self._settling(row.verb, row.argument_us, row.reason))
         if row.verb != EXTEND:
             self._was_settled()
 
@@ -192,11 +192,11 @@ class AsyncMessage(Received):
     """A message for asyncio. `async with` acks it at the end; on an exception it is delivered again
     after a delay that grows (1 s … 60 s); cancelled, it is released."""
 
-    __slots__ = ("_shell",)
+    __slots__ = ("_driver",)
 
-    def __init__(self, held: Lease, owner: Owner, shell: Shell) -> None:
+    def __init__(self, held: Lease, owner: Owner, driver: Driver) -> None:
         super().__init__(held, owner)
-        self._shell = shell
+        self._driver = driver
 
     ack = awaited(ack, settled)
     nack = awaited(nack, settled)
@@ -228,7 +228,7 @@ class AsyncMessage(Received):
     def _let_go(self) -> None:
         """Give it back, uncounted, without waiting."""
         if not self._settled:
-            self._shell.submit_soon(self._settling(RELEASE))
+            self._driver.submit_soon(self._settling(RELEASE))
             self._was_settled()
 
 
@@ -236,11 +236,11 @@ class Message(Received):
     """A message. `with` acks it at the end; on an exception it is delivered again after a delay
     that grows (1 s … 60 s); interrupted by Ctrl-C, it is released."""
 
-    __slots__ = ("_runner",)
+    __slots__ = ("_channel",)
 
-    def __init__(self, held: Lease, owner: Owner, runner: Runner) -> None:
+    def __init__(self, held: Lease, owner: Owner, runner: LoopThread) -> None:
         super().__init__(held, owner)
-        self._runner = runner
+        self._channel = runner
 
     ack = waited(ack, settled, go_on)
     nack = waited(nack, settled, go_on)
@@ -280,5 +280,5 @@ class Message(Received):
     def _let_go(self) -> None:
         """Give it back, uncounted, without waiting."""
         if not self._settled:
-            self._runner.submit_soon(self._settling(RELEASE))
+            self._channel.submit_soon(self._settling(RELEASE))
             self._was_settled()

@@ -29,7 +29,7 @@ from ...protocols.queue.messages import (
 )
 from ..core.core import Call
 from ..errors import CoterieError, result_of
-from ..runtime.driver import Shell
+from ..runtime.driver import Driver
 from ..runtime.faces import awaited, waited
 from ..runtime.sync_api import mirrored
 from . import requests as asking
@@ -40,7 +40,7 @@ from .requests import Asking, settings_of
 from .views import PeekedMessage, peeked, settings_shown, standing_shown
 
 if TYPE_CHECKING:
-    from ..runtime.loop_thread import Runner
+    from ..runtime.loop_thread import LoopThread
 
 PEEK_MAX = 1_000
 REDRIVE_MAX = 1_000
@@ -64,9 +64,9 @@ class AsyncQueue(Asking[AsyncMessage]):
     as they are handled.
     """
 
-    def __init__(self, shell: Shell, name: str, wish: QueueSettings) -> None:
+    def __init__(self, driver: Driver, name: str, wish: QueueSettings) -> None:
         super().__init__(name, wish)
-        self._shell = shell
+        self._driver = driver
 
     put = awaited(asking.put, asking.id_put)
     put_nowait = awaited(asking.put_nowait, asking.id_put)
@@ -139,7 +139,7 @@ class AsyncQueue(Asking[AsyncMessage]):
             before = stored.settings
             wanted = settings_of(**{**settings_shown(before), **settings})
             stored = await self._ask(Configure(self.name, wanted, before=before), Declared)
-        self._shell.queues().configured(self.name, stored.settings)
+        self._driver.queues().configured(self.name, stored.settings)
 
     async def pause(self) -> None:
         """Deliver nothing until `resume`; what is leased stays so."""
@@ -195,7 +195,7 @@ class AsyncQueue(Asking[AsyncMessage]):
     async def ack_many(self, messages: Iterable[Received]) -> None:
         """Ack messages that `get_many` brought, in one step. Those that can be are acked; if others
         were delivered again since, `StaleLease` is raised, with a note of how many they are."""
-        await ack_all(self._shell, list(messages))
+        await ack_all(self._driver, list(messages))
 
     async def stats(self) -> dict[str, Any]:
         """How the queue stands: `ready`, `delayed`, `leased`, `dead`, `oldest` (seconds), counts
@@ -203,7 +203,7 @@ class AsyncQueue(Asking[AsyncMessage]):
         standing = await self._standing()
         if standing is None:
             standing = Standing(self.name, self._wish, False, *[0] * 13)
-        core = self._shell.core
+        core = self._driver.core
         assert core is not None
         group = core.group_of(self.name)
         return {**standing_shown(standing), "partition": group, "primary": core.primary(group)}
@@ -227,7 +227,7 @@ class AsyncQueue(Asking[AsyncMessage]):
 
     async def _ask(self, request: Request, kind: type[Any], missing: Any = None) -> Any:
         """`missing`: what is answered where there is no such queue."""
-        result = await self._shell.ask(Call(PLUGIN, request, key=self.name))
+        result = await self._driver.request(Call(PLUGIN, request, key=self.name))
         if missing is not None and is_missing(result):
             return missing
         if type(result_of(result)) is not kind:
@@ -235,20 +235,20 @@ class AsyncQueue(Asking[AsyncMessage]):
         return result
 
     def _message(self, held: Lease) -> AsyncMessage:
-        return AsyncMessage(held, self, self._shell)
+        return AsyncMessage(held, self, self._driver)
 
     def _taker(self) -> object:
-        return self._shell.task()
+        return self._driver.task()
 
 
 class Queue(Asking[Message]):
     """A queue of the whole cluster, made by `Client.queue`; honours `queue.Queue` where names are
     shared. `for message in queue` takes messages as fast as they are handled."""
 
-    def __init__(self, runner: Runner, mirrored: AsyncQueue) -> None:
+    def __init__(self, runner: LoopThread, mirrored: AsyncQueue) -> None:
         super().__init__(mirrored.name, mirrored._wish)
-        self._runner = runner
-        self._mirrored = mirrored
+        self._channel = runner
+        self._impl = mirrored
 
     put = waited(asking.put, asking.id_put)
     put_nowait = waited(asking.put_nowait, asking.id_put)
@@ -300,7 +300,7 @@ class Queue(Asking[Message]):
     delete = mirrored(AsyncQueue.delete)
 
     def _message(self, held: Lease) -> Message:
-        return Message(held, self, self._runner)
+        return Message(held, self, self._channel)
 
     def _taker(self) -> object:
         try:

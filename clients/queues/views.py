@@ -20,7 +20,7 @@ from ...protocols.queue.messages import (
 )
 from ..core.core import Call
 from ..errors import CoterieError, result_of
-from ..runtime.driver import Shell
+from ..runtime.driver import Driver
 from .core.records import PLUGIN
 
 LISTED_MAX = 1_000
@@ -91,34 +91,34 @@ def standing_shown(standing: Standing) -> dict[str, Any]:
     }
 
 
-async def all_queues(shell: Shell) -> list[dict[str, Any]]:
+async def all_queues(driver: Driver) -> list[dict[str, Any]]:
     """The queues of all partitions, in order of name."""
-    shell.attach()
-    first = await _queues_of(shell, 1)  # finds out how many partitions there are
-    assert shell.core is not None
-    others = range(2, shell.core.partitions + 1)
-    found = [first, *await asyncio.gather(*[_queues_of(shell, group) for group in others])]
+    driver.attach()
+    first = await _queues_of(driver, 1)  # finds out how many partitions there are
+    assert driver.core is not None
+    others = range(2, driver.core.partitions + 1)
+    found = [first, *await asyncio.gather(*[_queues_of(driver, group) for group in others])]
     return sorted((queue for queues in found for queue in queues), key=lambda queue: queue["name"])
 
 
-async def _queues_of(shell: Shell, group: int) -> list[dict[str, Any]]:
-    assert shell.core is not None
+async def _queues_of(driver: Driver, group: int) -> list[dict[str, Any]]:
+    assert driver.core is not None
     shown: list[dict[str, Any]] = []
     after, more = "", True
     while more:
-        looked = result_of(await shell.ask(Call(PLUGIN, Look("", after), group=group)))
+        looked = result_of(await driver.request(Call(PLUGIN, Look("", after), group=group)))
         if type(looked) is not Looked:
             raise CoterieError(f"the cluster answered {looked!r} about its queues")
-        where = {"partition": group, "primary": shell.core.primary(group)}
+        where = {"partition": group, "primary": driver.core.primary(group)}
         shown += [{**standing_shown(queue), **where} for queue in looked.queues]
         more = len(looked.queues) == LISTED_MAX
         after = looked.queues[-1].queue if more else ""
     return shown
 
 
-async def replicas(shell: Shell) -> dict[int, list[str]]:
+async def replicas(driver: Driver) -> dict[int, list[str]]:
     """The nodes that hold each partition, as its leader last reported them."""
-    ring = result_of(await shell.ask(Call("placement", DescribeRing())))
+    ring = result_of(await driver.request(Call("placement", DescribeRing())))
     if type(ring) is not Ring:
         raise CoterieError(f"the cluster answered {ring!r} about its partitions")
     return {row.group: [node for node, _ in row.members] for row in ring.groups}

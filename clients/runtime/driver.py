@@ -1,6 +1,6 @@
 """The pure core on real sockets: one loop, one timer, one flush a turn.
 
-The law: the core decides, the shell carries. Frames received in a turn are completed together,
+The law: the core decides, the driver carries. Frames received in a turn are completed together,
 and what their callers then submit leaves together. After a fork the child's copy touches nothing
 of the parent's; when the interpreter exits, sessions still open are ended.
 """
@@ -35,7 +35,7 @@ from ..locks.held_locks import Nests
 from ..queues.core.plugin import QueueClientPlugin
 from ..queues.core.records import QueueRequest
 from ..settings import Settings
-from . import lifecycle as endings
+from . import lifecycle
 from .clock import now
 from .wire_codec import codec_for
 
@@ -56,7 +56,7 @@ EXIT_S = 0.7
 """The same when the interpreter exits."""
 
 
-class Shell:
+class Driver:
     """A core, its sockets and its timer on the loop that first used it."""
 
     def __init__(self, settings: Settings) -> None:
@@ -181,7 +181,7 @@ class Shell:
             self.core.add_plugin(self._queues)
         return self._queues
 
-    async def ask(self, call: Call) -> Any:
+    async def request(self, call: Call) -> Any:
         """Submit a call and wait for its result. Cancelled, it leaves nothing held; what takes
         nothing goes on by itself."""
         call.future = self.future()
@@ -307,7 +307,7 @@ class Shell:
         self._loop = loop
         self._context = context
         self._sockets = ClientSockets(context, loop, self._on_readable)
-        endings.begins(self)
+        lifecycle.begins(self)
 
     def _on_readable(self) -> None:
         sockets, core = self._sockets, self.core
@@ -428,7 +428,7 @@ class Shell:
         if context is not None:  # waits for what is still being sent: not on the loop
             with contextlib.suppress(RuntimeError):  # the interpreter exits, and takes no more
                 threading.Thread(target=context.term, name="coterie-term", daemon=True).start()
-        endings.has_ended(self)
+        lifecycle.has_ended(self)
         self._turned.set()
 
     def _exchange(

@@ -22,19 +22,19 @@ T = TypeVar("T")
 def awaited(
     ask: Callable[Concatenate[Any, P], C], answer: Callable[[Any, C, Any], T]
 ) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
-    """A method for tasks, of an object with `_shell`: `ask` checks the arguments and makes the
+    """A method for tasks, of an object with `_driver`: `ask` checks the arguments and makes the
     call, `answer(object, call, result)` is what it returns or raises."""
 
     @functools.wraps(ask)
     async def call(self: Any, /, *arguments: P.args, **named: P.kwargs) -> T:
         asked = ask(self, *arguments, **named)
-        shell = self._shell
-        asked.future = shell.future()
-        shell.submit(asked)
+        driver = self._driver
+        asked.future = driver.future()
+        driver.submit(asked)
         try:
             return answer(self, asked, await asked.future)
         except BaseException:
-            shell.cancel(asked)
+            driver.cancel(asked)
             raise
 
     return call
@@ -45,7 +45,7 @@ def waited(
     answer: Callable[[Any, C, Any], T],
     interrupted: Callable[[Any, C], object] | None = None,
 ) -> Callable[Concatenate[Any, P], T]:
-    """The same for threads, of an object with `_runner`. `interrupted(object, call)`: what to do
+    """The same for threads, of an object with `_channel`. `interrupted(object, call)`: what to do
     about a call that a signal's handler interrupted; without it, it is given up."""
 
     @functools.wraps(ask)
@@ -53,7 +53,7 @@ def waited(
         asked: C | None = None
         try:
             asked = ask(self, *arguments, **named)
-            runner = self._runner
+            runner = self._channel
             asked.future = runner.waiter()
             runner.submit(asked)
             # As in `Lock._acquire`: after `answer` nothing may stand at which a signal's handler
@@ -61,13 +61,13 @@ def waited(
             return answer(self, asked, asked.future.wait())
         except (CoterieError, ValueError, TypeError):
             if asked is not None:
-                self._runner.cancel(asked)  # it may have been raised by a signal's handler
+                self._channel.cancel(asked)  # it may have been raised by a signal's handler
             raise
         except BaseException:
             if interrupted is not None:
                 interrupted(self, asked if asked is not None else ask(self, *arguments, **named))
             elif asked is not None:
-                self._runner.cancel(asked)
+                self._channel.cancel(asked)
             raise
 
     return call

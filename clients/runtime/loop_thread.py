@@ -21,7 +21,7 @@ from typing import Any, Generic, TypeVar
 from ..arguments import refuse_awaitable
 from ..core.core import Call
 from ..errors import CLOSED, FORKED, CoterieError
-from .driver import EXIT_S, Shell
+from .driver import EXIT_S, Driver
 
 T = TypeVar("T")
 WORKERS_MAX = 8
@@ -107,11 +107,11 @@ class Carried(Generic[T]):
             self._undo(task.result())
 
 
-class Runner:
+class LoopThread:
     """The thread with the loop, and the way of calls onto it."""
 
-    def __init__(self, shell: Shell) -> None:
-        self._shell = shell
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
         self._pid = os.getpid()
         self._mutex = threading.RLock()  # a signal's handler may close the client, too
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -123,7 +123,7 @@ class Runner:
         self._waking: set[int] = set()
         """Threads that are about to wake the loop. What a signal's handler or a finalizer asks on
         one of them meanwhile must wake it by itself, for it may wait."""
-        shell.call_back = call_back
+        driver.call_back = call_back
 
     def is_here(self) -> bool:
         """Whether this is the loop's own thread, on which nobody can wait."""
@@ -140,10 +140,10 @@ class Runner:
     def submit_soon(self, call: Call) -> None:
         """Submit what nobody waits for; nothing is done after `close`, or in a forked child."""
         if os.getpid() == self._pid:
-            self._post(self._shell.submit_quietly, call)
+            self._post(self._driver.submit_quietly, call)
 
     def cancel(self, call: Call) -> None:
-        self._post(self._shell.cancel, call)
+        self._post(self._driver.cancel, call)
 
     def run(
         self,
@@ -195,7 +195,7 @@ class Runner:
                 raise RuntimeError("close the client from another thread than its own loop's")
             self._loop = None
             try:
-                closing = self._shell.close() if grace_s is None else self._shell.close(grace_s)
+                closing = self._driver.close() if grace_s is None else self._driver.close(grace_s)
                 asyncio.run_coroutine_threadsafe(closing, loop).result()
             finally:
                 loop.call_soon_threadsafe(loop.stop)
@@ -233,7 +233,7 @@ class Runner:
                     target=self._run, args=(loop,), name="coterie-client", daemon=True
                 )
                 thread.start()
-                self._shell.at_exit = lambda: self.close(EXIT_S)
+                self._driver.at_exit = lambda: self.close(EXIT_S)
                 number = thread.ident
                 if self._loop is None:
                     self._thread, self._thread_id, self._loop = thread, number, loop
@@ -249,7 +249,7 @@ class Runner:
             loop.run_forever()
             # Who closes may have been interrupted before the session's end was on its way.
             if self._thread is threading.current_thread():
-                loop.run_until_complete(self._shell.close(EXIT_S))
+                loop.run_until_complete(self._driver.close(EXIT_S))
             if tasks := asyncio.all_tasks(loop):  # threads wait for them
                 for task in tasks:
                     task.cancel()
@@ -295,14 +295,14 @@ class Runner:
 
     def _submit(self, call: Call) -> None:
         try:
-            self._shell.attach()
-            self._shell.submit(call)
+            self._driver.attach()
+            self._driver.submit(call)
         except Exception as error:
             call.future.set_result(error)
 
     def _start_carried(self, carried: Carried[Any]) -> None:
         try:
-            self._shell.attach()
+            self._driver.attach()
             carried.start()
         except Exception as error:
             if not carried.future.done():

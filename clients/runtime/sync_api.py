@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
 from ..errors import CoterieError
-from .loop_thread import Carried, Runner
+from .loop_thread import Carried, LoopThread
 
 A = TypeVar("A")
 P = ParamSpec("P")
@@ -26,20 +26,20 @@ def mirrored(
     many: str = "",
     gathered: Callable[[Any], Any] = list,
 ) -> Callable[Concatenate[Any, P], T]:
-    """The same method for threads, of a class that has `_mirrored`, the asynchronous object, and
-    `_runner`. `undo(object, result)`, on the loop, takes back what came to
+    """The same method for threads, of a class that has `_impl`, the asynchronous object, and
+    `_channel`. `undo(object, result)`, on the loop, takes back what came to
     its end though its caller had been interrupted. `many`: the name of the first argument, if that
     is gone through: `gathered` does it on the caller's thread, for it may ask this client."""
 
     @functools.wraps(method)
     def call(self: Any, /, *arguments: P.args, **named: P.kwargs) -> T:
-        runner: Runner = self._runner
+        runner: LoopThread = self._channel
         if many and arguments:
             arguments = (gathered(arguments[0]), *arguments[1:])  # type: ignore[assignment]
         elif many in named:
             named[many] = gathered(named[many])
-        begin = partial(method, self._mirrored, *arguments, **named)
-        taken_back = None if undo is None else partial(undo, self._mirrored)
+        begin = partial(method, self._impl, *arguments, **named)
+        taken_back = None if undo is None else partial(undo, self._impl)
         return runner.run(begin, taken_back)  # type: ignore[no-any-return]
 
     return call
@@ -59,13 +59,13 @@ def giving_back(
     def call(self: Any, /, *arguments: P.args, **named: P.kwargs) -> T:
         carried: Carried[T] | None = None
         try:
-            carried = Carried(partial(method, self._mirrored, *arguments, **named), None)
-            return self._runner.finish(carried)  # type: ignore[no-any-return]
+            carried = Carried(partial(method, self._impl, *arguments, **named), None)
+            return self._channel.finish(carried)  # type: ignore[no-any-return]
         except (CoterieError, RuntimeError):
             raise
         except BaseException:
-            begin = partial(method, self._mirrored, *arguments, **named)
-            self._runner.go_on(carried or Carried(begin, None))
+            begin = partial(method, self._impl, *arguments, **named)
+            self._channel.go_on(carried or Carried(begin, None))
             raise
 
     return call
@@ -78,7 +78,7 @@ def mirrored_iterator(
 
     @functools.wraps(method)
     def call(self: Any, /, *arguments: P.args, **named: P.kwargs) -> Iterator[T]:
-        return MirroredIterator(self._runner, method(self._mirrored, *arguments, **named))
+        return MirroredIterator(self._channel, method(self._impl, *arguments, **named))
 
     return call
 
@@ -86,24 +86,24 @@ def mirrored_iterator(
 class MirroredIterator(Generic[T]):
     """Each `next` is one turn on the loop; ends when the client closes."""
 
-    def __init__(self, runner: Runner, iterator: AsyncIterator[T]) -> None:
-        self._runner = runner
-        self._mirrored = iterator
+    def __init__(self, runner: LoopThread, iterator: AsyncIterator[T]) -> None:
+        self._channel = runner
+        self._impl = iterator
         self._begun = False
 
     def __iter__(self) -> Iterator[T]:
         return self
 
     def __next__(self) -> T:
-        self._begun = self._begun or not self._runner.closed
+        self._begun = self._begun or not self._channel.closed
         try:
-            return self._runner.run(self._next)
+            return self._channel.run(self._next)
         except StopAsyncIteration:
             raise StopIteration from None
         except CoterieError:
-            if self._begun and self._runner.closed:
+            if self._begun and self._channel.closed:
                 raise StopIteration from None
             raise
 
     async def _next(self) -> T:
-        return await anext(self._mirrored)
+        return await anext(self._impl)

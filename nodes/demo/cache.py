@@ -82,7 +82,7 @@ def _act(priced: Priced, writer: Client, reader: Client, write: Callable[[str], 
     priced.look(near, b"1.10")
     write(f"  1.10 is written in {priced.heard_s * 1000:.1f} ms; the reader's line went first\n")
     # The reader's loop stands still: it hears no invalidation, and renews no lease.
-    loop = reader._runner._ready()
+    loop = reader._channel._ready()
     loop.call_soon_threadsafe(time.sleep, DEAF_S)
     write(f"  now the reader hears nothing for {DEAF_S:g} s, and 1.20 is written …\n")
     priced.deaf_s = seconds(lambda: prices.set("apple", b"1.20"))

@@ -29,7 +29,7 @@ from ...clients.errors import (
 from ...clients.locks.grant import forced_error
 from ...clients.queues.queue import AsyncQueue
 from ...clients.runtime.clock import now
-from ...clients.runtime.driver import Shell
+from ...clients.runtime.driver import Driver
 from ...clients.settings import settings
 from ...protocols.lock.messages import (
     Abort,
@@ -78,27 +78,27 @@ class Cluster:
     `CoterieError`."""
 
     def __init__(self, endpoints: Sequence[str], name: str) -> None:
-        self._shell = Shell(settings(list(endpoints), name, 10.0, 5.0, None))
-        self._shell.read_at = tuple(endpoints[:1])
+        self._driver = Driver(settings(list(endpoints), name, 10.0, 5.0, None))
+        self._driver.read_at = tuple(endpoints[:1])
         self._asking: dict[Key, _Shared] = {}
 
     async def close(self) -> None:
-        await self._shell.close(CLOSE_S)
+        await self._driver.close(CLOSE_S)
 
     async def answering(self) -> int:
         """How many members answer now."""
-        shell = self._shell
-        shell.attach()
+        driver = self._driver
+        driver.attach()
         asked_at = now()
-        shell.locate()
-        core = shell.core
+        driver.locate()
+        core = driver.core
         assert core is not None
         nodes = core.nodes
 
         def count() -> int:
             return sum(nodes.answered_at.get(e, -1.0) >= asked_at for e in nodes.distinct())
 
-        await shell.until(lambda: count() == len(nodes.distinct()), ANSWER_S)
+        await driver.until(lambda: count() == len(nodes.distinct()), ANSWER_S)
         return count()
 
     # Sessions
@@ -157,7 +157,7 @@ class Cluster:
         self, principal: int, name: str, shared: bool, transaction: int, *, wait: bool
     ) -> Call:
         operation = Acquire(name, shared, wait, transaction, once=not transaction)
-        call = Call("lock", operation, self._shell.future(), wait, principal=principal)
+        call = Call("lock", operation, self._driver.future(), wait, principal=principal)
         self._submit(call)
         return call
 
@@ -175,13 +175,13 @@ class Cluster:
         shared.callers -= 1
         if not shared.callers and not shared.kept:
             self._answered(shared)  # who comes now asks anew
-            self._shell.cancel(shared.call)
+            self._driver.cancel(shared.call)
 
     async def withdraw(self, shared: _Shared) -> None:
         """A caller's time is up: if it is the last one, see that nobody waits on its account."""
         if shared.callers == 1 and not shared.kept:
             self._answered(shared)  # who comes now asks anew
-            self._shell.cancel(shared.call)
+            self._driver.cancel(shared.call)
             if shared.call.state != DONE:  # it had left
                 # Of a transaction nobody is told before this is surely undone: who goes on at
                 # another node would count on a grant that the cancel takes away. It is, or our
@@ -191,7 +191,7 @@ class Cluster:
 
     def renew(self, shared: _Shared) -> None:
         """Keep the session of a waiting caller alive; if it is gone, the call itself tells."""
-        call = Call("session", KeepAlive(), self._shell.future(), principal=shared.key[0])
+        call = Call("session", KeepAlive(), self._driver.future(), principal=shared.key[0])
 
         def renewed(future: asyncio.Future[object]) -> None:
             if not future.cancelled() and isinstance(kept := future.result(), KeptAlive):
@@ -204,15 +204,15 @@ class Cluster:
 
     def queue(self, name: str) -> AsyncQueue:
         """A queue by its name."""
-        self._shell.attach()
-        return AsyncQueue(self._shell, name, QueueSettings())
+        self._driver.attach()
+        return AsyncQueue(self._driver, name, QueueSettings())
 
     # Caches
 
     def cache(self, name: str) -> AsyncCache:
         """A cache by its name, read at this node."""
-        self._shell.attach()
-        return AsyncCache(self._shell, name, 0, "linearizable", None)
+        self._driver.attach()
+        return AsyncCache(self._driver, name, 0, "linearizable", None)
 
     # Transactions
 
@@ -272,15 +272,15 @@ class Cluster:
         key: str | None = None,
     ) -> M:
         """`key`: of what lives in partitions, which one it is about. (Those know no principals.)"""
-        call = Call(plugin, request, self._shell.future(), principal=principal, key=key)
+        call = Call(plugin, request, self._driver.future(), principal=principal, key=key)
         self._submit(call)
         answer = result_of(await call.future)
         assert isinstance(answer, kind), answer
         return answer
 
     def _submit(self, call: Call) -> None:
-        self._shell.attach()
-        self._shell.submit(call)
+        self._driver.attach()
+        self._driver.submit(call)
 
 
 class _Shared:

@@ -128,7 +128,7 @@ def test_making_a_client_does_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     for kind in (coterie.Client, coterie.AsyncClient):
         client = kind()
         client.lock("a")
-        assert client._shell.core is None if kind is coterie.AsyncClient else True
+        assert client._driver.core is None if kind is coterie.AsyncClient else True
         assert client.session_id is None and client.name
     assert threading.active_count() == threads
 
@@ -137,7 +137,7 @@ def test_endpoints_come_from_argument_environment_or_default(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def endpoints(given: Any = None) -> tuple[str, ...]:
-        return coterie.AsyncClient(given)._shell.settings.endpoints
+        return coterie.AsyncClient(given)._driver.settings.endpoints
 
     monkeypatch.setenv("COTERIE_ENDPOINTS", "tcp://h:1,tcp://h:2")
     assert endpoints() == ("tcp://h:1", "tcp://h:2")
@@ -260,9 +260,9 @@ def test_who_has_no_descriptor_left_for_a_socket_is_told_in_time() -> None:
     async def run() -> None:
         nodes = ["tcp://127.0.0.1:1", "tcp://127.0.0.1:2"]
         async with coterie.AsyncClient(nodes, timeout=0.1) as client, asyncio.timeout(10):
-            client._shell.attach()
-            assert client._shell._context is not None
-            client._shell._context.set(zmq.MAX_SOCKETS, 1)
+            client._driver.attach()
+            assert client._driver._context is not None
+            client._driver._context.set(zmq.MAX_SOCKETS, 1)
             with pytest.raises(coterie.Unavailable):
                 await client.queue("jobs").put(b"a")
 
@@ -281,7 +281,7 @@ def test_closing_ends_what_another_thread_asks_of_all_nodes() -> None:
 
     asking = threading.Thread(target=ask, daemon=True)
     asking.start()
-    while client._runner._shell.core is None:  # until it asks
+    while client._channel._driver.core is None:  # until it asks
         asking.join(0.001)
     client.close()
     assert "closed" in str(told.get(timeout=10))

@@ -15,7 +15,7 @@ from coterie.clients.locks.rlock import RLock
 from coterie.clients.queues import requests as queue_asking
 from coterie.clients.queues.core.records import Lease, QueueState
 from coterie.clients.queues.queue import AsyncQueue, Queue
-from coterie.clients.runtime.driver import Shell
+from coterie.clients.runtime.driver import Driver
 from coterie.clients.settings import settings
 from coterie.protocols.lock.messages import Acquire, Granted
 from coterie.protocols.queue.messages import Delivery
@@ -24,44 +24,44 @@ NOBODY: Any = None
 
 
 @pytest.fixture
-def shell() -> Shell:
-    return Shell(settings("tcp://127.0.0.1:1", None, 10.0, 5.0, None))
+def driver() -> Driver:
+    return Driver(settings("tcp://127.0.0.1:1", None, 10.0, 5.0, None))
 
 
 def session() -> Session:
     return Session(1, 10.0, 0.0, float("inf"))
 
 
-def test_a_loss_that_is_told_while_somebody_begins_to_watch_is_heard(shell: Shell) -> None:
+def test_a_loss_that_is_told_while_somebody_begins_to_watch_is_heard(driver: Driver) -> None:
     called: list[str] = []
-    shell.call_back = lambda callbacks: [callback() for callback in callbacks] and None
+    driver.call_back = lambda callbacks: [callback() for callback in callbacks] and None
     lost = session()
 
     class Switching(dict[Any, Any]):
         def setdefault(self, key: Any, default: Any = None) -> Any:
             found = super().setdefault(key, default)
             lost.take(7)
-            shell.tell_lost(lost)  # the loop's thread
+            driver.tell_lost(lost)  # the loop's thread
             return found
 
     lost.watched = Switching()
-    grant = Grant("a", "exclusive", 7, 7, lost, shell.call_back, 7)
+    grant = Grant("a", "exclusive", 7, 7, lost, driver.call_back, 7)
     grant.on_lost(lambda: called.append("lost"))
     assert called == ["lost"]
 
 
-def test_who_watches_a_lock_that_was_given_back_hears_nothing(shell: Shell) -> None:
+def test_who_watches_a_lock_that_was_given_back_hears_nothing(driver: Driver) -> None:
     held = session()
-    grant = Grant("a", "exclusive", 7, 7, held, shell.call_back, 7)
+    grant = Grant("a", "exclusive", 7, 7, held, driver.call_back, 7)
     end(grant)
     grant.on_lost(lambda: pytest.fail("it is not lost"))
     assert not held.watched
 
 
 def test_an_rlock_given_back_by_one_thread_and_had_by_another_is_not_forgotten(
-    shell: Shell, monkeypatch: pytest.MonkeyPatch
+    driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    lock, held = RLock(NOBODY, shell, "a"), session()
+    lock, held = RLock(NOBODY, driver, "a"), session()
 
     def asked() -> Call:
         return Call("lock", Acquire("a"), session=held)
@@ -76,7 +76,7 @@ def test_an_rlock_given_back_by_one_thread_and_had_by_another_is_not_forgotten(
 
     monkeypatch.setattr(Lock, "_keep", switching)
     lock._keep(threading.get_ident(), asked(), Granted(2, 2), [])
-    assert lock._is_owned() and shell.rlocks_held == {"a": lock}
+    assert lock._is_owned() and driver.rlocks_held == {"a": lock}
 
 
 def test_threads_that_have_too_many_messages_unacked_forget_the_oldest_side_by_side(

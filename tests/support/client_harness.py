@@ -15,7 +15,7 @@ from coterie.bus.codec import Ask, Codec, Vocabulary
 from coterie.bus.frame import Kind
 from coterie.clients.core.core import Call, Core
 from coterie.clients.locks.held_locks import Nests
-from coterie.clients.runtime.driver import Shell
+from coterie.clients.runtime.driver import Driver
 from coterie.clients.runtime.wire_codec import codec_for
 from coterie.protocols.commands import CommandCodec
 from coterie.protocols.coordination import messages as coordination
@@ -226,8 +226,8 @@ class Driven:
         self.exchange()
 
 
-class DrivenShell:
-    """What the objects of a program need of the shell: what they ask is answered at once, and time
+class FakeDriver:
+    """What the objects of a program need of the driver: what they ask is answered at once, and time
     passes when a test says so."""
 
     def __init__(self, client: Driven) -> None:
@@ -263,7 +263,7 @@ class DrivenShell:
         if deadline is not None:
             self.client.core.set_deadline(call, deadline)
 
-    ask: Any = Shell.ask
+    request: Any = Driver.request
 
     def turn(self, seconds: float = 0.0) -> None:
         """Time passes, and those who wait are told what came of it."""

@@ -14,7 +14,7 @@ from coterie.protocols.coordination.messages import BarrierState, Passed, WaitBa
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Failure
 
-from support.client_harness import ENDPOINTS, Cluster, Driven, DrivenShell
+from support.client_harness import ENDPOINTS, Cluster, Driven, FakeDriver
 
 
 @pytest.mark.parametrize("last", [False, True])
@@ -27,7 +27,7 @@ def test_a_wait_whose_time_is_up_late_breaks_no_round_but_its_own(
     late, other = Driven(cluster), Driven(cluster, 2)
     late.acquire("a")  # by this it has a session
     table: Any = cluster.replica.machines["coordination"]
-    shell = DrivenShell(late)
+    driver = FakeDriver(late)
 
     def arrive() -> Call:
         call = Call("coordination", WaitBarrier("b", 2), waits=True)
@@ -36,7 +36,7 @@ def test_a_wait_whose_time_is_up_late_breaks_no_round_but_its_own(
         return call
 
     async def run() -> int:
-        barrier = barriers.AsyncBarrier(shell, "b", 2, None)  # type: ignore[arg-type]
+        barrier = barriers.AsyncBarrier(driver, "b", 2, None)  # type: ignore[arg-type]
         first = arrive() if last else None
         late.lose_answer = lambda endpoint, frame: last
         waiting = asyncio.create_task(barrier.wait(0.0))
@@ -47,7 +47,7 @@ def test_a_wait_whose_time_is_up_late_breaks_no_round_but_its_own(
         arrive()
         while not waiting.done():
             await asyncio.sleep(0)
-            shell.turn(0.1)
+            driver.turn(0.1)
         return await waiting
 
     assert asyncio.run(run()) == last
@@ -62,7 +62,7 @@ def test_a_wait_that_the_cluster_never_took_on_ends_all_the_same(
     cluster = Cluster()
     client = Driven(cluster, session_ttl=60.0)
     client.acquire("a")  # by this it has a session
-    shell = DrivenShell(client)
+    driver = FakeDriver(client)
     if refused:
         busy = Failure(Code.BUSY)
         cluster.refuse = lambda plugin, asked: busy if plugin == "coordination" else None
@@ -71,11 +71,11 @@ def test_a_wait_that_the_cluster_never_took_on_ends_all_the_same(
     began = client.now
 
     async def run() -> None:
-        barrier = barriers.AsyncBarrier(shell, "b", 2, None)  # type: ignore[arg-type]
+        barrier = barriers.AsyncBarrier(driver, "b", 2, None)  # type: ignore[arg-type]
         waiting = asyncio.create_task(barrier.wait(0.0))
         while not waiting.done():
             await asyncio.sleep(0)
-            shell.turn(0.1)
+            driver.turn(0.1)
             assert client.now - began < 6.0
         await waiting
 

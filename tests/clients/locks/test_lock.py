@@ -17,7 +17,7 @@ from coterie.clients.runtime.clock import now
 from coterie.protocols.coordination.messages import NotifyCondition
 from coterie.protocols.lock.messages import Abort, Acquire, BeginTransaction
 
-from support.client_harness import ENDPOINTS, Cluster, Driven, DrivenShell
+from support.client_harness import ENDPOINTS, Cluster, Driven, FakeDriver
 
 
 def asker(client: Driven) -> Callable[[Any], Any]:
@@ -37,14 +37,14 @@ def test_a_deadlock_at_the_end_of_a_wait_is_told_though_the_lock_is_gone() -> No
     cluster = Cluster()
     client, other = Driven(cluster), Driven(cluster, 2)
     client.now = other.now = now()
-    shell: Any = DrivenShell(client)
+    driver: Any = FakeDriver(client)
     ask = asker(other)
     older = ask(Acquire("x")).grant
     things: Any = cluster.replica.machines["coordination"]
 
     async def wait() -> None:
-        condition = AsyncCondition(shell, AsyncLock(shell, "b", False, None, 0.0), None)
-        async with AsyncLock(shell, "a", False, None, 0.0), condition:
+        condition = AsyncCondition(driver, AsyncLock(driver, "b", False, None, 0.0), None)
+        async with AsyncLock(driver, "a", False, None, 0.0), condition:
             await condition.wait()
 
     async def run() -> None:
@@ -56,7 +56,7 @@ def test_a_deadlock_at_the_end_of_a_wait_is_told_though_the_lock_is_gone() -> No
         ask(NotifyCondition("b"))
         while not waiting.done():
             client.hear()
-            shell.turn()
+            driver.turn()
             await asyncio.sleep(0)
         await waiting
 
@@ -70,7 +70,7 @@ def test_who_holds_nothing_is_no_victim_to_its_caller(timeout: float) -> None:
     cluster = Cluster()
     client, other = Driven(cluster), Driven(cluster, 2)
     client.now = other.now = now()
-    shell: Any = DrivenShell(client)
+    driver: Any = FakeDriver(client)
     ask = asker(other)
 
     async def run() -> bool:
@@ -78,19 +78,19 @@ def test_who_holds_nothing_is_no_victim_to_its_caller(timeout: float) -> None:
         ask(Acquire("a", shared=True, owner=one))
         ask(Acquire("b", owner=two))
         waiting = asyncio.create_task(
-            AsyncLock(shell, "a", False, None, 0.0).acquire(True, timeout)
+            AsyncLock(driver, "a", False, None, 0.0).acquire(True, timeout)
         )
         await asyncio.sleep(0)
         ask(Acquire("a", shared=True, owner=two))
         ask(Acquire("b", owner=one))
         client.hear()
-        shell.turn()
+        driver.turn()
         await asyncio.sleep(0)
         for number in (two, one):
             ask(Abort(number))
         while not waiting.done():
             client.hear()
-            shell.turn()
+            driver.turn()
             await asyncio.sleep(0)
         return await waiting
 
@@ -103,14 +103,14 @@ def test_a_lock_in_a_nest_is_not_had_in_time_though_the_cluster_was_silent() -> 
     cluster = Cluster()
     client = Driven(cluster)
     client.now = now()
-    shell: Any = DrivenShell(client)
+    driver: Any = FakeDriver(client)
 
     async def run() -> None:
-        async with AsyncLock(shell, "a", False, None, 0.0):
+        async with AsyncLock(driver, "a", False, None, 0.0):
             cluster.dead = list(ENDPOINTS)
-            asking = asyncio.create_task(AsyncLock(shell, "b", False, 0.5, 0.0).__aenter__())
+            asking = asyncio.create_task(AsyncLock(driver, "b", False, 0.5, 0.0).__aenter__())
             for _ in range(400):
-                shell.turn(0.05)
+                driver.turn(0.05)
                 await asyncio.sleep(0)
             await asking
 
@@ -125,10 +125,10 @@ def test_a_known_victim_is_told_so_though_its_next_request_ran_out_of_time(
         cluster = Cluster()
         older, client = Driven(cluster, 2), Driven(cluster)
         monkeypatch.setattr(transaction, "now", lambda: client.now)
-        shell: Any = DrivenShell(client)
+        driver: Any = FakeDriver(client)
         first = asker(older)(BeginTransaction()).transaction
         asker(older)(Acquire("a", owner=first))
-        younger = transaction.AsyncTransaction(shell)
+        younger = transaction.AsyncTransaction(driver)
         held = await younger.lock("b")
         waiting = asyncio.ensure_future(younger.lock("a"))
         await asyncio.sleep(0)
@@ -142,7 +142,7 @@ def test_a_known_victim_is_told_so_though_its_next_request_ran_out_of_time(
         next_one = asyncio.ensure_future(younger.lock("c", timeout=0.2))
         await asyncio.sleep(0)
         await asyncio.sleep(0)  # it is under way
-        shell.turn(0.5)
+        driver.turn(0.5)
         with pytest.raises(Deadlock):
             await next_one
 

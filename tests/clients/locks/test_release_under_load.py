@@ -18,24 +18,24 @@ from coterie.clients.locks.transaction import AsyncTransaction
 from coterie.clients.runtime.clock import now
 from coterie.protocols.lock.messages import Acquire
 
-from support.client_harness import Cluster, Driven, DrivenShell
+from support.client_harness import Cluster, Driven, FakeDriver
 
 
-async def hold(shell: Any, kind: str) -> Callable[[], Awaitable[object]]:
+async def hold(driver: Any, kind: str) -> Callable[[], Awaitable[object]]:
     """Take something; how it is let go."""
     if kind == "semaphore":
-        semaphore = AsyncSemaphore(shell, "a", 1, True)
+        semaphore = AsyncSemaphore(driver, "a", 1, True)
         await semaphore.acquire()
         return semaphore.release
     if kind == "election":
-        election = AsyncElection(shell, "a")
+        election = AsyncElection(driver, "a")
         await election.campaign()
         return election.resign
     if kind in ("commit", "abort"):
-        transaction = AsyncTransaction(shell)
+        transaction = AsyncTransaction(driver)
         await transaction.lock("a")
         return transaction.commit if kind == "commit" else transaction.abort
-    lock = AsyncLock(shell, "a", False, None, 0.0)
+    lock = AsyncLock(driver, "a", False, None, 0.0)
     await lock.acquire()
     return lock.downgrade if kind == "downgrade" else lock.release
 
@@ -51,7 +51,7 @@ def test_what_is_held_is_let_go_though_the_client_is_busy(
     other.acquire("busy")
 
     async def run() -> None:
-        let_go = await hold(DrivenShell(client), kind)
+        let_go = await hold(FakeDriver(client), kind)
         with pytest.raises(Busy):
             for _ in range(9):
                 client.core.submit(Call("lock", Acquire("busy"), waits=True), client.now)

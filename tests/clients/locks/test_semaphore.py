@@ -14,7 +14,7 @@ from coterie.protocols.coordination.messages import SemaphoreState, TakePermit
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Cancel, Failure
 
-from support.client_harness import Cluster, Driven, DrivenShell
+from support.client_harness import Cluster, Driven, FakeDriver
 
 
 def standing(cluster: Cluster) -> SemaphoreState:
@@ -32,7 +32,7 @@ def test_a_release_leaves_the_permit_alone_that_is_under_way_to_another(
     cluster = Cluster()
     client = Driven(cluster)
     monkeypatch.setattr(semaphores, "now", lambda: client.now)
-    semaphore = semaphores.AsyncSemaphore(DrivenShell(client), "s", 2, bounded)  # type: ignore[arg-type]
+    semaphore = semaphores.AsyncSemaphore(FakeDriver(client), "s", 2, bounded)  # type: ignore[arg-type]
     assert asyncio.run(semaphore.acquire())
     asyncio.run(semaphore.release())
     client.lose_answer = lambda endpoint, frame: True
@@ -59,8 +59,8 @@ def test_more_is_released_than_was_taken_though_the_session_ends(
     client = Driven(cluster, session_ttl=1.0)
     client.acquire("a")  # by this it has a session
     monkeypatch.setattr(semaphores, "now", lambda: client.now)
-    shell = DrivenShell(client)
-    semaphore = semaphores.AsyncSemaphore(shell, "s", 2, False)  # type: ignore[arg-type]
+    driver = FakeDriver(client)
+    semaphore = semaphores.AsyncSemaphore(driver, "s", 2, False)  # type: ignore[arg-type]
     session = client.core.session
 
     async def run() -> None:
@@ -70,12 +70,12 @@ def test_more_is_released_than_was_taken_though_the_session_ends(
         releasing = asyncio.gather(semaphore.release(), semaphore.release())
         await asyncio.sleep(0)
         while client.core.session is session:
-            shell.turn(0.1)
+            driver.turn(0.1)
         cluster.refuse = lambda plugin, asked: None
         cluster.keeps_alive = True
         while not releasing.done():
             await asyncio.sleep(0)
-            shell.turn(0.1)
+            driver.turn(0.1)
         await releasing
 
     asyncio.run(run())
@@ -86,7 +86,7 @@ def test_a_bounded_semaphore_gives_back_all_or_none(monkeypatch: pytest.MonkeyPa
     cluster = Cluster()
     client = Driven(cluster)
     monkeypatch.setattr(semaphores, "now", lambda: client.now)
-    semaphore = semaphores.AsyncSemaphore(DrivenShell(client), "s", 5, True)  # type: ignore[arg-type]
+    semaphore = semaphores.AsyncSemaphore(FakeDriver(client), "s", 5, True)  # type: ignore[arg-type]
 
     async def run() -> None:
         for _ in range(2):
@@ -102,9 +102,9 @@ def test_a_lost_permit_is_told_who_took_it(monkeypatch: pytest.MonkeyPatch) -> N
     """And nobody else: who has a good one gives that back."""
     cluster = Cluster()
     client = Driven(cluster, session_ttl=1.0)
-    shell = DrivenShell(client)
+    driver = FakeDriver(client)
     monkeypatch.setattr(semaphores, "now", lambda: client.now)
-    semaphore = semaphores.AsyncSemaphore(shell, "s", 2, False)  # type: ignore[arg-type]
+    semaphore = semaphores.AsyncSemaphore(driver, "s", 2, False)  # type: ignore[arg-type]
     taken, lost = asyncio.Event(), asyncio.Event()
 
     async def hold_through_a_loss() -> None:
@@ -117,10 +117,10 @@ def test_a_lost_permit_is_told_who_took_it(monkeypatch: pytest.MonkeyPatch) -> N
         holding = asyncio.create_task(hold_through_a_loss())
         await taken.wait()
         cluster.keeps_alive = False
-        shell.turn(2.0)
+        driver.turn(2.0)
         cluster.keeps_alive = True
         async with semaphore:
-            assert len(shell.permits["s"]) == 2
+            assert len(driver.permits["s"]) == 2
         lost.set()
         await holding
 
@@ -131,11 +131,11 @@ def test_a_lost_permit_is_told_who_took_it(monkeypatch: pytest.MonkeyPatch) -> N
 def test_a_refused_release_leaves_the_permit_in_hand(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster()
     client = Driven(cluster)
-    shell: Any = DrivenShell(client)
+    driver: Any = FakeDriver(client)
     monkeypatch.setattr(semaphores, "now", lambda: client.now)
-    semaphore = semaphores.AsyncSemaphore(shell, "s", 2, False)
+    semaphore = semaphores.AsyncSemaphore(driver, "s", 2, False)
     assert asyncio.run(semaphore.acquire())
     with pytest.raises(ValueError, match="made with value 2"):
-        asyncio.run(semaphores.AsyncSemaphore(shell, "s", 5, False).release())
+        asyncio.run(semaphores.AsyncSemaphore(driver, "s", 5, False).release())
     asyncio.run(semaphore.release())
     assert standing(cluster) == SemaphoreState(True, 2, False, free=2)

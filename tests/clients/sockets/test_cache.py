@@ -182,7 +182,7 @@ def test_a_near_hit_asks_nobody_and_a_write_elsewhere_is_seen(
     client: coterie.Client, other: coterie.Client, name: str
 ) -> None:
     cache, near = client.cache(name), other.cache(name, near=100)
-    cacher = lambda: other._shell.caches().cacher  # noqa: E731
+    cacher = lambda: other._driver.caches().cacher  # noqa: E731
     cache["k"] = b"0"
     for number in range(1, 50):
         assert near["k"] == b"%d" % (number - 1)
@@ -224,7 +224,7 @@ def test_one_near_cache_per_name_of_the_largest_size(client: coterie.Client, nam
     small.set_many({f"k{number}": b"v" for number in range(40)})
     for cache in (small, large, small):
         cache.get_many([f"k{number}" for number in range(40)])
-    shelf = client._shell.caches().shelf(name, 1)
+    shelf = client._driver.caches().shelf(name, 1)
     assert shelf.capacity == 30 and len(shelf.lines) == 30
 
 
@@ -371,7 +371,7 @@ def test_a_write_does_not_wait_for_a_cache_that_was_closed(
     cache["k"] = b"1"
     with cluster.client() as gone:
         assert gone.cache(name, near=10)["k"] == b"1"
-        me = str(gone._shell.core.client)
+        me = str(gone._driver.core.client)
         assert me in holders(client, name, "k")
     assert me not in holders(client, name, "k"), "it has said that it goes"
     cache["k"] = b"2"
@@ -381,7 +381,7 @@ def test_a_write_does_not_wait_for_a_cache_that_was_closed(
 def holders(client: coterie.Client, cache: str, key: str) -> tuple[str, ...]:
     """The cachers that hold a line, as its home knows them."""
     asked = Call("mesi", Inspect(cache, key), key=f"{cache}/{key}")
-    inspected = client._runner.run(lambda: client._mirrored.cache(cache).ask(asked))
+    inspected = client._channel.run(lambda: client._impl.cache(cache).ask(asked))
     assert isinstance(inspected, Inspected) and inspected.term
     return inspected.holders
 

@@ -69,7 +69,7 @@ def test_all_published_frames_lost_costs_no_truth(
     near = clients[0].cache("deaf", near=100)
     with registers(clients, "deaf") as running:
         until(lambda: near.get("k0") is not None, "a first write")
-        core = clients[0]._shell.core
+        core = clients[0]._driver.core
         assert core is not None
         core.subscriptions.topics.clear()  # this one hears nothing, either; its sockets close
         until(running.progress(), "reads and writes")
@@ -116,7 +116,7 @@ def test_a_node_that_slept_through_a_write_serves_the_new_value(
     cache["k"] = b"1"
     where = "/cache/slept/k"
     assert ask(own.http[sleeper], "GET", where).body == b"1"
-    clients[2]._shell.caches()._reads._node = own.endpoints[(sleeper + 1) % 3]
+    clients[2]._driver.caches()._reads._node = own.endpoints[(sleeper + 1) % 3]
     own.pause(sleeper)
     try:
         cache["k"] = b"2"

@@ -111,7 +111,7 @@ def test_event_set_and_clear() -> None:
     polls = time.sleep
 
     def all_wait(count: int = 5) -> None:
-        core = Ours.client._shell.core
+        core = Ours.client._driver.core
         assert core is not None
         until(lambda: core.session and len(core.session.waits) == count, "all are known to wait")
 

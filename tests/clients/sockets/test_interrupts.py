@@ -205,7 +205,7 @@ def test_a_finalizer_may_ask_while_its_thread_is_waking_the_loop(
     """The collector runs anywhere: here amid a call, and it closes a generator that has a lock."""
     event = client.event(name)
     assert not event.is_set()
-    loop: Any = client._runner._loop
+    loop: Any = client._channel._loop
     wake, nested = loop.call_soon_threadsafe, []
 
     def interrupted(*arguments: Any, **named: Any) -> Any:

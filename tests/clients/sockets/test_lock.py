@@ -247,16 +247,16 @@ def test_cancel_just_when_granted_leaves_nothing(cluster: coterie.LocalCluster, 
     async def run() -> None:
         async with cluster.async_client() as client:
             await client.locks()
-            shell = client._shell
+            driver = client._driver
             task = asyncio.create_task(client.lock(name).acquire())
-            told = shell._complete
+            told = driver._complete
 
             def complete(core: object) -> None:
                 told(core)  # type: ignore[arg-type]
                 if core.session is not None and not core.session.open:  # type: ignore[attr-defined]
                     task.cancel()
 
-            shell._complete = complete  # type: ignore[assignment, method-assign]
+            driver._complete = complete  # type: ignore[assignment, method-assign]
             await asyncio.wait([task])
             assert task.cancelled()
 
@@ -365,7 +365,7 @@ def test_a_condition_ends_for_who_is_cancelled_again_and_again(
 
 def test_a_client_that_was_forgotten_is_told_of(cluster: coterie.LocalCluster) -> None:
     client = cluster.client()
-    runner = client._runner
+    runner = client._channel
     client.locks()
     with pytest.warns(ResourceWarning, match="was not closed"):
         del client

@@ -487,7 +487,7 @@ def test_who_watches_ends_with_the_client(cluster: coterie.LocalCluster, name: s
     events = client.watch_locks(name)
     with ThreadPoolExecutor(1) as threads:
         watching = threads.submit(list, events)
-        until(lambda: client._shell.core and client._shell.core._free, "it watches")
+        until(lambda: client._driver.core and client._driver.core._free, "it watches")
         client.close()
         assert watching.result(DEADLINE_S) == []
     with pytest.raises(coterie.CoterieError, match="closed"):
@@ -617,7 +617,7 @@ def test_who_waited_for_an_event_is_woken_though_it_is_cleared_at_once(
     assert not event.is_set()
     with ThreadPoolExecutor(5) as threads:
         waiting = [threads.submit(event.wait, DEADLINE_S) for _ in range(5)]
-        core = client._shell.core
+        core = client._driver.core
         assert core is not None
         until(lambda: core.session and len(core.session.waits) == 5, "all are known to wait")
         event.set()
@@ -796,7 +796,7 @@ def test_who_hears_late_that_all_came_to_a_barrier_has_passed(
             barrier = deaf.barrier(name, 2)
             task = asyncio.create_task(barrier.wait(timeout=2.0))
             await deaf.locks(name)
-            core = deaf._shell.core
+            core = deaf._driver.core
             assert core is not None
             while core.session is None or not core.session.waits:
                 await asyncio.sleep(0)

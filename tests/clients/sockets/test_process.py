@@ -291,7 +291,7 @@ def test_a_blocked_program_thread_loses_nothing(
     cluster: coterie.LocalCluster, watcher: coterie.Client, name: str
 ) -> None:
     with cluster.client(session_ttl=2.0) as client, client.lock(name) as grant:
-        session = client._shell.core.session  # type: ignore[union-attr]
+        session = client._driver.core.session  # type: ignore[union-attr]
         assert session is not None
         end = session.lost_at + 2.0
         until(lambda: session.lost_at > end, "renewals far beyond the first ttl")
@@ -377,7 +377,7 @@ def test_a_handler_may_use_the_same_client(whole: coterie.LocalCluster, name: st
 def test_a_sync_call_on_the_loops_thread_raises(cluster: coterie.LocalCluster) -> None:
     with cluster.client() as client:
         client.locks()
-        loop = client._runner._loop
+        loop = client._channel._loop
         assert loop is not None
         raised: list[BaseException] = []
         done = threading.Event()
@@ -408,8 +408,8 @@ def test_a_generator_that_is_closed_on_the_loops_thread_gives_its_locks_back(
     with cluster.client() as client, cluster.client() as other:
         generator: Any = rows()
         next(generator)
-        assert client._runner._loop is not None
-        client._runner._loop.call_soon_threadsafe(generator.close)
+        assert client._channel._loop is not None
+        client._channel._loop.call_soon_threadsafe(generator.close)
         for lock in (name, f"{name}/t"):
             assert other.lock(lock).acquire(timeout=DEADLINE_S)
         assert other.semaphore(name).acquire(timeout=DEADLINE_S)

@@ -13,7 +13,7 @@ from coterie.nodes.gateway import cluster as gateway
 from coterie.protocols.lock.messages import Abort, Acquire, BeginTransaction
 from coterie.protocols.session.messages import OpenSession
 
-from support.client_harness import Cluster, Driven, DrivenShell
+from support.client_harness import Cluster, Driven, FakeDriver
 
 ALICE = 501
 """The client behind an HTTP session."""
@@ -23,9 +23,9 @@ def test_who_holds_nothing_is_no_victim_to_its_caller() -> None:
     """It stood between two transactions in a queue, and was the youngest of the circle."""
     cluster = Cluster()
     client, other = Driven(cluster, plugins=("session", *CONTROL_PLUGINS)), Driven(cluster, 2)
-    shell: Any = DrivenShell(client)
+    driver: Any = FakeDriver(client)
     asked = gateway.Cluster(["tcp://n1:7001"], "http@n1")
-    asked._shell = shell
+    asked._driver = driver
 
     def ask(operation: Any) -> Any:
         call = Call("lock", operation, waits=True)
@@ -35,7 +35,7 @@ def test_who_holds_nothing_is_no_victim_to_its_caller() -> None:
 
     async def turn() -> None:
         client.hear()
-        shell.turn()
+        driver.turn()
         for _ in range(5):
             await asyncio.sleep(0)
 
@@ -105,9 +105,9 @@ def test_of_a_transaction_a_timeout_is_told_once_it_is_undone(
     monkeypatch.setattr(gateway, "CANCEL_S", 0.0)
     cluster = Cluster()
     client, holder = Driven(cluster, plugins=("session", *CONTROL_PLUGINS)), Driven(cluster, 2)
-    shell: Any = DrivenShell(client)
+    driver: Any = FakeDriver(client)
     asked = gateway.Cluster(["tcp://n1:7001"], "http@n1")
-    asked._shell = shell
+    asked._driver = driver
 
     async def run() -> None:
         await asked.open_session(ALICE, 30.0, "web")
@@ -119,9 +119,9 @@ def test_of_a_transaction_a_timeout_is_told_once_it_is_undone(
         for _ in range(10):
             await asyncio.sleep(0)
         assert not waiting.done() and cluster.locks() == {"a": 2}
-        shell.turn(silence_s)
+        driver.turn(silence_s)
         client.lose = lambda endpoint, frame: False
-        shell.turn(2.0)
+        driver.turn(2.0)
         with pytest.raises(told):
             await waiting
         assert cluster.locks() == {"a": 1 if told is Timeout else 2}
@@ -133,9 +133,9 @@ def test_what_is_free_is_had_however_short_the_time(monkeypatch: pytest.MonkeyPa
     """As it is with a timeout of 0, which waits for the answer."""
     monkeypatch.setattr(gateway, "RESPONSE_GRACE_S", 60.0, raising=False)
     client = Driven(Cluster(), plugins=("session", *CONTROL_PLUGINS))
-    shell: Any = DrivenShell(client)
+    driver: Any = FakeDriver(client)
     asked = gateway.Cluster(["tcp://n1:7001"], "http@n1")
-    asked._shell = shell
+    asked._driver = driver
 
     async def run() -> int:
         await asked.open_session(ALICE, 30.0, "web")
@@ -144,7 +144,7 @@ def test_what_is_free_is_had_however_short_the_time(monkeypatch: pytest.MonkeyPa
         for _ in range(10):
             await asyncio.sleep(0)
         client.lose = lambda endpoint, frame: False
-        shell.turn(2.0)
+        driver.turn(2.0)
         return await waiting
 
     assert asyncio.run(run())
