@@ -1,0 +1,44 @@
+site_name: coterie
+site_description: Replicated locks, queues and a coherent cache for Python
+theme:
+  name: material
+  font: false
+  features: [content.code.copy, navigation.sections]
+nav:
+  - index.md
+  - Guides:
+      - locks.md
+      - queues.md
+      - cache.md
+      - plugins.md
+  - Running a cluster:
+      - operations.md
+      - membership.md
+  - Reference:
+      - api.md
+      - reference.md
+      - http.md
+      - protocol.md
+      - guarantees.md
+      - benchmarks.md
+validation:
+  omitted_files: warn
+  anchors: warn
+markdown_extensions:
+  - pymdownx.superfences
+  - pymdownx.snippets:
+      check_paths: true
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          options:
+            # The sync API is generated at import time, so static analysis would miss it.
+            force_inspection: true
+            filters: ["!^_"]
+            heading_level: 3
+            inherited_members: true
+            show_bases: false
+            show_root_heading: true
+            show_source: false
