@@ -1,9 +1,11 @@
 site_name: coterie
 site_description: Replicated locks, queues and a coherent cache for Python
 theme:
-  name: material
-  font: false
-  features: [content.code.copy, navigation.sections]
+  name: readthedocs
+hooks: [docs/hooks.py]
+exclude_docs: |
+  hooks.py
+  __pycache__/
 nav:
   - index.md
   - Guides:

@@ -16,7 +16,7 @@ from hypothesis import HealthCheck, settings
 import coterie
 
 ROOT = Path(__file__).resolve().parents[1]
-ROOMS = ("protocols", "bus", "clients", "nodes", "bench")
+PACKAGES = ("protocols", "bus", "clients", "nodes", "bench")
 
 # Time says nothing on a shared machine. In CI the examples are the same at each run: what fails
 # there fails everywhere; elsewhere they are new ones each time.
@@ -44,7 +44,7 @@ def is_ours(path: Path) -> bool:
     if not path.is_relative_to(ROOT):
         return False
     folder, *rest = path.relative_to(ROOT).parts
-    return not rest or folder in ROOMS
+    return not rest or folder in PACKAGES
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -60,7 +60,19 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
+def names_files(config: pytest.Config) -> bool:
+    return any(".py" in argument for argument in config.args)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_xdist_auto_num_workers(config: pytest.Config) -> int | None:
+    """Starting workers costs more than it saves for a few files."""
+    return 0 if names_files(config) else None
+
+
 def pytest_configure(config: pytest.Config) -> None:
+    if not config.option.markexpr and not names_files(config):
+        config.option.markexpr = "not slow"
     name = config.getoption("--without")
     if name:
         from support.safeguards import SAFEGUARDS

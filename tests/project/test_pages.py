@@ -1,49 +1,71 @@
-"""The pages name tests, files and commands that exist."""
+"""The docs name files and commands that exist, and their first examples run."""
 
-from __future__ import annotations
-
+import os
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
+import coterie
 from coterie.__main__ import COMMANDS
+from coterie.bench.verification.simulation.simulator import KINDS
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md")])
+every_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 
 
-def missing_tests(text: str) -> list[str]:
-    """`test_x.py` and `test_x.py::test_y` of a page that do not exist."""
-    sources: dict[str, str] = {}
-    for path in (ROOT / "tests").rglob("test_*.py"):
-        sources[path.name] = sources.get(path.name, "") + path.read_text()
-    missing = []
-    for file, test in re.findall(r"`(?:tests/\w+/)?(test_\w+\.py)(?:::(test_\w+))?`", text):
-        if file not in sources or (test and f"def {test}(" not in sources[file]):
-            missing.append(f"{file}::{test}")
-    return missing
+def missing_paths(text):
+    top = "bench|bus|clients|docker|docs|examples|nodes|protocols|tests"
+    paths = re.findall(rf"`((?:{top})/[\w/.-]*)(?:::\w+)?`", text)
+    return [path for path in paths if not (ROOT / path).exists()]
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_the_tests_a_page_names_exist(page: Path) -> None:
-    assert missing_tests(page.read_text()) == []
+@every_page
+def test_named_paths_exist(page):
+    assert missing_paths(page.read_text()) == []
 
 
-def test_a_missing_test_is_seen() -> None:
-    text = "`test_pages.py::test_nonsense` and `test_pages.py::test_a_missing_test_is_seen`"
-    assert missing_tests(text) == ["test_pages.py::test_nonsense"]
-    assert missing_tests("`tests/unit/test_nonsense.py`") == ["test_nonsense.py::"]
+def test_a_missing_path_is_detected():
+    assert missing_paths("`bus/frame.py` and `bus/nonsense.py`") == ["bus/nonsense.py"]
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_the_pages_a_page_links_to_exist(page: Path) -> None:
+@every_page
+def test_links_resolve(page):
     links = re.findall(r"\]\(([^)#]+)[^)]*\)", page.read_text())
     files = [link for link in links if "://" not in link]
     assert [link for link in files if not (page.parent / link).exists()] == []
 
 
-@pytest.mark.parametrize("name", ["README.md", "CONTRIBUTING.md", "docs/specification.md"])
-def test_the_commands_a_page_names_exist(name: str) -> None:
-    text = (ROOT / name).read_text()
-    assert set(re.findall(r"`(?:\S*/)?coterie (\w+)", text)) <= set(COMMANDS)
+@every_page
+def test_named_commands_exist(page):
+    assert set(re.findall(r"`(?:\S*/)?coterie (\w+)", page.read_text())) <= set(COMMANDS)
+
+
+def test_the_reference_lists_every_public_name():
+    text = (ROOT / "docs" / "reference.md").read_text()
+    assert sorted(re.findall(r"^::: coterie\.(\w+)$", text, re.MULTILINE)) == coterie.__all__
+
+
+def test_every_simulator_fault_is_listed():
+    text = (ROOT / "docs" / "guarantees.md").read_text()
+    table = text.split("| Target | Faults |")[1].split("\n\n")[0]
+    assert set(re.findall(r"`(\w+)`", table)) == set(KINDS)
+
+
+@pytest.mark.parametrize("name", ["README.md", "docs/index.md"])
+def test_the_examples_run(name, cluster, tmp_path):
+    blocks = re.findall(r"```python\n(.*?)```", (ROOT / name).read_text(), re.DOTALL)
+    endpoints = ",".join(cluster.endpoints)
+    run = subprocess.run(
+        [sys.executable, "-c", "\n".join(blocks).replace("tcp://127.0.0.1:7001", endpoints)],
+        env={**os.environ, "COTERIE_ENDPOINTS": endpoints},
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        timeout=120,
+    )
+    assert run.returncode == 0, run.stderr
+    assert re.fullmatch(r"fencing token \d+\nb'photo-1.jpg'.*\nb'1.10'\n", run.stdout)

@@ -1,8 +1,4 @@
-"""The house rules of ARCHITECTURE.md, read from the source itself.
-
-Each rule is a function from modules to the list of what breaks it, so that every rule is also
-tried on a few lines that do break it: a rule that cannot fail proves nothing.
-"""
+"""Rules for the source tree. The import rules are import-linter contracts in pyproject.toml."""
 
 from __future__ import annotations
 
@@ -13,7 +9,8 @@ import json
 import re
 import subprocess
 import sys
-from collections.abc import Iterable, Iterator
+import tomllib
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -23,37 +20,19 @@ from conftest import loaded_twice
 import coterie
 
 ROOT = Path(__file__).resolve().parents[2]
-ROOMS = ("protocols", "bus", "clients", "nodes", "bench")
+PACKAGES = ("protocols", "bus", "clients", "nodes", "bench")
 
-# What a room may import of ours, apart from itself.
-MAY_IMPORT: dict[str, set[str]] = {
-    "": set(ROOMS),  # __init__ and __main__ only name the homes of what they load
-    "protocols": set(),
-    "bus": set(),
-    "clients": {"protocols", "bus"},
-    "nodes": {"protocols", "bus"},
-    "bench": {"protocols", "bus", "clients", "nodes"},
-}
-# The parts of nodes/ that are clients of a cluster themselves, or simulate some.
-NODES_WITH_CLIENTS = (
-    "nodes.gateway", "nodes.local", "nodes.demo", "nodes.simulation",
-    "nodes.administration", "nodes.members", "nodes.ring_view",
-)  # fmt: skip
-
-PURE = (
-    "protocols", "nodes.engine", "nodes.assembly", "nodes.simulation", "nodes.wal",
-    "nodes.histories", "clients.core",
-)  # fmt: skip
-IMPURE = {
-    "aiohttp", "asyncio", "click", "concurrent", "ctypes", "datetime", "fcntl", "glob", "http",
-    "io", "logging", "mmap", "multiprocessing", "os", "pathlib", "queue", "redis", "rich", "sched",
-    "secrets", "select", "selectors", "shutil", "signal", "socket", "socketserver", "ssl",
-    "subprocess", "sys", "tempfile", "threading", "time", "urllib", "uuid", "zmq",
-}  # fmt: skip
+CONTRACTS = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"][
+    "contracts"
+]
+PURE = tuple(
+    name.removeprefix("coterie.")
+    for contract in CONTRACTS
+    if contract.get("id") == "pure"
+    for name in contract["source_modules"]
+)
 IMPURE_CALLS = {"open", "print", "input", "exec", "eval", "hash", "id", "__import__"}
-UNSAFE_LOADERS = {"pickle", "cPickle", "_pickle", "dill", "cloudpickle", "shelve", "marshal"}
 PAUSE_S_MAX = 0.05
-TYPING = ("TYPE_CHECKING", "typing.TYPE_CHECKING")
 
 
 @dataclass(frozen=True)
@@ -62,16 +41,10 @@ class Module:
 
     name: str
     tree: ast.Module
-    lines: int = 0
-    is_package: bool = False
-
-    @property
-    def room(self) -> str:
-        return self.name.split(".")[0] if self.name.split(".")[0] in ROOMS else ""
 
 
 def module(name: str, source: str) -> Module:
-    return Module(name, ast.parse(source), source.count("\n"))
+    return Module(name, ast.parse(source))
 
 
 def read(path: Path, root: Path) -> Module:
@@ -79,18 +52,18 @@ def read(path: Path, root: Path) -> Module:
     parts = path.relative_to(root).with_suffix("").parts
     is_package = parts[-1] == "__init__"
     name = ".".join(parts[:-1] if is_package else parts)
-    return Module(name, ast.parse(source, str(path)), source.count("\n"), is_package)
+    return Module(name, ast.parse(source, str(path)))
 
 
 def source_files() -> list[Path]:
     files = [*ROOT.glob("*.py")]
-    for room in ROOMS:
-        files += (ROOT / room).rglob("*.py")
+    for package in PACKAGES:
+        files += (ROOT / package).rglob("*.py")
     return sorted(files)
 
 
 @pytest.fixture(scope="module")
-def house() -> list[Module]:
+def modules() -> list[Module]:
     return [read(path, ROOT) for path in source_files()]
 
 
@@ -98,59 +71,11 @@ def files_of_tests() -> list[Path]:
     return sorted((ROOT / "tests").rglob("*.py"))
 
 
-def imports(module: Module, *, types: bool = True) -> Iterator[tuple[str, str]]:
-    """(kind, target) of every import, inside functions too: ("ours", "bus.codec") or
-    ("foreign", "os.path") or ("absolute", "coterie.bus"). `types=False`: not what only the
-    type checker sees."""
-    package = module.name.split(".") if module.name else []
-    if not module.is_package:
-        package = package[:-1]
-    skipped: set[int] = set()
-    if not types:
-        for node in ast.walk(module.tree):
-            if isinstance(node, ast.If) and ast.unparse(node.test) in TYPING:
-                skipped |= {id(inner) for top in node.body for inner in ast.walk(top)}
-    for node in ast.walk(module.tree):
-        if id(node) in skipped:
-            continue
-        if isinstance(node, ast.Import):
-            for alias in node.names:
-                absolute = alias.name.split(".")[0] == "coterie"
-                yield ("absolute" if absolute else "foreign"), alias.name
-        elif isinstance(node, ast.ImportFrom) and node.level == 0:
-            absolute = (node.module or "").split(".")[0] == "coterie"
-            yield ("absolute" if absolute else "foreign"), node.module or ""
-        elif isinstance(node, ast.ImportFrom):
-            base = package[: len(package) - (node.level - 1)]
-            target = ".".join([*base, *(node.module.split(".") if node.module else [])])
-            for alias in node.names:
-                yield "ours", f"{target}.{alias.name}".lstrip(".")
-
-
-def wrong_rooms(modules: Iterable[Module]) -> list[str]:
-    wrong = []
-    for module in modules:
-        allowed = MAY_IMPORT[module.room] | {module.room}
-        if module.name.startswith(NODES_WITH_CLIENTS):
-            allowed = allowed | {"clients"}
-        for kind, target in imports(module):
-            if kind == "absolute":
-                wrong.append(f"{module.name}: {target} (imports of ours are relative)")
-            elif kind == "ours":
-                room = target.split(".")[0]
-                if room in ROOMS and room not in allowed:
-                    wrong.append(f"{module.name}: {target}")
-    return wrong
-
-
 def impurities(modules: Iterable[Module]) -> list[str]:
     found = []
     for module in modules:
         if not module.name.startswith(PURE):
             continue
-        for kind, target in imports(module):
-            if kind == "foreign" and target.split(".")[0] in IMPURE:
-                found.append(f"{module.name}: import {target}")
         for node in ast.walk(module.tree):
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
                 if node.func.id in IMPURE_CALLS:
@@ -170,46 +95,6 @@ def is_set(node: ast.expr) -> bool:
     return isinstance(node, ast.Set | ast.SetComp)
 
 
-def cycles(modules: Iterable[Module]) -> list[str]:
-    """Import cycles, also through imports inside functions; what only a type checker imports
-    makes none."""
-    modules = list(modules)
-    names = {module.name for module in modules}
-    graph: dict[str, list[str]] = {}
-    for module in modules:
-        edges = []
-        for kind, target in imports(module, types=False):
-            if kind == "ours":
-                while target not in names and "." in target:
-                    target = target.rpartition(".")[0]
-                if target in names and target != module.name:
-                    edges.append(target)
-        graph[module.name] = edges
-    found: list[str] = []
-    done: set[str] = set()
-
-    def visit(name: str, path: list[str]) -> None:
-        if name in path:
-            found.append(" -> ".join([*path[path.index(name) :], name]))
-        elif name not in done:
-            for target in graph[name]:
-                visit(target, [*path, name])
-            done.add(name)
-
-    for name in graph:
-        visit(name, [])
-    return found
-
-
-def unsafe_loaders(modules: Iterable[Module]) -> list[str]:
-    return [
-        f"{module.name}: {target}"
-        for module in modules
-        for kind, target in imports(module)
-        if kind == "foreign" and target.split(".")[0] in UNSAFE_LOADERS
-    ]
-
-
 def sleeps(module: Module) -> list[str]:
     """Calls of `sleep` that wait for time. What gives others a turn (`asyncio.sleep(0)`) and the
     short pause of a loop that waits for a condition (`while not …:`) are none."""
@@ -227,61 +112,27 @@ def sleeps(module: Module) -> list[str]:
     return found
 
 
-def test_rooms_import_only_what_they_may(house: list[Module]) -> None:
-    assert wrong_rooms(house) == []
+def test_import_contracts_hold() -> None:
+    code = "from importlinter.cli import lint_imports_command as main; main(['--no-cache'])"
+    run = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True)
+    assert run.returncode == 0, run.stdout + run.stderr
+
+
+def test_protocols_engine_simulator_and_client_core_are_pure(modules: list[Module]) -> None:
+    assert impurities(modules) == []
 
 
 @pytest.mark.parametrize(
     ("name", "source"),
     [
-        ("protocols.lock", "from ..bus import codec"),
-        ("bus.codec", "from ..protocols.plugin import Message"),
-        ("clients.core", "def f():\n    from ..nodes import log"),
-        ("nodes.engine", "from ..clients.errors import CoterieError"),
-        ("nodes.log", "import coterie.bus.codec"),
-        ("bus.ports", "from coterie.protocols import errors"),
-    ],
-)
-def test_a_wrong_import_is_seen(name: str, source: str) -> None:
-    assert len(wrong_rooms([module(name, source)])) == 1
-
-
-def test_protocols_engine_simulator_and_client_core_are_pure(house: list[Module]) -> None:
-    assert impurities(house) == []
-
-
-@pytest.mark.parametrize(
-    ("name", "source"),
-    [
-        ("protocols.lock", "import time"),
-        ("protocols.raft.core", "from os import path"),
-        ("nodes.engine", "import asyncio"),
-        ("nodes.simulation.network", "def f():\n    import socket"),
-        ("clients.core", "import zmq"),
         ("protocols.lock", "x = random.random()"),
         ("protocols.lock", "x = hash('a')"),
         ("protocols.lock", "for x in {1, 2}: pass"),
         ("protocols.lock", "x = [y for y in set(z)]"),
     ],
 )
-def test_an_impurity_is_seen(name: str, source: str) -> None:
+def test_an_impurity_is_detected(name: str, source: str) -> None:
     assert len(impurities([module(name, source)])) == 1
-
-
-def test_imports_have_no_cycle(house: list[Module]) -> None:
-    assert cycles(house) == []
-
-
-def test_a_cycle_is_seen() -> None:
-    a = module("bus.a", "def f():\n    from .b import x")
-    b = module("bus.b", "from . import c")
-    c = module("bus.c", "from .a import f")
-    assert cycles([a, b, c]) == ["bus.a -> bus.b -> bus.c -> bus.a"]
-    assert cycles([a, b]) == []
-    typed = "if TYPE_CHECKING:\n    from .a import f"
-    assert cycles([a, b, module("bus.c", typed)]) == []
-    for other in (typed.replace("if", "if not"), "if TYPE_CHECKING: pass\nelse: from .a import f"):
-        assert len(cycles([a, b, module("bus.c", other)])) == 1
 
 
 def test_the_root_holds_two_modules() -> None:
@@ -301,7 +152,7 @@ def test_packages_are_those_of_the_tree() -> None:
 
 def test_no_other_folder_of_the_root_is_a_package() -> None:
     packages = {path.parent.name for path in ROOT.glob("[!.]*/__init__.py")} - {"build"}
-    assert packages == set(ROOMS)
+    assert packages == set(PACKAGES)
 
 
 def test_the_version_is_the_same_in_both_places() -> None:
@@ -310,13 +161,8 @@ def test_the_version_is_the_same_in_both_places() -> None:
     assert config["metadata"]["version"] == coterie.__version__
 
 
-def test_every_module_says_what_it_is_for(house: list[Module]) -> None:
-    assert [module.name for module in house if not ast.get_docstring(module.tree)] == []
-
-
-def test_nothing_loads_code_from_bytes(house: list[Module]) -> None:
-    assert unsafe_loaders(house) == []
-    assert unsafe_loaders([module("bus.codec", "import pickle")]) == ["bus.codec: pickle"]
+def test_every_module_says_what_it_is_for(modules: list[Module]) -> None:
+    assert [module.name for module in modules if not ast.get_docstring(module.tree)] == []
 
 
 def test_no_exception_is_raised_twice() -> None:
@@ -341,11 +187,11 @@ def test_tests_wait_for_conditions() -> None:
         ("async def f():\n    await asyncio.sleep(0)", False),
     ],
 )
-def test_a_sleep_is_seen(source: str, waits_for_time: bool) -> None:
+def test_a_sleep_is_detected(source: str, waits_for_time: bool) -> None:
     assert bool(sleeps(module("t", source))) == waits_for_time
 
 
-def test_a_module_under_two_names_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_module_under_two_names_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     assert loaded_twice() == {}
     monkeypatch.setitem(sys.modules, "bench", importlib.import_module("coterie.bench"))
     assert list(loaded_twice()) == [ROOT / "bench" / "__init__.py"]
@@ -388,7 +234,7 @@ def test_the_lock_command_loads_no_node() -> None:
     assert heavy(loaded_after(code)) == []
 
 
-def test_every_public_name_has_its_home() -> None:
+def test_every_public_name_resolves() -> None:
     for name in coterie.__all__:
         value = getattr(coterie, name)
         assert value.__name__ == name
