@@ -1,5 +1,4 @@
-"""What holds for every test: no module of ours is ever loaded under two names, a process that a
-test starts can be interrupted, and a slow machine makes no property fail."""
+"""Options and fixtures for all tests."""
 
 from __future__ import annotations
 
@@ -18,8 +17,7 @@ import coterie
 ROOT = Path(__file__).resolve().parents[1]
 PACKAGES = ("protocols", "bus", "clients", "nodes", "bench")
 
-# Time says nothing on a shared machine. In CI the examples are the same at each run: what fails
-# there fails everywhere; elsewhere they are new ones each time.
+# Timing is unreliable on a shared machine. CI uses fixed examples, so its failures reproduce.
 settings.register_profile(
     "coterie",
     deadline=None,
@@ -99,14 +97,14 @@ def one_name_per_module() -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def cluster() -> Iterator[coterie.LocalCluster]:
-    """Three node processes that all tests share: who hurts a node, heals it."""
+    """Three node processes that all tests share. A test that injects faults uses `whole`."""
     with coterie.LocalCluster(3) as cluster:
         yield cluster
 
 
 @pytest.fixture
 def whole(cluster: coterie.LocalCluster) -> Iterator[coterie.LocalCluster]:
-    """The same, for a test that kills, stops or pauses its nodes: it is made whole again."""
+    """The shared cluster, repaired after a test that kills, stops or pauses its nodes."""
     from support.healing import heal
 
     yield cluster

@@ -1,8 +1,4 @@
-"""docs/api.md is the contract: what exists has the signatures written there, sync as async.
-
-A name of the page that does not exist yet is passed over; one that exists and is not on the page
-fails.
-"""
+"""Every public name is in docs/api.md and has the signature written there, sync and async."""
 
 from __future__ import annotations
 
@@ -84,7 +80,7 @@ PAIRS = [
     (rlock.RLock, rlock.AsyncRLock),
     (semaphore.Semaphore, semaphore.AsyncSemaphore),
 ]
-# What honours a namesake of `threading`, method by method. RLock's are C functions without names.
+# Classes that match one in `threading`. The C RLock has no signatures, so use the Python one.
 NAMESAKES = [
     (barrier.Barrier, threading.Barrier),
     (condition.Condition, threading.Condition),
@@ -95,7 +91,7 @@ NAMESAKES = [
 ]
 # Where the page writes arguments that stand for any value.
 LOOSE = {"call", "on_lost", "client", "async_client", "close"}
-# What `with` does, for who cannot use it.
+# The explicit forms of `with`.
 BESIDE = {("LocalCluster", "start"), ("LocalCluster", "close")}
 
 
@@ -194,7 +190,7 @@ def test_a_cache_is_as_the_page_says_and_a_mapping_for_threads() -> None:
 
 
 @pytest.mark.parametrize(("sync", "asynchronous"), PAIRS)
-def test_the_two_faces_are_the_same(sync: type, asynchronous: type) -> None:
+def test_the_sync_and_async_apis_match(sync: type, asynchronous: type) -> None:
     left, right = public_methods(sync), public_methods(asynchronous)
     assert sorted(left) == sorted(right)
     for method in left:

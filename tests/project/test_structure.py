@@ -22,12 +22,10 @@ import coterie
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("protocols", "bus", "clients", "nodes", "bench")
 
-CONTRACTS = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"][
-    "contracts"
-]
+PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PURE = tuple(
     name.removeprefix("coterie.")
-    for contract in CONTRACTS
+    for contract in PYPROJECT["tool"]["importlinter"]["contracts"]
     if contract.get("id") == "pure"
     for name in contract["source_modules"]
 )
@@ -96,8 +94,7 @@ def is_set(node: ast.expr) -> bool:
 
 
 def sleeps(module: Module) -> list[str]:
-    """Calls of `sleep` that wait for time. What gives others a turn (`asyncio.sleep(0)`) and the
-    short pause of a loop that waits for a condition (`while not …:`) are none."""
+    """Calls of `sleep`, except `asyncio.sleep(0)` and the short pause in a polling loop."""
     polls: set[ast.AST] = set()
     for node in ast.walk(module.tree):
         if isinstance(node, ast.While) and not isinstance(node.test, ast.Constant):
@@ -166,7 +163,7 @@ def test_every_module_says_what_it_is_for(modules: list[Module]) -> None:
 
 
 def test_no_exception_is_raised_twice() -> None:
-    """Each raising lengthens its traceback, which keeps all that its frames knew."""
+    """Raising one instance again grows its traceback, which keeps all its frames alive."""
     constant = re.compile(r"^\s*raise _?[A-Z][A-Z_]+(?: from .*)?$", re.MULTILINE)
     assert [path.name for path in source_files() if constant.search(path.read_text())] == []
 
