@@ -68,9 +68,7 @@ def assemble(
     raft = Raft(identity, settings, replicas, recovered, configured, versions_of(plugins))
     for plugin in plugins:
         if isinstance(plugin, PlacementPlugin):
-            plugin.attach(
-                raft.holding, identity.incarnation, settings.partitions, settings.return_s
-            )
+            plugin.attach(raft.hosted, identity.incarnation, settings.partitions, settings.return_s)
     return Engine(identity, plugins, raft, replicas, (Introduce, Introduced), seed)
 
 

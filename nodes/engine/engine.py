@@ -42,7 +42,7 @@ from ...protocols.plugin import (
 )
 from ...protocols.records import Identity, Member, Record, Snapshot
 from ...protocols.replica import Replica
-from .scheduler import FOREVER, Attention
+from .scheduler import FOREVER, Scheduler
 
 ROUTES_MAX = 100_000
 """Clients whose way back is remembered, for hints; the least recently heard is forgotten."""
@@ -106,7 +106,7 @@ class Engine:
         self._routes: OrderedDict[ClientId, Any] = OrderedDict()
         self._write_number = 0
         self._effects = _no_effects()
-        self._attention = Attention(self._others)
+        self._scheduler = Scheduler(self._others)
         self._wanted_at = 0.0
         self._seed = seed
         self.clock: Callable[[], float] = lambda: self.now
@@ -150,7 +150,7 @@ class Engine:
             or self.log.recorded_incarnation(sender) not in (None, 0, incarnation)
         )
         if receiver is not self.log:
-            self._attention.called(receiver)
+            self._scheduler.called(receiver)
         for message in messages:
             if stranger and not isinstance(message, self._introductions):
                 self._drop("stranger")
@@ -181,7 +181,7 @@ class Engine:
         elif self.refusing is not None and not isinstance(request.operations[0], Query):
             failure = self.refusing
         else:
-            self._attention.called(plugin)
+            self._scheduler.called(plugin)
             plugin.on_request(request)
             return
         self._effects.answers.append((request, [failure] * len(request.operations)))
@@ -209,12 +209,12 @@ class Engine:
     def called(self, name: str) -> Plugin:
         """The plugin of this name, which is about to be called."""
         plugin = self._plugins[name]
-        self._attention.called(plugin)
+        self._scheduler.called(plugin)
         return plugin
 
     def end(self) -> Effects:
         """The turn ends: deadlines, then flush. The effects are the caller's."""
-        awake = self._attention.awake(self.now)
+        awake = self._scheduler.awake(self.now)
         # What became due within this turn comes in the next, which begins at once.
         if self._wanted_at <= self.now:
             for plugin in (*awake, self.log):
@@ -225,7 +225,7 @@ class Engine:
             plugin.flush()
         self.log.flush()
         own = self.log.deadline()
-        self._wanted_at = self._attention.deadline()
+        self._wanted_at = self._scheduler.deadline()
         if own is not None and own < self._wanted_at:
             self._wanted_at = own
         effects, self._effects = self._effects, _no_effects()
@@ -347,7 +347,7 @@ class EnginePort:
         self._engine.called(plugin).on_applied(group, token, results)
 
     def changed(self, group: GroupId) -> None:
-        self._engine._attention.changed(group)
+        self._engine._scheduler.changed(group)
 
     def readable(self, plugin: str, group: GroupId, token: Any) -> None:
         self._engine.called(plugin).on_read(group, token)

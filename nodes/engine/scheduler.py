@@ -17,41 +17,41 @@ IDLE_S = 0.05
 FOREVER = float("inf")
 
 
-class Circle:
+class PluginGroup:
     """The plugins of one placement. `stirred`: something happened to them since a turn's end last
     looked at them; `asked`: nothing did since they told when they want a turn: `wanted`."""
 
-    __slots__ = ("asked", "plugins", "stirred", "wanted")
+    __slots__ = ("active", "deadline_known", "plugins", "wanted")
 
     def __init__(self, plugins: Sequence[Plugin]) -> None:
         self.plugins = plugins
-        self.stirred = True
-        self.asked = False
+        self.active = True
+        self.deadline_known = False
         self.wanted = FOREVER
 
-    def stir(self) -> None:
-        self.stirred = True
-        self.asked = False
+    def wake(self) -> None:
+        self.active = True
+        self.deadline_known = False
 
 
-class Attention:
+class Scheduler:
     """For the plugins of one engine, but for the one that owns the log."""
 
     def __init__(self, plugins: Sequence[Plugin]) -> None:
-        self._control = Circle([plugin for plugin in plugins if plugin.placement == "control"])
-        self._partitioned = Circle([p for p in plugins if p.placement == "partitioned"])
-        self._circles = (self._control, self._partitioned)
+        self._control = PluginGroup([plugin for plugin in plugins if plugin.placement == "control"])
+        self._partitioned = PluginGroup([p for p in plugins if p.placement == "partitioned"])
+        self._plugin_groups = (self._control, self._partitioned)
         self._idle_at = 0.0
 
     def called(self, plugin: Plugin) -> None:
         """Something happens to this plugin."""
-        (self._control if plugin.placement == "control" else self._partitioned).stir()
+        (self._control if plugin.placement == "control" else self._partitioned).wake()
 
     def changed(self, group: GroupId) -> None:
         """The state of a group changes. Plugins of group 0 look after all groups."""
-        self._control.stir()
+        self._control.wake()
         if group != CONTROL:
-            self._partitioned.stir()
+            self._partitioned.wake()
 
     def awake(self, now: float) -> list[Plugin]:
         """Whom the end of this turn looks at. Their deadlines are asked for anew after it."""
@@ -59,17 +59,17 @@ class Attention:
         if idle:
             self._idle_at = now + IDLE_S
         found: list[Plugin] = []
-        for circle in self._circles:
-            if idle or circle.stirred or circle.wanted <= now:
-                circle.stirred = circle.asked = False
-                found += circle.plugins
+        for plugin_group in self._plugin_groups:
+            if idle or plugin_group.active or plugin_group.wanted <= now:
+                plugin_group.active = plugin_group.deadline_known = False
+                found += plugin_group.plugins
         return found
 
     def deadline(self) -> float:
         """When a plugin wants a turn though nothing came."""
-        for circle in self._circles:
-            if not circle.asked:
-                circle.asked = True
-                wanted = [plugin.deadline() for plugin in circle.plugins]
-                circle.wanted = min([at for at in wanted if at is not None], default=FOREVER)
+        for plugin_group in self._plugin_groups:
+            if not plugin_group.deadline_known:
+                plugin_group.deadline_known = True
+                wanted = [plugin.deadline() for plugin in plugin_group.plugins]
+                plugin_group.wanted = min([at for at in wanted if at is not None], default=FOREVER)
         return min(self._control.wanted, self._partitioned.wanted)

@@ -133,7 +133,7 @@ def _restore_groups(
             _part(replica)
             configuration = founding
         else:
-            configuration = table.founding(group, founding.cluster)
+            configuration = table.initial_configuration(group, founding.cluster)
         stream = replica.snapshot(header.term, header.index, encode(configuration))
         holders = [nodes[member.node] for member in configuration.members]
         _keep(group, header, stream, holders)

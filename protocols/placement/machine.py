@@ -8,7 +8,7 @@ never gives way to an older one. Rows are immutable.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
 import msgspec
@@ -28,7 +28,7 @@ from .messages import (
     Ring,
     RingRow,
 )
-from .planner import remaining
+from .ring import place
 
 ENDPOINT_BYTES_MAX = 255
 
@@ -128,7 +128,7 @@ class PlacementTable:
         """The nodes that groups are placed on: heard of, and not leaving."""
         return [node.node for node in self.nodes.values() if node.state == "member"]
 
-    def founding(self, group: GroupId, cluster: int) -> Configuration:
+    def initial_configuration(self, group: GroupId, cluster: int) -> Configuration:
         """The configuration a partition began with: the same on every node."""
         assert self.found is not None
         known = {member.node: member.incarnation for member in self.found.members}
@@ -199,7 +199,7 @@ class PlacementTable:
             state: MemberState = "member" if there else "joining"
             self.nodes[member.node] = Node(member.node, state, *endpoints_of(member))
         for group, nodes in enumerate(operation.placement, start=1):
-            founding = self.founding(group, 0)
+            founding = self.initial_configuration(group, 0)
             members = tuple((m.node, m.incarnation, True) for m in founding.members)
             self.groups[group] = Placed(group, nodes, 1, members)
 
@@ -276,3 +276,12 @@ class PlacementTable:
         for row in self.groups.values():
             assert row.nodes and len(set(row.nodes)) == len(row.nodes), row
             assert [m[0] for m in row.members] == sorted({m[0] for m in row.members}), row
+
+
+def remaining(nodes: Sequence[NodeId], groups: Collection[Placed], replication: int) -> int:
+    """Count the groups that are moving or still have to move."""
+    wanted = place(tuple(nodes), len(groups), replication) if nodes else ()
+    return sum(
+        row.moving or sorted(new) != [member[0] for member in row.members]
+        for row, new in zip(groups, wanted, strict=False)
+    )

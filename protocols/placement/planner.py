@@ -7,14 +7,11 @@ others a trickle and not a flood; the next one begins when one of them has been 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING
 
 from ..records import NodeId
+from .machine import Placed
 from .messages import Place
 from .ring import place
-
-if TYPE_CHECKING:
-    from .machine import Placed
 
 MOVING_MAX = 2
 
@@ -35,12 +32,3 @@ def plan(nodes: Sequence[NodeId], groups: Collection[Placed], replication: int) 
             moving += 1
         places.append(Place(row.group, new))
     return places
-
-
-def remaining(nodes: Sequence[NodeId], groups: Collection[Placed], replication: int) -> int:
-    """How many groups are moving, or have to."""
-    wanted = place(tuple(nodes), len(groups), replication) if nodes else ()
-    return sum(
-        row.moving or sorted(new) != [member[0] for member in row.members]
-        for row, new in zip(groups, wanted, strict=False)
-    )

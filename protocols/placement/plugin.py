@@ -61,13 +61,13 @@ from .ring import place
 
 REPLICATION = 3
 
-SOON_S, LATER_S = 0.1, 1.0
+BUSY_POLL_S, IDLE_POLL_S = 0.1, 1.0
 """How long until the record is looked at again: while something is under way, and else."""
 
-FOUNDING_S = 2.0
+BOOTSTRAP_WAIT_S = 2.0
 """So long the partitions wait for a configured node that was not heard of yet."""
 
-HEIRS_TRIED = 3
+TRANSFER_ATTEMPTS = 3
 """Hand-overs a leader that is to leave attempts before it removes itself."""
 
 _ENDPOINT = re.compile(
@@ -101,7 +101,7 @@ class PlacementPlugin(Replicated):
         self._healthy_since: dict[GroupId, float] = {}
         """Since when a partition's preferred node, which does not lead it, could."""
         self._returned_at = 0.0
-        self._heirs_tried: dict[GroupId, int] = {}
+        self._transfer_attempts: dict[GroupId, int] = {}
 
     def attach(self, groups: Groups, incarnation: int, partitions: int, return_s: float) -> None:
         """What there is to place, and where."""
@@ -110,7 +110,7 @@ class PlacementPlugin(Replicated):
         self._partitions = partitions
         self._return_s = return_s
         self._copies = Copies(groups.state)
-        groups.elect(self._electable)
+        groups.set_promotion_policy(self._promotable)
 
     def machine(self, group: GroupId) -> PlacementTable | None:
         return PlacementTable() if group == CONTROL else None
@@ -152,7 +152,9 @@ class PlacementPlugin(Replicated):
         if not members.get(node):
             voters = ", ".join(name for name, voter in members.items() if voter)
             return Failure(Code.MALFORMED, f"{node} has no vote in group {group} ({voters} have)")
-        if not self._groups.fit(group, node) or not self._groups.hand_over(group, node):
+        if not self._groups.is_healthy_voter(group, node) or not self._groups.hand_over(
+            group, node
+        ):
             return Failure(Code.BUSY, f"{node} is silent or behind in group {group}; retry later")
         self._healthy_since.pop(group, None)
         return HandingOver()
@@ -219,7 +221,7 @@ class PlacementPlugin(Replicated):
     def on_leader(self, group: GroupId, leader: NodeId | None, term: int) -> None:
         self._due_at = self.port.now()
         self._healthy_since.pop(group, None)
-        self._heirs_tried.pop(group, None)
+        self._transfer_attempts.pop(group, None)
         if group == CONTROL:
             # What was proposed in another term is settled by the log, whoever tells of it.
             self._proposed = {}
@@ -236,11 +238,13 @@ class PlacementPlugin(Replicated):
             return
         self._changes = self._table().changes
         self._copies.forget_idle(self.port.now())
-        self._due_at = self.port.now() + (SOON_S if self._look(self._groups) else LATER_S)
+        self._due_at = self.port.now() + (
+            BUSY_POLL_S if self._reconcile(self._groups) else IDLE_POLL_S
+        )
 
     # --- looking at the record ------------------------------------------------------------------
 
-    def _look(self, groups: Groups) -> bool:
+    def _reconcile(self, groups: Groups) -> bool:
         """Take what steps there are to take here; is something under way? An old record would
         lead back to where the groups have been."""
         if not groups.current():
@@ -263,12 +267,12 @@ class PlacementPlugin(Replicated):
             if row.concerns(us):
                 return False
             if groups.configured_at(group) <= row.index:
-                groups.give_up(group, row.index)
+                groups.drop(group, row.index)
                 return False
             return True
         if not row.concerns(us):
             return False
-        founding = table.founding(group, self.port.cluster())
+        founding = table.initial_configuration(group, self.port.cluster())
         ours = any(
             (member.node, member.incarnation) == (us, self._incarnation)
             for member in founding.members
@@ -276,22 +280,22 @@ class PlacementPlugin(Replicated):
         if ours and groups.unknown(group):
             assert table.found is not None
             first = table.found.placement[group - 1][0] == us
-            groups.found(group, founding, first)
+            groups.bootstrap(group, founding, first)
         elif us in row.nodes:
             groups.begin(group)
         return False
 
     def _lead(self, groups: Groups, table: PlacementTable, group: GroupId) -> bool:
         """Take the next step in a group we lead; is one still to come?"""
-        standing = groups.standing(group)
-        if standing is None:
+        stable_configuration = groups.stable_configuration(group)
+        if stable_configuration is None:
             return True
-        index, configuration = standing
+        index, configuration = stable_configuration
         us, members = self.port.node, configuration.members
         step: Step
         if group == CONTROL:
             if table.found is None:
-                self._found(members)
+                self._bootstrap(members)
                 return True
             step = next_control_step(us, members, table.nodes, table.groups.values())
         elif group in table.groups:
@@ -308,7 +312,7 @@ class PlacementPlugin(Replicated):
             if self._keeps_majority(groups, group, members, step.members):
                 groups.reconfigure(group, step.members)
         elif isinstance(step, Leave):
-            self._leave(groups, group, members, step.heirs)
+            self._leave(groups, group, members, step.successors)
         elif isinstance(step, Settled):
             return self._report(table, group, index, members)
         return True
@@ -322,29 +326,39 @@ class PlacementPlugin(Replicated):
         if len(voters) >= sum(member.voter for member in old) or len(new) == len(old):
             return True
         us = self.port.node
-        well = sum(node == us or groups.fit(group, node) for node in voters)
+        well = sum(node == us or groups.is_healthy_voter(group, node) for node in voters)
         return 2 * well > len(voters)
 
     def _leave(
-        self, groups: Groups, group: GroupId, members: Sequence[Member], heirs: Sequence[NodeId]
+        self,
+        groups: Groups,
+        group: GroupId,
+        members: Sequence[Member],
+        successors: Sequence[NodeId],
     ) -> None:
-        tried = self._heirs_tried.get(group, 0)
-        heir = next((node for node in heirs if groups.fit(group, node)), None)
-        if heir is not None and tried < HEIRS_TRIED and groups.hand_over(group, heir):
-            self._heirs_tried[group] = tried + 1
-        elif tried >= HEIRS_TRIED or not heirs:
+        tried = self._transfer_attempts.get(group, 0)
+        successor = next(
+            (node for node in successors if groups.is_healthy_voter(group, node)), None
+        )
+        if (
+            successor is not None
+            and tried < TRANSFER_ATTEMPTS
+            and groups.hand_over(group, successor)
+        ):
+            self._transfer_attempts[group] = tried + 1
+        elif tried >= TRANSFER_ATTEMPTS or not successors:
             rest = without(members, self.port.node)
             if self._keeps_majority(groups, group, members, rest):
                 groups.reconfigure(group, rest)
 
     # --- as the leader of group 0 ---------------------------------------------------------------
 
-    def _found(self, members: Sequence[Member]) -> None:
+    def _bootstrap(self, members: Sequence[Member]) -> None:
         """Record the partitions, once every configured node was heard of or had its time. Of a
         partition at most one may stand for a node that was not: only its leader could record that,
         and without a majority there is none."""
         heard = [member.node for member in members if member.incarnation]
-        waited = self.port.now() >= self._led_since + FOUNDING_S
+        waited = self.port.now() >= self._led_since + BOOTSTRAP_WAIT_S
         if waited or len(heard) == len(members):
             placed = heard if len(heard) < len(members) - 1 else [m.node for m in members]
             nodes = tuple(sorted(placed))
@@ -403,7 +417,7 @@ class PlacementPlugin(Replicated):
         for group in groups.led():
             row = table.groups.get(group)
             preferred = row.nodes[0] if row is not None else self.port.node
-            if preferred == self.port.node or not groups.fit(group, preferred):
+            if preferred == self.port.node or not groups.is_healthy_voter(group, preferred):
                 self._healthy_since.pop(group, None)
                 continue
             since = self._healthy_since.setdefault(group, now)
@@ -412,7 +426,7 @@ class PlacementPlugin(Replicated):
                 del self._healthy_since[group]
                 groups.hand_over(group, preferred)
 
-    def _electable(self, group: GroupId, node: NodeId) -> bool:
+    def _promotable(self, group: GroupId, node: NodeId) -> bool:
         """May a learner that has caught up become a voter? `Groups` asks."""
         assert self._groups is not None
         table, present = self._table(), self._groups.configuration(group)

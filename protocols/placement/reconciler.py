@@ -23,7 +23,7 @@ class Reconfigure(NamedTuple):
 class Leave(NamedTuple):
     """We lead and should not be there: hand over to the first of these that can take it."""
 
-    heirs: tuple[NodeId, ...]
+    successors: tuple[NodeId, ...]
 
 
 class Wait(NamedTuple):
@@ -99,8 +99,8 @@ def next_control_step(
         if node != us:
             return Reconfigure(without(present, node))
     if leaving:
-        heirs = [member.node for member in present if member.voter and member.node != us]
-        return Leave(tuple(heirs))
+        successors = [member.node for member in present if member.voter and member.node != us]
+        return Leave(tuple(successors))
     return Settled()
 
 

@@ -10,15 +10,17 @@ from ..errors import Code
 from ..plugin import Command, Failure
 from ..records import COMMANDS, Entry
 from . import compaction, replication
+from .digests import Digests
 from .group import Group, Role, Token
 from .log import size
+from .snapshots import Snapshots
 
 BUSY = Failure(Code.BUSY, "the log has too much that is not committed yet; retry later")
 
 _NOTHING: tuple[list[Command] | None, list[Token]] = (None, [])
 
 
-def settle(group: Group, left: int) -> int:
+def apply_committed(group: Group, left: int, snapshots: Snapshots, digests: Digests) -> int:
     """Commit and apply what can be, answer reads. `left` operations may still be applied in this
     turn; returns what is left after it."""
     if group.acknowledged and group.role is Role.LEADER:
@@ -28,10 +30,10 @@ def settle(group: Group, left: int) -> int:
         group.turn.port.changed(group.group)
         while left > 0 and replica.applied < group.commit:
             entry = group.log.get(replica.applied + 1)
-            left -= _apply(group, entry)
+            left -= _apply(group, entry, digests)
             group.grown_bytes += size(entry)
             if compaction.is_due(group):
-                group.turn.snapshots.take(group)
+                snapshots.take(group)
         if group.log.bytes > group.settings.tail_bytes:
             compaction.trim(group)
     if group.reads.waiting:
@@ -39,12 +41,12 @@ def settle(group: Group, left: int) -> int:
     return left
 
 
-def _apply(group: Group, entry: Entry) -> int:
+def _apply(group: Group, entry: Entry, digests: Digests) -> int:
     """Apply one entry; how many operations it held, and one for itself."""
     commands, tokens = group.proposed.pop(entry.index, _NOTHING)
     replies = group.replica.apply(entry, commands)
     if group.replica.number >= group.replica.digest_at:
-        group.turn.digests.begin(group)
+        digests.begin(group)
     hints, port, operations = group.replica.take_hints(), group.turn.port, 1
     for reply in replies:
         operations += len(reply)
@@ -64,7 +66,7 @@ def release_reads(group: Group) -> None:
         group.turn.port.readable(plugin, group.group, token)
 
 
-def cut(group: Group) -> None:
+def append_proposals(group: Group) -> None:
     """One entry of all commands of the turn, or several if they are too many bytes. The decoded
     commands stay beside it until it is applied."""
     pieces = [(group.commands, group.tokens)]

@@ -20,7 +20,7 @@ from .membership import encode
 from .messages import Introduce, Introduced
 from .turn import Turn
 
-REMINDED_BEATS = 20
+REMIND_EVERY_BEATS = 20
 
 PluginSet = tuple[tuple[str, int], ...]
 
@@ -43,13 +43,13 @@ def compare_plugins(ours: PluginSet, theirs: PluginSet) -> Failure | None:
     return Failure(Code.PLUGINS_DIFFER, text, (*lacking, *extra))
 
 
-class Founding:
+class Bootstrap:
     """The conversation of a node with its configured peers until it belongs to a cluster, and
     after that until its incarnation is recorded. `deadline`: when to introduce itself next;
     `members`: the nodes that group 0's configuration names."""
 
     def __init__(
-        self, turn: Turn, configured: Sequence[Member], plugins: PluginSet,
+        self, turn: Turn[Group], configured: Sequence[Member], plugins: PluginSet,
         join: Callable[[int, bytes], None], members: Callable[[], Iterable[NodeId]],
     ) -> None:  # fmt: skip
         self.turn = turn
@@ -84,15 +84,15 @@ class Founding:
         for node in dict.fromkeys((*self.turn.configured, *self.members())):
             if node != self.identity.node:
                 port.send(node, message)
-        self.found()
+        self.try_bootstrap()
 
     def remind(self, control: Group) -> None:
         """With each beat of a leader: who does not answer it may be answering where it was before,
         and is told where it is."""
         beat = self.turn.beat
-        if control.role is Role.LEADER and beat % REMINDED_BEATS == 0:
+        if control.role is Role.LEADER and beat % REMIND_EVERY_BEATS == 0:
             for peer in control.peers.values():
-                if peer.heard_beat < beat - REMINDED_BEATS:
+                if peer.heard_beat < beat - REMIND_EVERY_BEATS:
                     message = Introduce(self.cluster, self.us(), self.plugins)
                     self.turn.port.send(peer.node, message)
 
@@ -132,9 +132,9 @@ class Founding:
             self.join(message.cluster, payload if ours else b"")
         elif message.asker == self.identity.incarnation and self._configured(message.member):
             self.empty[message.member.node] = message.member
-            self.found()
+            self.try_bootstrap()
 
-    def found(self) -> None:
+    def try_bootstrap(self) -> None:
         """Found the cluster if it is for us to do, and time."""
         configured, us = self.configured, self.us()
         if self.cluster or self.decided or configured[0].node != us.node:
@@ -142,7 +142,7 @@ class Founding:
         port, settings = self.turn.port, self.turn.settings
         names = [member.node for member in configured]
         heard = {us.node: us, **self.empty}
-        waited = port.now() >= self.began_at + settings.founding_s
+        waited = port.now() >= self.began_at + settings.bootstrap_s
         if 2 * len(heard) <= len(names) or not (waited or len(heard) == len(names)):
             return
         # Who was heard of first: a majority of those who vote has to be there.

@@ -7,16 +7,16 @@ never got it is asked for, once per heartbeat that it answers.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from ..records import Entry, GroupId, Snapshot
 from .group import Group, Role
 from .log import size
 from .messages import AppendEntries, InstallSnapshot
 from .progress import NEVER, Progress, Sending
-from .turn import Turn
+from .turn import ReadKey, Turn
 
-_Key = tuple[GroupId, int, bytes]
+RequestSnapshot = Callable[[Group], None]
 """Group, first index or offset, digest of the snapshot (none for entries)."""
 
 
@@ -35,7 +35,7 @@ def send(group: Group, peer: Progress) -> None:
     if peer.sending is not None:
         _send_snapshot(group, peer, peer.sending)
         return
-    if peer.question:
+    if peer.needs_empty_append:
         # Something that left is lost. The entry before it may be gone from memory by now, so the
         # question is asked with what follows the last one that surely arrived.
         peer.probe(peer.match + 1)
@@ -43,7 +43,7 @@ def send(group: Group, peer: Progress) -> None:
         known = _term_before(group, peer) is not None
         first = peer.next if known else peer.next - 1
         settings = group.settings
-        if group.turn.fetches.ask(group, (group.group, first, b"")):
+        if _reserve_read(group, (group.group, first, b"")):
             group.turn.port.fetch(group.group, first, settings.append_bytes)
             peer.fetching = first
 
@@ -60,12 +60,14 @@ def _term_before(group: Group, peer: Progress) -> int | None:
     return group.log.term_at(index)
 
 
-def _send_entries(group: Group, peer: Progress, first: int, entries: Sequence[Entry]) -> None:
+def _send_entries(
+    group: Group, peer: Progress, first: int, entries: Sequence[Entry], request: RequestSnapshot
+) -> None:
     """Entries came from the disk, from `first` on; none: only a snapshot has them."""
     if peer.next > group.log.base or first not in (peer.next, peer.next - 1):
         return  # it needs others by now
     if not entries:
-        _begin_snapshot(group, peer)
+        _begin_snapshot(group, peer, request)
         return
     if first < peer.next:
         peer.known = (first, entries[0].term)
@@ -84,20 +86,19 @@ def _send_entries(group: Group, peer: Progress, first: int, entries: Sequence[En
         group.turn.port.send(peer.node, message)
 
 
-def _begin_snapshot(group: Group, peer: Progress) -> None:
+def _begin_snapshot(group: Group, peer: Progress, request: RequestSnapshot) -> None:
     snapshot = group.snapshot
     if snapshot is not None and snapshot.index >= peer.next:
         peer.probe(peer.next)
         peer.sending = Sending(snapshot)
     else:
-        _wait_for_snapshot(group, peer)
+        _wait_for_snapshot(group, peer, request)
 
 
-def _wait_for_snapshot(group: Group, peer: Progress) -> None:
+def _wait_for_snapshot(group: Group, peer: Progress, request: RequestSnapshot) -> None:
     """There is none that would help: take one, unless that is under way, and look again at a
     later heartbeat."""
-    if group.turn.snapshots.saving != group.group:
-        group.turn.snapshots.want(group)
+    request(group)
     peer.probe(peer.next)
     peer.paused = True
     peer.append_round = group.reads.round
@@ -114,7 +115,7 @@ def _send_snapshot(group: Group, peer: Progress, sending: Sending) -> None:
     if not sending.answered or sending.reading != NEVER or sending.sent >= snapshot.size:
         return
     key = (group.group, sending.sent, snapshot.digest)
-    if (not under_way or under_way < window) and group.turn.fetches.ask(group, key):
+    if (not under_way or under_way < window) and _reserve_read(group, key):
         group.turn.port.fetch_snapshot(group.group, snapshot, sending.sent, settings.piece_bytes)
         sending.reading = sending.sent
 
@@ -128,7 +129,14 @@ def _send_piece(group: Group, peer: Progress, sending: Sending, data: bytes) -> 
     group.turn.port.send(peer.node, piece)
 
 
-def _on_piece(group: Group, peer: Progress, sending: Sending, offset: int, data: bytes) -> None:
+def _on_piece(
+    group: Group,
+    peer: Progress,
+    sending: Sending,
+    offset: int,
+    data: bytes,
+    request: RequestSnapshot,
+) -> None:
     sending.reading = NEVER
     if data:
         if sending.sent == offset:
@@ -137,26 +145,30 @@ def _on_piece(group: Group, peer: Progress, sending: Sending, offset: int, data:
     # It was removed, for a newer one took its place; or it was lost.
     peer.sending = None
     if group.snapshot is not None and group.snapshot != sending.snapshot:
-        _begin_snapshot(group, peer)
+        _begin_snapshot(group, peer, request)
     else:
-        _wait_for_snapshot(group, peer)
+        _wait_for_snapshot(group, peer, request)
+
+
+def _reserve_read(group: Group, key: ReadKey) -> bool:
+    """Return False if the same disk read, or too many reads, are already pending."""
+    pending = group.turn.disk_reads
+    if key in pending or len(pending) >= group.settings.fetches:
+        return False
+    pending[key] = group.term
+    return True
 
 
 class Fetches:
     """What this node's disk was asked for, and in which term: a bounded number at once. Several
     peers that need the same wait for one answer."""
 
-    def __init__(self, turn: Turn, groups: Mapping[GroupId, Group]) -> None:
+    def __init__(
+        self, turn: Turn[Group], groups: Mapping[GroupId, Group], request: RequestSnapshot
+    ) -> None:
         self.turn = turn
         self.groups = groups
-        self.asked: dict[_Key, int] = {}
-
-    def ask(self, group: Group, key: _Key) -> bool:
-        """True if the disk is to be asked now."""
-        if key in self.asked or len(self.asked) >= group.settings.fetches:
-            return False
-        self.asked[key] = group.term
-        return True
+        self.request = request
 
     def on_fetched(self, number: GroupId, first: int, entries: Sequence[Entry]) -> None:
         """Entries came from the disk."""
@@ -167,7 +179,7 @@ class Fetches:
         for peer in group.peers.values():
             if peer.fetching == first:
                 peer.fetching = NEVER
-                _send_entries(group, peer, first, usable)
+                _send_entries(group, peer, first, usable, self.request)
 
     def on_snapshot_fetched(
         self, number: GroupId, snapshot: Snapshot, offset: int, data: bytes
@@ -179,14 +191,14 @@ class Fetches:
         for peer in group.peers.values():
             sending = peer.sending
             if sending is not None and (sending.snapshot, sending.reading) == (snapshot, offset):
-                _on_piece(group, peer, sending, offset, data)
+                _on_piece(group, peer, sending, offset, data, self.request)
 
-    def _answered(self, key: _Key) -> Group | None:
+    def _answered(self, key: ReadKey) -> Group | None:
         """The group, if we lead it still in the term in which we asked."""
-        term, group = self.asked.pop(key), self.groups.get(key[0])
+        term, group = self.turn.disk_reads.pop(key), self.groups.get(key[0])
         if group is None or group.role is not Role.LEADER:
             return None
-        group.stirred = True
+        group.send_pending = True
         group.touch()
         return group if group.term == term else None
 

@@ -103,8 +103,7 @@ def install(group: Group, snapshot: Snapshot, replica: Replica) -> None:
             write[1] = 0
     record(group, snapshot)
     group.unwritten = True
-    group.turn.snapshots.released.append(group.replica.release())
-    group.replica = group.turn.replicas[group.group] = replica
+    group.replica = replica
     group.turn.port.changed(group.group)
     group.commit = group.checked = snapshot.index
     group.time_us = max(group.time_us, replica.time_us)

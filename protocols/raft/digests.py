@@ -21,19 +21,19 @@ from .turn import Turn
 KEPT = 4
 """Comparisons per group whose digests are remembered."""
 
-STORY_ENTRIES = 20
+REPORTED_ENTRIES = 20
 
 
 class Digests:
     """One state is hashed at a time; a group whose turn comes meanwhile skips its comparison.
     `compared` counts those in which a majority agreed with us."""
 
-    def __init__(self, turn: Turn, groups: Mapping[GroupId, Group]) -> None:
+    def __init__(self, turn: Turn[Group], groups: Mapping[GroupId, Group]) -> None:
         self.turn = turn
         self.groups = groups
         self.busy: GroupId | None = None
         self.compared = 0
-        self._told: dict[GroupId, dict[int, dict[NodeId, bytes]]] = {}
+        self._digests: dict[GroupId, dict[int, dict[NodeId, bytes]]] = {}
 
     def begin(self, group: Group) -> None:
         """The group's operation number reached its replica's `digest_at` with this entry."""
@@ -55,7 +55,7 @@ class Digests:
                 self.turn.port.send(member.node, message)
         self._compare(group, group.node, index, digest)
 
-    def on_told(self, group: Group, sender: NodeId, message: Digested) -> None:
+    def on_peer_digest(self, group: Group, sender: NodeId, message: Digested) -> None:
         """Another member tells what its state was."""
         member = group.members.get(sender)
         if member is not None and member.incarnation == message.incarnation:
@@ -68,10 +68,10 @@ class Digests:
 
     def forget(self, number: GroupId) -> None:
         """The node gives up its copy of a group."""
-        self._told.pop(number, None)
+        self._digests.pop(number, None)
 
     def _compare(self, group: Group, node: NodeId, index: int, digest: bytes) -> None:
-        told = self._told.setdefault(group.group, {})
+        told = self._digests.setdefault(group.group, {})
         at = told.setdefault(index, {})
         at[node] = digest
         while len(told) > KEPT:
@@ -93,21 +93,17 @@ class Digests:
             self.turn.port.stop(_diverged(group, index, ours, found))
 
 
-def on_digested(group: Group, sender: NodeId, message: Digested) -> None:
-    group.turn.digests.on_told(group, sender, message)
-
-
 def _diverged(group: Group, index: int, ours: bytes, theirs: bytes) -> Failure:
     log = group.log
-    first = max(log.base + 1, index - STORY_ENTRIES + 1)
-    story = [_describe(group, log.get(at)) for at in range(first, min(index, log.last_index) + 1)]
+    first = max(log.base + 1, index - REPORTED_ENTRIES + 1)
+    recent = [_describe(group, log.get(at)) for at in range(first, min(index, log.last_index) + 1)]
     text = (
         f"the state of group {group.group} at entry {index} is {ours.hex()} here and"
         f" {theirs.hex()} on a majority of the nodes. This node must not go on: keep its data"
         " directory for those who look into it, and start the node with an empty one. The last"
-        " entries before: " + "; ".join(story)
+        " entries before: " + "; ".join(recent)
     )
-    return Failure(Code.STATE_DIVERGED, text, (str(group.group), str(index), *story))
+    return Failure(Code.STATE_DIVERGED, text, (str(group.group), str(index), *recent))
 
 
 def _describe(group: Group, entry: Entry) -> str:

@@ -22,12 +22,12 @@ def on_election_timeout(group: Group) -> None:
     term, log = group.term + 1, group.log
     _count_pre_vote(group, group.node)
     if group.role is Role.PRE_CANDIDATE:
-        for node in electorate(group):
+        for node in other_voters(group):
             request = RequestPreVote(group.group, term, log.last_index, log.last_term)
             group.turn.port.send(node, request)
 
 
-def electorate(group: Group) -> list[NodeId]:
+def other_voters(group: Group) -> list[NodeId]:
     """The other voters that can be asked."""
     return [
         member.node
@@ -36,18 +36,20 @@ def electorate(group: Group) -> list[NodeId]:
     ]
 
 
-def stand(group: Group, transfer: bool) -> None:
+def campaign(group: Group, transfer: bool) -> None:
     """Stand for election. The requests wait until term, vote and log are durable: a candidate that
     forgot what its voters saw could win with a log that lacks it."""
     group.become_candidate()
     term, log, turn = group.term, group.log, group.turn
-    for node in electorate(group):
-        turn.answer(node, RequestVote(group.group, term, log.last_index, log.last_term, transfer))
-    turn.answer(group.node, Voted(group.group, term, True, group.incarnation))
+    for node in other_voters(group):
+        turn.send_when_durable(
+            node, RequestVote(group.group, term, log.last_index, log.last_term, transfer)
+        )
+    turn.send_when_durable(group.node, Voted(group.group, term, True, group.incarnation))
 
 
 def on_request_pre_vote(group: Group, sender: NodeId, message: RequestPreVote) -> None:
-    if group.sticky() or not group.may_vote:
+    if group.has_recent_leader() or not group.may_vote:
         return
     granted = message.term > group.term and group.log.up_to_date(
         message.last_index, message.last_term
@@ -68,11 +70,11 @@ def on_pre_voted(group: Group, sender: NodeId, message: PreVoted) -> None:
 def _count_pre_vote(group: Group, node: NodeId) -> None:
     group.votes[node] = True
     if len(group.votes) > group.voters // 2:
-        stand(group, transfer=False)
+        campaign(group, transfer=False)
 
 
 def on_request_vote(group: Group, sender: NodeId, message: RequestVote) -> None:
-    if (not message.transfer and group.sticky()) or not group.may_vote:
+    if (not message.transfer and group.has_recent_leader()) or not group.may_vote:
         return
     if message.term > group.term:
         group.become_follower(message.term, None)
@@ -84,8 +86,8 @@ def on_request_vote(group: Group, sender: NodeId, message: RequestVote) -> None:
     if granted:
         if group.vote != sender:
             group.vote, group.dirty = sender, True
-        group.rearm()
-    group.turn.answer(sender, Voted(group.group, group.term, granted, group.incarnation))
+        group.reset_election_timer()
+    group.turn.send_when_durable(sender, Voted(group.group, group.term, granted, group.incarnation))
 
 
 def on_voted(group: Group, sender: NodeId, message: Voted) -> None:
@@ -102,7 +104,7 @@ def on_voted(group: Group, sender: NodeId, message: Voted) -> None:
 def on_timeout_now(group: Group, sender: NodeId, message: TimeoutNow) -> None:
     told = message.term == group.term and sender == group.leader
     if told and group.role is Role.FOLLOWER and group.voting:
-        stand(group, transfer=True)
+        campaign(group, transfer=True)
 
 
 def start_transfer(group: Group, target: NodeId) -> bool:
@@ -114,11 +116,11 @@ def start_transfer(group: Group, target: NodeId) -> bool:
     group.transferee = target
     settings = group.settings
     group.transfer_deadline = group.turn.port.now() + settings.election_timeout_max_s
-    urge(group)
+    send_timeout_now(group)
     return True
 
 
-def fit(group: Group, node: NodeId) -> bool:
+def is_healthy_voter(group: Group, node: NodeId) -> bool:
     """Could this node lead now: does it vote, has it answered lately, and is it close?"""
     peer = group.peers.get(node)
     if peer is None or not peer.voter:
@@ -141,7 +143,7 @@ def successor(group: Group) -> NodeId | None:
     return group.turn.port.random.choice([peer.node for peer in heard if peer.match == match])
 
 
-def urge(group: Group) -> None:
+def send_timeout_now(group: Group) -> None:
     """Tell the transfer's target to stand, if its log is complete."""
     target = group.transferee
     if target is None:

@@ -64,7 +64,9 @@ class Configured(NamedTuple):
 class Group:
     """The state of one group. Public attributes are for the modules of this package."""
 
-    def __init__(self, group: GroupId, replica: Replica, state: GroupState, turn: Turn) -> None:
+    def __init__(
+        self, group: GroupId, replica: Replica, state: GroupState, turn: Turn[Group]
+    ) -> None:
         self.group = group
         self.replica = replica
         self.turn = turn
@@ -109,7 +111,7 @@ class Group:
         self.first_of_term = 0  # index of the no-op that opened our term
         self.acknowledged = False  # someone's match rose: look at the commit index
         self.heartbeat_due = False
-        self.stirred = False  # as a leader: there may be something to send
+        self.send_pending = False  # as a leader: there may be something to send
         self.appended_at = 0.0
         self.uncommitted_bytes = 0
         self.reads = Reads()
@@ -175,7 +177,7 @@ class Group:
             self.time_us = last_us
         self.time_term = self.term
 
-    def rearm(self) -> None:
+    def reset_election_timer(self) -> None:
         """Draw a new election timeout (paper §5.2: randomized) and start it. Who has no vote
         only notices by it that its leader fell silent.
 
@@ -190,7 +192,7 @@ class Group:
         timed = self.voting or self.leader is not None
         self.deadline = port.now() + self.timeout_s if timed else FOREVER
 
-    def sticky(self) -> bool:
+    def has_recent_leader(self) -> bool:
         """There is a leader as far as we know: no votes for others (thesis §4.2.3)."""
         if self.role is Role.LEADER:
             return True
@@ -227,7 +229,7 @@ class Group:
         self.adopt_configuration()
         self.turn.unsettled = True
         if self.role is not Role.LEADER and (self.deadline == FOREVER) is self.voting:
-            self.rearm()
+            self.reset_election_timer()
 
     def counts(self, node: NodeId, incarnation: int) -> bool:
         """Does a vote of this node, in this incarnation, count?"""
@@ -252,7 +254,7 @@ class Group:
                 peer = Progress(node, member.incarnation, member.voter, next_index, beat, window)
                 # What an earlier copy there acknowledged says nothing of this one.
                 peer.since_round = self.reads.round
-                self.heartbeat_due = self.stirred = True
+                self.heartbeat_due = self.send_pending = True
             peer.voter = member.voter
             peers[node] = peer
         for node, peer in self.peers.items():
@@ -261,7 +263,7 @@ class Group:
         self.peers = peers
         self.voting_peers = [peer for peer in peers.values() if peer.voter]
 
-    def agreed(self, own: int, of: Callable[[Progress], int]) -> int:
+    def quorum_value(self, own: int, of: Callable[[Progress], int]) -> int:
         """The highest number that a majority of the voters has reached; `own` counts only if we
         vote, and a voter without recorded incarnation has reached nothing."""
         reached = [of(peer) for peer in self.voting_peers]
@@ -281,7 +283,7 @@ class Group:
             self.term, self.vote, self.dirty = term, "", True
         self.role = Role.FOLLOWER
         self.elections = 0 if leader is not None else self.elections + risen
-        self.rearm()
+        self.reset_election_timer()
         lost: list[tuple[Token, Failure]] = []
         if was_leader:
             self.turn.leading -= 1
@@ -304,7 +306,7 @@ class Group:
         """Ask whether an election could be won before disturbing anybody (thesis §9.6)."""
         self.role = Role.PRE_CANDIDATE
         self.votes = {}
-        self.rearm()
+        self.reset_election_timer()
         self.forget_leader()
 
     def become_candidate(self) -> None:
@@ -315,7 +317,7 @@ class Group:
         self.role = Role.CANDIDATE
         self.elections += 1
         self.votes = {}
-        self.rearm()
+        self.reset_election_timer()
         self.forget_leader()
 
     def become_leader(self) -> None:
@@ -332,9 +334,9 @@ class Group:
         self.uncommitted_bytes = sum(
             size(log.get(index)) for index in range(self.commit + 1, log.last_index + 1)
         )
-        self.turn.began_leading()
+        self.turn.start_heartbeats()
         self.first_of_term = self.lead(NOOP, b"")
-        self.acknowledged = self.heartbeat_due = self.stirred = True
+        self.acknowledged = self.heartbeat_due = self.send_pending = True
         self.turn.port.led(self.group, self.node, self.term)
 
     def _abandon(self) -> list[tuple[Token, Failure]]:
@@ -343,7 +345,7 @@ class Group:
             peer.forget()
         self.peers, self.voting_peers = {}, []
         self.transferee = None
-        self.heartbeat_due = self.acknowledged = self.stirred = False
+        self.heartbeat_due = self.acknowledged = self.send_pending = False
         lost: list[tuple[Token, Failure]] = []
         for index in [index for index in self.proposed if index > self.commit]:
             lost += [(token, LEADER_LOST) for token in self.proposed.pop(index)[1]]
@@ -366,7 +368,7 @@ class Group:
         log.append(entry)
         self.uncommitted_bytes += size(entry)
         self.appended_at = self.turn.port.now()
-        self.stirred = True
+        self.send_pending = True
         self._record((entry,))
         return entry.index
 
@@ -426,6 +428,6 @@ class Group:
     def respond(self, to: NodeId, message: Message) -> None:
         """Answer at once, unless our term itself still has to be written."""
         if self.dirty or self.state_write > self.turn.durable:
-            self.turn.answer(to, message)
+            self.turn.send_when_durable(to, message)
         else:
             self.turn.port.send(to, message)

@@ -9,14 +9,14 @@ from __future__ import annotations
 from typing import Any
 
 from .group import Group, Role
+from .snapshots import Incoming
 
 
-def status(group: Group) -> dict[str, Any]:
+def status(group: Group, incoming: Incoming | None) -> dict[str, Any]:
     """Where a group stands on this node. `log_first` is the first entry in memory; `match` and
     `sending` (how much of which snapshot is there; leader only) are per peer, `receiving` the same
     of what comes here."""
     log, last = group.log, group.snapshot
-    incoming = group.turn.snapshots.incoming.get(group.group)
     return {
         "role": group.role.value,
         "term": group.term,

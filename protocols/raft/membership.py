@@ -67,7 +67,7 @@ def removed(control: Group, member: Member) -> bool:
     return known is not None and (member.node, member.incarnation) in known[1].removed
 
 
-def is_heard(control: Group, message: Introduce, removed: bool) -> bool:
+def should_route_to(control: Group, message: Introduce, removed: bool) -> bool:
     """Whether who introduces itself is to get what is sent to its name: it is recorded so, or was,
     and the name is free. Our configuration may be old: while no other leads, any node of our
     cluster is believed."""
@@ -79,7 +79,7 @@ def is_heard(control: Group, message: Introduce, removed: bool) -> bool:
     return unsure or recorded.incarnation in (0, newcomer.incarnation)
 
 
-def standing(group: Group) -> tuple[int, Configuration] | None:
+def stable_configuration(group: Group) -> tuple[int, Configuration] | None:
     """Of a group we lead: the configuration, if it is committed and the next may be proposed."""
     ready = group.role is Role.LEADER and group.commit >= group.first_of_term
     if not ready or group.transferee is not None or group.configurations[-1][0] > group.commit:
@@ -131,7 +131,7 @@ def consider_newcomer(group: Group, newcomer: Member) -> None:
 def consider_promotion(group: Group, peer: Progress, round_number: int) -> None:
     """Make a learner that is to vote a voter when it was close to the end of the log at the
     beginning and at the end of a round (thesis §4.2.1)."""
-    if not group.turn.electable(group.group, peer.node):
+    if not group.turn.promotable(group.group, peer.node):
         return
     # It must have the configuration that made it a learner: before that it might still give up
     # the copy whose entries it acknowledged.

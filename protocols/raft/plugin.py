@@ -26,11 +26,12 @@ from ..records import (
     WriteNumber,
 )
 from ..replica import Replicas
-from . import applying, digests, election, inspection, membership, replication, snapshots
-from .bootstrap import Founding, PluginSet, compare_plugins
+from . import applying, election, inspection, membership, replication
+from .bootstrap import Bootstrap, PluginSet, compare_plugins
 from .catch_up import Fetches
+from .digests import Digests
 from .group import FOREVER, Group, Role
-from .hosted_groups import Holding
+from .hosted_groups import HostedGroups
 from .messages import (
     MESSAGES,
     Appended,
@@ -50,6 +51,7 @@ from .messages import (
     Voted,
 )
 from .settings import Settings
+from .snapshots import Snapshots
 from .turn import Turn
 
 _HANDLERS: dict[type[Message], Callable[[Group, NodeId, Any], None]] = {
@@ -63,9 +65,7 @@ _HANDLERS: dict[type[Message], Callable[[Group, NodeId, Any], None]] = {
     RequestVote: election.on_request_vote,
     Voted: election.on_voted,
     TimeoutNow: election.on_timeout_now,
-    InstallSnapshot: snapshots.on_install_snapshot,
     SnapshotReceived: replication.on_snapshot_received,
-    Digested: digests.on_digested,
 }
 
 
@@ -90,21 +90,20 @@ class Raft:
     ) -> None:
         self.identity = identity
         self.settings = settings
-        self.turn = Turn(identity, settings, [member.node for member in configured])
+        self.turn: Turn[Group] = Turn(identity, settings, [member.node for member in configured])
         self.replicas = replicas
         self.groups = {
             group: Group(group, replicas[group], recovered.get(group) or GroupState(), self.turn)
             for group in sorted(replicas)
         }
-        self.holding = Holding(self)
-        self.holding.dormant = {
+        self.digests = Digests(self.turn, self.groups)
+        self.snapshots = Snapshots(self.turn, replicas, self.groups, self.digests)
+        self.fetches = Fetches(self.turn, self.groups, self.snapshots.request)
+        self.hosted = HostedGroups(self.turn, self.groups, replicas, self.snapshots, self.digests)
+        self.hosted.dormant = {
             group: state for group, state in recovered.items() if group not in replicas
         }
-        self.turn.replicas = replicas
-        self.turn.snapshots = snapshots.Snapshots(self.turn, replicas, self.groups)
-        self.turn.digests = digests.Digests(self.turn, self.groups)
-        self.turn.fetches = Fetches(self.turn, self.groups)
-        self.founding = Founding(self.turn, configured, tuple(plugins), self._join, self._members)
+        self.bootstrap = Bootstrap(self.turn, configured, tuple(plugins), self._join, self._members)
         self.more = False
         self.joining = 0
         self.joining_write: WriteNumber | None = None
@@ -112,19 +111,19 @@ class Raft:
     @property
     def cluster(self) -> int:
         """The cluster this node belongs to, 0 if none yet."""
-        return self.founding.cluster
+        return self.bootstrap.cluster
 
     def start(self, port: LogPort) -> None:
         self.port = self.turn.port = port
-        self.founding.begin()
+        self.bootstrap.begin()
         control = self.groups[CONTROL]
         configuration = control.configuration
         for group in self.groups.values():
             group.touch()
         if configuration is not None:
-            differ = compare_plugins(self.founding.plugins, configuration.plugins)
+            differ = compare_plugins(self.bootstrap.plugins, configuration.plugins)
             if differ is not None:
-                self.founding.decided = True  # or a node alone would found another in its place
+                self.bootstrap.decided = True  # or a node alone would found another in its place
                 port.stop(differ)
                 return
             self._keep_payload(control)
@@ -139,7 +138,7 @@ class Raft:
     def _keep_payload(self, control: Group) -> None:
         """Who joins later is told the founding entry while memory has it, and joins without."""
         if control.log.base == 0 and control.log.get(1).kind == CONFIGURATION:
-            self.founding.payload = control.log.get(1).payload
+            self.bootstrap.payload = control.log.get(1).payload
 
     def _members(self) -> list[NodeId]:
         return list(self.groups[CONTROL].members)
@@ -158,30 +157,30 @@ class Raft:
 
     def _joined(self, cluster: int) -> None:
         control = self.groups[CONTROL]
-        if control.log.last_index and not self.founding.payload:
+        if control.log.last_index and not self.bootstrap.payload:
             self._keep_payload(control)
-        self.founding.joined(cluster)
-        self.founding.deadline = FOREVER
+        self.bootstrap.joined(cluster)
+        self.bootstrap.deadline = FOREVER
         for group in self.groups.values():
-            group.rearm()
+            group.reset_election_timer()
         self._introduce_until_recorded()
 
     def _introduce_until_recorded(self) -> None:
         """Present ourselves while we are not recorded; also when nothing was heard of a leader for
         long: it may have recorded another incarnation than ours, by a message that came late."""
-        founding, now = self.founding, self.port.now()
+        bootstrap, now = self.bootstrap, self.port.now()
         if not self._recorded():
-            founding.deadline = now if founding.deadline == FOREVER else founding.deadline
+            bootstrap.deadline = now if bootstrap.deadline == FOREVER else bootstrap.deadline
         elif self.groups[CONTROL].leader is not None:
-            founding.deadline = FOREVER
-        elif founding.deadline == FOREVER:
-            founding.deadline = now + self.settings.founding_s
+            bootstrap.deadline = FOREVER
+        elif bootstrap.deadline == FOREVER:
+            bootstrap.deadline = now + self.settings.bootstrap_s
 
     def _recorded(self) -> bool:
         """Is our incarnation in the configuration of group 0, with our addresses? The other groups
         follow it."""
         member = self.groups[CONTROL].members.get(self.identity.node)
-        return member is not None and member == membership.admitted(member, self.founding.us())
+        return member is not None and member == membership.admitted(member, self.bootstrap.us())
 
     def recorded_incarnation(self, node: NodeId) -> int | None:
         """The incarnation group 0's configuration has for a node: 0 if it is a member not heard of
@@ -201,12 +200,17 @@ class Raft:
         if isinstance(message, Introduce):
             self._on_introduce(message)
         elif isinstance(message, Introduced):
-            self.founding.on_introduced(message)
+            self.bootstrap.on_introduced(message)
         elif self.cluster:
             group = self.groups.get(message.group)  # type: ignore[attr-defined]
             if group is not None:
                 group.touch()
-                _HANDLERS[type(message)](group, sender, message)
+                if type(message) is InstallSnapshot:
+                    self.snapshots.on_install(group, sender, message)
+                elif type(message) is Digested:
+                    self.digests.on_peer_digest(group, sender, message)
+                else:
+                    _HANDLERS[type(message)](group, sender, message)
 
     def _on_introduce(self, message: Introduce) -> None:
         ours, newcomer = self.cluster, message.member
@@ -216,17 +220,17 @@ class Raft:
         control = self.groups[CONTROL]
         recorded = control.members.get(newcomer.node)
         removed = membership.removed(control, newcomer)
-        if membership.is_heard(control, message, removed):
+        if membership.should_route_to(control, message, removed):
             self.port.introduced(newcomer)
-        self.founding.answer(message, recorded.incarnation if recorded else 0, removed)
+        self.bootstrap.answer(message, recorded.incarnation if recorded else 0, removed)
         if not message.cluster or not newcomer.incarnation or removed:
             return
-        if not compare_plugins(self.founding.plugins, message.plugins):
+        if not compare_plugins(self.bootstrap.plugins, message.plugins):
             membership.consider_newcomer(control, newcomer)
 
     def on_durable(self, write_number: WriteNumber) -> None:
         """Writes up to `write_number` are on disk: our own entries count, answers leave."""
-        answers = self.turn.release(write_number)
+        responses = self.turn.release(write_number)
         writing, self.turn.writing = self.turn.writing, []
         for group in writing:
             group.touch()
@@ -237,10 +241,10 @@ class Raft:
             cluster, self.joining, self.joining_write = self.joining, 0, None
             self.port.joined(cluster)
             self._joined(cluster)
-        self._send_answers(answers)
+        self._send_responses(responses)
 
-    def _send_answers(self, answers: Sequence[tuple[NodeId, Message]]) -> None:
-        for node, message in answers:
+    def _send_responses(self, responses: Sequence[tuple[NodeId, Message]]) -> None:
+        for node, message in responses:
             if node == self.identity.node:
                 self.on_message(node, message)
             else:
@@ -301,8 +305,7 @@ class Raft:
 
     def hand_over(self, group: GroupId, target: NodeId) -> bool:
         """Hand the leadership of a group to a voter (thesis §3.10). False if that cannot be."""
-        self.groups[group].touch()
-        return election.start_transfer(self.groups[group], target)
+        return self.hosted.hand_over(group, target)
 
     def transfer(self) -> bool:
         done = True
@@ -322,17 +325,17 @@ class Raft:
             return self.port.now()
         turn = self.turn
         found = min([group.deadline for group in self.groups.values()], default=FOREVER)
-        found = min(found, self.founding.deadline, turn.next_beat if turn.leading else FOREVER)
+        found = min(found, self.bootstrap.deadline, turn.next_beat if turn.leading else FOREVER)
         return found if found < FOREVER else None
 
     def on_deadline(self) -> None:
         now, turn = self.port.now(), self.turn
-        if now >= self.founding.deadline:
+        if now >= self.bootstrap.deadline:
             if self.cluster:
                 self._introduce_until_recorded()
-            if now >= self.founding.deadline:
-                membership.consider_newcomer(self.groups[CONTROL], self.founding.us())
-                self.founding.introduce()
+            if now >= self.bootstrap.deadline:
+                membership.consider_newcomer(self.groups[CONTROL], self.bootstrap.us())
+                self.bootstrap.introduce()
         for group in list(self.groups.values()):
             if now >= group.deadline:
                 group.touch()
@@ -344,7 +347,7 @@ class Raft:
                 if group.role is Role.LEADER:
                     group.touch()
                     replication.beat(group)
-            self.founding.remind(self.groups[CONTROL])
+            self.bootstrap.remind(self.groups[CONTROL])
 
     # --- the end of a turn ----------------------------------------------------------------------
 
@@ -353,16 +356,16 @@ class Raft:
         turn, left = self.turn, self.settings.apply_operations
         for group in turn.touched:
             if group.acknowledged or group.replica.applied < group.commit or group.reads.waiting:
-                left = applying.settle(group, left)
+                left = applying.apply_committed(group, left, self.snapshots, self.digests)
         for group in turn.touched:
             if group.commands:
-                applying.cut(group)
-        turn.snapshots.advance()
+                applying.append_proposals(group)
+        self.snapshots.advance()
         self._write()
         touched, turn.touched = turn.touched, []
         for group in touched:
             group.touched = False
-            if group.stirred or group.reads.arrived:
+            if group.send_pending or group.reads.arrived:
                 replication.send(group)
                 if group.voters == 1:
                     applying.release_reads(group)
@@ -380,7 +383,7 @@ class Raft:
         if states:
             turn.records[:0] = states
         if turn.records:
-            answers = turn.write()
+            responses = turn.write()
             for group in turn.touched:
                 if group.dirty or group.unwritten:
                     group.written(turn.written)
@@ -389,30 +392,30 @@ class Raft:
             if self.joining and self.joining_write is None:
                 self.joining_write = turn.written
         else:
-            answers = turn.write()
-        self._send_answers(answers)
+            responses = turn.write()
+        self._send_responses(responses)
 
     # --- snapshots, and what came from the disk -------------------------------------------------
 
     def compact(self, groups: Sequence[GroupId]) -> None:
-        self.turn.snapshots.compact(groups)
+        self.snapshots.compact(groups)
 
     def on_saved(self, group: GroupId, snapshot: Snapshot) -> None:
-        self.turn.snapshots.on_saved(group, snapshot)
+        self.snapshots.on_saved(group, snapshot)
 
     def on_save_failed(self, group: GroupId) -> None:
-        self.turn.snapshots.on_save_failed(group)
+        self.snapshots.on_save_failed(group)
 
     def on_digested(self, group: GroupId, index: int, digest: bytes) -> None:
-        self.turn.digests.on_digested(group, index, digest)
+        self.digests.on_digested(group, index, digest)
 
     def on_fetched(self, group: GroupId, first: int, entries: Sequence[Entry]) -> None:
-        self.turn.fetches.on_fetched(group, first, entries)
+        self.fetches.on_fetched(group, first, entries)
 
     def on_snapshot_fetched(
         self, group: GroupId, snapshot: Snapshot, offset: int, data: bytes
     ) -> None:
-        self.turn.fetches.on_snapshot_fetched(group, snapshot, offset, data)
+        self.fetches.on_snapshot_fetched(group, snapshot, offset, data)
 
     # --- what a plugin has and raft does not need ----------------------------------------------
 
@@ -446,5 +449,8 @@ class Raft:
         """Per group its `inspection.status`, under the group's number."""
         return {
             "cluster": self.cluster,
-            "groups": {number: inspection.status(group) for number, group in self.groups.items()},
+            "groups": {
+                number: inspection.status(group, self.snapshots.incoming.get(number))
+                for number, group in self.groups.items()
+            },
         }

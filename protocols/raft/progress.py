@@ -40,7 +40,7 @@ class Sending:
         self.sent = self.received
         self.asked = self.answered = False
 
-    def is_there(self, offset: int) -> None:
+    def acknowledge(self, offset: int) -> None:
         """The peer says how far it is; less than before if it has lost what it had."""
         self.asked = self.answered = True
         if offset > self.received:
@@ -67,11 +67,11 @@ class Progress:
         "inflight",
         "known",
         "match",
+        "needs_empty_append",
         "next",
         "node",
         "paused",
         "probing",
-        "question",
         "round",
         "sending",
         "since_round",
@@ -95,7 +95,7 @@ class Progress:
         self.next = next_index
         self.probing = True
         self.paused = False
-        self.question = False
+        self.needs_empty_append = False
         self.inflight: deque[tuple[int, int]] = deque()
         self.round = NEVER
         self.append_round = NEVER
@@ -139,7 +139,7 @@ class Progress:
         """Go back to one append at a time, from `next_index` (never below what matched)."""
         self.next = max(self.match + 1, next_index)
         self.probing = True
-        self.paused = self.question = False
+        self.paused = self.needs_empty_append = False
         self.forget()
 
     def forget(self) -> None:

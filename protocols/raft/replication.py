@@ -10,8 +10,7 @@ from __future__ import annotations
 from operator import attrgetter
 
 from ..plugin import NodeId
-from . import catch_up as catching_up
-from . import election, membership
+from . import catch_up, election, membership
 from .group import Group, Role
 from .log import size
 from .messages import Appended, AppendEntries, Heard, Heartbeat, Rejected, SnapshotReceived
@@ -25,7 +24,7 @@ _heard_beat = attrgetter("heard_beat")
 # --- follower -----------------------------------------------------------------------------------
 
 
-def hear(group: Group, leader: NodeId, term: int) -> bool:
+def accept_leader(group: Group, leader: NodeId, term: int) -> bool:
     """A leader speaks. False if its term is over: then it is told."""
     if term < group.term:
         group.respond(leader, Heard(group.group, group.term, 0, group.incarnation))
@@ -40,7 +39,7 @@ def hear(group: Group, leader: NodeId, term: int) -> bool:
 
 
 def on_append_entries(group: Group, sender: NodeId, message: AppendEntries) -> None:
-    if not hear(group, sender, message.term):
+    if not accept_leader(group, sender, message.term):
         return
     log, previous, entries = group.log, message.previous_index, message.entries
     if previous < log.base:
@@ -61,7 +60,7 @@ def on_append_entries(group: Group, sender: NodeId, message: AppendEntries) -> N
     commit = min(message.commit, matched)
     if commit > group.commit:
         group.commit = commit
-    group.turn.answer(
+    group.turn.send_when_durable(
         sender, Appended(group.group, group.term, matched, message.round, group.incarnation)
     )
 
@@ -79,7 +78,7 @@ def _reject(group: Group, leader: NodeId, message: AppendEntries, term: int | No
 
 
 def on_heartbeat(group: Group, sender: NodeId, message: Heartbeat) -> None:
-    if not hear(group, sender, message.term):
+    if not accept_leader(group, sender, message.term):
         return
     log = group.log
     # Only with an entry of its term is our log known to be the leader's, as far as it goes: what
@@ -95,7 +94,7 @@ def on_heartbeat(group: Group, sender: NodeId, message: Heartbeat) -> None:
 # --- leader -------------------------------------------------------------------------------------
 
 
-def _answering(
+def _responding_peer(
     group: Group, sender: NodeId, message: Appended | Rejected | Heard | SnapshotReceived
 ) -> Progress | None:
     """The peer that answers us in our term; None for whatever does not count."""
@@ -110,22 +109,22 @@ def _answering(
     if message.round <= peer.since_round:
         return None
     peer.heard_beat = group.turn.beat
-    group.stirred = True
+    group.send_pending = True
     if message.round > peer.round:
         peer.round = message.round
     return peer
 
 
 def on_appended(group: Group, sender: NodeId, message: Appended) -> None:
-    peer = _answering(group, sender, message)
+    peer = _responding_peer(group, sender, message)
     if peer is not None and peer.appended(message.index):
         group.acknowledged = True
         if sender == group.transferee:
-            election.urge(group)
+            election.send_timeout_now(group)
 
 
 def on_rejected(group: Group, sender: NodeId, message: Rejected) -> None:
-    peer = _answering(group, sender, message)
+    peer = _responding_peer(group, sender, message)
     if peer is None:
         return
     if message.previous_index <= peer.match:
@@ -144,15 +143,15 @@ def on_rejected(group: Group, sender: NodeId, message: Rejected) -> None:
 
 
 def on_snapshot_received(group: Group, sender: NodeId, message: SnapshotReceived) -> None:
-    peer = _answering(group, sender, message)
+    peer = _responding_peer(group, sender, message)
     if peer is not None and peer.sending is not None:
         snapshot = peer.sending.snapshot
         if (snapshot.index, snapshot.digest) == (message.index, message.digest):
-            peer.sending.is_there(message.offset)
+            peer.sending.acknowledge(message.offset)
 
 
 def on_heard(group: Group, sender: NodeId, message: Heard) -> None:
-    peer = _answering(group, sender, message)
+    peer = _responding_peer(group, sender, message)
     if peer is None:
         return
     if message.round > peer.append_round:
@@ -162,7 +161,7 @@ def on_heard(group: Group, sender: NodeId, message: Heard) -> None:
         elif peer.probing:
             peer.paused = False
         elif peer.inflight:
-            peer.question = True
+            peer.needs_empty_append = True
     if not peer.voter:
         membership.consider_promotion(group, peer, message.round)
 
@@ -170,7 +169,7 @@ def on_heard(group: Group, sender: NodeId, message: Heard) -> None:
 def advance_commit(group: Group) -> None:
     """Commit what a majority has, if it is of our term (paper §5.4.2)."""
     group.acknowledged = False
-    log, index = group.log, group.agreed(group.durable_index, _match)
+    log, index = group.log, group.quorum_value(group.durable_index, _match)
     if index > group.commit and log.term_at(index) == group.term:
         for position in range(group.commit + 1, index + 1):
             group.uncommitted_bytes -= size(log.get(position))
@@ -180,20 +179,20 @@ def advance_commit(group: Group) -> None:
 
 def confirmed_round(group: Group) -> int:
     """The last round that a majority echoed."""
-    return group.agreed(group.reads.round, _round)
+    return group.quorum_value(group.reads.round, _round)
 
 
-def quorate(group: Group) -> bool:
+def has_quorum(group: Group) -> bool:
     """CheckQuorum (thesis §6.2): did a majority answer within the last heartbeats? Counted in our
     own beats, so that a node that was stopped gives everyone the time it slept."""
     recent = group.turn.beat - group.settings.silence_beats
-    return group.agreed(group.turn.beat, _heard_beat) >= recent
+    return group.quorum_value(group.turn.beat, _heard_beat) >= recent
 
 
 def send(group: Group) -> None:
     """What a leader has to say at the end of a turn: entries, a heartbeat, a round for reads."""
     reads, beat = group.reads, group.heartbeat_due
-    group.stirred = False
+    group.send_pending = False
     asked = bool(reads.arrived)
     if beat or asked:
         reads.start_round(max(group.commit, group.first_of_term))
@@ -205,15 +204,15 @@ def send(group: Group) -> None:
             heartbeat = Heartbeat(group.group, group.term, commit, time_us, reads.round)
             group.turn.port.send(peer.node, heartbeat)
         if peer.next <= group.log.base:
-            catching_up.send(group, peer)
+            catch_up.send(group, peer)
         elif peer.probing:
             if not peer.paused:
                 _send_append(group, peer, entries=True)
         else:
             while _sendable(group, peer):
                 _send_append(group, peer, entries=True)
-            if peer.question:
-                peer.question = False
+            if peer.needs_empty_append:
+                peer.needs_empty_append = False
                 _send_append(group, peer, entries=False)
 
 
@@ -221,7 +220,7 @@ def _sendable(group: Group, peer: Progress) -> bool:
     """May an append leave for this peer now? One may always be under way, windows or not."""
     if peer.next > group.log.last_index:
         return peer.probing and not peer.paused
-    return peer.next > group.log.base and catching_up.has_room(group, peer)
+    return peer.next > group.log.base and catch_up.has_room(group, peer)
 
 
 def _send_append(group: Group, peer: Progress, entries: bool) -> None:
@@ -239,16 +238,16 @@ def _send_append(group: Group, peer: Progress, entries: bool) -> None:
 
 def beat(group: Group) -> None:
     """The common beat: is there still a majority, and what is overdue?"""
-    if not quorate(group):
+    if not has_quorum(group):
         group.become_follower(group.term, None)
         return
-    group.heartbeat_due = group.stirred = True
+    group.heartbeat_due = group.send_pending = True
     now, settings = group.turn.port.now(), group.settings
     if group.transferee is not None:
         if now >= group.transfer_deadline:
             group.transferee = None
         else:
-            election.urge(group)
+            election.send_timeout_now(group)
     silent = group.turn.beat - settings.silence_beats
     for peer in group.peers.values():
         if peer.heard_beat < silent and not peer.probing:

@@ -18,6 +18,7 @@ from ..replica import Replica, Replicas
 from ..restoring import Restoring
 from ..snapshot import DamagedSnapshot
 from . import compaction, replication
+from .digests import Digests
 from .group import FOREVER, Group, Role
 from .messages import Appended, Heard, InstallSnapshot, SnapshotReceived
 from .turn import Turn
@@ -59,7 +60,14 @@ class Snapshots:
     """`wanted` are the groups to save next, in order; `saving` the one being saved; `incoming`
     what comes from leaders. `taken`, `installed` and `resumed` (under another leader) count."""
 
-    def __init__(self, turn: Turn, replicas: Replicas, groups: Mapping[GroupId, Group]) -> None:
+    def __init__(
+        self,
+        turn: Turn[Group],
+        replicas: Replicas,
+        groups: Mapping[GroupId, Group],
+        digests: Digests,
+    ) -> None:
+        self.digests = digests
         self.turn = turn
         self.replicas = replicas
         self.groups = groups
@@ -69,8 +77,8 @@ class Snapshots:
         self.damaged: dict[GroupId, int] = {}
         self.released: deque[Iterator[None]] = deque()
         """Replicas whose memory is given back, a step in a turn."""
-        self._given_up: list[tuple[WriteNumber, GroupId]] = []
-        self._resting_until = -FOREVER
+        self._pending_drops: list[tuple[WriteNumber, GroupId]] = []
+        self._paused_until = -FOREVER
         self.taken = self.installed = self.resumed = 0
 
     # --- our own --------------------------------------------------------------------------------
@@ -78,6 +86,10 @@ class Snapshots:
     def want(self, group: Group) -> None:
         """Save the group's state as soon as it is its turn."""
         self.wanted[group.group] = None
+
+    def request(self, group: Group) -> None:
+        if self.saving != group.group:
+            self.want(group)
 
     def take(self, group: Group) -> None:
         """The group's snapshot is due at the entry just applied: begin at once if that can be."""
@@ -99,7 +111,7 @@ class Snapshots:
 
     def forget(self, number: GroupId) -> None:
         """The node gives up its copy of a group, by a record of this turn."""
-        self._given_up.append((self.turn.written + 1, number))
+        self._pending_drops.append((self.turn.written + 1, number))
         self.wanted.pop(number, None)
         self._drop(number)
         self.damaged.pop(number, None)
@@ -108,12 +120,12 @@ class Snapshots:
         """At the end of a turn: begin the next save, if none is under way."""
         for number, incoming in list(self.incoming.items()):
             self._reconsider(number, incoming)
-        while self._given_up and self._given_up[0][0] <= self.turn.durable:
-            _, number = self._given_up.pop(0)
+        while self._pending_drops and self._pending_drops[0][0] <= self.turn.durable:
+            _, number = self._pending_drops.pop(0)
             if number not in self.groups:  # else its next snapshot takes their place
                 self.turn.port.drop(number)  # and whatever of it is under way
                 self.saving = None if self.saving == number else self.saving
-                self.turn.digests.dropped(number)
+                self.digests.dropped(number)
         if self.released and next(self.released[0], self) is self:
             self.released.popleft()
         if not self.wanted or not self._may_save():
@@ -129,7 +141,7 @@ class Snapshots:
                 return
 
     def _may_save(self) -> bool:
-        return self.saving is None and self.turn.port.now() >= self._resting_until
+        return self.saving is None and self.turn.port.now() >= self._paused_until
 
     def _save(self, group: Group) -> None:
         number, applied = group.group, group.replica.applied
@@ -168,7 +180,7 @@ class Snapshots:
     def on_save_failed(self, number: GroupId) -> None:
         """A snapshot was given up since the disk is full. Ours is taken anew after a pause; what
         came from a leader has to come again."""
-        self._resting_until = self.turn.port.now() + self.turn.settings.save_pause_s
+        self._paused_until = self.turn.port.now() + self.turn.settings.save_pause_s
         if self.saving == number:
             self.saving = None
         group, incoming = self.groups.get(number), self.incoming.get(number)
@@ -187,12 +199,12 @@ class Snapshots:
 
     def on_install(self, group: Group, sender: NodeId, message: InstallSnapshot) -> None:
         """A piece of the leader's snapshot, or the question how much of it is here."""
-        if not replication.hear(group, sender, message.term):
+        if not replication.accept_leader(group, sender, message.term):
             return
         snapshot, turn = message.snapshot, self.turn
         if snapshot.index <= group.commit:
             # All of it is here; an old copy must not touch what came since.
-            turn.answer(sender, _appended(group, snapshot.index, message.round))
+            turn.send_when_durable(sender, _appended(group, snapshot.index, message.round))
             return
         incoming = self._receiving(group, message)
         if incoming is None:
@@ -251,16 +263,20 @@ class Snapshots:
             return False
         assert incoming.replica is not None
         self.damaged.pop(group.group, None)
-        news = snapshot.index > group.commit and group.role is not Role.LEADER
-        if news:
+        newer = snapshot.index > group.commit and group.role is not Role.LEADER
+        if newer:
             self.installed += 1
+            self.released.append(group.replica.release())
+            self.replicas[group.group] = incoming.replica
             compaction.install(group, snapshot, incoming.replica)
         elif compaction.is_newer(group, snapshot):
             compaction.record(group, snapshot)
         if group.leader not in (None, group.node) and incoming.term == group.term:
             # A round is its leader's: the next one would take it for an echo of rounds to come.
-            self.turn.answer(group.leader, _appended(group, snapshot.index, incoming.round))
-        return news
+            self.turn.send_when_durable(
+                group.leader, _appended(group, snapshot.index, incoming.round)
+            )
+        return newer
 
     def _damaged(self, group: Group, cause: str) -> None:
         count = self.damaged[group.group] = self.damaged.get(group.group, 0) + 1
@@ -274,7 +290,3 @@ class Snapshots:
 
 def _appended(group: Group, index: int, round_number: int) -> Appended:
     return Appended(group.group, group.term, index, round_number, group.incarnation)
-
-
-def on_install_snapshot(group: Group, sender: NodeId, message: InstallSnapshot) -> None:
-    group.turn.snapshots.on_install(group, sender, message)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from typing import Generic, TypeVar
 
 from ..log_plugin import LogPort
 from ..plugin import Message
@@ -16,17 +16,12 @@ from ..records import GroupId, Identity, NodeId, Record, WriteNumber
 from .progress import Window
 from .settings import Settings
 
-if TYPE_CHECKING:
-    from ..replica import Replica
-    from .catch_up import Fetches
-    from .digests import Digests
-    from .group import Group
-    from .snapshots import Snapshots
-
-Answer = tuple[NodeId, Message]
+G = TypeVar("G")
+ReadKey = tuple[GroupId, int, bytes]
+Response = tuple[NodeId, Message]
 
 
-class Turn:
+class Turn(Generic[G]):
     """`beat` counts our heartbeats, `leading` the groups we lead; `next_beat` is a time of the
     port's clock; `configured` the nodes named in our settings. `written` and `durable` are write
     numbers. `unsettled`: a group's configuration is another one, or its leader is gone.
@@ -36,10 +31,6 @@ class Turn:
     that group become a voter once it has caught up?"""
 
     port: LogPort
-    replicas: dict[GroupId, Replica]
-    snapshots: Snapshots
-    digests: Digests
-    fetches: Fetches
 
     def __init__(
         self, identity: Identity, settings: Settings, configured: Sequence[NodeId]
@@ -48,22 +39,23 @@ class Turn:
         self.configured = tuple(configured)
         self.settings = settings
         self.records: list[Record] = []
-        self.answers: list[Answer] = []
-        self.touched: list[Group] = []
-        self.writing: list[Group] = []
-        self.electable: Callable[[GroupId, NodeId], bool] = lambda _, node: node in self.configured
-        self.held: deque[tuple[WriteNumber, list[Answer]]] = deque()
+        self.responses: list[Response] = []
+        self.touched: list[G] = []
+        self.writing: list[G] = []
+        self.promotable: Callable[[GroupId, NodeId], bool] = lambda _, node: node in self.configured
+        self.held: deque[tuple[WriteNumber, list[Response]]] = deque()
         self.written: WriteNumber = 0
         self.durable: WriteNumber = 0
         self.windows: dict[NodeId, Window] = {}
+        self.disk_reads: dict[ReadKey, int] = {}
         self.leading = 0
         self.unsettled = False
         self.beat = settings.silence_beats + 1
         self.next_beat = 0.0
 
-    def answer(self, to: NodeId, message: Message) -> None:
+    def send_when_durable(self, to: NodeId, message: Message) -> None:
         """Send `message` once everything written so far, this turn's records too, is durable."""
-        self.answers.append((to, message))
+        self.responses.append((to, message))
 
     def window(self, node: NodeId) -> Window:
         found = self.windows.get(node)
@@ -71,27 +63,27 @@ class Turn:
             found = self.windows[node] = Window()
         return found
 
-    def began_leading(self) -> None:
+    def start_heartbeats(self) -> None:
         """All groups led share one beat; the first one starts it."""
         if self.leading == 0:
             self.next_beat = self.port.now() + self.settings.heartbeat_s
         self.leading += 1
 
-    def write(self) -> list[Answer]:
+    def write(self) -> list[Response]:
         """End of the turn: write its records; the answers that may leave at once."""
         if self.records:
             records, self.records = self.records, []
             self.written = self.port.persist(records)
-        answers, self.answers = self.answers, []
-        if answers and self.written > self.durable:
-            self.held.append((self.written, answers))
+        responses, self.responses = self.responses, []
+        if responses and self.written > self.durable:
+            self.held.append((self.written, responses))
             return []
-        return answers
+        return responses
 
-    def release(self, write_number: WriteNumber) -> list[Answer]:
+    def release(self, write_number: WriteNumber) -> list[Response]:
         """Writes up to `write_number` are durable: the answers that waited for them."""
         self.durable = max(self.durable, write_number)
-        released: list[Answer] = []
+        released: list[Response] = []
         while self.held and self.held[0][0] <= self.durable:
             released += self.held.popleft()[1]
         return released

@@ -148,13 +148,13 @@ def test_who_comes_late_leaves_no_partition_without_a_leader() -> None:
 def unknown_voters(world: ScriptedWorld) -> list[tuple[int, str]]:
     """Who votes in a partition without group 0 knowing that it may."""
     engines = [node.engine for node in world.nodes.values() if node.engine is not None]
-    leading = [(engine, group) for engine in engines for group in engine.log.holding.led()]
+    leading = [(engine, group) for engine in engines for group in engine.log.hosted.led()]
     tables = [e.replicas[0].machines["placement"] for e, group in leading if group == 0]
     found: list[tuple[int, str]] = []
     for table in tables[:1]:
         assert isinstance(table, PlacementTable)
         for engine, group in leading:
-            standing = engine.log.holding.standing(group) if group else None
+            standing = engine.log.hosted.stable_configuration(group) if group else None
             for member in standing[1].members if standing is not None else ():
                 if member.voter and not table.groups[group].concerns(member.node):
                     found.append((group, member.node))

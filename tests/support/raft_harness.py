@@ -1,6 +1,6 @@
-"""A small world of real Raft plugins, for tests that deliver messages by hand.
+"""A small cluster of real Raft plugins, for tests that deliver messages by hand.
 
-Time moves only when told; a message waits in `world.wire` until it is delivered or dropped; a
+Time moves only when told; a message waits in `cluster.wire` until it is delivered or dropped; a
 write is durable when `sync` says so. A crash loses whatever was not.
 """
 
@@ -158,10 +158,10 @@ class Disk:
 class Port:
     """A `LogPort` that records effects."""
 
-    def __init__(self, world: World, node: str) -> None:
-        self.world = world
+    def __init__(self, cluster: RaftCluster, node: str) -> None:
+        self.cluster = cluster
         self.node = node
-        self.random = random.Random(f"{world.seed}/{node}")
+        self.random = random.Random(f"{cluster.seed}/{node}")
         self.applied_results: dict[Any, Sequence[Result]] = {}
         self.read_tokens: list[Any] = []
         self.failures: dict[Any, Failure] = {}
@@ -173,13 +173,13 @@ class Port:
 
     @property
     def disk(self) -> Disk:
-        return self.world.disks[self.node]
+        return self.cluster.disks[self.node]
 
     def now(self) -> float:
-        return self.world.time
+        return self.cluster.time
 
     def send(self, to: str, message: Message) -> None:
-        self.world.wire.append(Letter(self.node, to, message))
+        self.cluster.wire.append(Packet(self.node, to, message))
 
     def publish(self, topic: bytes, message: Message) -> None:
         raise AssertionError("raft publishes nothing")
@@ -203,13 +203,13 @@ class Port:
         raise KeyError(group)
 
     def leader(self, group: int) -> tuple[str | None, int]:
-        return self.world.nodes[self.node].leader(group)
+        return self.cluster.nodes[self.node].leader(group)
 
     def groups(self) -> Sequence[int]:
-        return list(self.world.nodes[self.node].groups)
+        return list(self.cluster.nodes[self.node].groups)
 
     def log_time_us(self, group: int) -> int:
-        return self.world.nodes[self.node].log_time_us(group)
+        return self.cluster.nodes[self.node].log_time_us(group)
 
     def members(self) -> Sequence[Member]:
         return ()
@@ -276,11 +276,11 @@ class Port:
         self.stopped = failure
 
     def note(self, event: str) -> None:
-        self.world.trace.append(f"  {self.node} {event}")
+        self.cluster.trace.append(f"  {self.node} {event}")
 
 
 @dataclass
-class Letter:
+class Packet:
     sender: str
     to: str
     message: Message
@@ -333,7 +333,7 @@ def describe(message: Message) -> str:
     return " ".join(words)
 
 
-class World:
+class RaftCluster:
     """Nodes n1 … and the wire between them. By default the cluster is founded already."""
 
     def __init__(
@@ -350,7 +350,7 @@ class World:
         self.time = 1000.0
         self.settings = settings or Settings()
         self.groups = groups
-        self.wire: list[Letter] = []
+        self.wire: list[Packet] = []
         self.disks: dict[str, Disk] = {}
         self.nodes: dict[str, Raft] = {}
         self.ports: dict[str, Port] = {}
@@ -359,7 +359,7 @@ class World:
         self.trace: list[str] = []
         self.autosync = True
         self.in_turn = ""
-        self.cut: Callable[[Letter], bool] = lambda letter: False
+        self.cut: Callable[[Packet], bool] = lambda packet: False
         self.names = [f"n{number}" for number in range(1, nodes + 1)]
         self.configured = [Member(name, 0, True) for name in self.names]
         for number, name in enumerate(self.names, start=1):
@@ -529,37 +529,37 @@ class World:
 
     def compact(self, name: str, group: int = 0) -> Snapshot:
         """Have a node snapshot a group, and forget all its entries up to there."""
-        self.nodes[name].turn.snapshots.want(self.group(name, group))
+        self.nodes[name].snapshots.want(self.group(name, group))
         self.flush(name)
         snapshot = self.group(name, group).snapshot
         assert snapshot is not None
         self.disks[name].removed[group] = snapshot.index
         return snapshot
 
-    def misdeliver_nothing(self) -> None:
+    def drop_misaddressed(self) -> None:
         """Drop what is sent to another incarnation than the one there, as the engine does."""
 
-        def meant_for_another(letter: Letter) -> bool:
-            if isinstance(letter.message, Introduce | Introduced):
+        def meant_for_another(packet: Packet) -> bool:
+            if isinstance(packet.message, Introduce | Introduced):
                 return False
-            member = self.group(letter.sender).members.get(letter.to)
+            member = self.group(packet.sender).members.get(packet.to)
             return member is not None and member.incarnation not in (
                 0,
-                self.incarnations[letter.to],
+                self.incarnations[packet.to],
             )
 
         self.cut = meant_for_another
 
-    def heed_incarnations(self) -> None:
+    def drop_unrecorded(self) -> None:
         """Drop what the engine drops: frames of an incarnation that is not the recorded one."""
 
-        def stranger(letter: Letter) -> bool:
-            if isinstance(letter.message, Introduce | Introduced):
+        def stranger(packet: Packet) -> bool:
+            if isinstance(packet.message, Introduce | Introduced):
                 return False
-            recorded = self.nodes[letter.to].recorded_incarnation(letter.sender)
-            return recorded not in (None, 0, self.incarnations[letter.sender])
+            recorded = self.nodes[packet.to].recorded_incarnation(packet.sender)
+            return recorded not in (None, 0, self.incarnations[packet.sender])
 
-        self.cut = lambda letter: letter.to in self.nodes and stranger(letter)
+        self.cut = lambda packet: packet.to in self.nodes and stranger(packet)
 
     def hand(self, sender: str, to: str, message: Message) -> None:
         """Deliver one message now, as the engine would."""
@@ -573,37 +573,37 @@ class World:
         """Deliver what is on the wire now (not what that causes), or only some of it:
         `sender`, `to`, `kind`. Returns how many."""
         taken, kept = [], []
-        for letter in self.wire:
-            fits = self.matches(letter, **only) and (number is None or len(taken) < number)
-            (taken if fits else kept).append(letter)
+        for packet in self.wire:
+            fits = self.matches(packet, **only) and (number is None or len(taken) < number)
+            (taken if fits else kept).append(packet)
         self.wire = kept
-        for letter in taken:
-            if self.cut(letter):
-                self.trace.append(f"lost: {letter}")
+        for packet in taken:
+            if self.cut(packet):
+                self.trace.append(f"lost: {packet}")
             else:
-                self.trace.append(str(letter))
-                self.hand(letter.sender, letter.to, letter.message)
+                self.trace.append(str(packet))
+                self.hand(packet.sender, packet.to, packet.message)
         return len(taken)
 
     @staticmethod
     def matches(
-        letter: Letter, sender: str | None = None, to: str | None = None,
+        packet: Packet, sender: str | None = None, to: str | None = None,
         kind: type[Message] | None = None,
     ) -> bool:  # fmt: skip
         return (
-            sender in (None, letter.sender)
-            and to in (None, letter.to)
-            and (kind is None or type(letter.message) is kind)
+            sender in (None, packet.sender)
+            and to in (None, packet.to)
+            and (kind is None or type(packet.message) is kind)
         )
 
     def drop(self, **only: Any) -> int:
-        lost = [letter for letter in self.wire if self.matches(letter, **only)]
-        self.wire = [letter for letter in self.wire if not self.matches(letter, **only)]
-        self.trace += [f"lost: {letter}" for letter in lost]
+        lost = [packet for packet in self.wire if self.matches(packet, **only)]
+        self.wire = [packet for packet in self.wire if not self.matches(packet, **only)]
+        self.trace += [f"lost: {packet}" for packet in lost]
         return len(lost)
 
-    def on_wire(self, **only: Any) -> list[Letter]:
-        return [letter for letter in self.wire if self.matches(letter, **only)]
+    def on_wire(self, **only: Any) -> list[Packet]:
+        return [packet for packet in self.wire if self.matches(packet, **only)]
 
     def settle(self) -> None:
         """Deliver until the wire is silent."""

@@ -45,8 +45,8 @@ def _hold_back_nothing(patch: Patch, *kinds: type) -> None:
     write = turn.Turn.write
 
     def hasty(self: turn.Turn) -> list[Any]:
-        early = [answer for answer in self.answers if isinstance(answer[1], kinds)]
-        self.answers = [answer for answer in self.answers if not isinstance(answer[1], kinds)]
+        early = [answer for answer in self.responses if isinstance(answer[1], kinds)]
+        self.responses = [answer for answer in self.responses if not isinstance(answer[1], kinds)]
         return early + write(self)
 
     patch.setattr(turn.Turn, "write", hasty)
@@ -123,7 +123,7 @@ def commit_only_in_the_leaders_term(patch: Patch) -> None:
 
     def advance(found: Any) -> None:
         found.acknowledged = False
-        index = found.agreed(found.durable_index, replication._match)
+        index = found.quorum_value(found.durable_index, replication._match)
         if index > found.commit:
             found.commit = index
             found.uncommitted_bytes = 0
@@ -442,15 +442,15 @@ def learners_do_not_count(patch: Patch) -> None:
 def a_leader_that_is_no_voter_does_not_count_itself(patch: Patch) -> None:
     """It counts its own log while it removes itself (thesis §4.2.2)."""
 
-    def agreed(self: Any, own: int, of: Any) -> Any:
+    def quorum_value(self: Any, own: int, of: Any) -> Any:
         voting, self.voting = self.voting, True
         reached = counted(self, own, of)
         self.voting = voting
         return reached
 
-    counted = group.Group.agreed
-    patch.setattr(group.Group, "agreed", agreed)
-    patch.setattr(placement, "HEIRS_TRIED", 0)
+    counted = group.Group.quorum_value
+    patch.setattr(group.Group, "quorum_value", quorum_value)
+    patch.setattr(placement, "TRANSFER_ATTEMPTS", 0)
 
 
 @safeguard("add_node,remove_node,isolate,crash")
@@ -460,7 +460,7 @@ def a_copy_is_given_up_only_after_the_report(patch: Patch) -> None:
     def keep(self: Any, groups: Any, table: Any, row: Any) -> bool:
         us = self.port.node
         if row.group in groups.held() and us not in row.nodes:
-            groups.give_up(row.group, max(row.index, groups.configured_at(row.group)))
+            groups.drop(row.group, max(row.index, groups.configured_at(row.group)))
             return False
         return bool(kept(self, groups, table, row))
 

@@ -6,8 +6,7 @@ from typing import Any
 
 from coterie.protocols import replica
 from coterie.protocols.lock import granting
-from coterie.protocols.raft import catch_up as catching_up
-from coterie.protocols.raft import election, group, replication
+from coterie.protocols.raft import catch_up, election, group, replication
 from coterie.protocols.session import machine as sessions
 
 from support.safeguard_registry import Patch, safeguard
@@ -20,7 +19,7 @@ def pre_votes_come_first(patch: Patch) -> None:
     def timeout(found: Any) -> None:
         if found.voting:
             found.become_pre_candidate()
-            election.stand(found, transfer=False)
+            election.campaign(found, transfer=False)
         else:
             original(found)
 
@@ -31,7 +30,7 @@ def pre_votes_come_first(patch: Patch) -> None:
 @safeguard("isolate")
 def a_leader_without_a_majority_steps_down(patch: Patch) -> None:
     """An isolated leader goes on leading (thesis §6.2: CheckQuorum)."""
-    patch.setattr(replication, "quorate", lambda found: True)
+    patch.setattr(replication, "has_quorum", lambda found: True)
 
 
 @safeguard()
@@ -75,7 +74,7 @@ def a_copy_begun_anew_has_no_vote_yet(patch: Patch) -> None:
 def windows_bound_what_is_under_way(patch: Patch) -> None:
     """A leader sends a peer as much as there is."""
     always = lambda found, peer: not (peer.probing and peer.paused)  # noqa: E731
-    patch.setattr(catching_up, "has_room", always)
+    patch.setattr(catch_up, "has_room", always)
 
 
 @safeguard()

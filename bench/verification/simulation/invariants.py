@@ -142,8 +142,8 @@ class Invariants:
             if leader is not None:
                 self._lead(node, life, group, leader, term)
         raft: Any = engine.log
-        if raft.turn.snapshots.damaged != life.damaged:
-            life.damaged = dict(raft.turn.snapshots.damaged)
+        if raft.snapshots.damaged != life.damaged:
+            life.damaged = dict(raft.snapshots.damaged)
             if not any(each.storage.suspect for each in node.world.nodes.values()):
                 raise Violation(f"{node.name}: a snapshot came damaged, or made another state")
 

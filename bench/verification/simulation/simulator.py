@@ -107,11 +107,11 @@ def draw_settings(source: random.Random, groups: int) -> Settings:
     """Every third world has bounds so small that they are met all the time."""
     snapshots = draw_snapshots(source)
     if source.random() < 0.67:
-        return Settings(partitions=groups - 1, return_s=2.0, founding_s=0.2, **snapshots)
+        return Settings(partitions=groups - 1, return_s=2.0, bootstrap_s=0.2, **snapshots)
     return Settings(
         partitions=groups - 1,
         return_s=1.0,
-        founding_s=0.2,
+        bootstrap_s=0.2,
         election_timeout_min_s=source.choice((0.1, 0.15)),
         election_timeout_max_s=source.choice((0.3, 0.6)),
         tick_s=0.5,
@@ -413,7 +413,7 @@ class World:
     def tally(self, engine: Engine) -> None:
         """Add what an engine that comes to its end has counted."""
         raft: Any = engine.log
-        for of in (raft.turn.snapshots, raft.turn.digests):
+        for of in (raft.snapshots, raft.digests):
             for name in self.counts:
                 self.counts[name] += getattr(of, name, 0)
 

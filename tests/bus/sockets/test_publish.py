@@ -81,7 +81,7 @@ class Node:
     def begin(self, members: list[Member]) -> None:
         plugins = [*builtin(), self.crier]
         identity = Identity(0, self.name, self.incarnation)
-        settings = Settings(partitions=1, founding_s=0.05)
+        settings = Settings(partitions=1, bootstrap_s=0.05)
         self.codec = bus_codec(plugins)
         self.counters = Counters()
         self.engine = assemble(identity, plugins, settings, members, {}, int(self.name[-1]))

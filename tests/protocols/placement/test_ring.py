@@ -7,8 +7,8 @@ from itertools import pairwise
 
 import pytest
 
-from coterie.protocols.placement.machine import Placed
-from coterie.protocols.placement.planner import MOVING_MAX, plan, remaining
+from coterie.protocols.placement.machine import Placed, remaining
+from coterie.protocols.placement.planner import MOVING_MAX, plan
 from coterie.protocols.placement.ring import LOAD, place
 
 NAMES = tuple(f"node{number}" for number in range(1, 21))

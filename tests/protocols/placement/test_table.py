@@ -69,7 +69,7 @@ def test_founding_places_the_groups_where_their_members_are(table: Table) -> Non
     for group, row in table.groups.items():
         assert row.members == (("a", 1, True), ("b", 1, True), ("c", 0, True))
         assert not row.moving
-        assert table.founding(group, 7) == Configuration(
+        assert table.initial_configuration(group, 7) == Configuration(
             7, (Member("a", 1, True), Member("b", 1, True), Member("c", 0, True))
         )
 
@@ -206,7 +206,7 @@ def walk(us: str, present: list[Member], wanted: tuple[str, ...]) -> list[str]:
             steps.append("promoted")
         elif isinstance(step, Leave):
             steps.append("leaves")
-            us = step.heirs[0]
+            us = step.successors[0]
         else:
             return steps
     raise AssertionError(steps)

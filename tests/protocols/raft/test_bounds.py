@@ -15,7 +15,7 @@ from coterie.protocols.raft.messages import MESSAGES, Appended, AppendEntries, H
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import NOOP, Entry, EntryRecord
 
-from support.raft_harness import Note, World
+from support.raft_harness import Note, RaftCluster
 
 KIB = 1024
 
@@ -28,209 +28,209 @@ def test_a_tag_is_a_position() -> None:
 
 def test_the_uncommitted_tail_is_bounded() -> None:
     """Pitfall 29: without a quorum proposals are refused and memory stays flat."""
-    world = World(settings=Settings(uncommitted_bytes=64 * KIB))
-    world.elect("n1")
-    world.cut = lambda letter: True
+    cluster = RaftCluster(settings=Settings(uncommitted_bytes=64 * KIB))
+    cluster.elect("n1")
+    cluster.cut = lambda packet: True
     refused = 0
     for number in range(100):
-        world.propose("n1", "x" * KIB, token=number)
-        failure = world.ports["n1"].failures.get(number)
+        cluster.propose("n1", "x" * KIB, token=number)
+        failure = cluster.ports["n1"].failures.get(number)
         refused += failure is not None and failure.code is Code.BUSY
     assert 30 < refused < 40
-    with world.one_turn("n1"):
-        world.propose("n1", "early")
-        assert world.ports["n1"].failures["early"].code is Code.BUSY
-    assert world.group("n1").log.bytes < 70 * KIB
-    world.wire.clear()
-    world.cut = lambda letter: False
-    world.beat("n1")
-    world.settle()
-    world.beat("n1")
-    world.settle()
-    world.propose("n1", "again")
-    world.settle()
-    assert "again" in world.ports["n1"].applied_results
-    assert world.group("n1").uncommitted_bytes == 0
+    with cluster.one_turn("n1"):
+        cluster.propose("n1", "early")
+        assert cluster.ports["n1"].failures["early"].code is Code.BUSY
+    assert cluster.group("n1").log.bytes < 70 * KIB
+    cluster.wire.clear()
+    cluster.cut = lambda packet: False
+    cluster.beat("n1")
+    cluster.settle()
+    cluster.beat("n1")
+    cluster.settle()
+    cluster.propose("n1", "again")
+    cluster.settle()
+    assert "again" in cluster.ports["n1"].applied_results
+    assert cluster.group("n1").uncommitted_bytes == 0
 
 
 def test_one_turn_cannot_pass_the_bound_by_much() -> None:
     """Pitfall 29: what one turn proposes is cut into entries, and those above it refused."""
     settings = Settings(uncommitted_bytes=64 * KIB, entry_bytes=16 * KIB)
-    world = World(settings=settings)
-    world.elect("n1")
-    with world.one_turn("n1"):
+    cluster = RaftCluster(settings=settings)
+    cluster.elect("n1")
+    with cluster.one_turn("n1"):
         for number in range(200):
-            world.propose("n1", "x" * KIB, token=number)
-    entries = world.group("n1").log.entries[2:]
+            cluster.propose("n1", "x" * KIB, token=number)
+    entries = cluster.group("n1").log.entries[2:]
     assert all(len(entry.payload) <= 16 * KIB for entry in entries) and len(entries) > 3
-    world.settle()
-    port = world.ports["n1"]
+    cluster.settle()
+    port = cluster.ports["n1"]
     assert len(port.applied_results) + len(port.failures) == 200
-    assert world.texts("n1") == ["x" * KIB] * len(port.applied_results)
+    assert cluster.texts("n1") == ["x" * KIB] * len(port.applied_results)
     assert 50 < len(port.applied_results) < 90
 
 
 def test_a_window_of_messages() -> None:
     """Pitfall 30: a peer that does not answer gets no more than its window."""
-    world = World(settings=Settings(window_messages=8))
-    world.elect("n1")
-    world.beat("n1")
-    world.settle()
-    world.cut = lambda letter: letter.to == "n3"
+    cluster = RaftCluster(settings=Settings(window_messages=8))
+    cluster.elect("n1")
+    cluster.beat("n1")
+    cluster.settle()
+    cluster.cut = lambda packet: packet.to == "n3"
     for number in range(30):
-        world.propose("n1", f"{number}")
-    assert len(world.on_wire(to="n3", kind=AppendEntries)) == 8
-    world.settle()
-    assert len(world.ports["n1"].applied_results) == 30
-    world.cut = lambda letter: False
-    world.advance(1.0)
-    assert world.texts("n3") == world.texts("n1")
+        cluster.propose("n1", f"{number}")
+    assert len(cluster.on_wire(to="n3", kind=AppendEntries)) == 8
+    cluster.settle()
+    assert len(cluster.ports["n1"].applied_results) == 30
+    cluster.cut = lambda packet: False
+    cluster.advance(1.0)
+    assert cluster.texts("n3") == cluster.texts("n1")
 
 
 def test_a_window_of_bytes_over_all_groups() -> None:
     """Pitfall 30: many groups share what may be under way to one node."""
-    world = World(groups=4, settings=Settings(window_bytes=64 * KIB))
+    cluster = RaftCluster(groups=4, settings=Settings(window_bytes=64 * KIB))
     for group in range(4):
-        world.elect("n1", group)
-    world.beat("n1")
-    world.settle()
+        cluster.elect("n1", group)
+    cluster.beat("n1")
+    cluster.settle()
     for number in range(100):
-        world.propose("n1", "x" * 4 * KIB, group=number % 4, token=number)
+        cluster.propose("n1", "x" * 4 * KIB, group=number % 4, token=number)
     under_way = sum(
         size(entry)
-        for letter in world.on_wire(to="n2", kind=AppendEntries)
-        for entry in letter.message.entries
+        for packet in cluster.on_wire(to="n2", kind=AppendEntries)
+        for entry in packet.message.entries
     )
     assert 60 * KIB < under_way < 84 * KIB
-    world.settle()
-    assert len(world.ports["n1"].applied_results) == 100
-    assert world.nodes["n1"].turn.windows["n2"].bytes == 0
+    cluster.settle()
+    assert len(cluster.ports["n1"].applied_results) == 100
+    assert cluster.nodes["n1"].turn.windows["n2"].bytes == 0
 
 
 def test_a_frame_of_entries_is_bounded() -> None:
-    world = World(settings=Settings(append_bytes=16 * KIB))
-    world.elect("n1")
-    world.crash("n3")
+    cluster = RaftCluster(settings=Settings(append_bytes=16 * KIB))
+    cluster.elect("n1")
+    cluster.crash("n3")
     for number in range(100):
-        world.propose("n1", "x" * KIB, token=number)
-        world.settle()
-    world.boot("n3")
+        cluster.propose("n1", "x" * KIB, token=number)
+        cluster.settle()
+    cluster.boot("n3")
     largest = 0
-    world.advance(0.1, deliver=False)
+    cluster.advance(0.1, deliver=False)
     for _ in range(1000):
-        for letter in world.on_wire(to="n3", kind=AppendEntries):
-            largest = max(largest, sum(map(size, letter.message.entries)))
-        if not world.deliver():
+        for packet in cluster.on_wire(to="n3", kind=AppendEntries):
+            largest = max(largest, sum(map(size, packet.message.entries)))
+        if not cluster.deliver():
             break
     assert 8 * KIB < largest <= 16 * KIB
-    assert world.group("n3").log.last_index == world.group("n1").log.last_index
+    assert cluster.group("n3").log.last_index == cluster.group("n1").log.last_index
 
 
 @pytest.mark.parametrize("tail_bytes", [16 * KIB, 0])
 def test_a_frame_of_small_entries_is_bounded_too(tail_bytes: int) -> None:
     """From memory, and from the disk: a megabyte of ticks is 32,768 entries."""
-    world = World(settings=Settings(append_entries=16, tail_bytes=tail_bytes))
-    world.elect("n1")
-    world.crash("n3")
+    cluster = RaftCluster(settings=Settings(append_entries=16, tail_bytes=tail_bytes))
+    cluster.elect("n1")
+    cluster.crash("n3")
     for number in range(100):
-        world.propose("n1", "x", token=number)
-        world.settle()
-    world.boot("n3")
+        cluster.propose("n1", "x", token=number)
+        cluster.settle()
+    cluster.boot("n3")
     largest = 0
     for _ in range(100):
-        for letter in world.on_wire(to="n3", kind=AppendEntries):
-            largest = max(largest, len(letter.message.entries))
-        if not world.deliver():
-            if world.group("n3").log.last_index == world.group("n1").log.last_index:
+        for packet in cluster.on_wire(to="n3", kind=AppendEntries):
+            largest = max(largest, len(packet.message.entries))
+        if not cluster.deliver():
+            if cluster.group("n3").log.last_index == cluster.group("n1").log.last_index:
                 break
-            world.beat("n1")
+            cluster.beat("n1")
     assert largest == 16
-    assert world.group("n3").log.last_index == world.group("n1").log.last_index
+    assert cluster.group("n3").log.last_index == cluster.group("n1").log.last_index
 
 
 def test_a_heartbeat_is_not_behind_a_full_window() -> None:
     """Pitfall 30: heartbeats leave although nothing else may."""
-    world = World(settings=Settings(window_messages=1))
-    world.elect("n1")
+    cluster = RaftCluster(settings=Settings(window_messages=1))
+    cluster.elect("n1")
     for number in range(5):
-        world.propose("n1", f"{number}")
-    world.wire.clear()
-    world.beat("n1")
-    assert [letter.to for letter in world.on_wire(kind=Heartbeat)] == ["n2", "n3"]
+        cluster.propose("n1", f"{number}")
+    cluster.wire.clear()
+    cluster.beat("n1")
+    assert [packet.to for packet in cluster.on_wire(kind=Heartbeat)] == ["n2", "n3"]
 
 
 def test_a_turn_applies_only_so_much() -> None:
     """A restart replays the log over many turns, not in one."""
-    world = World(1, settings=Settings(apply_operations=100))
-    world.elect("n1")
+    cluster = RaftCluster(1, settings=Settings(apply_operations=100))
+    cluster.elect("n1")
     for number in range(50):
-        world.propose("n1", *[f"{number}/{i}" for i in range(20)])
-    raft = world.restart("n1")
-    world.fire("n1")
-    assert len(world.texts("n1")) == 1000
-    raft = world.restart("n1")
+        cluster.propose("n1", *[f"{number}/{i}" for i in range(20)])
+    raft = cluster.restart("n1")
+    cluster.fire("n1")
+    assert len(cluster.texts("n1")) == 1000
+    raft = cluster.restart("n1")
     raft.on_deadline()
-    group = world.group("n1")
+    group = cluster.group("n1")
     group.commit = group.log.last_index
     group.touch()
     raft.flush()
-    assert 80 < len(world.texts("n1")) < 130 and raft.deadline() == world.time
+    assert 80 < len(cluster.texts("n1")) < 130 and raft.deadline() == cluster.time
 
 
 def test_all_heartbeats_leave_at_one_beat() -> None:
-    world = World(groups=5)
+    cluster = RaftCluster(groups=5)
     for group in range(5):
-        world.elect("n1", group)
-    world.beat("n1")
-    beats = [letter.message.group for letter in world.on_wire(to="n2", kind=Heartbeat)]
+        cluster.elect("n1", group)
+    cluster.beat("n1")
+    beats = [packet.message.group for packet in cluster.on_wire(to="n2", kind=Heartbeat)]
     assert beats == [0, 1, 2, 3, 4]
-    assert world.nodes["n1"].deadline() == world.time + world.settings.heartbeat_s
+    assert cluster.nodes["n1"].deadline() == cluster.time + cluster.settings.heartbeat_s
 
 
 def test_an_idle_turn_sends_and_writes_nothing() -> None:
-    world = World(groups=5)
+    cluster = RaftCluster(groups=5)
     for group in range(5):
-        world.elect("n1", group)
-    world.beat("n1")
-    world.settle()
-    writes = world.ports["n1"].writes
-    for name in world.names:
-        world.flush(name)
-    assert not world.wire and world.ports["n1"].writes == writes
+        cluster.elect("n1", group)
+    cluster.beat("n1")
+    cluster.settle()
+    writes = cluster.ports["n1"].writes
+    for name in cluster.names:
+        cluster.flush(name)
+    assert not cluster.wire and cluster.ports["n1"].writes == writes
 
 
 def test_reads_that_wait_are_bounded() -> None:
-    world = World(settings=Settings(waiting_reads=10))
-    world.elect("n1")
-    world.cut = lambda letter: True
+    cluster = RaftCluster(settings=Settings(waiting_reads=10))
+    cluster.elect("n1")
+    cluster.cut = lambda packet: True
     for number in range(12):
-        world.read("n1", number)
-    assert [f.code for f in world.ports["n1"].failures.values()] == [Code.BUSY, Code.BUSY]
+        cluster.read("n1", number)
+    assert [f.code for f in cluster.ports["n1"].failures.values()] == [Code.BUSY, Code.BUSY]
 
 
 def test_a_proposal_for_a_group_that_is_not_here() -> None:
-    world = World()
+    cluster = RaftCluster()
     command = Command("note", 0, 0, 0, 0, [-1], [Note("x")])
-    world.nodes["n1"].propose("note", 9, command, "t")
-    world.nodes["n1"].read("note", 9, "r")
-    codes = {failure.code for failure in world.ports["n1"].failures.values()}
+    cluster.nodes["n1"].propose("note", 9, command, "t")
+    cluster.nodes["n1"].read("note", 9, "r")
+    codes = {failure.code for failure in cluster.ports["n1"].failures.values()}
     assert codes == {Code.UNKNOWN_GROUP}
 
 
 def test_a_truncated_write_no_longer_counts_as_durable() -> None:
     """A write that is durable may hold an entry that was replaced meanwhile, not durably yet."""
-    world = World()
-    world.autosync = False
+    cluster = RaftCluster()
+    cluster.autosync = False
     old, new = Entry(2, 2, 0, NOOP), Entry(2, 3, 0, NOOP)
-    world.hand("n1", "n2", AppendEntries(0, 2, 1, 1, 0, 0, (old, Entry(3, 2, 0, NOOP))))
-    world.hand("n3", "n2", AppendEntries(0, 3, 1, 1, 0, 0, (new,)))
-    raft, group = world.nodes["n2"], world.group("n2")
+    cluster.hand("n1", "n2", AppendEntries(0, 2, 1, 1, 0, 0, (old, Entry(3, 2, 0, NOOP))))
+    cluster.hand("n3", "n2", AppendEntries(0, 3, 1, 1, 0, 0, (new,)))
+    raft, group = cluster.nodes["n2"], cluster.group("n2")
     raft.on_durable(1)
     assert group.durable_index == 1
     raft.on_durable(2)
     assert group.durable_index == 2
-    assert [type(letter.message) for letter in world.wire] == [Appended, Appended]
-    assert world.disks["n2"].records[-1][-1] == EntryRecord(0, new)
+    assert [type(packet.message) for packet in cluster.wire] == [Appended, Appended]
+    assert cluster.disks["n2"].records[-1][-1] == EntryRecord(0, new)
 
 
 def test_the_log_finds_terms() -> None:

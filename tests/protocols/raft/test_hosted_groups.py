@@ -25,242 +25,248 @@ from coterie.protocols.raft.messages import (
 )
 from coterie.protocols.records import Configuration, DropRecord, Member
 
-from support.raft_harness import CLUSTER, World
+from support.raft_harness import CLUSTER, RaftCluster
 
 GROUP = 1
 
 
-def member(world: World, name: str, voter: bool = True) -> Member:
-    return Member(name, world.incarnations[name], voter)
+def member(cluster: RaftCluster, name: str, voter: bool = True) -> Member:
+    return Member(name, cluster.incarnations[name], voter)
 
 
-def configure(world: World, leader: str, *members: Member) -> int:
+def configure(cluster: RaftCluster, leader: str, *members: Member) -> int:
     """Change the group's members and let that be committed; the index of the change."""
-    raft = world.nodes[leader]
+    raft = cluster.nodes[leader]
     assert raft.reconfigure(GROUP, members) is None
-    world.flush(leader)
-    world.settle()
-    assert world.group(leader, GROUP).commit == world.group(leader, GROUP).log.last_index
-    return world.group(leader, GROUP).configurations[-1][0]
+    cluster.flush(leader)
+    cluster.settle()
+    assert cluster.group(leader, GROUP).commit == cluster.group(leader, GROUP).log.last_index
+    return cluster.group(leader, GROUP).configurations[-1][0]
 
 
 @pytest.fixture
-def world() -> World:
+def cluster() -> RaftCluster:
     """Four nodes with two groups; of group 1 n1 is the leader and n4 was removed."""
-    world = World(4, groups=2)
-    world.turn_off_promotion()
-    world.elect("n1", GROUP)
-    world.propose("n1", "a", group=GROUP)
-    world.settle()
-    configure(world, "n1", *(member(world, name) for name in ("n1", "n2", "n3")))
-    return world
+    cluster = RaftCluster(4, groups=2)
+    cluster.turn_off_promotion()
+    cluster.elect("n1", GROUP)
+    cluster.propose("n1", "a", group=GROUP)
+    cluster.settle()
+    configure(cluster, "n1", *(member(cluster, name) for name in ("n1", "n2", "n3")))
+    return cluster
 
 
-def floor_of(world: World) -> int:
-    return world.group("n1", GROUP).configurations[-1][0]
+def floor_of(cluster: RaftCluster) -> int:
+    return cluster.group("n1", GROUP).configurations[-1][0]
 
 
-def give_up(world: World, name: str = "n4") -> None:
-    world.nodes[name].holding.give_up(GROUP, floor_of(world))
-    world.flush(name)
+def drop(cluster: RaftCluster, name: str = "n4") -> None:
+    cluster.nodes[name].hosted.drop(GROUP, floor_of(cluster))
+    cluster.flush(name)
 
 
-def begin(world: World, name: str = "n4") -> None:
-    world.nodes[name].holding.begin(GROUP)
-    world.flush(name)
+def begin(cluster: RaftCluster, name: str = "n4") -> None:
+    cluster.nodes[name].hosted.begin(GROUP)
+    cluster.flush(name)
 
 
-def test_a_copy_is_given_up_for_good(world: World) -> None:
-    term = world.group("n4", GROUP).term
-    give_up(world)
-    assert any(isinstance(record, DropRecord) for record in world.disks["n4"].records[-1])
+def test_a_copy_is_given_up_for_good(cluster: RaftCluster) -> None:
+    term = cluster.group("n4", GROUP).term
+    drop(cluster)
+    assert any(isinstance(record, DropRecord) for record in cluster.disks["n4"].records[-1])
     for _ in range(2):
-        raft = world.nodes["n4"]
-        assert raft.holding.held() == [0] and not raft.holding.unknown(GROUP)
-        state = raft.holding.dormant[GROUP]
-        assert (state.term, state.floor, state.held) == (term, floor_of(world), False)
-        world.restart("n4")
+        raft = cluster.nodes["n4"]
+        assert raft.hosted.held() == [0] and not raft.hosted.unknown(GROUP)
+        state = raft.hosted.dormant[GROUP]
+        assert (state.term, state.floor, state.held) == (term, floor_of(cluster), False)
+        cluster.restart("n4")
 
 
-def test_a_copy_is_given_up_only_by_a_configuration_that_is_not_older(world: World) -> None:
-    floor = floor_of(world)
-    index = configure(world, "n1", member(world, "n1"), member(world, "n2"))
-    assert world.group("n2", GROUP).configurations[-1][0] == index > floor
+def test_a_copy_is_given_up_only_by_a_configuration_that_is_not_older(cluster: RaftCluster) -> None:
+    floor = floor_of(cluster)
+    index = configure(cluster, "n1", member(cluster, "n1"), member(cluster, "n2"))
+    assert cluster.group("n2", GROUP).configurations[-1][0] == index > floor
     with pytest.raises(AssertionError):
-        world.nodes["n2"].holding.give_up(GROUP, floor)
+        cluster.nodes["n2"].hosted.drop(GROUP, floor)
 
 
-def test_a_leader_that_gives_its_copy_up_tells_who_proposed(world: World) -> None:
-    world.drop()
-    world.propose("n1", "late", group=GROUP)
-    world.nodes["n1"].holding.give_up(GROUP, floor_of(world))
-    assert world.ports["n1"].failures["late"].code is Code.LEADER_LOST
-    assert world.nodes["n1"].leader(GROUP) == (None, 0)
+def test_a_leader_that_gives_its_copy_up_tells_who_proposed(cluster: RaftCluster) -> None:
+    cluster.drop()
+    cluster.propose("n1", "late", group=GROUP)
+    cluster.nodes["n1"].hosted.drop(GROUP, floor_of(cluster))
+    assert cluster.ports["n1"].failures["late"].code is Code.LEADER_LOST
+    assert cluster.nodes["n1"].leader(GROUP) == (None, 0)
 
 
-def test_a_copy_begun_anew_has_no_vote_before_it_is_given_one(world: World) -> None:
-    give_up(world)
-    begin(world)
-    world.time += 1.0
+def test_a_copy_begun_anew_has_no_vote_before_it_is_given_one(cluster: RaftCluster) -> None:
+    drop(cluster)
+    begin(cluster)
+    cluster.time += 1.0
     for _ in range(2):
-        group = world.group("n4", GROUP)
+        group = cluster.group("n4", GROUP)
         last, term = group.log.last_index, group.term
-        world.hand("n3", "n4", RequestPreVote(GROUP, term + 5, 900, term + 4))
-        world.hand("n3", "n4", RequestVote(GROUP, term + 5, 900, term + 4))
-        assert not world.on_wire(sender="n4", kind=PreVoted)
-        assert not world.on_wire(sender="n4", kind=Voted)
+        cluster.hand("n3", "n4", RequestPreVote(GROUP, term + 5, 900, term + 4))
+        cluster.hand("n3", "n4", RequestVote(GROUP, term + 5, 900, term + 4))
+        assert not cluster.on_wire(sender="n4", kind=PreVoted)
+        assert not cluster.on_wire(sender="n4", kind=Voted)
         # Filled as far as the founding entry, in which it is a voter: still none.
-        first = world.group("n1", GROUP).log.get(1)
+        first = cluster.group("n1", GROUP).log.get(1)
         append = AppendEntries(GROUP, term, 0, 0, 0, 0, (first,))
-        world.hand("n1", "n4", append)
+        cluster.hand("n1", "n4", append)
         assert group.log.last_index == max(1, last) and not group.voting
-        world.time += 1.0
-        world.restart("n4")
+        cluster.time += 1.0
+        cluster.restart("n4")
 
 
-def test_a_copy_begun_anew_is_filled_and_votes_again(world: World) -> None:
-    give_up(world)
-    begin(world)
-    three = [member(world, name) for name in ("n1", "n2", "n3")]
-    configure(world, "n1", *three, member(world, "n4", voter=False))
-    world.beat("n1")
-    world.settle()
-    assert world.texts("n4", GROUP) == ["a"] and not world.group("n4", GROUP).voting
-    configure(world, "n1", *three, member(world, "n4"))
-    assert world.group("n4", GROUP).voting
-    world.elect("n4", GROUP)
+def test_a_copy_begun_anew_is_filled_and_votes_again(cluster: RaftCluster) -> None:
+    drop(cluster)
+    begin(cluster)
+    three = [member(cluster, name) for name in ("n1", "n2", "n3")]
+    configure(cluster, "n1", *three, member(cluster, "n4", voter=False))
+    cluster.beat("n1")
+    cluster.settle()
+    assert cluster.texts("n4", GROUP) == ["a"] and not cluster.group("n4", GROUP).voting
+    configure(cluster, "n1", *three, member(cluster, "n4"))
+    assert cluster.group("n4", GROUP).voting
+    cluster.elect("n4", GROUP)
 
 
-def test_what_an_earlier_copy_acknowledged_says_nothing_of_this_one(world: World) -> None:
-    group = world.group("n1", GROUP)
+def test_what_an_earlier_copy_acknowledged_says_nothing_of_this_one(cluster: RaftCluster) -> None:
+    group = cluster.group("n1", GROUP)
     old = Appended(GROUP, group.term, group.log.last_index, group.reads.round, 104)
-    give_up(world)
-    three = [member(world, name) for name in ("n1", "n2", "n3")]
-    assert world.nodes["n1"].reconfigure(GROUP, [*three, member(world, "n4", voter=False)]) is None
-    world.flush("n1")
-    world.hand("n4", "n1", old)
+    drop(cluster)
+    three = [member(cluster, name) for name in ("n1", "n2", "n3")]
+    assert (
+        cluster.nodes["n1"].reconfigure(GROUP, [*three, member(cluster, "n4", voter=False)]) is None
+    )
+    cluster.flush("n1")
+    cluster.hand("n4", "n1", old)
     assert group.peers["n4"].match == 0
 
 
-def test_a_learner_that_gave_up_its_copy_is_filled_from_the_start(world: World) -> None:
-    three = [member(world, name) for name in ("n1", "n2", "n3")]
-    world.cut = lambda letter: letter.to == "n4"
-    configure(world, "n1", *three, member(world, "n4", voter=False))
-    group = world.group("n1", GROUP)
+def test_a_learner_that_gave_up_its_copy_is_filled_from_the_start(cluster: RaftCluster) -> None:
+    three = [member(cluster, name) for name in ("n1", "n2", "n3")]
+    cluster.cut = lambda packet: packet.to == "n4"
+    configure(cluster, "n1", *three, member(cluster, "n4", voter=False))
+    group = cluster.group("n1", GROUP)
     round_number = group.reads.round
-    world.hand("n4", "n1", Appended(GROUP, group.term, 2, round_number, 104))
+    cluster.hand("n4", "n1", Appended(GROUP, group.term, 2, round_number, 104))
     assert group.peers["n4"].match == 2
-    world.nodes["n4"].holding.give_up(GROUP, floor_of(world) - 1)
-    begin(world)
-    world.hand("n4", "n1", Rejected(GROUP, group.term, 2, 1, 0, round_number, 104))
+    cluster.nodes["n4"].hosted.drop(GROUP, floor_of(cluster) - 1)
+    begin(cluster)
+    cluster.hand("n4", "n1", Rejected(GROUP, group.term, 2, 1, 0, round_number, 104))
     assert group.peers["n4"].match == 0
-    world.cut = lambda letter: False
-    world.advance(1.0)
+    cluster.cut = lambda packet: False
+    cluster.advance(1.0)
     assert group.peers["n4"].match == group.log.last_index
 
 
 def test_a_learner_becomes_a_voter_only_with_the_entry_that_made_it_one() -> None:
     """Before it has that entry it may still give up the copy it acknowledged from."""
-    world = World(4, groups=2, learners=("n4",))
-    world.elect("n1", GROUP)
-    group = world.group("n1", GROUP)
+    cluster = RaftCluster(4, groups=2, learners=("n4",))
+    cluster.elect("n1", GROUP)
+    group = cluster.group("n1", GROUP)
     peer = group.peers["n4"]
-    world.cut = lambda letter: "n4" in (letter.sender, letter.to)
-    three = [member(world, name) for name in ("n1", "n2", "n3")]
-    configure(world, "n1", *three)
-    configure(world, "n1", *three, member(world, "n4", voter=False))
+    cluster.cut = lambda packet: "n4" in (packet.sender, packet.to)
+    three = [member(cluster, name) for name in ("n1", "n2", "n3")]
+    configure(cluster, "n1", *three)
+    configure(cluster, "n1", *three, member(cluster, "n4", voter=False))
     peer = group.peers["n4"]
     peer.match = group.configurations[-1][0] - 1
     for _ in range(3):
-        world.beat("n1")
+        cluster.beat("n1")
         consider_promotion(group, peer, group.reads.round)
     assert not group.members["n4"].voter
     peer.match = group.log.last_index
     for _ in range(3):
-        world.beat("n1")
+        cluster.beat("n1")
         consider_promotion(group, peer, group.reads.round)
     assert group.members["n4"].voter
 
 
 def test_a_group_is_founded_alike_on_all_its_members_and_by_none_that_knew_it() -> None:
-    world = World(3)
-    founding = Configuration(CLUSTER, tuple(member(world, name) for name in world.names))
-    for name in world.names:
-        world.nodes[name].holding.found(5, founding, name == "n2")
-        world.flush(name)
+    cluster = RaftCluster(3)
+    founding = Configuration(CLUSTER, tuple(member(cluster, name) for name in cluster.names))
+    for name in cluster.names:
+        cluster.nodes[name].hosted.bootstrap(5, founding, name == "n2")
+        cluster.flush(name)
         with pytest.raises(AssertionError):
-            world.nodes[name].holding.found(5, founding, False)
-    world.advance(0.140)
-    assert world.leaders(5) == ["n2"], "the preferred node does not wait for its timer"
-    assert {world.group(name, 5).log.get(1) for name in world.names} == {
-        world.group("n1", 5).log.get(1)
+            cluster.nodes[name].hosted.bootstrap(5, founding, False)
+    cluster.advance(0.140)
+    assert cluster.leaders(5) == ["n2"], "the preferred node does not wait for its timer"
+    assert {cluster.group(name, 5).log.get(1) for name in cluster.names} == {
+        cluster.group("n1", 5).log.get(1)
     }
-    world.restart("n3")
-    assert world.nodes["n3"].holding.held() == [0, 5]
+    cluster.restart("n3")
+    assert cluster.nodes["n3"].hosted.held() == [0, 5]
 
 
 def test_who_was_removed_is_told_and_does_not_come_back() -> None:
-    world = World(4)
-    world.elect("n1")
-    assert world.nodes["n1"].reconfigure(0, [member(world, n) for n in ("n1", "n2", "n3")]) is None
-    world.flush("n1")
-    world.settle()
-    assert world.group("n2").configuration.removed == (("n4", 104),)  # type: ignore[union-attr]
-    world.advance(5.0)
-    stopped = world.ports["n4"].stopped
-    assert stopped is not None and stopped.code is Code.REMOVED and "removed" in stopped.text
-    world.hand(
-        "n4", "n1", Introduce(CLUSTER, member(world, "n4"), world.nodes["n1"].founding.plugins)
+    cluster = RaftCluster(4)
+    cluster.elect("n1")
+    assert (
+        cluster.nodes["n1"].reconfigure(0, [member(cluster, n) for n in ("n1", "n2", "n3")]) is None
     )
-    assert "n4" not in world.group("n1").members
-    assert world.nodes["n2"].groups[0].role is Role.FOLLOWER
+    cluster.flush("n1")
+    cluster.settle()
+    assert cluster.group("n2").configuration.removed == (("n4", 104),)  # type: ignore[union-attr]
+    cluster.advance(5.0)
+    stopped = cluster.ports["n4"].stopped
+    assert stopped is not None and stopped.code is Code.REMOVED and "removed" in stopped.text
+    cluster.hand(
+        "n4", "n1", Introduce(CLUSTER, member(cluster, "n4"), cluster.nodes["n1"].bootstrap.plugins)
+    )
+    assert "n4" not in cluster.group("n1").members
+    assert cluster.nodes["n2"].groups[0].role is Role.FOLLOWER
 
 
 def test_who_is_known_is_recorded_for_good() -> None:
-    world = World()
-    world.elect("n1")
-    world.beat("n1")
-    world.settle()
-    world.cut = lambda letter: True
+    cluster = RaftCluster()
+    cluster.elect("n1")
+    cluster.beat("n1")
+    cluster.settle()
+    cluster.cut = lambda packet: True
     again = Member("n3", 203, False)
-    present = [member(world, name) for name in ("n1", "n2")]
-    assert world.nodes["n1"].reconfigure(0, [*present, again]) is None
-    world.flush("n1")
-    assert world.group("n1").members["n3"] == again
-    assert world.nodes["n1"].holding.known()["n3"] == member(world, "n3")
+    present = [member(cluster, name) for name in ("n1", "n2")]
+    assert cluster.nodes["n1"].reconfigure(0, [*present, again]) is None
+    cluster.flush("n1")
+    assert cluster.group("n1").members["n3"] == again
+    assert cluster.nodes["n1"].hosted.known()["n3"] == member(cluster, "n3")
 
 
 def test_what_is_not_committed_removes_nobody() -> None:
-    world = World(4)
-    world.elect("n1")
-    world.beat("n1")
-    world.settle()
-    world.cut = lambda letter: isinstance(letter.message, AppendEntries)
-    assert world.nodes["n1"].reconfigure(0, [member(world, n) for n in ("n1", "n2", "n3")]) is None
-    world.flush("n1")
-    world.hand(
-        "n4", "n1", Introduce(CLUSTER, member(world, "n4"), world.nodes["n1"].founding.plugins)
+    cluster = RaftCluster(4)
+    cluster.elect("n1")
+    cluster.beat("n1")
+    cluster.settle()
+    cluster.cut = lambda packet: isinstance(packet.message, AppendEntries)
+    assert (
+        cluster.nodes["n1"].reconfigure(0, [member(cluster, n) for n in ("n1", "n2", "n3")]) is None
     )
-    [answer] = [letter.message for letter in world.on_wire(kind=Introduced)]
+    cluster.flush("n1")
+    cluster.hand(
+        "n4", "n1", Introduce(CLUSTER, member(cluster, "n4"), cluster.nodes["n1"].bootstrap.plugins)
+    )
+    [answer] = [packet.message for packet in cluster.on_wire(kind=Introduced)]
     assert isinstance(answer, Introduced) and not answer.removed
 
 
 def test_who_came_back_goes_by_nothing_old() -> None:
     """Before it has applied what its leader committed, its record of the cluster may be of long
     ago; that it knows of nothing more to apply says little (seed 15584)."""
-    world = World(5)
-    world.elect("n1")
-    world.propose("n1", "a")
-    world.settle()
-    world.beat("n1")
-    world.settle()
-    assert world.nodes["n5"].holding.current()
-    world.crash("n1")
-    world.crash("n5")
-    world.elect("n2")
-    back = world.restart("n5")
-    world.beat("n2")
-    world.deliver(to="n5", kind=Heartbeat)
-    assert world.group("n5").leader == "n2" and not back.holding.current()
-    world.advance(0.2)
-    assert back.holding.current()
+    cluster = RaftCluster(5)
+    cluster.elect("n1")
+    cluster.propose("n1", "a")
+    cluster.settle()
+    cluster.beat("n1")
+    cluster.settle()
+    assert cluster.nodes["n5"].hosted.current()
+    cluster.crash("n1")
+    cluster.crash("n5")
+    cluster.elect("n2")
+    back = cluster.restart("n5")
+    cluster.beat("n2")
+    cluster.deliver(to="n5", kind=Heartbeat)
+    assert cluster.group("n5").leader == "n2" and not back.hosted.current()
+    cluster.advance(0.2)
+    assert back.hosted.current()

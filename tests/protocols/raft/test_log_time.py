@@ -9,44 +9,44 @@ import pytest
 
 from coterie.protocols.raft.settings import Settings
 
-from support.raft_harness import World
+from support.raft_harness import RaftCluster
 
 
-def ahead(world: World) -> int:
+def ahead(cluster: RaftCluster) -> int:
     """n1 leads; n3 hears how its time goes on, n2 does not. The time that n3 heard."""
-    world.elect("n1")
-    world.settle()
+    cluster.elect("n1")
+    cluster.settle()
     for _ in range(10):
-        world.time += 0.06
-        world.beat("n1")
-        world.drop(to="n2")
-        world.settle()
-    reached = world.nodes["n3"].log_time_us(0)
-    assert reached > world.nodes["n2"].log_time_us(0) + 500_000
-    world.crash("n1")
+        cluster.time += 0.06
+        cluster.beat("n1")
+        cluster.drop(to="n2")
+        cluster.settle()
+    reached = cluster.nodes["n3"].log_time_us(0)
+    assert reached > cluster.nodes["n2"].log_time_us(0) + 500_000
+    cluster.crash("n1")
     return reached
 
 
 def test_a_leader_goes_on_from_the_time_its_log_was_counted_by() -> None:
-    world = World()
-    reached = ahead(world)
-    world.elect("n2")
-    world.propose("n2", "a")
-    world.settle()
-    time_us = world.group("n2").log.entries[-1].time_us
+    cluster = RaftCluster()
+    reached = ahead(cluster)
+    cluster.elect("n2")
+    cluster.propose("n2", "a")
+    cluster.settle()
+    time_us = cluster.group("n2").log.entries[-1].time_us
     assert time_us < reached
-    world.crash("n2")
-    world.restart("n1")
-    world.elect("n3")
-    assert world.nodes["n3"].log_time_us(0) < reached
-    assert world.nodes["n3"].log_time_us(0) >= time_us
+    cluster.crash("n2")
+    cluster.restart("n1")
+    cluster.elect("n3")
+    assert cluster.nodes["n3"].log_time_us(0) < reached
+    assert cluster.nodes["n3"].log_time_us(0) >= time_us
 
 
 def test_the_time_heard_counts_for_who_has_the_log_it_goes_with() -> None:
-    world = World()
-    reached = ahead(world)
-    world.elect("n3")
-    assert world.nodes["n3"].log_time_us(0) == reached
+    cluster = RaftCluster()
+    reached = ahead(cluster)
+    cluster.elect("n3")
+    assert cluster.nodes["n3"].log_time_us(0) == reached
 
 
 @pytest.mark.parametrize("heartbeat_s", [0.05, 1.0])
@@ -57,12 +57,12 @@ def test_an_idle_leader_keeps_up_with_the_clock(heartbeat_s: float) -> None:
         election_timeout_min_s=4 * heartbeat_s,
         election_timeout_max_s=8 * heartbeat_s,
     )
-    world = World(settings=settings)
-    world.elect("n1")
-    world.settle()
-    began_s, began_us = world.time, world.nodes["n1"].log_time_us(0)
+    cluster = RaftCluster(settings=settings)
+    cluster.elect("n1")
+    cluster.settle()
+    began_s, began_us = cluster.time, cluster.nodes["n1"].log_time_us(0)
     for _ in range(20):
-        world.beat("n1")
-        world.settle()
-    passed_us = world.nodes["n1"].log_time_us(0) - began_us
-    assert passed_us == pytest.approx((world.time - began_s) * 1e6, abs=20)
+        cluster.beat("n1")
+        cluster.settle()
+    passed_us = cluster.nodes["n1"].log_time_us(0) - began_us
+    assert passed_us == pytest.approx((cluster.time - began_s) * 1e6, abs=20)
