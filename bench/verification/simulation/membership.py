@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 from ....protocols.placement.machine import PlacementTable
 from ....protocols.plugin import CONTROL
 from ....protocols.records import VOTERS_MAX, Member
-from .askers import Operator, Tallier
-from .checkers import CountJudge
+from .checkers.locks import CountJudge
 from .node import SimulatedNode
+from .raw_client import Operator, Tallier
 
 if TYPE_CHECKING:
     from ....nodes.engine.engine import Engine

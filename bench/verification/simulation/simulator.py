@@ -27,22 +27,22 @@ from ....protocols.placement.plugin import PlacementPlugin
 from ....protocols.plugin import CONTROL, Plugin
 from ....protocols.raft.settings import Settings
 from ....protocols.registry import builtin
-from . import disk_faults as disks
-from . import network_faults as cuts
-from . import process_faults as crashes
-from .caching import CacheWorld
-from .clients import Clients
+from .checkers.raft import Invariants
+from .checkers.shadow import Violation
+from .client import Clients
+from .cluster import Repair
 from .counter import Counter, Tally
-from .faults import Faults, Kinds
-from .invariants import Invariants
+from .faults import disk as disks
+from .faults import network as cuts
+from .faults import process as crashes
+from .faults.injector import Faults, Kinds
 from .membership import Membership
 from .network import Network, draw_weather
 from .node import SimulatedNode
-from .queues import QueueWorld
-from .repair import Repair
-from .shadow import Violation
 from .store import SimulatedStore
 from .trace import line
+from .workloads.cache import CacheWorld
+from .workloads.queues import QueueWorld
 
 EVENTS_TOLD = 60
 """How many of the last events a failure tells."""

@@ -9,9 +9,9 @@ import pytest
 from click.testing import CliRunner
 
 from coterie.__main__ import cli
-from coterie.bench.verification.simulation.checkers import Belief, CountJudge, LockJudge
+from coterie.bench.verification.simulation.checkers.locks import Belief, CountJudge, LockJudge
+from coterie.bench.verification.simulation.checkers.raft import Violation
 from coterie.bench.verification.simulation.disk import SECTOR, SimulatedDisk
-from coterie.bench.verification.simulation.invariants import Violation
 from coterie.bench.verification.simulation.network import LATE_S, Network, Weather
 from coterie.bench.verification.simulation.simulator import Failed, Options, World
 from coterie.protocols.commands import Window

@@ -10,7 +10,7 @@ import hashlib
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
-from ....protocols.records import (
+from .....protocols.records import (
     DropRecord,
     EntryRecord,
     GroupId,

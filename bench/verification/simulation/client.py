@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 from ....bus.frame import Kind
 from ....clients.core.core import Call, Core
-from .caching import CacheUser
-from .checkers import LockJudge
+from .checkers.locks import LockJudge
 from .clock import Clock
-from .counting import Counting
-from .locking import Locking
-from .partitions import AtPartitions
-from .programs import Judgement, Program
-from .queues import QueueUser
-from .transactions import Transactions
+from .workloads.base import Judgement, Program
+from .workloads.cache import CacheUser
+from .workloads.counter import Counting
+from .workloads.locks import Locking
+from .workloads.partitions import AtPartitions
+from .workloads.queues import QueueUser
+from .workloads.transactions import Transactions
 
 if TYPE_CHECKING:
     from ....nodes.engine.engine import Engine

@@ -9,18 +9,18 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING, Any
 
-from ....protocols.errors import definite
-from ....protocols.placement.ring import partition_of
-from ....protocols.plugin import Failure, GroupId, Hint, Query, Result
-from .checkers import CountJudge
-from .counter import AddHere, GetHere, ValueHere
-from .counting import may_have_happened
-from .programs import Program
-from .shadow import Violation
+from .....protocols.errors import definite
+from .....protocols.placement.ring import partition_of
+from .....protocols.plugin import Failure, GroupId, Hint, Query, Result
+from ..checkers.locks import CountJudge
+from ..checkers.shadow import Violation
+from ..counter import AddHere, GetHere, ValueHere
+from .base import Program
+from .counter import may_have_happened
 
 if TYPE_CHECKING:
-    from .clients import SimulatedClient
-    from .simulator import World
+    from ..client import SimulatedClient
+    from ..simulator import World
 
 NOT_AFTER_US = (300_000, 2_000_000, 60_000_000)
 """For how long calls at partitions are remembered, and may be applied."""

@@ -10,9 +10,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from .disk import Call, Fate, SimulatedDisk
-    from .faults import Faults, Kinds
-    from .node import SimulatedNode
+    from ..disk import Call, Fate, SimulatedDisk
+    from ..node import SimulatedNode
+    from .injector import Faults, Kinds
 
 SCRUB_S = 2.0
 """After so long, at the latest, damaged disks are read."""

@@ -8,13 +8,13 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING
 
-from ....clients.core.core import Call
-from ....protocols.lock.messages import Acquire, Granted, Release
-from .checkers import Belief, LockJudge
-from .programs import Program
+from .....clients.core.core import Call
+from .....protocols.lock.messages import Acquire, Granted, Release
+from ..checkers.locks import Belief, LockJudge
+from .base import Program
 
 if TYPE_CHECKING:
-    from .simulator import World
+    from ..simulator import World
 
 NAMES = ("a", "b", "c")
 LONG_S = 3.0

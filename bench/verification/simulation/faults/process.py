@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from .clock import RATE_APART
+from ..clock import RATE_APART
 
 if TYPE_CHECKING:
-    from .faults import Faults, Kinds
-    from .node import SimulatedNode
+    from ..node import SimulatedNode
+    from .injector import Faults, Kinds
 
 PAUSE_MIN_S, PAUSE_MAX_S = 0.001, 10.0
 SLEEP_MIN_S, SLEEP_MAX_S = 60.0, 5_400.0

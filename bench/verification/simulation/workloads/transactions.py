@@ -9,8 +9,8 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING, Any
 
-from ....protocols.errors import Code
-from ....protocols.lock.messages import (
+from .....protocols.errors import Code
+from .....protocols.lock.messages import (
     Abort,
     Acquire,
     AcquireAll,
@@ -23,13 +23,13 @@ from ....protocols.lock.messages import (
     GrantedAll,
     Upgrade,
 )
-from ....protocols.plugin import Failure
-from .checkers import Belief, LockJudge
-from .programs import Program
+from .....protocols.plugin import Failure
+from ..checkers.locks import Belief, LockJudge
+from .base import Program
 
 if TYPE_CHECKING:
-    from .clients import SimulatedClient
-    from .simulator import World
+    from ..client import SimulatedClient
+    from ..simulator import World
 
 NAMES = ("x", "y", "z")
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from ....nodes.storage.disk import DiskFull
 from ....nodes.storage.wal import CorruptLog
-from .shadow import Violation
+from .checkers.shadow import Violation
 from .storage import LogGone
 
 if TYPE_CHECKING:

@@ -15,9 +15,9 @@ from ....bus.frame import Kind
 from ....protocols.errors import Code
 from ....protocols.placement.messages import AddMember, HandOver, RemoveMember
 from ....protocols.plugin import CONTROL, Failure, Message, Result
-from .checkers import CountJudge
+from .checkers.locks import CountJudge
+from .checkers.shadow import Violation
 from .counter import AddHere, GetHere, ValueHere
-from .shadow import Violation
 
 if TYPE_CHECKING:
     from .simulator import World

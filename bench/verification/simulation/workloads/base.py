@@ -13,9 +13,9 @@ import random
 from typing import TYPE_CHECKING, Any, ClassVar
 
 if TYPE_CHECKING:
-    from ....nodes.engine.engine import Engine
-    from .clients import SimulatedClient
-    from .simulator import World
+    from .....nodes.engine.engine import Engine
+    from ..client import SimulatedClient
+    from ..simulator import World
 
 
 class Judgement:

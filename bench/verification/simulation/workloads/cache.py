@@ -12,16 +12,16 @@ import random
 from collections import deque
 from typing import TYPE_CHECKING, Any
 
-from ....clients.cache.core import (
+from .....clients.cache.core import (
     CacheClientPlugin,
     WriteRequest,
     near_read,
     node_read,
     partition_key,
 )
-from ....clients.core.core import Call
-from ....protocols.mesi.eviction import Eviction
-from ....protocols.mesi.messages import (
+from .....clients.core.core import Call
+from .....protocols.mesi.eviction import Eviction
+from .....protocols.mesi.messages import (
     Add,
     Cas,
     Clear,
@@ -38,16 +38,16 @@ from ....protocols.mesi.messages import (
     Written,
     topic,
 )
-from ....protocols.mesi.plugin import MesiPlugin
-from ....protocols.placement.ring import partition_of
-from .programs import Judgement, Program
-from .shadow import Violation
-from .store import SimulatedStore
+from .....protocols.mesi.plugin import MesiPlugin
+from .....protocols.placement.ring import partition_of
+from ..checkers.shadow import Violation
+from ..store import SimulatedStore
+from .base import Judgement, Program
 
 if TYPE_CHECKING:
-    from ....nodes.engine.engine import Engine
-    from .clients import SimulatedClient
-    from .simulator import World
+    from .....nodes.engine.engine import Engine
+    from ..client import SimulatedClient
+    from ..simulator import World
 
 CACHE = "users"
 KEYS = ("a", "b", "c", "d")

@@ -8,17 +8,17 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING, Any
 
-from ....clients.core.core import Call
-from ....clients.errors import CoterieError, Indeterminate
-from ....protocols.errors import definite
-from ....protocols.plugin import Failure
-from .checkers import CountJudge
-from .counter import Add, Get, Value
-from .programs import Program
+from .....clients.core.core import Call
+from .....clients.errors import CoterieError, Indeterminate
+from .....protocols.errors import definite
+from .....protocols.plugin import Failure
+from ..checkers.locks import CountJudge
+from ..counter import Add, Get, Value
+from .base import Program
 
 if TYPE_CHECKING:
-    from .clients import SimulatedClient
-    from .simulator import World
+    from ..client import SimulatedClient
+    from ..simulator import World
 
 
 class Counting(Program):

@@ -11,8 +11,8 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, TypeAlias
 
 if TYPE_CHECKING:
-    from .node import SimulatedNode
-    from .simulator import World
+    from ..node import SimulatedNode
+    from ..simulator import World
 
 Fault: TypeAlias = "Callable[[Faults, SimulatedNode], None]"
 Kinds: TypeAlias = Mapping[str, tuple[Fault, float]]

@@ -8,8 +8,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from .faults import Faults, Kinds
-    from .node import SimulatedNode
+    from ..node import SimulatedNode
+    from .injector import Faults, Kinds
 
 CUTS_S = (0.1, 0.5, 2.0, 4.0)
 SWIZZLE_S = 3.0

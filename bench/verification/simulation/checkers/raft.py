@@ -23,8 +23,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ....nodes.engine.engine import Effects, Engine
-from ....protocols.records import (
+from .....nodes.engine.engine import Effects, Engine
+from .....protocols.records import (
     DropRecord,
     EntryRecord,
     GroupId,
@@ -37,7 +37,7 @@ from .elections import Elections, electorates
 from .shadow import Shadow, Slot, Violation, shadow_of
 
 if TYPE_CHECKING:
-    from .node import SimulatedNode
+    from ..node import SimulatedNode
 
 CHECKPOINT = 16
 """The whole state is hashed where the applied index is a multiple of this."""

@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from ....protocols.plugin import Message
-from ....protocols.raft.messages import PreVoted, TimeoutNow, Voted
-from ....protocols.records import GroupId, StateRecord
+from .....protocols.plugin import Message
+from .....protocols.raft.messages import PreVoted, TimeoutNow, Voted
+from .....protocols.records import GroupId, StateRecord
 from .shadow import Violation
 
 if TYPE_CHECKING:
-    from .node import SimulatedNode
+    from ..node import SimulatedNode
 
 CONFIGURATIONS = 3
 """What happens in a turn was decided by one of the last so many configurations."""

@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from ....protocols.lock.messages import ListLocks, LockStates
-from ....protocols.plugin import CONTROL
-from ....protocols.session.messages import ListSessions, SessionList
-from .programs import Judgement
+from .....protocols.lock.messages import ListLocks, LockStates
+from .....protocols.plugin import CONTROL
+from .....protocols.session.messages import ListSessions, SessionList
+from ..workloads.base import Judgement
 from .shadow import Violation
 
 if TYPE_CHECKING:
-    from ....nodes.engine.engine import Engine
-    from .clients import SimulatedClient
-    from .simulator import World
+    from .....nodes.engine.engine import Engine
+    from ..client import SimulatedClient
+    from ..simulator import World
 
 
 class Belief(msgspec.Struct, eq=False):

@@ -11,8 +11,8 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING, Any
 
-from ....clients.queues.core.plugin import QueueClientPlugin
-from ....clients.queues.core.records import (
+from .....clients.queues.core.plugin import QueueClientPlugin
+from .....clients.queues.core.records import (
     Lease,
     PutRequest,
     QueueRequest,
@@ -21,10 +21,10 @@ from ....clients.queues.core.records import (
     Subscription,
     Unsubscribe,
 )
-from ....protocols.errors import Code
-from ....protocols.placement.ring import partition_of
-from ....protocols.plugin import Failure
-from ....protocols.queue.messages import (
+from .....protocols.errors import Code
+from .....protocols.placement.ring import partition_of
+from .....protocols.plugin import Failure
+from .....protocols.queue.messages import (
     ACK,
     NACK,
     REJECTED,
@@ -33,17 +33,17 @@ from ....protocols.queue.messages import (
     Row,
     Settlement,
 )
-from ....protocols.queue.queue import Queue
-from ..histories.history import Outcome, Record, Value
-from ..histories.queues import check_queue
-from .counting import may_have_happened
-from .programs import Program
-from .shadow import Violation
+from .....protocols.queue.queue import Queue
+from ...histories.history import Outcome, Record, Value
+from ...histories.queues import check_queue
+from ..checkers.shadow import Violation
+from .base import Program
+from .counter import may_have_happened
 
 if TYPE_CHECKING:
-    from ....nodes.engine.engine import Engine
-    from .clients import SimulatedClient
-    from .simulator import World
+    from .....nodes.engine.engine import Engine
+    from ..client import SimulatedClient
+    from ..simulator import World
 
 NAMES = ("jobs", "mail", "logs")
 VERBS = {ACK: "ack", NACK: "nack", RELEASE: "release", REJECTED: "reject"}

@@ -1,0 +1,1 @@
+"""Checkers: the Raft invariants, and the guarantees that clients can observe."""

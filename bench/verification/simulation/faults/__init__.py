@@ -1,0 +1,1 @@
+"""Fault injection: process, network and disk faults, and the schedule that draws them."""
