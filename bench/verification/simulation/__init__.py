@@ -1,1 +1,1 @@
-"""The simulated world: network, disks, nodes, clients, faults, and the invariants they keep."""
+"""Deterministic simulation of a cluster, its clients and its faults. Start at `simulator.py`."""

@@ -1,7 +1,6 @@
-"""Simulated clients: the shipped client core, with programs on it as tasks would run.
+"""A simulated client process around the production client core.
 
-The law: a client is on no machine of the cluster: its frames are bytes, its clock is its own, and
-it may stop or die at any point without telling anyone.
+Its frames are always encoded, it has its own clock, and it can pause or crash at any point.
 """
 
 from __future__ import annotations
@@ -31,16 +30,16 @@ Judgements: TypeAlias = dict[type[Judgement], Any]
 PROGRAMS: tuple[type[Program], ...] = (
     Locking, Counting, Transactions, AtPartitions, QueueUser, CacheUser,
 )  # fmt: skip
-"""What clients may run; the order is part of what a seed means."""
+"""The order affects the random draws, so changing it changes what every seed does."""
 
 INBOX_FRAMES = 1_000
 GRACE_S = 60.0
 HASTE_S = 0.02
-"""The longest a program thinks, on average, once the faults have stopped."""
+"""Upper bound on the mean think time once the faults have stopped."""
 
 
 class SimulatedClient:
-    """One client process with a core, and programs that run on it as tasks would."""
+    """Runs workload steps as an event loop runs tasks. `running` counts the unfinished loops."""
 
     def __init__(
         self, world: World, judgements: Judgements, name: str, source: random.Random
@@ -71,11 +70,11 @@ class SimulatedClient:
         )
 
     def now(self) -> float:
-        """By its own clock."""
+        """The time on the client's own clock."""
         return self.clock.at(self.world.now)
 
     def ended(self) -> None:
-        """A program has come to its end."""
+        """A workload loop has finished."""
         self.running -= 1
 
     def start(self) -> None:
@@ -100,16 +99,16 @@ class SimulatedClient:
         self._wake(until)
 
     def close(self) -> None:
-        """End the session in good order."""
+        """Close the session gracefully."""
         self.core.close(self.now(), GRACE_S)
         self._turn()
 
     def counts_on(self, session: Any) -> bool:
-        """By its own clock this client may still count on that session."""
+        """Whether the session is still valid by this client's clock."""
         return not self.crashed and not session.lost and self.now() < session.lost_at
 
     def _turn(self) -> None:
-        """Take in what came, then send what is to be sent."""
+        """Process received frames and timers, then send."""
         if self.crashed or self.world.now < self.paused_until_s:
             return
         core, now = self.core, self.now()
@@ -150,12 +149,12 @@ class SimulatedClient:
             self._wake_s = float("inf")
             self._turn()
         else:
-            self.world.events -= 1  # nothing happened
+            self.world.events -= 1  # a superseded timer is not an event
 
-    # What programs use
+    # Used by workloads
 
     def later(self, step: Any, *arguments: Any) -> None:
-        """Go on with a program after a while of its own work; at the end they make haste."""
+        """Run the next step after a random think time."""
         pace_s = min(self.pace_s, HASTE_S) if self.finishing else self.pace_s
         self.after(self.random.expovariate(1 / pace_s), step, *arguments)
 
@@ -178,7 +177,7 @@ class SimulatedClient:
 
 
 class Clients:
-    """The clients of one world; when one dies another takes its place."""
+    """All clients of a run. A crashed client is replaced by a new one."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -215,38 +214,38 @@ class Clients:
             client.receive(sender, frame)
 
     def sessions(self) -> dict[int, None]:
-        """The numbers of those that are open."""
+        """The ids of the open sessions."""
         living = self._living()
         return {c.core.session.number: None for c in living if c.core.session is not None}
 
     def crash(self, source: random.Random) -> str:
-        """One dies without a word; its name."""
+        """Crash a random client and return its name."""
         client = source.choice(self._living())
         client.crashed = True
         self._add()
         return client.name
 
     def pause(self, source: random.Random) -> str:
-        """One stops for a while; its name."""
+        """Pause a random client and return its name."""
         client = source.choice(self._living())
         client.pause(self.world.now + source.random() * 3.0)
         return client.name
 
     def sleep(self, until: float) -> None:
-        """All stop until then."""
+        """Pause all clients."""
         for client in self._living():
             client.pause(max(until, client.paused_until_s))
 
-    # The end
+    # Shutdown
 
     def finish(self) -> None:
-        """No new work; what was begun is finished."""
+        """Let the workloads complete what they started and start nothing new."""
         for client in self._living():
             client.finishing = True
             client.pause(0.0)
 
     def unfinished(self, engine: Engine) -> str:
-        """What is still to come; "" when nothing is. `engine`: of any node that is up to date."""
+        """Advance the shutdown and describe what is pending, or "". `engine` must be up to date."""
         living = self._living()
         busy = [client.name for client in living if client.running]
         if busy:
@@ -265,6 +264,5 @@ class Clients:
         return left[0] if left else ""
 
     def judge(self, engine: Engine) -> None:
-        """Hold a node's state against what clients were told."""
         for judgement in self.judgements.values():
             judgement.judge(engine)

@@ -1,8 +1,7 @@
-"""The clock of one simulated machine: monotonic, with a rate of its own.
+"""The monotonic clock of a simulated machine, with its own offset and rate.
 
-The law: it never goes back. Machines were switched on at different times and no two quartzes are
-the same; while nothing is wrong with them they differ by at most 2 %, which every deadline of a
-client allows for. A slower clock, or one that stands still, is only late; but not for a lease.
+Healthy clocks differ by at most 2 %, which every client deadline allows for. A slower or stopped
+clock only delays things, except for cache leases.
 """
 
 from __future__ import annotations
@@ -11,11 +10,11 @@ import math
 import random
 
 RATE_APART = 0.01
-"""No clock without a fault is faster or slower than this."""
+"""The largest drift of a healthy clock."""
 
 
 class Clock:
-    """Tells the machine's time at a time of the world, and the other way round."""
+    """Converts between simulated time and the machine's local time."""
 
     def __init__(self, source: random.Random) -> None:
         self._offset_s = source.uniform(1.0, 100_000.0)
@@ -26,12 +25,12 @@ class Clock:
         return self._offset_s + world_s * self.rate
 
     def when(self, time: float) -> float:
-        """The world's time at which this clock will show `time`, if nothing is done to it; never,
-        while it stands still. A microsecond late rather than early: the arithmetic rounds."""
+        """The simulated time at which this clock shows `time`, or infinity while it is stopped.
+        Adds a microsecond so that rounding never makes it early."""
         return (time - self._offset_s) / self.rate + 1e-6 if self.rate else math.inf
 
     def run_at(self, rate: float, world_s: float) -> None:
-        """From now on it runs at another rate."""
+        """Change the rate without a jump."""
         self._offset_s += world_s * (self.rate - rate)
         self.rate = rate
 

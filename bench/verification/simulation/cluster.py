@@ -1,8 +1,7 @@
-"""What a supervisor and an operator do with nodes that stopped: what the error's text says.
+"""The simulated nodes and their supervisor, which does what a node's error message advises.
 
-The law: a node whose process ended is started again. One that refuses its disk (`CorruptLog`) gets
-an empty one, and may do so only if something was done to that disk: the world never loses more
-than one at a time (`Membership.whole`). A full disk is cleared, then its node is restarted.
+A stopped node is restarted. A node that rejects its disk gets an empty one; that is a violation
+unless a fault damaged the disk. A full disk is cleared and its node restarted.
 """
 
 from __future__ import annotations
@@ -20,11 +19,12 @@ if TYPE_CHECKING:
     from .simulator import World
 
 FULL_MAX_S = 3.0
-"""After so long, at the latest, a full disk is noticed by its operator."""
+"""The operator frees a full disk within this time."""
 
 
 class Repair:
-    """`noticed` counts the damages that a node noticed by itself."""
+    """`wanted` are the nodes that should be members in the end. `noticed` counts the disk
+    corruptions that nodes detected."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -35,7 +35,7 @@ class Repair:
         return self.random.choice((0.02, 0.2, 1.0)) * (0.5 + self.random.random())
 
     def restart(self, node: SimulatedNode, after_s: float | None = None) -> None:
-        """Start the node, which is down, in a while; unless it was started by then."""
+        """Start a stopped node after a delay, unless it has been started by then."""
         life, seconds = node.life, self.down_s() if after_s is None else after_s
 
         def start() -> None:
@@ -49,7 +49,7 @@ class Repair:
         self.world.at(self.world.now + seconds, start)
 
     def refused(self, node: SimulatedNode, error: Exception) -> None:
-        """The node did not start."""
+        """The node failed to start."""
         if isinstance(error, CorruptLog | LogGone):
             self._replace(node, error)
         elif isinstance(error, DiskFull):
@@ -57,8 +57,7 @@ class Repair:
         self.restart(node)
 
     def _replace(self, node: SimulatedNode, error: Exception) -> None:
-        """Its data directory is moved away, and it starts with an empty one. A node whose log is
-        gone does so by itself, and remembers its cluster."""
+        """Give the node an empty directory. If only its WAL is missing it keeps the cluster id."""
         disks = node.storage.disks
         if not any(disk.damaged for disk in disks):
             raise Violation(f"{node.name} refuses a disk that nothing was done to: {error}")
@@ -69,7 +68,7 @@ class Repair:
             node.storage.disk.cluster = cluster
 
     def fell(self, node: SimulatedNode, error: Exception) -> None:
-        """The process ended since its disk failed, or gave back what was never written."""
+        """The process exited on an I/O error or on corrupt data."""
         if isinstance(error, CorruptLog):
             if not node.storage.suspect:
                 raise Violation(f"{node.name} read what was never written: {error}")
@@ -78,7 +77,7 @@ class Repair:
         self.restart(node)
 
     def full(self, node: SimulatedNode) -> None:
-        """The node goes on as long as it can; then somebody makes room, and restarts it."""
+        """Free space after a while, then restart the node."""
         life = node.life
 
         def make_room() -> None:
@@ -89,16 +88,15 @@ class Repair:
         self.world.at(self.world.now + self.random.random() * FULL_MAX_S, make_room)
 
     def left(self, node: SimulatedNode) -> None:
-        """It stopped in good order."""
+        """The node stopped gracefully."""
         self.restart(node)
 
     def _clear(self, node: SimulatedNode) -> None:
-        """There is room again, and nothing fails."""
         for disk in node.storage.disks:
             disk.heal()
 
     def heal(self) -> None:
-        """All that is broken becomes whole; what is damaged unseen is read once more."""
+        """End all node faults. Restart nodes with undetected damage so that they read it."""
         for node in list(self.world.nodes.values()):
             storage = node.storage
             storage.slow_until_s = 0.0

@@ -1,7 +1,6 @@
-"""The command `simulate`: worlds by the thousand, or one to look at.
+"""`coterie simulate`: run one seed or a range of seeds.
 
-The law: a world is made from its seed alone; how many processes share the seeds changes nothing
-but the time. A broken promise ends the run with exit 1 and the line that replays it.
+Results do not depend on the number of processes. A violation exits 1 and prints a replay command.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from ....nodes.system import processor_s
 from .simulator import KINDS, Failed, Options, Summary, World
 
 GARBAGE = 50_000, 20, 100
-"""Worlds make much that lives long: looking for garbage less often is a fifth faster."""
+"""Runs allocate many long-lived objects; collecting less often is about 20 % faster."""
 
 
 def _seeds(context: click.Context, parameter: click.Parameter, value: str | None) -> range | None:
@@ -61,11 +60,10 @@ def command(
     processes: int,
     trace: bool,
 ) -> None:
-    """Run seeded worlds of crashes, pauses, lying disks and cut networks.
+    """Simulate a cluster under crashes, pauses, disk faults and network partitions.
 
-    The same code that serves runs in simulated time, and after every event it is checked that
-    nothing happened that must never happen. Then the faults stop, and all must come right. One
-    seed gives one run.
+    The production code runs in simulated time, and invariants are checked after every event. Then
+    the faults stop and the cluster must converge. The same seed always gives the same run.
     """
     if (seed is None) == (seeds is None):
         raise click.UsageError("give --seed N or --seeds A..B")
@@ -80,7 +78,7 @@ def command(
 
 
 class Totals:
-    """The sums over worlds that kept every promise."""
+    """Sums over the runs that passed."""
 
     def __init__(self) -> None:
         self.worlds = self.events = self.elections = self.entries = 0
@@ -108,7 +106,6 @@ class Totals:
         self.counts.update(summary.counts)
 
     def tell(self) -> str:
-        """In words, without the first."""
         rate = self.events / max(self.processor_s, 1e-9)
         return "\n".join(
             (
@@ -166,7 +163,7 @@ def _outcomes(
     if processes == 1:
         yield from map(run, seeds)
         return
-    # Ctrl-C reaches the whole group: the workers leave it to this process to end them.
+    # Ctrl-C reaches the whole process group. Workers ignore it and this process ends them.
     context = multiprocessing.get_context("spawn")
     with context.Pool(processes, _begin_worker) as pool:
         yield from pool.imap_unordered(run, seeds, chunksize=4)

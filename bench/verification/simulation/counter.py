@@ -1,7 +1,4 @@
-"""A counter, replicated: the smallest plugin there is, and the simulator's measure of exactly once.
-
-The law: every `Add` that was answered is in the total exactly once.
-"""
+"""Replicated counter plugins, with which the simulator checks exactly-once execution."""
 
 from __future__ import annotations
 
@@ -51,7 +48,7 @@ class CounterMachine:
         return 0
 
     def cancel(self, moment: Moment, answered: Result) -> None:
-        """What was added stays added."""
+        """Increments are not undone."""
 
     def news(self, moment: Moment, session: SessionId, number: int) -> Result | None:
         return None
@@ -63,7 +60,7 @@ class CounterMachine:
         self.total = int.from_bytes(chunk, "big")
 
     def restored(self) -> None:
-        """The one chunk was all."""
+        """Nothing to rebuild."""
 
     def size(self) -> int:
         return 1
@@ -81,7 +78,7 @@ class Counter(Replicated):
 
 
 class Tally(Replicated):
-    """The same in every partition."""
+    """One counter per partition."""
 
     name = "tally"
     placement: Literal["control", "partitioned"] = "partitioned"

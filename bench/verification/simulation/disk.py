@@ -1,17 +1,15 @@
-"""A simulated disk: a page cache over a platter, and all that may go wrong between them.
+"""A simulated disk with a page cache and injectable faults.
 
-The law: after a crash the disk holds everything whose `sync` (or `create`, `rename`, `remove`) had
-returned by then, any subset of the sectors written since, and nothing of what would have come
-later. After a kill, which is the end of the process only, it still holds what was written; a crash
-that follows may yet take what was not synced.
+After a power loss the disk holds everything whose `sync`, `create`, `rename` or `remove` had
+returned, plus any subset of the sectors written since. After a process kill it holds everything
+written, but a later power loss can still drop what was not synced.
 
-The log's calls block, in a node. Here they return at once and are kept until the world says that
-they are done (`settle`); a crash before that draws how far they had come.
+Real disk calls block. Here they return at once and stay pending until `settle`; a crash before that
+draws how many of them completed.
 
-What a disk may do beside that is asked of it: fail once, be full, lose a write or put it elsewhere
-(a drive that lies), or damage what it holds. `damaged` then says how: whoever reads it must notice.
-A lie comes to light only once something else was synced: until then a loss of power finds the drive
-honest, because what was last written cannot be missed by anyone.
+On request the disk fails a call, fills up, loses or misdirects a write, or corrupts its contents.
+`damaged` then says how, and the reader must detect it. A lost write takes effect only after a later
+sync, because no reader could detect the loss of the very last write.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ from typing import Any, Literal, TypeAlias
 SECTOR = 512
 
 RESERVE_BYTES = 16 * 1024
-"""Room that a full disk gives once (`release_reserve`)."""
+"""Space that `release_reserve` frees on a full disk."""
 
 Step: TypeAlias = tuple[Any, ...]
 Fate: TypeAlias = Literal["", "lost", "misdirected"]
@@ -31,8 +29,8 @@ Call: TypeAlias = Literal["create", "write", "sync", "read"]
 
 
 class File:
-    """`cache` is what the process reads, `stored` what a loss of power leaves; `dirty` are the
-    sectors to be stored by the next sync."""
+    """`cache` is what the process reads, `stored` survives a power loss, and `dirty` lists the
+    sectors that the next sync stores."""
 
     __slots__ = ("cache", "dirty", "stored")
 
@@ -57,14 +55,14 @@ class File:
 
 
 class SimulatedDisk:
-    """The files of one data directory (a `Disk`), and its node.json, which is replaced whole."""
+    """Implements `Disk`. `incarnation` and `cluster` stand for node.json, which is atomic."""
 
     def __init__(self, source: random.Random, incarnation: int) -> None:
         self.incarnation = incarnation
         self.cluster = 0
         self.damaged = ""
         self.room: int | None = None
-        """Bytes that can still be added; None: enough."""
+        """Free bytes; None means unlimited."""
         self._reserve = RESERVE_BYTES
         self._random = source
         self._files: dict[str, File] = {}
@@ -74,7 +72,7 @@ class SimulatedDisk:
         self._doubt: list[tuple[File, int]] = []
         self._lost: list[tuple[File, int]] = []
 
-    # What a `Disk` is asked
+    # The `Disk` interface
 
     def create(self, name: str, size: int) -> None:
         self._may_fail("create")
@@ -148,7 +146,7 @@ class SimulatedDisk:
         self._calls.append(("remove", file, name))
 
     def release_reserve(self) -> None:
-        """Give back what was set aside for a full disk, once."""
+        """Free the space reserved for a full disk. Works once."""
         if self.room is not None:
             self.room, self._reserve = self.room + self._reserve, 0
 
@@ -162,13 +160,13 @@ class SimulatedDisk:
         if self._failing.pop(call, None) is not None:
             raise OSError(errno.EIO, f"Input/output error ({call})")
 
-    # What the world does
+    # Completion and crashes
 
     def settle(self) -> None:
-        """All calls so far have returned."""
+        """Complete all pending calls."""
         calls = self._calls
         if len(calls) == 2 and calls[1][0] == "sync" and calls[0][0] == "write":
-            self._do(calls[0])  # the common case: one write, one sync of it
+            self._do(calls[0])  # fast path: one write and its sync
             self._do(calls[1])
         elif calls:
             for step in reversed(calls):
@@ -178,13 +176,12 @@ class SimulatedDisk:
         calls.clear()
 
     def kill(self) -> None:
-        """The process ends, somewhere within the calls that have not returned."""
+        """End the process at a random point within the pending calls."""
         self._stop()
         self._failing.clear()
 
     def crash(self) -> bool:
-        """Power is lost now, somewhere within the calls that have not returned. True if there
-        were any."""
+        """Lose power at a random point within the pending calls. Return whether there were any."""
         writing = bool(self._calls)
         interrupted = self._stop()
         if interrupted is not None and interrupted[0] == "create" and self._random.random() < 0.5:
@@ -199,7 +196,7 @@ class SimulatedDisk:
         return writing
 
     def _stop(self) -> Step | None:
-        """Of the calls that have not returned some were carried out: the first that was not."""
+        """Complete a random prefix of the pending calls and return the first dropped one."""
         calls, self._calls = self._calls, []
         for step in reversed(calls):
             self._undo(step)
@@ -211,7 +208,7 @@ class SimulatedDisk:
     def _lose_power(self, file: File) -> None:
         grown = len(file.cache) - len(file.stored)
         if grown:
-            # Of what is lost, the file's end may be, or only its content: then there are zeros.
+            # Unsynced growth can lose its length, or only its content, which leaves zeros.
             file.stored.extend(bytes(self._random.randint(0, grown)))
         size = len(file.stored)
         for sector in file.dirty:
@@ -238,7 +235,7 @@ class SimulatedDisk:
                 self._files[step[3]] = step[4]
 
     def _redo(self, step: Step) -> None:
-        """Carry out a call that was undone."""
+        """Reapply a call that was undone."""
         kind, file = step[0], step[1]
         if kind == "write":
             file.cache[step[2] : step[2] + len(step[4])] = step[4]
@@ -254,7 +251,7 @@ class SimulatedDisk:
         self._do(step)
 
     def _do(self, step: Step) -> None:
-        """What a call that has returned, and changed the cache, does beyond it."""
+        """Apply the effects of a completed call below the page cache."""
         kind, file = step[0], step[1]
         if kind == "write":
             self._soil(file, step[2], step[4], step[5])
@@ -265,7 +262,7 @@ class SimulatedDisk:
                 self._come_to_light()
             file.sync()
         elif kind == "fail":
-            # Nobody knows what a failed sync stored, and the next one will not try it again.
+            # A failed sync stores an unknown subset, and the next sync does not retry the rest.
             for sector in file.dirty:
                 if self._random.random() < 0.5:
                     file.store(sector)
@@ -289,13 +286,13 @@ class SimulatedDisk:
                 self._doubt += [(victim, place + at) for at in range(len(sectors))]
 
     def _come_to_light(self) -> None:
-        """Something that was written after the lie is about to be stored."""
+        """A later write is about to be stored, so the pending loss becomes real."""
         self._lost, self._doubt = self._doubt, []
         if self._is_lost():
             self.damaged = "a write was lost or went elsewhere"
 
     def _be_honest(self) -> None:
-        """What was last written is there after all."""
+        """Store the last write after all."""
         for file, sector in self._doubt:
             file.store(sector)
         self._doubt = []
@@ -303,34 +300,34 @@ class SimulatedDisk:
     def _is_lost(self) -> bool:
         return any(f.differs(sector) and sector not in f.dirty for f, sector in self._lost)
 
-    # What is asked of it
+    # Fault injection
 
     def fail(self, call: Call) -> None:
-        """The next call of this kind fails."""
+        """Make the next call of this kind fail."""
         self._failing[call] = ""
 
     def heal(self) -> None:
-        """There is room, and no call fails. What is damaged stays so."""
+        """Free space and cancel pending errors. Corruption remains."""
         self.room = None
         self._failing.clear()
 
     def lie(self, fate: Fate) -> None:
-        """The next write is acknowledged and never stored, or stored somewhere else."""
+        """Acknowledge the next write but drop it, or store it elsewhere."""
         self._fate = fate
 
     @property
     def suspect(self) -> bool:
-        """It is damaged, or about to be: a slow disk may have the call for long."""
+        """Whether the disk is damaged or a pending call will damage it."""
         lying = any(step[0] in ("write", "append") and step[-1] for step in self._calls)
         return bool(self.damaged or self._fate or self._doubt or lying)
 
     def found_whole(self) -> None:
-        """All that counts was read and is what it was: what the cache does not hide is harmless."""
+        """Recovery read everything it needs, so damage not hidden by the cache is harmless."""
         if not self._is_lost():
             self.damaged = ""
 
     def flip(self) -> str:
-        """One bit changes, somewhere. The name of the file, "" if there is nothing."""
+        """Flip a random bit. Return the file's name, or "" if there is no data."""
         files = {name: file for name, file in self._files.items() if file.stored}
         if not files:
             return ""
@@ -345,7 +342,7 @@ class SimulatedDisk:
         return name
 
     def truncate(self) -> str:
-        """A file loses its end. Its name, "" if there is none."""
+        """Truncate a random file. Return its name, or "" if there is none."""
         files = {name: file for name, file in self._files.items() if file.stored}
         if not files:
             return ""
@@ -358,7 +355,7 @@ class SimulatedDisk:
         return name
 
     def lose_file(self) -> str:
-        """A file is gone. Its name, "" if there is none."""
+        """Delete a random file. Return its name, or "" if there is none."""
         if not self._files:
             return ""
         name = self._random.choice(sorted(self._files))

@@ -1,7 +1,7 @@
-"""Who should belong to a world's cluster, and whether it comes to that.
+"""Membership changes, and the check that placement converges.
 
-The law: what the operator asked for holds in the end: every group has the members the record names
-as voters, their leaders have reported that, nobody else holds a copy, and the preferred node leads.
+In the end each group's voters match the placement table, its leader has reported them, no other
+node holds a replica, and the preferred node leads.
 """
 
 from __future__ import annotations
@@ -22,11 +22,10 @@ if TYPE_CHECKING:
     from .simulator import World
 
 NODES_MAX = 6
-"""No more nodes are added than that."""
 
 
 class Membership:
-    """`wanted` are the nodes that should be members once all has come right."""
+    """Adds and removes nodes as an operator would."""
 
     def __init__(self, world: World, names: Sequence[str]) -> None:
         self.world = world
@@ -59,22 +58,21 @@ class Membership:
         return sum(tallier.completed for tallier in self._talliers.values())
 
     def receive(self, to: str, frame: Any) -> bool:
-        """A frame for the operator or who counts in partitions? True if it was."""
         asker = self.operator if to == self.operator.name else self._talliers.get(to)
         if asker is not None:
             asker.receive(frame)
         return asker is not None
 
     def configured_for(self, node: SimulatedNode) -> list[Member]:
-        """The nodes that the settings of one that starts now name: the operator keeps them up to
-        date, or a node that has no log yet might know nobody who is still there."""
+        """The configured peers of a starting node. The operator keeps them current; otherwise an
+        empty node might know no surviving member."""
         names = sorted({*self._first, *self.wanted, node.name})
         return [Member(name, 0, True, name, name, name) for name in names]
 
-    # What the faults ask
+    # Used by faults
 
     def add(self) -> str:
-        """A node comes: a new one, or one of a name that was there before. Its name, or ""."""
+        """Add a node, possibly reusing the name of a removed one. Return its name, or ""."""
         if self.operator.busy or len(self.wanted) >= NODES_MAX:
             return ""
         known = self._tables()[0].nodes if self._tables() else {}
@@ -97,7 +95,7 @@ class Membership:
             node.start()
 
     def remove(self) -> str:
-        """A node goes, for good. One of the first stays: clients may know no other."""
+        """Remove a node. One initial node always stays, because clients may know no other."""
         first = [name for name in self.wanted if name in self._first]
         names = [name for name in self.wanted if first != [name]]
         if self.operator.busy or not names or self._lost_a_disk():
@@ -105,19 +103,18 @@ class Membership:
         name = self.random.choice(names)
         row = self._tables()[0].nodes.get(name) if self._tables() else None
         if row is None:
-            return ""  # which one of that name is not known
+            return ""  # its addition is not applied yet
         del self.wanted[name]
         self.operator.remove(name, row.added, lambda: self.wanted.setdefault(name))
         return name
 
     def _lost_a_disk(self) -> bool:
-        """A disk was lost, and not everything is whole again: who takes away another node now may
-        take the last copy."""
+        """Whether a lost disk is not yet refilled. A removal could then take the last copy."""
         self.unhealed = self.unhealed and not self.whole()
         return self.unhealed
 
     def transfer(self) -> str:
-        """A leadership is to go to a node, whoever that is."""
+        """Transfer the leadership of a random group to a random node."""
         if self.operator.busy:
             return ""
         group = self.random.randrange(self.world.drawn.groups)
@@ -126,22 +123,22 @@ class Membership:
         return f"group {group} to {name}"
 
     def end(self, node: SimulatedNode) -> None:
-        """The node stops for good."""
+        """Stop a node for good."""
         if node.up:
             node.crash()
         self._gone[node.name] = self.world.nodes.pop(node.name)
 
-    # Looking
+    # Convergence
 
     def _tables(self) -> list[PlacementTable]:
-        """Of the nodes that are up, the one that has applied most first."""
+        """The placement tables of the running nodes, most recent first."""
         engines = [node.engine for node in self.world.nodes.values() if node.engine is not None]
         engines.sort(key=lambda engine: -engine.replicas[CONTROL].applied)
         return [_table(engine) for engine in engines]
 
     def whole(self) -> bool:
-        """All nodes are up, nothing moves, and each knows as committed that at least three vote in
-        each group, as they are now: then a disk may be lost."""
+        """Whether a disk may be lost: all nodes are up, nothing is moving, and every group has a
+        committed configuration of at least three voters with their current incarnations."""
         nodes = self.world.nodes
         if self.operator.busy or sorted(nodes) != sorted(self.wanted):
             return False
@@ -165,7 +162,7 @@ class Membership:
         return True
 
     def unsettled(self) -> str:
-        """What has not come right yet; "" when all has, and nobody works any more."""
+        """Describe what has not converged, or return ""."""
         waiting = [tallier.name for tallier in self._talliers.values() if tallier.busy]
         return f"{waiting} wait" if waiting else self.unplaced() or self._unequal()
 
@@ -178,7 +175,7 @@ class Membership:
         return ""
 
     def unplaced(self) -> str:
-        """What is not yet where the operator wants it; "" when all is."""
+        """Describe how placement differs from what the operator wants, or return ""."""
         world = self.world
         if self.operator.busy:
             return "the operator waits"
@@ -190,7 +187,7 @@ class Membership:
         table, control = _table(first), _raft(first).groups[CONTROL]
         for name in table.nodes:
             if name not in self.wanted and table.nodes[name].state == "joining":
-                # A late copy added it once more, after it had gone.
+                # A delayed duplicate added the node again after its removal.
                 self.operator.remove(name, table.nodes[name].added, lambda: None)
                 return f"{name} is to go again"
         if table.found is None or sorted(table.nodes) != sorted(self.wanted):
@@ -226,7 +223,7 @@ class Membership:
         return ""
 
     def _left_over(self, removed: Sequence[tuple[str, int]]) -> str:
-        """Who was removed stops by itself, if it was ever recorded."""
+        """A removed node must stop by itself if its incarnation was ever recorded."""
         for name, node in list(self.world.nodes.items()):
             if name not in self.wanted:
                 if node.up and (name, node.storage.disk.incarnation) in removed:

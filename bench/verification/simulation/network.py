@@ -1,10 +1,8 @@
-"""The simulated network: frames that are lost, doubled, late, or overtaken.
+"""The simulated network, which drops, duplicates, delays and reorders frames.
 
-The law: it does to frames what sockets, switches and queues may do, and nothing they cannot: a
-frame is never altered, and never reaches any other than whom it was sent to. Between nodes a frame
-may come twice, at once or long after. To and from clients it comes once, if long after: a
-connection does deliver once, and the client core counts on it, which takes each refusal for that
-of another copy it sent (seed 3015).
+Frames are never altered or misrouted. Only frames between nodes are duplicated: a client connection
+delivers at most once, and the client core relies on that when it counts refusals against the copies
+it sent.
 """
 
 from __future__ import annotations
@@ -16,11 +14,11 @@ from typing import Any
 import msgspec
 
 LATE_S = 2.0
-"""What is late comes at least so much later than it should; up to the end of the run."""
+"""The minimum delay of a late frame."""
 
 
 class Weather(msgspec.Struct):
-    """How bad the network is: probabilities per frame, and latency in seconds."""
+    """Per-frame fault probabilities, and latency in seconds."""
 
     lose: float = 0.0
     double: float = 0.0
@@ -31,7 +29,7 @@ class Weather(msgspec.Struct):
 
 
 def draw_weather(source: random.Random) -> Weather:
-    """Every third world has a good network: then the faults alone are at work."""
+    """A third of the runs have a perfect network apart from injected faults."""
     bad = source.random() < 0.67
     return Weather(
         lose=source.choice((0.0, 0.01, 0.05, 0.1)) if bad else 0.0,
@@ -47,8 +45,8 @@ STORM = Weather(lose=0.3, double=0.2, reorder=0.3, late=0.05, latency_s=0.005, j
 
 
 class Network:
-    """Frames between named ends. `deliver(sender, to, frame)` is called when one arrives.
-    `counts`: how many were lost, cut off, doubled, overtaken, late; late ones come by `end_s`."""
+    """Carries frames between named endpoints and calls `deliver(sender, to, frame)` on arrival.
+    Late frames arrive by `end_s`."""
 
     def __init__(
         self,
@@ -73,7 +71,7 @@ class Network:
         self._last_s: dict[tuple[str, str], float] = {}
 
     def send(self, now: float, sender: str, to: str, frame: Any) -> None:
-        """`now`: when it leaves, in the world's time."""
+        """Send a frame that leaves at the simulated time `now`."""
         self.sent += 1
         pair = (sender, to)
         if self._cut_until and now < self._cut_until.get(pair, 0.0):
@@ -109,23 +107,22 @@ class Network:
         self._at(at, self._deliver, sender, to, frame)
 
     def join(self, node: str) -> None:
-        """One more node."""
         self._nodes[node] = None
 
     def cut(self, sender: str, to: str, until: float) -> None:
-        """Frames from `sender` to `to` are lost until then; the other direction is not touched."""
+        """Drop frames in one direction until the given time."""
         self._cut_until[sender, to] = max(until, self._cut_until.get((sender, to), 0.0))
 
     def clog(self, sender: str, to: str, until: float) -> None:
-        """Frames from `sender` to `to` arrive no sooner than that."""
+        """Hold back frames in one direction until the given time."""
         self._clogged_until[sender, to] = until
 
     def storm(self, until: float) -> None:
-        """Until then the weather is as bad as it gets."""
+        """Apply the worst conditions until the given time."""
         self.weather, self._storm_until = STORM, until
 
     def heal(self) -> None:
-        """From now on nothing is lost, doubled or late; what is under way still comes."""
+        """End all faults. Frames in flight still arrive."""
         self._cut_until.clear()
         self._clogged_until.clear()
         self.weather, self._storm_until = Weather(), 0.0

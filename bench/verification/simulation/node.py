@@ -1,8 +1,7 @@
-"""One simulated node: a real engine on a real log, a simulated disk and clock under them.
+"""A simulated node: the production engine and WAL on a simulated disk, clock and network.
 
-The law: the engine cannot tell. Turns and the inbox do what `process.py` does with sockets: what
-came is drained, one turn's effects leave together, and a process that is told to stop hands its
-leaderships over first.
+It mirrors the server process: each turn drains the inbox, a turn's effects leave together, and a
+graceful stop transfers leaderships first.
 """
 
 from __future__ import annotations
@@ -32,19 +31,19 @@ if TYPE_CHECKING:
 FRAMES_A_TURN = 256
 INBOX_FRAMES = 4_000
 TURN_S, FRAME_S = 0.000_05, 0.000_02
-"""What a turn and a frame cost, in simulated time."""
+"""The simulated cost of a turn and of a frame."""
 
 RAN_MAX_S = 0.1
-"""Between two turns a process that runs lets no more time pass."""
+"""A longer gap between turns counts as a pause, not as running time."""
 
 TRANSFER_WAIT_S, FAREWELL_S = 1.0, 0.1
-"""As in `process.py`."""
+"""The same values as in the server process."""
 
 KINDS = (Kind.PEER, Kind.PUBLISH, Kind.ASK)
 
 
 class Frame(NamedTuple):
-    """A frame that is passed on undecoded: most worlds do so, since it is faster."""
+    """An unencoded frame. Most runs skip encoding between nodes, for speed."""
 
     plugin: str
     cluster: int
@@ -52,9 +51,11 @@ class Frame(NamedTuple):
 
 
 class SimulatedNode:
-    """`life` counts the starts of this node: events meant for an earlier one find nobody. `ran_s`
-    is how long its process ran, by its own clock: `heard` when a frame of each other node was taken
-    last, `led_since_s` when each group was first led."""
+    """`life` changes at every start and stop, which invalidates events scheduled earlier.
+
+    `ran_s` is the process's running time. On that scale, `heard` has the last frame from each peer
+    and `led_since_s` the start of each leadership.
+    """
 
     def __init__(self, world: World, name: str) -> None:
         self.world = world
@@ -90,17 +91,17 @@ class SimulatedNode:
         return self.world.now < self.paused_until_s
 
     def leads(self, group: int = CONTROL) -> bool:
-        """It thinks it leads the group."""
+        """Whether the node believes that it leads the group."""
         return self.engine is not None and self.engine.log.leader(group)[0] == self.name
 
     def now(self) -> float:
-        """By its own clock."""
+        """The time on the node's own clock."""
         return self.clock.at(self.world.now)
 
-    # Its life
+    # Lifecycle
 
     def start(self) -> None:
-        """The process starts on what its disks hold; or tells why it does not."""
+        """Recover from disk and start, or report the error to the supervisor."""
         world, storage = self.world, self.storage
         self.life += 1
         self._clear()
@@ -132,7 +133,7 @@ class SimulatedNode:
             storage.snapshots,
             storage.log,
             execute=storage.execute,
-            clock=lambda: float("inf"),  # one chunk in a turn
+            clock=lambda: float("inf"),  # one chunk per turn
             schedule=lambda: self._schedule(world.now),
             on_full=self.on_full,
             on_failed=self.fell,
@@ -146,7 +147,7 @@ class SimulatedNode:
         self._schedule(world.now + TURN_S)
 
     def crash(self, *, power: bool = True) -> None:
-        """Power is lost; or only the process ends."""
+        """Cut the power, or with `power=False` kill only the process."""
         self._end("crash" if power else "kill")
         if power:
             self.storage.lose_power()
@@ -154,7 +155,7 @@ class SimulatedNode:
             self.storage.kill()
 
     def fell(self, error: Exception) -> None:
-        """The disk failed under the process: it ends at once, with nothing more sent."""
+        """Exit at once after a disk error, sending nothing more."""
         self._end("fell", str(error))
         self.storage.stop()
         self.world.repair.fell(self, error)
@@ -168,14 +169,14 @@ class SimulatedNode:
         self._clear()
 
     def wipe(self) -> None:
-        """The node is down and its disks are replaced: an empty directory, a new incarnation."""
+        """Give the stopped node empty disks and thus a new incarnation."""
         assert self.engine is None
         self.world.note("wipe", self.name, "")
         self.storage.replace()
         self.world.invariants.wiped(self)
 
     def pause(self, until: float) -> None:
-        """The process stops; frames pile up, writes under way complete."""
+        """Suspend the process. Frames queue up and writes in flight complete."""
         self.world.note("pause", self.name, f"until {until:.6f}")
         self.paused_until_s = until
         self._schedule(until)
@@ -186,38 +187,37 @@ class SimulatedNode:
             self._schedule(self.world.now)
 
     def run_at(self, rate: float) -> None:
-        """Its clock goes at another rate from now on."""
+        """Change the clock rate."""
         self.clock.run_at(rate, self.world.now)
         self._schedule(self.world.now)
 
     def leave(self) -> None:
-        """It is told to stop (SIGTERM)."""
+        """Start a graceful stop (SIGTERM)."""
         if self._leaving_until_s is None:
             self._leaving_until_s = self.world.now + TRANSFER_WAIT_S
             self._schedule(self.world.now)
 
     def receive(self, sender: str, frame: Any) -> None:
-        """A frame has arrived at the node's sockets."""
         if self.engine is None or len(self._inbox) >= INBOX_FRAMES:
             return
         self._inbox.append((sender, frame))
         self._schedule(self.world.now)
 
     def store_answered(self, life: int, asked: tuple[str, int, Any, Any], outcome: Any) -> None:
-        """The store, or what stands for its silence, has answered a task of this node."""
+        """A task for the external store completed or timed out."""
         if life == self.life:
             plugin, group, _, token = asked
             self._stored.append((plugin, group, token, outcome))
             self._schedule(self.world.now)
 
-    # What its disk tells
+    # The `StorageListener` interface
 
     def durable(self, write_number: int) -> None:
         self._durable = write_number
         self._schedule(self.world.now)
 
     def on_full(self, error: DiskFull) -> None:
-        """The log still takes a little: enough to hand over and to refuse what is asked."""
+        """Release the reserve, which suffices to transfer leaderships and refuse requests."""
         assert self.engine is not None
         self.engine.refusing = self.disk_full = Failure(Code.DISK_FULL, str(error))
         self.storage.disk.release_reserve()
@@ -234,8 +234,8 @@ class SimulatedNode:
 
     def _turn(self, life: int, at: float) -> None:
         if life != self.life or at != self._wake_s:
-            self.world.events -= 1  # nothing happened
-            return  # of a life that ended, or a wake that an earlier one made needless
+            self.world.events -= 1  # a superseded timer is not an event
+            return
         self._wake_s = float("inf")
         world, engine = self.world, self.engine
         if engine is None:
@@ -283,12 +283,11 @@ class SimulatedNode:
             self._schedule(max(self.clock.when(deadline), world.now))
 
     def _give_away(self, engine: Engine) -> None:
-        """Who is to stop hands its leaderships over."""
         if not engine.log.transfer():
             self._farewell_until_s = self.world.now + FAREWELL_S
 
     def _may_leave(self) -> bool:
-        """Everything handed over, told and written; or it took too long."""
+        """Whether the transfers have finished or timed out, and all writes are complete."""
         assert self._leaving_until_s is not None
         until_s = min(self._leaving_until_s, self._farewell_until_s)
         if self.world.now >= until_s and self.storage.idle:
@@ -357,7 +356,7 @@ class SimulatedNode:
         if effects.published:
             leaving += self._published(effects)
         if self.fail_in and self._fails_in(effects):
-            # Power is lost between two effects: some frames are out, no write has begun.
+            # Lose power between two effects: some frames are sent and no write has begun.
             self.fail_in = ""
             leaving = leaving[: self.random.randint(0, len(leaving))]
             self._leave(leaving)
@@ -422,11 +421,11 @@ class SimulatedNode:
         ]
 
     def _published(self, effects: Effects) -> list[tuple[str, Any]]:
-        """To every other node, and to who subscribed: each copy may be lost by itself."""
+        """One copy per subscriber, so that each can be lost independently."""
         assert self.engine is not None
         identity, leaving = self.engine.identity, []
         for (plugin, topic), messages in by_topic(effects).items():
-            said = (self.name, identity.incarnation, 0, messages)  # nobody counts gaps here
+            said = (self.name, identity.incarnation, 0, messages)  # gaps are not tracked here
             encoded = self.world.codec.encode_publish(plugin, identity.cluster, *said)
             plain = Frame(plugin, identity.cluster, Publish(*said))
             for to in self.world.subscribers(self.name, topic):

@@ -1,8 +1,7 @@
-"""Simulated clients without a core: the operator who adds and removes nodes, and who counts in the
-partitions.
+"""A minimal simulated client that speaks the wire protocol without the client core.
 
-The law: one request at a time, under one sequence, sent to one node after another until its answer
-says what became of it.
+It has one request in flight and retries it, under the same sequence number, until a node gives a
+final response.
 """
 
 from __future__ import annotations
@@ -24,20 +23,18 @@ if TYPE_CHECKING:
 
 RETRY_S = 0.3
 NOT_AFTER_US = 300_000_000
-"""A world's log time never gets there, and it is near enough to be let through."""
+"""Beyond the log time of any run, yet within the limit that nodes accept."""
 
 SOON_US = 1_500_000
-"""Some ask for things to be done within this, and are forgotten soon after."""
+"""Short request lifetime, which exercises the expiry of deduplication records."""
 
 ADD_US = 2_000_000
-"""Within this log time a node is added, or it is asked anew."""
+"""Lifetime of an AddMember request in log time. After that the operator sends a new one."""
 
 AGAIN = (Code.NOT_LEADER, Code.LEADER_LOST, Code.BUSY, Code.UNKNOWN_GROUP, Code.DISK_FULL)
 
 
 class Asker:
-    """Sends requests to the world's nodes, by name, and takes in the answers."""
-
     def __init__(self, world: World, name: str, source: random.Random) -> None:
         self.world = world
         self.name = name
@@ -60,7 +57,7 @@ class Asker:
         done: Callable[[Result], None],
         not_after_us: int = 0,
     ) -> None:
-        """`done` is called once, with an answer after which asking again changes nothing."""
+        """Send a request and call `done` once, with the final response."""
         assert self._asked is None
         self._sequence += 1
         self._not_after_us = not_after_us
@@ -91,13 +88,13 @@ class Asker:
         result = asked.results[0]
         if isinstance(result, Failure) and result.code in AGAIN:
             self._hint = result.detail[0] if result.detail else ""
-            return  # it is sent again in a moment
+            return  # the retry timer resends it
         done, self._asked = self._asked[3], None
         done(result)
 
 
 class Operator(Asker):
-    """Adds and removes nodes, hands leaderships over; one after the other."""
+    """Sends membership changes and leadership transfers, one at a time."""
 
     def add(self, node: str) -> None:
         def done(result: Result) -> None:
@@ -111,7 +108,7 @@ class Operator(Asker):
         self.ask("placement", CONTROL, AddMember(node, node, node, node), done, not_after_us)
 
     def remove(self, node: str, added: int, refused: Callable[[], None]) -> None:
-        """The last node that groups are placed on cannot be removed: then it is `refused`."""
+        """Remove a node, or call `refused` if the cluster rejects that."""
 
         def done(result: Result) -> None:
             if isinstance(result, Failure):
@@ -120,12 +117,12 @@ class Operator(Asker):
         self.ask("placement", CONTROL, RemoveMember(node, added), done)
 
     def hand_over(self, group: int, node: str) -> None:
-        """It may be refused: nothing depends on it."""
+        """Request a leadership transfer. A refusal is ignored."""
         self.ask("placement", group, HandOver(node), lambda result: None)
 
 
 class Tallier(Asker):
-    """Counts in the partitions, and holds what it is told against the histories of all."""
+    """Reads and increments the partition counters without the client core."""
 
     def __init__(
         self, world: World, name: str, source: random.Random, judges: dict[int, CountJudge]
@@ -138,7 +135,7 @@ class Tallier(Asker):
         self._hasty = source.random() < 0.5
 
     def work(self) -> None:
-        """The next operation, if there is to be one."""
+        """Start the next operation, unless the run is ending."""
         if self.finishing:
             return
         group = self.random.choice(list(self.judges))
@@ -172,7 +169,7 @@ class Tallier(Asker):
 
     def _added(self, judge: CountJudge, amount: int, result: Result, floor: int) -> None:
         if isinstance(result, Failure) and result.code is Code.STALE_REQUEST:
-            self._rest()  # nobody knows: an earlier copy may have been in time
+            self._rest()  # indeterminate: an earlier copy may have been applied
             return
         if type(result) is not ValueHere:
             raise Violation(f"{self.name} was answered {result}")

@@ -1,13 +1,9 @@
-"""A world of real engines in simulated time, from one seed.
+"""Assembles and runs one simulation.
 
-The law: one seed and one set of options give one run, event by event, on every machine and under
-every hash seed. All chance comes from `random.Random`s seeded by the seed and a purpose, so that
-one purpose drawing more does not disturb another; all time is the world's.
-
-A run has two phases. In the first, faults strike (`simulation/faults.py`) while clients work, and
-after every event nothing may have happened that must never happen (`simulation/invariants.py`).
-Then the faults stop, and within bounded time all that should happen must: one leader, equal logs
-and states, every operation answered, no lock held and nobody waiting.
+A seed and a set of options determine every event, on any machine and under any hash seed. A run has
+two phases. First, faults are injected while clients work, and safety is checked after every event.
+Then the faults stop and the cluster must converge in bounded time: one leader, equal logs and
+states, every request answered, no lock held or awaited.
 """
 
 from __future__ import annotations
@@ -45,10 +41,10 @@ from .workloads.cache import CacheWorld
 from .workloads.queues import QueueWorld
 
 EVENTS_TOLD = 60
-"""How many of the last events a failure tells."""
+"""How many of the last events a failure report shows."""
 
 LIVENESS_S = 30.0
-"""After the faults have stopped everything must have come right within this."""
+"""The cluster must converge within this time after the faults stop."""
 
 KINDS: Kinds = {**crashes.KINDS, **cuts.KINDS, **disks.KINDS}
 
@@ -57,8 +53,8 @@ EVENTS_MAX = 2_000_000
 
 
 class Options(msgspec.Struct, frozen=True):
-    """What is asked of a world. `groups` 0 and `faults` "" let the seed choose; else `faults` are
-    kinds with commas between them, and come thick and fast."""
+    """With `groups` 0 or `faults` "" the seed chooses. Otherwise `faults` is a comma-separated list
+    of kinds, which are injected at a high rate."""
 
     seconds: float = 10.0
     nodes: int = 3
@@ -66,7 +62,7 @@ class Options(msgspec.Struct, frozen=True):
     faults: str = ""
 
     def arguments(self) -> str:
-        """As arguments of `coterie simulate`; only what differs from the defaults."""
+        """The non-default options as arguments of `coterie simulate`."""
         default = Options()
         return "".join(
             f" --{field} {value}"
@@ -76,7 +72,7 @@ class Options(msgspec.Struct, frozen=True):
 
 
 class Drawn(msgspec.Struct):
-    """What the seed chooses for a world."""
+    """Parameters chosen by the seed."""
 
     groups: int
     encode: bool
@@ -84,14 +80,14 @@ class Drawn(msgspec.Struct):
     segment_bytes: int
     forgetful: bool
     detection: str
-    """Where deadlocks are looked for; "" where nobody gets into one."""
+    """The deadlock detection mode; "" in runs without transactions."""
 
 
 _CODECS: dict[tuple[type[Plugin], ...], Codec] = {}
 
 
 def shared_codec(plugins: Sequence[Plugin]) -> Codec:
-    """It holds no state, and to make one takes a twentieth of a world's time."""
+    """Codecs are stateless, and building one costs about 5 % of a run."""
     kinds = tuple(type(plugin) for plugin in plugins)
     if kinds not in _CODECS:
         _CODECS[kinds] = bus_codec(plugins)
@@ -99,12 +95,12 @@ def shared_codec(plugins: Sequence[Plugin]) -> Codec:
 
 
 def draw_detection(source: random.Random) -> str:
-    """Every third world has transactions, which sooner or later wait for each other."""
+    """A third of the runs have transactions, which eventually deadlock."""
     return source.choice(("both", "enqueue", "sweep")) if source.random() < 0.33 else ""
 
 
 def draw_settings(source: random.Random, groups: int) -> Settings:
-    """Every third world has bounds so small that they are met all the time."""
+    """A third of the runs have limits so small that they are hit constantly."""
     snapshots = draw_snapshots(source)
     if source.random() < 0.67:
         return Settings(partitions=groups - 1, return_s=2.0, bootstrap_s=0.2, **snapshots)
@@ -127,7 +123,7 @@ def draw_settings(source: random.Random, groups: int) -> Settings:
 
 
 def draw_snapshots(source: random.Random) -> dict[str, Any]:
-    """In most worlds logs are forgotten, and states saved and compared, all the time."""
+    """Most runs compact logs, take snapshots and compare digests very often."""
     if source.random() < 0.2:
         return {}
     return {
@@ -144,7 +140,7 @@ def draw_snapshots(source: random.Random) -> dict[str, Any]:
 
 
 class Summary(msgspec.Struct):
-    """What happened in a run that kept every promise."""
+    """Statistics of a run that passed."""
 
     seed: int
     events: int
@@ -155,20 +151,18 @@ class Summary(msgspec.Struct):
     frames: int
     faults: dict[str, int]
     network: dict[str, int]
-    """Frames lost, cut off, doubled, overtaken, late."""
+    """Frames affected by each kind of network fault."""
     torn: int
     noticed: int
-    """Damages of disks that nodes noticed by themselves."""
+    """Disk corruptions that nodes detected."""
     settled_s: float
-    """How long it took after the faults had stopped until all had come right."""
+    """Time from the end of the faults to convergence."""
     counts: dict[str, int]
-    """Snapshots taken, installed from a leader, gone on with under another leader; states found
-    to be the majority's."""
+    """Snapshots taken, installed and resumed under another leader; state digests compared."""
 
 
 class Failed(Exception):
-    """A promise was broken. The text tells the last events, the world, the seed and how to replay
-    it."""
+    """A run failed. The text has the last events, the scenario and a replay command."""
 
     def __init__(self, world: World, cause: str) -> None:
         seed = world.seed
@@ -182,7 +176,7 @@ class Failed(Exception):
 
 
 class World:
-    """One run. `tell` is given a line for every event, if wanted (`--trace`)."""
+    """One run. `tell`, if given, receives a line for every event (`--trace`)."""
 
     def __init__(
         self,
@@ -238,7 +232,7 @@ class World:
         self.clients = Clients(self)
 
     def plugins(self) -> list[Plugin]:
-        """Fresh instances for one node: what is shipped, and the counters."""
+        """Fresh plugin instances for one node: the built-in ones and the counters."""
         detection, caches = self.drawn.detection or "both", self.caches
         plugins = builtin(
             detection,
@@ -252,7 +246,7 @@ class World:
         return [*plugins, Counter(), Tally()]
 
     def run(self) -> Summary:
-        """Both phases. Raises `Failed`."""
+        """Run both phases. Raises `Failed`."""
         try:
             source = random.Random(f"{self.seed}/start")
             for node in self.nodes.values():
@@ -349,7 +343,7 @@ class World:
         return "\n".join(line(self.codec, *note) for note in self._story)
 
     def describe(self) -> str:
-        """Everything the options and the seed chose for this world."""
+        """Everything that the options and the seed chose."""
         ordinary = Settings()
         settings = {
             name: getattr(self.settings, name)
@@ -397,7 +391,7 @@ class World:
     # The second phase
 
     def _unsettled(self) -> str:
-        """What has not come right yet; "" when all has."""
+        """Describe what has not converged, or return ""."""
         nodes = [self.nodes[name] for name in self.membership.wanted]
         engines = [node.engine for node in nodes if node.engine is not None]
         if len(engines) < len(nodes):
@@ -411,7 +405,7 @@ class World:
         return self.membership.unsettled() or self.clients.unfinished(engines[0])
 
     def tally(self, engine: Engine) -> None:
-        """Add what an engine that comes to its end has counted."""
+        """Add up the counters of an engine that is about to stop."""
         raft: Any = engine.log
         for of in (raft.snapshots, raft.digests):
             for name in self.counts:
@@ -432,5 +426,5 @@ class World:
 def simulate(
     seed: int, options: Options | None = None, tell: Callable[[str], None] | None = None
 ) -> Summary:
-    """Run one world to its end. Raises `Failed`."""
+    """Run one simulation. Raises `Failed`."""
     return World(seed, options, tell).run()

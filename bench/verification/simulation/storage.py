@@ -1,8 +1,7 @@
-"""What a simulated node has on disk: its log with the log's writer, its snapshots, its other jobs.
+"""The WAL and snapshots of a simulated node: production code on simulated disks.
 
-The law: the same code opens, writes and reads as in a node. What `LogWriter` and `DiskThread` do
-with threads is done here in events of the world: whatever queued up while a batch was being synced
-is the next one, and a call that fails ends the node then and there.
+Scheduled events replace the disk threads. Writes queued during a sync form the next batch, and a
+failed call stops the node at once.
 """
 
 from __future__ import annotations
@@ -27,8 +26,7 @@ FIRST_SEGMENT_BYTES = 8 * 1024
 
 
 class ForgetfulLog(Log):
-    """Gives no entry that the snapshot replaced, as if its segments had been removed at once:
-    peers that lag must be sent the snapshot."""
+    """Hides entries covered by the snapshot, so that lagging peers need a snapshot transfer."""
 
     def read(self, group: GroupId, first: int, bytes_max: int) -> list[Entry]:
         snapshot = self.snapshot(group)
@@ -38,12 +36,12 @@ class ForgetfulLog(Log):
 
 
 class LogGone(Exception):
-    """There is a cluster id and no log: a node goes on under a new incarnation by itself."""
+    """The directory has a cluster id but no WAL. A real node takes a new incarnation."""
 
 
 class Storage:
-    """The disks of one node; `log` and `snapshots` while its process runs. `in_flight` are the
-    records being written: after a crash they may be there, as a whole, or not."""
+    """One node's disks, with `log` and `snapshots` open while it runs. After a crash the records
+    `in_flight` are either all there or all missing."""
 
     def __init__(self, node: SimulatedNode) -> None:
         self.node = node
@@ -58,7 +56,7 @@ class Storage:
         self.slow_until_s = 0.0
         self.in_flight: list[Record] = []
         self._empty = True
-        """The disks were never used, or replaced since."""
+        """The disks have not been opened yet."""
         self.log: Log | None = None
         self.snapshots: SnapshotStore | None = None
         self._clear()
@@ -76,16 +74,16 @@ class Storage:
 
     @property
     def suspect(self) -> bool:
-        """Something is, or is about to be, wrong with a disk of it, and was not noticed yet."""
+        """Whether a disk has, or is about to have, undetected damage."""
         return any(disk.suspect for disk in self.disks)
 
     def found_whole(self) -> None:
-        """Everything that counts was read: if something was damaged, it counts no more."""
+        """Recovery succeeded, so damage it did not need to read is harmless."""
         for disk in self.disks:
             disk.found_whole()
 
     def replace(self) -> None:
-        """Empty disks, and so a new incarnation."""
+        """Install empty disks with a new incarnation."""
         self.disk = SimulatedDisk(
             random.Random(self.random.getrandbits(62)), self.random.getrandbits(62) + 1
         )
@@ -94,7 +92,7 @@ class Storage:
         self._empty = True
 
     def open(self) -> Mapping[GroupId, GroupState]:
-        """What `open_storage` does. Raises what it raises."""
+        """Recover as a real node does, raising the same errors."""
         self._clear()
         try:
             log = (ForgetfulLog if self.world.drawn.forgetful else Log)(
@@ -120,34 +118,34 @@ class Storage:
         return recovered
 
     def close(self) -> None:
-        """The process ends in good order: nothing is being written."""
+        """Close gracefully, with no write in flight."""
         assert self.log is not None
         self.log.close()
         self.stop()
 
     def stop(self) -> None:
-        """The process is over; what its disks have done is settled."""
+        """The process has exited and its disk calls are complete."""
         self._settle()
         self._forget()
 
     def lose_power(self) -> None:
-        """Memory is gone, and what of the last write reached the disk is drawn."""
+        """Drop memory and a random part of the unsynced writes."""
         self._prepare_in_part()
         self._forget()
         for disk in self.disks:
             self.world.torn += disk.crash()
 
     def kill(self) -> None:
-        """Only the process ends: the next one reads what this one wrote, synced or not."""
+        """Kill the process. The next one reads what this one wrote, synced or not."""
         self._prepare_in_part()
         self._forget()
         for disk in self.disks:
             disk.kill()
 
     def _prepare_in_part(self) -> None:
-        """Now and then the end comes while the next segment is being made."""
+        """Sometimes crash while the next segment is being allocated."""
         if self.log is not None and self.log.wants_segment and self.random.random() < 0.5:
-            with contextlib.suppress(DiskError):  # it ends anyway
+            with contextlib.suppress(DiskError):  # the process ends anyway
                 self.log.prepare()
 
     def _forget(self) -> None:
@@ -158,7 +156,7 @@ class Storage:
         for disk in self.disks:
             disk.settle()
 
-    # The log's writer
+    # The WAL writer
 
     @property
     def idle(self) -> bool:
@@ -199,7 +197,7 @@ class Storage:
             self.node.fell(error)
 
     def _tend(self) -> None:
-        """What `LogWriter` does in its other thread: make the next segment, remove the oldest."""
+        """Allocate the next segment and remove released ones, as `LogWriter` does."""
         assert self.log is not None
         wants = self.log.wants_segment
         if not wants:
@@ -222,7 +220,7 @@ class Storage:
             self.log.remove_released()
             self.disk.settle()
 
-    # The disk's other work
+    # Background jobs
 
     def execute(self, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
         self._jobs.append((job, done))
@@ -230,7 +228,7 @@ class Storage:
             self._begin_job()
 
     def _begin_job(self) -> None:
-        """The first job is begun now, and its caller hears of it when it has taken its time."""
+        """Run the first job now and report its result after a simulated delay."""
         result = self._jobs[0][0]()
         seconds = self.sync_s * self.random.random()
         if self.world.now < self.slow_until_s:
@@ -243,7 +241,7 @@ class Storage:
         self.snapshot_disk.settle()
         self._jobs[0][1](result)
         if life != self.node.life:
-            return  # what it told has ended the node
+            return  # the callback stopped the node
         self._jobs.popleft()
         if self._jobs:
             self._begin_job()

@@ -1,8 +1,7 @@
-"""The store outside the cluster, as the network and its own life make it.
+"""The cache's external store, with the failure modes of Redis.
 
-The law: it does what a Redis may do and nothing else. A task is carried out whole or not at all;
-its answer may be lost, and then it may have been carried out, or be so seconds later; the server
-may be away, begin anew with or without what it kept, or be emptied.
+Tasks are atomic. A task whose response is lost may have run, or may run seconds later. The server
+can be unreachable, restart with or without its data, or be flushed.
 """
 
 from __future__ import annotations
@@ -21,14 +20,14 @@ if TYPE_CHECKING:
 
 TIMEOUT_S = 0.5
 LATE_S = 4.0
-"""A task that timed out lands at most so much later."""
+"""A task that timed out runs at most this much later."""
 
 AWAY = Failure(Code.NO_STORE, "the store is away")
 UNSURE = Failure(Code.STORE_UNSURE, "the store did not answer")
 
 
 class SimulatedStore:
-    """One server for all nodes. `restarts` and `flushes` count what befell it."""
+    """One server shared by all nodes."""
 
     def __init__(self, world: World) -> None:
         source = self._random = random.Random(f"{world.seed}/store")
@@ -40,7 +39,7 @@ class SimulatedStore:
         self.memory = MemoryStore(lambda: world.now, lambda: f"{source.getrandbits(32):08x}")
 
     def start(self) -> None:
-        """From now on something befalls it every few seconds, until `heal`."""
+        """Inject a fault every few seconds until `heal`."""
         self._world.at(self._world.now + self._random.uniform(0.5, 3.0), self._strike)
 
     def heal(self) -> None:
@@ -48,7 +47,7 @@ class SimulatedStore:
         self._lose = self._away_until_s = self._stopped_until_s = 0.0
 
     def ask(self, node: SimulatedNode, asked: tuple[str, int, Any, Any]) -> None:
-        """A node asks; it is told once, if it lives."""
+        """Run a task and call `reply` once with its outcome."""
         world, draw = self._world, self._random.random
         now, life = world.now, node.life
         arrives = now + 0.0002 + draw() * 0.002
@@ -68,7 +67,7 @@ class SimulatedStore:
             world.at(arrives, self._answer, node, life, asked)
 
     def _land(self, asked: tuple[str, int, Any, Any]) -> None:
-        """A task that nobody waits for is carried out."""
+        """Run a task whose caller has timed out."""
         self._world.note("store", "late", asked[2])
         self.memory.carry_out(asked[1], asked[2])
 

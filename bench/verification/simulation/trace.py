@@ -1,7 +1,4 @@
-"""The events of a world in words: one line each, short enough to be read.
-
-The law: telling changes nothing and draws nothing; a frame is decoded only when it is told.
-"""
+"""The event trace. Events are formatted lazily, and tracing does not affect the run."""
 
 from __future__ import annotations
 
@@ -16,13 +13,13 @@ from ....protocols.records import Entry
 from .node import Frame
 
 ITEMS_TOLD = 3
-"""Of a row of things the first few are told, and how many there are."""
+"""How many items of a sequence are printed."""
 
 KINDS = (Kind.PEER, Kind.ASK, Kind.ANSWER, Kind.TELL, Kind.PUBLISH)
 
 
 def line(codec: Codec, time: float, kind: str, who: str, what: Any) -> str:
-    """`what` of a frame is (sender, frame)."""
+    """Format an event. For a frame, `what` is (sender, frame)."""
     if kind != "frame":
         return f"{time:12.6f} {kind:8} {who:8} {what}"
     sender, frame = what

@@ -1,7 +1,7 @@
-"""Who may stand for election, and who may go on leading: PreVote and CheckQuorum, from outside.
+"""Checks voting, PreVote and CheckQuorum from the messages that nodes send.
 
-The law: a node stands only if a majority of its voters said it could win (Ongaro's thesis §9.6), or
-its leader asked it to (§3.10); and a leader that hears of no majority soon leads no more (§6.2).
+A node campaigns only after a majority of pre-votes (Ongaro's thesis §9.6) or at its leader's
+request (§3.10). A leader that loses contact with a majority steps down (§6.2).
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ if TYPE_CHECKING:
     from ..node import SimulatedNode
 
 CONFIGURATIONS = 3
-"""What happens in a turn was decided by one of the last so many configurations."""
+"""Any of this many latest configurations may have decided what happened in a turn."""
 
 SLACK_S = 0.3
-"""Answers take their time, and beats wait for turns."""
+"""Allowance for network latency and for heartbeats that wait for a turn."""
 
 
 def electorates(node: SimulatedNode, group: GroupId) -> list[list[str]]:
-    """The voters of the node's last configurations."""
+    """The voters of each of the node's latest configurations."""
     assert node.engine is not None
     raft: Any = node.engine.log
     return [
@@ -35,17 +35,15 @@ def electorates(node: SimulatedNode, group: GroupId) -> list[list[str]]:
 
 
 class Elections:
-    """What every node said to candidates; raises `Violation`."""
-
     def __init__(self) -> None:
         self._votes: dict[tuple[GroupId, int, str, int], str] = {}
         self._encouraged: dict[tuple[GroupId, int, str], dict[str, None]] = {}
         self._told: dict[tuple[GroupId, int, str], None] = {}
         self._configured: dict[tuple[str, GroupId], tuple[int, float]] = {}
-        """The last configuration of a node, and since when it was seen there."""
+        """The index of each node's latest configuration, and when it was first seen."""
 
     def sent(self, node: SimulatedNode, to: str, messages: Sequence[Message]) -> None:
-        """A turn of the node is over, and these leave to another."""
+        """Record the messages that a node sends at the end of a turn."""
         for message in messages:
             kind = type(message)
             if kind is Voted and message.granted:  # type: ignore[attr-defined]
@@ -57,13 +55,13 @@ class Elections:
                 self._told[message.group, message.term + 1, to] = None  # type: ignore[attr-defined]
 
     def voted(self, node: SimulatedNode, group: GroupId, term: int, candidate: str) -> None:
-        """One vote per group, term and incarnation, also over crashes (kept or told)."""
+        """Check that an incarnation votes once per group and term, across crashes too."""
         ballot = (group, term, node.name, node.storage.disk.incarnation)
         if self._votes.setdefault(ballot, candidate) != candidate:
             raise Violation(f"two votes: {ballot}: {self._votes[ballot]} and {candidate}")
 
     def stood(self, node: SimulatedNode, record: StateRecord) -> None:
-        """The node votes for itself."""
+        """Check that a node that votes for itself was entitled to campaign."""
         key = record.group, record.term, node.name
         if key in self._told:
             return
@@ -76,8 +74,8 @@ class Elections:
             )
 
     def _configured_s(self, node: SimulatedNode, group: GroupId) -> float:
-        """Since when it goes by its last configuration. Another majority may have been silent for
-        long, and is missed at the next heartbeat only."""
+        """When the node adopted its latest configuration. The new majority may have been silent for
+        long, which the leader notices only at the next heartbeat."""
         raft: Any = node.engine.log if node.engine is not None else None
         configurations = raft.groups[group].configurations
         index = configurations[-1][0] if configurations else 0
@@ -87,7 +85,7 @@ class Elections:
         return seen[1]
 
     def check_quorum(self, node: SimulatedNode) -> None:
-        """A leader was heard of by a majority not long ago. Time counts while the node runs."""
+        """Check that a leader heard from a majority recently. Pauses do not count."""
         assert node.engine is not None
         settings, ran_s = node.world.settings, node.ran_s
         silent_s = settings.election_timeout_max_s + 3 * settings.heartbeat_s + SLACK_S
@@ -97,7 +95,7 @@ class Elections:
                 continue
             voters = electorates(node, group)[-1]
             others = [ran_s - node.heard.get(name, 0.0) for name in voters if name != node.name]
-            # The one that makes a majority with us, if we vote.
+            # The number of peers needed for a majority.
             needed = len(voters) // 2 + 1 - (node.name in voters)
             if needed and sorted(others)[needed - 1] > silent_s:
                 raise Violation(

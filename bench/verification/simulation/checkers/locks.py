@@ -1,7 +1,4 @@
-"""What clients were told, judged: tokens, mutual exclusion, exactly once, real-time order.
-
-The law: only what a client saw and when counts, not what a node says of itself.
-"""
+"""Checks mutual exclusion, fencing tokens and deadlock victims as the clients observe them."""
 
 from __future__ import annotations
 
@@ -22,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Belief(msgspec.Struct, eq=False):
-    """A client believes that it holds a lock, until it says so no more or its own clock does."""
+    """A client's belief that it holds a lock, until it releases it or its session times out."""
 
     client: SimulatedClient
     name: str
@@ -31,10 +28,10 @@ class Belief(msgspec.Struct, eq=False):
     lost_at: object
     ended: bool = False
     suspended: bool = False
-    """Its transaction waits for something, and counts on nothing meanwhile."""
+    """The transaction is waiting for a response and relies on no lock meanwhile."""
 
     def may_stand(self) -> bool:
-        """Now, or later on."""
+        """Whether the client relies on the lock now or may do so later."""
         return not self.ended and self.client.counts_on(self.lost_at)
 
     def stands(self) -> bool:
@@ -42,8 +39,6 @@ class Belief(msgspec.Struct, eq=False):
 
 
 class LockJudge(Judgement):
-    """The histories of all locks of one world; raises `Violation`."""
-
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._beliefs: dict[str, list[Belief]] = {}
@@ -54,7 +49,7 @@ class LockJudge(Judgement):
         self.victims = 0
 
     def granted(self, belief: Belief) -> None:
-        """A client begins to believe, now."""
+        """A client starts or resumes relying on a lock."""
         name, token = belief.name, belief.token
         self.grants += 1
         known = self._beliefs.get(name, ())
@@ -66,7 +61,7 @@ class LockJudge(Judgement):
                     f" {other.token}) both believe that they hold {name!r}"
                 )
         last, last_shared = self._last.get(name, (0, False))
-        if belief not in known:  # else it goes on with what it had
+        if belief not in known:  # otherwise a transaction resumes with the same token
             if token < last or (token == last and not (belief.shared and last_shared)):
                 raise Violation(
                     f"{belief.client.name} holds {name!r} by token {token} after {last}"
@@ -76,13 +71,13 @@ class LockJudge(Judgement):
         self._beliefs[name] = [*others, belief]
 
     def shared(self, belief: Belief) -> None:
-        """Who held a lock alone lets others share it from now on."""
+        """An exclusive holder requested a downgrade."""
         belief.shared = True
         if self._last.get(belief.name, (0, False))[0] == belief.token:
             self._last[belief.name] = (belief.token, True)
 
     def alone(self, belief: Belief) -> None:
-        """Who wanted to let others share a lock did not; so nobody did, by that token."""
+        """A downgrade never took effect, so no other client may have shared its token."""
         holders = self._holders[belief.name, belief.token]
         if len(holders) > 1:
             raise Violation(
@@ -94,7 +89,7 @@ class LockJudge(Judgement):
             self._last[belief.name] = (belief.token, False)
 
     def victim(self, owner: int, cycle: tuple[str, ...]) -> None:
-        """A transaction was told that it was chosen to break this deadlock."""
+        """Check that a deadlock victim is the youngest transaction of a closed cycle."""
         self.victims += 1
         edges = [cycle[place : place + 3] for place in range(0, len(cycle), 3)]
         follows = zip(edges, [*edges[1:], *edges[:1]], strict=True)
@@ -105,12 +100,12 @@ class LockJudge(Judgement):
             raise Violation(f"{owner} was aborted, and is not the youngest of {edges}")
 
     def lost(self, client: str, session: int, left_s: float) -> None:
-        """A session is over for its client, which by its own clock had still so long."""
+        """A session was lost with `left_s` remaining by its client's clock."""
         if left_s > 0:
             raise Violation(f"session {session} of {client} ended {left_s:.3f} s before its time")
 
     def unfinished(self, engine: Engine) -> str:
-        """Sessions are open still: what is held or waits now was given up and not let go."""
+        """Find claims of open sessions that were cancelled but not released."""
         sessions = self.world.clients.sessions()
         for lock in _locks(engine).locks:
             for row in (*lock.holders, *lock.waiters):
@@ -126,18 +121,16 @@ class LockJudge(Judgement):
 
 
 class CountJudge(Judgement):
-    """The history of one counter; raises `Violation`."""
-
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._acknowledged: dict[int, str] = {}
         self.high = 0
-        """The highest total any client was told of so far."""
+        """The highest total any client has seen."""
         self.indeterminate = 0
-        """The sum of amounts of which nobody knows whether they were added."""
+        """The sum of the increments whose outcome is unknown."""
 
     def added(self, client: str, amount: int, total: int, floor: int) -> None:
-        """An `Add` was answered with `total`; `floor` was `high` when it was first sent."""
+        """Check an `Add` that returned `total`. `floor` is `high` when it was first sent."""
         if total - amount < floor:
             raise Violation(f"{client}: adding {amount} gave {total}, but {floor} was told before")
         for point in range(total - amount + 1, total + 1):
@@ -146,13 +139,13 @@ class CountJudge(Judgement):
         self.high = max(self.high, total)
 
     def read(self, client: str, total: int, floor: int) -> None:
-        """A `Get` was answered with `total`; `floor` was `high` when it was first sent."""
+        """Check a `Get` that returned `total`. `floor` is `high` when it was first sent."""
         if total < floor:
             raise Violation(f"{client} reads {total}, but {floor} was told before")
         self.high = max(self.high, total)
 
     def total(self, total: int) -> None:
-        """The run is over, and the counter stands at `total`."""
+        """Check the final value of the counter."""
         least = len(self._acknowledged)
         if not least <= total <= least + self.indeterminate:
             raise Violation(

@@ -1,17 +1,16 @@
-"""What must hold after every event, seen from outside: from records, applied entries and leaders.
+"""Checks Raft's safety properties (Ongaro's thesis, figure 3.2) after every turn.
 
-The law: nothing here asks raft what it believes about safety. A shadow of every log is kept from
-the records the node wrote, and compared with all others (Ongaro's thesis, figure 3.2):
+The checker does not trust Raft's own state. It rebuilds a shadow of each log from the records that
+the node wrote and compares the shadows.
 
-* election safety       at most one leader per group and term;
-* log matching          an entry of the same index and term has the same predecessor everywhere;
-* leader completeness   a leader holds every entry committed in an earlier term;
-* commitment            what a leader applies first is on a majority of the disks, below an entry
-                        of its own term that is there too (paper §5.4.2);
-* state machine safety  what is applied at an index is the same on every node, and so is the state;
-* elections             one vote per term, PreVote and CheckQuorum: see `elections.py`;
-* durability            a disk gives back what it was told to keep, and at most one batch more;
-* monotony              of term, applied index, log time and operation number.
+- Election safety: at most one leader per group and term. See also `elections.py`.
+- Log matching: entries with the same index and term have the same predecessors.
+- Leader completeness: a leader holds every entry committed in an earlier term.
+- Commitment: an entry is applied only when it, and an entry of the leader's term at or after it,
+  are on a majority of disks (paper §5.4.2).
+- State machine safety: all nodes have the same entry and state at each applied index.
+- Durability: recovery returns everything reported durable, and at most one more batch.
+- Term, applied index, log time and operation number never decrease.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ if TYPE_CHECKING:
     from ..node import SimulatedNode
 
 CHECKPOINT = 16
-"""The whole state is hashed where the applied index is a multiple of this."""
+"""States are compared when the applied index is a multiple of this."""
 
 
 def _same(ours: Mapping[GroupId, Shadow], theirs: Mapping[GroupId, Shadow]) -> bool:
@@ -48,8 +47,8 @@ def _same(ours: Mapping[GroupId, Shadow], theirs: Mapping[GroupId, Shadow]) -> b
 
 
 class Life(msgspec.Struct):
-    """What one node was seen to do: `written` with all it submitted, `kept` what it was told is
-    durable; `applied` per group since its last start."""
+    """Observations of one node since it started. `written` covers all submitted records and `kept`
+    only those reported durable."""
 
     written: dict[GroupId, Shadow]
     kept: dict[GroupId, Shadow]
@@ -60,7 +59,7 @@ class Life(msgspec.Struct):
 
 
 class Invariants:
-    """Registers filled by every node's turns; each raises `Violation`."""
+    """Observes all nodes and raises `Violation`."""
 
     def __init__(self, check_every: int) -> None:
         self.leaders: dict[tuple[GroupId, int], str] = {}
@@ -75,14 +74,14 @@ class Invariants:
         self._lives: dict[str, Life] = {}
         self._replaced: list[tuple[str, dict[GroupId, Shadow]]] = []
 
-    # Called by the nodes
+    # The `Observer` interface
 
     def recovered(self, node: SimulatedNode, groups: Mapping[GroupId, GroupState]) -> None:
-        """A node starts with what its log gave it."""
+        """A node starts with this recovered state."""
         found = {g: shadow_of(g, state, self.committed) for g, state in groups.items()}
         life = self._lives.get(node.name)
         if life is not None and not _same(found, life.kept):
-            # What was being written may be there too, but only as a whole.
+            # The batch in flight may have survived, but only as a whole.
             for record in node.storage.in_flight:
                 life.kept.setdefault(record.group, Shadow()).put(record, self.committed)
             if not node.storage.in_flight or not _same(found, life.kept):
@@ -91,25 +90,25 @@ class Invariants:
         self._lives[node.name] = Life(found, kept, {}, {}, {}, {})
 
     def wiped(self, node: SimulatedNode) -> None:
-        # What it acknowledged counted when it did.
+        # Its earlier acknowledgements still count towards commitment.
         self._replaced.append((node.name, self._lives.pop(node.name).kept))
 
     def durable(self, node: SimulatedNode, records: Sequence[Record]) -> None:
-        """The node is about to be told that these records are on its disk."""
+        """These records are about to be reported durable."""
         kept = self._lives[node.name].kept
         for record in records:
             shadow = kept.get(record.group)
             if shadow is None:
                 shadow = kept[record.group] = Shadow()
             if isinstance(record, DropRecord):
-                # What it acknowledged counted when it did.
+                # Its earlier acknowledgements still count towards commitment.
                 self._replaced.append((node.name, {record.group: copy(shadow)}))
             shadow.put(record, self.committed)
             if isinstance(record, StateRecord) and record.vote:
                 self._elections.voted(node, record.group, record.term, record.vote)
 
     def turned(self, node: SimulatedNode, effects: Effects) -> None:
-        """A turn of the node is over; its effects have not left yet."""
+        """A turn has ended and its effects are not yet carried out."""
         engine = node.engine
         assert engine is not None
         life = self._lives[node.name]
@@ -131,7 +130,7 @@ class Invariants:
             self._check(node, life, engine)
 
     def _check(self, node: SimulatedNode, life: Life, engine: Engine) -> None:
-        """What the node's own parts assert; of a state only if it is another one since."""
+        """Run the components' own assertions, skipping replicas that have not changed."""
         engine.log.check()
         self._elections.check_quorum(node)
         for group, replica in engine.replicas.items():
@@ -147,7 +146,7 @@ class Invariants:
             if not any(each.storage.suspect for each in node.world.nodes.values()):
                 raise Violation(f"{node.name}: a snapshot came damaged, or made another state")
 
-    # Each rule
+    # The invariants
 
     def _write(self, node: SimulatedNode, life: Life, record: Record) -> None:
         group = record.group
@@ -158,7 +157,7 @@ class Invariants:
             entry = record.entry
             shadow.append(record)
             slot, applied = shadow.slots[-1], life.applied.get(group, 0)
-            # Once more is no harm: so a log frees its oldest segment.
+            # Rewriting the same entry is allowed: the WAL does so to free its oldest segment.
             if entry.index <= applied and slot != self.committed[group][entry.index - 1][0]:
                 raise Violation(f"{node.name} overwrites applied entry {entry.index} of {group}")
             key = (group, entry.index, entry.term)
@@ -237,7 +236,7 @@ class Invariants:
             self.compare_state(node, group)
 
     def _committed(self, node: SimulatedNode, group: GroupId, shadow: Shadow) -> None:
-        # It may have been committed by a configuration before the one that counts now.
+        # An earlier configuration may have committed it.
         possible = electorates(node, group)
         disks = [(name, life.kept) for name, life in self._lives.items()] + self._replaced
         first = len(self.committed[group]) - 1
@@ -257,7 +256,7 @@ class Invariants:
         )
 
     def compare_state(self, node: SimulatedNode, group: GroupId) -> bytes:
-        """The state is the same as every other node's at this index."""
+        """Check that the state equals every other node's at this index."""
         assert node.engine is not None
         replica = node.engine.replicas[group]
         found = state_digest(replica)
@@ -267,7 +266,7 @@ class Invariants:
 
 
 def state_digest(replica: Any) -> bytes:
-    """A digest of all that a group's log has made: of what replicas compare."""
+    """Hash the replicated state of a group."""
     digest = hashlib.blake2b(digest_size=16)
     for chunk in replica.snapshot(0, 0, b""):
         digest.update(chunk)

@@ -1,7 +1,7 @@
-"""What a group's log on one disk holds, rebuilt from the records that were written to it.
+"""A model of one group's log on one disk, rebuilt from the records written to it.
 
-The law: a chain of digests stands for every entry and all before it, so two logs that agree at one
-entry agree in all before. A snapshot takes the place of entries that some node applied first.
+Entries form a hash chain, so two logs that agree at one entry agree at all earlier ones. A snapshot
+may replace only entries that some node has applied.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ class Violation(AssertionError):
 
 
 class Slot(NamedTuple):
-    """One entry in a shadow: `chain` is a digest of it and of everything before it."""
+    """One entry. `chain` hashes it and all its predecessors."""
 
     term: int
     chain: bytes
 
 
 Committed: TypeAlias = Mapping[GroupId, Sequence[tuple[Slot, int]]]
-"""Per group the entries applied by anyone, from index 1, with the term of who committed them."""
+"""Per group, the entries any node applied, from index 1, each with the term that committed it."""
 
 
 class Shadow:
-    """`slots` are the entries after `base`, which a snapshot replaced (0: none)."""
+    """`slots` are the entries after `base`, the snapshot index (0 without a snapshot)."""
 
     __slots__ = ("base", "base_slot", "commit", "slots", "term", "vote")
 
@@ -59,13 +59,13 @@ class Shadow:
         return self.base + len(self.slots)
 
     def at(self, index: int) -> Slot | None:
-        """The entry at an index, the last one a snapshot replaced included."""
+        """The entry at an index, which may be the snapshot index."""
         if index == self.base:
             return self.base_slot
         return self.slots[index - self.base - 1] if self.base < index <= self.last else None
 
     def holds(self, index: int, slot: Slot) -> bool:
-        """Is that entry there, or in the snapshot?"""
+        """Whether the entry is in the log or covered by the snapshot."""
         return index < self.base or self.at(index) == slot
 
     def put(self, record: Record, committed: Committed) -> None:
@@ -106,7 +106,7 @@ class Shadow:
 
 
 def shadow_of(group: GroupId, state: GroupState, committed: Committed) -> Shadow:
-    """The shadow of what a log gave back."""
+    """Build the shadow of a recovered log."""
     shadow = Shadow()
     shadow.term, shadow.vote, shadow.commit = state.term, state.vote, state.commit
     if state.snapshot is not None:

@@ -1,8 +1,7 @@
-"""Faults of disks.
+"""Disk faults.
 
-The law: what is damaged or replaced is the disk of one node, while all others are whole and no
-other damage is undiscovered: the data of a majority lost is lost in any world. What a disk does
-wrong before all of the world, by an error, may happen to any of them at any time.
+Data is destroyed on only one node at a time, while all others are intact: no protocol survives the
+loss of a majority's data. I/O errors and full disks can hit any node at any time.
 """
 
 from __future__ import annotations
@@ -15,13 +14,13 @@ if TYPE_CHECKING:
     from .injector import Faults, Kinds
 
 SCRUB_S = 2.0
-"""After so long, at the latest, damaged disks are read."""
+"""A node with a damaged disk is restarted within this time, so that it reads the damage."""
 
 FULL_BYTES = 24 * 1024
 
 
 def slow_disk(faults: Faults, node: SimulatedNode) -> None:
-    """Syncs take up to half a second: of one node, or of all (they share a storage)."""
+    """Syncs take up to half a second, on one node or on all (shared storage)."""
     shared = faults.random.random() < 0.3
     faults.count("slow_disk", "all" if shared else node.name)
     until = faults.world.now + faults.random.random() * 2.0
@@ -30,7 +29,7 @@ def slow_disk(faults: Faults, node: SimulatedNode) -> None:
 
 
 def disk_full(faults: Faults, node: SimulatedNode) -> None:
-    """Nothing more than a little can be added: on one node, or on all."""
+    """The disks of one node, or of all, are nearly full."""
     shared = faults.random.random() < 0.2
     faults.count("disk_full", "all" if shared else node.name)
     for each in faults.world.nodes.values() if shared else (node,):
@@ -39,14 +38,14 @@ def disk_full(faults: Faults, node: SimulatedNode) -> None:
 
 
 def write_error(faults: Faults, node: SimulatedNode) -> None:
-    """The next write, sync or new file fails (EIO)."""
+    """The next write, sync or file creation fails with EIO."""
     call: Call = faults.random.choice(("write", "sync", "sync", "create"))
     faults.count("write_error", f"{node.name}: {call}")
     _either(faults, node).fail(call)
 
 
 def read_error(faults: Faults, node: SimulatedNode) -> None:
-    """The next read fails (EIO): of a node that runs, or when it starts."""
+    """The next read fails with EIO, while the node runs or when it starts."""
     faults.count("read_error", node.name)
     if node.up and faults.random.random() < 0.5:
         node.crash()
@@ -55,7 +54,7 @@ def read_error(faults: Faults, node: SimulatedNode) -> None:
 
 
 def replace_disk(faults: Faults, node: SimulatedNode) -> None:
-    """The node loses its disks and comes back with empty ones."""
+    """The node restarts with empty disks."""
     if _may_lose(faults, node):
         faults.count("replace_disk", node.name)
         node.crash()
@@ -64,7 +63,7 @@ def replace_disk(faults: Faults, node: SimulatedNode) -> None:
 
 
 def bit_flip(faults: Faults, node: SimulatedNode) -> None:
-    """A bit changes on a disk, under a node that runs or while it is down."""
+    """A stored bit flips while the node is running or down."""
     if not _may_lose(faults, node):
         return
     disk, down = _either(faults, node), faults.random.random() < 0.5
@@ -79,7 +78,7 @@ def bit_flip(faults: Faults, node: SimulatedNode) -> None:
 
 
 def truncate(faults: Faults, node: SimulatedNode) -> None:
-    """A file loses its end while the node is down."""
+    """A file is truncated while the node is down."""
     if not _may_lose(faults, node):
         return
     disk = _either(faults, node)
@@ -91,7 +90,7 @@ def truncate(faults: Faults, node: SimulatedNode) -> None:
 
 
 def lose_file(faults: Faults, node: SimulatedNode) -> None:
-    """A file is gone while the node is down."""
+    """A file is deleted while the node is down."""
     if not _may_lose(faults, node):
         return
     disk = _either(faults, node)
@@ -120,7 +119,7 @@ def _lie(faults: Faults, node: SimulatedNode, kind: str, fate: Fate) -> None:
 
 
 def _may_lose(faults: Faults, node: SimulatedNode) -> bool:
-    """Of fewer than three the others are no majority."""
+    """Whether the other nodes hold a majority of every group without this node's data."""
     membership = faults.world.membership
     if not node.up or not membership.whole():
         return False
@@ -133,7 +132,7 @@ def _either(faults: Faults, node: SimulatedNode) -> SimulatedDisk:
 
 
 def _scrub(faults: Faults, node: SimulatedNode) -> None:
-    """Soon the node loses power, and reads what its disks hold in truth."""
+    """Cut the node's power soon, so that it reads the disk and not the page cache."""
 
     def lose_power() -> None:
         if node.up and node.storage.suspect:

@@ -1,8 +1,4 @@
-"""What goes wrong in a world, and when.
-
-The law: every fault ends by itself or by `heal`. Each kind is a function in `crashes.py`,
-`cuts.py` or `disks.py`, whose dictionaries say how often it comes beside the others.
-"""
+"""Draws faults at random times. Every fault ends by itself or at `heal`."""
 
 from __future__ import annotations
 
@@ -16,11 +12,11 @@ if TYPE_CHECKING:
 
 Fault: TypeAlias = "Callable[[Faults, SimulatedNode], None]"
 Kinds: TypeAlias = Mapping[str, tuple[Fault, float]]
-"""By name: what to do to a world, given a node as victim, and the weight in the draw."""
+"""Fault name -> (function that injects it given a victim, weight in the draw)."""
 
 
 class Faults:
-    """Draws one fault after another until `heal`. `counts`: how many of each kind there were."""
+    """Injects faults until `heal`. `counts` has the number of each kind."""
 
     def __init__(self, world: World, kinds: Kinds) -> None:
         self.world = world
@@ -29,7 +25,7 @@ class Faults:
         self.mean_s = self.random.choice((0.25, 0.5, 1.0, 2.0))
         self.healed = False
         self._kinds = kinds
-        # Not every world has every fault: what is rare beside crashes is not rare alone.
+        # Swarm testing: each run enables a random subset, so rare faults dominate some runs.
         self.weights = {
             kind: weight if self.random.random() < 0.5 else 0.0
             for kind, (_, weight) in kinds.items()
@@ -45,7 +41,7 @@ class Faults:
         self._next()
 
     def heal(self) -> None:
-        """Faults stop, and all that is broken is whole again."""
+        """Stop injecting faults and repair everything."""
         self.healed = True
         self.world.network.heal()
         self.world.repair.heal()
@@ -63,26 +59,26 @@ class Faults:
         self._next()
 
     def _victim(self) -> SimulatedNode:
-        """A leader, every other time, if there is one."""
+        """Pick a node, preferring the leader half of the time."""
         nodes = list(self.world.nodes.values())
         leaders = [node for node in nodes if node.leads()]
         return self.random.choice(leaders if leaders and self.random.random() < 0.5 else nodes)
 
-    # What the kinds use
+    # Used by the fault functions
 
     def count(self, kind: str, text: str = "") -> None:
-        """A fault of this kind strikes."""
+        """Record an injected fault."""
         self.counts[kind] = self.counts.get(kind, 0) + 1
         self.world.note("fault", kind, text)
 
     def other(self, node: SimulatedNode) -> str:
-        """Another node, or a client."""
+        """Pick another node or a client."""
         others = [name for name in self.world.nodes if name != node.name]
         others += self.world.client_names()
         return self.random.choice(others)
 
     def later(self, after_s: float, action: Callable[[], None]) -> None:
-        """Do something in a while, unless the faults have stopped by then."""
+        """Schedule an action that is skipped if the faults have stopped by then."""
 
         def act() -> None:
             if not self.healed:

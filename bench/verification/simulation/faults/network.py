@@ -1,7 +1,4 @@
-"""Faults of the network, beside its weather.
-
-The law: a cut loses frames, a clog holds them up; each has an end, and each direction is its own.
-"""
+"""Network faults. A cut drops frames and a clog delays them, per direction and for a while."""
 
 from __future__ import annotations
 
@@ -33,7 +30,7 @@ def _isolate(faults: Faults, name: str, until: float) -> None:
 
 
 def split(faults: Faults, node: SimulatedNode) -> None:
-    """The nodes are cut into two halves, clients on either side."""
+    """Nodes and clients are partitioned into two sides."""
     names = [*faults.world.nodes, *faults.world.client_names()]
     faults.random.shuffle(names)
     half = faults.random.randint(1, max(1, len(names) - 1))
@@ -46,7 +43,7 @@ def split(faults: Faults, node: SimulatedNode) -> None:
 
 
 def cut(faults: Faults, node: SimulatedNode) -> None:
-    """Nothing passes between a node and another, or a client."""
+    """The link between a node and another node or a client is cut."""
     other = faults.other(node)
     faults.count("cut", f"{node.name} - {other}")
     until = faults.world.now + _cut_s(faults)
@@ -55,7 +52,7 @@ def cut(faults: Faults, node: SimulatedNode) -> None:
 
 
 def cut_one_way(faults: Faults, node: SimulatedNode) -> None:
-    """Nothing passes in one direction."""
+    """A link is cut in one direction."""
     sender, to = node.name, faults.other(node)
     if faults.random.random() < 0.5:
         sender, to = to, sender
@@ -77,7 +74,7 @@ def swizzle(faults: Faults, node: SimulatedNode) -> None:
 
 
 def clog(faults: Faults, node: SimulatedNode) -> None:
-    """What a node sends to others, or to one of them, is held up, and comes all at once."""
+    """A node's outgoing frames are held back and then arrive in a burst."""
     others = [name for name in faults.world.nodes if name != node.name]
     others += faults.world.client_names()
     if faults.random.random() < 0.5:
@@ -89,7 +86,7 @@ def clog(faults: Faults, node: SimulatedNode) -> None:
 
 
 def storm(faults: Faults, node: SimulatedNode) -> None:
-    """For a while most frames are lost, doubled, overtaken or late."""
+    """For a while most frames are dropped, duplicated, reordered or late."""
     faults.count("storm")
     faults.world.network.storm(faults.world.now + _cut_s(faults))
 

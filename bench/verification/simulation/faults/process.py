@@ -1,7 +1,7 @@
-"""Faults of processes, machines and clocks, and what the cluster's people do meanwhile.
+"""Process, machine and clock faults, and membership changes.
 
-The law: what a machine loses with its power is memory and what was not synced; a clock is slow,
-stands still, or is fast within what is promised; nobody's clock goes back.
+A power loss drops memory and unsynced data. A clock can run slow, stop, or run fast within the
+documented bound, but never goes backwards.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ def crash(faults: Faults, node: SimulatedNode) -> None:
 
 
 def kill(faults: Faults, node: SimulatedNode) -> None:
-    """The process ends, the machine goes on. Every other time it follows soon after the node is
-    back, when that may count on what was never synced."""
+    """The process is killed. Half of the time the power fails just after the restart, when the node
+    might rely on data that was never synced."""
     if not node.up:
         return
     faults.count("kill", node.name)
@@ -48,8 +48,7 @@ def kill(faults: Faults, node: SimulatedNode) -> None:
 
 
 def crash_in_turn(faults: Faults, node: SimulatedNode) -> None:
-    """The node loses power between two effects of its next turn, or of the next in which it
-    changes its term or vote, or writes at all."""
+    """Power fails between two effects of the next turn, the next write or the next vote."""
     if node.up:
         when = faults.random.choice(("turn", "write", "vote"))
         faults.count("crash_in_turn", f"{node.name}, next {when}")
@@ -57,7 +56,7 @@ def crash_in_turn(faults: Faults, node: SimulatedNode) -> None:
 
 
 def power_cut(faults: Faults, node: SimulatedNode) -> None:
-    """All nodes at once."""
+    """All nodes lose power at once."""
     faults.count("power_cut")
     for each in list(faults.world.nodes.values()):
         if each.up:
@@ -74,22 +73,22 @@ def pause(faults: Faults, node: SimulatedNode) -> None:
 
 
 def sleep(faults: Faults, node: SimulatedNode) -> None:
-    """All machines are suspended, for an hour or so: what was under way arrives after it."""
+    """All machines are suspended for up to 90 minutes."""
     seconds = SLEEP_MIN_S + faults.random.random() * (SLEEP_MAX_S - SLEEP_MIN_S)
     faults.count("sleep", f"{seconds:.0f} s")
     faults.world.sleep(seconds)
 
 
 def restart(faults: Faults, node: SimulatedNode) -> None:
-    """The node is told to stop in good order, and started again."""
+    """The node stops gracefully and starts again."""
     if node.up:
         faults.count("restart", node.name)
         node.leave()
 
 
 def clock_rate(faults: Faults, node: SimulatedNode) -> None:
-    """Its clock is slow, or as fast as it may be. Not where there are caches: their leases count
-    on clocks, and by one that is slow a node goes on reading what others have written."""
+    """The clock runs slow, or as fast as allowed. Skipped in runs with a cache, whose leases assume
+    bounded drift."""
     if faults.world.caches.there:
         return
     rate = faults.random.choice((0.1, 0.5, 0.9, 1.0 + 2 * RATE_APART))
@@ -97,7 +96,7 @@ def clock_rate(faults: Faults, node: SimulatedNode) -> None:
 
 
 def clock_stop(faults: Faults, node: SimulatedNode) -> None:
-    """Its clock stands still; not where there are caches."""
+    """The clock stops. Skipped in runs with a cache."""
     if faults.world.caches.there:
         return
     _change_rate(faults, node, "clock_stop", 0.0)
@@ -115,31 +114,28 @@ def _change_rate(faults: Faults, node: SimulatedNode, kind: str, rate: float) ->
 
 
 def crash_client(faults: Faults, node: SimulatedNode) -> None:
-    """A client dies without a word; another takes its place."""
+    """A client crashes and a new one replaces it."""
     faults.count("crash_client", faults.world.clients.crash(faults.random))
 
 
 def pause_client(faults: Faults, node: SimulatedNode) -> None:
-    """A client stops for a while."""
     faults.count("pause_client", faults.world.clients.pause(faults.random))
 
 
 def add_node(faults: Faults, node: SimulatedNode) -> None:
-    """A node comes."""
     name = faults.world.membership.add()
     if name:
         faults.count("add_node", name)
 
 
 def remove_node(faults: Faults, node: SimulatedNode) -> None:
-    """A node goes, for good."""
     name = faults.world.membership.remove()
     if name:
         faults.count("remove_node", name)
 
 
 def transfer(faults: Faults, node: SimulatedNode) -> None:
-    """The operator hands a leadership over."""
+    """The operator transfers a leadership."""
     what = faults.world.membership.transfer()
     if what:
         faults.count("transfer", what)

@@ -1,10 +1,4 @@
-"""Simulated users of caches: who reads at nodes, who keeps near, who writes; and the judge.
-
-The law: every write has a version of its own, and of one key they rise; so a history is judged as
-it happens. What a linearizable read returns is not older than what anybody was told, or had
-written and been told so, before it began; what a bounded one returns was so at most 250 ms before.
-An absence is judged where nothing but deletions can have made it: it follows all that was known.
-"""
+"""Cache workload: writes, and reads through a node or a near cache."""
 
 from __future__ import annotations
 
@@ -52,22 +46,18 @@ if TYPE_CHECKING:
 CACHE = "users"
 KEYS = ("a", "b", "c", "d")
 MORTAL = "t"
-"""The key whose values end by themselves."""
+"""The only key that is written with a TTL."""
 
 LEAST = 3
-"""Every so many-th world has caches."""
+"""One partitioned run in this many uses the cache."""
 
 BOUNDED_S = 0.25
 SKEW = 1.03
 UNSURE_S = 5.0
-"""After a store outside has lost what it acknowledged, nothing is judged for so long."""
+"""Reads are not checked for this long after the external store lost acknowledged data."""
 
 
 class CacheWorld:
-    """The caches of a world, none in most. `lines`: of each node, and their `eviction`. `external`:
-    values are in a store outside, to which things happen. `deaf`: so much of what is published is
-    lost."""
-
     def __init__(self, world: World) -> None:
         source = random.Random(f"{world.seed}/caches")
         self.there = world.drawn.groups > 1 and source.randrange(LEAST) == 0
@@ -81,31 +71,28 @@ class CacheWorld:
             world.store = SimulatedStore(world)
 
     def hears(self) -> bool:
-        """Does the next subscriber hear what is published?"""
         return not self.deaf or self._random.random() >= self.deaf
 
 
 class CacheJudge(Judgement):
-    """What was told of each name; raises `Violation`."""
-
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self.known: dict[Name, float] = {}
-        """The highest version anybody was told of; half more once it was seen to be gone."""
+        """The highest version any client saw, plus 0.5 once the key was seen absent."""
         self.history: dict[Name, deque[tuple[float, float]]] = {}
         self.values: dict[tuple[Name, int], bytes] = {}
         self.deleting: dict[Name, bool] = {}
-        """Names that somebody tried to delete."""
+        """Keys that some client tried to delete."""
         self.counts = dict.fromkeys(("reads", "hits", "near", "bounded", "absent", "writes"), 0)
         self._lost = (0, 0.0)
 
     def floor(self, name: Name) -> float:
-        """What a read that begins now must at least return."""
+        """The oldest version that a read starting now may return."""
         self._look_at_store()
         return self.known.get(name, 0)
 
     def _look_at_store(self) -> None:
-        """What a store lost is nobody's fault here."""
+        """Forget what is known if the external store lost data: the cache is not to blame."""
         store = self.world.store
         losses = store.restarts + store.flushes if store is not None else 0
         if losses != self._lost[0]:
@@ -121,7 +108,7 @@ class CacheJudge(Judgement):
             history.append((self.world.now, version))
 
     def wrote(self, name: Name, floor: float, version: int, value: bytes | None) -> None:
-        """A write has returned that began when `floor` was known: it is later than that."""
+        """Check a completed write. Its version must exceed `floor`, taken when it started."""
         self._look_at_store()
         if version <= floor:
             raise Violation(f"a write of {name} has version {version} after {floor}")
@@ -131,7 +118,7 @@ class CacheJudge(Judgement):
         self._know(name, version)
 
     def cleared(self, group: int, version: int) -> None:
-        """A clearing of the group's keys has returned: nothing older is there."""
+        """Record a completed clear of the group's keys."""
         self._look_at_store()
         self.counts["writes"] += 1
         for key in (*KEYS, MORTAL):
@@ -139,7 +126,7 @@ class CacheJudge(Judgement):
                 self._know((CACHE, key), version)
 
     def read(self, who: str, name: Name, floor: float, entry: Entry) -> None:
-        """A linearizable read has ended that began when `floor` was known."""
+        """Check a linearizable read against `floor`, taken when it started."""
         self._look_at_store()
         self.counts["reads"] += 1
         if self.world.now < self._lost[1]:
@@ -158,12 +145,12 @@ class CacheJudge(Judgement):
         lossy = self.world.store is not None and self._lost[0]
         if not (gone or mortal or lossy or name in self.deleting):
             raise Violation(f"{who} finds nothing at {name} after version {floor}")
-        # A ttl is no write: it ends at each cacher by that one's clock, here sooner, there later.
+        # Expiry is not a write: each cache expires the value by its own clock.
         if floor == int(floor) and not mortal:
             self._know(name, floor + 0.5)
 
     def bounded(self, who: str, name: Name, began: float, entry: Entry) -> None:
-        """A bounded read that began at `began` has ended."""
+        """Check a bounded-staleness read that started at `began`."""
         self._look_at_store()
         self.counts["bounded"] += 1
         if self.world.now < self._lost[1] or not entry.version:
@@ -205,7 +192,7 @@ class CacheJudge(Judgement):
 
 
 class CacheUser(Program):
-    """A chain of reads and writes. Every other client keeps lines near."""
+    """Up to three concurrent loops of reads and writes. Some clients have a near cache."""
 
     plugin = "mesi"
     judged_by = CacheJudge
@@ -279,7 +266,7 @@ class CacheUser(Program):
     def _write(self) -> None:
         key = self.random.choice((*KEYS, MORTAL))
         name, operation = (CACHE, key), self._draw(key)
-        # A touch leaves the version as it is.
+        # A touch does not change the version.
         floor = self.judge.floor(name) if type(operation) is not Touch else 0
 
         def ended(call: Call) -> None:

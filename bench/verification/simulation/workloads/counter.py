@@ -1,7 +1,4 @@
-"""Simulated programs that count: the measure of exactly once, and of reads in real-time order.
-
-The law: an answered `Add` is in the total once, an unanswered one at most once.
-"""
+"""Counter workload in group 0: exercises exactly-once writes and linearizable reads."""
 
 from __future__ import annotations
 
@@ -42,7 +39,7 @@ class Counting(Program):
             self.client.submit("counter", Get(), lambda call: self._got(call, floor))
         else:
             amount = self.random.randint(1, 3)
-            # Until it is answered nobody knows: so it stays, should this client die.
+            # Indeterminate until the response arrives, and for good if this client crashes.
             self.judge.indeterminate += amount
             self.client.submit(
                 "counter", Add(amount), lambda call: self._added(call, amount, floor)
@@ -63,7 +60,7 @@ class Counting(Program):
 
 
 def may_have_happened(result: object) -> bool:
-    """Whether an operation that ended so may have been applied."""
+    """Whether an operation with this result may have been applied."""
     if isinstance(result, Failure):
         return not definite(result.code)
     return not isinstance(result, CoterieError) or isinstance(result, Indeterminate)

@@ -1,7 +1,4 @@
-"""Simulated programs that take locks, one after the other, and now and then give up waiting.
-
-The law: who was granted a lock counts on it until it releases it or its session may be over.
-"""
+"""Lock workload. A client relies on a lock until it releases it or its session may have expired."""
 
 from __future__ import annotations
 
@@ -18,7 +15,7 @@ if TYPE_CHECKING:
 
 NAMES = ("a", "b", "c")
 LONG_S = 3.0
-"""Some locks are held about as long as a session lives without contact."""
+"""Some locks are held for about a session TTL."""
 
 
 class Locking(Program):
@@ -30,7 +27,7 @@ class Locking(Program):
         return source.choice((1, 1, 2, 0))
 
     def begin(self) -> None:
-        """Acquire, hold, release; now and then give up waiting."""
+        """Acquire, hold and release a lock. Some acquires are cancelled."""
         if self.client.finishing:
             self.client.ended()
             return
@@ -43,7 +40,7 @@ class Locking(Program):
             self.client.later(self._give_up, call)
 
     def _give_up(self, call: Call) -> None:
-        """The program no longer wants what it asked for (its task was cancelled)."""
+        """Cancel the request, as a cancelled task would."""
         if not call.completed:
             call.future = None
             self.client.core.cancel(call, self.client.now())

@@ -1,7 +1,6 @@
-"""What a simulated client does at partitions: it counts, and attends to some of them.
+"""Counter workloads on the partitions: they exercise routing, retries and client-side plugins.
 
-The law: only what the client was told counts; what it was told is held against the history of the
-partition, whoever led it. A leader never goes back to an older term in the eyes of a client.
+A client must never see a partition's term decrease.
 """
 
 from __future__ import annotations
@@ -23,14 +22,14 @@ if TYPE_CHECKING:
     from ..simulator import World
 
 NOT_AFTER_US = (300_000, 2_000_000, 60_000_000)
-"""For how long calls at partitions are remembered, and may be applied."""
+"""Request lifetimes: how long a request may be applied and is deduplicated."""
 
 READS = 0.4
 LAST_WORD = 2
 
 
 class AtPartitions(Program):
-    """A program that is also the client's attendant: its beats read the counters."""
+    """A workload that is also a client-side plugin, whose keepalives read the counters."""
 
     plugin = "tally"
 
@@ -48,10 +47,10 @@ class AtPartitions(Program):
     def draw(cls, world: World, source: random.Random) -> int:
         return source.choice((0, 1, 1)) if world.membership.judges else 0
 
-    # The program
+    # The workload
 
     def begin(self) -> None:
-        """The next operation; now and then other partitions are attended."""
+        """Start the next operation. Sometimes change which partitions get keepalives."""
         client, draw = self.client, self.random.random
         if client.finishing:
             self._wanted = []
@@ -98,10 +97,10 @@ class AtPartitions(Program):
         if type(result) is ValueHere or not may_have_happened(result):
             judge.indeterminate -= amount
 
-    # The attendant
+    # The client-side plugin
 
     def flush(self, now: float) -> None:
-        """Nothing is gathered over a turn."""
+        """Nothing is batched."""
 
     def groups(self) -> list[GroupId]:
         return self._wanted
@@ -122,7 +121,7 @@ class AtPartitions(Program):
             raise Violation(f"{self.client.name} was answered {result}")
 
     def on_notification(self, hint: Hint, now: float) -> None:
-        """The counter tells nothing unasked."""
+        """The counter sends no notifications."""
 
     def on_leader(self, group: GroupId, term: int, now: float) -> None:
         if term < self._terms.get(group, 0):
@@ -133,10 +132,10 @@ class AtPartitions(Program):
         return None
 
     def on_deadline(self, now: float) -> None:
-        """No deadline is ever wanted."""
+        """No timers are used."""
 
     def close(self, now: float) -> None:
-        """One last count, which is answered, or may have been done."""
+        """Submit one last increment while the client closes."""
         group = self._groups[0]
         judge = self.judges[group]
         floor = judge.high

@@ -1,9 +1,7 @@
-"""Simulated users of queues: who puts, who takes, who dies with a message in hand; and the judge.
+"""Queue workload: producers, and consumers that ack, nack, stall or crash.
 
-The law: every body is put under one name only, so each message can be followed (T1). What clients
-saw is judged by the checker of histories (`histories/queues.py`), the same that judges runs
-of real processes. After the faults have stopped everything that is there is delivered and done
-with (T13), but for the dead letters.
+Every body is unique, so each message can be traced. Once the faults stop, the consumers drain
+everything except dead letters.
 """
 
 from __future__ import annotations
@@ -48,11 +46,10 @@ if TYPE_CHECKING:
 NAMES = ("jobs", "mail", "logs")
 VERBS = {ACK: "ack", NACK: "nack", RELEASE: "release", REJECTED: "reject"}
 LEAST = 3
-"""Every so many-th world has queues."""
 
 
 class Note:
-    """An operation that is under way; it becomes a `Record`."""
+    """An operation in progress, which becomes a `Record`."""
 
     def __init__(self, process: str, action: str, invoked: int, **arguments: Value) -> None:
         self.process = process
@@ -75,8 +72,6 @@ class Note:
 
 
 class QueueWorld:
-    """The queues of a world, none in most; what was seen of them, and the judge of that."""
-
     def __init__(self, world: World) -> None:
         self.world = world
         source = random.Random(f"{world.seed}/queues")
@@ -109,20 +104,20 @@ class QueueWorld:
         return note
 
     def left(self) -> list[str]:
-        """The queues in which anything is left but dead letters."""
+        """The queues that hold anything other than dead letters."""
         return [name for name in self.names if not self._is_drained(name)]
 
     def coming(self) -> bool:
-        """Whether more may come: who takes must not leave before the last put has (seed 4503)."""
+        """Whether a put is in flight. Consumers must not stop before it completes."""
         return any(user.putting and not user.client.crashed for user in self.users)
 
     def undone(self) -> str:
-        """What keeps the world from its end; "" when nothing does."""
+        """Name the queues that are not drained, or return ""."""
         left = self.left()
         return f"queues are not drained: {', '.join(left)}" if left else ""
 
     def _is_drained(self, name: str) -> bool:
-        """By what was committed: nodes that have just come back know little of it (seed 6979)."""
+        """Consult only up-to-date replicas: a node that just restarted has applied little."""
         group = self._group(name)
         committed = len(self.world.invariants.committed.get(group, ()))
         up_to_date = [
@@ -145,7 +140,7 @@ class QueueWorld:
         return table.queues.get(name) if table is not None else None
 
     def judge(self) -> None:
-        """The run is over. Raises `Violation`."""
+        """Check the complete histories."""
         for name in self.names:
             dead: list[Any] = []
             for engine in self._engines():
@@ -163,7 +158,7 @@ class QueueWorld:
 
 
 class QueueUser(Program):
-    """All that one client does with queues: several chains of steps over one core."""
+    """Several producer and consumer loops on one client."""
 
     plugin = "queue"
 
@@ -181,7 +176,7 @@ class QueueUser(Program):
         return 1 if world.queues.names else 0
 
     def begin(self) -> None:
-        """At least one of a client's chains takes messages, so that all are taken in the end."""
+        """Start the loops. At least one consumes, so that the queues drain in the end."""
         kinds = [self._put, self._get, self._iterate]
         more = [self.random.choice(kinds) for _ in range(self.random.randint(1, 3))]
         self.client.running += len(more)
@@ -195,7 +190,7 @@ class QueueUser(Program):
     def _name(self) -> str:
         return self.random.choice(self.world.names)
 
-    # --- putting --------------------------------------------------------------------------------
+    # Producing
 
     def _put(self) -> None:
         if self.client.finishing:
@@ -240,13 +235,13 @@ class QueueUser(Program):
                 note.end(now_us, "refused")
         self.client.later(self._put)
 
-    # --- taking ---------------------------------------------------------------------------------
+    # Consuming
 
     def _get(self) -> None:
-        """Take some, work on each, say how it went; till all is done, when the world ends."""
+        """Receive a batch and settle each message."""
         client, name = self.client, self._name()
         if client.finishing:
-            # Who waited at empty queues as well would not come to the end of a long one in time.
+            # Waiting on empty queues too would not drain a long one in time.
             left = self.world.left()
             if not left:
                 if self.world.coming():
@@ -262,7 +257,7 @@ class QueueUser(Program):
         self._submit(hand, lambda call: self._has_got(name, call.result, self._get))
 
     def _iterate(self) -> None:
-        """Take one after the other, with more fetched ahead; now and then leave the loop."""
+        """Consume with prefetching, and sometimes leave the loop."""
         client = self.client
         if self._tap is None:
             if client.finishing:
@@ -300,14 +295,14 @@ class QueueUser(Program):
         self.client.later(go_on)
 
     def _work(self, name: str, held: Lease) -> None:
-        """A while later, most often, it says how it went."""
+        """Settle the message after a think time."""
         draw = self.random.random()
         if self.client.finishing or draw < 0.7:
             verb = ACK
         elif draw < 0.95:
             verb = self.random.choice((NACK, RELEASE, REJECTED))
         else:
-            self.client.after(5.0, self._settle, name, held, ACK)  # too late, mostly
+            self.client.after(5.0, self._settle, name, held, ACK)  # usually after the lease expired
             return
         self.client.later(self._settle, name, held, verb)
 
@@ -328,7 +323,7 @@ class QueueUser(Program):
             if not may_have_happened(result):
                 note.end(self.world.now_us, "refused")
             if not (isinstance(result, Failure) and result.code is Code.STALE_LEASE):
-                # Nobody knows, or nobody answered: it is ours still, and may be kept leased.
+                # The client may still hold and extend the lease, so retry.
                 self.client.later(self._settle, name, held, verb)
 
         if not self.client.core.closing:

@@ -1,7 +1,7 @@
-"""Simulated transactions: they take what locks they like in any order, and run into each other.
+"""Transaction workload: takes locks in random order, which causes deadlocks.
 
-The law: a transaction that waits counts on nothing: it may be a victim already. When it goes on it
-holds all it was granted, and a victim holds nothing.
+A waiting transaction relies on no lock, since it may already be a victim. When it resumes it holds
+everything it was granted. A victim holds nothing.
 """
 
 from __future__ import annotations
@@ -35,15 +35,13 @@ NAMES = ("x", "y", "z")
 
 
 class Transactions(Program):
-    """One transaction after the other."""
-
     plugin = "lock"
     judged_by = LockJudge
 
     def __init__(self, client: SimulatedClient, source: random.Random, judgement: Any) -> None:
         super().__init__(client, source, judgement)
         self.first = 0
-        """The id of the victim that is repeated."""
+        """The id of the aborted transaction that this one retries."""
         self.owner = 0
         self.session: Any = None
         self.grants: dict[str, int] = {}
@@ -73,7 +71,7 @@ class Transactions(Program):
         self.client.later(self._step)
 
     def _step(self) -> None:
-        """The next request; what is held does not count until it is answered."""
+        """Send the next request. Held locks are suspended until the response."""
         if self._is_lost():
             self._over()
             return
@@ -83,7 +81,7 @@ class Transactions(Program):
             return
         operation = self._draw()
         self._suspend(True)
-        # What takes nothing has no deadline: it cannot be undone.
+        # A downgrade cannot be undone, so it has no deadline.
         timed = self.random.random() < 0.2 and type(operation) is not Downgrade
         deadline = self.client.now() + self.random.random() * 2.0 if timed else None
         call = self.client.submit(
@@ -98,15 +96,15 @@ class Transactions(Program):
             self.client.later(self._give_up, call)
 
     def _give_up(self, call: Any) -> None:
-        """The task that asked was cancelled, and goes on with the transaction. What is held does
-        not count before the next answer: that waits until it is known what became of this."""
+        """Cancel the request and continue. Held locks stay suspended until the next response, which
+        the core delays until the cancellation is confirmed."""
         if not call.completed:
             call.future = None
             self.client.core.cancel(call, self.client.now())
             self._step()
 
     def _is_lost(self) -> bool:
-        """With its session, or as a victim: its client was told so."""
+        """Whether the client knows that the session expired or the transaction was aborted."""
         return not self.client.counts_on(self.session) or self.owner in self.session.aborted
 
     def _draw(self) -> Any:
@@ -121,7 +119,7 @@ class Transactions(Program):
         name = self.random.choice(sorted(self.grants))
         if self.beliefs[name].shared:
             return Upgrade(name, self.grants[name])
-        # From now on others may share it, whenever this comes to be known here.
+        # Others may share the lock before the response arrives.
         self.judge.shared(self.beliefs[name])
         return Downgrade(name, self.grants[name])
 
@@ -146,7 +144,7 @@ class Transactions(Program):
             assert isinstance(operation, Upgrade)
             belief = self.beliefs[operation.name]
             if result.token == belief.token:
-                # The downgrade before was cancelled before it came: it never let others share.
+                # The preceding downgrade was cancelled before it took effect.
                 self.judge.alone(belief)
             else:
                 belief.ended = True
@@ -159,7 +157,7 @@ class Transactions(Program):
         self.grants[name], self.beliefs[name] = number, belief
 
     def _suspend(self, suspended: bool) -> None:
-        """Those that are new begin to count with the others."""
+        """Suspend or resume all beliefs, including new ones."""
         for belief in self.beliefs.values():
             was, belief.suspended = belief.suspended, suspended
             if was and not suspended:
@@ -173,7 +171,7 @@ class Transactions(Program):
         )
 
     def _over(self, first: int = 0) -> None:
-        """Begin anew; `first`: as the victim that this one was."""
+        """Start the next transaction, as a retry of the victim `first` if given."""
         self._disbelieve()
         self.first, self.owner = first, 0
         self.client.later(self.begin)
