@@ -1,7 +1,6 @@
-"""An engine from its parts: the plugins, their replicas and raft, wired the same way everywhere.
+"""Builds an engine from plugins, replicas and Raft.
 
-The law: a node and the simulator get their engines here and nowhere else, so that what is proven
-in the one is what runs in the other.
+Real and simulated nodes both use `assemble`, so the simulator tests the production wiring.
 """
 
 from __future__ import annotations
@@ -28,22 +27,22 @@ from ..storage.snapshots import CorruptSnapshot
 from .engine import Engine, machines_of
 
 OpenSnapshot: TypeAlias = Callable[[GroupId, Snapshot], Iterable[bytes]]
-"""The bytes of a snapshot that the log says is on disk. Raises `CorruptSnapshot`, `OSError`."""
+"""Reads a snapshot that the WAL refers to. Raises `CorruptSnapshot` or `OSError`."""
 
 
 def no_snapshots(group: GroupId, snapshot: Snapshot) -> Iterable[bytes]:
-    """For a node whose log names none."""
+    """The `OpenSnapshot` of a node that has no snapshots."""
     raise CorruptSnapshot(group, snapshot, "is not there")
 
 
 def replicas_of(plugins: Sequence[Plugin], digest_operations: int = DIGEST_OPERATIONS) -> Replicas:
-    """No replica yet, and how to make those of these plugins."""
+    """An empty replica collection that creates state machines from these plugins."""
     commands = CommandCodec({plugin.name: plugin.messages for plugin in plugins})
     return Replicas(lambda group: machines_of(plugins, group), commands, digest_operations)
 
 
 def versions_of(plugins: Sequence[Plugin]) -> PluginSet:
-    """As a cluster records its plugins."""
+    """The sorted (name, version) pairs, as a configuration records them."""
     return tuple(sorted((plugin.name, plugin.version) for plugin in plugins))
 
 
@@ -56,8 +55,10 @@ def assemble(
     seed: int,
     open_snapshot: OpenSnapshot = no_snapshots,
 ) -> Engine:
-    """An engine that has not started. `plugins`: fresh instances of all but raft. Raises
-    `CorruptSnapshot`, `DiskFailed`."""
+    """Build an unstarted engine from fresh `plugins`, which exclude Raft.
+
+    Raises `CorruptSnapshot` or `DiskFailed`.
+    """
     replicas = replicas_of(plugins, settings.digest_operations)
     held = [group for group, state in recovered.items() if state.held]
     for group in sorted({CONTROL, *held}):
@@ -73,7 +74,7 @@ def assemble(
 
 
 def _restore(replica: Replica, snapshot: Snapshot, stream: Iterable[bytes]) -> None:
-    """A damaged stream may make no sense before its digest is seen to be wrong."""
+    """Restore a replica. Damage may surface as a decoding error before the digest is checked."""
     try:
         restore(replica, stream)
     except DamagedSnapshot as damage:

@@ -1,14 +1,16 @@
-"""The engine: plugins, groups and deadlines of one node, in turns.
+"""Runs a node's plugins in turns, without I/O or a clock.
 
-The law: no I/O, no clock. Whoever drives the engine (`process.py` with sockets and a disk,
-`simulator.py` with an event heap) calls `begin(now)`, hands in what came, and takes the effects
-with `end()`. Within a turn time stands still, and nothing leaves before its end: then one write to
-the log, and per peer and plugin one list of messages.
+The driver (the server process or the simulator) calls `begin(now)`, passes in events and collects
+the effects with `end()`. Time is constant within a turn. A turn produces at most one WAL write, and
+one list of messages per peer and plugin.
 
-What the driver owes: `effects.cluster`, if set, is on disk before any other effect is carried out;
-`durable(n)` is called only when the records of write n and of all writes before it are on disk; a
-write that fails ends the node. Sends and the write may go in parallel: answers that count on a
-write are held back by raft itself until it is durable.
+The driver must:
+
+- persist `effects.cluster`, if set, before carrying out any other effect;
+- call `durable(n)` only when write n and all earlier writes are on disk;
+- stop the node if a write is lost.
+
+It may send and write in parallel, because Raft holds back responses that depend on a write.
 """
 
 from __future__ import annotations
@@ -45,36 +47,36 @@ from ...protocols.replica import Replica
 from .scheduler import FOREVER, Scheduler
 
 ROUTES_MAX = 100_000
-"""Clients whose way back is remembered, for hints; the least recently heard is forgotten."""
+"""Size of the LRU cache of client routes, which notifications need."""
 
 
 class Effects(msgspec.Struct):
-    """What a turn wants done."""
+    """The I/O that a turn asks the driver to perform."""
 
     records: list[Record] = []
     write_number: WriteNumber = 0
     messages: dict[tuple[NodeId, str], list[Message]] = {}
     answers: list[tuple[Request, Sequence[Result]]] = []
     hints: dict[tuple[Any, str], list[Hint]] = {}
-    """By the client's route, and the plugin that tells it."""
+    """Notifications by (client route, plugin)."""
     published: list[tuple[str, bytes, Message]] = []
     led: list[tuple[GroupId, NodeId | None, int]] = []
-    """(group, leader, term) of what changed, to be told."""
+    """Leader changes as (group, leader, term)."""
     introduced: list[Member] = []
-    """Nodes that said where they are; before anything is sent."""
+    """Peer addresses to adopt before sending any message."""
     notes: list[str] = []
     cluster: int | None = None
     stop: Failure | None = None
     disk_tasks: list[tuple[str, tuple[Any, ...]]] = []
-    """Calls of `LogPort` that the disk answers later: name and arguments."""
+    """Asynchronous `LogPort` calls as (name, arguments)."""
     store_tasks: list[tuple[str, GroupId, Any, Any]] = []
     """(plugin, group, task, token) for the store outside the cluster; see `Engine.stored`."""
 
 
 class Engine:
-    """One node. `log` is the plugin that owns the log; `plugins` are all the others.
+    """The plugins of one node. `log` is Raft and `plugins` are all others.
 
-    `introductions` are the messages heeded from a node whose incarnation is not the recorded one.
+    `introductions` are the message types accepted from unrecorded incarnations.
     """
 
     def __init__(
@@ -92,7 +94,7 @@ class Engine:
         self.now = 0.0
         self.dropped: dict[str, int] = {}
         self.proposals = self.reads = 0
-        """Commands proposed and reads asked for by plugins, for figures."""
+        """Counters for metrics."""
         self._introductions = introductions
         self._plugins: dict[str, Plugin] = {plugin.name: plugin for plugin in plugins}
         self._plugins[log.name] = log
@@ -110,22 +112,22 @@ class Engine:
         self._wanted_at = 0.0
         self._seed = seed
         self.clock: Callable[[], float] = lambda: self.now
-        """The time of `begin`, read anew; whoever has a clock sets it."""
+        """Reads the current time within a turn. A driver with a real clock replaces it."""
         self.describe: Callable[[], dict[str, Any]] = self.status
-        """What the node tells of itself; its process adds what only it knows."""
+        """Returns the node's status. The server replaces it to add process details."""
         self.refusing: Failure | None = None
-        """While set (full or slow disk), clients' operations get this answer, not their queries."""
+        """While set (full or slow disk), client operations fail with this. Queries still run."""
 
     def start(self, now: float) -> Effects:
-        """Start the plugins; their first effects."""
+        """Start the plugins and return their first effects."""
         self.begin(now)
         for name, plugin in self._plugins.items():
-            # A source of its own per plugin: one drawing more does not disturb the others.
+            # One generator per plugin, so that their draws are independent.
             plugin.start(EnginePort(self, name, random.Random(f"{self._seed}/{name}")))
         return self.end()
 
     def begin(self, now: float) -> None:
-        """A turn begins. `now`: seconds, monotonic, counting suspended time."""
+        """Start a turn. `now` is monotonic seconds, including time spent suspended."""
         self.now = max(self.now, now)
 
     def receive(
@@ -138,8 +140,7 @@ class Engine:
         *,
         foreign: bool = False,
     ) -> None:
-        """Messages of one frame from a peer; `foreign`: not under our cluster's id (one of the two
-        belongs to none yet)."""
+        """Deliver a peer's frame. `foreign` means that its cluster id differs from ours."""
         receiver = self._plugins.get(plugin)
         if receiver is None:
             self._drop("unknown_plugin")
@@ -158,7 +159,7 @@ class Engine:
             receiver.on_message(sender, message)
 
     def ask(self, request: Request) -> None:
-        """A client's frame."""
+        """Deliver a client request."""
         if request.client and request.route is not None:
             self._routes[request.client] = request.route
             self._routes.move_to_end(request.client)
@@ -168,8 +169,8 @@ class Engine:
             return
         plugin = self._plugins.get(request.plugin)
         if not request.client:
-            # As such a leader proposes itself, whatever session a command of it names.
-            failure = Failure(Code.MALFORMED, "client 0 is nobody: draw a number of your own")
+            # Client 0 marks a leader's own proposals, which may act for any session.
+            failure = Failure(Code.MALFORMED, "client id 0 is reserved; use a random id")
         elif plugin is None or plugin is self.log:
             failure = Failure(
                 Code.UNKNOWN_PLUGIN,
@@ -187,13 +188,13 @@ class Engine:
         self._effects.answers.append((request, [failure] * len(request.operations)))
 
     def _not_held(self, group: GroupId) -> Failure:
-        """A group of which there is no copy here, and a node that has one, by group 0's record."""
+        """The failure for a group that is not hosted here, naming a node that hosts it."""
         table = self.replicas[CONTROL].machines.get("placement")
         row = table.groups.get(group) if isinstance(table, PlacementTable) else None
         holders = [member[0] for member in row.members] if row is not None else []
         others = [node for node in holders if node != self.identity.node]
         if row is not None and row.nodes and row.nodes[0] in others:
-            others = [row.nodes[0]]  # which is to lead it, and mostly does
+            others = [row.nodes[0]]  # the preferred leader
         text = f"no group {group} on this node" + (f"; ask {others[0]}" if others else "")
         return Failure(Code.UNKNOWN_GROUP, text, tuple(others[:1]))
 
@@ -202,20 +203,20 @@ class Engine:
         self.log.on_durable(write_number)
 
     def stored(self, plugin: str, group: GroupId, token: Any, outcome: Any) -> None:
-        """How a task for the store ended; to be told once for each of them, within a turn."""
+        """Deliver the outcome of a store task. Call it once per task, within a turn."""
         asker: Any = self.called(plugin)
         asker.on_stored(group, token, outcome)
 
     def called(self, name: str) -> Plugin:
-        """The plugin of this name, which is about to be called."""
+        """Return the named plugin and schedule it for the end of the turn."""
         plugin = self._plugins[name]
         self._scheduler.called(plugin)
         return plugin
 
     def end(self) -> Effects:
-        """The turn ends: deadlines, then flush. The effects are the caller's."""
+        """End the turn: run due deadlines, flush the plugins and return the effects."""
         awake = self._scheduler.awake(self.now)
-        # What became due within this turn comes in the next, which begins at once.
+        # Deadlines that became due during this turn run in the next, which starts at once.
         if self._wanted_at <= self.now:
             for plugin in (*awake, self.log):
                 deadline = plugin.deadline()
@@ -232,7 +233,7 @@ class Engine:
         return effects
 
     def deadline(self) -> float | None:
-        """When a turn is wanted though nothing came; None: not before something comes."""
+        """When the next turn is due if no event arrives, or None."""
         return self._wanted_at if self._wanted_at < FOREVER else None
 
     def check(self) -> None:
@@ -243,7 +244,7 @@ class Engine:
             replica.check()
 
     def status(self) -> dict[str, Any]:
-        """What each plugin says of itself, by name."""
+        """The node's identity, counters and each plugin's status."""
         plugins = {name: plugin.status() for name, plugin in self._plugins.items()}
         return {
             "node": self.identity.node,
@@ -266,7 +267,7 @@ class Engine:
 
 
 class EnginePort:
-    """The port of one plugin (`LogPort` in full; only raft calls the part beyond `Port`)."""
+    """One plugin's port. It implements `LogPort`, but only Raft uses more than `Port`."""
 
     def __init__(self, engine: Engine, plugin: str, source: random.Random) -> None:
         self.node = engine.identity.node

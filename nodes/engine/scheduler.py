@@ -1,8 +1,7 @@
-"""Which plugins the end of a turn looks at, and when they want the next one.
+"""Decides which plugins run at the end of a turn.
 
-The law: a plugin that nobody called since it was last looked at, in whose groups nothing changed,
-and whose deadline has not come, has nothing to say, and wants its next turn when it wanted it
-before. In most turns something happens to the plugins of group 0 only, or of partitions only.
+A plugin is skipped unless it was called, one of its groups changed or its deadline has come. Most
+turns involve only the plugins of group 0 or only those of the partitions.
 """
 
 from __future__ import annotations
@@ -12,14 +11,17 @@ from collections.abc import Sequence
 from ...protocols.plugin import CONTROL, GroupId, Plugin
 
 IDLE_S = 0.05
-"""Every plugin is looked at so often in any case: some do a little of their work in each turn."""
+"""Every plugin runs at this interval anyway, because some do incremental work."""
 
 FOREVER = float("inf")
 
 
 class PluginGroup:
-    """The plugins of one placement. `stirred`: something happened to them since a turn's end last
-    looked at them; `asked`: nothing did since they told when they want a turn: `wanted`."""
+    """The plugins of one placement.
+
+    `active` means they have had an event since their last flush. `wanted` caches their earliest
+    deadline while `deadline_known`.
+    """
 
     __slots__ = ("active", "deadline_known", "plugins", "wanted")
 
@@ -35,7 +37,7 @@ class PluginGroup:
 
 
 class Scheduler:
-    """For the plugins of one engine, but for the one that owns the log."""
+    """Schedules all plugins of an engine except Raft."""
 
     def __init__(self, plugins: Sequence[Plugin]) -> None:
         self._control = PluginGroup([plugin for plugin in plugins if plugin.placement == "control"])
@@ -44,17 +46,16 @@ class Scheduler:
         self._idle_at = 0.0
 
     def called(self, plugin: Plugin) -> None:
-        """Something happens to this plugin."""
         (self._control if plugin.placement == "control" else self._partitioned).wake()
 
     def changed(self, group: GroupId) -> None:
-        """The state of a group changes. Plugins of group 0 look after all groups."""
+        """Wake the plugins affected by a group. Those of group 0 watch all groups."""
         self._control.wake()
         if group != CONTROL:
             self._partitioned.wake()
 
     def awake(self, now: float) -> list[Plugin]:
-        """Whom the end of this turn looks at. Their deadlines are asked for anew after it."""
+        """Return the plugins to run in this turn and invalidate their cached deadlines."""
         idle = now >= self._idle_at
         if idle:
             self._idle_at = now + IDLE_S
@@ -66,7 +67,7 @@ class Scheduler:
         return found
 
     def deadline(self) -> float:
-        """When a plugin wants a turn though nothing came."""
+        """The earliest deadline of any plugin."""
         for plugin_group in self._plugin_groups:
             if not plugin_group.deadline_known:
                 plugin_group.deadline_known = True

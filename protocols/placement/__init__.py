@@ -1,1 +1,1 @@
-"""Which nodes the cluster has, which groups they hold, and how the groups get there."""
+"""Cluster membership and the placement of partitions on nodes."""

@@ -1,7 +1,7 @@
-"""Copies of a group's state, given to whoever makes a backup, piece by piece.
+"""Streams point-in-time copies of a group's state to backup clients.
 
-The law: a copy is of one moment, and is given by one leader in one term, each piece in its turn.
-What interrupts that ends it: who asks begins anew, and never gets parts of two states.
+One leader serves a copy within one term, in order. After any interruption the client starts over,
+so it never combines parts of two states.
 """
 
 from __future__ import annotations
@@ -14,19 +14,19 @@ from ..plugin import ClientId, Failure, GroupId, Result
 from .messages import StatePiece
 
 PIECE_BYTES = 256 * 1024
-"""A piece ends with the item of the stream that fills it."""
+"""Target size of a piece; its last stream item may exceed it."""
 
 COPIES_MAX = 2
-"""Copies a node gives at once: each keeps alive what the state has replaced since."""
+"""Concurrent copies per node. Each keeps superseded state in memory."""
 
 IDLE_S = 10.0
 
-_BUSY = Failure(Code.BUSY, f"{COPIES_MAX} backups are being made at this node; retry later")
-_GONE = Failure(Code.STALE_REQUEST, "this copy of the state was given up; begin anew")
+_BUSY = Failure(Code.BUSY, f"{COPIES_MAX} backups are running on this node; retry later")
+_GONE = Failure(Code.STALE_REQUEST, "the backup stream was interrupted; start it again")
 
 
 Name: TypeAlias = tuple[GroupId, int, int]
-"""Group, term, and the number its client has drawn."""
+"""Group, term and the client's id for the copy."""
 
 
 class Copy:
@@ -40,14 +40,14 @@ class Copy:
 
 
 class Copies:
-    """The copies a node gives, one for each client. `begin` gives the stream of a group now."""
+    """The copies in progress, one per client. `begin` opens a group's snapshot stream."""
 
     def __init__(self, begin: Callable[[GroupId], Iterator[bytes]]) -> None:
         self._begin = begin
         self._copies: dict[ClientId, Copy] = {}
 
     def read(self, client: ClientId, name: Name, piece: int, now: float) -> Result:
-        """The next piece. To be called after a round that confirmed our lead in this term."""
+        """Return the next piece. Call it only after a read round has confirmed our leadership."""
         if piece == 0:
             if client not in self._copies and len(self._copies) >= COPIES_MAX:
                 return _BUSY
@@ -68,6 +68,5 @@ class Copies:
         return StatePiece(b"".join(items), last=True)
 
     def forget_idle(self, now: float) -> None:
-        """Give up what nobody goes on with."""
         for client in [c for c, copy in self._copies.items() if now >= copy.used_at + IDLE_S]:
             del self._copies[client]

@@ -1,7 +1,4 @@
-"""What the placement asks of the plugin that owns the log.
-
-The law: raft does not know why a group is held, and the placement not how.
-"""
+"""The interface through which the placement plugin controls Raft."""
 
 from __future__ import annotations
 
@@ -13,7 +10,7 @@ from ..records import Configuration, Member
 
 
 class Groups(Protocol):
-    """See `raft.holding.Holding`, which is one."""
+    """Implemented and documented by `raft.hosted_groups.HostedGroups`."""
 
     def held(self) -> list[GroupId]: ...
     def current(self) -> bool: ...

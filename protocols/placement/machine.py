@@ -1,8 +1,8 @@
-"""What group 0 records of the cluster: its nodes, who should hold each group, who was said to.
+"""The placement table in group 0: the nodes, and each partition's desired and reported members.
 
-The law: this is the record, not the state. A node counts as a member of a group only by the
-group's own log; what stands here of that are reports of committed configurations, and a report
-never gives way to an older one. Rows are immutable.
+A group's own log decides its membership. This table holds only reports of committed configurations,
+and an older report never replaces a newer one. Rows are immutable. Failure texts end up in
+snapshots, so changing one makes replicas of different releases diverge.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Node(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A node of the cluster; `added` is the operation number by which it came (0: founding)."""
+    """A node. `added` is the operation number that added it, 0 for an initial member."""
 
     node: NodeId
     state: MemberState
@@ -54,8 +54,10 @@ class Node(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Placed(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A group: `nodes` should hold it, the preferred primary first; `members` are (node,
-    incarnation, voter) by the committed configuration at `index` of its log, as last reported."""
+    """A partition. `nodes` should hold it, the preferred leader first.
+
+    `members` are the (node, incarnation, voter) of its last reported configuration, at `index`.
+    """
 
     group: GroupId
     nodes: tuple[NodeId, ...]
@@ -64,22 +66,21 @@ class Placed(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def moving(self) -> bool:
-        """Is it on the way from where it was to where it should be?"""
+        """Whether the reported voters differ from the desired nodes."""
         return sorted(self.nodes) != [member[0] for member in self.members if member[2]]
 
     def concerns(self, node: NodeId) -> bool:
-        """Should this node hold it, or did it when that was last reported?"""
+        """Whether the node is a desired or a reported member."""
         return node in self.nodes or any(member[0] == node for member in self.members)
 
 
 def endpoints_of(member: Member) -> tuple[str, str, str]:
-    """For clients, peers and PUB."""
     return member.client_endpoint, member.peer_endpoint, member.publish_endpoint
 
 
 class PlacementTable:
-    """The state machine. `changes` counts what was applied, for whoever acts on it; it is not
-    part of the state."""
+    """The state machine. `changes` is a local counter that wakes the plugin; it is not
+    replicated."""
 
     def __init__(self) -> None:
         self.found: Found | None = None
@@ -105,7 +106,7 @@ class PlacementTable:
         return _CHANGED
 
     def query(self, moment: Moment, query: Any) -> Result:
-        """The ring. (The members are told by the plugin: it knows their incarnations.)"""
+        """Describe the ring. The plugin serves `ListMembers`, because it knows the incarnations."""
         rows = tuple(
             RingRow(
                 row.group,
@@ -119,17 +120,16 @@ class PlacementTable:
         return Ring(len(rows), replication, rows, self.remaining())
 
     def remaining(self) -> int:
-        """How many groups are not where the ring wants them."""
         if self.found is None:
             return 0
         return remaining(self.staying(), self.groups.values(), self.found.replication)
 
     def staying(self) -> list[NodeId]:
-        """The nodes that groups are placed on: heard of, and not leaving."""
+        """The nodes eligible for placement: joined and not leaving."""
         return [node.node for node in self.nodes.values() if node.state == "member"]
 
     def initial_configuration(self, group: GroupId, cluster: int) -> Configuration:
-        """The configuration a partition began with: the same on every node."""
+        """The first configuration of a partition, which is the same on every node."""
         assert self.found is not None
         known = {member.node: member.incarnation for member in self.found.members}
         nodes = sorted(self.found.placement[group - 1])
@@ -181,7 +181,7 @@ class PlacementTable:
         if present is None or present.state == "leaving":
             return _CHANGED
         if operation.added not in (-1, present.added):
-            return _CHANGED  # a late copy: the node it means is gone
+            return _CHANGED  # a delayed request for an earlier node of this name
         if self.staying() in ([], [operation.node]):
             text = f"{operation.node} is the last node of the cluster; stop it instead"
             return Failure(Code.MALFORMED, text)
@@ -190,11 +190,11 @@ class PlacementTable:
 
     def _found(self, operation: Found) -> None:
         if self.found is not None:
-            return  # proposed twice, over a change of leaders
+            return  # proposed again by a new leader
         self.found = operation
         placed = {node for nodes in operation.placement for node in nodes}
         for member in sorted(operation.members, key=lambda member: member.node):
-            # Who was not heard of and has no share gets one when it comes.
+            # An absent node without partitions gets its share when it joins.
             there = member.incarnation or member.node in placed
             state: MemberState = "member" if there else "joining"
             self.nodes[member.node] = Node(member.node, state, *endpoints_of(member))
@@ -206,7 +206,7 @@ class PlacementTable:
     def _place(self, operation: Place) -> None:
         row = self.groups.get(operation.group)
         states = [self.nodes[n].state for n in operation.nodes if n in self.nodes]
-        # Planned before a node began to leave: the next plan knows better.
+        # Ignore a plan made before one of its nodes started to leave.
         if row is not None and states == ["member"] * len(operation.nodes) and states:
             self.groups[row.group] = msgspec.structs.replace(row, nodes=operation.nodes)
 
@@ -244,7 +244,7 @@ class PlacementTable:
         return 0
 
     def cancel(self, moment: Moment, answered: Result) -> None:
-        """Asked without a session, so there is nothing to cancel."""
+        """Placement operations have no session, so there is nothing to cancel."""
 
     def news(self, moment: Moment, session: SessionId, number: int) -> Result | None:
         return None

@@ -1,7 +1,6 @@
-"""What is asked of the placement plugin, what it writes down, and what its nodes tell each other.
+"""Requests, log operations and peer messages of the placement plugin.
 
-The law: positions in `MESSAGES` are wire codes; append only. Group 0 records who *should* hold a
-group; who votes in it stands in the group's own log; its leader reports when the two agree.
+Positions in `MESSAGES` are wire codes, so only append to it.
 """
 
 from __future__ import annotations
@@ -14,15 +13,17 @@ from ..records import Member
 NODES_MAX = 64
 
 MemberState: TypeAlias = Literal["joining", "member", "leaving"]
-"""`joining`: added, and not heard of or not recorded in group 0 yet. `leaving`: its groups are
-moving away; it is forgotten when the last one has, and with it its place in group 0."""
+"""`joining`: added, but its incarnation is not recorded yet. `leaving`: its partitions are moving
+away; after the last one it is removed from group 0."""
 
 
 class AddMember(Operation, frozen=True, tag=0):
-    """Let a node join. Asked of group 0 without a session; idempotent. MALFORMED: a bad name or
-    endpoint, or one node too many. SETTINGS_DIFFER: the name is in use with other endpoints, or
-    that node is leaving. BUSY: the cluster is still being founded. Sent with `not_after_us`, so
-    that a late copy does not add a node again that was removed meanwhile."""
+    """Add a node. Sent to group 0 without a session; idempotent.
+
+    Fails with MALFORMED for a bad name or endpoint or too many nodes, SETTINGS_DIFFER if the name
+    has other endpoints or is leaving, and BUSY during bootstrap. Send it with `not_after_us`, so
+    that a delayed duplicate cannot add a removed node again.
+    """
 
     node: str
     client_endpoint: str
@@ -31,30 +32,33 @@ class AddMember(Operation, frozen=True, tag=0):
 
 
 class RemoveMember(Operation, frozen=True, tag=1):
-    """Let a node leave for good: its groups move first. Asked of group 0 without a session;
-    idempotent: of a node that is not there, or leaving already, too. MALFORMED: the last one.
-    `added`, as `MemberRow` tells it, keeps a late copy from removing another node of that name;
-    -1: whichever it is."""
+    """Move a node's partitions away, then remove it. Sent to group 0 without a session.
+
+    Succeeds if the node is absent or already leaving; fails with MALFORMED for the last node.
+    `added` (from `MemberRow`) stops a delayed duplicate from removing a later node of the same
+    name; -1 matches any.
+    """
 
     node: str
     added: int = -1
 
 
 class Changed(Result, frozen=True, tag=2):
-    """The change is recorded and begins; `ListMembers` and `DescribeRing` show how far it is."""
+    """The change has started. `ListMembers` and `DescribeRing` show its progress."""
 
 
 class HandOver(Operation, frozen=True, tag=3):
-    """Hand the leadership of the request's group to a node. Asked of the group's leader, answered
-    at once, not replicated. MALFORMED: that node has no vote in the group. BUSY: it is not up to
-    date, or not heard of; retry. Without a reason to stay, the leadership returns to the preferred
-    node after half a minute."""
+    """Transfer leadership of the request's group. Sent to its leader; not replicated.
+
+    Fails with MALFORMED if the node is not a voter and BUSY if it is behind or unresponsive.
+    Leadership returns to the preferred node after 30 s.
+    """
 
     node: str
 
 
 class HandingOver(Result, frozen=True, tag=4):
-    """It is under way: `Locate` or the status tell whether it came about (it may not)."""
+    """The transfer has started and may still fail. `Locate` shows the outcome."""
 
 
 class ListMembers(Query, frozen=True, tag=5):
@@ -62,9 +66,11 @@ class ListMembers(Query, frozen=True, tag=5):
 
 
 class MemberRow(Message, frozen=True):
-    """`incarnation` is 0 until the node was heard of; `voter` is its vote in group 0. `groups` it
-    should hold and `holds`, as last reported, without group 0, which every node holds. `added` is
-    the operation number of its `AddMember`, 0 for a founding member."""
+    """One node. `incarnation` is 0 until it has joined; `voter` refers to group 0.
+
+    `groups` are the partitions it should hold and `holds` those last reported. `added` is the
+    operation number of its `AddMember`, 0 for an initial member.
+    """
 
     node: str
     incarnation: int
@@ -79,18 +85,18 @@ class MemberRow(Message, frozen=True):
 
 
 class MemberList(Result, frozen=True, tag=6):
-    """In order of name."""
+    """Members sorted by name."""
 
     members: tuple[MemberRow, ...]
 
 
 class DescribeRing(Query, frozen=True, tag=7):
-    """The partitions: who should hold them and who does."""
+    """The desired and actual members of each partition."""
 
 
 class RingRow(Message, frozen=True):
-    """`nodes` should hold the group, the preferred primary first; `members` are (node, voter) as
-    its leader last reported them; `moving`: the two differ, so that copies are on their way."""
+    """`nodes` should hold the group, the preferred leader first. `members` are the last reported
+    (node, voter) pairs. `moving` is set while the two differ."""
 
     group: int
     nodes: tuple[str, ...]
@@ -99,8 +105,8 @@ class RingRow(Message, frozen=True):
 
 
 class Ring(Result, frozen=True, tag=8):
-    """`remaining` counts the groups that move and those that have to, once these have: it falls
-    to 0 after a node came or began to leave. `partitions` is 0 too before they are founded."""
+    """`remaining` counts the groups that are moving or still have to. `partitions` is 0 before
+    bootstrap."""
 
     partitions: int
     replication: int
@@ -109,8 +115,10 @@ class Ring(Result, frozen=True, tag=8):
 
 
 class Found(Internal, frozen=True, tag=9):
-    """The partitions begin. `members` are those of group 0 at this point; one with incarnation 0
-    was not heard of yet. `placement[i]` are the nodes of group i + 1, the preferred one first."""
+    """Create the partitions. `members` are group 0's, with incarnation 0 for those not seen yet.
+
+    `placement[i]` lists the nodes of group i + 1, the preferred leader first.
+    """
 
     replication: int
     members: tuple[Member, ...]
@@ -125,9 +133,11 @@ class Place(Internal, frozen=True, tag=10):
 
 
 class Report(Internal, frozen=True, tag=11):
-    """A group's committed configuration: (node, incarnation, voter) as of the entry at `index`.
-    Also of group 0, where it tells that a node joined, moved or is gone; `endpoints` are those of
-    its members then, for clients, peers and PUB."""
+    """A group's committed (node, incarnation, voter) members as of `index`.
+
+    For group 0 it records that a node joined, moved or left, and `endpoints` holds each member's
+    client, peer and publish endpoints.
+    """
 
     group: int
     index: int
@@ -136,7 +146,7 @@ class Report(Internal, frozen=True, tag=11):
 
 
 class Reported(Message, frozen=True, tag=12):
-    """From the leader of a group to the leader of group 0, again and again until it is recorded."""
+    """Sent by a partition's leader to the leader of group 0 until the report is recorded."""
 
     group: int
     index: int
@@ -144,16 +154,18 @@ class Reported(Message, frozen=True, tag=12):
 
 
 class ReadState(Query, frozen=True, tag=13):
-    """The state of the request's group, for a backup. Asked of the group's leader piece by piece: 0
-    begins a copy of the state as it is now, under a number the client has drawn, and ends the one
-    before of this client. BUSY: others make copies. STALE_REQUEST: it was given up; begin anew."""
+    """Read one piece of a group's state from its leader, for a backup.
+
+    Piece 0 starts a copy under the client-chosen id `copy` and ends that client's previous one.
+    Fails with BUSY if too many copies are open, and STALE_REQUEST if the client must start over.
+    """
 
     copy: int
     piece: int
 
 
 class StatePiece(Result, frozen=True, tag=14):
-    """The next bytes of the state's stream (`protocols/snapshot.py`); `last`: they are its end."""
+    """The next bytes of the snapshot stream (`protocols/snapshot.py`)."""
 
     data: bytes
     last: bool

@@ -1,7 +1,6 @@
-"""From the ring to the record: which groups are placed anew, and when.
+"""Decides which partitions move next.
 
-The law: at most two groups are on the move at a time, so that a node that comes or goes costs the
-others a trickle and not a flood; the next one begins when one of them has been reported.
+At most two move at a time, which limits the load that adding or removing a node causes.
 """
 
 from __future__ import annotations
@@ -17,8 +16,7 @@ MOVING_MAX = 2
 
 
 def plan(nodes: Sequence[NodeId], groups: Collection[Placed], replication: int) -> list[Place]:
-    """What to record now, for these nodes. Where only the preferred primary is another one
-    nothing moves, and so nothing waits."""
+    """The placements to record now. Changing only the preferred leader is not a move."""
     wanted = place(tuple(nodes), len(groups), replication) if nodes else ()
     moving = sum(row.moving for row in groups)
     places = []

@@ -1,9 +1,8 @@
-"""Who belongs to the cluster and who holds what: record, plan, and the steps towards them.
+"""Serves membership requests and drives every group towards the placement table.
 
-The law: the leader of group 0 plans and records, the leader of each group takes the steps in that
-group's own log, and every node begins and gives up its own copies, by the record as applied here.
-A copy is given up only when a report says that the group does without it, and nothing in its own
-log is newer than that report.
+The leader of group 0 plans moves, each group's leader changes that group's configuration, and each
+node creates and drops its own replicas. A replica is dropped only when a report excludes it and its
+own log has no newer configuration.
 """
 
 from __future__ import annotations
@@ -62,13 +61,13 @@ from .ring import place
 REPLICATION = 3
 
 BUSY_POLL_S, IDLE_POLL_S = 0.1, 1.0
-"""How long until the record is looked at again: while something is under way, and else."""
+"""Intervals between reconciliation passes, with and without changes in progress."""
 
 BOOTSTRAP_WAIT_S = 2.0
-"""So long the partitions wait for a configured node that was not heard of yet."""
+"""How long the creation of partitions waits for an absent configured node."""
 
 TRANSFER_ATTEMPTS = 3
-"""Hand-overs a leader that is to leave attempts before it removes itself."""
+"""Leadership transfers that a leaving leader tries before it removes itself."""
 
 _ENDPOINT = re.compile(
     r"tcp://(?:\[[0-9A-Fa-f:.]+(?:%[A-Za-z0-9]+)?\]|[A-Za-z0-9][A-Za-z0-9._-]*):([0-9]{1,5})"
@@ -77,14 +76,14 @@ _NO_ENDPOINT = Failure(Code.MALFORMED, "an endpoint is tcp://HOST:PORT, as in tc
 
 
 def is_endpoint(text: str) -> bool:
-    """Can anybody connect to this? (Whether somebody is there is another question.)"""
+    """Whether the text is a well-formed endpoint to connect to."""
     match = _ENDPOINT.fullmatch(text)
     return match is not None and 0 < int(match[1]) < 1 << 16
 
 
 class PlacementPlugin(Replicated):
-    """See `messages.py` for what it is asked and answers. It rests until `attach`ed.
-    `is_endpoint`: what a node may be reached by; a simulated one goes by its name."""
+    """Idle until `attach` is called. The simulator replaces `is_endpoint` to address nodes by
+    name."""
 
     name = "placement"
     version = 1
@@ -97,14 +96,14 @@ class PlacementPlugin(Replicated):
         self._changes = 0
         self._led_since = 0.0
         self._proposed: dict[GroupId, object] = {}
-        """By group: tokens of our proposals that were neither applied nor refused yet."""
+        """Tokens of our pending proposals, by group."""
         self._healthy_since: dict[GroupId, float] = {}
-        """Since when a partition's preferred node, which does not lead it, could."""
+        """Since when each partition's preferred leader has been ready to take over."""
         self._returned_at = 0.0
         self._transfer_attempts: dict[GroupId, int] = {}
 
     def attach(self, groups: Groups, incarnation: int, partitions: int, return_s: float) -> None:
-        """What there is to place, and where."""
+        """Connect the plugin to Raft."""
         self._groups = groups
         self._incarnation = incarnation
         self._partitions = partitions
@@ -124,7 +123,7 @@ class PlacementPlugin(Replicated):
         elif all(type(one) is ReadState for one in operations):
             self.port.read(request.group, request)
         elif request.group != CONTROL:
-            failure = Failure(Code.MALFORMED, "members and ring are asked of group 0")
+            failure = Failure(Code.MALFORMED, "send member and ring requests to group 0")
             self.port.reply(request, [failure] * len(operations))
         elif not all(map(self._reachable, operations)):
             self.port.reply(request, [_NO_ENDPOINT] * len(operations))
@@ -132,7 +131,7 @@ class PlacementPlugin(Replicated):
             super().on_request(request)
 
     def _reachable(self, operation: object) -> bool:
-        """A member that nobody can connect to would be in the way of every client."""
+        """Reject malformed endpoints: every client would try to connect to them."""
         if not isinstance(operation, AddMember):
             return True
         added = (operation.client_endpoint, operation.peer_endpoint, operation.publish_endpoint)
@@ -140,10 +139,10 @@ class PlacementPlugin(Replicated):
 
     def _hand_over(self, group: GroupId, operation: object) -> Result:
         if type(operation) is not HandOver:
-            return Failure(Code.MALFORMED, "send a hand-over in a frame of its own")
+            return Failure(Code.MALFORMED, "send HandOver in a frame of its own")
         leader, node = self.port.leader(group)[0], operation.node
         if leader != self.port.node or self._groups is None:
-            text = f"ask {leader}, the leader" if leader else "no leader is known here; ask again"
+            text = f"the leader is {leader}" if leader else "no leader is known here; retry"
             return Failure(Code.NOT_LEADER, text, (leader,) if leader else ())
         if node == leader:
             return HandingOver()
@@ -155,7 +154,9 @@ class PlacementPlugin(Replicated):
         if not self._groups.is_healthy_voter(group, node) or not self._groups.hand_over(
             group, node
         ):
-            return Failure(Code.BUSY, f"{node} is silent or behind in group {group}; retry later")
+            return Failure(
+                Code.BUSY, f"{node} is unresponsive or behind in group {group}; retry later"
+            )
         self._healthy_since.pop(group, None)
         return HandingOver()
 
@@ -223,7 +224,7 @@ class PlacementPlugin(Replicated):
         self._healthy_since.pop(group, None)
         self._transfer_attempts.pop(group, None)
         if group == CONTROL:
-            # What was proposed in another term is settled by the log, whoever tells of it.
+            # Proposals of an earlier term are repeated if the log turns out to lack them.
             self._proposed = {}
             self._led_since = self.port.now()
 
@@ -242,11 +243,13 @@ class PlacementPlugin(Replicated):
             BUSY_POLL_S if self._reconcile(self._groups) else IDLE_POLL_S
         )
 
-    # --- looking at the record ------------------------------------------------------------------
+    # --- reconciliation ---
 
     def _reconcile(self, groups: Groups) -> bool:
-        """Take what steps there are to take here; is something under way? An old record would
-        lead back to where the groups have been."""
+        """Take this node's next steps and return whether work remains.
+
+        Does nothing while the local table may be stale, since that could undo finished moves.
+        """
         if not groups.current():
             return True
         table = self._table()
@@ -261,7 +264,7 @@ class PlacementPlugin(Replicated):
         return busy
 
     def _keep_copy(self, groups: Groups, table: PlacementTable, row: Placed) -> bool:
-        """Begin our copy of a group, or give it up; is that still to come?"""
+        """Create or drop our replica of a group. Returns whether that is still pending."""
         group, us = row.group, self.port.node
         if group in groups.held():
             if row.concerns(us):
@@ -286,7 +289,7 @@ class PlacementPlugin(Replicated):
         return False
 
     def _lead(self, groups: Groups, table: PlacementTable, group: GroupId) -> bool:
-        """Take the next step in a group we lead; is one still to come?"""
+        """Take the next step in a group we lead. Returns whether work remains."""
         stable_configuration = groups.stable_configuration(group)
         if stable_configuration is None:
             return True
@@ -300,15 +303,15 @@ class PlacementPlugin(Replicated):
             step = next_control_step(us, members, table.nodes, table.groups.values())
         elif group in table.groups:
             if index > table.groups[group].index:
-                # Group 0 lets a node go that no group is known to need: so it knows of each member
-                # before the next step, and before that member has a vote.
+                # Group 0 removes a node once no reported group needs it. So report each member
+                # before the next step, and before it can vote.
                 return self._report(table, group, index, members)
             wanted = table.groups[group].nodes
             step = next_step(us, members, wanted, groups.known(), groups.removed())
         else:
-            return True  # our copy of group 0 is behind
+            return True  # our replica of group 0 is behind
         if isinstance(step, Reconfigure):
-            # A refusal is not an error: the next look tries again.
+            # If this is refused, the next pass retries.
             if self._keeps_majority(groups, group, members, step.members):
                 groups.reconfigure(group, step.members)
         elif isinstance(step, Leave):
@@ -320,8 +323,7 @@ class PlacementPlugin(Replicated):
     def _keeps_majority(
         self, groups: Groups, group: GroupId, old: Sequence[Member], new: Sequence[Member]
     ) -> bool:
-        """A voter goes only if a majority of those who stay are well: else the group would lose
-        more than the node."""
+        """Allow removing a voter only if a majority of the remaining voters is healthy."""
         voters = [member.node for member in new if member.voter]
         if len(voters) >= sum(member.voter for member in old) or len(new) == len(old):
             return True
@@ -354,9 +356,11 @@ class PlacementPlugin(Replicated):
     # --- as the leader of group 0 ---------------------------------------------------------------
 
     def _bootstrap(self, members: Sequence[Member]) -> None:
-        """Record the partitions, once every configured node was heard of or had its time. Of a
-        partition at most one may stand for a node that was not: only its leader could record that,
-        and without a majority there is none."""
+        """Create the partitions once all configured nodes have joined or the wait is over.
+
+        At most one absent node gets partitions: only a partition's leader can record its arrival,
+        and electing one takes a majority.
+        """
         heard = [member.node for member in members if member.incarnation]
         waited = self.port.now() >= self._led_since + BOOTSTRAP_WAIT_S
         if waited or len(heard) == len(members):
@@ -368,7 +372,7 @@ class PlacementPlugin(Replicated):
     def _report(
         self, table: PlacementTable, group: GroupId, index: int, members: Sequence[Member]
     ) -> bool:
-        """Tell group 0 how our group stands, if it does not know; for group 0, plan on."""
+        """Report a new configuration to group 0. For group 0 itself, also plan the next moves."""
         rows = tuple((member.node, member.incarnation, member.voter) for member in members)
         if group != CONTROL:
             if index <= table.groups[group].index:
@@ -399,7 +403,7 @@ class PlacementPlugin(Replicated):
         table = self._table()
         row = table.groups.get(report.group)
         if report.group == CONTROL or (row is not None and report.index > row.index):
-            # Under a key of its own: the plan of group 0 is proposed beside it.
+            # Group 0's report has its own key, because a plan may be pending too.
             self._propose(-1 if report.group == CONTROL else report.group, [report])
 
     def _propose(self, key: GroupId, operations: Sequence[Internal]) -> None:
@@ -411,8 +415,10 @@ class PlacementPlugin(Replicated):
     # --- leaderships ----------------------------------------------------------------------------
 
     def _return_leaderships(self, groups: Groups, table: PlacementTable) -> None:
-        """Give a partition back to its preferred node once that has been well for a while; one a
-        second, so that no burst of elections follows a restart."""
+        """Return partitions to preferred leaders that have been healthy for a while.
+
+        At most one per second, to avoid a burst of elections after a restart.
+        """
         now = self.port.now()
         for group in groups.led():
             row = table.groups.get(group)
@@ -427,12 +433,12 @@ class PlacementPlugin(Replicated):
                 groups.hand_over(group, preferred)
 
     def _promotable(self, group: GroupId, node: NodeId) -> bool:
-        """May a learner that has caught up become a voter? `Groups` asks."""
+        """Whether a caught-up learner may become a voter."""
         assert self._groups is not None
         table, present = self._table(), self._groups.configuration(group)
         if present is None:
             return False
-        if table.found is None:  # nobody leaves yet
+        if table.found is None:  # no node can be leaving yet
             voters = sum(member.voter for member in present.members)
             return group == CONTROL and voters < VOTERS_MAX
         if group == CONTROL:
@@ -440,10 +446,10 @@ class PlacementPlugin(Replicated):
         row = table.groups.get(group)
         return row is not None and node in row.nodes and any(m[0] == node for m in row.members)
 
-    # --- looking --------------------------------------------------------------------------------
+    # --- inspection ---
 
     def status(self) -> dict[str, Any]:
-        """What this node knows of the ring; what the cluster knows stands with the leader."""
+        """This node's view of the placement, which may lag the leader's."""
         table = self._table()
         return {
             "partitions": len(table.groups),

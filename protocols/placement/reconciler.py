@@ -1,8 +1,7 @@
-"""The way of a group from its configuration to the record, one member at a time.
+"""Computes the next single-member change that takes a group towards its desired members.
 
-The law: copies come before they go. Who should hold the group is a voter before anybody else is
-removed from it; a node comes in as a learner (raft makes it a voter when it has caught up), and a
-leader that is to leave hands over first.
+A node joins as a learner, and Raft promotes it when it has caught up. All desired nodes are voters
+before another voter is removed. A leaving leader first transfers leadership.
 """
 
 from __future__ import annotations
@@ -21,13 +20,13 @@ class Reconfigure(NamedTuple):
 
 
 class Leave(NamedTuple):
-    """We lead and should not be there: hand over to the first of these that can take it."""
+    """This leader must leave: transfer leadership to the first healthy successor."""
 
     successors: tuple[NodeId, ...]
 
 
 class Wait(NamedTuple):
-    """Somebody has to catch up, or to be heard of."""
+    """A member has to join or catch up first."""
 
 
 class Settled(NamedTuple):
@@ -48,16 +47,18 @@ def next_step(
     known: Mapping[NodeId, Member],
     removed: Collection[tuple[NodeId, int]],
 ) -> Step:
-    """Of a partition whose committed members are `present` and whose leader we are. `known` are
-    the members of group 0, which tell the incarnations, and `removed` were; of our own we know
-    better: it is ours that the group follows."""
+    """The next step for a partition we lead, whose committed members are `present`.
+
+    `known` and `removed` are group 0's current and former members. They decide every incarnation
+    except our own.
+    """
     here = {member.node: member for member in present}
     for member in present:
         recorded = known.get(member.node) if member.node != us else None
         if recorded and recorded.incarnation not in (0, member.incarnation):
             if member.incarnation and (member.node, member.incarnation) not in removed:
-                return Wait()  # it came after what we know of group 0
-            # Whoever was never heard of has not voted either. Else its disk was lost.
+                return Wait()  # our view of group 0 is older than this member
+            # A node seen for the first time has never voted. Any other has lost its data.
             voter = member.voter and member.incarnation == 0
             renewed = Member(member.node, recorded.incarnation, voter)
             return Reconfigure((*without(present, member.node), renewed))
@@ -74,14 +75,14 @@ def next_step(
             return Reconfigure(without(present, member.node))
     if us not in wanted:
         return Leave(tuple(wanted))
-    # Also with a voter that was never heard of: it may never come, and others wait for this move.
+    # Even if a voter has never joined: it may never start, and other moves are waiting.
     return Settled()
 
 
 def next_control_step(
     us: NodeId, present: Sequence[Member], nodes: Mapping[NodeId, Node], groups: Collection[Placed]
 ) -> Step:
-    """The same of group 0, which every node holds until no group concerns it any more."""
+    """The next step for group 0, which a node leaves only after all its partitions."""
     here = {member.node: member for member in present}
     for row in nodes.values():
         if row.state == "joining" and row.node not in here:
@@ -105,7 +106,7 @@ def next_control_step(
 
 
 def may_vote(present: Configuration, node: NodeId, nodes: Mapping[NodeId, Node]) -> bool:
-    """Should a learner of group 0 that has caught up become a voter of it?"""
+    """Whether a caught-up learner of group 0 should become a voter."""
     row = nodes.get(node)
     voters = [member.node for member in present.members if member.voter]
     staying = [n for n in voters if n in nodes and nodes[n].state != "leaving"]

@@ -1,9 +1,8 @@
-"""The ring: which nodes should hold which partitions.
+"""The hash ring that assigns partitions to nodes.
 
-The law: a function of its arguments alone, the same on every machine and in every version that
-shares a cluster. Consistent hashing (Karger et al., 1997) keeps most copies where they are when a
-node comes or goes; bounded loads (Mirrokni, Thorup, Zadimoghaddam, 2016) keep the few partitions
-there are from heaping up on one node.
+The result must be the same on every machine and in every release. Consistent hashing (Karger et
+al., 1997) keeps most replicas in place when the nodes change. Bounded loads (Mirrokni, Thorup,
+Zadimoghaddam, 2016) spread the few partitions evenly.
 """
 
 from __future__ import annotations
@@ -18,15 +17,14 @@ from ..records import GroupId, NodeId
 
 VIRTUAL_NODES = 100
 LOAD = 1.25
-"""No node holds more than this times the average, of copies and of preferred primaries."""
+"""A node gets at most this multiple of the average number of replicas and leaderships."""
 
 
 @lru_cache(maxsize=8)
 def place(
     nodes: tuple[NodeId, ...], partitions: int, replication: int
 ) -> tuple[tuple[NodeId, ...], ...]:
-    """The nodes of partitions 1 … `partitions`, the preferred primary first; as many for each as
-    `replication` says, or as there are."""
+    """Up to `replication` nodes for each partition, the preferred leader first."""
     if not nodes:
         return ((),) * partitions
     size = min(replication, len(nodes))
@@ -39,7 +37,7 @@ def place(
     for partition in range(1, partitions + 1):
         order = list(_clockwise(ring, _point(f"partition {partition}"), len(copies)))
         free = [node for node in order if copies[node] < copies_max]
-        # Bounds that cannot be kept for want of distinct nodes give way where the load is least.
+        # If too few nodes are under the bound, use the least loaded of the others.
         full = sorted((node for node in order if node not in free), key=lambda node: copies[node])
         chosen = (free + full)[:size]
         primary = next(

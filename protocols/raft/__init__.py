@@ -1,5 +1,5 @@
-"""Raft (Ongaro & Ousterhout 2014; Ongaro's thesis), many groups in one node.
+"""Multi-group Raft. The entry point is `plugin.Raft`.
 
-With PreVote, CheckQuorum, stickiness, pipelined appends, and reads confirmed by rounds. The door
-is `plugin.Raft`.
+Implements PreVote, CheckQuorum, leader stickiness, pipelined appends and ReadIndex. In this package
+"paper" is Ongaro & Ousterhout (2014) and "thesis" is Ongaro (2014).
 """

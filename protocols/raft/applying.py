@@ -1,7 +1,7 @@
-"""From commands to entries and from committed entries to results.
+"""Batches proposals into log entries and applies committed entries.
 
-The law: an entry is applied once it is committed, in order, and its results go to whoever proposed
-it here. The work of one turn is bounded: what remains is the next turn's.
+Entries are applied in order and their results go to the local proposer. The work per turn is
+bounded; the rest waits for the next turn.
 """
 
 from __future__ import annotations
@@ -15,14 +15,16 @@ from .group import Group, Role, Token
 from .log import size
 from .snapshots import Snapshots
 
-BUSY = Failure(Code.BUSY, "the log has too much that is not committed yet; retry later")
+BUSY = Failure(Code.BUSY, "too many uncommitted entries or pending reads; retry later")
 
 _NOTHING: tuple[list[Command] | None, list[Token]] = (None, [])
 
 
 def apply_committed(group: Group, left: int, snapshots: Snapshots, digests: Digests) -> int:
-    """Commit and apply what can be, answer reads. `left` operations may still be applied in this
-    turn; returns what is left after it."""
+    """Advance the commit index, apply entries and release reads.
+
+    `left` is the turn's remaining budget of operations; returns the new budget.
+    """
     if group.acknowledged and group.role is Role.LEADER:
         replication.advance_commit(group)
     replica = group.replica
@@ -42,7 +44,7 @@ def apply_committed(group: Group, left: int, snapshots: Snapshots, digests: Dige
 
 
 def _apply(group: Group, entry: Entry, digests: Digests) -> int:
-    """Apply one entry; how many operations it held, and one for itself."""
+    """Apply one entry and return its cost: its number of operations plus one."""
     commands, tokens = group.proposed.pop(entry.index, _NOTHING)
     replies = group.replica.apply(entry, commands)
     if group.replica.number >= group.replica.digest_at:
@@ -60,15 +62,17 @@ def _apply(group: Group, entry: Entry, digests: Digests) -> int:
 
 
 def release_reads(group: Group) -> None:
-    """Hand out the reads whose round is confirmed and whose index is applied."""
+    """Release the reads whose round is confirmed and whose index is applied."""
     confirmed = replication.confirmed_round(group)
     for plugin, token in group.reads.release(confirmed, group.replica.applied):
         group.turn.port.readable(plugin, group.group, token)
 
 
 def append_proposals(group: Group) -> None:
-    """One entry of all commands of the turn, or several if they are too many bytes. The decoded
-    commands stay beside it until it is applied."""
+    """Append the turn's commands as one entry, or several if it would be too large.
+
+    The commands are kept until they are applied, so that the leader need not decode them.
+    """
     pieces = [(group.commands, group.tokens)]
     group.commands, group.tokens = [], []
     settings = group.settings

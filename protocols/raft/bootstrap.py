@@ -1,9 +1,8 @@
-"""How a node without a cluster finds one, or founds one.
+"""Lets an empty node join an existing cluster or bootstrap a new one.
 
-The law: a node asks before it founds. Only the first configured node founds, and only when a
-majority of the configured nodes, itself included, said that they know of no cluster; so a node
-whose disk was lost joins the cluster that is there instead of founding a second one, and comes
-back under a new incarnation that never voted.
+Only the first configured node bootstraps, and only after a majority of the configured nodes
+reported that they have no cluster. A node that lost its disk therefore joins the existing cluster,
+under a new incarnation that has never voted.
 """
 
 from __future__ import annotations
@@ -28,25 +27,26 @@ _decoder = msgspec.msgpack.Decoder(Configuration)
 
 
 def compare_plugins(ours: PluginSet, theirs: PluginSet) -> Failure | None:
-    """A failure naming what this node lacks or has too many, compared to its cluster."""
+    """Return a failure that lists how this node's plugins differ from the cluster's, if they do."""
     lacking = [f"{name} {version}" for name, version in theirs if (name, version) not in ours]
     extra = [f"{name} {version}" for name, version in ours if (name, version) not in theirs]
     if not lacking and not extra:
         return None
     parts = [f"lacks {', '.join(lacking)}"] * bool(lacking)
-    parts += [f"has {', '.join(extra)} too many"] * bool(extra)
-    text = f"this node {' and '.join(parts)}: install the plugins its cluster was founded with"
+    parts += [f"has extra plugins {', '.join(extra)}"] * bool(extra)
+    text = f"this node {' and '.join(parts)}: install the plugins its cluster was created with"
     if not lacking:
         text += " (others are added by restoring a backup)"
     if any(part.startswith("mesi ") for part in (*lacking, *extra)):
-        text += ", and give every node of it the same --store"
+        text += ", and give every node the same --store"
     return Failure(Code.PLUGINS_DIFFER, text, (*lacking, *extra))
 
 
 class Bootstrap:
-    """The conversation of a node with its configured peers until it belongs to a cluster, and
-    after that until its incarnation is recorded. `deadline`: when to introduce itself next;
-    `members`: the nodes that group 0's configuration names."""
+    """Exchanges introductions until the node has a cluster and its incarnation is recorded.
+
+    `deadline` is when to send the next `Introduce`. `members` returns the nodes of group 0.
+    """
 
     def __init__(
         self, turn: Turn[Group], configured: Sequence[Member], plugins: PluginSet,
@@ -77,7 +77,7 @@ class Bootstrap:
         )  # fmt: skip
 
     def introduce(self) -> None:
-        """Tell every peer we know of who we are; again every 200 ms."""
+        """Send `Introduce` to every known peer and schedule the next one."""
         port, settings = self.turn.port, self.turn.settings
         self.deadline = port.now() + settings.introduce_s
         message = Introduce(self.cluster, self.us(), self.plugins)
@@ -87,8 +87,7 @@ class Bootstrap:
         self.try_bootstrap()
 
     def remind(self, control: Group) -> None:
-        """With each beat of a leader: who does not answer it may be answering where it was before,
-        and is told where it is."""
+        """As leader, repeat our address to silent peers: they may be replying to an old one."""
         beat = self.turn.beat
         if control.role is Role.LEADER and beat % REMIND_EVERY_BEATS == 0:
             for peer in control.peers.values():
@@ -97,7 +96,6 @@ class Bootstrap:
                     self.turn.port.send(peer.node, message)
 
     def answer(self, message: Introduce, recorded: int, removed: bool) -> None:
-        """Tell a peer what we know of a cluster."""
         node = message.member.node
         if not self.cluster and node in self.turn.configured and node not in self.asked:
             self.asked.append(node)
@@ -108,7 +106,7 @@ class Bootstrap:
         self.turn.port.send(node, answer)
 
     def on_introduced(self, message: Introduced) -> None:
-        """A peer answered: join its cluster, or count it among the empty ones."""
+        """Join the responder's cluster, or count the responder as empty."""
         if message.removed and message.asker == self.identity.incarnation:
             text = "this node was removed from its cluster; to add it again, empty its directory"
             self.turn.port.stop(Failure(Code.REMOVED, text))
@@ -116,7 +114,7 @@ class Bootstrap:
         if self.cluster or self.decided:
             return
         if message.cluster:
-            # What is founded holds the plugin set; a listener has only the one it was told.
+            # Prefer the plugin set of the bootstrap entry; not every responder still has it.
             payload = message.founding
             founding = _decoder.decode(payload) if payload else None
             theirs = founding.plugins if founding else message.plugins
@@ -135,7 +133,7 @@ class Bootstrap:
             self.try_bootstrap()
 
     def try_bootstrap(self) -> None:
-        """Found the cluster if it is for us to do, and time."""
+        """Create the cluster if this is the first configured node and enough peers are empty."""
         configured, us = self.configured, self.us()
         if self.cluster or self.decided or configured[0].node != us.node:
             return
@@ -145,7 +143,7 @@ class Bootstrap:
         waited = port.now() >= self.began_at + settings.bootstrap_s
         if 2 * len(heard) <= len(names) or not (waited or len(heard) == len(names)):
             return
-        # Who was heard of first: a majority of those who vote has to be there.
+        # Prefer nodes that responded: a majority of the voters must be running.
         voters = sorted(names, key=lambda name: name not in heard)[:VOTERS_MAX]
         members = tuple(
             self._recorded(member, heard.get(member.node), member.node in voters)
@@ -170,7 +168,7 @@ class Bootstrap:
         )  # fmt: skip
 
     def joined(self, cluster: int) -> None:
-        """We belong to a cluster; who asked meanwhile is told at once."""
+        """Record the cluster id and tell the peers that asked while we had none."""
         self.cluster = cluster
         asked, self.asked = self.asked, []
         for node in asked:

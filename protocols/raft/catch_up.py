@@ -1,8 +1,8 @@
-"""What a leader does for a peer that needs entries which left its memory.
+"""Catches up a peer that needs entries the leader no longer has in memory.
 
-The law: first the disk is asked, then a snapshot is sent, in pieces that no heartbeat waits for
-(paper §7). What comes from the disk is sent only if it is what was committed; what a peer lost or
-never got it is asked for, once per heartbeat that it answers.
+The leader first tries its WAL, then sends a snapshot in pieces small enough not to delay heartbeats
+(paper §7). Only committed entries are sent from disk. Lost messages are retried at most once per
+heartbeat response.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from .progress import NEVER, Progress, Sending
 from .turn import ReadKey, Turn
 
 RequestSnapshot = Callable[[Group], None]
-"""Group, first index or offset, digest of the snapshot (none for entries)."""
+"""Asks for a new snapshot of a group, unless one is being saved."""
 
 
 def has_room(group: Group, peer: Progress) -> bool:
-    """May entries leave for this peer now? One append may always be under way."""
+    """Whether flow control allows another append. One may always be in flight."""
     if peer.probing:
         return not peer.paused
     settings, inflight = group.settings, peer.inflight
@@ -31,13 +31,13 @@ def has_room(group: Group, peer: Progress) -> bool:
 
 
 def send(group: Group, peer: Progress) -> None:
-    """Go on with a peer whose next entry is not in memory."""
+    """Send the next entries or snapshot piece to a peer whose next entry is not in memory."""
     if peer.sending is not None:
         _send_snapshot(group, peer, peer.sending)
         return
     if peer.needs_empty_append:
-        # Something that left is lost. The entry before it may be gone from memory by now, so the
-        # question is asked with what follows the last one that surely arrived.
+        # An append was lost. Its preceding entry may have left memory, so probe from the last
+        # acknowledged index.
         peer.probe(peer.match + 1)
     if peer.fetching == NEVER and has_room(group, peer):
         known = _term_before(group, peer) is not None
@@ -49,7 +49,7 @@ def send(group: Group, peer: Progress) -> None:
 
 
 def _term_before(group: Group, peer: Progress) -> int | None:
-    """The term of the entry before the one to send next, if it is known without the disk."""
+    """The term of the entry before `peer.next`, if it is known without a disk read."""
     index = peer.next - 1
     if index == 0:
         return 0
@@ -63,9 +63,9 @@ def _term_before(group: Group, peer: Progress) -> int | None:
 def _send_entries(
     group: Group, peer: Progress, first: int, entries: Sequence[Entry], request: RequestSnapshot
 ) -> None:
-    """Entries came from the disk, from `first` on; none: only a snapshot has them."""
+    """Send entries read from disk. An empty result means that only a snapshot covers them."""
     if peer.next > group.log.base or first not in (peer.next, peer.next - 1):
-        return  # it needs others by now
+        return  # the peer has moved on
     if not entries:
         _begin_snapshot(group, peer, request)
         return
@@ -96,8 +96,7 @@ def _begin_snapshot(group: Group, peer: Progress, request: RequestSnapshot) -> N
 
 
 def _wait_for_snapshot(group: Group, peer: Progress, request: RequestSnapshot) -> None:
-    """There is none that would help: take one, unless that is under way, and look again at a
-    later heartbeat."""
+    """Request a usable snapshot and pause the peer until a later heartbeat."""
     request(group)
     peer.probe(peer.next)
     peer.paused = True
@@ -142,7 +141,7 @@ def _on_piece(
         if sending.sent == offset:
             _send_piece(group, peer, sending, data)
         return
-    # It was removed, for a newer one took its place; or it was lost.
+    # The snapshot file was replaced by a newer one, or lost.
     peer.sending = None
     if group.snapshot is not None and group.snapshot != sending.snapshot:
         _begin_snapshot(group, peer, request)
@@ -160,8 +159,7 @@ def _reserve_read(group: Group, key: ReadKey) -> bool:
 
 
 class Fetches:
-    """What this node's disk was asked for, and in which term: a bounded number at once. Several
-    peers that need the same wait for one answer."""
+    """Passes completed disk reads to the peers that wait for them."""
 
     def __init__(
         self, turn: Turn[Group], groups: Mapping[GroupId, Group], request: RequestSnapshot
@@ -171,7 +169,6 @@ class Fetches:
         self.request = request
 
     def on_fetched(self, number: GroupId, first: int, entries: Sequence[Entry]) -> None:
-        """Entries came from the disk."""
         group = self._answered((number, first, b""))
         if group is None:
             return
@@ -184,7 +181,6 @@ class Fetches:
     def on_snapshot_fetched(
         self, number: GroupId, snapshot: Snapshot, offset: int, data: bytes
     ) -> None:
-        """A piece of a snapshot came from the disk."""
         group = self._answered((number, offset, snapshot.digest))
         if group is None:
             return
@@ -194,7 +190,7 @@ class Fetches:
                 _on_piece(group, peer, sending, offset, data, self.request)
 
     def _answered(self, key: ReadKey) -> Group | None:
-        """The group, if we lead it still in the term in which we asked."""
+        """Complete a read. Return its group if we still lead it in the term of the read."""
         term, group = self.turn.disk_reads.pop(key), self.groups.get(key[0])
         if group is None or group.role is not Role.LEADER:
             return None
@@ -204,7 +200,7 @@ class Fetches:
 
 
 def _committed(group: Group, first: int, entries: Sequence[Entry]) -> Sequence[Entry]:
-    """As many of the entries as follow each other from `first` and are committed."""
+    """The prefix of `entries` that is contiguous from `first` and committed."""
     count = 0
     for entry in entries:
         if entry.index != first + count or entry.index > group.commit:

@@ -1,8 +1,8 @@
-"""What a snapshot does to one group: its log is forgotten up to there, or replaced.
+"""Log compaction and snapshot installation for one group.
 
-The law: only what is applied and on disk leaves memory. A snapshot that is not newer than what is
-committed here changes nothing; another node's replaces the log, and what followed stays only if
-our log has the snapshot's last entry (paper §7).
+Only entries that are applied and durable leave memory. A received snapshot replaces the log only if
+it is past the commit index. Later entries are kept only if the log contains the snapshot's last
+entry (paper §7).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from .group import LEADER_LOST, Group
 
 
 def trim(group: Group) -> None:
-    """Forget a step of what is applied and on disk; peers that need it get it from there."""
+    """Evict applied, durable entries from memory. Lagging peers get them from disk."""
     log = group.log
     limit = min(group.replica.applied, group.durable_index)
     log.trim(log.surplus(group.settings.tail_bytes, limit))
@@ -25,7 +25,7 @@ def trim(group: Group) -> None:
 
 
 def stream(group: Group) -> Iterator[bytes]:
-    """The applied state as a snapshot."""
+    """Encode the applied state as a snapshot stream."""
     applied = group.replica.applied
     term = group.log.term_at(applied)
     assert term is not None, (group.group, applied)
@@ -37,8 +37,11 @@ def stream(group: Group) -> Iterator[bytes]:
 
 
 def is_due(group: Group) -> bool:
-    """Has so much been applied that a snapshot pays? Counted alike everywhere, so that mostly all
-    nodes take theirs at the same entry: then any leader can go on sending it."""
+    """Whether the group has grown enough for a snapshot.
+
+    All replicas count alike, so they usually snapshot at the same index. A new leader can then
+    resume a transfer.
+    """
     grown, settings, last = group.grown_bytes, group.settings, group.snapshot
     if last is not None and grown <= last.size:
         return False
@@ -47,12 +50,12 @@ def is_due(group: Group) -> bool:
 
 
 def mark(group: Group) -> None:
-    """A snapshot is due: count from here."""
+    """Restart the counters that `is_due` reads."""
     group.grown_bytes, group.saved_number = 0, group.replica.number
 
 
 def record(group: Group, snapshot: Snapshot) -> None:
-    """`snapshot` is on disk: the log, too, says from now on that it begins behind it."""
+    """Record a durable snapshot in the WAL."""
     group.snapshot = snapshot
     group.turn.records.append(SnapshotRecord(group.group, snapshot))
     group.recorded_write = group.turn.written + 1  # the write at the end of this turn
@@ -60,14 +63,16 @@ def record(group: Group, snapshot: Snapshot) -> None:
 
 
 def is_newer(group: Group, snapshot: Snapshot) -> bool:
-    """May the log begin behind `snapshot` from now on, and does it not yet?"""
+    """Whether `snapshot` matches our log and is newer than the recorded snapshot."""
     held = snapshot.index <= group.commit or (group.log.term_at(snapshot.index) == snapshot.term)
     return held and (group.snapshot is None or snapshot.index > group.snapshot.index)
 
 
 def is_cheap(group: Group) -> bool:
-    """Is it less work to write the entries behind the snapshot once more than to take another? A
-    copy is one batch, and no other write passes it."""
+    """Whether rewriting the entries after the snapshot is cheaper than a new snapshot.
+
+    The rewrite is one batch that blocks other writes, so its length is limited too.
+    """
     last, log = group.snapshot, group.log
     if last is None or log.bytes > last.size:
         return False
@@ -75,9 +80,11 @@ def is_cheap(group: Group) -> bool:
 
 
 def copy_forward(group: Group) -> bool:
-    """Write what the log still needs of its old segments once more: the entries behind the
-    snapshot, in one row, since a later write of an earlier one cuts the others off. False if memory
-    does not hold them all any more."""
+    """Rewrite the entries after the snapshot, so that old WAL segments can be deleted.
+
+    All are written in order, because rewriting an entry truncates the later ones. Returns False if
+    some are no longer in memory.
+    """
     log = group.log
     first = group.snapshot.index + 1 if group.snapshot is not None else 1
     if log.base >= first:
@@ -90,7 +97,7 @@ def copy_forward(group: Group) -> bool:
 
 
 def install(group: Group, snapshot: Snapshot, replica: Replica) -> None:
-    """Go on from another node's snapshot, which is on disk, and the replica made from it."""
+    """Switch to a received snapshot, already durable, and the replica restored from it."""
     assert snapshot.index > group.commit and replica.header is not None
     log = group.log
     if log.term_at(snapshot.index) == snapshot.term:

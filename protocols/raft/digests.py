@@ -1,8 +1,7 @@
-"""Do the replicas of a group hold the same state? Now and then they compare a digest of it.
+"""Detects diverged replicas by comparing digests of their state.
 
-The law: the digest is of the state at exactly one entry, the same entry everywhere. A node whose
-state is not the one that a majority of the voters has stops, and tells the entries that led there:
-what it would answer from then on is wrong.
+All replicas hash their state at the same log index. A node that disagrees with a majority of the
+voters stops and reports its last entries.
 """
 
 from __future__ import annotations
@@ -19,14 +18,16 @@ from .messages import Digested
 from .turn import Turn
 
 KEPT = 4
-"""Comparisons per group whose digests are remembered."""
+"""Number of comparisons remembered per group."""
 
 REPORTED_ENTRIES = 20
 
 
 class Digests:
-    """One state is hashed at a time; a group whose turn comes meanwhile skips its comparison.
-    `compared` counts those in which a majority agreed with us."""
+    """Hashes one group at a time; a group that becomes due meanwhile skips its comparison.
+
+    `compared` counts the comparisons in which a majority agreed with this node.
+    """
 
     def __init__(self, turn: Turn[Group], groups: Mapping[GroupId, Group]) -> None:
         self.turn = turn
@@ -36,7 +37,7 @@ class Digests:
         self._digests: dict[GroupId, dict[int, dict[NodeId, bytes]]] = {}
 
     def begin(self, group: Group) -> None:
-        """The group's operation number reached its replica's `digest_at` with this entry."""
+        """Start hashing a group whose operation number has reached `Replica.digest_at`."""
         group.replica.put_off_digest()
         if self.busy is None:
             self.busy = group.group
@@ -44,7 +45,7 @@ class Digests:
             self.turn.port.digest(group.group, group.replica.applied, stream)
 
     def on_digested(self, number: GroupId, index: int, digest: bytes) -> None:
-        """Our state at `index` was hashed: tell every member."""
+        """Send our digest at `index` to every member."""
         self.dropped(number)
         group = self.groups.get(number)
         if group is None:
@@ -56,18 +57,17 @@ class Digests:
         self._compare(group, group.node, index, digest)
 
     def on_peer_digest(self, group: Group, sender: NodeId, message: Digested) -> None:
-        """Another member tells what its state was."""
         member = group.members.get(sender)
         if member is not None and member.incarnation == message.incarnation:
             self._compare(group, sender, message.index, message.digest)
 
     def dropped(self, number: GroupId) -> None:
-        """The group's state is hashed, or will not be any more."""
+        """Note that hashing of the group finished or was cancelled."""
         if self.busy == number:
             self.busy = None
 
     def forget(self, number: GroupId) -> None:
-        """The node gives up its copy of a group."""
+        """Discard the digests of a dropped replica."""
         self._digests.pop(number, None)
 
     def _compare(self, group: Group, node: NodeId, index: int, digest: bytes) -> None:
@@ -99,8 +99,8 @@ def _diverged(group: Group, index: int, ours: bytes, theirs: bytes) -> Failure:
     recent = [_describe(group, log.get(at)) for at in range(first, min(index, log.last_index) + 1)]
     text = (
         f"the state of group {group.group} at entry {index} is {ours.hex()} here and"
-        f" {theirs.hex()} on a majority of the nodes. This node must not go on: keep its data"
-        " directory for those who look into it, and start the node with an empty one. The last"
+        f" {theirs.hex()} on a majority of the nodes. This node stops. Keep its data"
+        " directory for diagnosis, and start the node with an empty one. The last"
         " entries before: " + "; ".join(recent)
     )
     return Failure(Code.STATE_DIVERGED, text, (str(group.group), str(index), *recent))

@@ -1,8 +1,8 @@
-"""Elections: pre-votes, votes, transfers (paper §5.2, §5.4.1; thesis §3.10, §4.2.3, §9.6).
+"""Pre-votes, votes and leadership transfer (paper §5.2, §5.4.1; thesis §3.10, §4.2.3, §9.6).
 
-The law: at most one leader per term. A vote leaves when it is durable, our own counts when it is
-durable, and a vote counts only from a voter recorded with the incarnation that gave it. Who heard
-a leader within the minimum election timeout helps nobody to depose it, unless the leader asked.
+A vote, our own included, is used only once it is durable, and counts only if the voter's
+incarnation is the recorded one. A node that heard from a leader within the minimum election timeout
+ignores vote requests, except during a transfer.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from .messages import PreVoted, RequestPreVote, RequestVote, TimeoutNow, Voted
 
 
 def on_election_timeout(group: Group) -> None:
-    """Nothing was heard of a leader for a while."""
+    """Start a pre-vote. A learner only forgets its leader."""
     if not group.voting:
         group.deadline = FOREVER
         group.forget_leader()
@@ -28,7 +28,7 @@ def on_election_timeout(group: Group) -> None:
 
 
 def other_voters(group: Group) -> list[NodeId]:
-    """The other voters that can be asked."""
+    """The other voters whose incarnation is recorded."""
     return [
         member.node
         for member in group.members.values()
@@ -37,8 +37,11 @@ def other_voters(group: Group) -> list[NodeId]:
 
 
 def campaign(group: Group, transfer: bool) -> None:
-    """Stand for election. The requests wait until term, vote and log are durable: a candidate that
-    forgot what its voters saw could win with a log that lacks it."""
+    """Start an election.
+
+    The requests wait until term, vote and log are durable. Otherwise a candidate could win with a
+    log that lacks entries it advertised.
+    """
     group.become_candidate()
     term, log, turn = group.term, group.log, group.turn
     for node in other_voters(group):
@@ -108,8 +111,10 @@ def on_timeout_now(group: Group, sender: NodeId, message: TimeoutNow) -> None:
 
 
 def start_transfer(group: Group, target: NodeId) -> bool:
-    """Hand the leadership to `target`, a recorded voter; proposals are refused meanwhile. It ends
-    with a higher term, or after an election timeout without success."""
+    """Start transferring leadership to the voter `target`.
+
+    Proposals are refused until the term changes or one election timeout has passed.
+    """
     peer = group.peers.get(target)
     if group.role is not Role.LEADER or peer is None or not peer.voter:
         return False
@@ -121,7 +126,7 @@ def start_transfer(group: Group, target: NodeId) -> bool:
 
 
 def is_healthy_voter(group: Group, node: NodeId) -> bool:
-    """Could this node lead now: does it vote, has it answered lately, and is it close?"""
+    """Whether the peer is a voter that responded recently and is nearly caught up."""
     peer = group.peers.get(node)
     if peer is None or not peer.voter:
         return False
@@ -133,8 +138,10 @@ def is_healthy_voter(group: Group, node: NodeId) -> bool:
 
 
 def successor(group: Group) -> NodeId | None:
-    """The voter that is furthest, of those heard of lately. Equals are drawn from: where one of
-    them cannot lead either (its disk is full, too), the next try may find the one that can."""
+    """The responsive voter with the longest log.
+
+    Ties are broken at random, so a retry can avoid a node that cannot lead (its disk is full too).
+    """
     recent = group.turn.beat - group.settings.silence_beats
     heard = [peer for peer in group.voting_peers if peer.heard_beat >= recent]
     if not heard:
@@ -144,7 +151,7 @@ def successor(group: Group) -> NodeId | None:
 
 
 def send_timeout_now(group: Group) -> None:
-    """Tell the transfer's target to stand, if its log is complete."""
+    """Tell the transfer target to campaign once its log is complete."""
     target = group.transferee
     if target is None:
         return

@@ -1,8 +1,7 @@
-"""One group's Raft state, its roles and the way between them (paper figure 2 and §5).
+"""The Raft state of one group and its role transitions (paper figure 2 and §5).
 
-The law: terms only rise, a vote is given once per term, a leader only appends to its log, the
-commit index never falls. What messages do to a group stands in `election.py` (votes),
-`replication.py` (entries, heartbeats, commit) and `membership.py` (configurations).
+Terms and the commit index never decrease, a node votes once per term, and a leader only appends to
+its log. The message handlers are in `election.py`, `replication.py` and `membership.py`.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ Token = tuple[str, Any]
 FOREVER = float("inf")
 
 LEADER_LOST = Failure(
-    Code.LEADER_LOST, "leadership was lost before commit; send it again, same sequence"
+    Code.LEADER_LOST, "leadership was lost before commit; retry with the same sequence number"
 )
 _decode_configuration = msgspec.msgpack.Decoder(Configuration).decode
 
@@ -53,8 +52,11 @@ class Role(enum.Enum):
 
 
 class Configured(NamedTuple):
-    """A configuration; `at` is the index of its entry. The `payload` is kept as it is in the
-    log: what another version makes of it need not be the same, and snapshots are compared."""
+    """A configuration and the index `at` of its entry.
+
+    `payload` keeps the original bytes: another release may encode it differently, and snapshots
+    must be identical on all replicas.
+    """
 
     at: int
     configuration: Configuration
@@ -92,26 +94,26 @@ class Group:
         self.commit = max(base, min(state.commit, self.log.last_index))
         self.deadline = FOREVER  # of the election timer
         self.timeout_s = 0.0
-        self.elections = 0  # terms that began since a leader was last known
+        self.elections = 0  # terms started since a leader was last known
         self.heard_at = -FOREVER
         self.votes: dict[NodeId, bool] = {}
         self.time_us = state.entries[-1].time_us if state.entries else replica.time_us
-        self.time_term = 0  # whose time that is: the term of the leader that told it
+        self.time_term = 0  # term of the leader that time_us came from
         self.clock_us = 0
         self.time_step_us = self.settings.time_step_us
-        # Membership: the last configuration of the log's forgotten part and all after it; the
-        # last one counts (thesis §4.1).
+        # The last compacted configuration and all later ones. The latest is in effect (thesis
+        # §4.1).
         self.configurations: list[Configured] = []
         self.members: dict[NodeId, Member] = {}
         self.voting = False
         self.voters = 0
-        # As a leader.
+        # Leader state.
         self.peers: dict[NodeId, Progress] = {}
         self.voting_peers: list[Progress] = []
         self.first_of_term = 0  # index of the no-op that opened our term
-        self.acknowledged = False  # someone's match rose: look at the commit index
+        self.acknowledged = False  # a match index rose: recompute the commit index
         self.heartbeat_due = False
-        self.send_pending = False  # as a leader: there may be something to send
+        self.send_pending = False
         self.appended_at = 0.0
         self.uncommitted_bytes = 0
         self.reads = Reads()
@@ -121,7 +123,7 @@ class Group:
         self.transferee: NodeId | None = None
         self.transfer_deadline = 0.0
         self.checked = 0
-        # Snapshots: what was applied since the last one, and the write that recorded it.
+        # Growth since the last snapshot, and the write that recorded that snapshot.
         self.grown_bytes, self.saved_number = 0, replica.number
         self.recorded_write = 0
         if replica.header is not None:
@@ -132,7 +134,7 @@ class Group:
         self.adopt_configuration()
 
     def remember_configuration(self, header: Header) -> None:
-        """The configuration that a snapshot brings."""
+        """Add the configuration from a snapshot header."""
         if header.configuration:
             self._remember(header.configuration_index, header.configuration)
 
@@ -140,7 +142,7 @@ class Group:
         self.configurations.append(Configured(index, _decode_configuration(payload), payload))
 
     def touch(self) -> None:
-        """The end of the turn has to look at this group."""
+        """Include this group in the flush at the end of the turn."""
         if not self.touched:
             self.touched = True
             self.turn.touched.append(self)
@@ -158,18 +160,17 @@ class Group:
         return self.time_us
 
     def hear_time(self, term: int, time_us: int) -> None:
-        """The leader of `term` was at `time_us`."""
+        """Adopt the log time sent by the leader of `term`."""
         if term > self.time_term:
             self.time_term, self.time_us = term, time_us
         elif time_us > self.time_us:
             self.time_us = time_us
 
     def _take_over_time(self) -> None:
-        """Go on from the last leader's time, if our log is the one it counted for.
+        """Choose the log time from which a new leader continues.
 
-        A leader that did not know of another's entries and heartbeats may have counted from
-        further behind. Deadlines in its entries are by its own time: to go on from the other's
-        would bring them nearer than they were promised.
+        A heartbeat's time is used only if its sender also wrote our last entry. Another leader may
+        have counted further ahead, and using its time would expire our entries' deadlines early.
         """
         log = self.log
         last_us = log.entries[-1].time_us if log.entries else self.replica.time_us
@@ -178,12 +179,12 @@ class Group:
         self.time_term = self.term
 
     def reset_election_timer(self) -> None:
-        """Draw a new election timeout (paper §5.2: randomized) and start it. Who has no vote
-        only notices by it that its leader fell silent.
+        """Start a new randomized election timeout (paper §5.2).
 
-        It doubles with every election that nobody won: a vote is two writes to disk one after the
-        other, and where they take longer than the timeout each candidate would be overtaken by the
-        next one (§5.6)."""
+        Learners use it only to notice a silent leader. It doubles with each failed election: a vote
+        takes two sequential disk writes, and on slow disks no candidate would finish in time
+        (§5.6).
+        """
         settings, port = self.settings, self.turn.port
         doubled = min(max(self.elections - 1, 0), settings.election_doublings)
         self.timeout_s = 2**doubled * port.random.uniform(
@@ -193,7 +194,7 @@ class Group:
         self.deadline = port.now() + self.timeout_s if timed else FOREVER
 
     def has_recent_leader(self) -> bool:
-        """There is a leader as far as we know: no votes for others (thesis §4.2.3)."""
+        """Whether to ignore vote requests because a leader is alive (thesis §4.2.3)."""
         if self.role is Role.LEADER:
             return True
         return self.turn.port.now() < self.heard_at + self.settings.election_timeout_min_s
@@ -206,14 +207,16 @@ class Group:
 
     @property
     def may_vote(self) -> bool:
-        """Not before there is a configuration above the floor (`StateRecord.floor`): a copy that
-        is being filled knows less than the one before it acknowledged."""
+        """False until the log has a configuration above `StateRecord.floor`.
+
+        A replica that is being refilled lacks entries that its dropped predecessor acknowledged.
+        """
         if not self.floor:
             return True
         return bool(self.configurations) and self.configurations[-1][0] > self.floor
 
     def adopt_configuration(self) -> None:
-        """Live by the latest configuration in the log, committed or not (thesis §4.1)."""
+        """Use the latest configuration in the log, committed or not (thesis §4.1)."""
         configuration = self.configuration
         members = configuration.members if configuration else ()
         self.members = {member.node: member for member in members}
@@ -223,8 +226,7 @@ class Group:
             self.track_peers()
 
     def reconfigured(self) -> None:
-        """Another configuration is the latest: who became a voter needs an election timer, and
-        votes are counted anew, for they were those of other voters."""
+        """Adopt a changed configuration, discard collected votes and adjust the election timer."""
         self.votes = {}
         self.adopt_configuration()
         self.turn.unsettled = True
@@ -232,7 +234,7 @@ class Group:
             self.reset_election_timer()
 
     def counts(self, node: NodeId, incarnation: int) -> bool:
-        """Does a vote of this node, in this incarnation, count?"""
+        """Whether this incarnation of the node is a voter."""
         member = self.members.get(node)
         return (
             member is not None
@@ -242,7 +244,7 @@ class Group:
         )
 
     def track_peers(self) -> None:
-        """One `Progress` for every other member that is recorded with its incarnation."""
+        """Keep one `Progress` for every other member whose incarnation is recorded."""
         peers: dict[NodeId, Progress] = {}
         for node, member in self.members.items():
             if node == self.node or member.incarnation == 0:
@@ -252,7 +254,7 @@ class Group:
                 window, beat = self.turn.window(node), self.turn.beat
                 next_index = self.log.last_index + 1
                 peer = Progress(node, member.incarnation, member.voter, next_index, beat, window)
-                # What an earlier copy there acknowledged says nothing of this one.
+                # Ignore responses from an earlier replica on that node.
                 peer.since_round = self.reads.round
                 self.heartbeat_due = self.send_pending = True
             peer.voter = member.voter
@@ -264,8 +266,10 @@ class Group:
         self.voting_peers = [peer for peer in peers.values() if peer.voter]
 
     def quorum_value(self, own: int, of: Callable[[Progress], int]) -> int:
-        """The highest number that a majority of the voters has reached; `own` counts only if we
-        vote, and a voter without recorded incarnation has reached nothing."""
+        """The highest value that a majority of the voters has reached.
+
+        `own` counts only if we vote. A voter without a recorded incarnation has reached nothing.
+        """
         reached = [of(peer) for peer in self.voting_peers]
         if self.voting:
             reached.append(own)
@@ -276,7 +280,7 @@ class Group:
     # --- roles ----------------------------------------------------------------------------------
 
     def become_follower(self, term: int, leader: NodeId | None) -> None:
-        """Follow `leader` (None: nobody yet) in `term`. A lost leadership is told to proposers."""
+        """Follow `leader` (None if unknown) in `term`. A deposed leader fails its open requests."""
         was_leader = self.role is Role.LEADER
         risen = term > self.term
         if risen:
@@ -296,21 +300,20 @@ class Group:
             self.turn.port.failed(plugin, self.group, token, failure)
 
     def forget_leader(self) -> None:
-        """Nothing is heard of it any more."""
         self.turn.unsettled = True
         if self.leader is not None:
             self.leader = None
             self.turn.port.led(self.group, None, self.term)
 
     def become_pre_candidate(self) -> None:
-        """Ask whether an election could be won before disturbing anybody (thesis §9.6)."""
+        """Enter the pre-vote phase, which does not change the term (thesis §9.6)."""
         self.role = Role.PRE_CANDIDATE
         self.votes = {}
         self.reset_election_timer()
         self.forget_leader()
 
     def become_candidate(self) -> None:
-        """A new term, with a vote for ourselves (paper §5.2)."""
+        """Start a new term and vote for ourselves (paper §5.2)."""
         self.term += 1
         self.vote = self.node
         self.dirty = True
@@ -321,7 +324,7 @@ class Group:
         self.forget_leader()
 
     def become_leader(self) -> None:
-        """Lead the term: open it with a no-op, which commits what came before (paper §8)."""
+        """Take the lead and append a no-op, which commits earlier entries (paper §8)."""
         log = self.log
         self._take_over_time()
         self.role, self.leader = Role.LEADER, self.node
@@ -340,7 +343,7 @@ class Group:
         self.turn.port.led(self.group, self.node, self.term)
 
     def _abandon(self) -> list[tuple[Token, Failure]]:
-        """Stop leading: what nobody will answer any more. Committed entries keep their tokens."""
+        """Clear the leader state and return the requests to fail. Committed ones still complete."""
         for peer in self.peers.values():
             peer.forget()
         self.peers, self.voting_peers = {}, []
@@ -356,13 +359,13 @@ class Group:
 
     def not_leader(self) -> Failure:
         leader = self.leader if self.leader != self.node else None
-        text = f"ask {leader}, the leader" if leader else "no leader is known here; ask again"
+        text = f"the leader is {leader}" if leader else "no leader is known here; retry"
         return Failure(Code.NOT_LEADER, text, (leader,) if leader else ())
 
     # --- the log --------------------------------------------------------------------------------
 
     def lead(self, kind: int, payload: bytes) -> int:
-        """Append an entry of our term as its leader; its index."""
+        """Append an entry as leader and return its index."""
         log = self.log
         entry = Entry(log.last_index + 1, self.term, self.clock(), kind, payload)
         log.append(entry)
@@ -373,7 +376,7 @@ class Group:
         return entry.index
 
     def follow(self, entries: Sequence[Entry]) -> None:
-        """Append a leader's entries, after cutting off a tail that conflicts (paper §5.3)."""
+        """Append the leader's entries, truncating a conflicting tail (paper §5.3)."""
         log = self.log
         first = entries[0].index
         if first <= log.last_index:
@@ -389,7 +392,7 @@ class Group:
         self.checked = min(self.checked, index - 1)
         self.durable_index = min(self.durable_index, index - 1)
         for write in self.writes:
-            # What that write made durable is being replaced: it counts for the rest only.
+            # A pending write must not mark the replacement entries as durable.
             write[1] = min(write[1], index - 1)
         if self.configurations and self.configurations[-1][0] >= index:
             while self.configurations and self.configurations[-1][0] >= index:
@@ -410,7 +413,7 @@ class Group:
         return StateRecord(self.group, self.term, self.vote, commit, self.floor)
 
     def written(self, write_number: int) -> None:
-        """This turn's records of the group went out under `write_number`."""
+        """Note that this turn's records were submitted as `write_number`."""
         if self.dirty:
             self.dirty = False
             self.state_write = write_number
@@ -419,14 +422,14 @@ class Group:
             self.writes.append([write_number, self.log.last_index])
 
     def durable(self, write_number: int) -> None:
-        """Writes up to `write_number` are on disk; a leader's own count from here on."""
+        """Advance `durable_index`: all writes up to `write_number` are on disk."""
         writes = self.writes
         while writes and writes[0][0] <= write_number:
             self.durable_index = max(self.durable_index, writes.popleft()[1])
             self.acknowledged = True
 
     def respond(self, to: NodeId, message: Message) -> None:
-        """Answer at once, unless our term itself still has to be written."""
+        """Send a response now, or later if our term is not durable yet."""
         if self.dirty or self.state_write > self.turn.durable:
             self.turn.send_when_durable(to, message)
         else:

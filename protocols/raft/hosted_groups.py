@@ -1,8 +1,7 @@
-"""The groups a node holds: how a copy begins, and how it is given up.
+"""Creates, reconfigures and drops this node's replicas on behalf of the placement plugin.
 
-The law: a copy that was given up takes with it what it acknowledged. So its term and vote stay, and
-what is begun here afterwards has no vote before it has reached a configuration of its own time
-(`StateRecord.floor`). Raft does not know why a group is held; who knows asks here.
+Dropping a replica loses entries that it acknowledged. Its term and vote are therefore kept, and a
+later replica of the group may not vote until it has a newer configuration (`StateRecord.floor`).
 """
 
 from __future__ import annotations
@@ -30,8 +29,8 @@ from .turn import Turn
 
 
 class HostedGroups:
-    """What the placement may ask of raft (`placement.groups.Groups`). `dormant` is what outlived
-    the copies that were given up."""
+    """Implements `placement.groups.Groups`. `dormant` holds term, vote and floor of dropped
+    replicas."""
 
     def __init__(
         self,
@@ -48,37 +47,41 @@ class HostedGroups:
         self._digests = digests
         self.dormant: dict[GroupId, GroupState] = {}
 
-    # --- copies ---------------------------------------------------------------------------------
+    # --- replicas ---
 
     def held(self) -> list[GroupId]:
         return list(self._groups)
 
     def current(self) -> bool:
-        """Has group 0 a leader, and is all applied here that was committed before it was one? (What
-        a node that was away knows to be committed may be long past.)"""
+        """Whether group 0 has a leader and is applied here up to a commit of that leader's term.
+
+        Otherwise the local placement table may be long out of date.
+        """
         control = self._groups[CONTROL]
         known = control.leader is not None and control.log.term_at(control.commit) == control.term
         return known and control.replica.applied >= control.commit
 
     def unknown(self, group: GroupId) -> bool:
-        """Nothing was ever kept of this group here."""
+        """Whether this node has never held the group."""
         return group not in self._groups and group not in self.dormant
 
     def begin(self, group: GroupId) -> None:
-        """Hold an empty copy: its leader fills it."""
+        """Create an empty replica for the leader to fill."""
         assert group not in self._groups, group
         state = self.dormant.pop(group, None) or GroupState(entries=[])
         replica = self._replicas[group] = self._replicas.make(group)
         made = Group(group, replica, state, self._turn)
         self._groups[group] = made
         self._turn.port.changed(group)
-        for number in sorted(self._groups):  # in order; others hold this same dict
+        for number in sorted(self._groups):  # sort in place: the dict is shared
             self._groups[number] = self._groups.pop(number)
         made.touch()
 
     def bootstrap(self, group: GroupId, configuration: Configuration, at_once: bool) -> None:
-        """Hold the copy that the group begins with, the same on all founding members. `at_once`:
-        stand for election as soon as the others have theirs."""
+        """Create a replica with the group's first entry, which is the same on all initial members.
+
+        With `at_once`, campaign as soon as the others have had time to create theirs.
+        """
         assert self.unknown(group), group
         self.begin(group)
         made, settings = self._groups[group], self._turn.settings
@@ -89,7 +92,7 @@ class HostedGroups:
             made.deadline = self._turn.port.now() + 2 * settings.heartbeat_s
 
     def drop(self, group: GroupId, floor: int) -> None:
-        """Drop the copy; the configuration at `floor`, which is committed, does without us."""
+        """Drop the replica. The committed configuration at index `floor` excludes this node."""
         gone = self._groups.pop(group)
         assert gone.configuration is None or gone.configurations[-1][0] <= floor, (group, floor)
         if gone.role is Role.LEADER:
@@ -109,20 +112,20 @@ class HostedGroups:
     # --- members --------------------------------------------------------------------------------
 
     def state(self, group: GroupId) -> Iterator[bytes]:
-        """The group's state as applied here now, as the stream of a snapshot."""
+        """The group's applied state as a snapshot stream."""
         return compaction.stream(self._groups[group])
 
     def set_promotion_policy(self, promotable: Callable[[GroupId, NodeId], bool]) -> None:
-        """From now on this decides which learners become voters once they have caught up."""
+        """Set the predicate that decides which caught-up learners become voters."""
         self._turn.promotable = promotable
 
     def known(self) -> Mapping[NodeId, Member]:
-        """The members of group 0 as far as that is committed: what is not may never have been."""
+        """The committed members of group 0. Uncommitted changes may still be undone."""
         found = membership.committed(self._groups[CONTROL])
         return {member.node: member for member in found[1].members} if found is not None else {}
 
     def removed(self) -> Collection[tuple[NodeId, int]]:
-        """Who is no member any more, by name and incarnation."""
+        """The (node, incarnation) pairs that were removed from the cluster."""
         found = membership.committed(self._groups[CONTROL])
         return found[1].removed if found is not None else ()
 
@@ -142,20 +145,18 @@ class HostedGroups:
         return configurations[-1][0] if configurations else 0
 
     def stable_configuration(self, group: GroupId) -> tuple[int, Configuration] | None:
-        """Of a group we lead: its configuration and that one's index, if it is committed and the
-        next change may be proposed."""
+        """Index and configuration of a group we lead, or None while no change may be proposed."""
         return membership.stable_configuration(self._groups[group])
 
     def reconfigure(self, group: GroupId, members: Sequence[Member]) -> Failure | None:
-        """Propose members that differ from the present ones in one node; None if that is in the
-        log now."""
+        """Propose a change of one member. Returns None if it was appended."""
         return membership.reconfigure(self._groups[group], members)
 
     def is_healthy_voter(self, group: GroupId, node: NodeId) -> bool:
-        """Could this node lead now: does it vote, has it answered lately, and is it close?"""
+        """Whether the peer is a voter that responded recently and is nearly caught up."""
         return election.is_healthy_voter(self._groups[group], node)
 
     def hand_over(self, group: GroupId, node: NodeId) -> bool:
-        """Hand a leadership to a voter (thesis §3.10). False if that cannot be."""
+        """Start a leadership transfer (thesis §3.10). Returns False if that is not possible."""
         self._groups[group].touch()
         return election.start_transfer(self._groups[group], node)

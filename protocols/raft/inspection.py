@@ -1,7 +1,6 @@
-"""Looking at a group from outside: its status for people, its invariants for tests.
+"""Status reports and invariant checks for one group.
 
-The law: nothing here changes the state. `check` is cheap enough to run after every event: of the
-log it looks only at entries it has not seen.
+`check` visits each log entry only once, so it is cheap enough to run after every event.
 """
 
 from __future__ import annotations
@@ -13,9 +12,11 @@ from .snapshots import Incoming
 
 
 def status(group: Group, incoming: Incoming | None) -> dict[str, Any]:
-    """Where a group stands on this node. `log_first` is the first entry in memory; `match` and
-    `sending` (how much of which snapshot is there; leader only) are per peer, `receiving` the same
-    of what comes here."""
+    """The group's state on this node.
+
+    `log_first` is the first entry in memory. `match` and `sending` are per peer and set on the
+    leader only. `sending` and `receiving` give snapshot progress as [bytes done, total].
+    """
     log, last = group.log, group.snapshot
     return {
         "role": group.role.value,
@@ -44,7 +45,7 @@ def status(group: Group, incoming: Incoming | None) -> dict[str, Any]:
 
 
 def check(group: Group) -> None:
-    """Assert what must hold on one node at any time (paper, figure 3, as far as one node sees)."""
+    """Assert the invariants of paper figure 3 that one node can check locally."""
     log, where = group.log, f"group {group.group} of {group.node}"
     assert group.replica.applied <= group.commit <= log.last_index, where
     assert log.base <= group.replica.applied, where

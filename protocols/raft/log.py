@@ -1,8 +1,7 @@
-"""The log of one group in memory.
+"""The in-memory tail of one group's log.
 
-The law: indexes are contiguous and terms never fall (paper §5.3, Log Matching); what is cut off is
-a conflicting tail, and at the front what is applied and on disk. `base` is the index before the
-first entry kept.
+Indexes are contiguous and terms never decrease (paper §5.3). `base` is the index before the first
+entry in memory.
 """
 
 from __future__ import annotations
@@ -14,32 +13,32 @@ from operator import attrgetter
 from ..records import Entry
 
 ENTRY_BYTES = 32
-"""About what an entry costs beside its payload, in a frame and on disk."""
+"""Approximate overhead of an entry in a frame and on disk."""
 
 _term = attrgetter("term")
 
 
 def size(entry: Entry) -> int:
-    """Bytes an entry counts for in windows and bounds."""
+    """The size of an entry for flow control and memory limits."""
     return ENTRY_BYTES + len(entry.payload)
 
 
 class Log:
-    """`last_index` and `last_term` are those of the last entry; `bytes` is the size of all kept."""
+    """A run of entries. `bytes` is their total size."""
 
     def __init__(self, entries: Sequence[Entry] = (), base: int = 0, base_term: int = 0) -> None:
         self.reset(base, base_term)
         self.extend(entries)
 
     def reset(self, base: int, base_term: int) -> None:
-        """Forget everything: the next entry follows `base`."""
+        """Discard all entries; the next one follows `base`."""
         self.entries: list[Entry] = []
         self.bytes = 0
         self.base = self.last_index = base
         self.base_term = self.last_term = base_term
 
     def trim(self, index: int) -> None:
-        """Forget the entries up to `index`, which is here."""
+        """Discard the entries up to `index`, which must be present."""
         count = index - self.base
         if count > 0:
             self.base_term = self.entries[count - 1].term
@@ -48,8 +47,10 @@ class Log:
             del self.entries[:count]
 
     def surplus(self, tail_bytes: int, limit: int) -> int:
-        """Up to which index to trim so that about seven eighths of `tail_bytes` are kept, but not
-        beyond `limit`. A step, not an entry at a time: every trimming moves what is kept."""
+        """The index to trim to, at most `limit`, so that about 7/8 of `tail_bytes` remain.
+
+        The slack makes trimming rare, because each trim moves all remaining entries.
+        """
         left, index = self.bytes - tail_bytes + tail_bytes // 8, self.base
         while left > 0 and index < limit:
             left -= size(self.entries[index - self.base])
@@ -57,7 +58,6 @@ class Log:
         return index
 
     def extend(self, entries: Sequence[Entry]) -> None:
-        """Put entries at the end; they must follow it."""
         if entries:
             assert entries[0].index == self.last_index + 1, (entries[0].index, self.last_index)
             self.entries.extend(entries)
@@ -92,7 +92,7 @@ class Log:
         return None
 
     def up_to_date(self, last_index: int, last_term: int) -> bool:
-        """Is a log that ends so at least as up to date as this one? (paper §5.4.1)"""
+        """Whether a log with this last entry is at least as up to date as ours (paper §5.4.1)."""
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
     def first_of_term(self, term: int) -> int:
@@ -104,7 +104,7 @@ class Log:
         return self.base + bisect_right(self.entries, term, key=_term)
 
     def known(self, entries: Sequence[Entry]) -> int:
-        """How many of `entries`, from the first, are here already, with the same terms."""
+        """The length of the prefix of `entries` that is already in the log."""
         for count, entry in enumerate(entries):
             if self.term_at(entry.index) != entry.term:
                 return count

@@ -1,8 +1,8 @@
-"""Changes of a group's configuration, one member at a time (thesis ch. 4).
+"""Single-server membership changes (thesis ch. 4).
 
-The law: a configuration counts from the moment it is in the log; there is at most one that is not
-committed, and none is proposed before the leader has committed an entry of its term (Ongaro, 2015).
-Two configurations that follow each other differ in one member, so their majorities meet.
+A configuration takes effect when it is appended. At most one is uncommitted, and a leader proposes
+none before it has committed an entry of its own term (Ongaro, 2015). Consecutive configurations
+differ in one member, so their majorities overlap.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from .messages import Introduce
 from .progress import NEVER, Progress
 
 REMOVED_MAX = 256
-"""Removed members that are remembered; what was removed before them is only not recorded."""
+"""Number of removed members that group 0 remembers."""
 
 _encoder = msgspec.msgpack.Encoder()
 
@@ -30,18 +30,18 @@ def encode(configuration: Configuration) -> bytes:
 
 
 def reconfigure(group: Group, members: Sequence[Member]) -> Failure | None:
-    """Propose `members` as the group's new configuration; None if it went into the log."""
+    """Propose `members` as the new configuration. Returns None if it was appended."""
     present = group.configuration
     if group.role is not Role.LEADER or group.transferee is not None or present is None:
         return group.not_leader()
     if group.commit < group.first_of_term or group.configurations[-1][0] > group.commit:
-        return Failure(Code.BUSY, "a change of members is under way; retry when it is done")
+        return Failure(Code.BUSY, "a membership change is in progress; retry when it is done")
     ordered = tuple(sorted(members, key=lambda member: member.node))
     if not 0 < _differences(present.members, ordered) <= 1:
         return Failure(Code.MALFORMED, "members change one at a time")
     removed = present.removed
     if group.group == CONTROL:
-        # Who was replaced, too: what it once said may still come, and took its successor's vote.
+        # Include replaced incarnations: a delayed Introduce must not displace their successor.
         stay = {(member.node, member.incarnation) for member in ordered}
         gone = [(member.node, member.incarnation) for member in present.members]
         gone = [pair for pair in gone if pair[1] and pair not in stay]
@@ -62,15 +62,17 @@ def committed(group: Group) -> tuple[int, Configuration] | None:
 
 
 def removed(control: Group, member: Member) -> bool:
-    """Has this member left the cluster for good?"""
+    """Whether the removal of this incarnation is committed."""
     known = committed(control)
     return known is not None and (member.node, member.incarnation) in known[1].removed
 
 
 def should_route_to(control: Group, message: Introduce, removed: bool) -> bool:
-    """Whether who introduces itself is to get what is sent to its name: it is recorded so, or was,
-    and the name is free. Our configuration may be old: while no other leads, any node of our
-    cluster is believed."""
+    """Whether messages for the sender's name should go to the address it announced.
+
+    True for the recorded incarnation, and for a removed one whose name is unused. While no other
+    node leads, our configuration may be stale, so any node of our cluster is believed.
+    """
     newcomer = message.member
     recorded = control.members.get(newcomer.node)
     if recorded is None or removed:
@@ -80,7 +82,7 @@ def should_route_to(control: Group, message: Introduce, removed: bool) -> bool:
 
 
 def stable_configuration(group: Group) -> tuple[int, Configuration] | None:
-    """Of a group we lead: the configuration, if it is committed and the next may be proposed."""
+    """Index and configuration of a group we lead, or None while no change may be proposed."""
     ready = group.role is Role.LEADER and group.commit >= group.first_of_term
     if not ready or group.transferee is not None or group.configurations[-1][0] > group.commit:
         return None
@@ -89,7 +91,7 @@ def stable_configuration(group: Group) -> tuple[int, Configuration] | None:
 
 
 def _differences(old: Sequence[Member], new: Sequence[Member]) -> int:
-    """How many nodes are in one only, or are another member in the other."""
+    """Count the members that were added, removed or changed."""
     before = {member.node: member for member in old}
     after = {member.node: member for member in new}
     return sum(after.get(node) != member for node, member in before.items()) + sum(
@@ -98,16 +100,18 @@ def _differences(old: Sequence[Member], new: Sequence[Member]) -> int:
 
 
 def replace(group: Group, member: Member) -> Failure | None:
-    """Propose the configuration in which `member` stands in the place of its name."""
+    """Propose replacing the member of the same name with `member`."""
     return reconfigure(
         group, [member if old.node == member.node else old for old in group.members.values()]
     )
 
 
 def admitted(recorded: Member, newcomer: Member) -> Member:
-    """What is to be recorded of a node of a known name that presents itself. One never heard of
-    before is the voter it was to be; one that was recorded otherwise has lost its disk, and with it
-    what it voted and acknowledged: it comes back as a learner. The same one may have moved."""
+    """The member to record when a node with a known name introduces itself.
+
+    A node seen for the first time keeps its reserved vote. A different incarnation has lost its
+    votes and acknowledged entries, so it returns as a learner. Endpoints are updated in all cases.
+    """
     return Member(
         newcomer.node,
         newcomer.incarnation,
@@ -119,22 +123,21 @@ def admitted(recorded: Member, newcomer: Member) -> Member:
 
 
 def consider_newcomer(group: Group, newcomer: Member) -> None:
-    """A node presents itself: record it, if it belongs to the cluster."""
+    """As leader, record a member's new incarnation or endpoints."""
     recorded = group.members.get(newcomer.node)
     if group.role is Role.LEADER and recorded is not None:
         member = admitted(recorded, newcomer)
         if member != recorded:
-            # A refusal is not an error: it introduces itself again.
+            # A refusal is harmless: the node repeats its introduction.
             replace(group, member)
 
 
 def consider_promotion(group: Group, peer: Progress, round_number: int) -> None:
-    """Make a learner that is to vote a voter when it was close to the end of the log at the
-    beginning and at the end of a round (thesis §4.2.1)."""
+    """Promote a learner that stayed near the end of the log for a full round (thesis §4.2.1)."""
     if not group.turn.promotable(group.group, peer.node):
         return
-    # It must have the configuration that made it a learner: before that it might still give up
-    # the copy whose entries it acknowledged.
+    # The learner must have the configuration that added it. Until then it may still drop the
+    # replica whose entries it acknowledged.
     close = group.log.last_index - group.settings.promotion_entries
     if peer.match < max(close, group.configurations[-1][0]):
         peer.close_round = NEVER
@@ -145,11 +148,11 @@ def consider_promotion(group: Group, peer: Progress, round_number: int) -> None:
 
 
 def on_committed(group: Group) -> None:
-    """A leader that is no voter of a committed configuration has done its work (thesis §4.2.2)."""
+    """Step down once a configuration without our vote is committed (thesis §4.2.2)."""
     if not group.voting and group.configurations[-1][0] <= group.commit:
         group.become_follower(group.term, None)
 
 
 def tick(group: Group) -> None:
-    """Write the log time down although there is nothing else to write."""
+    """Append a no-op to persist the log time."""
     group.lead(NOOP, b"")

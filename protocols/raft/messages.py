@@ -1,8 +1,7 @@
-"""What the Raft plugins of two nodes say to each other.
+"""Raft's peer-to-peer messages.
 
-The law: a tag is a position in `MESSAGES`, and fields are only added at the end. Every message of
-a group names it and the sender's term. Answers that are counted carry the incarnation of who gives
-them, because a vote or an acknowledgement counts only from a member recorded with it.
+A tag is the position in `MESSAGES`, and new fields go at the end. Responses carry the sender's
+incarnation, because votes and acknowledgements count only from the recorded incarnation.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from ..records import Entry, Member, Snapshot
 
 
 class RequestPreVote(Message, frozen=True, tag=0):
-    """Would you vote for me in `term`? Changes nothing at who is asked (thesis §9.6)."""
+    """Asks whether the receiver would vote in `term`, without changing its state (thesis §9.6)."""
 
     group: int
     term: int
@@ -21,7 +20,7 @@ class RequestPreVote(Message, frozen=True, tag=0):
 
 
 class PreVoted(Message, frozen=True, tag=1):
-    """`term` is the one asked for if granted, else the term of who answers."""
+    """`term` is the requested term if granted, otherwise the responder's term."""
 
     group: int
     term: int
@@ -30,7 +29,7 @@ class PreVoted(Message, frozen=True, tag=1):
 
 
 class RequestVote(Message, frozen=True, tag=2):
-    """Vote for me in `term` (paper §5.2). `transfer`: the leader told me to (thesis §3.10)."""
+    """Requests a vote (paper §5.2). `transfer` marks a leadership transfer (thesis §3.10)."""
 
     group: int
     term: int
@@ -47,8 +46,10 @@ class Voted(Message, frozen=True, tag=3):
 
 
 class AppendEntries(Message, frozen=True, tag=4):
-    """Entries that follow (`previous_index`, `previous_term`) (paper §5.3); none: a question
-    whether that one is there. `round` is echoed, see `reads.py`."""
+    """Entries that follow (`previous_index`, `previous_term`) (paper §5.3).
+
+    An empty append probes for that entry. The response echoes `round`; see `reads.py`.
+    """
 
     group: int
     term: int
@@ -60,7 +61,7 @@ class AppendEntries(Message, frozen=True, tag=4):
 
 
 class Appended(Message, frozen=True, tag=5):
-    """The log is the sender's up to `index`, on disk."""
+    """The follower's log matches the leader's up to `index` and is durable."""
 
     group: int
     term: int
@@ -70,9 +71,11 @@ class Appended(Message, frozen=True, tag=5):
 
 
 class Rejected(Message, frozen=True, tag=6):
-    """The entry at `previous_index` is another one. `conflict_term` is its term here and
-    `conflict_index` the first index of that term; without an entry there, the term is 0 and the
-    index the one after the last (paper §5.3, the optimization at its end)."""
+    """The follower's log does not match at `previous_index` (paper §5.3).
+
+    `conflict_term` is its term at that index and `conflict_index` the first index of that term. If
+    the log is too short, they are 0 and the index after the last entry.
+    """
 
     group: int
     term: int
@@ -94,7 +97,7 @@ class Heartbeat(Message, frozen=True, tag=7):
 
 
 class Heard(Message, frozen=True, tag=8):
-    """A heartbeat was heard. Also the answer to a leader of an old term: `term` tells it."""
+    """The response to a heartbeat. Also tells a stale leader the current term."""
 
     group: int
     term: int
@@ -103,14 +106,14 @@ class Heard(Message, frozen=True, tag=8):
 
 
 class TimeoutNow(Message, frozen=True, tag=9):
-    """Stand for election at once (thesis §3.10)."""
+    """Tells the receiver to start an election immediately (thesis §3.10)."""
 
     group: int
     term: int
 
 
 class Introduce(Message, frozen=True, tag=10):
-    """Who I am; `cluster` is 0 as long as I know of none. Answered by `Introduced`."""
+    """Announces the sender. `cluster` is 0 if it has none. The response is `Introduced`."""
 
     cluster: int
     member: Member
@@ -118,10 +121,13 @@ class Introduce(Message, frozen=True, tag=10):
 
 
 class Introduced(Message, frozen=True, tag=11):
-    """Who answers, and what it knows. `asker` repeats the incarnation of who asked; `recorded` is
-    the one its configuration has for that node (0: none). `founding` is the payload of the first
-    entry of group 0, empty if this node does not have it. `removed`: who asked, in the incarnation
-    it has, has been removed from the cluster for good."""
+    """The responder's identity and cluster.
+
+    - `asker`: the requester's incarnation, echoed.
+    - `recorded`: the incarnation in the responder's configuration for that node, or 0.
+    - `founding`: the payload of group 0's first entry, if the responder has it.
+    - `removed`: the requester's incarnation was removed from the cluster.
+    """
 
     cluster: int
     member: Member
@@ -133,8 +139,10 @@ class Introduced(Message, frozen=True, tag=11):
 
 
 class InstallSnapshot(Message, frozen=True, tag=12):
-    """A piece of the leader's snapshot, from byte `offset` on (paper §7). The snapshot's digest
-    names it: pieces of two are never mixed, and any leader may go on where another stopped."""
+    """A piece of the leader's snapshot, starting at byte `offset` (paper §7).
+
+    The digest identifies the snapshot, so two are never mixed and a new leader can resume.
+    """
 
     group: int
     term: int
@@ -145,8 +153,8 @@ class InstallSnapshot(Message, frozen=True, tag=12):
 
 
 class SnapshotReceived(Message, frozen=True, tag=13):
-    """`offset` bytes of the snapshot with that index and digest are here, without a gap. When it
-    is installed, or not needed, `Appended` says so."""
+    """The first `offset` bytes have arrived. `Appended` follows once the snapshot is installed or
+    no longer needed."""
 
     group: int
     term: int
@@ -158,7 +166,7 @@ class SnapshotReceived(Message, frozen=True, tag=13):
 
 
 class Digested(Message, frozen=True, tag=14):
-    """What the sender's state at `index` hashes to; told to every member of the group."""
+    """The digest of the sender's state at `index`, sent to every member of the group."""
 
     group: int
     index: int

@@ -1,8 +1,7 @@
-"""`Raft`: the plugin that owns the log, with all groups of the node.
+"""The Raft plugin, which runs all groups of a node.
 
-The law: in a turn everything is gathered and leaves once, in `flush`: what is committed is applied,
-what was proposed becomes one entry per group, one write takes all records, then messages leave.
-Nothing here is done per operation; that is the replica's.
+Work is collected during a turn and done in `flush`: apply committed entries, append one entry per
+group, submit one write, then send messages. Per-operation work belongs to the replica.
 """
 
 from __future__ import annotations
@@ -70,9 +69,12 @@ _HANDLERS: dict[type[Message], Callable[[Group, NodeId, Any], None]] = {
 
 
 class Raft:
-    """All groups of one node. `replicas` are the groups it holds at the start, `recovered` what
-    its log holds of all, `configured` the nodes of its settings (without this one if it never
-    founds a cluster, only joins one), `plugins` the (name, version) pairs it has."""
+    """All Raft groups of one node.
+
+    `replicas` are the groups held at startup and `recovered` is the state read from the WAL.
+    `configured` lists the peers from the settings, without this node if it may only join. `plugins`
+    are the installed (name, version) pairs.
+    """
 
     name = "raft"
     version = 1
@@ -123,7 +125,7 @@ class Raft:
         if configuration is not None:
             differ = compare_plugins(self.bootstrap.plugins, configuration.plugins)
             if differ is not None:
-                self.bootstrap.decided = True  # or a node alone would found another in its place
+                self.bootstrap.decided = True  # or a single node would bootstrap again
                 port.stop(differ)
                 return
             self._keep_payload(control)
@@ -133,10 +135,10 @@ class Raft:
         elif self.identity.cluster:
             self._joined(self.identity.cluster)
 
-    # --- founding and joining -------------------------------------------------------------------
+    # --- bootstrap and joining ---
 
     def _keep_payload(self, control: Group) -> None:
-        """Who joins later is told the founding entry while memory has it, and joins without."""
+        """Keep the bootstrap entry for late joiners. They can also join without it."""
         if control.log.base == 0 and control.log.get(1).kind == CONFIGURATION:
             self.bootstrap.payload = control.log.get(1).payload
 
@@ -144,7 +146,7 @@ class Raft:
         return list(self.groups[CONTROL].members)
 
     def _join(self, cluster: int, payload: bytes) -> None:
-        """Belong to `cluster` once its founding entry, if it is for us, is durable."""
+        """Join `cluster`. An initial member first makes the bootstrap entry durable."""
         if not payload:
             self.port.joined(cluster)
             self._joined(cluster)
@@ -166,8 +168,10 @@ class Raft:
         self._introduce_until_recorded()
 
     def _introduce_until_recorded(self) -> None:
-        """Present ourselves while we are not recorded; also when nothing was heard of a leader for
-        long: it may have recorded another incarnation than ours, by a message that came late."""
+        """Schedule introductions while we are not recorded or have had no leader for a while.
+
+        A leader that is silent towards us may have recorded another incarnation.
+        """
         bootstrap, now = self.bootstrap, self.port.now()
         if not self._recorded():
             bootstrap.deadline = now if bootstrap.deadline == FOREVER else bootstrap.deadline
@@ -177,17 +181,17 @@ class Raft:
             bootstrap.deadline = now + self.settings.bootstrap_s
 
     def _recorded(self) -> bool:
-        """Is our incarnation in the configuration of group 0, with our addresses? The other groups
-        follow it."""
+        """Whether group 0's configuration has our incarnation and endpoints."""
         member = self.groups[CONTROL].members.get(self.identity.node)
         return member is not None and member == membership.admitted(member, self.bootstrap.us())
 
     def recorded_incarnation(self, node: NodeId) -> int | None:
-        """The incarnation group 0's configuration has for a node: 0 if it is a member not heard of
-        yet, None if it is no member or no configuration is known. Frames of another incarnation
-        than a recorded one are dropped, except `Introduce` and `Introduced`. None also while no
-        leader is known, and for the leader: our configuration may be the old one, and then only a
-        leader we have not recorded can tell us. (Votes and acknowledgements name theirs.)"""
+        """The incarnation whose frames the engine accepts from `node`; 0 or None accepts any.
+
+        0 is a member not seen yet and None a non-member. The result is also None for the leader and
+        while there is none, because our configuration may be stale. Votes and acknowledgements are
+        checked separately, and introductions are always accepted.
+        """
         control = self.groups[CONTROL]
         member = control.members.get(node)
         if member is None or control.leader in (None, node):
@@ -214,7 +218,7 @@ class Raft:
 
     def _on_introduce(self, message: Introduce) -> None:
         ours, newcomer = self.cluster, message.member
-        # While our founding entry is being written we are not empty, and nothing else yet.
+        # While the bootstrap entry is being written, we are neither empty nor a member.
         if self.joining or (message.cluster and message.cluster != ours):
             return
         control = self.groups[CONTROL]
@@ -229,7 +233,7 @@ class Raft:
             membership.consider_newcomer(control, newcomer)
 
     def on_durable(self, write_number: WriteNumber) -> None:
-        """Writes up to `write_number` are on disk: our own entries count, answers leave."""
+        """Count our own entries and send held responses, up to `write_number`."""
         responses = self.turn.release(write_number)
         writing, self.turn.writing = self.turn.writing, []
         for group in writing:
@@ -257,7 +261,7 @@ class Raft:
         if found is None:
             return
         if found.transferee is not None:
-            failure = Failure(Code.NOT_LEADER, "leadership is being handed over; ask again")
+            failure = Failure(Code.NOT_LEADER, "leadership is being transferred; retry")
             self.port.failed(plugin, group, token, failure)
         elif found.uncommitted_bytes > self.settings.uncommitted_bytes:
             self.port.failed(plugin, group, token, applying.BUSY)
@@ -299,12 +303,11 @@ class Raft:
         return self.groups[group].configuration
 
     def reconfigure(self, group: GroupId, members: Sequence[Member]) -> Failure | None:
-        """Propose new members of a group this node leads; they differ from the present ones in
-        one node. None if the change is in the log; it counts from now on."""
+        """Propose a change of one member. Returns None if it was appended."""
         return membership.reconfigure(self.groups[group], members)
 
     def hand_over(self, group: GroupId, target: NodeId) -> bool:
-        """Hand the leadership of a group to a voter (thesis §3.10). False if that cannot be."""
+        """Start a leadership transfer (thesis §3.10). Returns False if that is not possible."""
         return self.hosted.hand_over(group, target)
 
     def transfer(self) -> bool:
@@ -352,7 +355,7 @@ class Raft:
     # --- the end of a turn ----------------------------------------------------------------------
 
     def flush(self) -> None:
-        """Apply, cut entries, write, send: once per turn."""
+        """End the turn: apply, append proposals, write and send."""
         turn, left = self.turn, self.settings.apply_operations
         for group in turn.touched:
             if group.acknowledged or group.replica.applied < group.commit or group.reads.waiting:
@@ -377,7 +380,7 @@ class Raft:
             self._introduce_until_recorded()
 
     def _write(self) -> None:
-        """Everything of the turn in one write; answers that count on it wait for it."""
+        """Submit the turn's records as one write and hold the responses that depend on it."""
         turn = self.turn
         states = [group.state_record() for group in turn.touched if group.dirty]
         if states:
@@ -395,7 +398,7 @@ class Raft:
             responses = turn.write()
         self._send_responses(responses)
 
-    # --- snapshots, and what came from the disk -------------------------------------------------
+    # --- disk callbacks ---
 
     def compact(self, groups: Sequence[GroupId]) -> None:
         self.snapshots.compact(groups)
@@ -417,13 +420,13 @@ class Raft:
     ) -> None:
         self.fetches.on_snapshot_fetched(group, snapshot, offset, data)
 
-    # --- what a plugin has and raft does not need ----------------------------------------------
+    # --- unused parts of the plugin interface ---
 
     def machine(self, group: GroupId) -> StateMachine | None:
         return None
 
     def on_request(self, request: Request) -> None:
-        failure = Failure(Code.MALFORMED, "raft takes no requests of clients")
+        failure = Failure(Code.MALFORMED, "raft does not accept client requests")
         self.port.reply(request, [failure] * len(request.operations))
 
     def on_applied(self, group: GroupId, token: Any, results: Sequence[Result]) -> None:
@@ -436,7 +439,7 @@ class Raft:
         """Raft proposes nothing through a port."""
 
     def on_leader(self, group: GroupId, leader: NodeId | None, term: int) -> None:
-        """Raft is who tells it."""
+        """Raft is the source of this event."""
 
     # --- inspection -----------------------------------------------------------------------------
 
@@ -446,7 +449,7 @@ class Raft:
             inspection.check(group)
 
     def status(self) -> dict[str, Any]:
-        """Per group its `inspection.status`, under the group's number."""
+        """The cluster id and each group's `inspection.status`."""
         return {
             "cluster": self.cluster,
             "groups": {

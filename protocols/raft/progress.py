@@ -1,7 +1,7 @@
-"""How far a leader knows one peer's log to reach, and what is on its way there.
+"""The leader's view of each follower's log, and flow control.
 
-The law: `match` only rises, and only by an answer of the leader's own term. In probe one append is
-under way, in replicate as many as the window takes; what is lost leads back to probe.
+`match` rises only through responses in the leader's term. While probing, one append is in flight;
+otherwise as many as the window allows. A lost append leads back to probing.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ NEVER = -1
 
 
 class Window:
-    """Bytes of entries under way to one node, over all groups."""
+    """Bytes of entries in flight to one node, over all groups."""
 
     __slots__ = ("bytes",)
 
@@ -23,9 +23,12 @@ class Window:
 
 
 class Sending:
-    """A snapshot on its way to a peer: `received` bytes are there as it says, `sent` left,
-    `reading` is the offset being read from our disk. At first, and when a heartbeat overtakes the
-    answer, the peer is `asked` how far it is; nothing leaves before it has `answered`."""
+    """An outgoing snapshot transfer.
+
+    `sent` and `received` are byte offsets, and `reading` is the offset being read from disk. At the
+    start and after a suspected loss the peer is `asked` for its offset. No data is sent until it
+    has `answered`.
+    """
 
     __slots__ = ("answered", "asked", "reading", "received", "sent", "snapshot")
 
@@ -36,12 +39,12 @@ class Sending:
         self.asked = self.answered = False
 
     def ask(self) -> None:
-        """What left may be lost: ask again."""
+        """Assume that unacknowledged pieces were lost and query the offset again."""
         self.sent = self.received
         self.asked = self.answered = False
 
     def acknowledge(self, offset: int) -> None:
-        """The peer says how far it is; less than before if it has lost what it had."""
+        """Record the peer's offset, which falls if it has lost what it received."""
         self.asked = self.answered = True
         if offset > self.received:
             self.received, self.sent = offset, max(self.sent, offset)
@@ -50,12 +53,14 @@ class Sending:
 
 
 class Progress:
-    """One member of one group as its leader sees it.
+    """The leader's state for one peer.
 
-    `next` is the next index to send; `round` the last round it answered (`reads.py`),
-    `heard_beat` the heartbeat of ours at which we last heard of it; `append_round` the round in
-    force when an append was last sent; answers count from rounds after `since_round`. `question`
-    asks to send an append without entries.
+    - `next`: the next index to send.
+    - `round`: the last round the peer echoed (`reads.py`).
+    - `heard_beat`: our heartbeat count at its last response.
+    - `append_round`: the round of the last append sent.
+    - `since_round`: responses up to this round are ignored.
+    - `close_round`: the round since which a learner has been nearly caught up.
     """
 
     __slots__ = (
@@ -103,14 +108,14 @@ class Progress:
         self.close_round = NEVER
         self.heard_beat = beat
         self.window = window
-        # For what is older than memory: the index being fetched from our disk, index and term of
-        # the last entry fetched, the snapshot being sent.
+        # Catch-up from disk: the index being read, (index, term) of the last entry read, and the
+        # snapshot being sent.
         self.fetching = NEVER
         self.known: tuple[int, int] = (0, 0)
         self.sending: Sending | None = None
 
     def sent(self, last_index: int, count: int, round_number: int) -> None:
-        """An append with entries of `count` bytes up to `last_index` left."""
+        """Record an append of `count` bytes that ends at `last_index`."""
         self.append_round = round_number
         if self.probing:
             self.paused = True
@@ -120,7 +125,7 @@ class Progress:
             self.window.bytes += count
 
     def appended(self, index: int) -> bool:
-        """The peer has everything up to `index`; True if that is news."""
+        """Record an acknowledgement. Returns True if `match` rose."""
         risen = index > self.match
         if risen:
             self.match = index
@@ -143,6 +148,6 @@ class Progress:
         self.forget()
 
     def forget(self) -> None:
-        """What is under way no longer counts against the window."""
+        """Release this peer's share of the window."""
         self.window.bytes -= sum(count for _, count in self.inflight)
         self.inflight.clear()

@@ -1,9 +1,8 @@
-"""Linearizable reads without an entry: ReadIndex (thesis §6.4).
+"""Linearizable reads without a log entry: ReadIndex (thesis §6.4).
 
-The law: a read is answered only after a majority echoed a round that was started after the read
-arrived, in this leader's term, and after everything committed when it arrived is applied. Rounds
-are numbers that rise for ever; a round number is carried by heartbeats and appends and echoed by
-their answers, so an old answer confirms only old rounds. The clock is never asked.
+Heartbeats and appends carry an increasing round number, which responses echo. A read is released
+when a majority has echoed a round started after it arrived, in the leader's term, and everything
+committed by then is applied. No clock is involved.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from collections import deque
 from typing import Any
 
 Read = tuple[str, Any]
-"""(plugin, token) of who reads."""
+"""(plugin, token) of a read."""
 
 
 class Reads:
@@ -29,7 +28,7 @@ class Reads:
         self.count += 1
 
     def start_round(self, index: int) -> int:
-        """Begin a round for all reads that arrived; they need `index` to be applied."""
+        """Start a round for the newly arrived reads, which need `index` to be applied."""
         self.round += 1
         if self.arrived:
             self.waiting.append((self.round, index, self.arrived))
@@ -37,7 +36,7 @@ class Reads:
         return self.round
 
     def release(self, confirmed_round: int, applied: int) -> list[Read]:
-        """The reads that may be answered now."""
+        """Remove and return the reads that may be served now."""
         released: list[Read] = []
         waiting = self.waiting
         while waiting and waiting[0][0] <= confirmed_round and waiting[0][1] <= applied:
@@ -46,7 +45,7 @@ class Reads:
         return released
 
     def abandon(self) -> list[Read]:
-        """Leadership is lost: all reads, to be refused."""
+        """Remove and return all reads, after leadership was lost."""
         abandoned = [read for _, _, reads in self.waiting for read in reads] + self.arrived
         self.waiting.clear()
         self.arrived = []

@@ -1,8 +1,8 @@
-"""Entries and heartbeats, what they are answered, and what becomes committed (paper §5.3, §5.4).
+"""Log replication, heartbeats and the commit rule (paper §5.3, §5.4).
 
-The law: an entry is committed when a majority has it on disk and it, or one above it, is of the
-leader's own term. An acknowledgement of another term, or of an incarnation that is not recorded,
-changes nothing. A follower commits only what it knows to be the leader's.
+An entry is committed when a majority has it, or a later entry, durably in the leader's term.
+Responses from other terms or unrecorded incarnations are ignored. A follower commits only entries
+that it knows to match the leader's.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _heard_beat = attrgetter("heard_beat")
 
 
 def accept_leader(group: Group, leader: NodeId, term: int) -> bool:
-    """A leader speaks. False if its term is over: then it is told."""
+    """Follow the sender. If its term is stale, send it the current one and return False."""
     if term < group.term:
         group.respond(leader, Heard(group.group, group.term, 0, group.incarnation))
         return False
@@ -43,7 +43,7 @@ def on_append_entries(group: Group, sender: NodeId, message: AppendEntries) -> N
         return
     log, previous, entries = group.log, message.previous_index, message.entries
     if previous < log.base:
-        # Up to `base` all is committed here, and so the leader's too.
+        # Entries up to `base` are committed, so they match the leader's.
         entries = entries[log.base - previous :]
         previous = log.base
     else:
@@ -53,7 +53,7 @@ def on_append_entries(group: Group, sender: NodeId, message: AppendEntries) -> N
             return
     matched = previous + len(entries)
     if entries and previous != log.last_index:
-        # An old copy must not cut off what follows it: only a conflict truncates.
+        # A delayed duplicate must not truncate the log; only a conflict does.
         entries = entries[log.known(entries) :]
     if entries:
         group.follow(entries)
@@ -81,8 +81,8 @@ def on_heartbeat(group: Group, sender: NodeId, message: Heartbeat) -> None:
     if not accept_leader(group, sender, message.term):
         return
     log = group.log
-    # Only with an entry of its term is our log known to be the leader's, as far as it goes: what
-    # the leader knows of us may be an earlier copy's, or come with what it will cut off.
+    # Our log is a prefix of the leader's only if it ends in the leader's term. The leader's match
+    # index may stem from an earlier replica on this node.
     if log.last_term == group.term:
         commit = min(message.commit, log.last_index)
         if commit > group.commit:
@@ -97,7 +97,7 @@ def on_heartbeat(group: Group, sender: NodeId, message: Heartbeat) -> None:
 def _responding_peer(
     group: Group, sender: NodeId, message: Appended | Rejected | Heard | SnapshotReceived
 ) -> Progress | None:
-    """The peer that answers us in our term; None for whatever does not count."""
+    """Record a response and return its peer, or None if the response must be ignored."""
     if message.term > group.term:
         group.become_follower(message.term, None)
         return None
@@ -130,10 +130,10 @@ def on_rejected(group: Group, sender: NodeId, message: Rejected) -> None:
     if message.previous_index <= peer.match:
         if peer.voter:
             return
-        # A learner may have given up an earlier copy meanwhile: nothing counts on it yet.
+        # A learner may have dropped its replica. No commit depends on it.
         peer.match = 0
     if peer.probing and message.previous_index != peer.next - 1:
-        return  # the answer to a probe before this one
+        return  # response to an earlier probe
     next_index = message.conflict_index
     if message.conflict_term:
         ours = group.log.last_of_term(message.conflict_term)
@@ -155,7 +155,7 @@ def on_heard(group: Group, sender: NodeId, message: Heard) -> None:
     if peer is None:
         return
     if message.round > peer.append_round:
-        # What was sent before that heartbeat has arrived, or never will: ask, or ask again.
+        # Anything sent before that heartbeat has arrived or is lost, so retry.
         if peer.sending is not None:
             peer.sending.ask()
         elif peer.probing:
@@ -183,14 +183,16 @@ def confirmed_round(group: Group) -> int:
 
 
 def has_quorum(group: Group) -> bool:
-    """CheckQuorum (thesis §6.2): did a majority answer within the last heartbeats? Counted in our
-    own beats, so that a node that was stopped gives everyone the time it slept."""
+    """CheckQuorum (thesis §6.2): whether a majority responded recently.
+
+    Time is counted in our own heartbeats, so a pause of this process does not depose it.
+    """
     recent = group.turn.beat - group.settings.silence_beats
     return group.quorum_value(group.turn.beat, _heard_beat) >= recent
 
 
 def send(group: Group) -> None:
-    """What a leader has to say at the end of a turn: entries, a heartbeat, a round for reads."""
+    """Send the leader's appends and heartbeats for this turn, starting a round if needed."""
     reads, beat = group.reads, group.heartbeat_due
     group.send_pending = False
     asked = bool(reads.arrived)
@@ -217,7 +219,7 @@ def send(group: Group) -> None:
 
 
 def _sendable(group: Group, peer: Progress) -> bool:
-    """May an append leave for this peer now? One may always be under way, windows or not."""
+    """Whether an append from memory can be sent to the peer now."""
     if peer.next > group.log.last_index:
         return peer.probing and not peer.paused
     return peer.next > group.log.base and catch_up.has_room(group, peer)
@@ -237,7 +239,7 @@ def _send_append(group: Group, peer: Progress, entries: bool) -> None:
 
 
 def beat(group: Group) -> None:
-    """The common beat: is there still a majority, and what is overdue?"""
+    """Run the leader's periodic checks and schedule a heartbeat."""
     if not has_quorum(group):
         group.become_follower(group.term, None)
         return

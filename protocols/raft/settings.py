@@ -1,7 +1,4 @@
-"""The numbers of Raft: times in seconds, sizes in bytes.
-
-The law: every window, tail and batch has a bound, and it stands here.
-"""
+"""Raft's timeouts and limits. Times are in seconds and sizes in bytes."""
 
 from __future__ import annotations
 
@@ -13,24 +10,23 @@ MIB = 1 << 20
 
 
 class Settings(msgspec.Struct, frozen=True):
-    """How one node runs its groups; the same on all nodes, except while it is being changed.
+    """Settings of one node, normally the same on all nodes.
 
-    `partitions`: how many groups are founded beside group 0. An election timeout is drawn from
-    [min, max) (paper §5.2); within the minimum after hearing a leader no vote is given. It doubles
-    up to `election_doublings` times while elections fail.
-    `return_s`: after so long without a fault the preferred node leads a partition again.
-    An append has at most `append_bytes` and `append_entries`.
-    `copy_entries`: of a group with more entries behind its snapshot another snapshot is taken
-    rather than that they are written once more.
-    `promotion_entries`: a learner this close to the end of the log for a round becomes a voter.
-    Of each log about `tail_bytes` stay in memory. A group is snapshotted when it has written more
-    than `snapshot_bytes` and more than its last snapshot since that; or, so that a restart is
-    quick, after `snapshot_operations` if they wrote more than the last snapshot. After a
-    full disk the next save waits `save_pause_s`. A snapshot
-    travels in pieces of `piece_bytes`, `piece_window` of them under way to a peer.
-    `incoming_snapshots` are received at once.
-    `digest_operations`: replicas compare their states so often (a law of the group: it is part of
-    the state, so nodes that differ in it seem to diverge).
+    - `partitions`: groups created at bootstrap besides group 0.
+    - `return_s`: how long a preferred leader must be healthy to get its partition back.
+    - `election_timeout_*`: the range of the randomized timeout (paper §5.2). It doubles up to
+      `election_doublings` times while elections fail.
+    - `append_bytes`, `append_entries`: limits of one append.
+    - `copy_entries`: the most entries that are rewritten in the WAL instead of snapshotted.
+    - `promotion_entries`: the largest lag at which a learner is promoted.
+    - `tail_bytes`: how much of each log stays in memory.
+    - `snapshot_bytes`, `snapshot_operations`: growth that triggers a snapshot, provided that
+      the log grew by more than the size of the last one.
+    - `save_pause_s`: delay before the next snapshot after a full disk.
+    - `piece_bytes`, `piece_window`: size and number of snapshot pieces in flight to a peer.
+    - `incoming_snapshots`: snapshots received concurrently.
+    - `digest_operations`: interval of state comparisons. It is part of the replicated state,
+      so nodes with different values appear to diverge.
     """
 
     partitions: int = 12
@@ -65,11 +61,13 @@ class Settings(msgspec.Struct, frozen=True):
 
     @property
     def time_step_us(self) -> int:
-        """So far the log time moves in one turn at most. A leader without anything to do has a turn
-        for each heartbeat: then it must keep up with the clock, or deadlines come late."""
+        """The most that log time advances in one turn.
+
+        An idle leader has one turn per heartbeat and must still keep up with the clock.
+        """
         return max(100_000, int(self.heartbeat_s * 2e6))
 
     @property
     def silence_beats(self) -> int:
-        """A leader that a majority did not answer for so many heartbeats steps down."""
+        """Heartbeats without a quorum of responses after which a leader steps down."""
         return math.ceil(self.election_timeout_max_s / self.heartbeat_s)

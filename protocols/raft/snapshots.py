@@ -1,9 +1,8 @@
-"""Which group of a node takes a snapshot when, and which snapshots come from elsewhere.
+"""Schedules a node's own snapshots and receives those of leaders.
 
-The law: one snapshot is written at a time, and the next of a group not before the log has the last
-one's record on disk. So what the log names is always there. A snapshot that comes from a leader is
-taken piece by piece in their order, never mixed with another, and nothing of the group changes
-before all of it is on disk under the digest the leader gave it.
+One snapshot is written at a time. A group's next one waits until the WAL record of the previous one
+is durable, so the file that the WAL names always exists. A received snapshot takes effect only when
+it is completely on disk with the leader's digest.
 """
 
 from __future__ import annotations
@@ -24,12 +23,14 @@ from .messages import Appended, Heard, InstallSnapshot, SnapshotReceived
 from .turn import Turn
 
 DAMAGED_MAX = 3
-"""So many snapshots of a group came damaged, or made another state here: this is no accident."""
+"""The node stops after this many consecutive bad snapshots of one group."""
 
 
 class Incoming:
-    """A snapshot that comes from a leader. `offset` bytes of it are here; once that is all,
-    `replica` is what they make, to be `written` to our own disk."""
+    """A snapshot being received. `offset` bytes have arrived.
+
+    `replica` is set when it is complete, and `written` when saving it to our disk has started.
+    """
 
     def __init__(self, message: InstallSnapshot, replica: Replica) -> None:
         self.snapshot = message.snapshot
@@ -43,7 +44,7 @@ class Incoming:
         self.written = False
 
     def take(self, offset: int, data: bytes) -> None:
-        """The next piece; any other is passed over. Raises `DamagedSnapshot`."""
+        """Consume the next piece and ignore any other. Raises `DamagedSnapshot`."""
         restoring, snapshot = self.restoring, self.snapshot
         if not data or offset != self.offset or restoring is None:
             return
@@ -52,13 +53,15 @@ class Incoming:
         if self.offset >= snapshot.size:
             header = restoring.finish()
             if (header.index, header.term) != (snapshot.index, snapshot.term):
-                raise DamagedSnapshot("it is of another entry than its name says")
+                raise DamagedSnapshot("its header has the wrong index or term")
             self.replica, self.restoring = restoring.replica, None
 
 
 class Snapshots:
-    """`wanted` are the groups to save next, in order; `saving` the one being saved; `incoming`
-    what comes from leaders. `taken`, `installed` and `resumed` (under another leader) count."""
+    """`wanted` queues the groups to save and `saving` is the current one.
+
+    `taken`, `installed` and `resumed` (under a new leader) are counters.
+    """
 
     def __init__(
         self,
@@ -76,15 +79,15 @@ class Snapshots:
         self.incoming: dict[GroupId, Incoming] = {}
         self.damaged: dict[GroupId, int] = {}
         self.released: deque[Iterator[None]] = deque()
-        """Replicas whose memory is given back, a step in a turn."""
+        """Discarded replicas, freed one step per turn."""
         self._pending_drops: list[tuple[WriteNumber, GroupId]] = []
         self._paused_until = -FOREVER
         self.taken = self.installed = self.resumed = 0
 
-    # --- our own --------------------------------------------------------------------------------
+    # --- taking snapshots ---
 
     def want(self, group: Group) -> None:
-        """Save the group's state as soon as it is its turn."""
+        """Queue a snapshot of the group."""
         self.wanted[group.group] = None
 
     def request(self, group: Group) -> None:
@@ -92,7 +95,7 @@ class Snapshots:
             self.want(group)
 
     def take(self, group: Group) -> None:
-        """The group's snapshot is due at the entry just applied: begin at once if that can be."""
+        """Snapshot the group at the entry just applied if possible, otherwise queue it."""
         compaction.mark(group)
         if self._may_save() and group.recorded_write <= self.turn.durable:
             self._save(group)
@@ -100,7 +103,7 @@ class Snapshots:
             self.want(group)
 
     def compact(self, numbers: Sequence[GroupId]) -> None:
-        """These groups need the oldest segment of the log: free them of it."""
+        """Make these groups independent of the oldest WAL segment."""
         for number in numbers:
             group = self.groups.get(number)
             if group is None or number in self.wanted or self.saving == number:
@@ -110,20 +113,20 @@ class Snapshots:
                 self.want(group)
 
     def forget(self, number: GroupId) -> None:
-        """The node gives up its copy of a group, by a record of this turn."""
+        """Delete a dropped replica's snapshots once this turn's `DropRecord` is durable."""
         self._pending_drops.append((self.turn.written + 1, number))
         self.wanted.pop(number, None)
         self._drop(number)
         self.damaged.pop(number, None)
 
     def advance(self) -> None:
-        """At the end of a turn: begin the next save, if none is under way."""
+        """At the end of a turn, clean up and start the next queued snapshot."""
         for number, incoming in list(self.incoming.items()):
             self._reconsider(number, incoming)
         while self._pending_drops and self._pending_drops[0][0] <= self.turn.durable:
             _, number = self._pending_drops.pop(0)
-            if number not in self.groups:  # else its next snapshot takes their place
-                self.turn.port.drop(number)  # and whatever of it is under way
+            if number not in self.groups:  # otherwise its next snapshot replaces the files
+                self.turn.port.drop(number)  # also cancels its pending disk tasks
                 self.saving = None if self.saving == number else self.saving
                 self.digests.dropped(number)
         if self.released and next(self.released[0], self) is self:
@@ -155,14 +158,14 @@ class Snapshots:
             self.turn.port.save(number, header.index, header.term, stream)
             return
         if not applied:
-            return  # it was wanted for a snapshot that came and was given up
+            return  # queued for an incoming snapshot that was abandoned
         self.saving = number
         term = group.log.term_at(applied)
         assert term is not None, (number, applied)
         self.turn.port.save(number, applied, term, compaction.stream(group))
 
     def on_saved(self, number: GroupId, snapshot: Snapshot) -> None:
-        """A snapshot is on disk, under its name: the log learns of it."""
+        """Install or record a snapshot whose file is now durable."""
         if self.saving == number:
             self.saving = None
         group = self.groups.get(number)
@@ -178,8 +181,7 @@ class Snapshots:
             compaction.record(group, snapshot)
 
     def on_save_failed(self, number: GroupId) -> None:
-        """A snapshot was given up since the disk is full. Ours is taken anew after a pause; what
-        came from a leader has to come again."""
+        """Handle a full disk: retry our own snapshot after a pause, and discard a received one."""
         self._paused_until = self.turn.port.now() + self.turn.settings.save_pause_s
         if self.saving == number:
             self.saving = None
@@ -190,20 +192,20 @@ class Snapshots:
             self.want(group)
 
     def _drop(self, number: GroupId) -> None:
-        """What came of a snapshot is not needed; nobody else would free it."""
+        """Abandon an incoming snapshot and free its replica."""
         incoming = self.incoming.pop(number, None)
         if incoming is not None:
             self.released.append(incoming.made.release())
 
-    # --- those of a leader ----------------------------------------------------------------------
+    # --- receiving snapshots ---
 
     def on_install(self, group: Group, sender: NodeId, message: InstallSnapshot) -> None:
-        """A piece of the leader's snapshot, or the question how much of it is here."""
+        """Handle a snapshot piece. An empty piece asks for our offset."""
         if not replication.accept_leader(group, sender, message.term):
             return
         snapshot, turn = message.snapshot, self.turn
         if snapshot.index <= group.commit:
-            # All of it is here; an old copy must not touch what came since.
+            # We already have all of it, and it must not replace newer entries.
             turn.send_when_durable(sender, _appended(group, snapshot.index, message.round))
             return
         incoming = self._receiving(group, message)
@@ -216,7 +218,7 @@ class Snapshots:
             incoming.take(message.offset, message.data)
         except DamagedSnapshot as damage:
             self._drop(group.group)
-            self._damaged(group, f"it came damaged: {damage}")
+            self._damaged(group, f"it arrived damaged: {damage}")
             incoming.offset = 0
         if incoming.replica is not None and not incoming.written:
             self.wanted = {group.group: None, **self.wanted}
@@ -227,7 +229,7 @@ class Snapshots:
         group.respond(sender, received)
 
     def _receiving(self, group: Group, message: InstallSnapshot) -> Incoming | None:
-        """What is coming already, or comes from now on; None if this must wait or is old."""
+        """Find or start the transfer for a message. None if it is stale or must wait."""
         number, found = group.group, self.incoming.get(group.group)
         if found is not None:
             if found.snapshot == message.snapshot:
@@ -247,7 +249,7 @@ class Snapshots:
         return incoming
 
     def _reconsider(self, number: GroupId, incoming: Incoming) -> None:
-        """Give up what is not needed any more, and what nobody goes on with."""
+        """Abandon a transfer that is obsolete or idle."""
         group, settings = self.groups.get(number), self.turn.settings
         if incoming.written:
             return
@@ -256,10 +258,9 @@ class Snapshots:
             self._drop(number)
 
     def _install(self, group: Group, incoming: Incoming, snapshot: Snapshot) -> bool:
-        """What came is on our disk: is it what was sent, and is it still news? True if the group
-        has it now."""
+        """Install a saved snapshot if its digest matches and it is still ahead of our log."""
         if snapshot != incoming.snapshot:
-            self._damaged(group, "it makes another state here than where it comes from")
+            self._damaged(group, "it restores to a different state than on the leader")
             return False
         assert incoming.replica is not None
         self.damaged.pop(group.group, None)
@@ -272,7 +273,7 @@ class Snapshots:
         elif compaction.is_newer(group, snapshot):
             compaction.record(group, snapshot)
         if group.leader not in (None, group.node) and incoming.term == group.term:
-            # A round is its leader's: the next one would take it for an echo of rounds to come.
+            # Echo the round only to its own leader: a later one would confirm reads with it.
             self.turn.send_when_durable(
                 group.leader, _appended(group, snapshot.index, incoming.round)
             )
@@ -282,8 +283,8 @@ class Snapshots:
         count = self.damaged[group.group] = self.damaged.get(group.group, 0) + 1
         if count >= DAMAGED_MAX:
             text = (
-                f"the snapshot of group {group.group} was refused {count} times, at last because"
-                f" {cause}; see that all nodes run the same versions of coterie and its plugins"
+                f"the snapshot of group {group.group} was refused {count} times, last because"
+                f" {cause}; check that all nodes run the same versions of coterie and its plugins"
             )
             self.turn.port.stop(Failure(Code.STATE_DIVERGED, text))
 

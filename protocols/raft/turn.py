@@ -1,7 +1,7 @@
-"""What the groups of one node share within a turn: the port, the records to write, the answers.
+"""State that all groups of a node share: the port, pending records and held responses.
 
-The law: an answer that counts on a write leaves only after every write of its turn, and all before
-it, are durable. So it is enough to know one write number per turn.
+A response that depends on a write is sent only when all writes up to its turn are durable, so one
+write number per turn is enough.
 """
 
 from __future__ import annotations
@@ -22,13 +22,17 @@ Response = tuple[NodeId, Message]
 
 
 class Turn(Generic[G]):
-    """`beat` counts our heartbeats, `leading` the groups we lead; `next_beat` is a time of the
-    port's clock; `configured` the nodes named in our settings. `written` and `durable` are write
-    numbers. `unsettled`: a group's configuration is another one, or its leader is gone.
+    """Batches the writes and heartbeats of all groups (of type `G`).
 
-    `touched` are the groups to which something happened in this turn, the only ones its end looks
-    at; `writing` those whose entries are on their way to the disk. `electable`: may a learner of
-    that group become a voter once it has caught up?"""
+    - `touched`: groups to flush at the end of this turn.
+    - `writing`: groups with entries that are not durable yet.
+    - `written`, `durable`: the last write submitted and the last one synced.
+    - `beat`, `next_beat`: the heartbeat count and the time of the next heartbeat.
+    - `leading`: the number of groups this node leads.
+    - `unsettled`: a configuration changed or a leader was lost.
+    - `disk_reads`: the term of each pending read, by (group, index or offset, snapshot digest).
+    - `promotable`: whether a caught-up learner of a group may become a voter.
+    """
 
     port: LogPort
 
@@ -64,13 +68,13 @@ class Turn(Generic[G]):
         return found
 
     def start_heartbeats(self) -> None:
-        """All groups led share one beat; the first one starts it."""
+        """Count a new leadership. All groups share one heartbeat timer."""
         if self.leading == 0:
             self.next_beat = self.port.now() + self.settings.heartbeat_s
         self.leading += 1
 
     def write(self) -> list[Response]:
-        """End of the turn: write its records; the answers that may leave at once."""
+        """Submit the turn's records and return the responses that need not wait."""
         if self.records:
             records, self.records = self.records, []
             self.written = self.port.persist(records)
@@ -81,7 +85,7 @@ class Turn(Generic[G]):
         return responses
 
     def release(self, write_number: WriteNumber) -> list[Response]:
-        """Writes up to `write_number` are durable: the answers that waited for them."""
+        """Return the responses that waited for writes up to `write_number`."""
         self.durable = max(self.durable, write_number)
         released: list[Response] = []
         while self.held and self.held[0][0] <= self.durable:

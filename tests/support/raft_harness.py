@@ -1,7 +1,6 @@
-"""A small cluster of real Raft plugins, for tests that deliver messages by hand.
+"""A cluster of real Raft plugins whose clock, network and disks the test controls.
 
-Time moves only when told; a message waits in `cluster.wire` until it is delivered or dropped; a
-write is durable when `sync` says so. A crash loses whatever was not.
+Messages wait in `cluster.wire` until they are delivered or dropped. A crash loses unsynced writes.
 """
 
 from __future__ import annotations
@@ -342,7 +341,7 @@ class RaftCluster:
         *,
         groups: int = 1,
         seed: int = 1,
-        founded: bool = True,
+        bootstrapped: bool = True,
         settings: Settings | None = None,
         learners: Sequence[str] = (),
     ) -> None:
@@ -365,7 +364,7 @@ class RaftCluster:
         for number, name in enumerate(self.names, start=1):
             self.incarnations[name] = 100 + number
             self.disks[name] = Disk()
-        if founded:
+        if bootstrapped:
             members = tuple(
                 Member(name, self.incarnations[name], name not in learners) for name in self.names
             )

@@ -1,4 +1,4 @@
-"""The ring: balance, few moves, one answer everywhere; and the plan made from it."""
+"""The ring is balanced, stable and deterministic; the planner limits moves."""
 
 from __future__ import annotations
 

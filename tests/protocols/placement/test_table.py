@@ -1,4 +1,4 @@
-"""What group 0 records of nodes and groups, and the steps that lead there."""
+"""The placement table and the reconciliation steps."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def states(table: PlacementTable) -> dict[str, str]:
     return {node.node: node.state for node in table.nodes.values()}
 
 
-def test_founding_places_the_groups_where_their_members_are(table: Table) -> None:
+def test_bootstrap_places_the_groups_where_their_members_are(table: Table) -> None:
     assert len(table.groups) == 12
     for group, row in table.groups.items():
         assert row.members == (("a", 1, True), ("b", 1, True), ("c", 0, True))
@@ -74,14 +74,14 @@ def test_founding_places_the_groups_where_their_members_are(table: Table) -> Non
         )
 
 
-def test_founding_a_second_time_changes_nothing(table: Table) -> None:
+def test_bootstrap_a_second_time_changes_nothing(table: Table) -> None:
     before = list(table.snapshot())
     table.do(Found(1, (member("z"),), (("z",),)))
     assert list(table.snapshot()) == before
 
 
 @pytest.mark.parametrize("operation", [add("d"), RemoveMember("a")])
-def test_before_the_founding_members_stay(operation: Any) -> None:
+def test_before_the_bootstrap_members_stay(operation: Any) -> None:
     result = Table().do(operation)
     assert isinstance(result, Failure) and result.code is Code.BUSY
 
@@ -212,7 +212,7 @@ def walk(us: str, present: list[Member], wanted: tuple[str, ...]) -> list[str]:
     raise AssertionError(steps)
 
 
-def test_copies_come_before_they_go() -> None:
+def test_replicas_are_added_before_others_are_removed() -> None:
     abc = [lean(n) for n in "abc"]
     assert walk("a", abc, ("a", "b", "c")) == []
     assert walk("a", abc, ("a", "b", "d")) == ["+d", "promoted", "-c"]
@@ -242,27 +242,27 @@ def test_a_leader_does_not_replace_itself() -> None:
     assert isinstance(next_step("a", present, ("a", "b", "c"), KNOWN, ()), Settled)
 
 
-def test_who_was_never_heard_of_becomes_the_voter_it_is() -> None:
+def test_a_node_that_was_never_seen_becomes_the_voter_it_is() -> None:
     present = [lean("a"), lean("b"), lean("c", 0)]
     assert next_step("a", present, ("a", "b", "c"), KNOWN, ()) == Reconfigure(
         (lean("a"), lean("b"), lean("c", 1, True))
     )
 
 
-def test_who_was_not_heard_of_yet_is_waited_for() -> None:
+def test_a_node_that_was_not_seen_yet_is_waited_for() -> None:
     known = {**KNOWN, "d": member("d", 0)}
     present = [lean("a"), lean("b"), lean("c")]
     assert isinstance(next_step("a", present, ("a", "b", "d"), known, ()), Wait)
 
 
-def test_a_voter_that_was_never_heard_of_holds_up_no_move() -> None:
+def test_a_voter_that_was_never_seen_holds_up_no_move() -> None:
     """Two groups with one were on the move for ever, and so no other began."""
     known = {**KNOWN, "c": member("c", 0)}
     present = [lean("a"), lean("c", 0), lean("d")]
     assert isinstance(next_step("a", present, ("a", "c", "d"), known, ()), Settled)
 
 
-def test_control_takes_in_who_joins_and_lets_go_who_holds_nothing() -> None:
+def test_group_0_adds_joining_nodes_and_removes_drained_ones() -> None:
     nodes = {n: Node(n, "member", f"{n}:1", f"{n}:2", f"{n}:3") for n in "abc"}
     present = [member(n) for n in "abc"]
     group = Placed(1, ("a", "b"), 1, (("a", 1, True), ("b", 1, True)))
@@ -313,7 +313,7 @@ def test_control_has_at_most_five_voters() -> None:
     ],
 )
 @pytest.mark.parametrize("place", range(3))
-def test_nobody_joins_whom_nobody_can_connect_to(endpoint: str, good: bool, place: int) -> None:
+def test_malformed_endpoints_are_refused(endpoint: str, good: bool, place: int) -> None:
     """Its endpoints are told to every client, which could not even ask for its removal."""
     plugin = PlacementPlugin()
     port = DirectPort(ControlGroup(), plugin)

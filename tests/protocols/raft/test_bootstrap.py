@@ -1,4 +1,4 @@
-"""How clusters begin, how nodes join them, and how a node whose disk was lost comes back."""
+"""Bootstrap, joining, and the return of a node that lost its disk."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ def clusters(cluster: RaftCluster) -> set[int]:
     return {cluster.nodes[name].cluster for name in cluster.nodes}
 
 
-def found(nodes: int = 3) -> RaftCluster:
-    cluster = RaftCluster(nodes, founded=False)
+def bootstrapped(nodes: int = 3) -> RaftCluster:
+    cluster = RaftCluster(nodes, bootstrapped=False)
     cluster.advance(2.0)
     return cluster
 
 
-def test_an_empty_cluster_is_founded() -> None:
-    cluster = found()
+def test_an_empty_cluster_is_bootstrapped() -> None:
+    cluster = bootstrapped()
     [cluster_id] = clusters(cluster)
     assert cluster_id and {disk.cluster for disk in cluster.disks.values()} == {cluster_id}
     assert len(cluster.leaders()) == 1
@@ -33,14 +33,14 @@ def test_an_empty_cluster_is_founded() -> None:
         assert {member.node: member.incarnation for member in members} == cluster.incarnations
 
 
-def test_a_single_node_founds_at_once() -> None:
-    cluster = RaftCluster(1, founded=False)
+def test_a_single_node_bootstraps_at_once() -> None:
+    cluster = RaftCluster(1, bootstrapped=False)
     cluster.advance(0.4)
     assert cluster.leaders() == ["n1"]
 
 
-def test_only_the_first_configured_node_founds() -> None:
-    cluster = RaftCluster(founded=False)
+def test_only_the_first_configured_node_bootstraps() -> None:
+    cluster = RaftCluster(bootstrapped=False)
     cluster.crash("n1")
     cluster.advance(5.0)
     assert clusters(cluster) == {0}
@@ -49,8 +49,8 @@ def test_only_the_first_configured_node_founds() -> None:
     assert len(clusters(cluster)) == 1 and cluster.leaders()
 
 
-def test_nobody_founds_without_a_majority() -> None:
-    cluster = RaftCluster(5, founded=False)
+def test_nobody_bootstraps_without_a_majority() -> None:
+    cluster = RaftCluster(5, bootstrapped=False)
     for name in ("n3", "n4", "n5"):
         cluster.crash(name)
     cluster.advance(5.0)
@@ -58,7 +58,7 @@ def test_nobody_founds_without_a_majority() -> None:
 
 
 def test_five_of_more_nodes_vote_and_they_are_there() -> None:
-    cluster = RaftCluster(7, founded=False)
+    cluster = RaftCluster(7, bootstrapped=False)
     for name in ("n2", "n3", "n4"):
         cluster.crash(name)
     cluster.advance(3.0)
@@ -67,9 +67,9 @@ def test_five_of_more_nodes_vote_and_they_are_there() -> None:
     assert [member.node for member in members if member.voter] == ["n1", "n2", "n5", "n6", "n7"]
 
 
-def test_who_was_not_heard_of_is_recorded_later() -> None:
+def test_a_node_that_was_not_seen_is_recorded_later() -> None:
     """A majority founds after a second; the third has incarnation 0 until it presents itself."""
-    cluster = RaftCluster(founded=False)
+    cluster = RaftCluster(bootstrapped=False)
     cluster.crash("n3")
     cluster.advance(0.9)
     assert clusters(cluster) == {0}
@@ -88,7 +88,7 @@ def test_who_was_not_heard_of_is_recorded_later() -> None:
 
 
 def test_the_cluster_is_told_only_when_its_entry_is_durable() -> None:
-    cluster = RaftCluster(founded=False)
+    cluster = RaftCluster(bootstrapped=False)
     cluster.autosync = False
     cluster.advance(1.5)
     assert cluster.group("n1").log.last_index == 1
@@ -106,7 +106,7 @@ def test_the_cluster_is_told_only_when_its_entry_is_durable() -> None:
 
 
 def test_the_cluster_is_known_after_a_restart() -> None:
-    cluster = found()
+    cluster = bootstrapped()
     [cluster_id] = clusters(cluster)
     cluster.disks["n2"].cluster = 0  # it ended between the log's write and that of node.json
     cluster.restart("n2")
@@ -114,17 +114,17 @@ def test_the_cluster_is_known_after_a_restart() -> None:
 
 
 def test_a_node_without_a_cluster_never_votes() -> None:
-    cluster = RaftCluster(founded=False)
+    cluster = RaftCluster(bootstrapped=False)
     cluster.wire.clear()
     cluster.hand("n2", "n1", RequestVote(0, 5, 9, 9))
     cluster.hand("n2", "n1", RequestPreVote(0, 5, 9, 9))
     assert not cluster.wire and cluster.group("n1").term == 0
 
 
-def test_an_old_answer_of_an_empty_node_does_not_found() -> None:
+def test_an_old_answer_of_an_empty_node_does_not_bootstrap() -> None:
     """The answer must be to a question of this incarnation: else a first node whose disk was
     lost could found a second cluster on what its peers said before the first."""
-    cluster = RaftCluster(founded=False)
+    cluster = RaftCluster(bootstrapped=False)
     for name in ("n2", "n3"):
         cluster.crash(name)
     for name in ("n2", "n3"):
@@ -134,8 +134,8 @@ def test_an_old_answer_of_an_empty_node_does_not_found() -> None:
     assert clusters(cluster) == {0}
 
 
-def test_only_configured_nodes_count_for_founding() -> None:
-    cluster = RaftCluster(founded=False)
+def test_only_configured_nodes_count_for_bootstrap() -> None:
+    cluster = RaftCluster(bootstrapped=False)
     for name in ("n2", "n3"):
         cluster.crash(name)
     cluster.hand("x9", "n1", Introduced(0, Member("x9", 5, True), PLUGINS, asker=101))
@@ -143,9 +143,9 @@ def test_only_configured_nodes_count_for_founding() -> None:
     assert clusters(cluster) == {0}
 
 
-def test_the_first_node_does_not_found_twice() -> None:
+def test_the_first_node_does_not_bootstrap_twice() -> None:
     """Its disk is lost while the others live, or one of them: it joins them."""
-    cluster = found()
+    cluster = bootstrapped()
     [cluster_id] = clusters(cluster)
     cluster.crash("n3")
     cluster.wipe("n1", 999)
@@ -154,7 +154,7 @@ def test_the_first_node_does_not_found_twice() -> None:
 
 
 def test_a_node_that_lost_its_disk_comes_back_as_a_learner_then_as_a_voter() -> None:
-    cluster = found()
+    cluster = bootstrapped()
     [leader] = cluster.leaders()
     cluster.propose(leader, "a")
     cluster.settle()
@@ -189,7 +189,7 @@ def test_a_lost_disk_never_votes_twice() -> None:
 
 def test_a_follower_behind_follows_a_leader_it_has_not_recorded() -> None:
     """n2 came back under a new incarnation while n3 was away, and leads when n3 returns."""
-    cluster = found(5)
+    cluster = bootstrapped(5)
     cluster.elect("n1")
     cluster.crash("n3")
     cluster.wipe("n2", 999)
@@ -205,7 +205,7 @@ def test_a_follower_behind_follows_a_leader_it_has_not_recorded() -> None:
 
 
 def test_the_loss_is_healed() -> None:
-    cluster = found()
+    cluster = bootstrapped()
     cluster.elect("n1")
     cluster.wipe("n3", 999)
     cluster.advance(4.0)
@@ -234,7 +234,7 @@ def test_a_late_introduction_of_a_lost_incarnation_changes_nothing() -> None:
 
 
 def test_other_plugins_do_not_join() -> None:
-    cluster = found()
+    cluster = bootstrapped()
     cluster.crash("n3")
     cluster.disks["n3"] = Disk()
     cluster.incarnations["n3"] = 999
@@ -243,21 +243,21 @@ def test_other_plugins_do_not_join() -> None:
     cluster.advance(0.01)
     failure = cluster.ports["n3"].stopped
     assert failure is not None and failure.code is Code.PLUGINS_DIFFER
-    assert "lacks note 1" in failure.text and "has other 1 too many" in failure.text
+    assert "lacks note 1" in failure.text and "has extra plugins other 1" in failure.text
     assert cluster.nodes["n3"].cluster == 0
 
 
 def test_other_plugins_do_not_restart() -> None:
-    cluster = found()
+    cluster = bootstrapped()
     cluster.plugins["n3"] = (*PLUGINS, ("late", 2))
     cluster.restart("n3")
     failure = cluster.ports["n3"].stopped
     assert failure is not None and failure.code is Code.PLUGINS_DIFFER
-    assert failure.text.startswith("this node has late 2 too many")
+    assert failure.text.startswith("this node has extra plugins late 2")
 
 
 def test_a_node_of_another_cluster_is_not_answered() -> None:
-    cluster = found()
+    cluster = bootstrapped()
     cluster.wire.clear()
     stranger = Member("n3", 5, True)
     cluster.hand("n3", "n1", Introduce(4711, stranger, PLUGINS))
@@ -267,18 +267,18 @@ def test_a_node_of_another_cluster_is_not_answered() -> None:
 
 
 def test_recorded_incarnations() -> None:
-    cluster = found()
+    cluster = bootstrapped()
     cluster.elect("n1")
     raft = cluster.nodes["n3"]
     assert raft.recorded_incarnation("n2") == 102 and raft.recorded_incarnation("x") is None
     # Of our leader anything is heeded: only it could tell us that it is another one by now.
     assert raft.recorded_incarnation("n1") is None
-    assert RaftCluster(founded=False).nodes["n1"].recorded_incarnation("n2") is None
+    assert RaftCluster(bootstrapped=False).nodes["n1"].recorded_incarnation("n2") is None
 
 
 def test_a_node_that_moved_is_recorded_at_its_new_address() -> None:
     """Else nobody connects to it there: it hears of no leader, and introduces itself for ever."""
-    cluster = found()
+    cluster = bootstrapped()
     [leader] = cluster.leaders()
     moved = next(name for name in cluster.names if name != leader)
     before = cluster.group(leader).members[moved]
@@ -292,8 +292,8 @@ def test_a_node_that_moved_is_recorded_at_its_new_address() -> None:
         assert len(group.configurations) == 2, "it is recorded once"
 
 
-def test_who_comes_under_a_name_in_use_takes_no_message_of_its_owner() -> None:
-    cluster = found()
+def test_a_node_that_comes_under_a_name_in_use_takes_no_message_of_its_owner() -> None:
+    cluster = bootstrapped()
     [leader] = cluster.leaders()
     name = next(name for name in cluster.names if name != leader)
     cluster_id, port = cluster.nodes[leader].cluster, cluster.ports[leader]
@@ -307,7 +307,7 @@ def test_who_comes_under_a_name_in_use_takes_no_message_of_its_owner() -> None:
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_a_node_that_is_to_be_reached_elsewhere_says_so(nodes: int) -> None:
     """Its peers reach it where they did, so that it hears of the leader at once, or leads."""
-    cluster = found(nodes)
+    cluster = bootstrapped(nodes)
     for name in cluster.names:
         cluster.crash(name)
         cluster.boot(name, client_endpoint="there")

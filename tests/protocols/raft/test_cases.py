@@ -39,12 +39,12 @@ class Conversation:
         return [*self.cluster.trace, *(shown or [])]
 
     def do_cluster(self, nodes: str, **options: str) -> None:
-        """A cluster of so many nodes: `founded=no`, `groups=2`, `learners=n4`, `tail=0` bytes of
+        """Create the nodes: `bootstrapped=no`, `groups=2`, `learners=n4`, `tail=0` bytes of
         log in memory, `piece=64` bytes of a snapshot at once."""
         settings = {"tail": "tail_bytes", "piece": "piece_bytes"}
         self.cluster = RaftCluster(
             int(nodes),
-            founded=options.get("founded") != "no",
+            bootstrapped=options.get("bootstrapped") != "no",
             groups=int(options.get("groups", 1)),
             learners=options.get("learners", "").split(","),
             settings=Settings(

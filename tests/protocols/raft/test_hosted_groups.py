@@ -1,7 +1,6 @@
-"""Copies of groups that are begun, filled, given up and begun again; members removed for good.
+"""Creating, dropping and recreating replicas, and removing members.
 
-What a copy acknowledged goes with it. So the tests here are about what must not be believed of a
-node that had one before: its votes, its acknowledgements, its founding entry.
+A recreated replica must not be credited with the votes or acknowledgements of the dropped one.
 """
 
 from __future__ import annotations
@@ -70,7 +69,7 @@ def begin(cluster: RaftCluster, name: str = "n4") -> None:
     cluster.flush(name)
 
 
-def test_a_copy_is_given_up_for_good(cluster: RaftCluster) -> None:
+def test_a_replica_is_dropped_for_good(cluster: RaftCluster) -> None:
     term = cluster.group("n4", GROUP).term
     drop(cluster)
     assert any(isinstance(record, DropRecord) for record in cluster.disks["n4"].records[-1])
@@ -82,7 +81,9 @@ def test_a_copy_is_given_up_for_good(cluster: RaftCluster) -> None:
         cluster.restart("n4")
 
 
-def test_a_copy_is_given_up_only_by_a_configuration_that_is_not_older(cluster: RaftCluster) -> None:
+def test_a_replica_is_dropped_only_by_a_configuration_that_is_not_older(
+    cluster: RaftCluster,
+) -> None:
     floor = floor_of(cluster)
     index = configure(cluster, "n1", member(cluster, "n1"), member(cluster, "n2"))
     assert cluster.group("n2", GROUP).configurations[-1][0] == index > floor
@@ -90,7 +91,7 @@ def test_a_copy_is_given_up_only_by_a_configuration_that_is_not_older(cluster: R
         cluster.nodes["n2"].hosted.drop(GROUP, floor)
 
 
-def test_a_leader_that_gives_its_copy_up_tells_who_proposed(cluster: RaftCluster) -> None:
+def test_a_leader_that_drops_its_replica_fails_its_proposals(cluster: RaftCluster) -> None:
     cluster.drop()
     cluster.propose("n1", "late", group=GROUP)
     cluster.nodes["n1"].hosted.drop(GROUP, floor_of(cluster))
@@ -118,7 +119,7 @@ def test_a_copy_begun_anew_has_no_vote_before_it_is_given_one(cluster: RaftClust
         cluster.restart("n4")
 
 
-def test_a_copy_begun_anew_is_filled_and_votes_again(cluster: RaftCluster) -> None:
+def test_a_recreated_replica_is_filled_and_votes_again(cluster: RaftCluster) -> None:
     drop(cluster)
     begin(cluster)
     three = [member(cluster, name) for name in ("n1", "n2", "n3")]
@@ -131,7 +132,9 @@ def test_a_copy_begun_anew_is_filled_and_votes_again(cluster: RaftCluster) -> No
     cluster.elect("n4", GROUP)
 
 
-def test_what_an_earlier_copy_acknowledged_says_nothing_of_this_one(cluster: RaftCluster) -> None:
+def test_what_an_earlier_replica_acknowledged_says_nothing_of_this_one(
+    cluster: RaftCluster,
+) -> None:
     group = cluster.group("n1", GROUP)
     old = Appended(GROUP, group.term, group.log.last_index, group.reads.round, 104)
     drop(cluster)
@@ -144,7 +147,7 @@ def test_what_an_earlier_copy_acknowledged_says_nothing_of_this_one(cluster: Raf
     assert group.peers["n4"].match == 0
 
 
-def test_a_learner_that_gave_up_its_copy_is_filled_from_the_start(cluster: RaftCluster) -> None:
+def test_a_learner_that_dropped_its_replica_is_filled_from_the_start(cluster: RaftCluster) -> None:
     three = [member(cluster, name) for name in ("n1", "n2", "n3")]
     cluster.cut = lambda packet: packet.to == "n4"
     configure(cluster, "n1", *three, member(cluster, "n4", voter=False))
@@ -184,7 +187,7 @@ def test_a_learner_becomes_a_voter_only_with_the_entry_that_made_it_one() -> Non
     assert group.members["n4"].voter
 
 
-def test_a_group_is_founded_alike_on_all_its_members_and_by_none_that_knew_it() -> None:
+def test_a_group_is_bootstrapped_alike_on_all_its_members_and_by_none_that_knew_it() -> None:
     cluster = RaftCluster(3)
     founding = Configuration(CLUSTER, tuple(member(cluster, name) for name in cluster.names))
     for name in cluster.names:
@@ -201,7 +204,7 @@ def test_a_group_is_founded_alike_on_all_its_members_and_by_none_that_knew_it() 
     assert cluster.nodes["n3"].hosted.held() == [0, 5]
 
 
-def test_who_was_removed_is_told_and_does_not_come_back() -> None:
+def test_a_node_that_was_removed_is_told_and_does_not_come_back() -> None:
     cluster = RaftCluster(4)
     cluster.elect("n1")
     assert (
@@ -220,7 +223,7 @@ def test_who_was_removed_is_told_and_does_not_come_back() -> None:
     assert cluster.nodes["n2"].groups[0].role is Role.FOLLOWER
 
 
-def test_who_is_known_is_recorded_for_good() -> None:
+def test_a_node_that_is_known_is_recorded_for_good() -> None:
     cluster = RaftCluster()
     cluster.elect("n1")
     cluster.beat("n1")
@@ -251,7 +254,7 @@ def test_what_is_not_committed_removes_nobody() -> None:
     assert isinstance(answer, Introduced) and not answer.removed
 
 
-def test_who_came_back_goes_by_nothing_old() -> None:
+def test_a_node_that_returns_does_not_act_on_a_stale_table() -> None:
     """Before it has applied what its leader committed, its record of the cluster may be of long
     ago; that it knows of nothing more to apply says little (seed 15584)."""
     cluster = RaftCluster(5)

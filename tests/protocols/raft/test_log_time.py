@@ -1,7 +1,4 @@
-"""Log time over changes of leader: no deadline comes nearer than it was promised.
-
-Found by `coterie simulate --seed 312`: a session of one second ended after half of it.
-"""
+"""Log time across leader changes: no deadline may expire early."""
 
 from __future__ import annotations
 

@@ -657,7 +657,7 @@ def test_a_heartbeat_commits_nothing_before_an_append_of_its_term() -> None:
     assert n3.commit == 2
 
 
-def test_who_starts_again_learns_what_is_committed_from_a_heartbeat() -> None:
+def test_a_node_that_starts_again_learns_what_is_committed_from_a_heartbeat() -> None:
     cluster = RaftCluster()
     cluster.elect("n1")
     cluster.propose("n1", "a")
@@ -722,7 +722,7 @@ def test_proposals_elsewhere_are_refused_with_the_leaders_name() -> None:
     assert (failures["a"].code, failures["a"].detail) == (Code.NOT_LEADER, ("n1",))
 
 
-def test_a_deposed_leader_tells_who_proposed() -> None:
+def test_a_deposed_leader_fails_its_proposals() -> None:
     """§8: what was not committed may still be, or not: the outcome is open. What was committed
     is answered although the leadership is over."""
     cluster = RaftCluster(settings=Settings(apply_operations=1))

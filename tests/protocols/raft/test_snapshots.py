@@ -1,7 +1,4 @@
-"""Snapshots within raft: taken, forgotten logs, sent, installed, over lost pieces and crashes.
-
-Numbers in parentheses are those of references/locks.md §5.
-"""
+"""Taking, sending and installing snapshots, with lost pieces and crashes."""
 
 from __future__ import annotations
 
@@ -106,7 +103,7 @@ def test_nothing_is_forgotten_before_it_is_applied_and_on_disk(cluster: RaftClus
     assert group.log.base == group.commit == last + 1
 
 
-def test_who_lags_gets_the_snapshot_and_what_follows(cluster: RaftCluster) -> None:
+def test_a_node_that_lags_gets_the_snapshot_and_what_follows(cluster: RaftCluster) -> None:
     snapshot = cluster.compact("n1")
     fill(cluster, 3)
     heal(cluster)
@@ -122,7 +119,6 @@ def test_who_lags_gets_the_snapshot_and_what_follows(cluster: RaftCluster) -> No
 
 
 def test_a_lost_piece_is_sent_again_after_a_heartbeat(cluster: RaftCluster) -> None:
-    """(13)"""
     cluster.compact("n1")
     heal(cluster)
     lost = 0
@@ -138,7 +134,6 @@ def test_a_lost_piece_is_sent_again_after_a_heartbeat(cluster: RaftCluster) -> N
 
 
 def test_pieces_come_twice_and_in_any_order(cluster: RaftCluster) -> None:
-    """(13)"""
     cluster.compact("n1")
     heal(cluster)
     for _ in range(60):
@@ -150,7 +145,7 @@ def test_pieces_come_twice_and_in_any_order(cluster: RaftCluster) -> None:
 
 
 def test_another_leader_goes_on_where_the_first_stopped(cluster: RaftCluster) -> None:
-    """(13) Both have the same snapshot: its digest names it."""
+    """Both have the same snapshot: its digest names it."""
     assert cluster.compact("n1") == cluster.compact("n2")
     heal(cluster)
     cluster.beat("n1")
@@ -201,7 +196,7 @@ def test_a_snapshot_of_the_last_leader_confirms_no_read_of_the_next(cluster: Raf
 
 
 def test_two_snapshots_are_never_mixed(cluster: RaftCluster) -> None:
-    """(13) The new leader has another one: what came of the first is forgotten."""
+    """The new leader has another one: what came of the first is forgotten."""
     first = cluster.compact("n1")
     fill(cluster, 2)
     second = cluster.compact("n2")
@@ -230,7 +225,6 @@ def test_two_snapshots_are_never_mixed(cluster: RaftCluster) -> None:
 
 
 def test_an_old_snapshot_does_not_touch_a_newer_log(cluster: RaftCluster) -> None:
-    """(11)"""
     snapshot = cluster.compact("n1")
     data = cluster.disks["n1"].snapshots[0, snapshot]
     heal(cluster)
@@ -249,7 +243,7 @@ def test_an_old_snapshot_does_not_touch_a_newer_log(cluster: RaftCluster) -> Non
 
 
 def test_what_conflicts_with_the_snapshot_goes_altogether() -> None:
-    """(11) A tail of another term is no continuation, its configurations neither."""
+    """A tail of another term is no continuation, its configurations neither."""
     cluster = RaftCluster(3, settings=SMALL)
     cluster.elect("n1")
     fill(cluster, 6)
@@ -293,7 +287,7 @@ def test_a_suffix_that_follows_the_snapshot_stays() -> None:
 
 @pytest.mark.parametrize("crash_at", ["received", "saved", "written"])
 def test_a_crash_at_any_point_of_an_installation(cluster: RaftCluster, crash_at: str) -> None:
-    """(12) Until the record is durable the old state counts, and nobody was told otherwise."""
+    """Until the record is durable the old state counts, and nobody was told otherwise."""
     cluster.compact("n1")
     heal(cluster)
     cluster.autosync = False
@@ -416,7 +410,7 @@ def test_after_a_full_disk_a_snapshot_is_taken_after_a_pause(cluster: RaftCluste
     assert cluster.group("n2").snapshot is not None
 
 
-def test_what_came_and_found_the_disk_full_comes_again(cluster: RaftCluster) -> None:
+def test_a_snapshot_is_resent_after_a_full_disk(cluster: RaftCluster) -> None:
     snapshot = cluster.compact("n1")
     heal(cluster)
     failed = 0
@@ -496,7 +490,7 @@ def test_many_small_entries_are_saved_rather_than_copied() -> None:
 
 
 def test_a_heartbeat_never_waits_for_a_snapshot(cluster: RaftCluster) -> None:
-    """(30) The peer answers nothing any more, and the others are served as before."""
+    """The peer answers nothing any more, and the others are served as before."""
     cluster.compact("n1")
     heal(cluster)
     for _ in range(4):
@@ -542,7 +536,9 @@ def test_a_leader_without_a_snapshot_takes_one_first(cluster: RaftCluster) -> No
     assert cluster.group("n1").snapshot == cluster.group("n3").snapshot is not None
 
 
-def test_who_waits_for_a_snapshot_that_is_being_taken_wants_no_other(cluster: RaftCluster) -> None:
+def test_a_node_that_waits_for_a_snapshot_that_is_being_taken_wants_no_other(
+    cluster: RaftCluster,
+) -> None:
     cluster.disks["n1"].removed[0] = cluster.group("n1").log.last_index
     saves = cluster.nodes["n1"].snapshots
     heal(cluster)
@@ -575,7 +571,7 @@ def test_a_snapshot_has_the_configuration_as_it_is_in_the_log() -> None:
     assert longer in cluster.disks["n1"].snapshots[0, cluster.compact("n1")]
 
 
-def test_so_many_come_at_once_and_the_others_wait() -> None:
+def test_incoming_snapshots_are_limited() -> None:
     cluster = RaftCluster(3, groups=3, settings=SMALL)
     for group in range(3):
         cluster.elect("n1", group)
@@ -595,7 +591,7 @@ def test_so_many_come_at_once_and_the_others_wait() -> None:
     assert all(cluster.texts("n3", group) == cluster.texts("n1", group) for group in range(3))
 
 
-def test_what_makes_another_state_is_refused_and_the_third_time_the_node_stops(
+def test_a_diverging_snapshot_is_refused_and_the_third_time_the_node_stops(
     cluster: RaftCluster,
 ) -> None:
     snapshot = cluster.compact("n1")
@@ -654,7 +650,7 @@ def test_proposals_of_a_deposed_leader_are_given_up_when_a_snapshot_takes_their_
 
 
 def test_old_copies_of_appends_below_the_base_are_acknowledged(cluster: RaftCluster) -> None:
-    """(8) What a follower has forgotten is committed: an old copy is answered, nothing is cut."""
+    """What a follower has forgotten is committed: an old copy is answered, nothing is cut."""
     group = cluster.group("n2")
     old = Entry(3, 2, 0, NOOP)
     cluster.wire = []
@@ -680,7 +676,6 @@ def test_votes_and_terms_outlive_the_log() -> None:
 
 
 def test_members_come_with_the_snapshot(cluster: RaftCluster) -> None:
-    """(14)"""
     cluster.compact("n1")
     heal(cluster)
     beats(cluster, 8)
@@ -718,8 +713,6 @@ def test_votes_under_the_configuration_before_the_snapshot_do_not_count() -> Non
 
 
 class TestStates:
-    """(31)"""
-
     @pytest.fixture
     def cluster(self) -> RaftCluster:
         cluster = RaftCluster(3, settings=Settings(digest_operations=10))
@@ -732,7 +725,9 @@ class TestStates:
             assert cluster.nodes[name].digests.compared >= 2
             assert cluster.ports[name].stopped is None
 
-    def test_who_differs_stops_and_tells_the_story(self, cluster: RaftCluster) -> None:
+    def test_a_node_that_differs_stops_and_reports_its_last_entries(
+        self, cluster: RaftCluster
+    ) -> None:
         fill(cluster, 5)
         machine: Any = cluster.group("n3").replica.machines["note"]
         machine.texts[2] = "another"
@@ -761,7 +756,7 @@ class TestStates:
         assert len(cluster.nodes["n1"].digests._digests[0]) <= 4
 
 
-def test_it_was_heard_that_it_waits(cluster: RaftCluster) -> None:
+def test_a_deferred_snapshot_still_gets_a_response(cluster: RaftCluster) -> None:
     """A peer that has no room for a snapshot is alive all the same (CheckQuorum)."""
     cluster.compact("n1")
     term, snapshots = cluster.group("n1").term, cluster.nodes["n3"].snapshots

@@ -49,7 +49,7 @@ def test_leadership_is_transferred_without_an_election_timeout() -> None:
     assert "a" in cluster.ports["n1"].applied_results
 
 
-def test_a_follower_told_to_stand_is_voted_for_in_spite_of_the_leader() -> None:
+def test_a_follower_told_to_campaign_is_voted_for_in_spite_of_the_leader() -> None:
     """§3.10 and §4.2.3: the leader's permission is in the request."""
     cluster = RaftCluster()
     term = cluster.elect("n1")
@@ -59,7 +59,7 @@ def test_a_follower_told_to_stand_is_voted_for_in_spite_of_the_leader() -> None:
     assert cluster.group("n2").vote == "n3" and cluster.group("n2").term == term + 1
 
 
-def test_who_hands_the_lead_on_tries_each_of_equal_voters() -> None:
+def test_a_node_that_transfers_leadership_tries_each_of_equal_voters() -> None:
     """§3.10 leaves open who is next. The first of two equals may have a full disk as well, and
     would hand the lead straight back."""
     cluster = RaftCluster()
@@ -107,7 +107,7 @@ def test_a_transfer_waits_for_a_lagging_target() -> None:
     assert cluster.leaders() == ["n3"]
 
 
-def test_an_old_order_to_stand_is_ignored() -> None:
+def test_an_old_order_to_campaign_is_ignored() -> None:
     """§3.10: only the leader of the present term may end it."""
     cluster = RaftCluster()
     term = cluster.elect("n1")
@@ -269,7 +269,7 @@ def test_a_learner_is_promoted_when_it_has_caught_up() -> None:
     assert cluster.group("n1").members["n4"].voter and cluster.group("n4").voting
 
 
-def test_a_learner_does_not_stand() -> None:
+def test_a_learner_does_not_campaign() -> None:
     """§4.2.1: non-voting; without a leader it waits."""
     cluster = RaftCluster(4, learners=("n4",))
     assert cluster.group("n4").deadline == float("inf")
@@ -281,7 +281,7 @@ def test_a_learner_does_not_stand() -> None:
     assert cluster.group("n4").role is Role.FOLLOWER and not cluster.wire
 
 
-def test_who_heard_a_leader_does_not_vote() -> None:
+def test_a_node_that_heard_a_leader_does_not_vote() -> None:
     """§4.2.3: within the minimum election timeout no vote and no new term. Pitfall 15."""
     cluster = RaftCluster()
     term = cluster.elect("n1")
@@ -510,7 +510,7 @@ def test_reads_elsewhere_are_refused() -> None:
 # --- §9.6 PreVote ---------------------------------------------------------------------------------
 
 
-def test_a_pre_vote_changes_nothing_at_who_is_asked() -> None:
+def test_a_pre_vote_changes_nothing_at_the_receiver() -> None:
     """§9.6: the term is not incremented until an election could be won."""
     cluster = RaftCluster()
     cluster.fire("n1")
