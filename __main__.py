@@ -1,8 +1,7 @@
 """The command line: `coterie …` and `python -m coterie`.
 
-The law: a command's module is loaded when the command is used, so that `coterie lock` starts
-without the node, its HTTP server or its terminal; and wrong usage exits 64 (EX_USAGE of BSD's
-sysexits), which click would call 2.
+Commands are imported on use, so `coterie lock` starts without loading the node. Usage errors exit
+64 (EX_USAGE) in place of click's 2.
 """
 
 from __future__ import annotations
@@ -19,8 +18,7 @@ import click
 
 EX_USAGE = 64
 
-# command: (module, attribute, what the list of commands says of it). The sentence stands here
-# because `coterie --help` loads no command's module.
+# command: (module, attribute, summary). Summaries are here so that `--help` imports nothing.
 COMMANDS: dict[str, tuple[str, str, str]] = {
     "up": (".nodes.cli.commands", "up", "Run a cluster of node processes on this machine."),
     "down": (".nodes.cli.commands", "down", "End a cluster that runs detached."),
@@ -55,7 +53,7 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
 
 
 class LazyGroup(click.Group):
-    """A group that knows its commands by name and loads one when it is used."""
+    """A command group that imports each command on first use."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(COMMANDS)
@@ -84,7 +82,7 @@ def cli() -> None:
 
 
 def _terminated(number: int, frame: object) -> None:
-    """So that commands clean up; some have a way of their own."""
+    """Turn SIGTERM into SystemExit so that commands clean up."""
     sys.exit(128 + number)
 
 
@@ -92,9 +90,9 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
     """Run the command line; exits 64 on wrong usage, 130 on Ctrl-C."""
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
-        if stream is None:  # it was closed
+        if stream is None:  # closed by the caller
             setattr(sys, name, open(os.devnull, "w", encoding="utf-8"))  # noqa: SIM115
-        elif isinstance(stream, io.TextIOWrapper):  # what a terminal cannot show ends no command
+        elif isinstance(stream, io.TextIOWrapper):  # unencodable output must not fail a command
             stream.reconfigure(errors="backslashreplace")
     if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         signal.signal(signal.SIGTERM, _terminated)
@@ -108,7 +106,7 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
         code = error.exit_code
     except click.Abort:
         code = 128 + signal.SIGINT
-    except OSError as error:  # most often standard output cannot be written
+    except OSError as error:  # usually an unwritable standard output
         click.echo(f"Error: {error}", err=True)
         sys.stdout = open(os.devnull, "w", encoding="utf-8")  # noqa: SIM115  (it would fail again)
         code = 1

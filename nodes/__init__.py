@@ -1,1 +1,1 @@
-"""A node: engine, simulator, log, process, local cluster, commands."""
+"""The server side: node process, storage, HTTP gateway and operator tools."""

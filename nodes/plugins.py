@@ -1,7 +1,6 @@
-"""The protocols of this installation: ours, and those other distributions add.
+"""Loads the built-in plugins and those registered as `coterie.protocols` entry points.
 
-The law: a plugin is found by its entry point in the group `coterie.protocols` and by nothing else;
-one that cannot be loaded stops the node with its name, as a cluster needs every plugin everywhere.
+A plugin that fails to load stops the node, because every member needs every plugin.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ def installed(
     cache_eviction: Eviction = "lru",
     external: bool = False,
 ) -> list[Plugin]:
-    """Fresh instances of all plugins but raft, ours first, the others in order of name."""
+    """New instances of all plugins except Raft: built-in ones first, then the others by name."""
     ours = builtin(
         deadlock_detection,
         queue_memory_bytes=queue_memory_bytes,

@@ -1,9 +1,7 @@
-"""Ports of this machine: which are free, and who holds one that is not.
+"""Finds free TCP ports, and the process that holds a busy one.
 
-The law: a free port is a hint. Between the look and the bind another program may take it, so
-whoever binds it must be ready to fail and choose again. Ports are drawn from below the ranges the
-kernel gives to outgoing connections (32768 … on Linux, 49152 … on macOS), so that only another
-cluster of ours is likely to want the same.
+Another program can take a free port before it is bound, so callers must be ready to retry. Ports
+are chosen below the ephemeral range (from 32768 on Linux, 49152 on macOS) to make that rare.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ LISTEN = "0A"
 
 
 class NoFreePort(OSError):
-    """So many ports are taken that none was found."""
+    """Not enough free ports were found."""
 
 
 class Holder(NamedTuple):
@@ -41,10 +39,10 @@ class Holder(NamedTuple):
 
 
 def is_free(port: int, host: str = "127.0.0.1") -> bool:
-    """True if nobody listens on the port now."""
+    """Whether the port can be bound now."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as probe:
-        # As ZeroMQ binds: ended connections that linger in TIME_WAIT are no obstacle.
+        # Like ZeroMQ, ignore connections in TIME_WAIT.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((host, port))
@@ -54,8 +52,7 @@ def is_free(port: int, host: str = "127.0.0.1") -> bool:
 
 
 def http_socket(configuration: NodeConfiguration) -> socket.socket | None:
-    """A socket that listens where a node serves HTTP, None if it does not. Who connects waits until
-    it is accepted. Raises `BindFailed`."""
+    """The node's listening HTTP socket, or None if HTTP is disabled. Raises `BindFailed`."""
     host, port = configuration.http_listen, configuration.http_port
     if not port:
         return None
@@ -94,7 +91,7 @@ def command_of(pid: int) -> str:
 
 
 def holder(port: int) -> Holder | None:
-    """Who listens on a TCP port; None if nobody does or this system or its owner hides it."""
+    """The process listening on a TCP port; None if there is none or it is not visible."""
     inodes = _listening_inodes(port)
     if not inodes:
         return None
@@ -105,12 +102,12 @@ def holder(port: int) -> Holder | None:
                 if os.readlink(descriptor) in wanted:
                     return Holder(int(directory.name), command_of(int(directory.name)))
         except OSError:
-            continue  # it ended meanwhile, or belongs to somebody else
+            continue  # it exited, or belongs to another user
     return None
 
 
 def held_by(port: int) -> str:
-    """Who listens on a TCP port, in words."""
+    """Describe the process listening on a TCP port."""
     return str(holder(port) or "another process, which this user may not see")
 
 

@@ -1,8 +1,4 @@
-"""What the machine tells a node: the clock, and what the process takes of it.
-
-The law: nothing decides by the wall clock. Time is monotonic, and counts on while the machine is
-suspended where the system can tell (Linux: CLOCK_BOOTTIME).
-"""
+"""The monotonic clock and this process's resource usage."""
 
 from __future__ import annotations
 
@@ -19,7 +15,7 @@ def monotonic_s() -> float:
 
 
 def resident_bytes() -> int:
-    """Resident memory now where /proc tells it, else the peak (getrusage)."""
+    """Current resident memory from /proc, or else the peak from getrusage."""
     try:
         pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1])
         return pages * resource.getpagesize()
@@ -28,6 +24,6 @@ def resident_bytes() -> int:
 
 
 def processor_s() -> float:
-    """Processor time this process has taken."""
+    """CPU time used by this process."""
     usage = resource.getrusage(resource.RUSAGE_SELF)
     return usage.ru_utime + usage.ru_stime

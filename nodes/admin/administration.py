@@ -1,7 +1,6 @@
-"""What an operator asks of a cluster: who its members are, who comes, who goes, who leads.
+"""Operator requests: list, add and remove members, transfer leadership, read state for a backup.
 
-The law: it knows no more than the cluster says. Every change is idempotent, so it is asked again
-through elections until the leader has answered; what the cluster refuses is told in its words.
+Every change is idempotent, so it is retried across elections until a leader responds.
 """
 
 from __future__ import annotations
@@ -35,24 +34,24 @@ from ...protocols.session.messages import Describe, Described
 from .probe import PLACEMENT, NodeAsker, find_leader, find_leader_of, find_members, rounds
 
 WAIT_S = 5.0
-"""How long a cluster may be without a leader before an operator is told so."""
+"""How long to wait for a leader before raising `Unavailable`."""
 
 ANSWER_S = 1.0
-"""How long one answer may take: a change is committed by a majority first."""
+"""Timeout of one request, which a majority may have to commit first."""
 
 LATER = (Code.NOT_LEADER, Code.LEADER_LOST, Code.UNKNOWN_GROUP, Code.BUSY)
-"""Answers after which the same is asked again."""
 
 
 CLOSE_ENTRIES = 100
-"""A node that is this close behind follows: under load it is never quite up to date."""
+"""A node this close to the commit index counts as caught up; under load it always trails."""
 
 
 class Administration:
-    """Questions and changes of one cluster, found at any of `endpoints`. A context manager; to be
-    used by one thread. What it raises: `Unavailable` if nobody leads for `wait_s`, `Busy` if the
-    cluster could not do it in that time, `CoterieError` or `SettingsDiffer` with its words if it
-    will not, ValueError for what is no endpoint."""
+    """Administers the cluster at `endpoints`. A context manager; not thread-safe.
+
+    Methods raise `Unavailable` without a leader for `wait_s`, `Busy` if the cluster stays busy that
+    long, another `CoterieError` if it refuses, and ValueError for an invalid endpoint.
+    """
 
     def __init__(self, endpoints: Sequence[str], wait_s: float = WAIT_S) -> None:
         if not endpoints:
@@ -83,33 +82,33 @@ class Administration:
         return found.members
 
     def member(self, name: str) -> MemberRow | None:
-        """The member of this name; None if there is none (any more)."""
+        """The member with this name, or None."""
         return next((row for row in self.members() if row.node == name), None)
 
     def ring(self) -> Ring:
-        """The partitions: who should hold them and who does."""
+        """The desired and actual placement of the partitions."""
         found = self._ask_leader(DescribeRing())
         assert isinstance(found, Ring)
         return found
 
     def add(self, name: str, client: str, peer: str, publish: str) -> None:
-        """Let a node join, by its endpoints for clients, for peers and of PUB."""
+        """Add a member with these client, peer and PUB endpoints."""
         found = self._ask_leader(AddMember(name, client, peer, publish))
         assert isinstance(found, Changed)
 
     def remove(self, name: str) -> None:
-        """Let a node leave for good; its groups move away first."""
+        """Start removing a member; its groups move away first."""
         row = self.member(name)
-        # It may be on its way to be added: then whichever it is.
+        # -1 matches any addition of this name, including one still in flight.
         found = self._ask_leader(RemoveMember(name, row.added if row is not None else -1))
         assert isinstance(found, Changed)
 
     def hand_over(self, group: GroupId, name: str) -> None:
-        """Hand the leadership of a group to a node; `leaders` tells whether it came about."""
+        """Start a leadership transfer; `leaders` shows whether it succeeded."""
         failure: Failure | None = None
         for timeout_s in rounds(time.monotonic() + self._wait_s):
             endpoints = find_members(self._asker, self._given, timeout_s)
-            # Only its leader takes it, and asking everyone finds that one without another question.
+            # Only the leader accepts this, so broadcasting it saves a lookup.
             answers = self._asker.ask(endpoints, HandOver(name), plugin=PLACEMENT, group=group)
             for answer in answers.values():
                 if isinstance(answer, HandingOver):
@@ -121,8 +120,8 @@ class Administration:
         raise error_of(failure) if failure else self._silent(group)
 
     def state(self, group: GroupId) -> Iterator[bytes]:
-        """The state of a group at one moment: the stream of a snapshot, in pieces. `Unavailable`
-        also when the leader is lost meanwhile: what came until then is worth nothing."""
+        """Stream a snapshot of one group in chunks. Raises `Unavailable` if the leader changes
+        meanwhile; the chunks so far are then useless."""
         copy = SystemRandom().getrandbits(63)
         endpoint, piece = self._begin_state(group, copy)
         yield piece.data
@@ -159,11 +158,11 @@ class Administration:
         ).get(endpoint)
 
     def leaders(self) -> dict[GroupId, str]:
-        """Who leads which group, as the leaders say themselves; a group without one is missing."""
+        """The self-reported leader of each group that has one."""
         return _leaders(self.described())
 
     def leader(self, group: GroupId) -> str | None:
-        """Who leads a group, as it says itself, if a majority of those who vote in it answers."""
+        """The self-reported leader of a group, provided that a majority of its voters responds."""
         names = find_members(self._asker, self._given)
 
         def leader(answers: dict[str, Result]) -> str | None:
@@ -182,12 +181,12 @@ class Administration:
         return leader(self._asker.ask(names, Describe(), timeout_s=ANSWER_S / 2, enough=enough))
 
     def described(self) -> dict[str, dict[str, Any]]:
-        """What every node that answers says of itself, by name."""
+        """The status report of every responding node, by name."""
         names = find_members(self._asker, self._given)
         return _described(self._asker.ask(names, Describe(), timeout_s=ANSWER_S / 2))
 
     def caught_up(self, name: str) -> bool:
-        """True if a node has applied in group 0 what any node had committed when it was asked."""
+        """Whether a node has applied group 0 up to about the highest commit index reported."""
         groups = {
             node: said["raft"]["groups"].get(str(CONTROL)) or {"commit": 0, "applied": 0}
             for node, said in self.described().items()
@@ -229,7 +228,7 @@ def _described(answers: dict[str, Result]) -> dict[str, dict[str, Any]]:
 
 
 def _leaders(described: dict[str, dict[str, Any]]) -> dict[GroupId, str]:
-    """Who claims to lead a group in the last term that anybody knows of."""
+    """The node that claims to lead each group in its highest known term."""
     claims: dict[GroupId, tuple[int, str]] = {}
     for name, said in described.items():
         for number, group in said["raft"]["groups"].items():

@@ -1,8 +1,4 @@
-"""Asking nodes who leads and how they are, without a client and without a session.
-
-The law: it takes part in nothing. It asks, waits for a bounded time and reports what it heard. Only
-an operator's change (`administration.py`) changes anything, and that one may be sent twice.
-"""
+"""Sends requests straight to nodes, without a client or a session, and finds leaders."""
 
 from __future__ import annotations
 
@@ -43,14 +39,14 @@ from ...protocols.session.messages import (
 
 SESSION, PLACEMENT = "session", "placement"
 ROUND_S = 0.25
-"""How long a node that is there may take to answer, when others may be dead."""
+"""How long to wait for live nodes when others may be dead."""
 
 PAUSE_MS = 10
-"""Between two rounds of asking while something is awaited."""
+"""Pause between polling rounds."""
 
 
 class NodeAsker:
-    """Connections to some nodes. A context manager; to be used by one thread."""
+    """Blocking connections to some nodes. A context manager; not thread-safe."""
 
     def __init__(self) -> None:
         self._context: zmq.Context[Any] = zmq.Context()
@@ -98,9 +94,10 @@ class NodeAsker:
         cluster: int = 0,
         enough: Callable[[dict[str, Result]], bool] | None = None,
     ) -> dict[str, Result]:
-        """Ask every endpoint; what came within the time, by endpoint. A `Failure` is a result.
+        """Send `query` to every endpoint and return the responses (failures too) by endpoint.
 
-        `enough` ends the wait early: a node that is dead or paused then costs no time."""
+        `enough` ends the wait early, so that a dead or paused node costs no time.
+        """
         self._sequence += 1
         frame = self._codec.encode_ask(
             plugin, cluster, self._client, 0, group, self._sequence, 0, [self._sequence], [query]
@@ -128,14 +125,14 @@ class NodeAsker:
                         return answers
         for endpoint in waiting:
             if endpoint not in answers:
-                self._drop(endpoint)  # a late answer or a waiting reconnect is not wanted
+                self._drop(endpoint)  # discards a late response and a pending reconnect
         return answers
 
     def _send(self, socket: Any, frame: bytes) -> None:
         try:
             socket.send(frame, zmq.NOBLOCK)
         except zmq.Again:
-            return  # gone again; the time-out tells
+            return  # disconnected again; the request times out
 
     def _receive(self, socket: Any, endpoint: str, answers: dict[str, Result]) -> None:
         try:
@@ -157,7 +154,7 @@ class NodeAsker:
         if socket is None:
             socket = new_socket(self._context, zmq.DEALER, endpoint, max_bytes=PEER_FRAME_BYTES)
             socket.set(zmq.RECONNECT_IVL, PAUSE_MS)
-            socket.set(zmq.RECONNECT_IVL_MAX, 0)  # a node that starts is found at once
+            socket.set(zmq.RECONNECT_IVL_MAX, 0)  # no backoff: find a starting node at once
             try:
                 socket.connect(endpoint)
             except zmq.ZMQError as error:
@@ -174,13 +171,12 @@ class NodeAsker:
 
 
 def located(answers: dict[str, Result]) -> dict[str, Located]:
-    """The answers to a `Locate`, without failures."""
+    """The successful responses to a `Locate`."""
     return {e: answer for e, answer in answers.items() if isinstance(answer, Located)}
 
 
 def leader_among(answers: Iterable[Located]) -> Located | None:
-    """What the leader says of itself: nobody who answered knows a later term or another leader
-    of its term. None while there is no such answer, as after the leader died or was paused."""
+    """The response of the node that leads in the highest reported term, if it responded."""
     known = list(answers)
     latest = max((answer.term for answer in known), default=0)
     for answer in known:
@@ -190,7 +186,7 @@ def leader_among(answers: Iterable[Located]) -> Located | None:
 
 
 def reads(asker: NodeAsker, leader: str, cluster: int, timeout_s: float = 1.0) -> bool:
-    """True if the node at this endpoint answers a read, that is, leads with a majority."""
+    """Whether the node serves a linearizable read, which proves that it has a quorum."""
     answers = asker.ask([leader], ListSessions(), cluster=cluster, timeout_s=timeout_s)
     return isinstance(answers.get(leader), SessionList)
 
@@ -198,8 +194,8 @@ def reads(asker: NodeAsker, leader: str, cluster: int, timeout_s: float = 1.0) -
 def find_leader(
     asker: NodeAsker, endpoints: Sequence[str], timeout_s: float = ROUND_S
 ) -> tuple[str, Located] | None:
-    """The leader's endpoint and what it says of itself, as far as those know who answer: ask
-    on, for only a read or a change shows that a majority follows it."""
+    """The endpoint and response of the apparent leader of group 0. Only a read or a write proves
+    that it still has a quorum."""
     majority = len(endpoints) // 2 + 1
 
     def enough(answers: dict[str, Result]) -> bool:
@@ -216,7 +212,7 @@ def find_leader(
 def find_leader_of(
     asker: NodeAsker, endpoints: Iterable[str], group: GroupId, timeout_s: float = ROUND_S
 ) -> str | None:
-    """Where the leader of any group is, as far as those know who answer."""
+    """The endpoint of the apparent leader of a group."""
 
     def claims(answers: dict[str, Result]) -> list[tuple[int, str]]:
         return [
@@ -231,7 +227,7 @@ def find_leader_of(
 
 
 def all_agree(asker: NodeAsker, endpoints: Sequence[str], leader: str) -> bool:
-    """True if every node answers that it has found its cluster and knows this leader."""
+    """Whether every node has joined the cluster and follows this leader."""
     known = located(asker.ask(endpoints, Locate()))
     return len(known) == len(endpoints) and all(
         answer.settled and answer.leader == leader for answer in known.values()
@@ -246,8 +242,8 @@ def await_leader(
     everybody: bool = False,
     go_on: Callable[[], bool] = lambda: True,
 ) -> Located | None:
-    """Wait until a leader serves reads (`everybody`: and every node knows it); None when the
-    deadline (of `time.monotonic`) has passed or `go_on()` has become false."""
+    """Wait until a leader serves reads and, with `everybody`, every node follows it. Returns None
+    at the monotonic `deadline` or once `go_on()` is false."""
     for timeout_s in rounds(deadline):
         if not go_on():
             break
@@ -263,8 +259,8 @@ def await_leader(
 def find_members(
     asker: NodeAsker, endpoints: Sequence[str], timeout_s: float = ROUND_S
 ) -> dict[str, str]:
-    """The endpoints of all members and their names ("?" if unknown), the given ones among them:
-    those at which a node gave its name, else those the cluster advertises."""
+    """Node names ("?" if unknown) by endpoint: the given endpoints, and the advertised ones of the
+    other members."""
 
     def members_known(answers: dict[str, Result]) -> bool:
         return any(answer.leader for answer in located(answers).values())
@@ -281,10 +277,10 @@ def find_members(
 
 
 def rounds(deadline: float) -> Iterator[float]:
-    """How long to wait for answers, again and again until the deadline (of `time.monotonic`).
+    """Yield growing timeouts until the monotonic `deadline`.
 
-    First for a moment, as a dead node shall not delay what the others know; then for longer, as a
-    busy one must get its chance."""
+    Short ones come first so that a dead node causes no delay; longer ones give a busy node time.
+    """
     timeout_s = ROUND_S / 8
     while time.monotonic() < deadline:
         yield timeout_s

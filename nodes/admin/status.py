@@ -1,7 +1,6 @@
-"""`coterie status`: what every node says of itself, as a table or as JSON.
+"""Collects the status reports of all nodes and formats them as a table or as JSON.
 
-The law: it shows what was heard, and a node that is silent as silent. Whether there is a quorum is
-not judged from what nodes say: a read is made, which only a leader with a majority answers.
+The quorum is tested with a linearizable read, not inferred from the reports.
 """
 
 from __future__ import annotations
@@ -29,14 +28,14 @@ COLUMNS = (
 )  # fmt: skip
 NUMBERS = ("TERM", "LED", "LOG", "APPLIED", "LAG", "FSYNC P99", "MEMORY")
 LEAST = ("LOG", "APPLIED", "DURABILITY", "LED", "MEMORY", "FSYNC P99", "TERM")
-"""What a narrow terminal does without, in this order."""
+"""Columns that a narrow terminal drops, in this order."""
 
 Node = tuple[str, str, dict[str, Any] | None]
-"""Name, endpoint, and what it says of itself; None if it is silent."""
+"""Name, endpoint and status report (None if the node does not respond)."""
 
 
 class Status(NamedTuple):
-    """What was heard of a cluster. `leader` is "" when none was found."""
+    """One observation of a cluster. `leader` is "" when none was found."""
 
     nodes: list[Node]
     leader: str
@@ -48,10 +47,10 @@ class Status(NamedTuple):
 
 
 class Observer:
-    """Looks at a cluster, again and again. A context manager; to be used by one thread."""
+    """Polls a cluster. A context manager; not thread-safe."""
 
     def __init__(self, endpoints: Sequence[str]) -> None:
-        """Raises ValueError if there is no endpoint among them."""
+        """Raises ValueError if `endpoints` is empty."""
         if not endpoints:
             raise ValueError("names no node; write tcp://HOST:PORT,…")
         self._given = list(dict.fromkeys(endpoints))
@@ -69,9 +68,8 @@ class Observer:
         self._asker.close()
 
     def look(self, *, wait_s: float = ANSWER_WAIT_S, read: bool = True) -> Status:
-        """Ask the endpoints who the members are, and all of them how they are. `read`: find out
-        whether there is a quorum, too; else who says it leads is believed. Raises ValueError for
-        what is no endpoint."""
+        """Discover the members and collect their reports. Without `read`, a claim to lead is taken
+        on trust. Raises ValueError for an invalid endpoint."""
         asker = self._asker
         heard = located(asker.ask(self._given, Locate(), timeout_s=wait_s, enough=_members_known))
         names = {e: answer.node for e, answer in heard.items()}
@@ -92,13 +90,13 @@ class Observer:
                 said.setdefault(status["node"], (status["node"], endpoint, status))
         for node, endpoint in advertised.items():
             said.setdefault(node, (node, endpoint, None))
-        if not advertised:  # then there is nothing better to call the silent ones
+        if not advertised:  # no member list, so silent nodes have no name
             for endpoint in self._given:
                 if answers.get(endpoint) is None:
                     said.setdefault(endpoint, ("?", endpoint, None))
         nodes = sorted(said.values(), key=lambda node: (node[0], node[1]))
         leader = _claimed(nodes)
-        if read and heard:  # the silent ones too, for a majority is counted among all
+        if read and heard:  # includes silent nodes: the majority is counted among all
             deadline = time.monotonic() + READ_WAIT_S
             serving = await_leader(asker, [endpoint for _, endpoint, _ in nodes], deadline)
             leader = serving.node if serving is not None else ""
@@ -106,7 +104,7 @@ class Observer:
 
 
 def collect(endpoints: Sequence[str]) -> Status:
-    """Look once. Raises ValueError for what is no endpoint."""
+    """Poll once. Raises ValueError for an invalid endpoint."""
     with Observer(endpoints) as observer:
         return observer.look()
 
@@ -116,7 +114,7 @@ def _members_known(answers: dict[str, Result]) -> bool:
 
 
 def _claimed(nodes: Sequence[Node]) -> str:
-    """Who says that it leads, in the latest term."""
+    """The node that claims to lead group 0 in the highest term."""
     latest, leader = -1, ""
     for name, _, said in nodes:
         control = _groups(said).get("0", {})
@@ -133,12 +131,12 @@ def _described(answer: Result | None) -> dict[str, Any] | None:
 
 
 def _exact(said: dict[str, Any] | None) -> dict[str, Any] | None:
-    """Readers of JSON may take a number of 64 bits for one of 53."""
+    """Format the cluster id as hex, since JSON readers may round 64-bit numbers."""
     return said and {**said, "cluster": f"{said['cluster']:016x}"}
 
 
 def to_json(status: Status) -> str:
-    """One object: `quorum`, `leader`, and all that each node says under its name."""
+    """The status as a JSON object, with each node's full report."""
     nodes = [
         {"node": name, "endpoint": endpoint, "answers": said is not None, "status": _exact(said)}
         for name, endpoint, said in status.nodes
@@ -147,7 +145,7 @@ def to_json(status: Status) -> str:
 
 
 def to_text(status: Status) -> str:
-    """A table for pipes and files, and below it the leader or what to do."""
+    """A plain table followed by the summary."""
     table = [list(COLUMNS), *rows(status)]
     widths = [max(len(row[column]) for row in table) for column in range(len(COLUMNS))]
     lines = [
@@ -160,8 +158,7 @@ def to_text(status: Status) -> str:
 def fitting(
     columns: Sequence[str], rows: Sequence[Sequence[str]], least: Sequence[str], width: int
 ) -> list[int]:
-    """The places of the columns that are shown where there are so many characters: those named by
-    `least` go, one after the other, until the rest fits."""
+    """Indexes of the columns that fit into `width`, dropping those in `least` in order."""
     widths = [2 + max(map(len, column)) for column in zip(columns, *rows, strict=True)]
     places = list(range(len(columns)))
     for name in least:
@@ -172,7 +169,7 @@ def fitting(
 
 
 def to_table(status: Status, width: int) -> Table:
-    """The same table for a terminal that is so wide."""
+    """The table for a terminal of this width."""
     from rich import box
     from rich.table import Table
     from rich.text import Text
@@ -185,7 +182,7 @@ def to_table(status: Status, width: int) -> Table:
     for row in found:
         role = row[2]
         style = {"leader": "green", "silent": "red"}.get(role, "")
-        # Text, not markup: what a node says of itself is not ours.
+        # Text, not markup: the cells come from remote nodes.
         cells = [Text(cell, style=style if column < 3 else "") for column, cell in enumerate(row)]
         if row[-1] == "yes":
             cells[-1].stylize("yellow")
@@ -194,8 +191,8 @@ def to_table(status: Status, width: int) -> Table:
 
 
 def rows(status: Status) -> list[list[str]]:
-    """A row of `COLUMNS` for each node. The log and what is applied are counted in entries over
-    all groups; the lag is what is committed, as far as anybody knows, and not applied here."""
+    """A row of `COLUMNS` per node. LOG and APPLIED are entries summed over all groups; LAG counts
+    entries committed on any node and not applied on this one."""
     commits: dict[str, int] = {}
     for _, _, said in status.nodes:
         for number, group in _groups(said).items():
@@ -204,7 +201,7 @@ def rows(status: Status) -> list[list[str]]:
 
 
 def summary(status: Status) -> str:
-    """Who leads, or what to do."""
+    """The leader, or the problem and the next step."""
     answer = f"{status.answering} of {len(status.nodes)} nodes answer"
     full = [name for name, _, said in status.nodes if said and said["process"].get("disk_full")]
     if full:
@@ -220,7 +217,7 @@ def summary(status: Status) -> str:
 
 
 def _strangers(status: Status) -> str:
-    """Who answers and holds nothing: it was started beside a cluster that does not know it."""
+    """A warning about responding nodes that are not members."""
     leader = next((said for name, _, said in status.nodes if name == status.leader), None)
     members = [member["node"] for member in _groups(leader).get("0", {}).get("members", ())]
     strangers = [name for name, _, said in status.nodes if said and members and name not in members]

@@ -1,8 +1,7 @@
-"""The commands around nodes: node, up, down, kill, pause, resume, restart, status.
+"""Commands that run nodes: node, up, down, kill, pause, resume and restart.
 
-The law: a wrong setting is one line that names it and exits 64; what is in the way (a port, a
-directory, no quorum) is one line that names who and exits 1. What a command needs is imported when
-it runs: the start of a node is part of every fail-over.
+An invalid setting exits 64; an obstacle such as a busy port exits 1. Imports are deferred because
+node start-up time adds to every recovery.
 """
 
 from __future__ import annotations
@@ -70,10 +69,10 @@ data_option = click.option(
 def node(insecure: bool, join: str | None, **flags: str | None) -> NoReturn:
     """Run one node in this process, until SIGTERM or SIGINT.
 
-    Nodes that are told of each other by --peers found a cluster together. One more joins it with
-    --name, --join and the address by which it is reached, --bind or --advertise.
+    Nodes started with the same --peers bootstrap a cluster together. To add a node later, give it
+    --name, --join and its own address (--bind or --advertise).
 
-    Every option can be given as COTERIE_<OPTION> in the environment, too.
+    Every option can also be set as COTERIE_<OPTION> in the environment.
     """
     from ..config.configuration import ConfigurationError, NodeConfiguration
     from ..server.main import run
@@ -115,12 +114,12 @@ def up(
 ) -> NoReturn:
     """Run a cluster of node processes on this machine, until Ctrl-C.
 
-    The data stay in --data and are found again.
+    The data stays in --data and is reused by the next run.
     """
     from ..local.layout import DirectoryInUse, DirectoryLock, PlanDiffers, PortInUse, check_ports
 
     options = [] if durability is None else ["--durability", durability]
-    # Not an option of the nodes: everybody sees those, and a URL may hold a password.
+    # Not a flag: command lines are visible to all users, and the URL may hold a password.
     env = {} if store is None else {"COTERIE_STORE": store}
     lock: DirectoryLock | None = None
     try:
@@ -142,7 +141,7 @@ def up(
         text = "end it, or use --http-port (for HTTP), or --port with a new --data"
         raise click.ClickException(f"{error}; {text}") from None
     except OSError as error:
-        if lock is not None:  # it is not about the directory
+        if lock is not None:  # the directory is not the cause
             raise
         raise click.ClickException(f"--data: {error}") from None
     finally:
@@ -153,7 +152,7 @@ def up(
 def _plans(
     data: Path, nodes: int | None, port: int | None, http_port: int | None
 ) -> list[NodePlan]:
-    """The plan of the directory; a new directory gets what the flags say."""
+    """The layout saved in the directory, or a new one from the flags."""
     from ..config.configuration import HTTP_OFFSET
     from ..local.layout import PlanDiffers, kept, numbered, serving_http
 
@@ -178,7 +177,7 @@ def _plans(
 def _check_configuration(
     plans: list[NodePlan], data: Path, durability: str | None, store: str | None
 ) -> None:
-    """Refuse here, in one line, what each node would refuse."""
+    """Report an invalid setting once here, before every node fails on it."""
     from ..config.configuration import ConfigurationError, NodeConfiguration
     from ..local.layout import peers_option
 
@@ -230,7 +229,7 @@ def _serve(data: Path, plans: list[NodePlan], options: list[str], env: dict[str,
 
 
 def _no_members(strangers: list[NodePlan]) -> str:
-    """A node was alone on the directory before: its cluster does not know the others."""
+    """The warning for a directory that a single node bootstrapped alone."""
     lines = [
         f"{', '.join(plan.name for plan in strangers)} run but are no members of the cluster that "
         "these data are of, and keep nothing. Let them join:"
@@ -285,7 +284,7 @@ def _detach(data: Path, plans: list[NodePlan], options: list[str], env: dict[str
     arguments = [sys.executable, "-P", "-m", __package__.partition(".")[0], "up"]
     arguments += ["--data", str(data), "--nodes", str(len(plans))]
     arguments += ["--port", str(plans[0].client), *options]
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # the process inherits that, as from nohup
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # inherited, as with nohup
     with open(log, "wb") as output:
         process = subprocess.Popen(
             arguments,
@@ -295,14 +294,14 @@ def _detach(data: Path, plans: list[NodePlan], options: list[str], env: dict[str
             stderr=output,
             start_new_session=True,
         )
-    deadline = time.monotonic() + START_WAIT_S + 10  # so that it can say itself what is wrong
+    deadline = time.monotonic() + START_WAIT_S + 10  # let the child report its own timeout
     serves = False
     try:
         while process.poll() is None and time.monotonic() < deadline:
             try:
                 state = read_state(data)
                 told = log.read_text(encoding="utf-8")
-                # It is ready a moment before it says what it serves.
+                # The child becomes ready just before it prints its banner.
                 if state["ready"] and state["pid"] == process.pid and told.endswith("\n"):
                     serves = True
                     click.echo(told, nl=False)
@@ -311,7 +310,7 @@ def _detach(data: Path, plans: list[NodePlan], options: list[str], env: dict[str
                 pass
             time.sleep(0.02)
     finally:
-        if not serves and process.poll() is None:  # not in time, or interrupted
+        if not serves and process.poll() is None:  # timed out or interrupted
             process.terminate()
             process.wait()
     click.echo(log.read_text(encoding="utf-8"), nl=False, err=True)
@@ -330,7 +329,7 @@ def _ask(data: Path, verb: str, name: str = "-") -> str:
 @click.command()
 @data_option
 def down(data: Path) -> None:
-    """End a cluster that `up` runs, here or elsewhere; its data stay."""
+    """Stop a cluster started with `up`. Its data is kept."""
     click.echo(_ask(data, "down"))
 
 
@@ -359,7 +358,7 @@ def listed(endpoints: str) -> list[str]:
 @endpoints_option
 @click.option("--json", "as_json", is_flag=True, help="All that the nodes say of themselves.")
 def status(endpoints: str, as_json: bool) -> NoReturn:
-    """Show the nodes, the leader and what they hold. Exits 1 without a quorum."""
+    """Show the nodes, partitions and queues. Exits 1 without a quorum."""
     import json
 
     from ..admin.status import collect, summary, to_json, to_table, to_text

@@ -1,8 +1,7 @@
-"""The operator's commands on a running cluster: `member ls|add|remove` and `leader transfer`.
+"""The `member` and `leader` commands.
 
-The law: a change is done when the cluster says so, and what to do next is said with it. Waiting
-shows how far the cluster is; who stops waiting stops nothing. Exits 69 without a quorum, 75 when
-it did not come about in time, 64 when it has no meaning.
+Interrupting a wait does not cancel the change. Exit codes: 64 for an invalid request, 69 without a
+quorum, 75 on timeout.
 """
 
 from __future__ import annotations
@@ -30,10 +29,9 @@ from .options import endpoints_option, json_option
 from .ring_view import aligned
 
 LOOK_S = 0.2
-"""Between two looks at how far a change is."""
 
 TRANSFER_S = 5.0
-"""How long a leadership may take to change hands."""
+"""Timeout of a leadership transfer."""
 
 COLUMNS = ("NODE", "ENDPOINT", "STATE", "VOTE IN 0", "SHOULD HOLD", "HOLDS")
 
@@ -49,7 +47,7 @@ timeout_option = click.option(
 
 @contextlib.contextmanager
 def administration(endpoints: str) -> Iterator[Administration]:
-    """The cluster at these endpoints; what it refuses becomes an exit code."""
+    """Connect to a cluster and map its errors to exit codes."""
     parts = [part.strip() for part in endpoints.split(",")]
     try:
         with Administration([endpoint_of(part) for part in parts if part]) as found:
@@ -63,8 +61,8 @@ def administration(endpoints: str) -> Iterator[Administration]:
 
 
 def joined_peers(join: str, flags: Mapping[str, str | None], check: Callable[[str], object]) -> str:
-    """The `--peers` of a node that is told to join; it is added to the cluster if it is new, once
-    `check` finds nothing wrong with what it would be told alone."""
+    """The `--peers` value for a node started with `--join`. A new node is added to the cluster, but
+    only after `check` has accepted its other settings."""
 
     def given(option: str) -> str | None:
         return flags[option] or os.environ.get(f"COTERIE_{option.upper()}")
@@ -94,7 +92,7 @@ def endpoint_of(text: str) -> str:
 
 @click.group()
 def member() -> None:
-    """The nodes of a cluster: list them, let one join, let one leave."""
+    """List, add and remove the nodes of a cluster."""
 
 
 @member.command("ls")
@@ -121,9 +119,9 @@ def list_members(endpoints: str, as_json: bool) -> None:
 def add(
     name: str, address: str, endpoints: str, wait: bool, timeout: float | None, as_json: bool
 ) -> None:
-    """Let NODE join, which clients will reach at HOST:PORT (peers +100, PUB +200).
+    """Add NODE, which serves clients at HOST:PORT (peers on PORT+100, PUB on PORT+200).
 
-    It counts once it runs. `coterie node --join` on its machine does both at once.
+    It becomes a member once it runs. `coterie node --join` adds and starts a node in one step.
     """
     try:
         where = parse_address(address)
@@ -158,9 +156,9 @@ def add(
 @timeout_option
 @json_option
 def remove(name: str, endpoints: str, wait: bool, timeout: float | None, as_json: bool) -> None:
-    """Let NODE leave for good: its partitions move away first, then it can be ended.
+    """Remove NODE permanently. Its partitions move to other nodes, then it exits.
 
-    A node that is dead is removed in the same way.
+    A dead node is removed in the same way.
     """
     with administration(endpoints) as cluster:
         row = cluster.member(name)
@@ -181,7 +179,7 @@ def remove(name: str, endpoints: str, wait: bool, timeout: float | None, as_json
 
 @click.group()
 def leader() -> None:
-    """Who leads: hand a leadership over."""
+    """Transfer leadership."""
 
 
 @leader.command()
@@ -189,7 +187,7 @@ def leader() -> None:
 @endpoints_option
 @json_option
 def transfer(where: tuple[str, ...], endpoints: str, as_json: bool) -> None:
-    """Hand the leadership of GROUP (0, the locks, if none is given) to NODE."""
+    """Make NODE the leader of GROUP (default 0, which holds the locks)."""
     *groups, name = where
     if len(groups) > 1 or not all(group.isascii() and group.isdigit() for group in groups):
         raise WrongUsage("give a group's number and a node's name, as in: 0 node2")
@@ -216,7 +214,7 @@ def transfer(where: tuple[str, ...], endpoints: str, as_json: bool) -> None:
 
 
 class Progress(NamedTuple):
-    """How far the cluster is: the members, and the ring."""
+    """The state of a membership change."""
 
     members: tuple[MemberRow, ...]
     ring: Ring
@@ -238,7 +236,7 @@ def _await(
     done: Callable[[Progress], bool],
     timeout: float | None,
 ) -> None:
-    """Wait until it is done, with a bar of the groups that have moved."""
+    """Wait until `done`, with a progress bar of the groups moved."""
     deadline = None if timeout is None else time.monotonic() + timeout
     total = moved = 0
     with click.progressbar(
@@ -259,7 +257,7 @@ def _await(
 
 
 def _lacking(progress: Progress, name: str) -> str:
-    """What is still to come."""
+    """Why the change is not complete yet."""
     row = _row(progress, name)
     if row is not None and not row.incarnation:
         return "it was not heard of yet; does it run?"
@@ -276,7 +274,7 @@ def _cells(row: MemberRow) -> tuple[str, ...]:
 def _as_json(row: MemberRow) -> dict[str, Any]:
     return {
         "node": row.node,
-        "incarnation": f"{row.incarnation:016x}",  # JSON has no exact number of 64 bits
+        "incarnation": f"{row.incarnation:016x}",  # JSON readers may round 64-bit numbers
         "voter": row.voter,
         "state": row.state,
         "client_endpoint": row.client_endpoint,

@@ -1,9 +1,4 @@
-"""The ring for a terminal: who should hold each partition, who does, who leads, what moves; and the
-queues in it.
-
-The law: it shows what group 0 has recorded and what leaders say of themselves; where nobody leads
-it says so.
-"""
+"""The `status` command: nodes, partition placement and queues."""
 
 from __future__ import annotations
 
@@ -26,13 +21,12 @@ WAIT_S = 1.0
 
 
 class RingView(NamedTuple):
-    """The ring, and who leads which group."""
+    """The placement and the leader of each group."""
 
     ring: Ring
     leaders: Mapping[GroupId, str]
 
     def as_json(self) -> dict[str, Any]:
-        """Of JSON types: `remaining`, and for each partition what the columns show."""
         groups = [
             {
                 "group": row.group,
@@ -46,8 +40,7 @@ class RingView(NamedTuple):
         return {"remaining": self.ring.remaining, "groups": groups}
 
     def as_table(self) -> str:
-        """A table, and below it how many partitions still have to move. A node in brackets has no
-        vote yet: it is being filled."""
+        """The placement table and its summary. Learners are in parentheses."""
         cells = [
             (
                 str(row.group),
@@ -62,7 +55,7 @@ class RingView(NamedTuple):
         return f"{aligned([COLUMNS, *cells])}\n\n{words}" if cells else words
 
     def in_words(self) -> str:
-        """How the placement is, in one sentence."""
+        """The placement in one sentence."""
         ring = self.ring
         if not ring.partitions:
             return "the partitions are not founded yet"
@@ -75,7 +68,7 @@ class RingView(NamedTuple):
 
 
 def collect_ring(endpoints: Sequence[str]) -> RingView | None:
-    """Ask the cluster at these endpoints; None if nobody tells it just now."""
+    """The placement, or None if it is unavailable."""
     with Administration(endpoints, WAIT_S) as administration:
         try:
             return RingView(administration.ring(), administration.leaders())
@@ -84,7 +77,7 @@ def collect_ring(endpoints: Sequence[str]) -> RingView | None:
 
 
 def collect_queues(endpoints: Sequence[str]) -> list[dict[str, Any]]:
-    """The queues and where they are; none if nobody tells it just now."""
+    """The queues and their partitions; empty if they are unavailable."""
     with Client(endpoints, name="coterie status", timeout=WAIT_S) as client:
         try:
             return queue_commands.placed(client)
@@ -93,7 +86,7 @@ def collect_queues(endpoints: Sequence[str]) -> list[dict[str, Any]]:
 
 
 def show_queues(queues: Sequence[Mapping[str, Any]]) -> None:
-    """Print the first of them as a table."""
+    """Print the first `QUEUES_SHOWN` queues."""
     click.echo("")
     queue_commands.show(queues[:QUEUES_SHOWN])
     if len(queues) > QUEUES_SHOWN:

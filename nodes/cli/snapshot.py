@@ -1,7 +1,7 @@
-"""`snapshot save` and `snapshot restore`: a backup of a running cluster, and a new one from it.
+"""`snapshot save` and `snapshot restore`.
 
-The law: a file has its name, and a directory is one to start on, only once all of it is on disk and
-was read back. Nothing that is there is replaced unasked.
+Output gets its final name only after it is synced and verified. Nothing is overwritten without
+`--force`.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ STANDARD_OUTPUT = Path("-")
 @click.option("--force", is_flag=True, help="Replace FILE if it is there.")
 @json_option
 def save(file: Path, endpoints: str, force: bool, as_json: bool) -> None:
-    """Save the state of a running cluster to FILE (-: standard output).
+    """Back up a running cluster to FILE (- for standard output).
 
-    Each group is saved as of one moment. The file holds all that clients stored, and by what the
-    cluster knows them: keep it like the data. Exits 69 without a quorum.
+    Each group is saved at one point in time. The file holds all client data and session identities,
+    so protect it like a data directory. Exits 69 without a quorum.
     """
     if not force and file != STANDARD_OUTPUT and file.exists():
         raise click.ClickException(f"{file} is there already; --force replaces it")
@@ -50,7 +50,7 @@ def save(file: Path, endpoints: str, force: bool, as_json: bool) -> None:
 
 
 def _save(file: Path, endpoints: str, force: bool) -> BackupFound:
-    """Under another name first."""
+    """Write and verify a temporary file, then publish it."""
     directory = None if file == STANDARD_OUTPUT else file.absolute().parent
     descriptor, name = tempfile.mkstemp(prefix=f".{file.name}.", dir=directory)
     unfinished = Path(name)
@@ -79,7 +79,7 @@ def _save(file: Path, endpoints: str, force: bool) -> BackupFound:
 
 
 def _publish(unfinished: Path, file: Path) -> None:
-    """Give it its name, unless somebody has made such a file meanwhile."""
+    """Name the file, failing if that name was taken meanwhile."""
     try:
         os.link(unfinished, file)
     except FileExistsError:
@@ -96,10 +96,10 @@ def _publish(unfinished: Path, file: Path) -> None:
 @click.option("--port", type=click.IntRange(1, 65000), help="Clients of node1 [7001].")
 @click.option("--peers", help="For `coterie node` on several machines: as its --peers.")
 def restore(file: Path, data: Path, nodes: int | None, port: int | None, peers: str | None) -> None:
-    """Make the data of a new cluster from the backup FILE; `-` is standard input.
+    """Create the data directories of a new cluster from the backup FILE (- for standard input).
 
-    Tokens go on above those of the cluster that was saved; its sessions end by their ttl. The
-    directory must be new or empty.
+    Fencing tokens continue above those of the saved cluster, and its sessions expire by their TTL.
+    The directory must be new or empty.
     """
     if peers is not None and (nodes is not None or port is not None):
         raise WrongSetting("--peers: goes without --nodes and --port, which are for `coterie up`")

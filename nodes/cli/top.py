@@ -1,7 +1,6 @@
-"""`coterie top`: the nodes and what they do each second, live.
+"""`coterie top`: live per-second rates of each node and protocol.
 
-The law: a rate is the difference of two looks, divided by the time between them; where a node was
-silent or has started again in between there is none.
+Rates come from two consecutive samples. A node that was silent or restarted between them has none.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from .options import endpoints_option
 
 PERIOD_S = 1.0
 PIPE_WIDTH = 160
-"""Columns when the output is no terminal."""
+"""Width when the output is not a terminal."""
 
 RATES = (
     "NODE", "OPS/S", "TURNS/S", "OPS/TURN", "FRAMES IN/S", "FRAMES OUT/S", "KIB IN/S", "KIB OUT/S",
@@ -40,7 +39,7 @@ PROTOCOLS = ("PROTOCOL", "ANSWERS/S", "P50", "P99", "FAILURES/S", "NOW")
 
 
 class Look(NamedTuple):
-    """What was heard, and when (of `time.monotonic`)."""
+    """A status and its monotonic time."""
 
     at: float
     status: Status
@@ -72,7 +71,7 @@ def node_rates(before: Look, after: Look) -> list[list[str]]:
 
 
 def protocol_rates(before: Look, after: Look) -> list[list[str]]:
-    """A row of `PROTOCOLS` for each, over all nodes; times of the answers since the last look."""
+    """A row of `PROTOCOLS` per protocol, over all nodes, for the interval between the samples."""
     seconds = after.at - before.at
     answers: dict[str, list[int]] = {}
     failures: dict[str, int] = {}
@@ -107,7 +106,7 @@ def protocol_rates(before: Look, after: Look) -> list[list[str]]:
 def _pairs(
     before: Status, after: Status
 ) -> Iterator[tuple[str, dict[str, Any] | None, dict[str, Any] | None]]:
-    """(name, process then, process now) of each node; None where it was silent or is another."""
+    """Each node's name and its old and new process report; None if silent or restarted."""
     known = {name: said["process"] for name, _, said in before.nodes if said is not None}
     for name, _, said in after.nodes:
         new = said["process"] if said is not None else None
@@ -118,12 +117,12 @@ def _pairs(
 
 
 def _is_another(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
-    """In a container the next process may have the same number."""
+    """In a container, a restarted process may have the same pid."""
     return bool(old["pid"] != new["pid"] or new["cpu_s"] < old["cpu_s"])
 
 
 def _now(status: Status) -> Mapping[str, Mapping[str, int]]:
-    """What the leader's plugins count of their state; of queues each node knows those it leads."""
+    """Plugin gauges from the leader; queue gauges are summed over the partition leaders."""
     found: dict[str, Counter[str]] = {}
     for name, _, said in status.nodes:
         if said is None:
@@ -156,7 +155,7 @@ def _milliseconds(buckets: list[int], q: float) -> str:
 
 
 def picture(before: Look, after: Look, width: int) -> Group:
-    """What `top` shows on so many characters."""
+    """One screen for a terminal of this width."""
     rates = node_rates(before, after)
     places = fitting(RATES, rates, LEAST, width)
     return Group(
@@ -171,7 +170,7 @@ def _table(columns: Sequence[str], rows: list[list[str]]) -> Table:
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False, padding=(0, 1, 0, 0))
     for column in columns:
         left = column in ("NODE", "PROTOCOL", "NOW")
-        # NOW grows with what a protocol counts: it alone gives way, by going on in a next line.
+        # Only NOW has no fixed width, so only it wraps.
         table.add_column(column, justify="left" if left else "right", no_wrap=column != "NOW")
     for row in rows:
         table.add_row(*map(Text, row))
@@ -180,8 +179,7 @@ def _table(columns: Sequence[str], rows: list[list[str]]) -> Table:
 
 @contextlib.contextmanager
 def keys() -> Iterator[int | None]:
-    """Standard input's descriptor with keys coming at once and unseen; None if it is no terminal.
-    Ctrl-C stays what it is."""
+    """Put standard input in cbreak mode and yield its descriptor; None if it is not a terminal."""
     if not sys.stdin.isatty():
         yield None
         return
@@ -198,7 +196,7 @@ def keys() -> Iterator[int | None]:
 
 
 def _quit_within(descriptor: int | None, seconds: float) -> bool:
-    """Wait for a time; True as soon as q is typed."""
+    """Sleep, but return True as soon as q is typed."""
     deadline = time.monotonic() + seconds
     while (left := deadline - time.monotonic()) > 0:
         readable, _, _ = select.select([] if descriptor is None else [descriptor], [], [], left)
@@ -217,9 +215,9 @@ def _look(observer: Observer) -> Look:
 @click.command()
 @endpoints_option
 def top(endpoints: str) -> NoReturn:
-    """Show the nodes and what they do each second, live; q or Ctrl-C ends.
+    """Show live per-second rates of each node. Quit with q or Ctrl-C.
 
-    When the output is no terminal: one picture of one second.
+    When the output is not a terminal, print one sample of one second.
     """
     terminal = sys.stdout.isatty()
     console = Console(highlight=False, width=None if terminal else PIPE_WIDTH)

@@ -1,7 +1,6 @@
-"""The commands that look at files: `wal verify` and `snapshot verify`.
+"""`wal verify` and `snapshot verify`.
 
-The law: they only read. What is damaged is told with what to do, and exits 65 (EX_DATAERR of BSD's
-sysexits); what cannot be looked at exits 1.
+Both are read-only. A damaged file exits 65 (EX_DATAERR); an unreadable one exits 1.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ class Damaged(click.ClickException):
 
 @contextlib.contextmanager
 def reading(what: Path) -> Iterator[None]:
-    """What is wrong with the file or directory becomes an exit code."""
+    """Map errors from reading `what` to exit codes."""
     try:
         yield
     except (CorruptLog, ForeignLog) as error:
@@ -63,7 +62,7 @@ def reading(what: Path) -> Iterator[None]:
 
 @contextlib.contextmanager
 def given(file: Path) -> Iterator[Path]:
-    """The file that was named; `-`: one with what comes from standard input."""
+    """Yield `file`, or a temporary copy of standard input for `-`."""
     if str(file) != "-":
         yield file
         return
@@ -77,16 +76,16 @@ def given(file: Path) -> Iterator[Path]:
 
 @click.group()
 def wal() -> None:
-    """A node's log on its disk."""
+    """Inspect a node's write-ahead log."""
 
 
 @wal.command("verify")
 @click.argument("directory", type=click.Path(path_type=Path), metavar="DIR")
 @json_option
 def verify_wal(directory: Path, as_json: bool) -> None:
-    """Read the log in a node's data directory DIR: every record, every checksum.
+    """Check every record and checksum of the log in the data directory DIR.
 
-    Nothing is changed, and no node may have it open. Exits 65 if it is damaged.
+    The node must be stopped. Changes nothing. Exits 65 if the log is damaged.
     """
     with reading(directory):
         found = verify_log(directory)
@@ -95,16 +94,16 @@ def verify_wal(directory: Path, as_json: bool) -> None:
 
 @click.group()
 def snapshot() -> None:
-    """Back a cluster up, and make a new one of that."""
+    """Save, verify and restore backups."""
 
 
 @snapshot.command("verify")
 @click.argument("file", type=click.Path(path_type=Path), metavar="FILE")
 @json_option
 def verify_file(file: Path, as_json: bool) -> None:
-    """Read FILE, a backup or a snapshot of a node: every record, every checksum.
+    """Check every record and checksum of FILE, a backup or a node's snapshot.
 
-    `-` is standard input. Exits 65 if it is damaged.
+    Use - for standard input. Exits 65 if the file is damaged.
     """
     with reading(file), given(file) as read:
         if is_backup(read):
@@ -117,7 +116,7 @@ def verify_file(file: Path, as_json: bool) -> None:
 
 
 def backup_text(found: BackupFound) -> str:
-    """What a backup holds."""
+    """A summary of a backup's contents."""
     rows = [
         (
             str(group.header.group),

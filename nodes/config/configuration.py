@@ -1,7 +1,7 @@
-"""What a node is told when it starts: flags, else `COTERIE_*` variables, else defaults.
+"""Node settings, from flags, then `COTERIE_*` variables, then defaults.
 
-The law: a wrong value is refused before anything is opened, by one line that names the flag or
-the variable it came from, the value, and what would be right.
+An invalid value is rejected before anything is opened, in one line that names its flag or variable
+and the accepted form.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 PORT = 7001
 PEER_OFFSET, PUBLISH_OFFSET = 100, 200
-"""Where the ports for peers and PUB are, seen from the port for clients."""
+"""Default offsets of the peer and PUB ports from the client port."""
 
 HTTP_OFFSET = 1000
 
@@ -37,7 +37,7 @@ _BIND = re.compile(_HOST + f"(?:{_PORTS})?")
 
 
 class ConfigurationError(ValueError):
-    """A setting is wrong. `setting` is the flag or variable; the command line exits 64."""
+    """An invalid setting. `setting` is the flag or variable; the command line exits 64."""
 
     def __init__(self, setting: str, value: str | None, text: str) -> None:
         given = "" if value is None else f" {value!r}:"
@@ -57,17 +57,16 @@ class Peer(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class NodeConfiguration:
-    """Everything one node is told. Endpoints are `tcp://host:port`; times are seconds.
+    """The settings of one node. Endpoints are `tcp://host:port`; times are seconds.
 
-    `peers` are all configured nodes, this one included, sorted by name. `client_bind`,
-    `peer_bind` and `publish_bind` are what it listens on; `advertised_endpoint` is where clients
-    are told to reach it. `election_timeout_s` is (least, most). `parent_pipe` is an inherited
-    descriptor: the node ends when its other end is closed. `keys` is None: they come later.
-    `http_port` is 0 if HTTP is not served; `http_hosts` are names a browser may know it by.
-    `store` are the URLs of the store behind the cache, none if its values are replicated.
-    `cache_lines`: how many lines the node's own cache has; `cache_eviction`: which makes room.
-    `deaf`: it hears nothing that others publish, as if every such frame were lost; tests show that
-    this costs time only.
+    - `peers`: all configured nodes, this one included, sorted by name.
+    - `advertised_endpoint`: where clients are told to reach this node.
+    - `election_timeout_s`: (minimum, maximum).
+    - `parent_pipe`: an inherited descriptor; the node exits when its other end closes.
+    - `keys`: reserved, always None.
+    - `http_port`: 0 disables HTTP. `http_hosts`: accepted Host header names.
+    - `store`: URLs of the cache's backing store; empty if values are replicated.
+    - `deaf`: drop all published frames, to test that their loss only costs time.
     """
 
     name: str
@@ -99,7 +98,7 @@ class NodeConfiguration:
 
     @property
     def members(self) -> tuple[Member, ...]:
-        """The peers as voters not heard of yet; of this node with its advertised endpoint."""
+        """The peers as voters of unknown incarnation; this node has its advertised endpoint."""
         return tuple(
             Member(
                 peer.name,
@@ -209,7 +208,7 @@ class NodeConfiguration:
 
 
 class _Options:
-    """Where a setting's value came from, and its name for messages."""
+    """Reads a setting from its flag or variable, and names that source in errors."""
 
     def __init__(self, environ: Mapping[str, str]) -> None:
         self._environ = environ
@@ -239,8 +238,7 @@ def endpoint(host: str, port: int) -> str:
 
 
 def parse_address(text: str) -> tuple[str, str, str]:
-    """The endpoints for clients and for peers and of PUB at HOST:PORT[:PEERS[:PUB]]. Raises
-    ValueError."""
+    """The client, peer and PUB endpoints of HOST:PORT[:PEERS[:PUB]]. Raises ValueError."""
     match = _ADDRESS.fullmatch(text)
     if match is None or "*" in match["host"]:
         raise ValueError(f"{text!r} is not HOST:PORT[:PEERS[:PUB]], as in 127.0.0.1:7001")
@@ -287,8 +285,8 @@ def _three(match: re.Match[str]) -> tuple[str, str, str]:
 
 
 def own_address(bind: str | None, advertise: str | None) -> str:
-    """By which HOST:PORT:PEERS:PUB the others reach a node that joins them, from what it listens
-    on and what clients are told. Raises ValueError where that is not said."""
+    """The HOST:PORT:PEERS:PUB at which peers reach a joining node. Raises ValueError if `bind` and
+    `advertise` do not determine it."""
     bound = _BIND.fullmatch(bind or "127.0.0.1")
     told = _ADDRESS.fullmatch(advertise) if advertise else None
     if bound is None:
@@ -305,7 +303,7 @@ def own_address(bind: str | None, advertise: str | None) -> str:
 
 
 def _own_bind(own: Peer) -> str:
-    """What a node listens on unless told: the address the others know it by."""
+    """The default bind address: this node's entry in `--peers`."""
     ports = ":".join(known.rpartition(":")[2] for known in own[1:])
     return f"{own.client_endpoint.rpartition(':')[0]}:{ports}"
 

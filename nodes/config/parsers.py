@@ -1,7 +1,4 @@
-"""How the values of a node's options are read: text in, a value out, ValueError for what is wrong.
-
-The law: a message says what would be right, and never repeats a secret.
-"""
+"""Parsers for option values. Errors state the accepted form and never show a secret."""
 
 from __future__ import annotations
 
@@ -22,12 +19,12 @@ SEGMENT_BYTES = 16 * MEBIBYTE
 SEGMENT_RANGE = (MEBIBYTE, 1024 * MEBIBYTE)
 MEMORY_RANGE = (MEBIBYTE, 1 << 40)
 EMBEDDED = "embedded"
-"""The store that is none: values are replicated."""
+"""No external store: cache values are replicated by Raft."""
 LINES_MAX = 1_000_000
 
 
 class ConfigurationSecret(ValueError):
-    """A setting is wrong that must not be repeated to a terminal or a log."""
+    """An invalid setting whose value must not be printed or logged."""
 
 
 def port(text: str) -> int:
@@ -142,7 +139,7 @@ def descriptor(text: str) -> int | None:
 
 
 def store_urls(text: str) -> tuple[str, ...]:
-    """The URLs of a store; none for "embedded". Raises ValueError, which tells no password."""
+    """The URLs of a store; empty for "embedded". Errors never include a password."""
     if text == EMBEDDED:
         return ()
     urls = tuple(part.strip() for part in text.split(","))

@@ -1,8 +1,7 @@
-"""The demo's last act: a near cache refuses to be stale.
+"""Cache demo: a near cache never returns a stale value.
 
-The law: nothing is staged. A program reads a price out of its own memory; another writes a new one,
-first while the reader listens, then while it hears nothing at all. Whatever was confirmed to the
-writer, the reader returns.
+One client overwrites a price while another caches it, first with the reader responsive and then
+with its event loop stalled.
 """
 
 from __future__ import annotations
@@ -22,14 +21,14 @@ if TYPE_CHECKING:
 SPIN_S = 0.3
 DEAF_S = 1.5
 WAIT_MAX_S = 3.0
-"""A write that waits longer for a silent reader than its lease lasts is a promise not kept."""
+"""A write must not wait for a silent reader longer than the reader's lease."""
 
 WAITS_MIN_S = 0.2
 
 
 @dataclass
 class Priced:
-    """What was seen: hits per second, how long each write took, and reads that were too old."""
+    """Hit rate, write latencies and stale reads."""
 
     hits_per_s: float = 0.0
     heard_s: float = 0.0
@@ -39,14 +38,14 @@ class Priced:
     errors: list[str] = field(default_factory=list)
 
     def look(self, near: Cache, least: bytes) -> None:
-        """Read the price near; it must be what was confirmed."""
+        """Read through the near cache and record a stale value."""
         found = near["apple"]
         self.reads += 1
         if found != least:
             self.stale.append(f"read {found!r} after {least!r} was written")
 
     def promises(self) -> dict[str, bool]:
-        """Each promise in words, and whether it was kept."""
+        """Each guarantee and whether it held."""
         return {
             "a near cache never returned a price that was replaced": bool(self.reads)
             and not self.stale
@@ -58,7 +57,7 @@ class Priced:
 
 
 async def play(priced: Priced, cluster: LocalCluster, write: Callable[[str], object]) -> None:
-    """The act, told line by line."""
+    """Run the demo, printing each step."""
     await asyncio.to_thread(_play, priced, cluster, write)
 
 
@@ -94,7 +93,7 @@ def _act(priced: Priced, writer: Client, reader: Client, write: Callable[[str], 
 
 
 def hits_per_s(near: Cache) -> float:
-    """Reads a second of one thread."""
+    """Reads per second on one thread."""
     get, count, began = near.get, 0, time.perf_counter()
     while time.perf_counter() < began + SPIN_S:
         for _ in range(1_000):

@@ -1,8 +1,6 @@
-"""`coterie demo`: a cluster loses its leader before your eyes and keeps its promises.
+"""`coterie demo`: runs the lock failover, deadlock, queue and cache demos on a real cluster.
 
-The law: it shows what happens, with the same library a program uses; nothing is staged. What it
-promises it checks itself: two holders at once would be seen here, in one process, and a token that
-does not rise too. It exits 0 only if every promise held.
+Each demo checks its own guarantees. The command exits 0 only if all of them held.
 """
 
 from __future__ import annotations
@@ -30,7 +28,7 @@ CLIENTS, TASKS_EACH = 4, 8
 BEFORE_S, AFTER_S = 2.5, 2.5
 HOLD_S = 0.005
 GAP_MAX_S = 5.0
-"""Longer than this without any grant is a promise not kept."""
+"""The longest acceptable time without a grant."""
 
 PYTHON = """\
 import coterie
@@ -48,7 +46,7 @@ with coterie.LocalCluster(nodes=3) as cluster, cluster.client() as c:
 
 @dataclass
 class LockSeen:
-    """What was seen of one lock: who holds it now, its last token, and how often it was granted."""
+    """One lock's current holder, last token and number of grants."""
 
     holder: str = ""
     token: int = 0
@@ -57,7 +55,7 @@ class LockSeen:
 
 @dataclass
 class Act:
-    """What was seen of all locks. Times are of `time.monotonic`."""
+    """Observations of the lock demo. Times are monotonic."""
 
     locks: dict[str, LockSeen] = field(default_factory=lambda: {n: LockSeen() for n in LOCKS})
     overlaps: int = 0
@@ -69,7 +67,7 @@ class Act:
     """The longest time without any grant since the leader was killed."""
     succeeded: bool = False
     went_on: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set by the first grant after there is another leader."""
+    """Set by the first grant under the new leader."""
     headline: str = "three nodes start …"
 
     @property
@@ -77,7 +75,7 @@ class Act:
         return sum(lock.grants for lock in self.locks.values())
 
     def enter(self, name: str, who: str, token: int) -> None:
-        """A grant came into the hands of `who`."""
+        """Record a grant to `who`."""
         seen, now = self.locks[name], time.monotonic()
         self.overlaps += bool(seen.holder)
         self.not_rising += token <= seen.token
@@ -92,7 +90,7 @@ class Act:
         self.locks[name].holder = ""
 
     def promises(self) -> dict[str, bool]:
-        """Each promise in words, and whether it was kept."""
+        """Each guarantee and whether it held."""
         went_on = self.went_on.is_set() and self.gap_s < GAP_MAX_S
         return {
             "at no time did two hold the same lock": self.overlaps == 0,
@@ -106,7 +104,7 @@ class Act:
 
 
 class Table:
-    """The live table: repainted in place on a terminal, a line now and then elsewhere."""
+    """The live table: repainted in place on a terminal, otherwise printed as periodic lines."""
 
     def __init__(self, act: Act, write: Callable[[str], object], terminal: bool) -> None:
         self._act = act
@@ -158,8 +156,8 @@ async def contend(act: Act, client: AsyncClient, name: str, who: str) -> None:
 
 @contextlib.asynccontextmanager
 async def contenders(act: Act, cluster: LocalCluster, timeout_s: float) -> AsyncIterator[None]:
-    """32 tasks of 4 clients, 8 for each lock, while the block runs. `timeout_s`: how long there may
-    be no leader; their sessions outlive that."""
+    """Run 32 tasks on 4 clients, 8 per lock. Calls and sessions survive `timeout_s` without a
+    leader."""
     async with contextlib.AsyncExitStack() as stack:
         tasks: list[asyncio.Task[Any]] = []
         for number in range(CLIENTS):
@@ -178,7 +176,7 @@ async def contenders(act: Act, cluster: LocalCluster, timeout_s: float) -> Async
 
 
 async def play(act: Act, cluster: LocalCluster) -> None:
-    """The act: contend, kill the leader, see the locks go on, start the node again."""
+    """Contend for the locks, kill the leader, wait for grants to resume, and restart the node."""
     async with contenders(act, cluster, GAP_MAX_S):
         act.headline = (
             f"{CLIENTS * TASKS_EACH} clients want {len(LOCKS)} locks; each holds one 5 ms"
@@ -202,7 +200,7 @@ async def play(act: Act, cluster: LocalCluster) -> None:
 
 
 async def perform(act: Act, cluster: LocalCluster, write: Callable[[str], object]) -> None:
-    """The act under its table."""
+    """Run the lock demo with its live table."""
     terminal = sys.stdout.isatty()
     table = Table(act, write, terminal)
     painting = asyncio.create_task(table.run())
@@ -216,7 +214,7 @@ async def perform(act: Act, cluster: LocalCluster, write: Callable[[str], object
 
 
 def verdict(act: Act, promises: dict[str, bool], errors: list[str]) -> list[str]:
-    """What was seen, in lines."""
+    """The final report."""
     lines = [
         "",
         f"the longest time without a grant since the kill: {act.gap_s * 1000:.0f} ms",
@@ -231,10 +229,10 @@ def verdict(act: Act, promises: dict[str, bool], errors: list[str]) -> list[str]
 
 @click.command()
 def demo() -> None:
-    """Kill the leader of three nodes while 32 clients contend for locks; let two transactions wait
-    for each other; kill a worker in the middle of a message; write what another program keeps near.
+    """Demonstrate leader failover under lock contention, deadlock detection, message redelivery
+    after a worker crash, and near-cache invalidation.
 
-    Exits 0 if every promise held.
+    Exits 0 if every guarantee held.
     """
 
     def write(text: str) -> None:

@@ -1,8 +1,6 @@
-"""The demo's second act: two transactions into a deadlock, drawn and resolved.
+"""Deadlock demo: two transactions take two locks in opposite order.
 
-The law: the circle is one in the cluster, not one told to it: each holds a lock the other asks
-for. What is promised is looked at: one victim, the younger, told at once with the circle; the other
-has both its locks.
+The younger must be aborted at once and receive the cycle; the other must get both locks.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ WAIT_S = 10.0
 
 @dataclass
 class Deadlocked:
-    """What was seen of the two transactions."""
+    """Observations of the two transactions."""
 
     ids: list[int] = field(default_factory=list)
     victims: list[int] = field(default_factory=list)
@@ -33,10 +31,10 @@ class Deadlocked:
     cycle: list[tuple[int, int, str]] = field(default_factory=list)
     told_s: float = 0.0
     left: int = 0
-    """Edges of the wait-for graph when all was over."""
+    """Edges left in the wait-for graph at the end."""
 
     def promises(self) -> dict[str, bool]:
-        """Each promise in words, and whether it was kept."""
+        """Each guarantee and whether it held."""
         one_each = len(self.victims) == len(self.went_on) == 1
         return {
             "of two that wait for each other the younger is the victim, at once": one_each
@@ -50,7 +48,7 @@ class Deadlocked:
 async def take_both(
     seen: Deadlocked, client: AsyncClient, names: tuple[str, str], meet: asyncio.Barrier
 ) -> None:
-    """One transaction: a lock, a meeting with the other, and the other's lock."""
+    """Take one lock, wait for the other transaction, then request its lock."""
     from ...clients.errors import Deadlock
 
     asked_at = 0.0
@@ -90,7 +88,7 @@ async def play(seen: Deadlocked, cluster: LocalCluster, write: Callable[[str], o
 
 
 def drawn(seen: Deadlocked) -> list[str]:
-    """The circle as text."""
+    """The cycle and the outcome as text."""
     lines = [
         f"  transaction {waiter} --waits for {name}, held by--> transaction {holder}"
         for waiter, holder, name in seen.cycle

@@ -1,8 +1,6 @@
-"""The demo's third act: a worker dies in a message, another one gets it.
+"""Queue demo: a worker process is killed while it handles a message.
 
-The law: nothing is staged. Two processes wait at a queue; the one that gets the message is killed
-(SIGKILL) while it works. Whatever it did, the message is delivered to the other one when the time
-it was leased for is over, and it says that it comes for the second time.
+When the lease expires, the other worker must receive the message with a delivery count of 2.
 """
 
 from __future__ import annotations
@@ -31,7 +29,7 @@ WAIT_MAX_S = 8.0
 
 @dataclass
 class Handed:
-    """What was seen: who had the message at which delivery, and how long the second one took."""
+    """The worker and count of each delivery, and the redelivery delay."""
 
     deliveries: list[int] = field(default_factory=list)
     workers: list[int] = field(default_factory=list)
@@ -40,7 +38,7 @@ class Handed:
     errors: list[str] = field(default_factory=list)
 
     def promises(self) -> dict[str, bool]:
-        """Each promise in words, and whether it was kept."""
+        """Each guarantee and whether it held."""
         return {
             "a message whose worker died went to the other, for the second time": (
                 self.deliveries == [1, 2] and len(set(self.workers)) == 2 and not self.errors
@@ -50,20 +48,19 @@ class Handed:
 
 
 class Worker:
-    """One worker process, and what it says."""
+    """A worker process that reports on its standard output."""
 
     def __init__(self, number: int, endpoints: list[str]) -> None:
         self.number = number
         self.process = subprocess.Popen(
             [sys.executable, "-P", "-m", __spec__.name, ",".join(endpoints)],
             env=environment(None),
-            stdin=subprocess.PIPE,  # closed when we are gone, and then it ends
+            stdin=subprocess.PIPE,  # the worker exits on EOF
             stdout=subprocess.PIPE,
             text=True,
         )
 
     def say(self) -> str:
-        """Its next line."""
         assert self.process.stdout is not None
         return self.process.stdout.readline().strip()
 
@@ -76,7 +73,7 @@ class Worker:
 
 
 async def play(handed: Handed, cluster: LocalCluster, write: Callable[[str], object]) -> None:
-    """The act, told line by line."""
+    """Run the demo, printing each step."""
     await asyncio.to_thread(_play, handed, cluster, write)
 
 
@@ -148,13 +145,13 @@ def _took(handed: Handed, worker: Worker, line: str) -> None:
 
 
 def main(endpoints: str) -> None:
-    """A worker: it never comes to an end of what it takes for the first time."""
+    """A worker that hangs on every first delivery."""
     from ...clients.sync import Client
 
     threading.Thread(target=_end_with_the_demo, daemon=True).start()
     with Client(endpoints, name="worker") as client:
         queue = client.queue(QUEUE, visibility=VISIBILITY_S)
-        queue.configure(visibility=VISIBILITY_S)  # the cluster answers
+        queue.configure(visibility=VISIBILITY_S)  # proves that the cluster is reachable
         print("ready", flush=True)
         for message in queue:
             print("took", message.deliveries, flush=True)

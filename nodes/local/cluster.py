@@ -1,7 +1,6 @@
-"""A whole cluster on this machine, for tests and for a first look: `LocalCluster`.
+"""`LocalCluster`: real node processes on this machine, for tests and experiments.
 
-The law: the nodes are real processes with their own ports and directories, run by the same command
-as anywhere else. Nothing of them is left behind, however the program ends (`launch.py`).
+No process outlives the program, however it exits (see `launcher`).
 """
 
 from __future__ import annotations
@@ -30,41 +29,41 @@ if TYPE_CHECKING:
     from ...clients.sync import Client
 
 START_WAIT_S = 30.0
-"""How long a cluster, or a node, may take to serve; on two idle cores it is below two seconds."""
+"""Start-up timeout; on two idle cores a start takes under two seconds."""
 
 START_ATTEMPTS = 5
-"""Starts with new ports, when another program takes one between the look and the bind."""
+"""Attempts with new ports, in case another program takes one before it is bound."""
 
 JOIN_WAIT_S = 60.0
-"""How long a node that was added may take to be filled."""
+"""Timeout for an added node to catch up."""
 
 LEAVE_WAIT_S = 300.0
-"""How long the partitions of a node that is removed may take to move away."""
+"""Timeout for a removed node's partitions to move away."""
 
 LOOK_S = 0.02
 NODES_MAX = 15
 
 
 class ClusterClosed(CoterieError, RuntimeError):
-    """The cluster does not run: use it in a `with` block, or between start() and close()."""
+    """The cluster is not running. Use it in a `with` block, or between start() and close()."""
 
 
 class NodeNotRunning(CoterieError, RuntimeError):
-    """The node has ended; `restart(i)` starts it again."""
+    """The node has exited; `restart(i)` starts it again."""
 
 
 class LocalCluster:
-    """Node processes on this machine.
+    """A cluster of node processes on this machine.
 
-    Used with `with`, or `start()` and `close()`. Without `data_dir` the data live in a temporary
-    directory and go with the cluster; with it they stay and are found again. `store`: where the
-    cache's values are, "embedded" or the URL of a Redis, or of nodes of a Redis Cluster with commas
-    between. `env`: further environment variables of the nodes. Nodes are numbered from 0 and named
-    node1, node2, …; node i keeps its data in `data_dir`/node<i+1> and its messages in a .log file
-    beside it. The number of a node that was removed is not used again, also when the data are
-    opened again.
+    Use it in a `with` block, or call `start()` and `close()`. Data in `data_dir` is kept and
+    reused; without it, a temporary directory is deleted on close. `store` is where cache values
+    live: "embedded", a Redis URL, or comma-separated URLs of Redis Cluster nodes. `env` adds
+    environment variables for the nodes.
 
-    Raises `Unavailable` when the nodes do not serve in time; the text has their last words.
+    Nodes are indexed from 0 and named node1, node2, …. Each keeps its data in `data_dir/NAME` and
+    its output in `data_dir/NAME.log`. The index of a removed node is never reused.
+
+    Raises `Unavailable`, with the nodes' last log lines, if they do not start in time.
     """
 
     def __init__(
@@ -79,7 +78,7 @@ class LocalCluster:
             raise ValueError(f"nodes={nodes}: 1 to {NODES_MAX} run on one machine")
         try:
             store_urls(store)
-        except ValueError as error:  # which does not repeat a password
+        except ValueError as error:  # its text has no password
             raise ValueError(f"store: {error}") from None
         self._nodes = nodes
         self._given = None if data_dir is None else Path(data_dir).absolute()
@@ -128,7 +127,7 @@ class LocalCluster:
             return
 
     def close(self) -> None:
-        """End all nodes; a temporary directory goes too. Idempotent."""
+        """Stop all nodes and delete a temporary directory. Idempotent."""
         launch, self._launch = self._launch, None
         if launch is not None:
             try:
@@ -138,8 +137,7 @@ class LocalCluster:
 
     @property
     def endpoints(self) -> list[str]:
-        """Where clients reach the nodes, in order of index; those that do not run too, those that
-        were removed not."""
+        """The client endpoints in index order, including stopped nodes but not removed ones."""
         return [plan.endpoint for plan in self._running.plans if not plan.removed]
 
     @property
@@ -165,9 +163,10 @@ class LocalCluster:
         return AsyncClient(self.endpoints, **kw)
 
     def leader(self, group: GroupId = CONTROL) -> int:
-        """The index of the leader of a group, as it says itself; waits for an election to end.
+        """The index of a group's leader; waits for an election to finish.
 
-        Raises `Unavailable` if none is elected within some seconds."""
+        Raises `Unavailable` if no leader is elected within 30 seconds.
+        """
         launch = self._running
         names = [plan.name for plan in launch.plans]
         deadline = time.monotonic() + START_WAIT_S
@@ -187,13 +186,13 @@ class LocalCluster:
     # One node
 
     def kill(self, i: int) -> None:
-        """SIGKILL node i and wait until it has ended."""
+        """SIGKILL node i and wait for it to exit."""
         launch = self._running
         with _not_running():
             launch.kill(self._index(i))
 
     def stop(self, i: int) -> None:
-        """SIGTERM node i (it hands its leadership over) and wait until it has ended."""
+        """SIGTERM node i, which transfers its leaderships, and wait for it to exit."""
         launch = self._running
         with _not_running():
             launch.stop(self._index(i))
@@ -211,8 +210,8 @@ class LocalCluster:
             launch.resume(self._index(i))
 
     def restart(self, i: int) -> None:
-        """Start node i again with the same command, stopping it first if it runs; wait until it
-        answers. It may still have to catch up, and without a majority nobody leads."""
+        """Start node i again, stopping it first if it is running, and wait until it responds. It
+        may still have to catch up."""
         launch, index = self._running, self._index(i)
         if launch.running(index):
             launch.stop(index)
@@ -226,10 +225,11 @@ class LocalCluster:
             return launch.pid(self._index(i))
 
     def add_node(self) -> int:
-        """Start one more node and let it join; its index. It then follows as a voter, or as a
-        learner where there are voters enough; its share of the partitions moves to it from now on.
+        """Start a new node, wait until it has joined, and return its index. It is a voter, or a
+        learner if there are enough voters. Its partitions move to it in the background.
 
-        Raises `Unavailable` if the cluster does not take it on in time."""
+        Raises `Unavailable` if it does not join in time.
+        """
         launch = self._running
         if len(self._indexes(launch)) >= NODES_MAX:
             raise ValueError(f"{NODES_MAX} nodes are as many as run on one machine")
@@ -251,10 +251,11 @@ class LocalCluster:
         return index
 
     def remove_node(self, i: int) -> None:
-        """Let node i leave for good: its partitions move away, then its process ends. Its data
-        stay where they are and are of no use any more. A node that is dead is removed as well.
+        """Remove node i permanently, even if it is dead. Its partitions move away, then it exits.
+        Its data directory is left behind and can be deleted.
 
-        Raises `Unavailable` if that does not happen in time, ValueError for the last node."""
+        Raises `Unavailable` on timeout, and ValueError for the last node.
+        """
         launch, index = self._running, self._index(i)
         if len(self._indexes(launch)) == 1:
             raise ValueError(f"node {i} is the last one; close() ends the cluster")
@@ -271,7 +272,7 @@ class LocalCluster:
         launch.remove(index)
         self._keep(launch)
 
-    # Within
+    # Internals
 
     @property
     def _running(self) -> Launch:
@@ -289,7 +290,7 @@ class LocalCluster:
 
     @staticmethod
     def _indexes(launch: Launch) -> list[int]:
-        """Of the nodes that were not removed."""
+        """Indexes of the nodes that have not been removed."""
         return [index for index, plan in enumerate(launch.plans) if not plan.removed]
 
     def _keep(self, launch: Launch) -> None:
@@ -363,7 +364,7 @@ def _not_running() -> Iterator[None]:
 
 
 def _taken(launch: Launch) -> bool:
-    """True if a node ended and one of its ports is in use: then others may do better."""
+    """Whether an exited node's port is in use, so that other ports may work."""
     return any(
         not is_free(port)
         for index, plan in enumerate(launch.plans)
@@ -381,7 +382,7 @@ def _new_plans(nodes: int) -> list[NodePlan]:
 
 
 def _kept_plans(directory: Path, nodes: int) -> list[NodePlan]:
-    """The plan kept in the directory, for the nodes know each other by it; else a new one."""
+    """The directory's saved layout, which fixes the peer addresses, or else a new one."""
     plans = kept(directory)
     if plans is None:
         plans = _new_plans(nodes)

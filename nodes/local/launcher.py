@@ -1,8 +1,7 @@
-"""Node processes on this machine, tied to the process that started them.
+"""Starts node processes that cannot outlive their parent.
 
-The law: a node is a child of the process that wants it, so its id is never mistaken for another's;
-and it never outlives that process: it ends when the pipe it inherited does, and the watcher
-(`watcher.py`) sees to it where it cannot.
+Nodes are direct children, so their pids cannot be reused unnoticed. Each exits when an inherited
+pipe closes; `watcher` deals with those that are paused or stuck.
 """
 
 from __future__ import annotations
@@ -20,28 +19,27 @@ from . import watcher
 from .layout import NodePlan, peers_option
 
 NODE = ("-m", __package__.partition(".")[0], "node")
-"""What the interpreter runs."""
+"""The interpreter arguments that run a node."""
 
 TERM_WAIT_S = 5.0
-"""How long a node may take to end after SIGTERM; then it is killed."""
+"""Time between SIGTERM and SIGKILL."""
 
 LOG_BYTES = 1024 * 1024
-"""A node's standard error is put aside at a start when it has grown past this."""
+"""A node's log file is rotated at start-up once it exceeds this size."""
 
 LOG_LINES = 12
 """Last lines of a node's standard error shown with an error."""
 
 
 class NotRunning(RuntimeError):
-    """The node's process has ended or was not started."""
+    """The node has exited or was never started."""
 
 
 class Launch:
-    """The processes of one local cluster; node i keeps its data in `directory`/<name>.
+    """The processes of one local cluster; each node keeps its data in `directory/NAME`.
 
-    Different nodes may be handled by different threads. `remove`: the directory goes with the
-    cluster. `options` are further flags for every node, `env` further environment variables,
-    `program` what the interpreter runs in place of `coterie node`.
+    Different threads may handle different nodes. `remove` deletes the directory on close. `options`
+    and `env` add flags and variables for every node; `program` replaces `coterie node`.
     """
 
     def __init__(
@@ -80,18 +78,18 @@ class Launch:
         _launched.add(self)
 
     def add(self, plan: NodePlan) -> int:
-        """Another node, not started yet; its index."""
+        """Register a node without starting it, and return its index."""
         self.plans.append(plan)
         return len(self.plans) - 1
 
     def remove(self, index: int) -> None:
-        """End the node if it runs; the others do not know it any more when they start again."""
+        """Stop the node and leave it out of `--peers` from now on."""
         self.plans[index] = self.plans[index]._replace(removed=True)
         if self.running(index):
             self.stop(index)
 
     def start(self, index: int) -> None:
-        """Start node `index`; it need not serve yet when this returns."""
+        """Start a node without waiting for it to serve."""
         plan = self.plans[index]
         home = self.directory / plan.name
         arguments = [sys.executable, "-P", *self._program]
@@ -118,7 +116,7 @@ class Launch:
         self._paused.discard(index)
 
     def running(self, index: int) -> bool:
-        """True until the process has ended; a paused one runs."""
+        """Whether the process is alive; a paused one is."""
         process = self._processes.get(index)
         return process is not None and process.poll() is None
 
@@ -134,24 +132,24 @@ class Launch:
         return self._running(index).pid
 
     def kill(self, index: int) -> None:
-        """SIGKILL, and wait until it has ended."""
+        """SIGKILL, and wait for the exit."""
         process = self._running(index)
         process.kill()
         process.wait()
 
     def stop(self, index: int) -> None:
-        """SIGTERM, and wait until it has ended; after some seconds SIGKILL."""
+        """SIGTERM, and wait for the exit; SIGKILL after `TERM_WAIT_S`."""
         self.terminate(index)
         self.await_end(index, TERM_WAIT_S)
 
     def terminate(self, index: int) -> None:
-        """SIGTERM, without waiting. A paused node goes on, to be able to end."""
+        """SIGTERM, without waiting. A paused node is resumed so that it can exit."""
         process = self._running(index)
         process.terminate()
         self.resume(index)
 
     def await_end(self, index: int, timeout_s: float) -> None:
-        """Wait until the process has ended; kill it when the time is up."""
+        """Wait for the exit; kill the process on timeout."""
         process = self._processes[index]
         try:
             process.wait(timeout_s)
@@ -181,26 +179,25 @@ class Launch:
             return ""
 
     def report(self, index: int) -> str:
-        """How the node is and the last it said, in words."""
+        """The node's state and last log lines, for error messages."""
         code = self.exit_code(index)
         state = "runs" if self.running(index) else f"ended with {exit_words(code)}"
         lines = self.last_lines(index).replace("\n", "\n    ")
         return f"{self.plans[index].name} {state}" + (f":\n    {lines}" if lines else "")
 
     def close(self, *, gracefully: bool) -> None:
-        """End all nodes (after closing their logs if `gracefully`, else by SIGKILL), then the
-        watcher and with it the directory if that goes. Idempotent; in a forked child it does
-        nothing."""
+        """Stop all nodes (by SIGKILL unless `gracefully`), then the watcher. Idempotent; does
+        nothing in a forked child."""
         if self._owner_held < 0 or os.getpid() != self._process_id:
             return
         if not gracefully:
             for process in self._processes.values():
                 process.kill()
-        self.let_go()  # the nodes see it, close their logs and end; the watcher wakes paused ones
+        self.let_go()  # the nodes see EOF and exit; the watcher resumes paused ones
         try:
             for index in self._processes:
                 self.await_end(index, TERM_WAIT_S)
-        finally:  # also when the wait is interrupted by an impatient Ctrl-C
+        finally:  # also after Ctrl-C
             for process in self._processes.values():
                 process.kill()
                 process.wait()
@@ -209,7 +206,7 @@ class Launch:
             self._end_watcher()
 
     def _end_watcher(self) -> None:
-        """It ends by itself when the nodes have; what it cannot do any more is done here."""
+        """Wait for the watcher, which exits after the nodes, and finish its cleanup."""
         try:
             self._watcher.wait(TERM_WAIT_S)
         except subprocess.TimeoutExpired:
@@ -219,8 +216,8 @@ class Launch:
             shutil.rmtree(self.directory, ignore_errors=True)
 
     def let_go(self) -> None:
-        """Close this process's ends of the pipes: what a forked child does at once, so that the
-        nodes end with the process that started them and not with its last child."""
+        """Close this process's pipe ends. A forked child does so at once, so that it does not keep
+        the nodes alive."""
         if self._owner_held >= 0:
             os.close(self._owner_held)
             os.close(self._alive_held)
@@ -238,14 +235,14 @@ class Launch:
 
 
 def exit_words(code: int | None) -> str:
-    """An exit code of subprocess in words."""
+    """Describe a `subprocess` return code."""
     if code is not None and code < 0:
         return f"signal {signal.Signals(-code).name}"
     return f"exit code {code}"
 
 
 def environment(env: Mapping[str, str] | None) -> dict[str, str]:
-    """This process's environment, and where it found this package, which need not be installed."""
+    """The environment for a child, with PYTHONPATH set in case this package is not installed."""
     environment = {**os.environ, **(env or {})}
     package = Path(__file__).resolve().parents[2]
     for entry in sys.path:

@@ -1,7 +1,7 @@
-"""Which nodes a directory of this machine holds, on which ports, and who runs them.
+"""The directory of a local cluster: its nodes, their ports and its lock.
 
-The law: nodes know each other by their ports, so a directory keeps the plan it was founded with
-(`cluster.json`); and one process at a time runs its nodes (`flock` on `cluster.lock`).
+Nodes address each other by port, so the layout is saved in `cluster.json`. An `flock` on
+`cluster.lock` lets only one process run them.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from ..storage.disk import keep_file
 PLAN_FILE, LOCK_FILE = "cluster.json", "cluster.lock"
 LOOPBACK = "127.0.0.1"
 LOCK_WAIT_S = 0.25
-"""A command that looks whether the lock is held holds it for a moment itself."""
+"""`is_held` takes the lock briefly, so wait that out."""
 
 
 class PlanDiffers(ValueError):
-    """The directory was founded with another plan than the one asked for."""
+    """The directory's saved layout differs from the requested one."""
 
 
 class PortInUse(OSError):
-    """A port of a node is taken; the text names by whom."""
+    """A node's port is taken; the message names the process."""
 
 
 class DirectoryInUse(OSError):
@@ -44,8 +44,8 @@ class DirectoryInUse(OSError):
 
 
 class NodePlan(NamedTuple):
-    """A node to run: its name, and its ports for clients, peers, PUB and HTTP on `host`. One that
-    was removed from its cluster stays in the plan: its name is not given to another."""
+    """A node's name and its client, peer, PUB and HTTP ports on `host`. A removed node stays in the
+    layout so that its name is not reused."""
 
     name: str
     client: int
@@ -65,7 +65,7 @@ class NodePlan(NamedTuple):
 
     @property
     def peer_endpoints(self) -> tuple[str, str]:
-        """For peers, and of PUB."""
+        """The peer and PUB endpoints."""
         return f"tcp://{self.host}:{self.peer}", f"tcp://{self.host}:{self.publish}"
 
     @property
@@ -89,8 +89,7 @@ def numbered(nodes: int, port: int, http_port: int) -> list[NodePlan]:
 
 
 def serving_http(plans: Sequence[NodePlan], http_port: int) -> list[NodePlan]:
-    """The same nodes, the first serving HTTP on `http_port`, the second on the next, …; 0 where the
-    ports end."""
+    """The same nodes with consecutive HTTP ports from `http_port`; 0 beyond 65535."""
     ports = range(http_port, http_port + len(plans))
     return [
         plan._replace(http=port if port <= 65535 else 0)
@@ -104,8 +103,7 @@ def peers_option(plans: Sequence[NodePlan]) -> str:
 
 
 def kept(directory: Path) -> list[NodePlan] | None:
-    """The plan the directory was founded with; None if it is new. Raises `PlanDiffers` if the
-    file cannot be read."""
+    """The saved layout, or None for a new directory. Raises `PlanDiffers` if it is unreadable."""
     path = directory / PLAN_FILE
     try:
         content = json.loads(path.read_text(encoding="utf-8"))
@@ -118,21 +116,20 @@ def kept(directory: Path) -> list[NodePlan] | None:
 
 
 def _plan(name: str, values: Sequence[int | bool]) -> NodePlan:
-    """A row of the file: ports, and at its end whether the node was removed. One that was written
-    before nodes served HTTP has a port less."""
+    """Parse a row: the ports, then an optional removed flag. Early files lack the HTTP port."""
     ports = [int(value) for value in values if not isinstance(value, bool)]
     client, peer, publish, http = (*ports, ports[0] + HTTP_OFFSET)[:4]
     return NodePlan(name, client, peer, publish, http, removed=values[-1] is True)
 
 
 def keep(directory: Path, plans: Sequence[NodePlan]) -> None:
-    """Keep the plan in the directory."""
+    """Save the layout atomically."""
     nodes = [plan[:6] if plan.removed else plan[:5] for plan in plans]
     keep_file(directory / PLAN_FILE, json.dumps({"nodes": nodes}))
 
 
 def check_ports(plans: Sequence[NodePlan]) -> None:
-    """Raises `PortInUse` for the first port that is taken, or that two of these want."""
+    """Raise `PortInUse` for the first port that is taken or assigned twice."""
     wanted: dict[int, str] = {}
     for plan in plans:
         for port in plan.ports:
@@ -152,7 +149,7 @@ _held: weakref.WeakSet[DirectoryLock] = weakref.WeakSet()
 
 
 def _forked() -> None:
-    """A child that outlives its parent would hold the directory for nobody."""
+    """A forked child must not keep the directory locked after its parent exits."""
     for lock in list(_held):
         lock.release()
 
@@ -161,7 +158,7 @@ os.register_at_fork(after_in_child=_forked)
 
 
 class DirectoryLock:
-    """Held while this process runs the nodes of a directory. Made only when it is free."""
+    """Held while this process runs the nodes of a directory."""
 
     def __init__(self, directory: Path) -> None:
         """Raises `DirectoryInUse`."""
@@ -180,10 +177,10 @@ class DirectoryLock:
         self._file.flush()
 
     def release(self) -> None:
-        """Let the directory go. Idempotent; in a forked child the lock stays its parent's."""
+        """Unlock. Idempotent; in a forked child it leaves the parent's lock in place."""
         if not self._file.closed:
             if os.getpid() == self._pid:
-                fcntl.flock(self._file, fcntl.LOCK_UN)  # also where a forked child has a copy
+                fcntl.flock(self._file, fcntl.LOCK_UN)  # even if a forked child has a copy
             self._file.close()
 
     def _holder(self) -> Holder | None:

@@ -1,7 +1,4 @@
-"""The live view of `coterie up` on a terminal: the nodes, below all that was said.
-
-The law: it only looks. What is said meanwhile stands above it and stays; the view goes.
-"""
+"""The live status table that `coterie up` shows below its output on a terminal."""
 
 from __future__ import annotations
 
@@ -10,12 +7,12 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 
 ANSWER_WAIT_S = 0.25
-"""Commands to the cluster wait while the view looks."""
+"""Short, because control commands wait while the view polls."""
 
 
 @contextlib.contextmanager
 def live_view(endpoints: Sequence[str]) -> Iterator[Callable[[], None] | None]:
-    """What to call about once a second to look and show; None where there is no terminal."""
+    """Yield a refresh function to call about once a second; None without a terminal."""
     if not sys.stdout.isatty():
         yield None
         return

@@ -1,9 +1,8 @@
-"""`coterie up`: the process that runs a local cluster, and how other commands speak to it.
+"""The `coterie up` process, and the channel through which other commands control it.
 
-The law: whoever wants something of a running cluster's nodes asks the process that started them,
-for only a parent knows its children for sure. Requests are lines in a named pipe
-(`up.control`); what is, and what was answered, stands in `up.json`, replaced as a whole. A node
-that dies is reported and not started again unasked.
+Only the parent can signal nodes without a pid race, so commands send it lines through the named
+pipe `up.control`. It publishes state and responses by replacing `up.json` atomically. A node that
+dies is reported, not restarted.
 """
 
 from __future__ import annotations
@@ -31,11 +30,11 @@ ANSWER_WAIT_S = 15.0
 ANSWERS_KEPT = 16
 TICK_S = 1.0
 LINE_BYTES = 512
-"""A request is shorter: then the pipe keeps it in one piece (PIPE_BUF of POSIX)."""
+"""POSIX's minimum PIPE_BUF, so that requests are written atomically."""
 
 LIVES_S = 5.0
 LEFT = "this node was removed from its cluster"
-"""What a node says before it ends."""
+"""Logged by a removed node before it exits."""
 
 VERBS = ("down", "kill", "pause", "resume", "restart")
 
@@ -45,7 +44,7 @@ class NoCluster(RuntimeError):
 
 
 class Refused(RuntimeError):
-    """The process that runs the cluster did not do what was asked, or did not answer."""
+    """The supervisor refused the request or did not respond."""
 
 
 class Up:
@@ -59,8 +58,7 @@ class Up:
         say: Callable[[str], None],
         env: Mapping[str, str] | None = None,
     ) -> None:
-        """The directory's lock is held and its ports are free; starts the nodes. `env`: further
-        environment variables of theirs."""
+        """Start the nodes. The caller holds the directory lock and has checked the ports."""
         self._directory = directory
         self._said = say
         self._leaving = False
@@ -73,14 +71,14 @@ class Up:
         with contextlib.suppress(FileNotFoundError):
             control.unlink()
         os.mkfifo(control, 0o600)
-        # For reading and writing, or the pipe would be at its end whenever no command writes.
+        # Opened for writing too, or reads would see EOF whenever no command is connected.
         self._control = os.open(control, os.O_RDWR | os.O_NONBLOCK)
         self._wake, self._woken = os.pipe()
         for descriptor in (self._wake, self._woken):
             os.set_blocking(descriptor, False)
         signal.set_wakeup_fd(self._woken)
         signal.signal(signal.SIGCHLD, lambda number, frame: None)
-        for number in (signal.SIGINT, signal.SIGTERM):  # though a shell's `&` lets ignore the first
+        for number in (signal.SIGINT, signal.SIGTERM):  # even if a shell's `&` ignored SIGINT
             signal.signal(number, self._on_signal)
         if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # nohup
             signal.signal(signal.SIGHUP, self._on_signal)
@@ -89,12 +87,12 @@ class Up:
         self._keep_state()
 
     def _on_signal(self, number: int, frame: object) -> None:
-        if self._leaving:  # asked twice: at once
+        if self._leaving:  # a second signal stops at once
             raise KeyboardInterrupt
         self._leaving = True
 
     def await_ready(self) -> Located | None:
-        """Wait until a leader serves; None if that does not happen in time or it is to leave."""
+        """Wait until a leader serves; None on timeout or shutdown."""
         endpoints = [plan.endpoint for plan in self.launch.plans]
         majority = len(endpoints) // 2 + 1
 
@@ -114,12 +112,11 @@ class Up:
 
     @property
     def leaving(self) -> bool:
-        """True once it was asked to end."""
+        """Whether shutdown was requested."""
         return self._leaving
 
     def serve(self, tick: Callable[[], None] | None = None) -> None:
-        """Answer commands and report deaths until asked to leave; `tick` is called about once a
-        second meanwhile."""
+        """Handle commands and report exits until shutdown, calling `tick` about once a second."""
         period_s = None if tick is None else TICK_S
         while not self._leaving:
             readable, _, _ = select.select([self._wake, self._control], [], [], period_s)
@@ -134,7 +131,7 @@ class Up:
                 tick()
 
     def close(self) -> None:
-        """End all nodes and remove what told of them; a second Ctrl-C ends them by SIGKILL."""
+        """Stop all nodes and remove the control files; a second Ctrl-C kills the nodes."""
         with contextlib.suppress(KeyboardInterrupt):
             self.launch.close(gracefully=True)
         signal.set_wakeup_fd(-1)
@@ -185,7 +182,7 @@ class Up:
         return True, f"{node} {done[verb]}"
 
     def _lives(self, index: int) -> bool:
-        """Whether a node that was just started answers, or still tries to when the time is up."""
+        """Whether a node that was just started responds, or is still running at the timeout."""
         endpoint, deadline = self.launch.plans[index].endpoint, time.monotonic() + LIVES_S
         with NodeAsker() as asker:
             while self.launch.running(index) and time.monotonic() < deadline:
@@ -194,7 +191,7 @@ class Up:
         return self.launch.running(index)
 
     def _report_deaths(self) -> bool:
-        """Say, once, which nodes have ended; True if one has."""
+        """Report each node exit once; True if there was a new one."""
         found = False
         for index, plan in enumerate(self.launch.plans):
             code = self.launch.exit_code(index)
@@ -215,7 +212,7 @@ class Up:
         return found
 
     def _forget(self, name: str) -> None:
-        """A node has left its cluster for good."""
+        """Mark a node as removed in the saved layout."""
         self._say(f"{name} has left the cluster and is not started any more; delete its data")
         found = kept(self._directory) or []
         keep(self._directory, [p._replace(removed=True) if p.name == name else p for p in found])
@@ -235,14 +232,14 @@ class Up:
             "pid": os.getpid(), "ready": self._ready, "nodes": nodes, "answers": self._answers,
         }  # fmt: skip
         temporary = self._directory / f".{STATE_FILE}.new"
-        # On a full disk the nodes go on, and so does who looks after them.
+        # The nodes survive a full disk, so the supervisor must too.
         with contextlib.suppress(OSError):
             temporary.write_text(json.dumps(content), encoding="utf-8")
             temporary.replace(self._directory / STATE_FILE)
 
 
 def read_state(directory: Path) -> dict[str, Any]:
-    """What the running `up` of a directory says of itself. Raises `NoCluster`."""
+    """The state published by the directory's supervisor. Raises `NoCluster`."""
     try:
         content: dict[str, Any] = json.loads((directory / STATE_FILE).read_text(encoding="utf-8"))
     except FileNotFoundError:
@@ -253,9 +250,7 @@ def read_state(directory: Path) -> dict[str, Any]:
 
 
 def request(directory: Path, verb: str, node: str = "-") -> str:
-    """Ask the running `up` of a directory and wait for its answer, in words.
-
-    Raises `NoCluster`, `Refused`."""
+    """Send a command to the supervisor and return its response. Raises `NoCluster`, `Refused`."""
     state = read_state(directory)
     name = secrets.token_hex(8)
     try:

@@ -1,11 +1,8 @@
-"""The watcher of a local cluster: ends its nodes and removes its directory after its owner.
+"""Stops a local cluster's nodes and removes its directory when its owner exits, even by SIGKILL.
 
-Run as a file, `python -I -S watcher.py OWNER ALIVE PATIENCE [DIRECTORY]`, so that it imports
-next to nothing. It leads the process group in which the nodes are.
-
-The law: whatever happens to the owner, SIGKILL included, no node and no temporary file outlives it
-by more than a few seconds. Two pipes tell all there is to know, so no process id can be mistaken:
-OWNER reaches its end when the owner is gone (or closed it), ALIVE when the last node is.
+Run as `python -I -S watcher.py OWNER ALIVE PATIENCE [DIRECTORY]`, so that it imports almost
+nothing. It leads the nodes' process group. It watches pipes, not pids, which can be reused: OWNER
+reaches EOF when the owner exits or closes it, and ALIVE when the last node exits.
 """
 
 from __future__ import annotations
@@ -19,12 +16,9 @@ import sys
 
 
 def watch(owner: int, alive: int, patience_s: float, directory: str | None) -> None:
-    """Wait for the owner to go; then see the nodes out and remove `directory`.
-
-    The nodes too see the end of the owner's pipe; `patience_s` is how long they may take to end.
-    """
+    """Wait for the owner to exit, give the nodes `patience_s` to follow, then clean up."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)  # they end the owner, and that ends us
+        signal.signal(number, signal.SIG_IGN)  # these stop the owner, which stops us
     ended(owner, None)
     os.killpg(0, signal.SIGCONT)  # a paused node could not see the pipe
     if not ended(alive, patience_s):
@@ -35,7 +29,7 @@ def watch(owner: int, alive: int, patience_s: float, directory: str | None) -> N
 
 
 def kill_group() -> None:
-    """Kill every node there is. The leader of a group cannot leave it, but its child can."""
+    """Kill the process group from a forked child, since the group leader cannot leave it."""
     group = os.getpgrp()
     if os.fork():
         os._exit(0)
@@ -45,8 +39,8 @@ def kill_group() -> None:
 
 
 def ended(pipe: int, timeout_s: float | None) -> bool:
-    """True if the pipe has reached its end within the time; nobody ever writes to it. It is not
-    read: the nodes have made it non-blocking, for us as well."""
+    """Whether the pipe reaches EOF in time. Nothing writes to it. It is polled, not read, because
+    the nodes have made it non-blocking."""
     polled = select.poll()  # `select` takes no descriptor above 1,023
     polled.register(pipe, select.POLLIN)
     return bool(polled.poll(None if timeout_s is None else timeout_s * 1000))

@@ -1,7 +1,6 @@
-"""What a running node counts of itself, for `status` and the metrics.
+"""Per-process counters and histograms for `status` and the metrics.
 
-The law: nothing decides by these numbers, and counting costs little: some additions per turn and
-per frame, one dictionary step per operation. They begin at zero with the process.
+They are updated on the hot path, so counting must stay cheap. No decision depends on them.
 """
 
 from __future__ import annotations
@@ -50,8 +49,8 @@ class Histogram:
 
 
 def quantile_s(buckets: Sequence[int], q: float) -> float:
-    """The q-quantile in seconds, taken as evenly spread within its bucket; 0 of nothing. What
-    took longer than the last bound counts as that bound."""
+    """The q-quantile in seconds, interpolated within its bucket and capped at the last bound; 0
+    without samples."""
     rank = q * sum(buckets)
     if not rank:
         return 0.0
@@ -64,8 +63,7 @@ def quantile_s(buckets: Sequence[int], q: float) -> float:
 
 
 class Answers:
-    """What one plugin answered: `seconds` from a request's frame to its answer, `kinds` of
-    results, and the codes of those that are failures."""
+    """One plugin's responses: latency, result types and failure codes."""
 
     __slots__ = ("failures", "kinds", "seconds")
 
@@ -84,7 +82,7 @@ class Answers:
 
 
 class Counters:
-    """The counts of one node's process. `dropped` is by cause."""
+    """The counters of one node process. `dropped` is keyed by cause."""
 
     def __init__(self) -> None:
         self.turns = Histogram()
@@ -95,14 +93,14 @@ class Counters:
         self._hints: dict[str, int] = {}
 
     def turn(self, seconds: float, operations: int) -> None:
-        """A turn took so long and received so many operations."""
+        """Record a turn's duration and the number of operations it received."""
         self.turns.observe(seconds)
         self.operations += operations
         if operations > self.operations_max:
             self.operations_max = operations
 
     def answered(self, answers: Iterable[tuple[Request, Sequence[Result]]], now: float) -> None:
-        """These requests are answered now."""
+        """Record the responses sent at `now`."""
         for request, results in answers:
             counted = self._answers.get(request.plugin)
             if counted is None:
@@ -113,7 +111,7 @@ class Counters:
                 kind = type(results[0])
                 kinds[kind] = kinds.get(kind, 0) + 1
                 failed = kind is Failure
-            else:  # in C: a third of the time of a loop here
+            else:  # counting in C is three times as fast as a loop
                 failures = kinds.get(Failure)
                 kinds.update(map(type, results))
                 failed = kinds.get(Failure) != failures
@@ -124,7 +122,7 @@ class Counters:
         self._hints[plugin] = self._hints.get(plugin, 0) + len(hints)
 
     def status(self) -> dict[str, Any]:
-        """Of JSON types."""
+        """The counters as JSON types."""
         turns = sum(self.turns.buckets)
         return {
             "turns": turns,
@@ -138,5 +136,5 @@ class Counters:
 
 
 def sorted_by_name(kinds: Counter[type[Any]]) -> list[tuple[type[Any], int]]:
-    """Those that were seen, in order of their names."""
+    """The non-zero counts, sorted by type name."""
     return sorted(((k, n) for k, n in kinds.items() if n), key=lambda item: item[0].__name__)

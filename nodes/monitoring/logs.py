@@ -1,8 +1,7 @@
-"""What a node tells while it runs: one structured line for each event that matters.
+"""Structured logging: one logfmt or JSON line per event.
 
-The law: a line says one thing, with what it is about in fields (`group`, `term`, `cause`, …), as
-logfmt or as JSON. No payload, no name of a lock, no secret is told. Whatever a line holds, it stays
-one line: quotes, control characters and all that is not ASCII are escaped.
+Payloads, lock names and secrets are never logged. Quotes, control characters and non-ASCII text are
+escaped, so an event is always one line.
 """
 
 from __future__ import annotations
@@ -20,16 +19,15 @@ from ...protocols.records import Configuration
 from ..config.parsers import LogFormat
 
 LOOK_S = 1.0
-"""How often a node looks at itself."""
 
 DROPS_APART_S = 60.0
-"""A cause of dropped frames is told at once, then at most this often."""
+"""Each cause of dropped frames is logged at once, then at most this often."""
 
 SLOW_WRITE_S = 0.100
-"""A disk is called slow when one of a hundred writes takes longer."""
+"""The disk counts as slow when its p99 write time exceeds this."""
 
 UNTOLD = ("subscriptions",)
-"""Causes that are no loss: what a subscriber says when it comes."""
+"""Drop causes that lose nothing, such as a new subscriber's subscription message."""
 
 _PLAIN = re.compile(r"[A-Za-z0-9_.:/@+,*-]+")
 
@@ -40,12 +38,12 @@ error, critical = logging.ERROR, logging.CRITICAL
 
 
 def say(level: int, message: str, *, exception: bool = False, **fields: Any) -> None:
-    """Tell of an event. `exception`: with the traceback of the one being handled."""
+    """Log an event. `exception` adds the current traceback."""
     _logger.log(level, "%s", message, exc_info=exception, extra={"fields": fields})
 
 
 def begin(node: str, level: str, form: LogFormat) -> None:
-    """From here on everything logged in this process goes to standard error in this form."""
+    """Send all logging of this process to standard error in this format."""
     handler = logging.StreamHandler()
     handler.setFormatter(LineFormatter(node, form))
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
@@ -84,9 +82,11 @@ def _value(value: Any) -> str:
 
 
 class Watch:
-    """Looks at a node once a second and tells what has changed. `dropped` are counts by cause,
-    `writes` the median and 99th percentile of the log's writes in seconds, `configuration` the
-    present one of group 0. A learner is marked by a star."""
+    """Polls a node every second and logs changes.
+
+    `dropped` returns counts by cause, `writes` the p50 and p99 log write times in seconds, and
+    `configuration` that of group 0. Learners are marked with a star.
+    """
 
     def __init__(
         self,
@@ -106,7 +106,7 @@ class Watch:
         self._timer: asyncio.TimerHandle | None = None
 
     def begin(self) -> None:
-        """Look every second until `end`."""
+        """Poll until `end`."""
         self._timer = self._loop.call_later(LOOK_S, self._on_timer)
 
     def end(self) -> None:
@@ -118,7 +118,7 @@ class Watch:
         self.begin()
 
     def look(self, now: float) -> None:
-        """`now`: seconds, monotonic."""
+        """Log what has changed, at the monotonic time `now`."""
         found = self._configuration()
         if found is not None and found != self._known:
             self._known = found
@@ -133,6 +133,6 @@ class Watch:
             at, told = self._told.get(cause, (-DROPS_APART_S, 0))
             if count > told and now - at >= DROPS_APART_S and cause not in UNTOLD:
                 self._told[cause] = (now, count)
-                # What cannot be sent is an absent peer or client; what came and was dropped is odd.
+                # Failed sends only mean an absent peer or client; dropped input is suspicious.
                 level = info if cause.startswith("send_") else warning
                 say(level, "dropped", cause=cause, count=count - told)

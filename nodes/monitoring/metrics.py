@@ -1,8 +1,6 @@
-"""What a node's status is as metrics: a JSON document, and Prometheus's text.
+"""Converts `NodeProcess.status()` to JSON and Prometheus metrics.
 
-The law: everything here is made of `NodeProcess.status()`; nothing is counted twice. Prometheus's
-names carry their unit, and what only rises ends in `_total`. (Prometheus, "Metric and label
-naming".)
+Names follow Prometheus conventions: they carry their unit, and counters end in `_total`.
 """
 
 from __future__ import annotations
@@ -22,12 +20,11 @@ from prometheus_client.registry import Collector
 from .counters import BOUNDS_S
 
 PLUGINLESS = ("node", "cluster", "raft", "process", "proposals", "reads")
-"""The keys of a status that are no plugin's."""
+"""Keys of a status report that do not belong to a plugin."""
 
 ROLES = ("leader", "follower", "candidate", "pre-candidate")
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-"""Of what `prometheus` returns."""
 
 
 def document(status: Mapping[str, Any]) -> dict[str, Any]:
@@ -245,7 +242,7 @@ QUEUES_RISING = (
     "put", "delivered", "redelivered", "acked", "dropped", "expired", "duplicates",
 )  # fmt: skip
 RISING = {("session", "ended"), ("session", "expired"), *(("queue", key) for key in QUEUES_RISING)}
-"""What plugins say that only rises."""
+"""Plugin values exported as counters; all others are gauges."""
 
 
 def _of_plugin(node: str, plugin: str, said: Mapping[str, Any]) -> Iterator[Metric]:
@@ -270,7 +267,7 @@ def _of_queues(node: str, queues: Mapping[str, Mapping[str, Any]]) -> Iterator[M
 
 
 Samples = Mapping[tuple[str, ...], Any]
-"""Values by the labels' values."""
+"""Sample values by label values."""
 
 
 def _gauge(name: str, text: str, labels: tuple[str, ...], samples: Samples) -> Metric:

@@ -1,11 +1,8 @@
-"""Python's collector of cycles, kept from looking at the whole state again and again.
+"""Keeps Python's cycle collector from rescanning the replicated state.
 
-The law: a pass of the collector is as long as what it looks at. So what lives now is set aside for
-good (`gc.freeze`), and so is what the state has grown by, as soon as it has been looked at once.
-Set aside is not kept: what nothing refers to any more is freed as ever. Only a cycle that was alive
-when it was set aside is never found; the state makes none, and without growth nothing is set aside.
-
-With 400,000 locks one full pass took 50 ms, and they came with every quarter of growth.
+A full collection takes 50 ms with 400,000 locks, so objects that survive one pass are frozen
+(`gc.freeze`). Reference counting still frees them. Only a cycle that was alive when frozen can
+leak; the state has no cycles, and nothing is frozen unless the heap grows.
 """
 
 from __future__ import annotations
@@ -14,7 +11,7 @@ import asyncio
 import gc
 
 YOUNG = 50_000
-"""New objects that call for a look at the young ones: a millisecond or two."""
+"""Allocations between young collections, each of which takes 1 to 2 ms."""
 
 LOOK_S = 1.0
 
@@ -22,14 +19,14 @@ NEVER = 1_000_000_000
 
 
 class Collector:
-    """Looks after the collector of this process while its loop runs."""
+    """Periodically freezes surviving objects while the loop runs."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._timer: asyncio.TimerHandle | None = None
 
     def begin(self) -> None:
-        """Set aside what lives now."""
+        """Freeze all live objects and disable full collections."""
         gc.collect()
         gc.freeze()
         gc.set_threshold(YOUNG, 20, NEVER)
@@ -40,7 +37,7 @@ class Collector:
             self._timer.cancel()
 
     def _look(self) -> None:
-        if gc.get_count()[1]:  # the young were looked at since, so there was growth
+        if gc.get_count()[1]:  # a young collection ran, so the heap grew
             gc.collect(1)
             gc.freeze()
         self._timer = self._loop.call_later(LOOK_S, self._look)

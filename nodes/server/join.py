@@ -1,8 +1,7 @@
-"""`coterie node --join`: how a new node gets into a cluster that runs.
+"""`coterie node --join`: adds a new node to a running cluster before it starts.
 
-The law: a node that is told to join founds nothing. It has itself added and asks who the others are
-before it starts; what it heard is kept beside its data, so that it starts again whether or not
-anybody answers then. Who belonged to a cluster once is not added again: it may have been removed.
+The peer list is saved beside the node's data so that it can restart while the others are down. A
+node that has been a member is never added again, because it may have been removed on purpose.
 """
 
 from __future__ import annotations
@@ -19,21 +18,22 @@ PEERS_FILE = "peers"
 
 
 def kept_peers(directory: Path) -> str | None:
-    """The `--peers` kept beside the data of a node that has joined; None if it has not."""
+    """The `--peers` value saved by a node that has joined; None if it has not."""
     try:
         content = json.loads((directory / IDENTITY).read_text(encoding="utf-8"))
         if int(content["cluster"], 16):
             return (directory / PEERS_FILE).read_text(encoding="utf-8") or None
     except (OSError, ValueError, KeyError, TypeError):
-        pass  # whatever is wrong with it, the node's own start says it
+        pass  # node start-up reports unreadable files
     return None
 
 
 def join_cluster(cluster: Administration, name: str, address: str, directory: Path) -> str:
-    """Add a node and keep the `--peers` it starts with, itself included.
+    """Add a node, then save and return its `--peers` value.
 
-    `address` is HOST:PORT[:PEERS[:PUB]] by which the others reach it. Raises what `Administration`
-    raises, ValueError for an address that is none, OSError."""
+    `address` is its HOST:PORT[:PEERS[:PUB]]. Raises the errors of `Administration`, ValueError for
+    an invalid address, and OSError.
+    """
     own = parse_address(address)
     cluster.add(name, *own)
     members = {
@@ -48,7 +48,7 @@ def join_cluster(cluster: Administration, name: str, address: str, directory: Pa
 
 
 def _address(client: str, peer: str, publish: str) -> str:
-    """As `--peers` has it: where the other nodes reach it. Clients may be told another host."""
+    """The address in `--peers` form. It uses the peer host, which may differ from the clients'."""
     host = peer.removeprefix("tcp://").rpartition(":")[0]
     ports = (endpoint.rpartition(":")[2] for endpoint in (client, peer, publish))
     return ":".join((host, *ports))

@@ -1,7 +1,4 @@
-"""Running one node in this process, from its configuration to its exit code.
-
-The law: whatever keeps a node from starting is told in one line that says what to do about it.
-"""
+"""Runs one node in this process and maps start-up errors to a log line and an exit code."""
 
 from __future__ import annotations
 
@@ -22,14 +19,14 @@ EXIT_FAULT, EXIT_DATA = 1, 65
 
 
 def run(configuration: NodeConfiguration) -> int:
-    """Run a node until it is told to stop; the exit code. Faults are told on standard error."""
+    """Run a node until it stops, and return the exit code."""
     journal.begin(configuration.name, configuration.log_level, configuration.log_format)
 
     async def serve() -> int:
         return await NodeProcess(configuration, asyncio.get_running_loop()).run()
 
     try:
-        # Of 270 us that a turn takes the loop's thread, asyncio's own loop had 75; this one has 45.
+        # Loop overhead in a 270 us turn is 45 us with uvloop and 75 us with asyncio's loop.
         return uvloop.run(serve())
     except (BindFailed, DirectoryInUse) as error:
         code, reason = EXIT_FAULT, str(error)

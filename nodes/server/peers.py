@@ -1,8 +1,7 @@
-"""To whom a node is connected: whom its settings name, and whom its cluster has.
+"""Keeps the peer sockets in step with cluster membership.
 
-The law: group 0's configuration knows better than the settings, which are for the first contact;
-and a node that says where it is now knows better than either, until the configuration changes.
-Who left the cluster stays connected for a while, so that it can be told.
+Settings give the first addresses. Group 0's configuration overrides them, and a node's own
+introduction overrides both until the configuration changes.
 """
 
 from __future__ import annotations
@@ -13,18 +12,18 @@ from typing import Protocol
 from ...protocols.records import Configuration, Member, NodeId
 
 TOLD_MAX = 8
-"""So many of the last removed nodes are kept connected."""
+"""The most recently removed nodes stay connected so that they learn of their removal."""
 
 
 class Sockets(Protocol):
-    """What is used of `bus.node_sockets.NodeSockets`."""
+    """The part of `NodeSockets` used here."""
 
     def connect_peer(self, node: str, peers: str, publish: str) -> bool: ...
     def disconnect_peer(self, node: str) -> None: ...
 
 
 class PeerLinks:
-    """Connects `node` to the nodes of its settings at once, and to others as they come and go."""
+    """Connects to the configured peers at once, and to other members as they join."""
 
     def __init__(self, sockets: Sockets, node: NodeId, configured: Sequence[Member]) -> None:
         self._sockets = sockets
@@ -32,7 +31,7 @@ class PeerLinks:
         self._configured = {m.node: (m.peer_endpoint, m.publish_endpoint) for m in configured}
         self._linked: dict[NodeId, tuple[str, str]] = {}
         self._unlinked: dict[NodeId, tuple[str, str]] = {}
-        """For which this process had no descriptor left: tried again in every turn."""
+        """Peers not connected for lack of file descriptors; retried every turn."""
         self._followed: Configuration | None = None
         self._link(self._configured)
 
@@ -52,7 +51,7 @@ class PeerLinks:
         self._link(wanted)
 
     def heard(self, member: Member) -> None:
-        """A node of the cluster introduces itself."""
+        """Use the addresses from a member's introduction."""
         endpoints = (member.peer_endpoint, member.publish_endpoint)
         if all(endpoints):
             self._link({**self._unlinked, **self._linked, member.node: endpoints})

@@ -1,9 +1,8 @@
-"""A node as a process: sockets, disk and clock around one engine, on one event loop.
+"""The node process: sockets, disk and clock around one engine, on one event loop.
 
-The law: the loop's thread never waits. It works in turns: drain the sockets, peers first; hand
-everything to the engine; carry out its effects. A turn takes at most 256 frames each of peers,
-publications and clients, and of clients 4,096 operations or 10 ms; then the loop breathes. The log
-is written by a thread of its own; whatever queued up while it synced is its next batch.
+The loop never blocks. Each turn drains the sockets (within the limits in `receiver`), feeds the
+engine and executes its effects. A separate thread writes the log; records that queue up during one
+sync form the next batch.
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ TRANSFER_WAIT_S = 1.0
 """How long SIGTERM waits for another node to take the leadership."""
 
 FAREWELL_S = 0.1
-"""Who asks a node that is gone waits for a pulse or two before it looks for another."""
+"""How long a stopping leader keeps redirecting clients, which saves them a keepalive timeout."""
 
 BACKLOG_RECORDS = 16_384
 """More records than this waiting for the disk: clients' operations are refused as BUSY."""
@@ -60,14 +59,14 @@ DISK_IS_SLOW = Failure(Code.BUSY, "the disk of the leader does not keep up; retr
 SWITCH_S = 0.0005
 
 FOUNDING_S = 5.0
-"""It is told after so long that no cluster is there yet."""
+"""Warn if the node has not joined a cluster after this long."""
 
 
 class NodeProcess:
-    """One running node. Made on its loop; `run` ends when the node has stopped."""
+    """One running node. Create it on its loop; `run` returns when it has stopped."""
 
     def __init__(self, configuration: NodeConfiguration, loop: asyncio.AbstractEventLoop) -> None:
-        """Opens the data directory and binds the sockets; raises what they raise."""
+        """Open the data directory and bind the sockets."""
         self.configuration = configuration
         self._loop = loop
         self._stopped: asyncio.Future[int] = loop.create_future()
@@ -108,7 +107,7 @@ class NodeProcess:
             if self._http is not None:
                 undo.callback(self._http.close)
             self.engine = self._assemble(plugins)
-            # Raft has taken what it needs of the log; the rest would stay in memory for good.
+            # Raft has copied what it needs; free the rest of the recovered log.
             self._storage = storage = storage._replace(recovered={})
             undo.pop_all()
         self._receiver = Receiver(
@@ -173,7 +172,7 @@ class NodeProcess:
         urls = self.configuration.store
         if not urls:
             return None
-        # Loaded only where there is one: the start of a node is part of every fail-over.
+        # Imported only when needed, to keep start-up fast.
         store = import_module("..stores.redis_store", __package__)
         opened: Store = store.RedisStore(
             urls, lambda: self.engine.identity.cluster, lambda: os.urandom(8).hex()
@@ -181,7 +180,7 @@ class NodeProcess:
         return opened
 
     async def run(self) -> int:
-        """Serve until SIGTERM, SIGINT or a fault; the exit code."""
+        """Serve until SIGTERM, SIGINT or a fault, and return the exit code."""
         loop = self._loop
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._leave)
@@ -190,8 +189,8 @@ class NodeProcess:
             loop.add_reader(parent, self._on_parent, parent)
         configured = self.configuration.members
         self._peers = PeerLinks(self._sockets, self._node, configured)
-        # The log's thread, back from its sync, must not wait 5 ms for the interpreter: with a
-        # busy loop that was a third of all operations at 128 clients.
+        # The log thread must not wait the default 5 ms for the GIL after a sync: that costs a third
+        # of the throughput at 128 clients.
         sys.setswitchinterval(SWITCH_S)
         collector = Collector(loop)
         collector.begin()
@@ -210,8 +209,7 @@ class NodeProcess:
             loop.call_later(FOUNDING_S, self._tell_of_founding)
             if self._http is None:
                 return await self._stopped
-            # Loaded beside the loop, for the start of a node is part of every fail-over; who
-            # connects meanwhile waits.
+            # Imported in a thread so that Raft starts at once; HTTP connections queue meanwhile.
             gateway = await asyncio.to_thread(import_module, "..gateway.server", __package__)
             own = self._sockets.clients_endpoint
             serving = gateway.serve(self.configuration, own, self._http, self.status, self._stopped)
@@ -222,7 +220,7 @@ class NodeProcess:
             self.close()
 
     def _tell_of_founding(self) -> None:
-        """A node that belongs to no cluster yet looks like one that hangs."""
+        """Explain the wait, which would otherwise look like a hang."""
         first = self.configuration.members[0].node
         if not self.engine.identity.cluster and not self._stopped.done():
             whom = (
@@ -261,7 +259,7 @@ class NodeProcess:
         try:
             self._take_turn()
         except Exception:
-            # A defect. Nothing of this turn has left half done; what comes after it would.
+            # A bug. Stop before later turns act on half-updated state.
             self._stop(EXIT_SOFTWARE, "a defect")
             journal.say(journal.critical, "a defect", exception=True)
             status = json.dumps(self.status(), default=str)
@@ -301,7 +299,7 @@ class NodeProcess:
             at = min(at or self._leaving_until, self._leaving_until, now + 0.01)
         if at is None or at == self._timer_at:
             return
-        # A timer that fires early finds nothing to do and is set again; re-arming costs more.
+        # Keep an earlier timer: an idle turn is cheaper than re-arming.
         if at > self._timer_at and self._timer_at > now:
             return
         if self._timer is not None:
@@ -324,7 +322,7 @@ class NodeProcess:
             journal.say(journal.info, "joined", cluster=f"{effects.cluster:016x}")
         for note in effects.notes:
             journal.say(journal.info, "note", text=note)
-        # Before the frames: at 128 tasks that was 16 % more operations, and at one the same.
+        # Submitting the write before sending gives 16 % more throughput at 128 tasks.
         if effects.records:
             self._writer.submit(effects.write_number, effects.records)
         self._peers.follow(self.engine.log.configuration())
@@ -340,22 +338,23 @@ class NodeProcess:
         for group, leader, term in effects.led:
             journal.say(journal.info, "leader", group=group, term=term, leader=leader or "none")
 
-    # What comes from elsewhere
+    # Callbacks from the disk, signals and the parent process
 
     def _on_durable(self, write_number: int) -> None:
         self._durable = write_number
         self._schedule()
 
     def _on_write_failed(self, error: Exception) -> None:
-        """A write or sync that failed is never tried again: what the disk holds is unknown. What
-        was read and is damaged is never used."""
+        """Exit on a disk error. After a failed write or sync the contents are unknown, so it is
+        never retried; damaged data is never used."""
         journal.say(journal.critical, "stop", reason=f"its disk failed it: {error}")
         identities.forget_boot(self._storage.directory, error)
-        # At once, with nothing more sent: an answer may count on what is not on the disk.
+        # Send nothing more: a response could depend on data that is not on disk.
         os._exit(EXIT_DISK)
 
     def _on_disk_full(self, error: DiskFull) -> None:
-        """The log still takes a little: enough to hand over and to refuse what is asked."""
+        """Release the reserved space, which is enough to transfer leadership and refuse
+        requests."""
         journal.say(journal.error, "disk full", reason=error)
         self._disk_full = Failure(Code.DISK_FULL, str(error))
         self._storage.disk.release_reserve()
@@ -367,7 +366,7 @@ class NodeProcess:
             self._stop(EXIT_OK, "the process that started it has ended")
 
     def _leave(self) -> None:
-        """SIGTERM: hand the leadership over, then stop; a second signal stops at once."""
+        """SIGTERM: transfer leadership, then stop. A second signal stops at once."""
         if self._leaving_until is not None:
             self._stop(EXIT_OK, "it was told to, twice")
             return
@@ -375,7 +374,7 @@ class NodeProcess:
         self._schedule()
 
     def _hand_over(self, now: float, until: float) -> None:
-        """Give all leaderships away; who had one stays a moment to tell clients who leads now."""
+        """Transfer every leadership, then stay briefly to redirect clients."""
         if not self.engine.log.transfer():
             self._farewell_until = now + FAREWELL_S
         if now >= min(until, self._farewell_until):
@@ -388,7 +387,7 @@ class NodeProcess:
             self._stopped.set_result(code)
 
     def status(self) -> dict[str, Any]:
-        """What this node says of itself, of JSON types; `metrics.py` makes metrics of it."""
+        """This node's status report, as JSON types. The metrics are derived from it."""
         p50_s, p99_s = self._writer.write_times()
         return {
             **self.engine.status(),

@@ -1,7 +1,6 @@
-"""What a turn receives: frames of peers, of publishers and of clients, handed to the engine.
+"""Decodes incoming frames for the engine: peers first, then publications, then clients.
 
-The law: peers first, then what is published, then clients; and of all no more than a turn may
-take. What makes no sense is dropped and counted.
+Each turn takes a bounded amount. Malformed frames are dropped and counted.
 """
 
 from __future__ import annotations
@@ -25,12 +24,12 @@ CLIENT_KINDS = (Kind.ASK,)
 
 
 class Receiver:
-    """Takes what has come to one node's sockets, turn by turn."""
+    """Drains one node's sockets, once per turn."""
 
     def __init__(
         self, codec: Codec, sockets: NodeSockets, counters: Counters, *, deaf: bool = False
     ) -> None:
-        """`deaf`: what is published is lost."""
+        """`deaf` drops all published frames (for tests)."""
         self._deaf = deaf
         self._codec = codec
         self._sockets = sockets
@@ -38,7 +37,7 @@ class Receiver:
         self._gaps = Gaps()
 
     def receive(self, engine: Engine, began: float) -> int:
-        """Hand all that came to the engine; how many operations of clients there were."""
+        """Pass pending frames to the engine and return the number of client operations."""
         self._receive_peers(engine)
         self._receive_published(engine)
         return self._receive_clients(engine, began)
@@ -63,7 +62,7 @@ class Receiver:
             )
 
     def _receive_published(self, engine: Engine) -> None:
-        """Nothing published is heeded before the node belongs to the cluster it comes from."""
+        """Publications are accepted only from the cluster that this node has joined."""
         for topic, frame in self._sockets.receive_published(FRAMES_A_TURN):
             if self._deaf:
                 self._drop("deaf")

@@ -1,8 +1,7 @@
-"""What a turn sends: messages to peers, answers and hints to clients, as frames.
+"""Encodes and sends a turn's peer messages, publications, responses and notifications.
 
-The law: one frame per peer and plugin, per client, plugin and group, and per plugin and topic of
-what is published, however much there is to say; those for one receiver leave together. What is too
-large for a frame is told and counted, never cut.
+Messages are batched into one frame per (peer, plugin), (client, plugin, group) or (plugin, topic),
+and frames for one receiver leave together. An oversized message is reported, never truncated.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from ..system import monotonic_s
 
 
 class Sender:
-    """Puts the effects of one node's turns on its sockets."""
+    """Writes the engine's effects to one node's sockets."""
 
     def __init__(self, codec: Codec, sockets: NodeSockets, counters: Counters) -> None:
         self._codec = codec
@@ -30,7 +29,7 @@ class Sender:
         self._numbering = Numbering()
 
     def send(self, engine: Engine, effects: Effects) -> None:
-        """Send all that the turn wants said; peers first."""
+        """Send the output of one turn, peers first."""
         if effects.messages:
             self._send_peers(engine, effects)
         if effects.published:
@@ -50,7 +49,7 @@ class Sender:
         self._counters.hinted(plugin, hints)
         try:
             return self._codec.encode_tell(plugin, cluster, hints)
-        except TooLarge as error:  # a hint may be lost
+        except TooLarge as error:  # notifications may be lost
             self._counters.dropped["too_large_to_tell"] += 1
             journal.say(journal.error, "cannot tell a client", plugin=plugin, reason=error)
             return []
@@ -108,7 +107,7 @@ class Sender:
         for (route, plugin, group), (sequences, answered) in merged.items():
             try:
                 frames = self._codec.encode_answer(plugin, cluster, group, sequences, answered)
-            except (TooLarge, OverflowError) as error:  # a plugin's number may be beyond 64 bits
+            except (TooLarge, OverflowError) as error:  # a plugin's integer may exceed 64 bits
                 failure = Failure(Code.TOO_LARGE, f"the answer is too large: {error}")
                 frames = self._codec.encode_answer(
                     plugin, cluster, group, sequences, [failure] * len(sequences)
@@ -117,7 +116,7 @@ class Sender:
 
 
 def by_topic(effects: Effects) -> dict[tuple[str, bytes], list[Message]]:
-    """What a turn published, by plugin and topic, in its order."""
+    """A turn's publications, in order, grouped by plugin and topic."""
     gathered: dict[tuple[str, bytes], list[Message]] = {}
     for plugin, topic, message in effects.published:
         gathered.setdefault((plugin, topic), []).append(message)
