@@ -5,7 +5,7 @@ Real and simulated nodes both use `assemble`, so the simulator tests the product
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TypeAlias
 
 from ...bus.codec import Codec, Vocabulary
@@ -20,19 +20,10 @@ from ...protocols.raft.settings import Settings
 from ...protocols.records import GroupId, GroupState, Identity, Member, Snapshot
 from ...protocols.registry import Registry
 from ...protocols.replica import DIGEST_OPERATIONS, Replica, Replicas
-from ...protocols.restoring import restore
-from ...protocols.snapshot import DamagedSnapshot
-from ..storage.disk import disk_error
-from ..storage.snapshots import CorruptSnapshot
 from .engine import Engine, machines_of
 
-OpenSnapshot: TypeAlias = Callable[[GroupId, Snapshot], Iterable[bytes]]
-"""Reads a snapshot that the WAL refers to. Raises `CorruptSnapshot` or `OSError`."""
-
-
-def no_snapshots(group: GroupId, snapshot: Snapshot) -> Iterable[bytes]:
-    """The `OpenSnapshot` of a node that has no snapshots."""
-    raise CorruptSnapshot(group, snapshot, "is not there")
+RestoreSnapshot: TypeAlias = Callable[[Replica, Snapshot], None]
+"""Loads a snapshot that the WAL refers to into an empty replica."""
 
 
 def replicas_of(plugins: Sequence[Plugin], digest_operations: int = DIGEST_OPERATIONS) -> Replicas:
@@ -53,11 +44,11 @@ def assemble(
     configured: Sequence[Member],
     recovered: Mapping[GroupId, GroupState],
     seed: int,
-    open_snapshot: OpenSnapshot = no_snapshots,
+    restore_snapshot: RestoreSnapshot | None = None,
 ) -> Engine:
     """Build an unstarted engine from fresh `plugins`, which exclude Raft.
 
-    Raises `CorruptSnapshot` or `DiskFailed`.
+    `restore_snapshot` is required if `recovered` names a snapshot; its errors propagate.
     """
     replicas = replicas_of(plugins, settings.digest_operations)
     held = [group for group, state in recovered.items() if state.held]
@@ -65,22 +56,13 @@ def assemble(
         replica = replicas[group] = replicas.make(group)
         state = recovered.get(group)
         if state is not None and state.snapshot is not None:
-            _restore(replica, state.snapshot, open_snapshot(group, state.snapshot))
+            assert restore_snapshot is not None
+            restore_snapshot(replica, state.snapshot)
     raft = Raft(identity, settings, replicas, recovered, configured, versions_of(plugins))
     for plugin in plugins:
         if isinstance(plugin, PlacementPlugin):
             plugin.attach(raft.hosted, identity.incarnation, settings.partitions, settings.return_s)
     return Engine(identity, plugins, raft, replicas, (Introduce, Introduced), seed)
-
-
-def _restore(replica: Replica, snapshot: Snapshot, stream: Iterable[bytes]) -> None:
-    """Restore a replica. Damage may surface as a decoding error before the digest is checked."""
-    try:
-        restore(replica, stream)
-    except DamagedSnapshot as damage:
-        raise CorruptSnapshot(replica.group, snapshot, f"is damaged: {damage}") from damage
-    except OSError as error:
-        raise disk_error("reading a snapshot", error) from error
 
 
 def bus_codec(plugins: Sequence[Plugin]) -> Codec:

@@ -162,7 +162,7 @@ class NodeProcess:
             configuration.members,
             storage.recovered,
             seed,
-            storage.snapshots.open,
+            storage.snapshots.restore,
         )
         engine.describe = self.status
         engine.clock = monotonic_s

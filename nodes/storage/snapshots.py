@@ -15,7 +15,10 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from ...protocols.records import GroupId, Snapshot
-from .disk import Disk
+from ...protocols.replica import Replica
+from ...protocols.restoring import restore
+from ...protocols.snapshot import DamagedSnapshot
+from .disk import Disk, disk_error
 from .wal import CorruptLog
 
 BLOCK_BYTES = 256 * 1024
@@ -154,6 +157,15 @@ class SnapshotStore:
         if digest.digest() != snapshot.digest:
             raise CorruptSnapshot(group, snapshot, "has another digest than its name says")
         self._verified[name] = None
+
+    def restore(self, replica: Replica, snapshot: Snapshot) -> None:
+        """Load a snapshot into an empty replica. Raises `CorruptSnapshot` or `DiskFailed`."""
+        try:
+            restore(replica, self.open(replica.group, snapshot))
+        except DamagedSnapshot as damage:  # decoding may fail before the digest is checked
+            raise CorruptSnapshot(replica.group, snapshot, f"is damaged: {damage}") from damage
+        except OSError as error:
+            raise disk_error("reading a snapshot", error) from error
 
     def drop(self, group: GroupId) -> None:
         """Remove all snapshots of a group."""

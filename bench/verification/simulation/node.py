@@ -120,7 +120,7 @@ class SimulatedNode:
                 world.membership.configured_for(self),
                 recovered,
                 self.random.getrandbits(62),
-                storage.snapshots.open,
+                storage.snapshots.restore,
             )
         except (CorruptLog, LogGone, DiskError) as error:
             storage.stop()

@@ -171,7 +171,7 @@ def started(directory: Path, name: str, peers: tuple[Peer, ...] = PEERS) -> Engi
     try:
         return assemble(
             storage.identity, installed(), Settings(), configuration.members, storage.recovered,
-            1, storage.snapshots.open,
+            1, storage.snapshots.restore,
         )  # fmt: skip
     finally:
         storage.log.close()
