@@ -1,0 +1,183 @@
+"""Writes `fixtures/` with the released coterie: `python tests/compat/write_fixtures.py`.
+
+Needs git history and redis-server. The fixtures stand for users' data, so a failing test is never
+a reason to write them again.
+"""
+
+import lzma
+import os
+import random
+import sys
+import tarfile
+import tempfile
+import zlib
+from pathlib import Path
+
+import msgspec
+from msgspec import inspect
+from redis import Redis
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from support.releases import FIXTURES, PROGRAMS, Installation, export_release
+
+
+def save(name, value):
+    (FIXTURES / f"{name}.msgpack.xz").write_bytes(lzma.compress(msgspec.msgpack.encode(value)))
+
+
+def archive(name, directory):
+    def anonymous(member):
+        skipped = member.name.endswith((".log", "lock", "reserve", "boot", ".pid"))
+        member.uid = member.gid = member.mtime = 0
+        member.uname = member.gname = ""
+        return None if skipped else member
+
+    with tarfile.open(FIXTURES / f"{name}.tar.xz", "w:xz") as tar:
+        tar.add(directory, ".", filter=anonymous)
+
+
+def write_stored(work, url):
+    import coterie
+
+    old = Installation(work / "nodes", work / "source")
+    old.configure_raft(snapshot_operations=30)
+    with coterie.LocalCluster(1, data_dir=work / "embedded", env=old.env) as cluster:
+        surface = old.run(PROGRAMS / "surface.py", cluster.http[0])
+        (FIXTURES / "surface.txt").write_text(surface)
+        old.application("write", cluster.endpoints)
+        (FIXTURES / "backup").unlink(missing_ok=True)
+        command = ["snapshot", "save", FIXTURES / "backup", "--endpoints", cluster.endpoints[0]]
+        old.run("-m", "coterie", *command)
+        cluster.kill(0)
+    archive("embedded", work / "embedded")
+    with coterie.LocalCluster(1, data_dir=work / "r", store=url, env=old.env) as cluster:
+        old.application("write", cluster.endpoints)
+    archive("redis", work / "r")
+    redis, rows = Redis.from_url(url), []
+    for key in sorted(redis.keys()):
+        plain = redis.type(key) == b"string"
+        value = redis.get(key) if plain else dict(redis.zrange(key, 0, -1, withscores=True))
+        rows.append((key, value, redis.pttl(key)))
+    save("redis", rows)
+
+
+def sample(kind, draw, numbers):
+    """A random value of a type, from domains so small that operations collide."""
+
+    def of(inner):
+        return sample(inner, draw, numbers)
+
+    match kind:
+        case inspect.StructType():
+            fields = [field for field in kind.fields if field.required or draw.random() < 0.5]
+            return kind.cls(**{field.name: of(field.type) for field in fields})
+        case inspect.UnionType():
+            return of(draw.choice(kind.types))
+        case inspect.TupleType():
+            return tuple(map(of, kind.item_types))
+        case inspect.VarTupleType() | inspect.ListType():
+            return tuple(of(kind.item_type) for _ in range(draw.randint(1, 2)))
+        case inspect.DictType():
+            return {of(kind.key_type): of(kind.value_type)}
+        case inspect.EnumType():
+            return draw.choice(list(kind.cls))
+        case inspect.LiteralType():
+            return draw.choice(kind.values)
+    domains = {
+        inspect.IntType: numbers,
+        inspect.FloatType: [0.5, 2.0],
+        inspect.StrType: "ab",
+        inspect.BytesType: [b"", b"7", b"text"],
+        inspect.BoolType: [False, True],
+        inspect.NoneType: [None],
+    }
+    return draw.choice(domains[type(kind)])
+
+
+def write_frames():
+    """One frame for every message type, and a bundle."""
+    from coterie.bus.bundle import bundle
+    from coterie.nodes.assembly import bus_codec
+    from coterie.protocols.raft.messages import MESSAGES
+    from coterie.protocols.registry import Registry, builtin
+
+    codec, draw, rows = bus_codec(builtin()), random.Random(1), []
+    encoders = {
+        "peer": lambda plugin, m: [
+            *codec.encode_peer(plugin, 7, "node1", 1, 2, m),
+            codec.encode_publish(plugin, 7, "node1", 1, 2, m),
+        ],
+        "asked": lambda plugin, m: codec.encode_ask(plugin, 7, 1, 2, 3, 4, 5, [6], m),
+        "answered": lambda plugin, m: codec.encode_answer(plugin, 7, 3, [6], m),
+        "told": lambda plugin, m: codec.encode_tell(plugin, 7, m),
+    }
+    vocabularies = Registry(builtin()).vocabularies() | {"raft": {"peer": MESSAGES}}
+    for plugin, roles in vocabularies.items():
+        for role, kinds in roles.items():
+            for kind in kinds:
+                message = sample(inspect.type_info(kind), draw, range(1, 100))
+                for frame in encoders[role](plugin, [message]):
+                    rows.append((plugin, kind.__name__, kind.__struct_fields__, frame))
+    save("frames", {"frames": rows, "bundle": bundle([row[-1] for row in rows[:3]])})
+
+
+def random_log(plugin, seed):
+    """Entries of random operations, each with its results and a checksum of the state after it."""
+    from coterie.nodes.assembly import replicas_of
+    from coterie.protocols.placement.messages import Found
+    from coterie.protocols.plugin import Cancel, Command, Failure, Internal, Operation
+    from coterie.protocols.queue.admission import weigh
+    from coterie.protocols.queue.messages import Put
+    from coterie.protocols.records import COMMANDS, Entry, Member
+    from coterie.protocols.registry import builtin
+    from coterie.protocols.session.messages import OpenSession
+
+    group, draw, rows = int(plugin.placement != "control"), random.Random(seed), []
+    replica = replicas_of(builtin()).make(group)
+
+    def apply(command):
+        payload, index = replica.codec.encode([command]), len(rows) + 1
+        results = replica.apply(Entry(index, 1, index, COMMANDS, payload))
+        rows.append((payload, results, zlib.crc32(b"".join(replica.snapshot(1, 0, b"")))))
+
+    if not group:
+        for client in (1, 2, 3):
+            apply(Command("session", client, 0, 0, 0, [-1], [OpenSession(1, 10**8)]))
+    kinds = [kind for kind in plugin.messages if issubclass(kind, Operation | Internal)]
+    kinds = [inspect.type_info(kind) for kind in kinds + [Cancel] * (not group)]
+    while len(rows) < 100:
+        recent = range(max(0, replica.number - 5), replica.number + 1)
+        operation = sample(draw.choice(kinds), draw, [0, 0, 0, 1, 1, 1, 2, 3, 10**6, *recent])
+        if isinstance(operation, Found):  # a leader proposes only consistent placements
+            operation = Found(1, (Member("a", 1, True),), (("a",),) * 3)
+        check = (getattr(plugin, "checks", {}) | {Put: weigh}).get(type(operation))
+        if check and isinstance(check(operation), Failure):
+            continue
+        client = 0 if isinstance(operation, Internal) else draw.randint(1, 3)
+        session = 0 if group else client
+        apply(Command(plugin.name, client, session, 0, 10**8, [len(rows)], [operation]))
+    return group, rows
+
+
+def write_logs():
+    from coterie.protocols.registry import builtin
+
+    save("logs", {p.name: [random_log(p, seed) for seed in range(8)] for p in builtin()})
+
+
+if __name__ == "__main__":
+    if len(sys.argv) > 1:  # the second stage, which imports the released coterie
+        write_frames()
+        write_logs()
+        write_stored(Path(sys.argv[1]), sys.argv[2])
+    else:
+        from support.redis_server import redis_server
+
+        with tempfile.TemporaryDirectory() as name, redis_server() as server:
+            source = Path(name) / "source"
+            source.mkdir()
+            assert export_release(source), "the released commit is not in the git history"
+            Installation(Path(name) / "writer", source).run(
+                os.path.abspath(__file__), name, server.url
+            )

@@ -1,0 +1,77 @@
+"""Runs programs and nodes with the released coterie or with this checkout."""
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+RELEASED = "b7ca848"
+ROOT = Path(__file__).resolve().parents[2]
+PROGRAMS = ROOT / "tests" / "compat" / "programs"
+FIXTURES = ROOT / "tests" / "compat" / "fixtures"
+
+ENTRY_POINTS = """[coterie.protocols]
+ratelimit = coterie_ratelimit:RateLimit
+tallies = coterie_tallies:Tallies
+"""
+
+
+class Installation:
+    """A PYTHONPATH directory with coterie from `source` and the example plugins of `plugins`."""
+
+    def __init__(self, directory, source=ROOT, plugins=None):
+        self.directory = directory
+        self.env = {"PYTHONPATH": str(directory)}
+        metadata = directory / "examples-1.dist-info"
+        metadata.mkdir(parents=True)
+        (metadata / "METADATA").write_text("Name: examples\nVersion: 1\n")
+        (metadata / "entry_points.txt").write_text(ENTRY_POINTS)
+        for module in (plugins or source).glob("examples/*/coterie_*.py"):
+            shutil.copy(module, directory)
+        (directory / "coterie").symlink_to(source)
+
+    def customize(self, source):
+        """Run `source` at the start of every process."""
+        with open(self.directory / "sitecustomize.py", "a") as file:
+            print(source, file=file)
+
+    def configure_raft(self, **defaults):
+        fields = "; ".join(f"{name}: int = {value}" for name, value in defaults.items())
+        self.customize(
+            "from coterie.protocols.raft import settings\n"
+            f"class Settings(settings.Settings, frozen=True): {fields}\n"
+            "settings.Settings = Settings"
+        )
+
+    def start(self, *arguments, **options):
+        env = {k: v for k, v in os.environ.items() if not k.startswith("COTERIE_")} | self.env
+        pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+        command = [sys.executable, *map(str, arguments)]
+        return subprocess.Popen(command, env=env, cwd=self.directory, text=True, **pipes | options)
+
+    def run(self, *arguments):
+        return finish(self.start(*arguments))
+
+    def application(self, step, endpoints):
+        self.run(PROGRAMS / "application.py", step, ",".join(endpoints))
+
+
+def finish(process):
+    """Close the input of a process, expect it to succeed and return its output."""
+    try:
+        output, errors = process.communicate(timeout=120)
+    finally:
+        process.kill()
+    assert process.returncode == 0, errors
+    return output
+
+
+def export_release(directory):
+    """Extract the released commit from git history. Returns False if it is not available."""
+    if not shutil.which("git"):
+        return False
+    archive = subprocess.run(["git", "-C", ROOT, "archive", RELEASED], capture_output=True)
+    if archive.returncode == 0:
+        subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
+    return archive.returncode == 0
