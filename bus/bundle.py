@@ -1,7 +1,7 @@
-"""Several frames for a client in one part of a message: "cB", then a MessagePack array of them.
+"""Packs several frames into one ZeroMQ part: "cB", then a MessagePack array.
 
-The law: a DEALER is never sent a message of several parts (`options.py` says why). A message for
-each frame would do as well, but costs a fifth of the speed of queues over twelve partitions.
+A DEALER must never receive a multipart message (see `options.py`), and one message per frame costs
+a fifth of the queue throughput.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ _decoder: msgspec.msgpack.Decoder[list[bytes]] = msgspec.msgpack.Decoder(_Frames
 
 
 def bundle(frames: Sequence[bytes]) -> bytes:
-    """One part that holds these frames; a single frame is its own."""
+    """Pack frames into one part. A single frame is sent as it is."""
     return frames[0] if len(frames) == 1 else MAGIC + msgspec.msgpack.encode(frames)
 
 
 def unbundle(part: bytes) -> list[bytes]:
-    """The frames in a part. What is no whole bundle passes for a frame: the codec refuses junk."""
+    """The frames in a part. An invalid bundle is passed on for the codec to reject."""
     if not part.startswith(MAGIC):
         return [part]
     try:

@@ -1,9 +1,7 @@
-"""The sockets of a client: one DEALER for each node it speaks to, one SUB for each it listens to.
+"""A client's sockets: a DEALER per node, and a SUB per node it subscribes to.
 
-The law: a send never waits and never fails loudly. While an endpoint is not connected yet, a few
-frames wait in an outbox and leave the moment it is; so the first request of a program costs no
-retry. What does not fit is dropped, and the caller told: it repeats its requests anyway. What is
-published comes or does not.
+Sending never blocks or raises. A small outbox holds frames until the connection is up, so the first
+request needs no retry. Overflow is dropped and reported to the caller.
 """
 
 from __future__ import annotations
@@ -23,14 +21,14 @@ OUTBOX_MESSAGES = 16
 """Messages that wait for a connection, for each endpoint."""
 
 SUBSCRIPTIONS_QUEUED = 10_000
-"""Changes of topics that wait for a node that is away. Later ones are lost, as hints may be."""
+"""Subscription changes queued for an unreachable node. Further ones are lost."""
 
 LINGER_MS = 500
 """How long a closed client still tries to send its last frames (the end of its session)."""
 
 
 class ClientSockets(SocketSet):
-    """All sockets of one client. Makes no context of its own: after a fork, make both anew."""
+    """All sockets of one client. After a fork, recreate both this and the context."""
 
     def __init__(
         self,
@@ -49,9 +47,9 @@ class ClientSockets(SocketSet):
         return sorted(self._links)
 
     def connect(self, endpoint: str) -> None:
-        """Connect to a node's clients endpoint and go on trying. Nothing if it is known already.
+        """Connect to a node and keep reconnecting. Idempotent.
 
-        Raises ValueError for what is no endpoint, `zmq.ZMQError` if no descriptor is left for it.
+        Raises ValueError for an invalid endpoint, `zmq.ZMQError` when out of file descriptors.
         """
         if endpoint in self._links:
             return
@@ -72,10 +70,7 @@ class ClientSockets(SocketSet):
             link.close(LINGER_MS)
 
     def send(self, endpoint: str, *frames: bytes) -> bool:
-        """Send, or keep until connected; False if dropped (outbox full, not connected to).
-
-        True promises nothing: frames are lost with a connection.
-        """
+        """Send or queue frames. Returns False if they were dropped; True is no delivery promise."""
         link = self._links.get(endpoint)
         if link is None:
             self.counters["send_unreachable"] += 1
@@ -88,15 +83,14 @@ class ClientSockets(SocketSet):
         return link is not None and link.writable
 
     def receive(self, limit: int) -> list[tuple[str, bytes]]:
-        """(endpoint, frame) of up to `limit` messages, from all endpoints in turn."""
+        """(endpoint, frame) pairs from up to `limit` messages, read round-robin."""
         self._announced = False
         parts = _in_turn(self._links, limit)
         return [(endpoint, frame) for endpoint, _, part in parts for frame in unbundle(part)]
 
     def listen(self, publishers: Mapping[str, None], topics: Mapping[bytes, None]) -> None:
-        """Subscribe to exactly these topics (to all that begin so) at exactly these publish
-        endpoints. What is published before a connection stands is lost; it is tried for ever.
-        An endpoint that is none is as one where nobody publishes."""
+        """Set the publishers and topic prefixes to subscribe to. Frames published before a
+        connection is up are lost. An invalid endpoint acts as a silent one."""
         wanted: Mapping[str, None] = publishers if topics else {}
         if topics == self._topics and wanted.keys() == self._publishers.keys():
             return
@@ -123,7 +117,7 @@ class ClientSockets(SocketSet):
                 max_bytes=PEER_FRAME_BYTES, send_queue=SUBSCRIPTIONS_QUEUED, receive_queue=10_000,
             )  # fmt: skip
         except zmq.ZMQError:
-            return  # no descriptor is left: it is tried again at the end of the next turn
+            return  # out of file descriptors; retried in the next turn
         for topic in self._topics:
             raw.set(zmq.SUBSCRIBE, topic)
         with contextlib.suppress(zmq.ZMQError):

@@ -1,9 +1,8 @@
-"""Envelopes, and the codec between message objects and frames.
+"""Converts between messages and frames.
 
-The law: a frame is decoded by the types its role allows and by no others, so a client can never
-send what only a node may say. Values are opaque bytes and there is no `Any`: what a body may
-become in memory is bounded by the size of its frame. Whatever is wrong with a frame, decoding it
-raises `Malformed` and nothing else.
+Each frame kind decodes only the types of its role, so a client cannot send peer messages. Types may
+not contain `Any`, which bounds the decoded size by the frame size. Decoding raises only
+`Malformed`.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from .frame import (
 T = TypeVar("T")
 
 OPERATIONS = 10_000
-"""At most so many operations stand in one `Ask`, and so many results in one `Answer`."""
+"""The most operations in an `Ask`, and results in an `Answer`."""
 
 Count = Annotated[int, Meta(ge=0)]
 Name = Annotated[str, Meta(max_length=255)]
@@ -37,10 +36,8 @@ UpTo = Annotated[list[T], Meta(max_length=OPERATIONS)]
 
 
 class PeerFrame(msgspec.Struct, Generic[T], array_like=True, frozen=True, gc=False):
-    """One turn's messages of one plugin from one node to another.
-
-    A node is (id, incarnation); `to_incarnation` is whom the sender means, 0 if it does not know.
-    """
+    """One plugin's messages between two nodes. `to_incarnation` is the intended receiver's
+    incarnation, or 0 if unknown."""
 
     sender: Name
     incarnation: Count
@@ -51,11 +48,7 @@ class PeerFrame(msgspec.Struct, Generic[T], array_like=True, frozen=True, gc=Fal
 class Ask(
     msgspec.Struct, Generic[T], array_like=True, frozen=True, gc=False, forbid_unknown_fields=True
 ):
-    """Numbered operations or queries of one client to one plugin and group; see `Request`.
-
-    `not_after_us` is log time of the group in microseconds, 0 for no bound. `principals`, if any,
-    are one per operation: the client for whose session it is done, 0 for the asker's own.
-    """
+    """A client's requests to one plugin and group. `Command` describes the fields."""
 
     client: Count
     session: Count
@@ -76,7 +69,7 @@ class Answer(msgspec.Struct, Generic[T], array_like=True, frozen=True, gc=False)
 
 
 class Tell(msgspec.Struct, Generic[T], array_like=True, frozen=True, gc=False):
-    """Hints to a client; any of them may be lost."""
+    """Notifications to a client."""
 
     hints: list[T]
 
@@ -94,8 +87,8 @@ Envelope: TypeAlias = PeerFrame[Any] | Ask[Any] | Answer[Any] | Tell[Any] | Publ
 
 
 class Vocabulary(msgspec.Struct, frozen=True):
-    """The message types of one plugin by role: `peer` between nodes (also published), `asked`
-    operations and queries, `answered` results, `told` hints. Each has an integer tag."""
+    """A plugin's message types by role: `peer` messages (also published), requests (`asked`),
+    responses (`answered`) and notifications (`told`)."""
 
     peer: Sequence[type[Any]] = ()
     asked: Sequence[type[Any]] = ()
@@ -113,8 +106,7 @@ class TooLarge(ValueError):
 
 
 def _plain(value: object) -> str | bytes | int:
-    """What stands in a frame for a value of somebody's own class, such as numpy's strings and
-    integers. Raises TypeError."""
+    """Encode str, bytes and int lookalikes, such as numpy's. Raises TypeError."""
     if isinstance(value, str):
         return str.__str__(value)
     return bytes(value) if isinstance(value, bytes) else operator.index(value)  # type: ignore[arg-type]
@@ -153,7 +145,7 @@ class Codec:
     """Encodes and decodes the frames of a set of plugins. Holds no state between calls."""
 
     def __init__(self, vocabularies: Mapping[str, Vocabulary]) -> None:
-        """Raises TypeError for a type that may not travel, ValueError if two names collide."""
+        """Raises TypeError for an unsupported type, ValueError if two plugin codes collide."""
         self._encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder(enc_hook=_plain).encode
         self._codes: dict[str, bytes] = {}
         self._names: dict[bytes, str] = {}
@@ -234,7 +226,7 @@ class Codec:
         return self._frames(Kind.ANSWER, plugin, cluster, results, OPERATIONS, envelope)
 
     def encode_tell(self, plugin: str, cluster: int, hints: Sequence[Any]) -> list[bytes]:
-        """Frames of about 1 MiB with all hints in their order. Raises `TooLarge`."""
+        """Frames of about 1 MiB with the notifications in order. Raises `TooLarge`."""
 
         def envelope(start: int, stop: int) -> Envelope:
             return Tell(list(hints[start:stop]))
@@ -281,9 +273,9 @@ class Codec:
         return frames
 
     def _cuts(self, items: Sequence[Any], most: int) -> list[tuple[int, int]]:
-        """Where to cut: greedily, at `most` items or before the sizes add up to `CUT_BYTES`.
+        """Split greedily into ranges of at most `most` items and about `CUT_BYTES`.
 
-        Each item is encoded once more to be measured; only turns beyond a frame pay for that.
+        Measuring encodes each item again, so this runs only when one frame is not enough.
         """
         cuts: list[tuple[int, int]] = []
         start = total = 0
@@ -299,11 +291,10 @@ class Codec:
     def decode(
         self, frame: bytes, cluster: int, kinds: Collection[Kind], *, first_contact: bool = False
     ) -> tuple[str, int, Envelope]:
-        """(plugin name, cluster id of the frame, envelope) of a frame.
+        """Return a frame's plugin name, cluster id and envelope. Raises only `Malformed`.
 
-        `kinds` are those this receiver takes. A frame of another cluster is dropped undecoded;
-        with `first_contact` it passes if either side knows no cluster yet (id 0). Raises
-        `Malformed`, for every possible input, and nothing else.
+        `kinds` are the accepted frame kinds. The cluster ids must match, except that
+        `first_contact` allows either to be 0.
         """
         found = self._decoders.get(frame[:8])
         if found is None or len(frame) < HEADER_BYTES:

@@ -1,4 +1,4 @@
-"""The frame header: sixteen fixed bytes that drop junk before anything is decoded.
+"""The 16-byte frame header, checked before anything is decoded.
 
     offset  size  field
          0     2  magic    "cT"
@@ -7,8 +7,8 @@
          4     4  plugin   the first four bytes of blake2b(plugin name)
          8     8  cluster  cluster id, big-endian; 0 on first contact
 
-The body follows: one MessagePack value (`codec.py`). The law: the header never changes its size
-or the place of its first four bytes, so that any version can refuse any other.
+One MessagePack value follows (`codec.py`). The header's size and first four fields never change, so
+every version can recognize every other.
 """
 
 from __future__ import annotations
@@ -30,8 +30,7 @@ PEER_FRAME_BYTES = 8 * 1024 * 1024
 """No frame between nodes, or from a node to a client, is larger than this."""
 
 CLIENT_FRAME_BYTES = 5 * 1024 * 1024
-"""No frame from a client is larger: 4 MiB of messages that are put at once, 10,000 at most, and
-what goes with each. (A smaller node takes them in 13 ms.) What can be cut is cut at `CUT_BYTES`."""
+"""The largest client frame: a 4 MiB `put_many` of 10,000 messages plus their metadata."""
 
 Reason: TypeAlias = Literal[
     "short", "magic", "version", "kind", "plugin", "cluster", "body", "role", "oversize"
@@ -39,13 +38,13 @@ Reason: TypeAlias = Literal[
 
 
 class Kind(enum.IntEnum):
-    """Who speaks to whom; it decides which message types the body may hold."""
+    """The direction of a frame, which determines the message types it may hold."""
 
     PEER = 1  # node → node
     ASK = 2  # client → node
     ANSWER = 3  # node → client, to an ASK
-    TELL = 4  # node → client, unasked
-    PUBLISH = 5  # node → whoever subscribed
+    TELL = 4  # node → client, notification
+    PUBLISH = 5  # node → subscribers
 
 
 FRAME_BYTES: dict[Kind, int] = {

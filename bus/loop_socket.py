@@ -1,9 +1,8 @@
-"""One ZeroMQ socket on the loop, and the set of sockets that share one notice.
+"""ZeroMQ sockets on an asyncio loop.
 
-The law: a ZeroMQ descriptor is edge-triggered, and every send, receive or look at EVENTS may eat
-the edge. So after each of them somebody looks at EVENTS again before the loop sleeps: whoever
-asks `pending()`, else a look scheduled with `call_soon`. Forgetting it is a hang that shows once
-a day. (zmq_getsockopt, note at ZMQ_FD.)
+ZeroMQ's file descriptor is edge-triggered, and any send, receive or read of EVENTS may consume the
+edge (see ZMQ_FD in zmq_getsockopt). After each of these, EVENTS must be polled again before the
+loop sleeps, by `pending()` or a `call_soon` callback. Otherwise the process occasionally hangs.
 """
 
 from __future__ import annotations
@@ -26,11 +25,11 @@ POLLIN, POLLOUT = int(zmq.POLLIN), int(zmq.POLLOUT)
 DISCARDED_PER_LOOK = 256
 
 TOGETHER_FRAMES, TOGETHER_BYTES = 64, 64 * 1024
-"""So much leaves in one message at most, but for a larger frame alone. A message is heard only once
-all of it has come, before those of others, and queues count messages."""
+"""Limits of one ZeroMQ message, unless it is a single larger frame. Messages are delivered whole,
+and high-water marks count messages."""
 
 SENDS_PER_LOOK = 64
-"""Of a socket nobody reads."""
+"""How often a send-only socket is polled."""
 
 
 class BindFailed(OSError):
@@ -91,7 +90,7 @@ def bind(raw: RawSocket, endpoint: str) -> str:
 
 
 def messages(frames: Sequence[bytes]) -> Sequence[Sequence[bytes]]:
-    """Frames for one receiver, as the messages in which they leave."""
+    """Group the frames for one receiver into messages."""
     if len(frames) == 1:
         return [frames]
     found: list[list[bytes]] = []
@@ -106,9 +105,8 @@ def messages(frames: Sequence[bytes]) -> Sequence[Sequence[bytes]]:
 
 
 class LoopSocket:
-    """A socket of which each message has one frame or more, after a prefix part for ROUTER and
-    SUB. What leaves together leaves in few messages: each wakes ZeroMQ's thread, which takes the
-    processor from us if no other is free."""
+    """A socket whose messages hold one or more frames, after a prefix part for ROUTER and SUB.
+    Frames are batched because each message wakes ZeroMQ's I/O thread."""
 
     def __init__(
         self, owner: SocketSet, raw: RawSocket, *, prefixed: bool, outbox: int = 0
@@ -135,7 +133,7 @@ class LoopSocket:
             self._owner.announce()
 
     def look(self) -> bool:
-        """Look at EVENTS, send what the outbox holds; True if a message may be received."""
+        """Poll EVENTS and flush the outbox. Returns True if the socket is readable."""
         self.unseen = False
         try:
             events = int(self.raw.get(EVENTS))
@@ -160,8 +158,8 @@ class LoopSocket:
         return True
 
     def _send(self, parts: Sequence[bytes]) -> bool:
-        """Send a message; False if the connection went amid it. Raises `zmq.Again` if nothing of it
-        was taken."""
+        """Returns False if the connection closed mid-message. Raises `zmq.Again` if nothing was
+        sent."""
         send, last, whole = self.raw.send, len(parts) - 1, True
         for place, part in enumerate(parts):
             try:
@@ -169,12 +167,12 @@ class LoopSocket:
             except zmq.Again:
                 if not place:
                     raise
-                whole = False  # ZeroMQ wants to be given the rest, and drops it
+                whole = False  # ZeroMQ expects the remaining parts and drops them
         return whole
 
     @property
     def writable(self) -> bool:
-        """True if somebody is connected and takes more."""
+        """True if the socket is connected and below its high-water mark."""
         self.look()
         self._owner.touch()
         return self._writable
@@ -201,7 +199,7 @@ class LoopSocket:
         return True
 
     def send_to(self, prefix: bytes, part: bytes) -> bool:
-        """Send behind a route or topic; False if it was dropped (gone, or its queue is full)."""
+        """Send to a route or topic. Returns False if the receiver is gone or its queue is full."""
         try:
             return self._send((prefix, part))
         except zmq.Again:
@@ -216,8 +214,8 @@ class LoopSocket:
         return False
 
     def receive(self, limit: int) -> list[tuple[bytes, bytes]]:
-        """Up to `limit` frames as (prefix or b"", frame), without waiting. Of a message with more
-        than any of ours has the rest is dropped: it would hold up who comes next."""
+        """Receive up to `limit` (prefix or b"", frame) pairs without blocking. Excess parts of an
+        oversized message are dropped, so that it cannot starve other senders."""
         frames: list[tuple[bytes, bytes]] = []
         if not (self.readable or self.unseen):
             return frames
@@ -235,7 +233,7 @@ class LoopSocket:
                     frames.append((self._prefix, frame))
                 else:
                     self._owner.counters["empty"] += 1
-                # Mostly it is the only one, and to ask is cheaper than to be told `Again`.
+                # Usually there is one message, and polling is cheaper than catching `Again`.
                 if not self._amid and not asked:
                     asked = True
                     if not int(get(EVENTS)) & POLLIN:
@@ -249,7 +247,7 @@ class LoopSocket:
         return frames
 
     def _emptied(self) -> None:
-        """Who sees that nothing is there has seen everything; only the outbox may be ready now."""
+        """The socket is drained. Only a non-empty outbox needs another poll."""
         self.readable = self.unseen = False
         if self._outbox:
             self._touched()
@@ -274,7 +272,7 @@ class LoopSocket:
 
 
 class SendOnly(LoopSocket):
-    """A socket nobody reads: what comes in (subscriptions, junk) is counted as `cause`, dropped."""
+    """A socket whose input is dropped and counted under `cause`."""
 
     def __init__(self, owner: SocketSet, raw: RawSocket, cause: str) -> None:
         super().__init__(owner, raw, prefixed=False)
@@ -282,7 +280,7 @@ class SendOnly(LoopSocket):
         self._sends = 0
 
     def _touched(self) -> None:
-        """Nobody waits for what may have come: it is looked for now and then."""
+        """Input is not urgent, so poll only occasionally."""
         self._sends += 1
         if self._sends % SENDS_PER_LOOK == 0:
             super()._touched()
@@ -296,14 +294,11 @@ class SendOnly(LoopSocket):
 
 
 class SocketSet:
-    """Sockets with one owner: one notice for all of them, and counters by cause.
+    """Sockets that share a readiness callback and drop counters.
 
-    `on_readable()` is called at most once until something is received; it should begin a turn or
-    schedule one. A turn that leaves a socket unread ends by asking `pending()` and, if that is
-    true, schedules the next itself.
-
-    `attended`: set by an owner who is at work and will ask `pending()` after it. Else sockets that
-    were used are looked at in a callback of their own, which costs the loop a round.
+    `on_readable()` fires at most once until the next receive and should schedule a turn. A turn
+    ends by calling `pending()` and schedules another if that returns True. The owner sets
+    `attended` during a turn, which saves a separate polling callback.
     """
 
     def __init__(
@@ -331,25 +326,25 @@ class SocketSet:
             self._sockets.remove(socket)
 
     def announce(self) -> None:
-        """Tell the owner, once until it receives, that something may be waiting."""
+        """Call `on_readable`, unless it was called since the last receive."""
         if not self._announced and not self._closed:
             self._announced = True
             self._on_readable()
 
     def touch(self) -> None:
-        """A socket was used: look at its EVENTS before the loop sleeps."""
+        """Ensure that a socket just used is polled before the loop sleeps."""
         if not self.attended and not self._look_scheduled:
             self._look_scheduled = True
             self.loop.call_soon(self.look)
 
     def look(self) -> None:
-        """Look at the sockets used since, and tell the owner if something is there."""
+        """Poll recently used sockets and notify the owner of input."""
         self._look_scheduled = False
         if self.pending():
             self.announce()
 
     def pending(self) -> bool:
-        """True if a message may be waiting in any socket. Looks only at those used since."""
+        """True if any socket may have input. Polls only those used since their last poll."""
         found = False
         for socket in self._sockets:
             if (socket.unseen and socket.look()) or socket.readable:

@@ -1,14 +1,13 @@
-"""The sockets of a node: three it binds, two for each peer.
+"""A node's sockets.
 
-    clients  ROUTER  bound      asks in, answers and hints out
-    peers    ROUTER  bound      frames of peers in
+    clients  ROUTER  bound      requests in, responses and notifications out
+    peers    ROUTER  bound      peer frames in
     publish  XPUB    bound      invalidations out
-    per peer DEALER  connected  frames to that peer out
-    per peer SUB     connected  what that peer publishes in
+    per peer DEALER  connected  peer frames out
+    per peer SUB     connected  that peer's publications in
 
-The law: limits belong to the role, so does the socket. Routing ids are chosen by ZeroMQ, never by
-the sender: there is nothing to spoof or to squat. What cannot be sent now is dropped and counted:
-raft tolerates loss, clients repeat what was not answered, what is published is a hint.
+Each role has its own socket and limits. Routing ids are assigned by ZeroMQ. A frame that cannot be
+sent at once is dropped and counted: Raft tolerates loss and clients retry.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ from .options import new_socket
 from .traffic import Traffic
 
 SUBSCRIPTION_BYTES = 1024
-"""A subscription longer than this disconnects who sent it."""
+"""A longer subscription disconnects its sender."""
 
 
 class NodeSockets(SocketSet):
@@ -86,7 +85,7 @@ class NodeSockets(SocketSet):
         self._publisher = SendOnly(self, raws[2], "subscriptions")
 
     def receive_peers(self, limit: int) -> list[bytes]:
-        """Up to `limit` frames from peers. Who sent one, its envelope says."""
+        """Up to `limit` frames from peers. The envelope names the sender."""
         self._announced = False
         received = self._peer_router.receive(limit)
         if received:
@@ -128,11 +127,8 @@ class NodeSockets(SocketSet):
         return True
 
     def send_client(self, route: bytes, *frames: bytes) -> bool:
-        """Send to a client; False if dropped because it has gone or does not read.
-
-        Nothing is kept for later: a client repeats what was not answered, and the answer is
-        remembered until it says it has it.
-        """
+        """Returns False if the client is gone or not reading. Nothing is buffered: the client
+        retries and gets the stored response."""
         for message in messages(frames):
             if not self._client_router.send_to(route, bundle(message)):
                 return False
@@ -141,14 +137,14 @@ class NodeSockets(SocketSet):
         return True
 
     def publish(self, topic: bytes, frame: bytes) -> bool:
-        """Publish to who subscribed to a prefix of `topic`; slow subscribers lose it unseen."""
+        """Publish to subscribers of a prefix of `topic`. Slow ones silently miss the frame."""
         if not self._publisher.send_to(topic, frame):
             return False
         self._published_traffic.sent(frame)
         return True
 
     def traffic(self) -> dict[str, dict[str, int]]:
-        """What went through, by role: clients, peers, publish."""
+        """Traffic counters by role."""
         return {
             "clients": self._clients_traffic.status(),
             "peers": self._peers_traffic.status(),
@@ -156,9 +152,8 @@ class NodeSockets(SocketSet):
         }
 
     def connect_peer(self, node: str, peers: str, publish: str) -> bool:
-        """Connect to a peer's two endpoints and go on trying. An earlier connection is replaced.
-        A peer whose endpoints are none is like one that does not answer. False if no descriptor is
-        left for the sockets: call it again later."""
+        """Connect to a peer, replacing any earlier connection. An invalid endpoint acts as an
+        unreachable one. Returns False when out of file descriptors; retry later."""
         self.disconnect_peer(node)
         raws: list[RawSocket] = []
         try:

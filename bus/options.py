@@ -1,12 +1,11 @@
-"""ZeroMQ socket options, in one place; the reasons stand beside them.
+"""ZeroMQ socket options.
 
-The law: a connection may end at any moment, and the process goes on. libzmq (4.3.5) aborts it where
+They avoid two cases in which libzmq 4.3.5 aborts the process on a disconnect:
 
-- a connection with ZMTP heartbeats ends while its receive queue is full (`!_io_error`, libzmq
-  issue 4364; `_input_stopped`, 3937). So there are none: TCP sees who has fallen silent.
-- a socket that connected with IMMEDIATE loses its connection between the reading of two parts of a
-  message (`!_more`). So a SUB, which reads topic and frame, goes without that option, and a DEALER
-  is sent messages of one part only (`bundle.py`).
+- A connection with ZMTP heartbeats closes while its receive queue is full (`!_io_error`, libzmq
+  issue 4364; `_input_stopped`, 3937). We use TCP keepalive instead.
+- A socket with IMMEDIATE disconnects between two parts of a message (`!_more`). SUB sockets
+  therefore omit the option, and DEALERs receive only single-part messages (`bundle.py`).
 """
 
 from __future__ import annotations
@@ -28,8 +27,8 @@ def new_socket(
     """An unconnected socket for an endpoint, with every option set. Queues count messages."""
     raw: RawSocket = context.socket(kind)
     for option, value in (
-        (zmq.LINGER, 0),  # a closing node owes nobody a frame; the default would wait for ever
-        (zmq.IMMEDIATE, int(kind == zmq.DEALER)),  # nothing grows stale for who is not there
+        (zmq.LINGER, 0),  # the default would block close forever
+        (zmq.IMMEDIATE, int(kind == zmq.DEALER)),  # queue nothing while disconnected
         (zmq.MAXMSGSIZE, max_bytes),  # a larger frame disconnects its sender
         (zmq.SNDHWM, send_queue),
         (zmq.RCVHWM, receive_queue),
@@ -37,8 +36,8 @@ def new_socket(
         (zmq.TCP_KEEPALIVE_IDLE, 1),
         (zmq.TCP_KEEPALIVE_INTVL, 1),
         (zmq.TCP_KEEPALIVE_CNT, 2),
-        (zmq.TCP_MAXRT, 3000),  # and so do those with bytes under way (Linux)
-        (zmq.HANDSHAKE_IVL, 3000),  # who connects and says nothing
+        (zmq.TCP_MAXRT, 3000),  # likewise with unacknowledged data (Linux)
+        (zmq.HANDSHAKE_IVL, 3000),  # drop connections that stay silent
         (zmq.CONNECT_TIMEOUT, 2000),
         (zmq.RECONNECT_IVL, 50),
         (zmq.RECONNECT_IVL_MAX, 1000),

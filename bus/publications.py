@@ -1,8 +1,4 @@
-"""The numbers of published frames: who publishes counts, so that who subscribes sees what it lost.
-
-The law: what is published is a hint. A loss is counted and nothing else; no table here grows
-beyond its bound, whatever topics come.
-"""
+"""Sequence numbers of published frames, which let subscribers count losses."""
 
 from __future__ import annotations
 
@@ -10,7 +6,7 @@ from collections import OrderedDict
 from typing import Any
 
 TOPICS_MAX = 10_000
-"""Topics remembered; the one used least recently is forgotten, and begins at 1 again."""
+"""Topics tracked. The least recently used one is evicted and restarts at 1."""
 
 
 class Numbering:
@@ -28,7 +24,7 @@ class Numbering:
 
 
 class Gaps:
-    """The frames that came, by whom and about what; `lost` counts those between them."""
+    """Tracks received numbers per sender and topic. `lost` counts the missing frames."""
 
     def __init__(self, limit: int = TOPICS_MAX) -> None:
         self.lost = 0
@@ -36,8 +32,8 @@ class Gaps:
         self._last: OrderedDict[tuple[str, int, str, bytes], int] = OrderedDict()
 
     def came(self, sender: str, incarnation: int, plugin: str, topic: bytes, number: int) -> int:
-        """Take in a frame's number; how many are missing before it. Nothing is missing before the
-        first one seen, nor when the sender counts from the beginning again."""
+        """Record a frame and return how many were skipped before it. The first frame and a
+        restarted sequence skip none."""
         key = (sender, incarnation, plugin, topic)
         last = self._last.get(key)
         _keep(self._last, key, number, self._limit)

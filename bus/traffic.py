@@ -1,7 +1,4 @@
-"""How much goes through the sockets of one role.
-
-The law: counted once per frame, where it is handed over; what was dropped is not counted here.
-"""
+"""Traffic counters per socket role. Dropped frames are not counted."""
 
 from __future__ import annotations
 
@@ -9,7 +6,7 @@ from collections.abc import Sequence
 
 
 class Traffic:
-    """Frames and bytes received and sent, without ZeroMQ's own."""
+    """Frames and bytes received and sent, excluding ZeroMQ's framing."""
 
     __slots__ = ("bytes_in", "bytes_out", "frames_in", "frames_out")
 

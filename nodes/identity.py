@@ -1,8 +1,7 @@
-"""`node.json`: which node and incarnation a data directory belongs to, and of which cluster.
+"""`node.json`: the node, incarnation and cluster that a data directory belongs to.
 
-The law: an incarnation is drawn once, when the directory is made, and never again used by another
-directory; so whoever lost its disk is a different member and never votes twice. The file is
-replaced atomically and is on disk before the call returns.
+Each new directory gets a random incarnation. A node that lost its disk is thus a new member and
+cannot vote twice. The file is replaced atomically and durably.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from .storage.disk import DiskFull, keep_file
 
 FILE, BOOT = "node.json", "boot"
 RESTORING = "restoring"
-"""In a directory that is being made from a backup."""
+"""Marks a directory whose restore has not finished."""
 
 
 class ForeignDirectory(Exception):
@@ -34,10 +33,10 @@ class UnreadableIdentity(Exception):
 
 
 def load(directory: Path, node: str) -> Identity:
-    """The identity kept in `directory`; a new one (no cluster yet) is drawn and kept if it is new.
+    """Read the identity in `directory`, creating one if the directory is new.
 
-    Raises `ForeignDirectory` if the directory was made for another node, `UnreadableIdentity` if
-    the file is damaged, the directory holds a log but no identity, or is half restored.
+    Raises `ForeignDirectory` if it belongs to another node, and `UnreadableIdentity` if the file is
+    damaged or missing beside a log, or a restore was interrupted.
     """
     path = directory / FILE
     if (directory / RESTORING).exists():
@@ -79,30 +78,28 @@ def keep(directory: Path, identity: Identity) -> None:
 
 
 def renewed(directory: Path, identity: Identity) -> Identity:
-    """The same node with a new incarnation: it comes back as a learner (unclean stop, relaxed)."""
+    """Store a new incarnation, so that the node rejoins as a learner."""
     anew = msgspec.structs.replace(identity, incarnation=draw_incarnation())
     keep(directory, anew)
     return anew
 
 
 def same_boot(directory: Path) -> bool:
-    """True if the machine was not restarted since `note_boot`: then a process that died lost
-    nothing it had written, synced or not."""
+    """True if the machine has not rebooted since `note_boot`, so unsynced writes survived."""
     noted, boot = directory / BOOT, _boot()
     return bool(boot) and noted.exists() and noted.read_text(encoding="ascii") == boot
 
 
 def note_boot(directory: Path) -> None:
-    """Remember since when the machine runs; where nobody can tell, nothing is noted."""
+    """Record the machine's boot id, if it has one."""
     boot = _boot()
     if boot:
         (directory / BOOT).write_text(boot, encoding="ascii")
 
 
 def forget_boot(directory: Path, error: Exception) -> None:
-    """The disk has failed: what was written and not synced may be lost, though the machine runs on.
-    The kernel tells that once, and to whoever starts next no more. (Where only space is lacking,
-    nothing is lost.)"""
+    """Stop trusting unsynced writes after a disk error, which the kernel reports only once. A full
+    disk loses nothing."""
     if not isinstance(error, DiskFull):
         with contextlib.suppress(OSError):
             (directory / BOOT).unlink(missing_ok=True)
@@ -116,12 +113,11 @@ def _boot() -> str:
 
 
 def set_aside(log: Path) -> None:
-    """Move a log out of the way; one such is kept beside it, for the operator."""
+    """Rename a directory to `.aside` for inspection, replacing any earlier one."""
     aside = log.with_name(log.name + ".aside")
     shutil.rmtree(aside, ignore_errors=True)
     os.replace(log, aside)
 
 
 def draw_incarnation() -> int:
-    """A new one, for a new directory."""
     return secrets.randbits(62) + 1

@@ -1,8 +1,7 @@
-"""Plugins that check what they are asked, and propose things themselves.
+"""Base class for plugins that validate requests and propose internal commands.
 
-The law: what is refused here would mean nothing in any state of the machine, so a copy of it is
-refused by every node alike. What a leader proposes on its own account names what it saw; at most
-one such batch is under way in a group.
+Validation does not depend on state, so every node rejects a duplicate in the same way. At most one
+batch of internal commands is in flight per group.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from .plugin import (
 from .replica import MEMORYLESS
 
 RETRY_S = 0.1
-"""How long a leader waits before it proposes again what was refused."""
+"""Delay before a rejected internal command is proposed again."""
 
 NAME_BYTES_MAX = 255
 
@@ -53,12 +52,12 @@ def name_is_good(name: str) -> bool:
 
 
 def refuse_name(operation: Any) -> Failure | None:
-    """The check of a request of which only the name can be wrong."""
+    """Validate the `name` field of a request."""
     return None if name_is_good(operation.name) else BAD_NAME
 
 
 class _Checked(msgspec.Struct):
-    """A request some of whose operations were refused: the others are on their way."""
+    """A request in flight, and the operations that validation removed from it."""
 
     request: Request
     refused: dict[int, Failure]
@@ -70,13 +69,13 @@ class _Checked(msgspec.Struct):
 
 
 class Checking(Replicated):
-    """`checks`: by type, what finds a request's fault, if it has one."""
+    """`checks` maps request types to validators."""
 
     checks: ClassVar[Checks] = {}
 
     def __init__(self) -> None:
         self._batches: dict[GroupId, object] = {}
-        """By group: the token of what was proposed and neither applied nor refused yet."""
+        """The token of each group's internal batch in flight."""
         self._retries: dict[GroupId, float] = {}
 
     def on_request(self, request: Request) -> None:
@@ -103,12 +102,12 @@ class Checking(Replicated):
             self._submit(request, self.command(request), request)
 
     def _fault(self, request: Request, operation: Any) -> Failure | None:
-        """Why an operation is not to be proposed."""
+        """Validate an operation before it is proposed."""
         check = self.checks.get(type(operation))
         return check(operation) if check is not None else None
 
     def _submit(self, request: Request, command: Command, token: Any) -> None:
-        """Propose what was checked of a request."""
+        """Propose the valid part of a request."""
         self.port.propose(request.group, command, token)
 
     def on_applied(self, group: GroupId, token: Any, results: Sequence[Result]) -> None:
@@ -130,7 +129,7 @@ class Checking(Replicated):
             self._retries[group] = self.port.now() + RETRY_S
 
     def on_leader(self, group: GroupId, leader: NodeId | None, term: int) -> None:
-        # What was proposed in another term is settled by the log, whoever tells of it.
+        # The log decides the fate of proposals from an earlier term.
         self._batches.pop(group, None)
 
     def _is_batch(self, group: GroupId, token: Any) -> bool:
@@ -140,15 +139,15 @@ class Checking(Replicated):
         return self.port.leader(group)[0] == self.port.node
 
     def _may_propose(self, group: GroupId = CONTROL) -> bool:
-        """Whether this node leads and has nothing of its own under way."""
+        """True if this node leads the group and has no internal batch in flight."""
         return group not in self._batches and self._leads(group)
 
     def _retry_at(self, group: GroupId = CONTROL) -> float:
-        """Not before then, after a refusal, does it propose on its own account."""
+        """The earliest time for the next internal batch."""
         return self._retries.get(group, 0.0)
 
     def _propose(self, proposals: Sequence[Internal], group: GroupId = CONTROL) -> None:
-        """Propose on the leader's own account, if there is anything."""
+        """Propose a batch of internal commands, unless it is empty."""
         if proposals:
             token = self._batches[group] = object()
             numbers = [MEMORYLESS] * len(proposals)

@@ -1,7 +1,6 @@
-"""Commands as the bytes of entries, and what is remembered of them: the windows of answers.
+"""Encodes commands for log entries and deduplication windows for snapshots.
 
-The law: what is encoded decodes to the same, with each plugin's own types; windows keep their order
-and that of their answers, so that one state has one snapshot.
+Windows and their responses keep their order, so that equal states give equal snapshots.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from .plugin import (
 )
 
 CHUNK_ANSWERS, CHUNK_BYTES = 1_000, 64 * 1024
-"""About so much of the windows makes one chunk of a snapshot."""
+"""The approximate size of a snapshot chunk of windows."""
 
 
 class Payload(msgspec.Struct, array_like=True, gc=False):
@@ -42,8 +41,8 @@ class Payload(msgspec.Struct, array_like=True, gc=False):
 
 
 class WindowRow(msgspec.Struct, array_like=True, gc=False):
-    """A window in a snapshot, or more answers of the one before: sequence, whose plugin's type
-    ("": common to all), and the answer."""
+    """A window in a snapshot, or the continuation of the previous one. Each response is (sequence,
+    plugin that defines its type or "" if shared, encoding)."""
 
     key: int
     client: ClientId
@@ -53,8 +52,7 @@ class WindowRow(msgspec.Struct, array_like=True, gc=False):
 
 
 class CommandCodec:
-    """Bytes of an entry from commands, and back; the same for remembered answers.
-    `vocabularies`: plugin name to its messages."""
+    """`vocabularies` maps each plugin name to its message types."""
 
     def __init__(self, vocabularies: Mapping[str, Sequence[type[Message]]]) -> None:
         self._encoder = msgspec.msgpack.Encoder()
@@ -105,7 +103,7 @@ class CommandCodec:
             yield encode(rows)
 
     def decode_windows(self, chunk: bytes, windows: dict[int, Window]) -> None:
-        """Put the windows of a chunk behind those there are."""
+        """Append the windows of a chunk to `windows`."""
         for row in self._rows.decode(chunk):
             window = windows.get(row.key)
             if window is None:
@@ -134,7 +132,7 @@ class CommandCodec:
 
 
 class Window(msgspec.Struct):
-    """The answers that `client` may still ask for again: within a session, or in a partition."""
+    """Stored responses to the requests that `client` may still retry."""
 
     client: ClientId = 0
     done_below: int = 0
@@ -142,7 +140,7 @@ class Window(msgspec.Struct):
     answers: dict[int, Result] = {}
 
     def forget_below(self, done_below: int) -> None:
-        """Drop what the client has done with; a late `done_below` changes nothing."""
+        """Drop the responses that the client has acknowledged."""
         answers = self.answers
         if done_below - self.done_below > len(answers):
             self.answers = {n: answer for n, answer in answers.items() if n >= done_below}

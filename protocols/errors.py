@@ -1,12 +1,11 @@
-"""The error codes of coterie: one table for nodes and clients.
+"""Error codes shared by nodes and clients. They are wire values: append only.
 
-The law: a code says whether the operation may have happened. Retries and history checks read
-`kind`, never the text. Codes are wire values: append only.
+Retries and history checkers use a code's kind, never the error text:
 
-* rejected       it did not and will not happen;
-* indeterminate  it may have happened;
-* misuse         the program asked for something that has no meaning;
-* fatal          the node stops and tells why.
+- rejected: the operation did not and will not take effect.
+- indeterminate: it may have taken effect.
+- misuse: the request is invalid.
+- fatal: the node stops.
 """
 
 from __future__ import annotations
@@ -18,12 +17,12 @@ Kind: TypeAlias = Literal["rejected", "indeterminate", "misuse", "fatal"]
 
 
 class Code(enum.IntEnum):
-    """What went wrong. The client makes a public exception of it (`clients/errors.py`)."""
+    """The cause of a failure. `clients/errors.py` maps it to an exception."""
 
     NOT_LEADER = 1          # ask the leader (detail: its id, if known); nothing was done here
     LEADER_LOST = 2         # proposed, leadership lost before commit: send again, same sequence
-    BUSY = 3                # a limit of the node, or for now: send again, same sequence
-    MALFORMED = 4           # the request has no meaning
+    BUSY = 3                # temporary overload: send again, same sequence
+    MALFORMED = 4           # the request is invalid
     BAD_NAME = 5
     TOO_LARGE = 6
     SESSION_EXPIRED = 7     # the session is unknown or ended
@@ -41,15 +40,15 @@ class Code(enum.IntEnum):
     DISK_FAILED = 19
     PLUGINS_DIFFER = 20     # this node lacks a plugin of the cluster, or has one too many
     DISK_FULL = 21
-    STATE_DIVERGED = 22     # this node's state is another one than the majority's
-    REMOVED = 23            # this node is no member of its cluster any more
+    STATE_DIVERGED = 22     # this node's state differs from the majority's
+    REMOVED = 23            # this node was removed from its cluster
     BROKEN_BARRIER = 24
-    FULL = 25               # the queue, or the node's memory for queues, takes no more
+    FULL = 25               # the queue or the node's queue memory is full
     STALE_LEASE = 26        # the message was delivered again since, or is gone
     NO_QUEUE = 27           # the queue was never declared, or was deleted
     NO_STORE = 28           # the store behind the cache does not answer; nothing was written
     STORE_UNSURE = 29       # the store behind the cache was asked, and did not answer
-    NO_ROOM = 30            # a limit of the replicated state; the refusal is remembered: ask anew
+    NO_ROOM = 30            # replicated state is at a limit: retry with a new sequence
 
 
 KINDS: dict[Code, Kind] = {
@@ -87,8 +86,7 @@ KINDS: dict[Code, Kind] = {
 
 
 NOT_REMEMBERED = "not remembered"
-"""The `detail` of a FULL that the leader gave before it proposed anything: this copy was not done,
-but another of the same sequence may be."""
+"""The `detail` of a FULL returned before proposing. A duplicate may still be applied."""
 
 
 def definite(code: Code) -> bool:

@@ -1,7 +1,4 @@
-"""The plugin that owns the log (raft), and what it may do beyond the others.
-
-The law: apart from this the engine does not know raft from another plugin.
-"""
+"""The interface between the engine and the plugin that owns the log (Raft)."""
 
 from __future__ import annotations
 
@@ -22,7 +19,7 @@ from .records import (
 
 
 class LogPort(Port, Protocol):
-    """Raft's port: apart from this the engine does not know raft from another plugin."""
+    """The additional effects available to Raft."""
 
     def persist(self, records: Sequence[Record]) -> WriteNumber:
         """Write records; `on_durable(n)` comes once every write up to n is on disk."""
@@ -33,7 +30,7 @@ class LogPort(Port, Protocol):
         ...
 
     def changed(self, group: GroupId) -> None:
-        """Something was applied in the group, or it has another copy of the state."""
+        """The group applied entries or replaced its replica."""
         ...
 
     def readable(self, plugin: str, group: GroupId, token: Any) -> None:
@@ -43,45 +40,43 @@ class LogPort(Port, Protocol):
     def failed(self, plugin: str, group: GroupId, token: Any, failure: Failure) -> None: ...
 
     def led(self, group: GroupId, leader: NodeId | None, term: int) -> None:
-        """The leader this node knows of has changed; told to all plugins as `on_leader`."""
+        """The known leader changed. All plugins get `on_leader`."""
         ...
 
     def joined(self, cluster: int) -> None:
-        """This node belongs to `cluster` from now on: keep it in node.json before any other
-        effect of this turn."""
+        """Store the cluster id in node.json before any other effect of this turn."""
         ...
 
     def introduced(self, member: Member) -> None:
-        """A node of the cluster, or one that was and whose name is free, says where it is: what is
-        sent to it from now on goes there. (The configuration may be older, and only who is reached
-        can change it.)"""
+        """Send future messages for this node to the address it announced. The configuration may be
+        stale, and it can only be updated once the node is reachable."""
         ...
 
     def save(self, group: GroupId, index: int, term: int, stream: Iterator[bytes]) -> None:
-        """Keep a snapshot: take the stream in slices of 2 ms, write it, sync it, give it its name.
-        Comes back as `on_saved`. A later save of the group replaces one that is not finished."""
+        """Write a snapshot in the background; `on_saved` follows. It replaces an unfinished save of
+        the same group."""
         ...
 
     def digest(self, group: GroupId, index: int, stream: Iterator[bytes]) -> None:
-        """Take the stream in slices of 2 ms and hash it: `on_digested`."""
+        """Hash a snapshot in the background; `on_digested` follows."""
         ...
 
     def fetch(self, group: GroupId, first: int, bytes_max: int) -> None:
-        """Read entries from `first` on that memory no longer has: `on_fetched`."""
+        """Read entries from disk; `on_fetched` follows."""
         ...
 
     def fetch_snapshot(self, group: GroupId, snapshot: Snapshot, offset: int, size: int) -> None:
-        """Read a piece of a kept snapshot: `on_snapshot_fetched`."""
+        """Read part of a stored snapshot; `on_snapshot_fetched` follows."""
         ...
 
-    def drop(self, group: GroupId) -> None: ...  # its snapshots go
+    def drop(self, group: GroupId) -> None: ...  # deletes its snapshots
     def stop(self, failure: Failure) -> None:
-        """A fatal fault: the node must stop and tell why."""
+        """Stop the node with a fatal error."""
         ...
 
 
 class LogPlugin(Plugin, Protocol):
-    """The plugin that owns the log (raft): what the engine asks of it for the others' ports."""
+    """What the engine needs from Raft to serve the other plugins."""
 
     def propose(self, plugin: str, group: GroupId, command: Command, token: Any) -> None: ...
     def read(self, plugin: str, group: GroupId, token: Any) -> None: ...
@@ -93,8 +88,7 @@ class LogPlugin(Plugin, Protocol):
         ...
 
     def recorded_incarnation(self, node: NodeId) -> int | None:
-        """The incarnation of a node that counts: None if the node is in no configuration known
-        here, 0 if it is configured but was not heard of yet."""
+        """A member's incarnation: 0 if not yet seen, None if the node is not a known member."""
         ...
 
     def transfer(self) -> bool:
@@ -102,8 +96,7 @@ class LogPlugin(Plugin, Protocol):
         ...
 
     def compact(self, groups: Sequence[GroupId]) -> None:
-        """The log is long, and these groups need its oldest segment: snapshot each, or write what
-        it still needs once more."""
+        """Free the oldest WAL segment: snapshot these groups or rewrite their live entries."""
         ...
 
     def on_saved(self, group: GroupId, snapshot: Snapshot) -> None: ...
@@ -113,11 +106,11 @@ class LogPlugin(Plugin, Protocol):
 
     def on_digested(self, group: GroupId, index: int, digest: bytes) -> None: ...
     def on_fetched(self, group: GroupId, first: int, entries: Sequence[Entry]) -> None:
-        """Committed entries from `first` on, as many as were asked for; none: they are gone."""
+        """The requested committed entries, or none if they were compacted."""
         ...
 
     def on_snapshot_fetched(
         self, group: GroupId, snapshot: Snapshot, offset: int, data: bytes
     ) -> None:
-        """A piece of a snapshot; empty: it is gone."""
+        """The requested part of a snapshot, or empty if it was deleted."""
         ...

@@ -1,17 +1,17 @@
-"""The plugin interface: what a protocol is given and what it gives back.
+"""The plugin interface.
 
-The law: a protocol opens no socket, file or thread, reads no clock and draws no randomness of its
-own. It is called with events and calls its `Port` back with effects. Nothing under `protocols/`
-can tell whether it runs in a node or in the simulator.
+A plugin does no I/O, reads no clock and has no randomness of its own. The engine calls it with
+events, and it requests effects through its `Port`. The same code therefore runs in a node and in
+the simulator.
 
-The roles of a message are told by its base class:
+The base class of a message gives its role:
 
-* `Message`    between the same plugin on two nodes;
-* `Operation`  a write a client asks for: replicated through a group's log, applied once;
-* `Query`      a read a client asks for: answered by the leader after a confirmed round;
-* `Internal`   a write only a leader proposes (an expiry): clients cannot send it;
-* `Result`     the answer to an operation or a query;
-* `Hint`       told to a client unasked; may be lost.
+- `Message`: sent between instances of a plugin on two nodes.
+- `Operation`: a client's write, replicated through a group's log and applied once.
+- `Query`: a client's read, served by the leader after it confirms its leadership.
+- `Internal`: a write that only a leader may propose, such as an expiry.
+- `Result`: the response to an operation or query.
+- `Hint`: a notification to a client, which may be lost.
 """
 
 from __future__ import annotations
@@ -36,44 +36,45 @@ ClientId: TypeAlias = int
 SessionId: TypeAlias = int
 
 CONTROL: GroupId = 0
-"""The group of membership, sessions and locks, held by every node."""
+"""The Raft group for membership, sessions and locks. Every node replicates it."""
 
 
 class Message(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """From a plugin on one node to the same plugin on another. Its `tag` is its position in
-    `Plugin.messages`: the wire code. Fields are only ever added at the end, with defaults."""
+    """A message between nodes. Its `tag` is its wire code and must equal its position in
+    `Plugin.messages`. Add fields only at the end, with defaults."""
 
 
 class Operation(Message, frozen=True, forbid_unknown_fields=True):
-    """A write a client asks for."""
+    """A write requested by a client."""
 
 
 class Query(Message, frozen=True, forbid_unknown_fields=True):
-    """A read a client asks for; it is not remembered."""
+    """A read requested by a client. Queries are not deduplicated."""
 
 
 class Internal(Message, frozen=True):
-    """A write that only a leader proposes; it names what the leader saw and is checked again."""
+    """A write proposed by the leader. It carries what the leader saw, which `apply` rechecks."""
 
 
 class Result(Message, frozen=True):
-    """The answer to an operation or a query."""
+    """The response to an operation or query."""
 
 
 class Hint(Message, frozen=True):
-    """Told to a client; it may be lost and never carries anything a read would not show."""
+    """A notification to a client. It may be lost, so a query must reveal the same facts."""
 
 
 class Cancel(Operation, frozen=True, tag=-2):
-    """Undo the operation `sequence` of the same session, whether it came already or comes later.
+    """Undo this session's operation number `cancelled`, even if it has not arrived yet.
 
-    Any plugin in group 0 understands it; the replica answers `Cancelled` (see `replica.py`)."""
+    The replica handles it for every plugin in group 0 and responds with `Cancelled`.
+    """
 
     cancelled: int
 
 
 class Failure(Result, frozen=True, tag=-1):
-    """The one failing answer of all plugins. `text` says what to do; `detail` is for programs."""
+    """The error response of all plugins. `text` is for people, `detail` for programs."""
 
     code: Code
     text: str = ""
@@ -81,21 +82,22 @@ class Failure(Result, frozen=True, tag=-1):
 
 
 class Cancelled(Result, frozen=True, tag=-3):
-    """The sequence holds nothing now, and never will. `failure`: it had failed by itself before,
-    and took more with it than this operation (DEADLOCK)."""
+    """The cancelled operation holds nothing and never will. `failure` is set if it had already
+    failed with wider consequences (DEADLOCK)."""
 
     failure: Failure | None = None
 
 
 class Command(msgspec.Struct, gc=False):
-    """Writes of one client (or of the leader itself: client 0) to one plugin in one group.
+    """Writes from one client to one plugin in one group. Client 0 is the leader itself.
 
-    `sequences[i]` numbers `operations[i]` within the client; answers below `done_below` are no
-    longer needed. In group 0 `session` names the session that remembers the answers; 0 means the
-    operations need no memory of their own. Applied in no entry later than `not_after_us` (log
-    time; 0: no bound). `principals`, if any, name per operation the client for whose session it
-    is done (0: the asker's own): numbered and remembered for who asks, it acts for another. Only
-    in group 0. Who knows the id of a client may act for it, so it is kept secret like a key.
+    `sequences[i]` is the client's number for `operations[i]`; it no longer needs responses below
+    `done_below`. In group 0, `session` owns the deduplication window; 0 disables deduplication. The
+    command is rejected after log time `not_after_us` (0: never).
+
+    `principals` (group 0 only) optionally names, per operation, the client whose session it acts
+    for (0: the sender's). Numbering and deduplication stay with the sender. Knowing a client id is
+    enough to act for it, so ids are secrets.
     """
 
     plugin: str
@@ -109,10 +111,10 @@ class Command(msgspec.Struct, gc=False):
 
 
 class Request(msgspec.Struct, gc=False, eq=False):
-    """One frame of one client for one plugin and group: operations and queries, numbered.
+    """One client frame: numbered operations or queries for one plugin and group.
 
-    `route` is opaque: where the answers go. `received_s` is when the frame came, on the clock of
-    whoever drives the engine, for its figures only. Two are never equal: a frame may come twice.
+    `route` is the opaque return address. `received_s` is the arrival time, for metrics only.
+    Requests compare by identity because a frame may arrive twice.
     """
 
     plugin: str
@@ -129,12 +131,12 @@ class Request(msgspec.Struct, gc=False, eq=False):
 
 
 class Moment(msgspec.Struct, gc=False):
-    """Where the application of a log stands. One object, reused: never keep it.
+    """The context of the operation being applied. The object is reused; do not keep it.
 
-    `number` is the operation number (unique in the group, rising for ever), `time_us` the log
-    time, `client`/`session`/`sequence` who asks (zeros for `Internal`). `hints` collects what the
-    leader tells clients once the entry is applied. `principal`: the client for whom `client` asks,
-    if it is another; `session` is then the principal's (0 if it has none).
+    `number` is the operation number, unique and increasing within the group. `time_us` is the log
+    time. `client`, `session` and `sequence` identify the request (zeros for `Internal`). `hints`
+    collects the notifications that the leader sends after the entry. If the client acts for
+    another, that is `principal`, and `session` is the principal's (0 if it has none).
     """
 
     number: int = 0
@@ -150,15 +152,15 @@ class Moment(msgspec.Struct, gc=False):
 
 
 class StateMachine(Protocol):
-    """What a plugin replicates in one group. Deterministic: no set iteration, no `hash()`.
+    """A plugin's replicated state in one group. Deterministic: no set iteration, no `hash()`.
 
-    `apply` and `query` answer what has no meaning with a `Failure` and raise nothing: a node whose
-    state may be wrong stops. As every node applies the same, all would; and again at each start,
-    until the plugin is mended.
+    `apply` and `query` must return a `Failure` for invalid input and never raise. An exception
+    stops every replica, again at each restart, until the plugin is fixed.
 
-    A large one may also have `release() -> Iterable[dict | list]`: which of its own are to be
-    emptied, a step in a turn, when its replica is given up; or `release() -> Iterator[None]`, which
-    frees a step each time it is advanced. To free all at once could take longer than a turn may."""
+    Freeing a large state at once could stall the node, so a machine may define `release()`. It
+    returns either the dicts and lists to empty gradually, or an iterator that frees one step each
+    time it is advanced.
+    """
 
     def apply(self, moment: Moment, operation: Any) -> Result:
         """Apply an operation or internal command; touches at most 1,000 items."""
@@ -169,32 +171,36 @@ class StateMachine(Protocol):
         ...
 
     def end_session(self, moment: Moment, session: SessionId, limit: int) -> int:
-        """Let go at most `limit` things of an ended session; return how many were let go."""
+        """Release up to `limit` items of an ended session and return how many were released."""
         ...
 
     def cancel(self, moment: Moment, answered: Result) -> Failure | None:
-        """Undo an operation of `moment.session` that was answered with `answered`: a wait leaves,
-        a grant is released. What cannot be undone is left as it is. (Called for `Cancel`.)
-        Returns how it failed, if it had come to that since and its client must know."""
+        """Undo the operation of `moment.session` whose result was `answered`, as far as possible.
+
+        For example, remove a waiter or release a grant. Returns a failure if the operation has
+        failed since and its client needs to know.
+        """
         ...
 
     def news(self, moment: Moment, session: SessionId, number: int) -> Result | None:
-        """How the wait with this operation number stands; None if there is nothing by that number
-        in this session (it was cancelled, or let go). Read by the pulse."""
+        """The state of the wait with this operation number, polled by keepalives. None if the
+        session has no such wait."""
         ...
 
     def snapshot(self) -> Iterable[bytes]:
-        """The state, in chunks of about 1,000 records. Shallow copies are made within the call;
-        encoding waits until a chunk is taken. A machine restored from the chunks gives the same
-        ones, byte by byte: replicas compare them."""
+        """The state in chunks of about 1,000 records.
+
+        Make shallow copies during the call and encode lazily. Replicas compare snapshots, so a
+        restored machine must produce identical bytes.
+        """
         ...
 
     def restore(self, chunk: bytes) -> None:
-        """Take one chunk of a snapshot into a machine that is being made, in their order."""
+        """Load the next chunk of a snapshot into a new machine."""
         ...
 
     def restored(self) -> None:
-        """All chunks came."""
+        """Called after the last chunk."""
         ...
 
     def size(self) -> int:
@@ -207,7 +213,7 @@ class StateMachine(Protocol):
 
 
 class Port(Protocol):
-    """What a plugin may do. Every call returns at once; effects leave at the end of the turn."""
+    """A plugin's access to its node. Calls never block; effects happen when the turn ends."""
 
     node: NodeId
     random: random.Random
@@ -217,16 +223,16 @@ class Port(Protocol):
         ...
 
     def clock(self) -> float:
-        """The same, read anew: later than `now()` if the process was stopped within the turn."""
+        """A fresh reading of the clock behind `now()`. It reveals pauses within the turn."""
         ...
 
     def send(self, to: NodeId, message: Message) -> None:
-        """To the same plugin on another node. May be lost, come twice, come an hour late."""
+        """Send to this plugin on another node. Messages may be lost, duplicated or delayed."""
         ...
 
     def publish(self, topic: bytes, message: Message) -> None:
-        """To the same plugin on all other nodes, as from `send`, and to the clients that subscribed
-        to a beginning of `topic`. Any of them may miss it: it is a hint."""
+        """Send to this plugin on all other nodes and to clients subscribed to a prefix of `topic`.
+        Delivery is best effort."""
         ...
 
     def reply(self, request: Request, results: Sequence[Result]) -> None:
@@ -234,21 +240,21 @@ class Port(Protocol):
         ...
 
     def tell(self, client: ClientId, hint: Hint) -> None: ...
-    def groups(self) -> Sequence[GroupId]: ...  # that this node holds now
+    def groups(self) -> Sequence[GroupId]: ...  # those this node replicates
 
     def propose(self, group: GroupId, command: Command, token: Any) -> None:
-        """Put a command into a group's log. Comes back once, as `on_applied` with the results, or
-        as `on_failed` (not leader, too much uncommitted; the outcome may still be open)."""
+        """Append a command to a group's log. Exactly one of `on_applied` and `on_failed` follows.
+        After LEADER_LOST the command may still be applied."""
         ...
 
     def read(self, group: GroupId, token: Any) -> None:
-        """Ask for a linearizable read: `on_read`, or `on_failed`."""
+        """Start a linearizable read. `on_read` or `on_failed` follows."""
         ...
 
     def store(self, group: GroupId, task: Any, token: Any) -> None:
-        """Ask the store outside the cluster. In a later turn `on_stored(group, token, outcome)` of
-        the plugin is called once: with what the store answered or a `Failure` (NO_STORE: not done,
-        STORE_UNSURE: it may be done yet). Only a plugin that calls this needs that method."""
+        """Run a task on the external store. A plugin that calls this must define `on_stored(group,
+        token, outcome)`, which is called once in a later turn with the response or a `Failure`
+        (NO_STORE: not executed, STORE_UNSURE: unknown)."""
         ...
 
     def machine(self, group: GroupId) -> StateMachine:
@@ -256,20 +262,20 @@ class Port(Protocol):
         ...
 
     def moment(self, group: GroupId) -> Moment:
-        """Number and log time as applied here; to be read within the call."""
+        """The applied operation number and log time. Valid only during the current call."""
         ...
 
     def leader(self, group: GroupId) -> tuple[NodeId | None, int]:
-        """The leader this node knows of, and its term. It is us if it equals `node`."""
+        """The last known leader and its term."""
         ...
 
     def log_time_us(self, group: GroupId) -> int:
-        """The group's log time now: on its leader it moves with the clock, by at most 100 ms per
-        turn (two heartbeats if these are rarer); elsewhere the last one heard of."""
+        """The group's log time. On the leader it follows the clock, by at most 100 ms or two
+        heartbeats per turn, whichever is longer. Followers return the last value received."""
         ...
 
     def partitions(self) -> int:
-        """How many partitions the cluster was founded with; 0 while that is not known here."""
+        """The number of partitions, or 0 if this node does not know it yet."""
         ...
 
     def members(self) -> Sequence[Member]:
@@ -281,16 +287,16 @@ class Port(Protocol):
         ...
 
     def describe(self) -> dict[str, Any]:
-        """The whole node's status, of JSON types."""
+        """The node's status, as JSON types."""
         ...
 
     def note(self, text: str) -> None:
-        """A line for the node's log, of what its people want to know."""
+        """Log a line for the operator."""
         ...
 
 
 class Plugin(Protocol):
-    """A protocol. See `protocols/lock/plugin.py`, and `examples/ratelimit` for a foreign one."""
+    """A protocol. See `protocols/lock/plugin.py` or `examples/ratelimit`."""
 
     name: str
     version: int
@@ -309,7 +315,7 @@ class Plugin(Protocol):
     def on_deadline(self) -> None: ...
 
     def flush(self) -> None:
-        """The turn ends: what was gathered over it leaves now."""
+        """Emit what was batched during the turn."""
         ...
 
     def check(self) -> None: ...
@@ -317,15 +323,14 @@ class Plugin(Protocol):
 
 
 ANSWERS_BYTES = 4 << 20
-"""Past this, the rest of a frame's queries is asked again."""
+"""Once the responses to a frame exceed this, its remaining queries must be retried."""
 
 _ASK_AGAIN = Failure(Code.BUSY, "the answers to one frame are too large; ask for the rest again")
 _encode = msgspec.msgpack.Encoder().encode
 
 
 def answers(queries: Sequence[Any], answer: Callable[[Any], Result]) -> list[Result]:
-    """Answer the queries of one frame. Small questions may have large answers, and a node would
-    have to hold them all at once."""
+    """Answer the queries of one frame, bounding the total size of the responses."""
     if len(queries) == 1:
         return [answer(queries[0])]
     results: list[Result] = []
@@ -338,11 +343,10 @@ def answers(queries: Sequence[Any], answer: Callable[[Any], Result]) -> list[Res
 
 
 class Replicated:
-    """The plugin whose every operation goes through the log and every query to the state machine.
+    """Base class for plugins that send operations through the log and queries to the machine.
 
-    A third-party plugin subclasses this, names its messages and gives a state machine; the lock
-    plugin adds checks before proposing. Requests of one frame are answered together, after its
-    operations were applied and its queries confirmed.
+    A subclass lists its messages and provides a state machine. All requests in a frame are answered
+    together.
     """
 
     name: str = ""
@@ -361,7 +365,7 @@ class Replicated:
         """No messages between nodes by default."""
 
     def misplaced(self, request: Request) -> Failure | None:
-        """Why a request is not for the group it names, where this plugin keeps nothing."""
+        """A failure if the request names a group in which this plugin has no state."""
         if (request.group == CONTROL) is (self.placement == "control"):
             return None
         where = "group 0" if self.placement == "control" else "the partitions, not in group 0"
@@ -407,7 +411,7 @@ class Replicated:
             self.port.reply(token, [failure] * len(token.operations))
 
     def on_leader(self, group: GroupId, leader: NodeId | None, term: int) -> None:
-        """Nothing kept by leadership by default."""
+        """No leader-local state by default."""
 
     def deadline(self) -> float | None:
         return None
@@ -416,7 +420,7 @@ class Replicated:
         """No deadlines by default."""
 
     def flush(self) -> None:
-        """Nothing gathered over a turn by default."""
+        """Nothing is batched by default."""
 
     def check(self) -> None:
         """No invariants by default."""

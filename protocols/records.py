@@ -1,8 +1,7 @@
-"""What a node keeps on disk, as plain records.
+"""The immutable records of the write-ahead log.
 
-The law: a record is immutable, and reading the records of a log in the order they were written
-rebuilds exactly the persistent state of Raft (Ongaro & Ousterhout 2014, figure 2: currentTerm,
-votedFor, log[]) of every group of the node.
+Replaying them in order rebuilds the persistent Raft state of every group on the node (currentTerm,
+votedFor and log[] in figure 2 of Ongaro & Ousterhout 2014).
 """
 
 from __future__ import annotations
@@ -14,13 +13,13 @@ import msgspec
 NodeId: TypeAlias = str
 GroupId: TypeAlias = int
 WriteNumber: TypeAlias = int
-"""Counts the calls of `LogPort.persist` of a process; durable up to n: every write <= n is."""
+"""Numbers a process's WAL writes. If write n is durable, so are all earlier ones."""
 
 NOOP, COMMANDS, CONFIGURATION = 0, 1, 2
 """Kinds of entries. A NOOP opens a term or is a tick that only moves the log time."""
 
 VOTERS_MAX = 5
-"""Of group 0; the nodes beyond that listen."""
+"""Voters in group 0. Further nodes are learners."""
 
 
 class Entry(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -41,12 +40,11 @@ class EntryRecord(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1)
 
 
 class StateRecord(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2):
-    """Term, vote ("" for none) and commit index of a group, as of this point of the log.
+    """A group's term, vote ("" for none) and commit index.
 
-    `commit` is only a hint to apply sooner after a restart; it is never above what was durable.
-    `floor`: an earlier copy of the group was given up here when the group was known to do without
-    it by the configuration at that index. What it acknowledged is gone, so this node has no vote
-    by any configuration up to there.
+    `commit` only speeds up restarts and never exceeds the durable index. `floor` is the index of
+    the configuration under which this node dropped an earlier replica. The entries it acknowledged
+    are gone, so it must not vote under any configuration up to that index.
     """
 
     group: GroupId
@@ -57,8 +55,7 @@ class StateRecord(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2)
 
 
 class Snapshot(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A snapshot, by the entries it replaces (all up to `index`, whose term is `term`) and by what
-    it is: `size` bytes with the BLAKE2b-128 `digest`, the same on every replica of the group."""
+    """Identifies a snapshot by its last entry, its size and its BLAKE2b-128 digest."""
 
     index: int
     term: int
@@ -67,16 +64,16 @@ class Snapshot(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class SnapshotRecord(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=3):
-    """A snapshot, whole on disk, replaces the entries up to its index. What follows stays if the
-    log had the snapshot's last entry; else all of it is another leader's and goes (paper §7)."""
+    """A durable snapshot replaces the entries up to its index. Later entries are kept only if the
+    log contained the snapshot's last entry (paper §7)."""
 
     group: GroupId
     snapshot: Snapshot
 
 
 class DropRecord(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=4):
-    """The node's copy of a group was given up: its entries and snapshot go. Term and vote stay,
-    so that a node that comes back to the group never votes twice in a term."""
+    """Drops a group's entries and snapshot. Term and vote are kept, so that a node that rejoins the
+    group cannot vote twice in a term."""
 
     group: GroupId
 
@@ -97,16 +94,15 @@ class GroupState(msgspec.Struct, gc=False):
 
     @property
     def held(self) -> bool:
-        """Is there a copy of the group, or only what outlives one?"""
+        """True if there is a replica, and not just the term and vote of a dropped one."""
         return bool(self.entries) or self.snapshot is not None
 
 
 class Member(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A node in a configuration: a name and the incarnation of its data directory.
+    """A node name and the incarnation of its data directory.
 
-    Incarnation 0 stands for a configured node that has not been heard of yet: nothing it says
-    counts until its incarnation is recorded. Endpoints are ZeroMQ addresses; `client_endpoint`
-    is the advertised one.
+    Incarnation 0 marks a configured node that has not been seen yet; its votes and acknowledgements
+    do not count. Endpoints are ZeroMQ addresses, and `client_endpoint` is the advertised one.
     """
 
     node: NodeId
@@ -118,11 +114,10 @@ class Member(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Configuration(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Who votes and who listens in a group; the payload of a CONFIGURATION entry.
+    """The voters and learners of a group: the payload of a CONFIGURATION entry.
 
-    `members` is sorted by node. `plugins` are the (name, version) pairs every node must have.
-    `removed` (group 0 only) are the last (node, incarnation) pairs that left the cluster: they do
-    not come back, and are told so.
+    `members` is sorted by node. `plugins` lists the (name, version) pairs every node needs.
+    `removed` (group 0 only) lists recently removed (node, incarnation) pairs, which may not rejoin.
     """
 
     cluster: int
@@ -132,7 +127,7 @@ class Configuration(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Identity(msgspec.Struct, frozen=True, gc=False):
-    """Which node this is: the member it presents itself as, and its cluster (0: none yet)."""
+    """This node's identity. `cluster` is 0 until it joins one."""
 
     cluster: int
     node: NodeId

@@ -1,7 +1,7 @@
-"""The set of plugins of a node or client, checked when it is made.
+"""Discovers and validates plugins.
 
-The law: what is registered can be told apart on the wire. Names, their 4-byte codes and message
-types are distinct, and a message's tag is its position in its plugin's `messages`.
+Names, their 4-byte codes and message types must be unique, and a message's tag must be its position
+in `messages`, so that every frame decodes unambiguously.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ _ROLES = (Operation, Query, Internal, Result, Hint)
 
 
 class BadPlugin(ValueError):
-    """A plugin cannot be registered: `plugin` is its name, the text says what to mend."""
+    """The plugin named `plugin` is invalid. The message says what to fix."""
 
     def __init__(self, plugin: str, reason: str) -> None:
         super().__init__(f"plugin {plugin!r}: {reason}")
@@ -87,9 +87,9 @@ def code(name: str) -> bytes:
 
 
 def vocabulary(messages: Sequence[type[Message]]) -> Vocabulary:
-    """Message types by role, with the answers and the `Cancel` that all plugins share: `peer` go
-    between nodes, `asked` are operations and queries, `answered` results, `told` hints. An
-    `Internal` has no role here: it goes nowhere but into the log."""
+    """Message types by role, including those all plugins share: `peer` messages, requests
+    (`asked`), responses (`answered`) and notifications (`told`). `Internal` types appear only in
+    the log."""
 
     def of(*roles: type[Message]) -> tuple[type[Message], ...]:
         return tuple(message for message in messages if issubclass(message, roles))
@@ -163,7 +163,7 @@ def builtin(
     cache_eviction: Eviction = "lru",
     external: bool = False,
 ) -> list[Plugin]:
-    """The plugins coterie comes with, new. Raft, which owns the log, is added by the engine."""
+    """New instances of the built-in plugins, except Raft, which the engine adds."""
     return [
         SessionPlugin(),
         LockPlugin(deadlock_detection),
@@ -183,7 +183,7 @@ def discover(entry_points: Iterable[EntryPoint]) -> list[Plugin]:
         try:
             plugin: Plugin = entry_point.load()()
             name = plugin.name
-        except Exception as error:  # anything at all may happen in foreign code
+        except Exception as error:  # third-party code may raise anything
             raise BrokenDistribution(distribution, entry_point.name, repr(error)) from error
         if name != entry_point.name:
             reason = f"its class is named {name!r}"

@@ -1,12 +1,11 @@
-"""The replicated state of one group: a number, a time, who was answered what, and the machines.
+"""The replicated state of one group: operation number, log time, deduplication, machines.
 
-The law: the state after an entry is a function of the entries up to it and of nothing else. Every
-applied command gets the next operation number, whoever leads; a command whose answer is remembered
-is answered again and not applied again (exactly once, Ongaro's thesis §6.3).
+The state is a function of the log alone. Each applied operation gets the next operation number. A
+duplicate gets the stored response and is not applied again (Ongaro's thesis §6.3).
 
-In group 0 the memory of answers (a window) belongs to a session, is made when the session opens
-and dropped when it ends. In the other groups it belongs to a client, is made at first use, and
-dropped when the last `not_after_us` it was used with has passed in log time.
+Responses are stored in windows. In group 0 a window lives as long as its session. In a partition it
+belongs to a client and expires when log time passes its latest `not_after_us`. Windows are part of
+snapshots, so stored failure texts must not change between versions.
 """
 
 from __future__ import annotations
@@ -37,29 +36,29 @@ from .records import COMMANDS, Entry
 from .snapshot import VERSION, WINDOWS, Header, encode
 
 WINDOW_MAX = 65_536
-"""Answers remembered for one session or client; more operations at once are refused (BUSY)."""
+"""Responses stored per window. Further operations get BUSY."""
 
 CLIENTS_MAX = 65_536
-"""Windows of clients kept by a group other than 0."""
+"""Windows per partition."""
 
 NOT_AFTER_MAX_US = 2 * 300_000_000
 """How far ahead a `not_after_us` may be: the client's 5 minutes, and as much again because a new
 leader's log time may be behind what its predecessor told the client."""
 
 WINDOWS_DROPPED_MAX = 1_000
-"""Old windows dropped by one entry."""
+"""Expired windows dropped per entry."""
 
 DIGEST_OPERATIONS = 100_000
-"""Replicas compare their states after so many operations, or twice the records of the state."""
+"""Operations between state comparisons, or twice the number of records if that is more."""
 
 RELEASE_STEP = 4_000
-"""Records of a replica that nobody needs any more, given back at once."""
+"""Records freed per step when a replica is discarded."""
 
 MEMORYLESS = -1
-"""A sequence number that asks for no memory: the operation is harmless when repeated."""
+"""The sequence number of an idempotent operation, which skips deduplication."""
 
 SESSIONS = "session"
-"""The plugin that knows which session a client has, and alone acts for one that has none."""
+"""The session plugin. Only it may act for a principal that has no session."""
 
 NO_PRINCIPAL = Failure(
     Code.PERMISSION_DENIED, "no session is known by this id (any more); open another"
@@ -69,12 +68,14 @@ Reply: TypeAlias = list[Result]
 
 
 class Replica:
-    """One group's state on one node. `applied` is the index of the last entry applied, `header`
-    that of the snapshot it was restored from, `digest_at` the number at which to compare states.
+    """One group's state on one node.
 
-    A machine that needs the others, or the windows, has `attach(replica)`; one that waits for log
-    time has `deadlines_pending() -> bool`; one that is large has `release()` (see `StateMachine`).
-    All are optional."""
+    `applied` is the last applied index, `header` that of the restored snapshot, and `digest_at` the
+    operation number of the next state comparison.
+
+    Machines may define `attach(replica)` to reach other machines or the windows,
+    `deadlines_pending()` if they wait for log time, and `release()` (see `StateMachine`).
+    """
 
     def __init__(
         self,
@@ -107,7 +108,7 @@ class Replica:
         return self.moment.time_us
 
     def apply(self, entry: Entry, commands: Sequence[Command] | None = None) -> list[Reply]:
-        """Apply the next entry; one reply per command. `commands`: the entry's, if at hand."""
+        """Apply the next entry and return one reply per command. `commands` saves decoding."""
         assert entry.index == self.applied + 1, (entry.index, self.applied)
         self.moment.time_us = max(self.moment.time_us, entry.time_us)
         self.applied = entry.index
@@ -120,7 +121,7 @@ class Replica:
         return [self._apply(command) for command in commands]
 
     def take_hints(self) -> list[tuple[ClientId, Hint]]:
-        """What the machines want clients told since this was last asked (followers drop it)."""
+        """Return and clear the pending client notifications."""
         hints = self.moment.hints
         if hints:
             self.moment.hints = []
@@ -133,9 +134,8 @@ class Replica:
     def snapshot(
         self, term: int, configuration_index: int, configuration: bytes
     ) -> Iterator[bytes]:
-        """The whole state as of now, as a stream: what is copied within the call is encoded while
-        the stream is taken. `term` is the last applied entry's; the configuration is the latest
-        one up to there."""
+        """Capture the state now and encode it lazily. The term and configuration are those in force
+        at the last applied entry."""
         moment = self.moment
         header = Header(
             VERSION, self.group, self.applied, term, moment.time_us, moment.number,
@@ -157,14 +157,15 @@ class Replica:
         return windows + sum(machine.size() for machine in self.machines.values())
 
     def put_off_digest(self) -> None:
-        """The operation number has reached `digest_at`: say when to compare states next."""
+        """Schedule the next state comparison."""
         self.digest_at = self.number + max(self._digest_operations, 2 * self.size())
 
     def release(self) -> Iterator[None]:
-        """Nobody needs this replica any more: give its memory back, a step each time. Machines
-        refer to themselves and each other, so that else only the collector would free them, and
-        to free a million records takes longer than a turn may. Only what the machines name is
-        emptied: whatever else they refer to need not be their own."""
+        """Free a discarded replica in steps.
+
+        Machines form reference cycles, and collecting a million records at once would stall the
+        node. Only containers that the machines name are emptied; others may be shared.
+        """
         large: list[Any] = [self.windows]
         steps: list[Iterator[None]] = []
         for machine in self.machines.values():
@@ -184,7 +185,7 @@ class Replica:
                     for _ in range(min(len(records), RELEASE_STEP)):
                         records.popitem()
                 yield
-            records.clear()  # an empty dictionary keeps the room it had
+            records.clear()  # an emptied dict keeps its table
         for step in steps:
             yield from step
 
@@ -227,7 +228,7 @@ class Replica:
                 result = answers.get(sequence)
                 if result is None:
                     if len(answers) >= WINDOW_MAX:
-                        # Not remembered, for want of room: a client keeps below the limit itself.
+                        # Not stored, as the window is full. Clients stay below this limit.
                         result = Failure(Code.BUSY, "too many unfinished operations; wait for some")
                     else:
                         moment.number += 1
@@ -241,7 +242,7 @@ class Replica:
         return replies
 
     def _act_for(self, principal: ClientId, session: SessionId) -> None:
-        """The next operation is done for the session of `principal`; 0: for the asker's own."""
+        """Run the next operation in the session of `principal` (0: the sender's)."""
         moment = self.moment
         moment.principal = principal
         moment.session = self.session_of(principal) if principal else session
@@ -255,7 +256,7 @@ class Replica:
         return sessions.by_client.get(client, 0) if sessions is not None else 0
 
     def _window(self, command: Command) -> Window | Failure | None:
-        """The memory the command counts on: None if it needs none."""
+        """The command's deduplication window, or None if it needs none."""
         if command.client == 0:
             return None
         if self.group == CONTROL:
@@ -303,16 +304,17 @@ class Replica:
             failure = machine.cancel(self.moment, answered)
         if failure is None or failure.code is not Code.DEADLOCK:
             failure = None
-        # Remembered even when nothing came yet: a late copy of the operation does nothing.
+        # Stored even if the operation has not arrived, so that it does nothing when it does.
         cancelled = Failure(Code.CANCELLED, "the operation was cancelled")
         window.answers[sequence] = failure or cancelled
         return Cancelled(failure)
 
     def _drop_old_windows(self) -> None:
-        """Clients whose last request can no longer be repeated need no memory.
+        """Drop the windows of clients whose requests can no longer be retried.
 
-        The windows stand in order of their last use; a bound is at most `NOT_AFTER_MAX_US` away,
-        so that one far bound keeps those behind it from going for no longer than that."""
+        Windows are ordered by last use, so one with a distant deadline delays the others by at most
+        `NOT_AFTER_MAX_US`.
+        """
         windows, time_us = self.windows, self.moment.time_us
         for _ in range(WINDOWS_DROPPED_MAX):
             oldest = next(iter(windows), None)
@@ -322,7 +324,7 @@ class Replica:
 
 
 class Replicas(dict[GroupId, Replica]):
-    """The groups a node holds. `machines` gives the fresh machines of a group."""
+    """The replicas on a node. `machines` creates the state machines of a group."""
 
     def __init__(
         self,
@@ -336,5 +338,5 @@ class Replicas(dict[GroupId, Replica]):
         self._digest_operations = digest_operations
 
     def make(self, group: GroupId) -> Replica:
-        """A replica of the group in which nothing happened yet. It is not put in."""
+        """Create an empty replica without registering it."""
         return Replica(group, self._machines(group), self._codec, self._digest_operations)

@@ -1,8 +1,4 @@
-"""From a snapshot's stream back to a replica, piece by piece.
-
-The law: a replica stands at the snapshot's index only when all of it came; until then nobody sees
-it. The work of one piece is bounded by the piece.
-"""
+"""Rebuilds a replica from a snapshot, with work proportional to each piece received."""
 
 from __future__ import annotations
 
@@ -15,7 +11,7 @@ from .snapshot import WINDOWS, DamagedSnapshot, Header, Reader
 
 @contextmanager
 def _sensible() -> Iterator[None]:
-    """Whatever machines make of the contents, for they may be foreign, is `DamagedSnapshot`."""
+    """Turn any exception, including a third-party machine's, into `DamagedSnapshot`."""
     try:
         yield
     except DamagedSnapshot:
@@ -25,7 +21,7 @@ def _sensible() -> Iterator[None]:
 
 
 class Restoring:
-    """A fresh replica on its way to the state of a snapshot, piece by piece."""
+    """Loads a snapshot into an empty replica, which must not be used before `finish`."""
 
     def __init__(self, replica: Replica) -> None:
         assert replica.applied == 0, "a replica that has applied something is not fresh"
@@ -43,8 +39,7 @@ class Restoring:
                     replica.machines[section].restore(chunk)
 
     def finish(self) -> Header:
-        """All pieces came: the replica stands where the snapshot was taken. Raises
-        `DamagedSnapshot`."""
+        """Move the replica to the snapshot's position. Raises `DamagedSnapshot`."""
         header, replica = self._reader.header, self.replica
         if header is None or not self._reader.complete:
             raise DamagedSnapshot("its end is missing")

@@ -1,11 +1,8 @@
-"""A snapshot as a stream of bytes: a header, then the chunks of each section.
+"""The snapshot format: a stream of MessagePack arrays `[section, chunk, crc]`.
 
-The law: one state has one stream, byte by byte, on every replica. Each item carries a CRC chained
-over all before it, and the last one says that it is the last: a stream that was cut, mixed with
-another or changed is `DamagedSnapshot`, never half a state.
-
-The stream is a sequence of MessagePack arrays `[section, chunk, crc]`. The first one's section is
-"" and its chunk a `Header`; the last one's is `END`.
+The first item holds the `Header` and the last has the section `END`. Each CRC covers everything
+before it, so a truncated, spliced or altered stream raises `DamagedSnapshot`. Equal states produce
+identical bytes.
 """
 
 from __future__ import annotations
@@ -22,7 +19,7 @@ from .records import GroupId
 
 VERSION = 1
 HEADER, WINDOWS, END = "", "/windows", "."
-"""Section names no plugin has; those of the machines are their plugins'."""
+"""Reserved section names. All others are plugin names."""
 
 ITEM_BYTES_MAX = 4 << 20
 """No chunk is larger: about 1,000 records, or a single one of 1 MiB."""
@@ -34,9 +31,8 @@ Row = TypeVar("Row")
 
 
 class Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Where the state stands: the last entry it contains, log time, operation number, and the
-    latest configuration up to there with the index of its entry. `digest_at` is the operation
-    number at which replicas compare their states next."""
+    """The position of a snapshot: last entry, log time, operation number and configuration.
+    `digest_at` is the operation number of the next state comparison."""
 
     version: int
     group: GroupId
@@ -50,8 +46,8 @@ class Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 def cut(rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
-    """The rows in parts for the chunks of a machine: of at most 1,000, and of about 64 KiB unless
-    one alone has more. An item beyond `ITEM_BYTES_MAX` could be written, and never be read."""
+    """Split rows into chunks of at most 1,000 rows and about 64 KiB. A chunk above `ITEM_BYTES_MAX`
+    could be written but never read."""
     first = size = 0
     for position, row in enumerate(rows):
         size += len(msgspec.msgpack.encode(row))
@@ -63,13 +59,13 @@ def cut(rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
 
 
 class DamagedSnapshot(Exception):
-    """The bytes are not a whole snapshot of this group."""
+    """The bytes are not a complete, valid snapshot of this group."""
 
     code = Code.CORRUPT_LOG
 
 
 def encode(header: Header, sections: Iterable[Section]) -> Iterator[bytes]:
-    """The stream, item by item; chunks are taken as it is."""
+    """Encode a snapshot lazily, item by item."""
     packer = msgpack.Packer()
     crc = 0
 
@@ -87,8 +83,7 @@ def encode(header: Header, sections: Iterable[Section]) -> Iterator[bytes]:
 
 
 class Reader:
-    """Takes a stream in pieces of any size. `header` is there after the first item, `complete`
-    after the last."""
+    """An incremental parser. It sets `header` after the first item, `complete` after the last."""
 
     def __init__(self, group: GroupId) -> None:
         self.header: Header | None = None
@@ -98,8 +93,8 @@ class Reader:
         self._unpacker = msgpack.Unpacker(max_buffer_size=2 * ITEM_BYTES_MAX)
 
     def feed(self, data: bytes) -> Iterator[tuple[str, bytes]]:
-        """The (section, chunk) pairs completed by this piece, the header's not among them. To be
-        taken to the end. Raises `DamagedSnapshot`."""
+        """Yield the (section, chunk) pairs that `data` completes, except the header. The caller
+        must exhaust the iterator. Raises `DamagedSnapshot`."""
         try:
             self._unpacker.feed(data)
             for item in self._unpacker:
@@ -108,7 +103,7 @@ class Reader:
                     yield found
         except DamagedSnapshot:
             raise
-        except Exception as error:  # whatever the unpacker makes of bytes that are not MessagePack
+        except Exception as error:  # the unpacker raises many types on invalid input
             raise DamagedSnapshot(f"not a snapshot: {error}") from error
 
     def _check(self, item: object) -> tuple[str, bytes] | None:

@@ -1,7 +1,7 @@
-"""Rate limits for coterie: token buckets in log time, replicated like the locks.
+"""Cluster-wide rate limits: replicated token buckets.
 
-The law: what a bucket grants within any span of log time is at most its burst plus its rate times
-the span, whoever leads. The clock of no machine decides, so every replica decides alike.
+In any interval a bucket grants at most its burst plus its rate times the interval. Buckets use log
+time, not a clock, so all replicas decide alike.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class Take(Operation, frozen=True, tag=0):
 
 
 class Taken(Result, frozen=True, tag=1):
-    """Allowed and taken; or not, and then worth asking again in `wait_us` microseconds."""
+    """If not `allowed`, retry in `wait_us` microseconds."""
 
     allowed: bool
     wait_us: int
@@ -63,7 +63,7 @@ class Buckets:
         return Taken(True, 0)
 
     def _forget_full(self, time_us: int) -> None:
-        """Look at two buckets in turn: the table shrinks faster than it can grow."""
+        """Check two buckets per call, so the table shrinks faster than it can grow."""
         for _ in range(min(2, len(self.full_at_us))):
             key, full_at_us = self.full_at_us.popitem(last=False)
             if full_at_us > time_us:
@@ -76,13 +76,13 @@ class Buckets:
         return 0
 
     def cancel(self, moment: Moment, answered: Result) -> None:
-        """What was taken stays taken: the limit errs to the safe side."""
+        """Tokens are not returned, which errs on the safe side."""
 
     def news(self, moment: Moment, session: int, number: int) -> Result | None:
         return None
 
     def snapshot(self) -> Iterable[bytes]:
-        """A copy is made now, so that later takes do not show; encoding waits for each chunk."""
+        """Copy the state now and encode it lazily."""
         buckets = list(self.full_at_us.items())
         starts = range(0, len(buckets), CHUNK)
         return (msgspec.msgpack.encode(buckets[start : start + CHUNK]) for start in starts)
@@ -101,7 +101,7 @@ class Buckets:
 
 
 class RateLimit(Replicated):
-    """The plugin, in group 0 beside the locks: all but the machine is `Replicated`'s."""
+    """The plugin. It runs in group 0, with the locks."""
 
     name = "ratelimit"
     version = 1

@@ -1,7 +1,7 @@
-"""Counters for coterie, spread over its partitions.
+"""Partitioned counters.
 
-The law: what was counted and answered is in the total exactly once, whoever leads; the total of a
-name is kept in the partition of that name, and nowhere else.
+Each counter lives in the partition of its name. An acknowledged increment counts exactly once, even
+across leader changes.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Count(Operation, frozen=True, tag=0):
 
 
 class Look(Query, frozen=True, tag=1):
-    """How far is the counter `name`?"""
+    """Read the counter `name`."""
 
     name: str
 
@@ -60,7 +60,7 @@ class Totals:
             return Failure(Code.FULL, f"this partition has {NAMES_MAX} counters; use fewer names")
         total = self.totals.get(count.name, 0) + count.amount
         if not -TOTAL_MAX <= total <= TOTAL_MAX:
-            return Failure(Code.FULL, "the counter is at its end")  # no message takes more
+            return Failure(Code.FULL, "the counter is at its end")  # 64 bits on the wire
         self.totals[count.name] = total
         return Counted(total)
 
@@ -71,7 +71,7 @@ class Totals:
         return 0
 
     def cancel(self, moment: Moment, answered: Result) -> None:
-        """What was counted stays counted."""
+        """Increments are not undone."""
 
     def news(self, moment: Moment, session: int, number: int) -> Result | None:
         return None
@@ -95,7 +95,7 @@ class Totals:
 
 
 class Tallies(Replicated):
-    """The plugin, with a machine in each partition: all but that is `Replicated`'s."""
+    """The plugin. It has one state machine per partition."""
 
     name = "tallies"
     version = 1

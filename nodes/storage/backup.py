@@ -1,11 +1,8 @@
-"""A backup: the state of every group of a cluster, in one file.
+"""The backup format: a snapshot of every group in one file.
 
-The law: a file that passes `check` is the one that was written, to the last bit. Each group stands
-in it as of one moment of its own; the groups are copied one after the other.
-
-Behind `MAGIC` come MessagePack arrays `[group, piece]`, the pieces of a group making the stream of
-its snapshot (`protocols/snapshot.py`), group 0 first. The last 16 bytes are the BLAKE2b-128 digest
-of all before them.
+Groups are copied one after another, so each is consistent only in itself. `MAGIC` is followed by
+MessagePack arrays `[group, piece]`, starting with group 0. The last 16 bytes are the BLAKE2b-128
+digest of the rest.
 """
 
 from __future__ import annotations
@@ -24,19 +21,18 @@ from .snapshots import BLOCK_BYTES, DIGEST_BYTES, new_digest
 MAGIC = b"coterie backup 1\n"
 
 ATTEMPTS = 5
-"""So often a group is copied from its beginning: its leader may change meanwhile."""
+"""Attempts to copy a group. A leader change restarts the copy."""
 
 State: TypeAlias = Callable[[GroupId], Iterable[bytes]]
-"""The state of a group. ConnectionError: it was interrupted, or could not begin."""
+"""Streams a group's snapshot. Raises ConnectionError if interrupted."""
 
 
 class DamagedBackup(DamagedSnapshot):
-    """The file is not a whole backup."""
+    """The file is not a complete, valid backup."""
 
 
 def write(file: BinaryIO, groups: Iterable[GroupId], state: State) -> None:
-    """Write the backup of these groups to a file that is empty and can be read and cut. Raises what
-    `state` does, OSError."""
+    """Write a backup to an empty, readable, seekable file. Errors of `state` propagate."""
     packer = msgpack.Packer()
     file.write(MAGIC)
     for group in groups:
@@ -55,13 +51,13 @@ def write(file: BinaryIO, groups: Iterable[GroupId], state: State) -> None:
 
 
 def is_backup(path: Path) -> bool:
-    """Does the file say that it is one? Raises OSError."""
+    """True if the file starts like a backup. Raises OSError."""
     with open(path, "rb") as file:
         return file.read(len(MAGIC)) == MAGIC
 
 
 def check(path: Path) -> str:
-    """The digest of a backup that is whole, in hexadecimal. Raises `DamagedBackup`, OSError."""
+    """Verify a backup and return its hex digest. Raises `DamagedBackup`, OSError."""
     size = _size(path)
     if size < len(MAGIC) or not is_backup(path):
         raise DamagedBackup("it is no backup, or only the beginning of one")
@@ -88,7 +84,7 @@ def _size(path: Path) -> int:
 
 
 def _digest(file: BinaryIO, size: int) -> bytes:
-    """The digest of so many bytes, behind which the file then stands."""
+    """Hash the first `size` bytes and leave the file positioned after them."""
     digest = new_digest()
     file.seek(0)
     for block in _blocks(file, size):

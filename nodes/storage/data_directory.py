@@ -1,9 +1,7 @@
-"""A data directory: `node.json`, the log, the snapshots, and what to do when they do not fit
-together.
+"""Opens a data directory: `node.json`, the WAL and the snapshots.
 
-The law: a node goes on with a log only if everything it ever acknowledged is in it. Otherwise the
-log is set aside and the node comes back under a new incarnation: as a learner, filled by the
-others.
+A node uses its log only if it holds everything the node acknowledged. Otherwise the log is set
+aside and the node rejoins as a learner under a new incarnation.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ LOG, SNAPSHOTS = "log", "snapshots"
 
 
 NO_ACCESS = (errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.EEXIST, errno.EISDIR)
-"""What keeps a node from its data and says nothing of the disk, beside EACCES."""
+"""Errors that, like EACCES, indicate a bad path or permissions and not a failed disk."""
 
 
 class Storage(NamedTuple):
@@ -60,7 +58,7 @@ def _open_storage(configuration: NodeConfiguration, directory: Path) -> Storage:
     try:
         identity = identities.load(directory, configuration.name)
         if identity.cluster and not disk.names():
-            # Before a log is made: who is killed then must not find it, and vote again.
+            # Before creating the log: after a crash, the old incarnation must not vote with it.
             identity = identities.renewed(directory, identity)
         log = _log(configuration, disk, identity)
         recovered = log.open()
@@ -72,7 +70,7 @@ def _open_storage(configuration: NodeConfiguration, directory: Path) -> Storage:
             )
             log.close()
             disk.close()
-            # What holds nothing does not take the place of what is kept for the operator.
+            # An empty log must not replace one that was set aside earlier.
             if recovered:
                 identities.set_aside(directory / LOG)
             else:
@@ -84,7 +82,7 @@ def _open_storage(configuration: NodeConfiguration, directory: Path) -> Storage:
             log = _log(configuration, disk, identity)
             recovered = log.open()
         snapshots = _open_snapshots(directory, recovered)
-        # Only now: who is killed before it is to find the same, and to do it again.
+        # Last, so that a crash before this point repeats the recovery.
         identities.note_boot(directory)
         return Storage(directory, disk, identity, log, recovered, snapshots)
     except BaseException as error:
@@ -95,7 +93,7 @@ def _open_storage(configuration: NodeConfiguration, directory: Path) -> Storage:
 
 
 def _may_lack(directory: Path, identity: Identity, log: Log) -> bool:
-    """May the log lack something that was acknowledged?"""
+    """True if acknowledged writes may be missing from the log."""
     if log.unclean and identities.same_boot(directory):
         log.trust()
     return bool(log.fresh and identity.cluster) or log.unclean

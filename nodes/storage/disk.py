@@ -1,9 +1,8 @@
-"""A directory of files, and what can go wrong with it.
+"""File operations and disk errors.
 
-The law: `sync` returning is the only promise that what was written survives a crash; what was
-created, renamed or removed survives once the call returned. A write or sync that failed is never
-repeated: the system may have dropped the data and report success the next time (Rebello et al.,
-"Can Applications Recover from fsync Failures?", USENIX ATC 2020).
+Writes are durable only after `sync`. Creating, renaming and removing are durable on return. A
+failed write or sync is never retried, because the kernel may drop the data and then report success
+(Rebello et al., "Can Applications Recover from fsync Failures?", USENIX ATC 2020).
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ _LOCK, _RESERVE = "lock", "reserve"
 
 
 class DiskError(Exception):
-    """The disk did not do what was asked. `operation` is what was being done."""
+    """A disk operation, described by `operation`, failed."""
 
     code = Code.DISK_FAILED
 
@@ -44,10 +43,7 @@ class DiskFailed(DiskError):
 
 
 class DiskFull(DiskError):
-    """There is no space. Writes must be refused until there is some.
-
-    `room` is how many bytes the log can still take; 0: nothing any more.
-    """
+    """The disk is full. `room` is the number of bytes the log can still take."""
 
     code = Code.DISK_FULL
     advice = "Free some space on the disk of the data directory, then restart the node"
@@ -71,7 +67,7 @@ class DirectoryInUse(Exception):
 
 
 def disk_error(operation: str, cause: OSError) -> DiskError:
-    """The typed error for what the system said."""
+    """Convert an OSError to a typed error."""
     if cause.errno in (errno.ENOSPC, errno.EDQUOT):
         return DiskFull(operation, cause)
     return DiskFailed(operation, cause)
@@ -93,18 +89,18 @@ class Disk(Protocol):
         ...
 
     def append(self, name: str, data: bytes) -> None:
-        """Write behind the end of a file; durable after the next `sync` of it."""
+        """Append to a file; durable after the next `sync`."""
         ...
 
     def sync(self, name: str) -> None: ...
 
     def refresh(self, name: str) -> None:
-        """Sync a file, then read it from the disk: after a sync that failed the page cache may hold
-        what is not there, and call it clean."""
+        """Sync a file and evict it from the page cache, which after a failed sync may hold clean
+        pages that never reached the disk."""
         ...
 
     def rename(self, name: str, to: str) -> None:
-        """Give a file another name, for good when this returns. A file `to` is replaced."""
+        """Rename durably, replacing `to`."""
         ...
 
     def read_at(self, name: str, offset: int, size: int) -> bytes:
@@ -116,16 +112,15 @@ class Disk(Protocol):
     def names(self) -> list[str]: ...
 
     def remove(self, name: str) -> None:
-        """Remove a file, for good when this returns."""
+        """Remove durably."""
         ...
 
 
 class FileDisk:
-    """The real disk: one directory (mode 0700), held by one process at a time, unless `hold` is
-    False: then another directory, held as long as this one, stands for it.
+    """A real directory with mode 0700, locked against other processes if `hold` is set.
 
-    `reserve_bytes` are set aside at the start, to be given back by `release_reserve` when the
-    disk is full; 0 sets nothing aside. Raises `DirectoryInUse`.
+    `reserve_bytes` are preallocated for `release_reserve` to free when the disk fills up. Raises
+    `DirectoryInUse`.
     """
 
     def __init__(
@@ -148,14 +143,14 @@ class FileDisk:
             raise
 
     def create(self, name: str, size: int) -> None:
-        # Zeros are written, not only allocated: otherwise the first write to each block would
-        # have to note its new state, and fdatasync would cost a second write.
+        # Write real zeros. With fallocate, the first write to each block would update metadata and
+        # make fdatasync cost a second write.
         path = self.directory / name
         file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
         try:
             for start in range(0, size, MIB):
                 _write(file, start, _BLOCK[: size - start])
-                _data_sync(file)  # bit by bit: the log is synced meanwhile, and would wait for all
+                _data_sync(file)  # in steps, so that concurrent WAL syncs do not stall
             _full_sync(file)
             sync_directory(self.directory)
         except BaseException:
@@ -210,7 +205,7 @@ class FileDisk:
         sync_directory(self.directory)
 
     def release_reserve(self) -> bool:
-        """Give back the space set aside; False if there is none."""
+        """Free the reserved space. Returns False if there is none."""
         try:
             self.remove(_RESERVE)
         except FileNotFoundError:
@@ -218,7 +213,7 @@ class FileDisk:
         return True
 
     def close(self) -> None:
-        """Close the files and let go of the directory. Idempotent."""
+        """Close the files and unlock the directory. Idempotent."""
         while self._files:
             os.close(self._files.popitem()[1])
         if self._lock >= 0:
@@ -243,7 +238,7 @@ class FileDisk:
     def _set_aside(self, size: int) -> None:
         path = self.directory / _RESERVE
         if not size or (path.exists() and path.stat().st_size >= size):
-            return  # one that is smaller was being made when the process was killed
+            return  # a smaller file is left over from a crash
         file = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             if sys.platform == "darwin":
@@ -252,7 +247,7 @@ class FileDisk:
             else:
                 os.posix_fallocate(file, 0, size)
         except OSError as error:
-            path.unlink()  # nothing to set aside: the log finds out by itself if it needs space
+            path.unlink()  # run without a reserve; the log detects a full disk itself
             if not isinstance(disk_error("reserve", error), DiskFull):
                 raise
         finally:
@@ -286,8 +281,7 @@ def _full_sync(file: int) -> None:
 
 
 def keep_file(path: Path, text: str) -> None:
-    """Replace a small file by another that is on disk: temporary file, sync, rename, sync of the
-    directory."""
+    """Replace a small file atomically and durably."""
     temporary = path.with_name(f".{path.name}.new")
     with open(temporary, "w", encoding="utf-8") as file:
         file.write(text)
@@ -298,7 +292,7 @@ def keep_file(path: Path, text: str) -> None:
 
 
 def sync_directory(directory: Path) -> None:
-    """What was created, renamed or removed in it is on disk when this returns."""
+    """Make changes to the directory's entries durable."""
     file = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(file)

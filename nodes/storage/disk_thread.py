@@ -1,7 +1,6 @@
-"""A thread for what touches the disk and may take its time: snapshots, reads of old entries.
+"""A thread for slow disk work: snapshots and reads of old entries.
 
-The law: jobs run one after the other, in the order they came, and what they return is handed over
-on the loop's thread. Jobs raise nothing.
+Jobs run in order and must not raise. Results are delivered on the loop's thread.
 """
 
 from __future__ import annotations
@@ -26,13 +25,13 @@ class DiskThread:
         self._thread.start()
 
     def execute(self, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
-        """Queue a job. Raises BufferError if too many wait: who asks did not bound itself."""
+        """Queue a job. Raises BufferError if the queue is full."""
         if self._queue.qsize() >= self._limit:
             raise BufferError(f"{self._limit} jobs wait for the disk: ask for less at once")
         self._queue.put((job, done))
 
     def close(self) -> None:
-        """Do what is queued, end the thread. Idempotent."""
+        """Finish the queued jobs and stop the thread. Idempotent."""
         self._queue.put(None)
         self._thread.join()
 

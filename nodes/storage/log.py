@@ -1,14 +1,12 @@
-"""The log of a node: what all its raft groups must not forget, in one row of segments.
+"""The write-ahead log (WAL), shared by all Raft groups of a node.
 
-The law: once `write` returned ("fsync"), its records are found by every later `open`, in
-order; a write or sync that failed is never repeated, and nothing is written after it. In
-"relaxed" only batches that change a term, a vote or a snapshot are synced; a log that was not
-closed then says so (`unclean`) and its node must come back as a learner.
+In "fsync" mode records are durable when `write` returns. In "relaxed" mode only changes of term,
+vote or snapshot are synced, and a log that was not closed is `unclean`: its node must rejoin as a
+learner. Nothing is written after a failed write or sync.
 
-Every segment begins with the state and the snapshot of every group. So the oldest ones can be
-removed once their entries are replaced: past `SEGMENTS_MAX` segments `pinning` names the groups to
-snapshot or to write once more, `release` notes on disk which segments nobody needs, and
-`remove_released` removes them.
+Each segment starts with every group's state and snapshot record, so old segments can be deleted
+once their entries are superseded. `pinning` names the groups that prevent this, `release` records
+which segments are obsolete, and `remove_released` deletes them.
 """
 
 from __future__ import annotations
@@ -40,7 +38,7 @@ Mode: TypeAlias = Literal["fsync", "relaxed"]
 
 
 SEGMENTS_MAX = 4
-"""Past so many segments, the one made ahead among them, the log wants to be shorter."""
+"""Compaction starts above this many segments, counting the preallocated one."""
 
 
 class Batch(NamedTuple):
@@ -51,11 +49,11 @@ class Batch(NamedTuple):
 
 
 class Log:
-    """The segments of one node on one disk.
+    """The WAL segments of one node.
 
-    Segments grow from `first_segment_bytes` to `segment_bytes`, doubling: making one means
-    writing that many zeros. One thread writes; the order is `open`, then `write` as often as
-    wanted, then `close`. `prepare`, `remove_released` and `read` may run in other threads.
+    Segment sizes double from `first_segment_bytes` to `segment_bytes`, because each must be filled
+    with zeros first. One thread calls `open`, `write` and `close`. `prepare`, `remove_released` and
+    `read` may run in others.
     """
 
     def __init__(
@@ -74,7 +72,7 @@ class Log:
         self.incarnation = incarnation
         self.mode = mode
         self.fresh = False
-        """True after `open` if there was no log: who knows that there was one must not go on."""
+        """True if `open` found no log."""
         self.unclean = False
         """True after `open` if acknowledged writes of a relaxed log may be missing."""
         self.torn_bytes = 0
@@ -89,7 +87,7 @@ class Log:
         self._error: DiskError | None = None
 
     def open(self) -> dict[GroupId, GroupState]:
-        """Read the log, cut off a torn write and make ready to go on.
+        """Replay the log and truncate a torn write.
 
         Raises `CorruptLog`, `ForeignLog`, `DiskFailed`, `DiskFull`, `PermissionError`.
         """
@@ -111,7 +109,7 @@ class Log:
 
         numbers = self._segments.numbers()
         for number in numbers[-2:]:
-            # Not what the page cache has: it may be of a write or a sync that failed.
+            # The page cache may hold data from a failed write or sync.
             self._disk.refresh(segment_name(number))
         found = recover(numbers, lambda number: self._disk.read(segment_name(number)), take)
         self._segment = found.segment
@@ -140,12 +138,12 @@ class Log:
         return groups
 
     def trust(self) -> None:
-        """The log was opened unclean, and nothing of it is missing all the same: say so on disk."""
+        """Mark an unclean log as complete."""
         self._append(self.encode(()), sync=True, kind=wal.CLOSED)
         self.unclean = False
 
     def _relax(self) -> None:
-        """Say on disk that batches are not synced from here on, before the first that is not."""
+        """Record that the following batches are not synced."""
         if self._segment is not None and not self._segment.relaxed:
             self._append(self.encode(()), sync=True, kind=wal.RELAXED)
 
@@ -190,7 +188,7 @@ class Log:
         self._track(wal.Batch(number, *before, batch.records))
 
     def _place(self, batch: Batch) -> tuple[wal.Segment, Batch]:
-        """The segment the batch goes to, and the batch; the states lead it in an empty segment."""
+        """Choose the segment for a batch. A segment's first batch also gets the group states."""
         segment = self._segment
         if segment is None:
             raise RuntimeError("the log is not open: call open() first")
@@ -203,10 +201,10 @@ class Log:
         return segment, batch
 
     def _roll(self, payload: int) -> wal.Segment:
-        """Begin the next segment, with room for so many bytes of payload."""
+        """Start a segment with room for `payload` bytes."""
         last = self._segment
         if last is not None:
-            # Relaxed: all segments but the last one are whole.
+            # In relaxed mode only the last segment may be incomplete.
             self._segments.sync(last.header.number)
         self._segment = self._segments.roll(self.node, self.incarnation, last, payload)
         if last is not None:
@@ -214,7 +212,7 @@ class Log:
         return self._segment
 
     def _seal(self, segment: wal.Segment) -> None:
-        """The next one has begun: from here on it is missed if it is not there."""
+        """Record that a next segment exists, so that its loss is detected."""
         seal = segment.seal()
         if seal is not None:
             self._disk.write(segment_name(segment.header.number), *seal)
@@ -226,11 +224,8 @@ class Log:
         return self._segments.wants_next
 
     def prepare(self) -> None:
-        """Make the next segment ahead of need. May run in another thread than `write`.
-
-        Raises `DiskFull` with the room that is left (writing goes on until it is used up), or
-        `DiskFailed`.
-        """
+        """Preallocate the next segment. Raises `DiskFailed`, or `DiskFull` with the remaining room,
+        which can still be written."""
         self._segments.prepare()
 
     @property
@@ -239,15 +234,15 @@ class Log:
         return self._segments.first
 
     def pinning(self) -> list[GroupId]:
-        """The groups that need the oldest segment of a log that is too long: each is to be
-        snapshotted, or to write the entries it needs once more, in one batch."""
+        """The groups that keep an overlong log from dropping its oldest segment. Each must take a
+        snapshot or rewrite its live entries in one batch."""
         if self._segments.count <= SEGMENTS_MAX:
             return []
         return self._index.needing(self._segments.first)
 
     def release(self) -> bool:
-        """Note on disk which of the oldest segments of a log that is too long nobody needs. In the
-        thread that writes. True if there is something to do for `remove_released`."""
+        """Record which segments are obsolete. Runs in the writer thread. Returns True if
+        `remove_released` has work."""
         segments, segment = self._segments, self._segment
         if segment is not None and segments.count > SEGMENTS_MAX:
             needed = self._index.oldest() or segment.header.number
@@ -259,20 +254,18 @@ class Log:
         return segments.first < segments.released
 
     def remove_released(self) -> None:
-        """Remove the segments nobody needs, oldest first. May run in another thread than `write`.
-        Raises `DiskFailed`."""
+        """Delete obsolete segments, oldest first. Raises `DiskFailed`."""
         self._index.forget(self._segments.released)
         self._segments.remove_released()
 
     def snapshot(self, group: GroupId) -> Snapshot | None:
-        """The group's snapshot by the log on disk."""
+        """The group's snapshot according to the log on disk."""
         record = self._snapshots.get(group)
         return record.snapshot if record is not None else None
 
     def read(self, group: GroupId, first: int, bytes_max: int) -> list[Entry]:
-        """Committed entries from `first` on, of at most `bytes_max` bytes but for the first one;
-        none if they are no longer there. May run in another thread than `write`. Raises
-        `CorruptLog` or `DiskFailed`."""
+        """Read committed entries from `first`, up to `bytes_max` but at least one. Returns none if
+        they were compacted. Raises `CorruptLog` or `DiskFailed`."""
         entries: list[Entry] = []
         size = 0
         try:
@@ -325,7 +318,7 @@ class Log:
                 if known is None or _ballot(known) != _ballot(record):
                     return True
             elif isinstance(record, SnapshotRecord | DropRecord):
-                return True  # files are removed by what it says
+                return True  # these records permit deleting files
         return False
 
     def _track(self, batch: wal.Batch) -> None:
@@ -343,5 +336,5 @@ class Log:
 
 
 def _ballot(record: StateRecord) -> tuple[int, NodeId, int]:
-    """What of a state may never be lost."""
+    """The fields that must always be synced."""
     return record.term, record.vote, record.floor

@@ -1,12 +1,8 @@
-"""Where in the log each group's entries are, and which segments it still needs.
+"""A sparse index of each group's entries in the WAL.
 
-The law: a segment that holds an entry no snapshot replaces is needed, and whoever reads an entry
-by the index gets the version that counts, not one that was replaced. Memory is bounded by the log's
-length: a point per group and segment, per truncation and per `SPACING_BYTES`.
-
-A point says where the entries from its index on were written; up to the index of the next point
-each was written once behind it. So a rewrite at some index removes the points from there on and
-makes a new one.
+A point locates a run of entries, each written once, up to the next point. Overwriting an entry
+replaces all points from its index on, so reads never return superseded entries. There is one point
+per group and segment, per truncation, and per `SPACING_BYTES`.
 """
 
 from __future__ import annotations
@@ -22,19 +18,19 @@ from .wal import Batch, LogRecord
 
 SPACING_BYTES = 256 * 1024
 ENTRY_BYTES = 32
-"""What an entry counts for beside its payload."""
+"""The overhead counted per entry."""
 
 POINTS_MAX = 4096
-"""Points of one group; beyond, those that only shorten the search are thinned out, then what is
-no longer needed cannot be read any more."""
+"""Points per group. Above this, optional points are thinned, then the oldest entries become
+unreadable."""
 
 _first = attrgetter("first")
 _start = itemgetter(0)
 
 
 class Point(NamedTuple):
-    """The entry `first` of a group: its segment, the batch's offset in the stream and the CRC
-    before it, the record's place in the batch. Without a `fixed` one the index would be wrong."""
+    """The location of entry `first`: segment, batch offset, preceding CRC and position in the
+    batch. A `fixed` point is needed for correctness; others only shorten scans."""
 
     first: int
     segment: int
@@ -54,7 +50,7 @@ class Region(NamedTuple):
 
 
 class LogIndex:
-    """Noted by the thread that writes, read by others."""
+    """Updated by the writer thread and read by others."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -62,7 +58,7 @@ class LogIndex:
         self._segments: dict[int, tuple[int, int]] = {}
 
     def note(self, batch: Batch) -> None:
-        """A batch is in the log."""
+        """Index a written batch."""
         with self._lock:
             for place, record in enumerate(batch.records):
                 if isinstance(record, EntryRecord):
@@ -89,7 +85,7 @@ class LogIndex:
             return sorted(g for g, points in self._groups.items() if points.needs() == segment)
 
     def forget(self, first: int) -> None:
-        """The segments before `first` are going."""
+        """Forget the segments before `first`."""
         with self._lock:
             for points in self._groups.values():
                 points.forget(first)
@@ -110,7 +106,7 @@ class LogIndex:
             ]
 
     def __len__(self) -> int:
-        """How many points there are."""
+        """The number of points."""
         return sum(len(points.points) for points in self._groups.values())
 
     def _points(self, group: GroupId) -> _Points:
@@ -149,7 +145,7 @@ class _Points:
     def compact(self, index: int) -> None:
         self.compacted = index
         if index > self.last:
-            # What is there may be another leader's.
+            # The existing entries may be from another leader.
             self.points.clear()
             self.last = index
 
@@ -181,8 +177,7 @@ class _Points:
 
 
 class Terms:
-    """The terms of the entries that no snapshot replaces, of every group: whether a snapshot goes
-    on with what the log has or replaces all of it (paper §7)."""
+    """Tracks the terms of live entries to detect a conflicting snapshot (paper §7)."""
 
     def __init__(self) -> None:
         self._runs: dict[GroupId, list[tuple[int, int]]] = {}
@@ -190,9 +185,8 @@ class Terms:
         self._compacted: dict[GroupId, int] = {}
 
     def admit(self, records: Sequence[LogRecord]) -> Sequence[LogRecord]:
-        """The records as they are to be written: before a snapshot whose last entry the log has in
-        another term stands a DropRecord. Who reads the log without its first segments could not
-        tell otherwise."""
+        """Insert a DropRecord before each snapshot that conflicts with the log. Replay could not
+        detect the conflict once earlier segments are deleted."""
         conflicts: list[tuple[int, GroupId]] = []
         for place, record in enumerate(records):
             if isinstance(record, EntryRecord):
@@ -220,13 +214,13 @@ class Terms:
     def _conflicts(self, group: GroupId, snapshot: Snapshot) -> bool:
         runs, index = self._runs.setdefault(group, []), snapshot.index
         if index <= self._compacted.get(group, 0):
-            return False  # nothing new; one that goes back is noticed when the log is read
+            return False  # not newer; replay detects an older one
         self._compacted[group] = index
         if index > self._last.get(group, 0):
             runs.clear()
             self._last[group] = index
             return False
-        # Entries before the first one known lie in a segment that was removed: they are right.
+        # Entries before the first known one were in a deleted segment and cannot conflict.
         place = bisect_right(runs, index, key=_start) - 1
         if place >= 0 and runs[place][1] != snapshot.term:
             runs.clear()

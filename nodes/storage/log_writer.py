@@ -1,7 +1,6 @@
-"""Writes the log in a thread of its own, so that a slow disk stops nobody.
+"""Writes and syncs the WAL in a dedicated thread, in submission order.
 
-The law: what was submitted is written in its order, and `on_durable` tells nothing that could still
-be lost. Segments are made and removed in yet another thread: no write waits for that.
+A second thread creates and deletes segments, so that writes do not wait for that.
 """
 
 from __future__ import annotations
@@ -20,25 +19,25 @@ from .log import Log
 Write: TypeAlias = tuple[WriteNumber, Sequence[Record]]
 
 HANGS_S = 5.0
-"""A write that takes longer is of a disk that may never answer: who leads by it hands over."""
+"""A node transfers its leaderships when a write takes longer than this."""
 
 TOLD_S = 1.0
-"""A group that is asked to let go of the oldest segment has so long before it is asked again."""
+"""The interval between compaction requests for the same segment."""
 
 
 class LogWriter:
-    """Writes a log in a thread of its own, so that a slow disk stops nobody.
+    """Group commit: records submitted during one sync form the next batch.
 
-    Whatever is submitted while one batch is being synced becomes the next batch. `on_durable(n)`
-    tells that every write up to n is durable; `on_failed(error)`, once, that the log ended and
-    nothing more is written; `on_full(error)` that no next segment can be made and the log will
-    end when `error.room` bytes are used up; `on_long(groups)` that the log is too long and these
-    need its oldest segment (`Log.pinning`). All are handed to `call_soon_threadsafe`.
+    Callbacks go through `call_soon_threadsafe`:
 
-    What waits is bounded where it comes from, and never refused here: raft counts on it already.
-    A follower gets no more than its leaders' windows, which only what is durable opens again; a
-    leader appends no more than `Settings.uncommitted_bytes` a group; and the node takes no new
-    work of clients while `backlog` is high.
+    - `on_durable(n)`: all writes up to n are durable.
+    - `on_failed(error)`: called once; nothing more is written.
+    - `on_full(error)`: no new segment fits; `error.room` bytes remain.
+    - `on_long(groups)`: these groups need compaction (`Log.pinning`).
+
+    Submissions are never rejected, because Raft already relies on them. The backlog is bounded
+    upstream by replication windows, `Settings.uncommitted_bytes`, and the node rejecting client
+    writes while `backlog` is high.
     """
 
     def __init__(
@@ -82,8 +81,7 @@ class LogWriter:
         return time.perf_counter() > self._began + HANGS_S
 
     def submit(self, write_number: WriteNumber, records: Sequence[Record]) -> None:
-        """Queue records to be written; from the loop's thread, with rising numbers. After a failure
-        nothing is queued any more; `on_failed` tells."""
+        """Queue records from the loop's thread, with increasing numbers. No-op after a failure."""
         if self.failed is not None:
             return
         self._submitted += len(records)
@@ -106,14 +104,14 @@ class LogWriter:
             while self._write_all(*self._take()):
                 pass
             self._log.close()
-        except Exception as error:  # also a defect of ours: the node must hear of it and end
+        except Exception as error:  # includes bugs: the node must stop
             self.failed = error
             self._call(self._on_failed, error)
         if self._maker is not None:
             self._maker.join()
 
     def _take(self) -> tuple[list[Write], bool]:
-        """Wait for a write, then take all there are; and whether to go on after them."""
+        """Wait for writes. Returns all queued ones, and False if the writer is closing."""
         taken: list[Write] = []
         write = self._queue.get()
         try:
@@ -125,7 +123,7 @@ class LogWriter:
         return taken, False
 
     def _write_all(self, writes: list[Write], go_on: bool) -> bool:
-        """Write all that was taken as one batch."""
+        """Write them as one batch."""
         if writes:
             records = [record for _, records in writes for record in records]
             if records:
@@ -140,7 +138,7 @@ class LogWriter:
         return go_on
 
     def _shorten(self) -> None:
-        """Tell who keeps the log long: once for each oldest segment, then every second."""
+        """Request compaction when the oldest segment changes, then once per second."""
         oldest, now = self._log.oldest, time.monotonic()
         if self._on_long is None or (oldest == self._told[0] and now < self._told[1] + TOLD_S):
             return
@@ -150,8 +148,7 @@ class LogWriter:
             self._call(self._on_long, groups)
 
     def _tend(self) -> None:
-        """Have the next segment made while the present one is filled, and those removed that nobody
-        needs, in yet another thread."""
+        """Preallocate the next segment and delete obsolete ones in the background."""
         if self._maker is None:
             wants = self._log.wants_segment
             if not wants:

@@ -1,7 +1,7 @@
-"""Between the turns of an engine and the disk: snapshots, hashes, and reads of what is old.
+"""Schedules snapshots, digests and reads of old entries between engine turns.
 
-The law: what the disk has to tell, the engine hears within a turn, and the disk's work takes at
-most `SLICE_S` of one. The same code runs in a node and in the simulator.
+The work takes at most `SLICE_S` of a turn, and results reach the engine inside a turn. Nodes and
+the simulator share this code.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from .snapshot_tasks import Execute, SnapshotTasks
 from .snapshots import SnapshotStore
 
 SLICE_S, REST_S = 0.002, 0.006
-"""A slice of pulling, and how long clients then have the processor before the next one: the nodes
-take their snapshots at the same entry, and may share their machine."""
+"""A slice of snapshot encoding and the pause after it. Nodes snapshot at the same entry and may
+share a machine, so the pause leaves CPU for clients."""
 
 HAND_OVER_S = 5.0
-"""A node whose disk is full gives its leaderships away so often, not at once: the next leader's may
-be full too, and each election takes some of the room that is left."""
+"""The interval between leadership transfers on a full disk. The next leader's disk may be full too,
+and each election uses some of the remaining space."""
 
 
 class Keeping:
-    """Carries out the disk tasks of an engine's effects; `schedule` asks for a turn, in which
-    `tell` is to be called first and `work` last. It is the `Receiver` of its tasks."""
+    """Runs the engine's disk tasks. `schedule` requests a turn, which must call `deliver` first and
+    `work` last."""
 
     def __init__(
         self,
@@ -49,37 +49,37 @@ class Keeping:
         self.on_failed = on_failed
 
     def carry_out(self, tasks: Sequence[tuple[str, tuple[Any, ...]]]) -> None:
-        """Begin what a turn wants of the disk."""
+        """Start the disk tasks of a turn."""
         for name, arguments in tasks:
             getattr(self._tasks, name)(*arguments)
         self._schedule()
 
     def work(self, now: float) -> None:
-        """Pull streams for a slice of time; the rest in later turns, from `deadline` on."""
+        """Encode snapshots for one slice. The rest continues at `deadline`."""
         if self._rests_until is None or now >= self._rests_until:
             more = self._tasks.work(now + SLICE_S)
             self._rests_until = now + SLICE_S + REST_S if more else None
 
     def deadline(self) -> float | None:
-        """When a turn is wanted to go on pulling; None while nothing is to be pulled."""
+        """When the next slice is due, or None if idle."""
         return self._rests_until
 
     def tell(self, engine: Engine) -> None:
-        """Within a turn: hand over what came since the last one."""
+        """Pass the results since the last turn to Raft."""
         if self._came:
             came, self._came = self._came, []
             for name, arguments in came:
                 getattr(engine.log, name)(*arguments)
 
     def hand_over(self, engine: Engine) -> None:
-        """Within a turn: the disk is full or hangs, another node is to lead."""
+        """Transfer leaderships because the disk is full or hangs. Call within a turn."""
         if engine.now >= self._hands_over_at and not engine.log.transfer():
             self._hands_over_at = engine.now + HAND_OVER_S
 
     def close(self) -> None:
         self._tasks.close()
 
-    # What the tasks and the log's writer tell
+    # Callbacks from the tasks and the log writer
 
     def on_saved(self, group: GroupId, snapshot: Snapshot) -> None:
         self._hear("on_saved", group, snapshot)

@@ -1,10 +1,8 @@
-"""From the records of a log to the state of each group.
+"""Rebuilds each group's state from WAL records.
 
-The law: records that no correct node writes (a gap, an entry of a lower term than the one before
-it, a term or a snapshot that goes back) are damage: `CorruptLog`, never a guess.
-
-A log whose first segments were removed begins in the middle of a group's entries. Then those that
-are missing must turn out to be replaced, by a snapshot or by being written once more.
+A gap, or a term or snapshot that goes backwards, raises `CorruptLog`. After old segments are
+deleted, the log starts in the middle of a group's entries; the missing ones must then be covered by
+a snapshot or rewritten later.
 """
 
 from __future__ import annotations
@@ -22,14 +20,14 @@ from .wal import Batch, CorruptLog, Released, position
 
 
 class Replay:
-    """Takes the batches of a log in their order; `groups` then says how the groups stand."""
+    """Feed the batches in order to `take`, then call `groups`."""
 
     def __init__(self) -> None:
         self._groups: dict[GroupId, _Group] = {}
         self._first: int | None = None
 
     def take(self, batch: Batch) -> None:
-        """Raises `CorruptLog` if a record makes no sense after those before it."""
+        """Raises `CorruptLog` if a record contradicts earlier ones."""
         if self._first is None:
             self._first = batch.segment
         for record in batch.records:
@@ -55,8 +53,7 @@ class Replay:
 
 
 class _Group:
-    """`base` is the index before the first entry held; None while nothing is known of where the
-    entries stand that the log began with."""
+    """`base` is the index before the first entry held, or None while it is unknown."""
 
     def __init__(self, base: int | None) -> None:
         self.state = GroupState(entries=[])
@@ -107,8 +104,8 @@ class _Group:
             return f"a snapshot of entry {index} after one of entry {self.compacted}"
         if index == self.compacted and state.snapshot and state.snapshot.term != snapshot.term:
             return f"a snapshot of entry {index} in another term"
-        # If the log did not have the snapshot's last entry, a DropRecord stands before it. So where
-        # that entry lay in a removed segment, what follows it stays.
+        # A conflicting snapshot is preceded by a DropRecord. So if its last entry was in a deleted
+        # segment, the following entries are valid.
         if self.base is not None and index > self.base:
             if self._term_at(index) == snapshot.term:
                 del state.entries[: index - self.base]

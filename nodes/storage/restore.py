@@ -1,9 +1,8 @@
-"""From a backup to the data directories of a new cluster.
+"""Creates the data directories of a new cluster from a backup.
 
-The law: it is another cluster than the one that was saved. It has its own id, incarnations and
-members, so no node and no client of the old one is ever heard by it; and its operation numbers go
-on far above the saved ones, so what the old one gave after the backup (tokens, leases, versions)
-never comes again. A node starts on a directory only when the whole state of all is on disk.
+The cluster gets a new id and new incarnations, so it ignores the old nodes and clients. Operation
+numbers jump ahead, so tokens, leases and versions issued after the backup are not reused. No node
+can start until all directories are complete.
 """
 
 from __future__ import annotations
@@ -51,16 +50,16 @@ from .snapshots import SnapshotStore, new_digest
 from .verify import BackupFound, verify_backup
 
 RISE = 10**10
-"""How far operation numbers jump: in one group, the old cluster counts so many in 28 hours at
-100,000 a second. (Ids of messages are 16,384 times as large; JSON's numbers are exact to 2^53.)"""
+"""The jump in operation numbers: 28 hours at 100,000 per second in one group. Message ids are
+16,384 times larger and must stay below 2^53 for JSON."""
 
 
 class PluginsDiffer(Exception):
-    """This installation lacks plugins that the state is of, or has others."""
+    """The installed plugins cannot read the backup."""
 
 
 class Node:
-    """A data directory in the making. `records`: what its log begins with."""
+    """A data directory being restored. Its log starts with `records`."""
 
     def __init__(self, directory: Path, member: Member) -> None:
         directory.mkdir(mode=0o700, parents=True)
@@ -84,12 +83,12 @@ class Node:
 
 
 def restore_backup(path: Path, directory: Path, peers: Sequence[Peer]) -> BackupFound:
-    """Make a data directory for each of these nodes, named like it, in `directory`; none of them
-    may be there. Raises `DamagedSnapshot`, `PluginsDiffer`, `DiskError`, OSError."""
+    """Create a new subdirectory of `directory` for each peer. Raises `DamagedSnapshot`,
+    `PluginsDiffer`, `DiskError`, OSError."""
     found = verify_backup(path)
     saved, plugins = found.configuration.plugins, installed(external=found.external)
     ours = versions_of(plugins)
-    # What the saved cluster did not have begins empty here.
+    # Plugins that the saved cluster did not have start empty.
     differ = compare_plugins(tuple(one for one in ours if one in saved), saved)
     if differ is not None:
         raise PluginsDiffer(differ.text)
@@ -138,12 +137,12 @@ def _restore_groups(
         holders = [nodes[member.node] for member in configuration.members]
         _keep(group, header, stream, holders)
         groups += 1
-    if groups != 1 + len(table.groups):  # nodes would found those that are missing, empty
+    if groups != 1 + len(table.groups):  # nodes would bootstrap missing ones empty
         raise backup.DamagedBackup("partitions are missing")
 
 
 def _found(replica: Replica, members: tuple[Member, ...]) -> PlacementTable:
-    """Place the partitions on the new nodes, as where a cluster is founded."""
+    """Place the partitions on the new nodes, as at bootstrap."""
     old = replica.machines["placement"]
     assert isinstance(old, PlacementTable)
     names = tuple(member.node for member in members)
@@ -154,8 +153,7 @@ def _found(replica: Replica, members: tuple[Member, ...]) -> PlacementTable:
 
 
 def _part(replica: Replica) -> None:
-    """Part the sessions from their clients, who would go on with what they held since the backup:
-    nobody keeps them alive, so they end by their ttl."""
+    """Detach sessions from their clients, whose state is newer, so that they expire."""
     sessions = replica.machines[SESSIONS]
     assert isinstance(sessions, SessionTable)
     for number, session in list(sessions.sessions.items()):
@@ -165,7 +163,7 @@ def _part(replica: Replica) -> None:
 
 
 def _keep(group: GroupId, at: Header, stream: Iterable[bytes], nodes: Sequence[Node]) -> None:
-    """Keep a snapshot at each of these nodes."""
+    """Store a snapshot on each of these nodes."""
     names = [node.snapshots.new_name(group) for node in nodes]
     for node, name in zip(nodes, names, strict=True):
         node.snapshots.begin(name)

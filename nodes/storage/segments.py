@@ -1,7 +1,7 @@
-"""The files of a log's segments: made ahead, begun, removed.
+"""Creates and deletes WAL segment files.
 
-The law: a segment has its full size on disk before it is begun, its header before the first batch;
-segments are removed oldest first. So what there is is a row without a gap.
+A segment is fully allocated before its header is written, and the header is durable before the
+first batch. Deletion goes oldest first, so segment numbers have no gaps.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from .disk import Disk, DiskFull, disk_error
 
 
 def segment_name(number: int) -> str:
-    """The name of a segment's file."""
     return f"{number:04d}.wal"
 
 
@@ -28,7 +27,7 @@ def segment_number(name: str) -> int:
 
 
 class Segments:
-    """`first` is the oldest segment there is, `released` the oldest that is needed."""
+    """`first` is the oldest existing segment, `released` the oldest one still needed."""
 
     def __init__(self, disk: Disk, segment_bytes: int, first_segment_bytes: int) -> None:
         self.first = 1
@@ -45,12 +44,12 @@ class Segments:
         return sorted(segment_number(n) for n in self._disk.names() if n.endswith(".wal"))
 
     def begin(self, first: int, segment: wal.Segment) -> None:
-        """The log is open: its segments begin with `first`, and it goes on in `segment`."""
+        """Set the oldest and the current segment after opening the log."""
         self.first, self._segment = first, segment
 
     @property
     def count(self) -> int:
-        """How many segments there are, the one made ahead among them."""
+        """The number of segments, including the preallocated one."""
         if self._segment is None:
             return 0
         return self._segment.header.number - self.first + 1 + (self._made is not None)
@@ -63,7 +62,7 @@ class Segments:
     def roll(
         self, node: NodeId, incarnation: int, last: wal.Segment | None, payload: int
     ) -> wal.Segment:
-        """Begin the segment after `last`, with room for so many bytes of payload."""
+        """Start the segment after `last`, with room for `payload` bytes."""
         number = last.header.number + 1 if last else 1
         with self._making:
             size = self._make(number, wal.size_for(payload))
@@ -82,7 +81,7 @@ class Segments:
         return self._segment
 
     def _make(self, number: int, least: int) -> int:
-        """The size of the file of segment `number`, made now if it was not made ahead."""
+        """Create the segment's file unless it was preallocated, and return its size."""
         made, self._made = self._made, None
         if made is not None:
             if made[1] >= least:
@@ -104,7 +103,7 @@ class Segments:
         return -(-min(doubled, self._segment_bytes) // wal.SECTOR) * wal.SECTOR
 
     def prepare(self) -> None:
-        """Make the next segment ahead of need; see `Log.prepare`."""
+        """Preallocate the next segment; see `Log.prepare`."""
         with self._making:
             segment = self._segment
             if segment is None or not self.wants_next:
@@ -120,8 +119,7 @@ class Segments:
             self._made = (number, self._size(number))
 
     def sync(self, number: int) -> None:
-        """What was written to a segment is on disk when this returns. What there is no space for is
-        lost then: that is worse than no space for what comes."""
+        """Sync a segment. ENOSPC here means written data was lost, so it is reported as EIO."""
         try:
             self._disk.sync(segment_name(number))
         except OSError as error:

@@ -1,9 +1,8 @@
-"""What raft asks of the disk beside the log's writes: snapshots kept, state hashed, pieces read.
+"""Raft's background disk work: saving and hashing snapshots, reading old data.
 
-The law: no turn is held up. Streams are pulled on the loop's thread, in `work`, as long as the
-caller allows; whatever touches the disk runs where `execute` puts it. A snapshot is told of
-(`on_saved`) only once it is on disk under its name. No clock and no thread of its own: the same
-code runs in the simulator.
+`work` encodes on the loop's thread within a time budget; disk access goes through `execute`.
+`on_saved` fires only once the file is durable under its final name. The module has no clock or
+thread of its own, so the simulator can run it.
 """
 
 from __future__ import annotations
@@ -18,15 +17,14 @@ from .log import Log
 from .snapshots import BLOCK_BYTES, SYNC_BYTES, SnapshotStore, new_digest
 
 WAITING_BYTES_MAX = 4 << 20
-"""So much of a snapshot may wait for the disk; then its stream is not pulled."""
+"""Encoding pauses while this much of a snapshot waits for the disk."""
 
 Execute: TypeAlias = Callable[[Callable[[], Any], Callable[[Any], None]], None]
-"""Run the first elsewhere, one after the other, then hand what it returned to the second, on the
-loop's thread."""
+"""`execute(job, done)` runs jobs in order off the loop and calls `done(result)` on it."""
 
 
 class Receiver(Protocol):
-    """Who is told, on the loop's thread. The first five are those of `LogPlugin`."""
+    """Callbacks, run on the loop's thread. The first five match `LogPlugin`."""
 
     def on_saved(self, group: GroupId, snapshot: Snapshot) -> None: ...
 
@@ -45,7 +43,7 @@ class Receiver(Protocol):
         ...
 
     def on_full(self, error: DiskFull) -> None:
-        """The disk is full: a snapshot was given up (`on_save_failed`), nothing else is lost."""
+        """A save was abandoned because the disk is full. Nothing else is lost."""
         ...
 
     def on_failed(self, error: Exception) -> None:
@@ -54,7 +52,7 @@ class Receiver(Protocol):
 
 
 class _Stream:
-    """A stream that is being pulled. `ended`: nothing more of it is to be written."""
+    """A snapshot being encoded. Nothing more is written once it has `ended`."""
 
     def __init__(self, group: GroupId, index: int, term: int, stream: Iterator[bytes]) -> None:
         self.group = group
@@ -114,7 +112,7 @@ class SnapshotTasks:
         self._saves: dict[GroupId, _Save] = {}
 
     def save(self, group: GroupId, index: int, term: int, stream: Iterator[bytes]) -> None:
-        """Keep a snapshot: `on_saved`. One of the group that is not finished is given up."""
+        """Save a snapshot, abandoning the group's unfinished one; `on_saved` follows."""
         self._give_up(group)
         save = self._saves[group] = _Save(group, index, term, stream)
         self._pulled.append(save)
@@ -140,14 +138,14 @@ class SnapshotTasks:
         )
 
     def drop(self, group: GroupId) -> None:
-        """The group was given up, and its `DropRecord` is on disk: its snapshots go."""
+        """Delete a group's snapshots. Its `DropRecord` must be durable."""
         self._give_up(group)
         self._pulled = deque(stream for stream in self._pulled if stream.group != group)
         self._run(lambda: self._store.drop(group), _ignore)
 
     def work(self, until_s: float) -> bool:
-        """Pull streams until `until_s`, at least one chunk. True if there is more to do at once;
-        else `on_ready` tells when there is. `on_digested` is called from here."""
+        """Encode at least one chunk, until `until_s`. Returns True if more can be done now;
+        otherwise `on_ready` signals that. May call `on_digested`."""
         if not self._pulled:
             return False
         while (stream := self._next()) is not None:
@@ -165,7 +163,7 @@ class SnapshotTasks:
         return self._next() is not None
 
     def close(self) -> None:
-        """Give up what is not finished."""
+        """Abandon unfinished work."""
         self._pulled.clear()
         for save in self._saves.values():
             save.ended = True
@@ -183,7 +181,7 @@ class SnapshotTasks:
             self._run(lambda: self._abandon(save), _ignore)
 
     def _complete(self, stream: _Stream) -> None:
-        """All of a stream was pulled."""
+        """Finish a fully encoded stream."""
         digest = stream.digest.digest()
         if not isinstance(stream, _Save):
             self._receiver.on_digested(stream.group, stream.index, digest)
@@ -212,7 +210,7 @@ class SnapshotTasks:
         if waited and save.waiting < WAITING_BYTES_MAX:
             self._receiver.on_ready()
 
-    # Elsewhere
+    # Disk jobs
 
     def _run(
         self,
@@ -220,14 +218,14 @@ class SnapshotTasks:
         done: Callable[[Any], None],
         save: _Save | None = None,
     ) -> None:
-        """Have a job executed; what it raises ends the save it belongs to."""
+        """Execute a job. An exception ends the save it belongs to."""
 
         def guarded() -> Any:
             if save is not None and save.ended:
                 return None
             try:
                 return job()
-            except Exception as error:  # also a defect of ours: the node must hear of it and end
+            except Exception as error:  # includes bugs: the node must stop
                 if save is not None:
                     save.ended = True
                 if isinstance(error, OSError):
@@ -275,4 +273,4 @@ class SnapshotTasks:
 
 
 def _ignore(result: Any) -> None:
-    """Nobody waits for it."""
+    """Discard a job's result."""

@@ -1,10 +1,7 @@
-"""The snapshots of a node: one file each, whole or not there.
+"""Snapshot files, named `<group>-<index>-<term>-<size>-<digest>.snapshot`.
 
-The law: a snapshot has its name only once all of it is on disk. Of each group the last two are
-kept, and the one the log names in any case; what the log names and is not there, or is not what it
-was, stops the node. (tmp, sync, rename, sync of the directory: Ongaro's thesis §5.1.)
-
-A file is named by its content: `<group>-<index>-<term>-<size>-<digest>.snapshot`.
+A file gets its name only when it is durable (Ongaro's thesis §5.1). Each group keeps its last two
+snapshots and the one the log refers to. If that one is missing or damaged, the node stops.
 """
 
 from __future__ import annotations
@@ -23,8 +20,7 @@ from .wal import CorruptLog
 
 BLOCK_BYTES = 256 * 1024
 SYNC_BYTES = 4 << 20
-"""A snapshot is synced whenever so much of it was written: a sync of all of it would hold up those
-of the log."""
+"""Bytes between syncs. One large sync would stall the WAL."""
 
 KEPT = 2
 DIGEST_BYTES = 16
@@ -32,7 +28,7 @@ _SUFFIX, _UNFINISHED = ".snapshot", ".unfinished"
 
 
 class CorruptSnapshot(CorruptLog):
-    """The snapshot that the log names is missing or is not what it was."""
+    """The snapshot that the log refers to is missing or damaged."""
 
     def __init__(self, group: GroupId, snapshot: Snapshot, reason: str) -> None:
         Exception.__init__(
@@ -46,20 +42,19 @@ class CorruptSnapshot(CorruptLog):
 
 
 class Kept(NamedTuple):
-    """A snapshot and whose it is."""
+    """A snapshot and its group."""
 
     group: GroupId
     snapshot: Snapshot
 
 
 def file_name(group: GroupId, snapshot: Snapshot) -> str:
-    """The name of a snapshot's file."""
     parts = (group, snapshot.index, snapshot.term, snapshot.size, snapshot.digest.hex())
     return "-".join(map(str, parts)) + _SUFFIX
 
 
 def parse_name(name: str) -> Kept | None:
-    """Which snapshot a file is by its name; None if it is none."""
+    """Parse a snapshot's file name. Returns None for other files."""
     try:
         group, index, term, size, digest = name.removesuffix(_SUFFIX).split("-")
         snapshot = Snapshot(int(index), int(term), int(size), bytes.fromhex(digest))
@@ -83,8 +78,8 @@ class SnapshotStore:
         self._verified: dict[str, None] = {}
 
     def clean(self, named: Mapping[GroupId, Snapshot]) -> None:
-        """At the start: remove what a crash left, and of each group all but the snapshot the log
-        names and the one before. Raises `CorruptSnapshot` if one that it names is missing."""
+        """At startup, delete everything but each group's current and previous snapshot. Raises
+        `CorruptSnapshot` if a current one is missing."""
         kept = self._kept()
         for group, snapshot in named.items():
             if Kept(group, snapshot) not in kept:
@@ -104,33 +99,31 @@ class SnapshotStore:
         return f"{group}-{self._unfinished}{_UNFINISHED}"
 
     def begin(self, name: str) -> None:
-        """Make the file of a snapshot that is being written."""
+        """Create the temporary file."""
         self._disk.create(name, 0)
 
     def append(self, name: str, block: bytes, sync: bool) -> None:
-        """Write the next block of a file that was begun."""
         self._disk.append(name, block)
         if sync:
             self._disk.sync(name)
 
     def abandon(self, name: str) -> None:
-        """Remove a file that was begun, if it is there."""
+        """Delete a temporary file if it exists."""
         with contextlib.suppress(FileNotFoundError):
             self._disk.remove(name)
 
     def finish(self, name: str, group: GroupId, snapshot: Snapshot, named: Snapshot | None) -> None:
-        """Sync the file and give it its name; then remove what is older than the last two. `named`
-        is the snapshot that the log on disk names: that one stays, and so does the new one."""
+        """Sync and rename the file, then delete old snapshots except `named`, which the log on disk
+        still refers to."""
         self._disk.sync(name)
         self._disk.rename(name, file_name(group, snapshot))
         own = [each.snapshot for each in self._kept() if each.group == group]
-        # One that was begun anew may be of an earlier entry than those of the copy before.
+        # A recreated replica's snapshot may be older than those of the dropped one.
         self._remove(group, [old for old in own[:-KEPT] if old not in (named, snapshot)])
 
     def read(self, group: GroupId, snapshot: Snapshot, offset: int, bytes_max: int) -> bytes:
-        """A piece of a snapshot, empty if it is gone or ends before. Before its first piece, and
-        before any if this process has not seen all of it, the whole is verified: what is damaged
-        is given to nobody. Raises `CorruptSnapshot`."""
+        """Read part of a snapshot; empty if it is deleted or shorter. The whole file is verified at
+        offset 0 and on first use, so damage never spreads. Raises `CorruptSnapshot`."""
         name = file_name(group, snapshot)
         if (not offset or name not in self._verified) and self._read(name, 0, 1):
             for _ in self.open(group, snapshot):
@@ -144,8 +137,8 @@ class SnapshotStore:
             return b""
 
     def open(self, group: GroupId, snapshot: Snapshot) -> Iterator[bytes]:
-        """The stream of a snapshot in blocks. Raises `CorruptSnapshot`, at the latest after the
-        last block: who takes them must forget them all then."""
+        """Yield a snapshot's blocks. May raise `CorruptSnapshot` after the last one, in which case
+        the caller must discard them all."""
         name, digest, size = file_name(group, snapshot), new_digest(), 0
         self._verified.pop(name, None)
         while block := self._read(name, size):

@@ -1,7 +1,7 @@
-"""Looking at a log or a snapshot without the node: `wal verify`, `snapshot verify`.
+"""Offline, read-only verification of logs, snapshots and backups.
 
-The law: nothing is written, not even a lock. A log is read by the code a node starts with, so what
-passes here a node accepts; a log that a node has open is refused, since it changes as it is read.
+It uses the node's own recovery code, so a node accepts what passes here. A log in use is refused
+because it changes while being read.
 """
 
 from __future__ import annotations
@@ -50,8 +50,7 @@ class SegmentFound(NamedTuple):
 
 
 class LogFound(NamedTuple):
-    """A log that is whole. `torn_bytes` of its last write never reached the disk: nobody counted
-    on them, and the next start cuts them off."""
+    """A valid log. `torn_bytes` of an unacknowledged write are truncated at the next start."""
 
     segments: list[SegmentFound]
     groups: dict[GroupId, GroupState]
@@ -59,7 +58,6 @@ class LogFound(NamedTuple):
     released: int
 
     def as_json(self) -> dict[str, Any]:
-        """Of JSON types."""
         groups = {str(number): _group_as_json(state) for number, state in self.groups.items()}
         return {
             "segments": [segment._asdict() for segment in self.segments],
@@ -70,8 +68,8 @@ class LogFound(NamedTuple):
 
 
 class SnapshotFound(NamedTuple):
-    """A snapshot that is whole. `sections` are the bytes of each plugin's state; `named` is false
-    where the file's name does not say what it holds."""
+    """A valid snapshot. `sections` gives the bytes per plugin. `named` is False if the file was
+    renamed."""
 
     header: Header
     size: int
@@ -81,7 +79,6 @@ class SnapshotFound(NamedTuple):
     named: bool = True
 
     def as_json(self) -> dict[str, Any]:
-        """Of JSON types."""
         header = msgspec.to_builtins(msgspec.structs.asdict(self.header))
         del header["configuration"]
         rest = self._asdict()
@@ -90,7 +87,7 @@ class SnapshotFound(NamedTuple):
 
 
 class BackupFound(NamedTuple):
-    """A backup that is whole; of each group what a snapshot of it would tell."""
+    """A valid backup and the snapshot of each group."""
 
     size: int
     digest: str
@@ -98,16 +95,15 @@ class BackupFound(NamedTuple):
 
     @property
     def configuration(self) -> Configuration:
-        """That of group 0: the cluster that was saved, and its plugins."""
+        """Group 0's configuration in the saved cluster."""
         return _configuration(self.groups[0].header)
 
     @property
     def external(self) -> bool:
-        """Were the caches' values in a store outside the cluster? Then they are not in here."""
+        """True if cache values were in an external store and so are not in the backup."""
         return ("mesi", EXTERNAL) in self.configuration.plugins
 
     def as_json(self) -> dict[str, Any]:
-        """Of JSON types."""
         return {
             "cluster": f"{self.configuration.cluster:016x}",
             "size": self.size,
@@ -217,7 +213,7 @@ def _refuse_open(log: Path) -> None:
 
 
 def _group_of(path: Path) -> GroupId:
-    """The group a snapshot is of, from its header: the file may have been given another name."""
+    """Read the group from the header, as the file may have been renamed."""
     unpacker = msgpack.Unpacker()
     for block in _blocks(path):
         unpacker.feed(block)
@@ -226,7 +222,7 @@ def _group_of(path: Path) -> GroupId:
         section, chunk, _ = next(iter(unpacker))
         if section == HEADER:
             return msgspec.msgpack.decode(chunk, type=Header).group
-    except Exception as error:  # whatever the unpacker makes of bytes that are not MessagePack
+    except Exception as error:  # the unpacker raises many types on invalid input
         raise DamagedSnapshot(f"not a snapshot: {error}") from error
     raise DamagedSnapshot("it does not begin with its one header")
 

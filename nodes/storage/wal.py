@@ -1,36 +1,29 @@
-"""The format of the log: bytes in, records out. No files, no clock.
+"""The WAL format. No I/O.
 
-The law: what was synced is never lost in silence. Reading a log gives every batch that was
-written, or all but the one whose write a crash tore, or raises `CorruptLog`.
+Reading a log returns every batch, except possibly a last one torn by a crash, or raises
+`CorruptLog`. Synced data is never lost silently.
 
-A log is a row of segments of a fixed size, made of zeros and never used twice. The unit of a
-torn write is the sector (512 bytes): a crash leaves each sector of an unsynced write either as it
-was before or as it was to become. So that a missing sector can be told from a damaged one, every
-sector begins with `MARK` and holds `ROOM` bytes of the stream behind it: no value a client stores
-makes a written sector look unwritten, and no flipped bit does.
+A log is a sequence of zero-filled segments that are never reused. A crash leaves each 512-byte
+sector of an unsynced write either old or new. Every written sector starts with `MARK`, followed by
+`ROOM` bytes of the stream, so neither user data nor a flipped bit can make it look unwritten.
 
-The first sector is the header. It is synced before the first batch is written, so a segment
-whose header is missing has no batch. Then come batches, one per write:
+The first sector is the header, synced before any batch. Each write then adds one batch:
 
     u32 length, u8 kind, u24 check | u32 count, u32 crc | payload, padded to 8 bytes
 
-The payload is a MessagePack array of `count` records. `crc` (CRC-32) is chained over everything
-before it, back to the first segment. The first word is checked on its own, with its position, and
-lies in one sector: when it is there, the extent of the batch is known even if the rest is not. It
-is the commit mark of the batch and stands in front for that reason. A zero word ends the data.
+The payload is a MessagePack array of `count` records. `crc` (CRC-32) is chained back to the first
+segment. The first word lies within one sector and has its own position-dependent check, so it gives
+the extent of the batch even if the rest is torn. A zero word ends the data.
 
-Only one batch is ever unsynced: the next is written after the sync returned. Between a batch of
-kind RELAXED and one of kind CLOSED that does not hold: there the last segment may be cut at any
-batch, and who reads it is told.
+At most one batch is unsynced at a time. The exception is between a RELAXED and a CLOSED batch,
+where the last segment may end at any batch and the reader reports this.
 
-When the next segment has its header on disk, and before it has a batch, the one before is sealed:
-one more first word, of kind SEALED and length 0, stands behind its last batch. It lies in one
-sector, so it is there or not, and no CRC counts it. So the segment that follows a sealed one is
-missed if it is gone, or empty, or was never more than zeros.
+A segment is sealed after its successor's header is durable and before the successor's first batch.
+The seal is a single word of kind SEALED and length 0, written atomically and outside the CRC chain.
+It reveals a missing, empty or zeroed successor.
 
-Old segments are removed from the front. That those before some number are no longer needed stands
-in the log (`Released`) before the first of them goes; it always lies in a segment that is needed
-itself. So a log that begins later than the greatest number it names, or than 1, lost something.
+Before old segments are deleted, a `Released` record in a live segment names the first one still
+needed. A log that starts later than that, or later than 1 without such a record, has lost data.
 """
 
 from __future__ import annotations
@@ -49,12 +42,11 @@ SECTOR = 512
 MARK = b"\x9d" * 8
 ROOM = SECTOR - len(MARK)
 FIRST = ROOM
-"""Stream offset of the first batch: behind the header's sector."""
+"""The stream offset of the first batch, after the header sector."""
 
 RECORDS, RELAXED, CLOSED, SEALED = KINDS = 0xB7, 0xAE, 0xD9, 0x65
-"""Kinds of batches: all but SEALED hold records; RELAXED also says that from here batches are not
-synced one by one, CLOSED that all of them are. Each has several bits set, so that one flipped bit
-never makes a zero word nor another kind."""
+"""Batch kinds. All but SEALED hold records. RELAXED starts unsynced writing and CLOSED ends it. No
+single bit flip turns a kind into zero or another kind."""
 
 MAGIC = b"coterie\n"
 VERSION = 1
@@ -66,11 +58,11 @@ _CRC = struct.Struct("<I")
 HEAD = WORD.size + REST.size
 
 PIECE = 512 * SECTOR
-"""How much of a segment is read at once from its middle."""
+"""The read size for scans within a segment."""
 
 
 class Released(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
-    """Not of any group: the segments before this one are no longer needed."""
+    """The segments before `segment` are no longer needed."""
 
     segment: int
 
@@ -100,14 +92,14 @@ class CorruptLog(Exception):
 
 
 class ForeignLog(Exception):
-    """The log is whole, but not one this node may use: another node's, or another version's."""
+    """The log is intact but belongs to another node or format version."""
 
     code = Code.CORRUPT_LOG
 
 
 class Header(NamedTuple):
-    """What a segment says of itself. `chained` is the CRC at the end of the segment before,
-    `relaxed` whether it begins between RELAXED and CLOSED."""
+    """A segment header. `chained` is the previous segment's final CRC. `relaxed` is set if the
+    segment starts between RELAXED and CLOSED."""
 
     node: NodeId
     incarnation: int
@@ -152,18 +144,18 @@ def encode_records(records: Sequence[LogRecord]) -> bytes:
 
 
 def position(offset: int) -> int:
-    """Where in the file the stream's byte `offset` is written; with its mark, if it needs one."""
+    """The file position of a stream offset. At a sector boundary, that of the mark."""
     sector, rest = divmod(offset, ROOM)
     return sector * SECTOR + (rest and len(MARK) + rest)
 
 
 def extent(payload: int) -> int:
-    """Bytes of the stream that a batch with so many bytes of payload takes."""
+    """The stream length of a batch with `payload` bytes."""
     return HEAD + payload + -payload % 8
 
 
 def size_for(payload: int) -> int:
-    """The smallest size of a segment, in bytes, that holds one batch of so many bytes."""
+    """The smallest segment size that holds a batch with `payload` bytes."""
     return -(-(FIRST + extent(payload) + WORD.size) // ROOM) * SECTOR
 
 
@@ -179,7 +171,7 @@ class Segment:
         self._end = header.size // SECTOR * ROOM
 
     def begin(self, kind: int) -> None:
-        """Note whether what comes behind a batch of this kind is synced batch by batch."""
+        """Track whether the batches after one of this kind are synced."""
         if kind != RECORDS:
             self.relaxed = kind == RELAXED
 
@@ -193,7 +185,7 @@ class Segment:
         return self.offset / self._end
 
     def fits(self, payload: int) -> bool:
-        """True if a batch with so many bytes of payload fits in, and the seal behind it."""
+        """True if there is room for a batch with `payload` bytes and the seal."""
         return self.offset + extent(payload) + WORD.size <= self._end
 
     def append(self, kind: int, count: int, payload: bytes) -> tuple[int, bytes]:
@@ -210,8 +202,7 @@ class Segment:
         return position(offset), MARK.join([stream[:cut], *pieces])
 
     def seal(self) -> tuple[int, bytes] | None:
-        """The word that says that the next segment has begun: where it goes, and its bytes; None
-        where there is no room (in a log of an earlier program)."""
+        """The position and bytes of the seal. None if an older version left no room for it."""
         if self.offset + WORD.size > self._end:
             return None
         mark = b"" if self.offset % ROOM else MARK
@@ -224,7 +215,7 @@ def first_word(length: int, kind: int, offset: int, seed: int) -> bytes:
 
 
 def chain(crc: int, word: bytes, count: int, payload: bytes) -> int:
-    """The CRC of a batch, from the CRC before it. The padding means nothing and is not in it."""
+    """Extend the CRC chain by a batch, excluding its padding."""
     return zlib.crc32(payload, zlib.crc32(word + _CRC.pack(count), crc))
 
 

@@ -1,7 +1,7 @@
-"""Reading a log: which batches its segments hold, and where it goes on.
+"""Reads WAL segments and distinguishes torn writes from corruption.
 
-The law: every batch that was synced is found, or `CorruptLog` is raised. Only the last batch of the
-last segment may be torn, and only a missing sector makes it so.
+Only the last batch of the last segment may be torn, and only by a missing sector. Any other damage
+raises `CorruptLog`.
 """
 
 from __future__ import annotations
@@ -38,14 +38,14 @@ _decoder = msgspec.msgpack.Decoder(list[LogRecord])
 
 
 class Recovered(NamedTuple):
-    """What a log holds beside its batches.
+    """The result of recovery.
 
-    `segment` is where to go on, None if there is no log yet. `torn` is the place and length of
-    what a torn write left behind (length 0: nothing): to be overwritten with zeros and synced
-    before the next batch. `blank` is a segment made but never begun: to be removed. `extents` are
-    the CRCs of the headers and the ends of the streams, by segment; the segments before
-    `released` are no longer needed. `unsealed` is the last segment but one, if it is still to be
-    sealed.
+    - `segment`: where to append, or None if there is no log.
+    - `torn`: position and length of a torn write, to zero and sync before appending.
+    - `blank`: a preallocated, unused segment, to delete.
+    - `extents`: each segment's header CRC and stream end.
+    - `released`: the oldest segment still needed.
+    - `unsealed`: the second last segment, if it still needs its seal.
     """
 
     segment: Segment | None
@@ -63,7 +63,7 @@ def recover(
     forget them all if this raises `CorruptLog` or `ForeignLog`."""
     blank = None
     if numbers and _zero(read(numbers[-1]), 0):
-        blank, numbers = numbers[-1], numbers[:-1]  # a crash while it was made, or made ahead
+        blank, numbers = numbers[-1], numbers[:-1]  # preallocated, perhaps partly
     if not numbers:
         return Recovered(None, (0, 0), blank, {}, 1)
     extents: dict[int, tuple[int, int]] = {}
@@ -96,7 +96,7 @@ def read_batches(
     stream = b""
 
     def has(length: int) -> bool:
-        """Have so many bytes from `offset` on, if the file does."""
+        """Buffer `length` bytes from `offset`. Returns False at the end of the file."""
         nonlocal base, stream
         missing = offset + length - base - len(stream)
         if missing > 0:
@@ -179,8 +179,8 @@ class _Reader:
         return ""
 
     def _marked(self, at: int, stop: int) -> bool:
-        """True if every sector that begins within this part of the stream has its mark. Behind a
-        mark there may be zeros only: then nothing else tells that the sector is missing."""
+        """True if every sector starting in this range has its mark. Only the mark reveals a missing
+        sector whose data is all zeros."""
         data, first = self.data, -(-position(at) // SECTOR) * SECTOR
         return all(
             data[sector : sector + len(MARK)] == MARK
@@ -207,7 +207,7 @@ class _Reader:
         for kind in KINDS:
             found = self.stream.find(kind, at)
             while found >= 0:
-                word = found - 4  # where a batch begins that has its kind here
+                word = found - 4  # the start of a batch with its kind byte here
                 if word % 8 == 0 and _head(self.stream, word, self.segment.seed) is not None:
                     return True
                 found = self.stream.find(kind, found + 1)
@@ -230,7 +230,7 @@ def _head(stream: bytes, at: int, seed: int, base: int = 0) -> tuple[int, int] |
 
 
 def _body(stream: bytes, at: int, length: int, crc: int) -> tuple[bytes, int, int | None]:
-    """Payload and count of the batch at `at`, and the CRC behind it; None if that is wrong."""
+    """The payload, count and CRC of the batch at `at`. The CRC is None on a mismatch."""
     payload = stream[at + HEAD : at + HEAD + length]
     count, stored = REST.unpack_from(stream, at + WORD.size)
     right = stored == chain(crc, stream[at : at + WORD.size], count, payload)
@@ -249,7 +249,7 @@ def _records(number: int, offset: int, payload: bytes, count: int) -> list[LogRe
 
 
 def _unmarked(data: bytes) -> bytes:
-    """The stream in whole sectors of a file."""
+    """Strip the marks from whole sectors."""
     return b"".join([data[at + len(MARK) : at + SECTOR] for at in range(0, len(data), SECTOR)])
 
 
