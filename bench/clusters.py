@@ -16,7 +16,7 @@ import click
 import msgspec
 
 from ..clients.errors import Unavailable
-from ..nodes.admin.probe import NodeAsker
+from ..nodes.admin.probe import NodeProbe
 from ..nodes.admin.status import collect
 from ..nodes.local.cluster import LocalCluster
 from ..protocols.plugin import CONTROL
@@ -81,7 +81,7 @@ def look(addresses: list[str]) -> Sight:
     )
 
 
-def described(asker: NodeAsker, endpoints: Sequence[str]) -> dict[str, dict[str, Any]]:
+def described(asker: NodeProbe, endpoints: Sequence[str]) -> dict[str, dict[str, Any]]:
     """What each node that answers says of itself, by endpoint."""
     answers = asker.ask(endpoints, Describe(), timeout_s=ANSWER_S)
     return {
@@ -97,7 +97,7 @@ def caught_up(endpoints: Sequence[str], index: int) -> None:
     own, control = endpoints[index], str(CONTROL)
     goals: dict[str, int] = {}
     deadline = time.perf_counter() + WAIT_S
-    with NodeAsker() as asker:
+    with NodeProbe() as asker:
         while time.perf_counter() < deadline:
             asked = [own] if goals else endpoints
             said = {e: node["raft"]["groups"] for e, node in described(asker, asked).items()}

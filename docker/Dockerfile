@@ -2,9 +2,9 @@
 #
 #   docker build -f docker/Dockerfile -t coterie .
 #
-# With wheels in docker/wheelhouse (see docker/make-wheelhouse) the build reaches no network.
-# Without, pip takes the dependencies from its index. BASE is any image with Python >= 3.11 and
-# its venv module; docker/make-base makes one of Debian's packages where no registry answers.
+# With wheels in docker/wheelhouse (see docker/make-wheelhouse) the build needs no network.
+# Otherwise pip downloads the dependencies from its index. BASE is any image with Python >= 3.11 and
+# its venv module; docker/make-base builds one from Debian packages, without a registry.
 
 ARG BASE=python:3.12-slim
 
@@ -20,7 +20,7 @@ RUN python3 -m venv /opt/coterie \
 
 FROM ${BASE}
 COPY --from=build /opt/coterie /opt/coterie
-# A named volume at /data takes its owner from here: nobody in particular.
+# A named volume at /data inherits this unprivileged owner.
 RUN mkdir -p /data && chown 10001:10001 /data
 ENV PATH=/opt/coterie/bin:$PATH \
     PYTHONUNBUFFERED=1 \
@@ -33,7 +33,7 @@ EXPOSE 7001 7101 7201 8001
 # /health is 200 while the node serves with a quorum, else 503.
 HEALTHCHECK --interval=5s --timeout=3s --start-period=10s --retries=3 \
   CMD ["python3", "-c", "import os, urllib.request as r; r.urlopen('http://127.0.0.1:' + os.environ['COTERIE_HTTP_PORT'] + '/health', timeout=2)"]
-# TERM hands the leadership over before the node ends.
+# On SIGTERM the node transfers its leaderships before it exits.
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["coterie"]
 CMD ["node"]

@@ -2,12 +2,12 @@
 #
 #   docker-compose -f docker/docker-compose.yml up -d      (or: docker compose -f …)
 #   curl http://localhost:8001/health
-#   docker-compose -f docker/docker-compose.yml down       (with -v the data go, too)
+#   docker-compose -f docker/docker-compose.yml down       (-v also deletes the data)
 #
 # Python on this machine:  coterie.Client("tcp://localhost:7001,tcp://localhost:7002,tcp://localhost:7003")
 # Python in a container of the network "coterie": the same with node1:7001, node2:7002, node3:7003.
 #
-# Where no registry answers: docker/make-base, docker/make-wheelhouse, and
+# Without a registry: run docker/make-base, docker/make-wheelhouse, and
 #   export COTERIE_BASE=coterie-base:bookworm COTERIE_REDIS=coterie-redis:7
 
 x-node: &node
@@ -18,13 +18,11 @@ x-node: &node
     coterie: {}
 
 x-environment: &environment
-  # The addresses are fixed, so that no node ever waits for a name server: a container that is down
-  # has no name, and looking for it would hold up the sockets of those that are up.
+  # Fixed addresses avoid DNS: looking up a stopped container would block all of a node's sockets.
   COTERIE_PEERS: "node1=172.28.57.11:7001,node2=172.28.57.12:7002,node3=172.28.57.13:7003"
-  # Within the containers a node listens on all addresses, or neither its peers nor the ports below
-  # reach it. Without keys (they come later) a node does that only when told to accept that whoever
-  # reaches its ports commands it. Here that is this machine and this network: the ports below are
-  # published on 127.0.0.1 only. Keep it so, or put a firewall in front.
+  # Peers and published ports need the node to listen on all addresses. There is no authentication,
+  # so anyone who reaches these ports controls the node. Keep them published on 127.0.0.1 only, or
+  # put a firewall in front.
   COTERIE_INSECURE: "yes"
   COTERIE_BIND: "0.0.0.0"
   COTERIE_HTTP_LISTEN: "0.0.0.0"
@@ -45,8 +43,7 @@ services:
     environment:
       <<: *environment
       COTERIE_NAME: node1
-      # What clients are told: right for those on this machine. Others, as those in containers, keep
-      # to the endpoints they were given.
+      # The address for clients on the host. Clients in containers use their configured endpoints.
       COTERIE_ADVERTISE: "localhost:7001"
       COTERIE_HTTP_PORT: "8001"
     ports: ["127.0.0.1:7001:7001", "127.0.0.1:8001:8001"]

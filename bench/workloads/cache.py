@@ -15,7 +15,7 @@ from typing import Any
 import click
 
 from ...clients.sync import Client
-from ...nodes.admin.probe import NodeAsker
+from ...nodes.admin.probe import NodeProbe
 from ..clusters import described, served
 from .cache_load import CacheLoad
 from .load import LoadProcess
@@ -106,7 +106,7 @@ def measured(name: str, loads: list[CacheLoad], counted: int) -> dict[str, Any]:
 
 def counted_by_nodes(endpoints: Sequence[str]) -> tuple[float, int, int]:
     """CPU seconds that the nodes have used, writes at homes, holders that had to let go first."""
-    with NodeAsker() as asker:
+    with NodeProbe() as asker:
         said = described(asker, endpoints).values()
     homes = [node["mesi"]["homes"] for node in said]
     return (

@@ -23,7 +23,7 @@ from ...clients.aio import AsyncClient
 from ...clients.cache.core import partition_key
 from ...clients.errors import Unavailable
 from ...nodes.admin.administration import Administration
-from ...nodes.admin.probe import NodeAsker, located
+from ...nodes.admin.probe import NodeProbe, located
 from ...nodes.local.cluster import LocalCluster
 from ...protocols.placement.ring import partition_of
 from ...protocols.plugin import CONTROL, GroupId
@@ -176,7 +176,7 @@ class Failover:
         endpoints = list(self._cluster.endpoints)
         del endpoints[killed]
         deadline = time.perf_counter() + WAIT_S
-        with NodeAsker() as asker:
+        with NodeProbe() as asker:
             while time.perf_counter() < deadline:
                 answers = located(asker.ask(endpoints, Locate())).values()
                 if any(led[0] == self._group for answer in answers for led in answer.led):

@@ -18,7 +18,7 @@ import msgspec
 
 from ...clients.aio import AsyncClient
 from ...clients.errors import Unavailable
-from ...nodes.admin.probe import NodeAsker
+from ...nodes.admin.probe import NodeProbe
 from ...nodes.local.cluster import LocalCluster
 from ..clusters import WAIT_S, Disk, NoQuorum, caught_up, described, disk_of
 
@@ -76,7 +76,7 @@ def measure(
     began = time.perf_counter()
     asyncio.run(load(cluster, operations, tell))
     rate = operations / (time.perf_counter() - began)
-    with NodeAsker() as asker:
+    with NodeProbe() as asker:
         said = described(asker, cluster.endpoints)
     memory = [said[endpoint]["process"]["memory_bytes"] for endpoint in cluster.endpoints]
     disks = [disk_of(cluster.data_dir / f"node{n + 1}") for n in range(NODES)]

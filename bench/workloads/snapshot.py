@@ -24,7 +24,7 @@ import msgspec
 from ...clients.aio import AsyncClient
 from ...clients.errors import Unavailable
 from ...clients.locks.lock import AsyncLock
-from ...nodes.admin.probe import NodeAsker
+from ...nodes.admin.probe import NodeProbe
 from ...nodes.local.cluster import LocalCluster
 from ...nodes.monitoring.counters import BOUNDS_S
 from ...protocols.plugin import CONTROL
@@ -187,7 +187,7 @@ class Turns(NamedTuple):
 
 
 def turns(cluster: LocalCluster) -> Turns:
-    with NodeAsker() as asker:
+    with NodeProbe() as asker:
         said = described(asker, cluster.endpoints)
     present = [said[endpoint] for endpoint in cluster.endpoints if endpoint in said]
     processes = [node["process"] for node in present]

@@ -10,7 +10,6 @@ import time
 from collections.abc import Iterator, Sequence
 from itertools import count
 from random import SystemRandom
-from types import TracebackType
 from typing import Any
 
 from ...clients.errors import Unavailable, error_of
@@ -31,7 +30,7 @@ from ...protocols.placement.messages import (
 )
 from ...protocols.plugin import CONTROL, Failure, GroupId, Operation, Query, Result
 from ...protocols.session.messages import Describe, Described
-from .probe import PLACEMENT, NodeAsker, find_leader, find_leader_of, find_members, rounds
+from .probe import PLACEMENT, NodeProbe, find_leader, find_leader_of, find_members, rounds
 
 WAIT_S = 5.0
 """How long to wait for a leader before raising `Unavailable`."""
@@ -39,7 +38,7 @@ WAIT_S = 5.0
 ANSWER_S = 1.0
 """Timeout of one request, which a majority may have to commit first."""
 
-LATER = (Code.NOT_LEADER, Code.LEADER_LOST, Code.UNKNOWN_GROUP, Code.BUSY)
+RETRYABLE = (Code.NOT_LEADER, Code.LEADER_LOST, Code.UNKNOWN_GROUP, Code.BUSY)
 
 
 CLOSE_ENTRIES = 100
@@ -55,25 +54,20 @@ class Administration:
 
     def __init__(self, endpoints: Sequence[str], wait_s: float = WAIT_S) -> None:
         if not endpoints:
-            raise ValueError("names no node; write tcp://HOST:PORT,…")
+            raise ValueError("no node given; use tcp://HOST:PORT,…")
         self._given = list(endpoints)
         self._wait_s = wait_s
-        self._asker = NodeAsker()
+        self._probe = NodeProbe()
 
     def __enter__(self) -> Administration:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         self.close()
 
     def close(self) -> None:
         """Close all connections. Idempotent."""
-        self._asker.close()
+        self._probe.close()
 
     def members(self) -> tuple[MemberRow, ...]:
         """The members, in order of name."""
@@ -107,17 +101,17 @@ class Administration:
         """Start a leadership transfer; `leaders` shows whether it succeeded."""
         failure: Failure | None = None
         for timeout_s in rounds(time.monotonic() + self._wait_s):
-            endpoints = find_members(self._asker, self._given, timeout_s)
+            endpoints = find_members(self._probe, self._given, timeout_s)
             # Only the leader accepts this, so broadcasting it saves a lookup.
-            answers = self._asker.ask(endpoints, HandOver(name), plugin=PLACEMENT, group=group)
+            answers = self._probe.ask(endpoints, HandOver(name), plugin=PLACEMENT, group=group)
             for answer in answers.values():
                 if isinstance(answer, HandingOver):
                     return
-                if isinstance(answer, Failure) and answer.code not in LATER:
+                if isinstance(answer, Failure) and answer.code not in RETRYABLE:
                     raise error_of(answer)
                 if isinstance(answer, Failure) and answer.code is Code.BUSY:
                     failure = answer
-        raise error_of(failure) if failure else self._silent(group)
+        raise error_of(failure) if failure else self._no_leader(group)
 
     def state(self, group: GroupId) -> Iterator[bytes]:
         """Stream a snapshot of one group in chunks. Raises `Unavailable` if the leader changes
@@ -130,30 +124,30 @@ class Administration:
                 return
             answer = self._ask_state(endpoint, group, ReadState(copy, number), self._wait_s)
             if not isinstance(answer, StatePiece):
-                raise Unavailable(f"the leader of group {group} was lost; begin anew")
+                raise Unavailable(f"the leader of group {group} changed; try again")
             piece = answer
             yield piece.data
 
     def _begin_state(self, group: GroupId, copy: int) -> tuple[str, StatePiece]:
         busy: Failure | None = None
         for timeout_s in rounds(time.monotonic() + self._wait_s):
-            nodes = find_members(self._asker, self._given, timeout_s)
-            endpoint = find_leader_of(self._asker, nodes, group, timeout_s)
+            nodes = find_members(self._probe, self._given, timeout_s)
+            endpoint = find_leader_of(self._probe, nodes, group, timeout_s)
             if endpoint is None:
                 continue
             answer = self._ask_state(endpoint, group, ReadState(copy, 0), ANSWER_S)
             if isinstance(answer, StatePiece):
                 return endpoint, answer
             if isinstance(answer, Failure):
-                if answer.code not in LATER:
+                if answer.code not in RETRYABLE:
                     raise error_of(answer)
                 busy = answer if answer.code is Code.BUSY else busy
-        raise error_of(busy) if busy else self._silent(group)
+        raise error_of(busy) if busy else self._no_leader(group)
 
     def _ask_state(
         self, endpoint: str, group: GroupId, query: ReadState, timeout_s: float
     ) -> Result | None:
-        return self._asker.ask(
+        return self._probe.ask(
             [endpoint], query, plugin=PLACEMENT, group=group, timeout_s=timeout_s
         ).get(endpoint)
 
@@ -163,7 +157,7 @@ class Administration:
 
     def leader(self, group: GroupId) -> str | None:
         """The self-reported leader of a group, provided that a majority of its voters responds."""
-        names = find_members(self._asker, self._given)
+        names = find_members(self._probe, self._given)
 
         def leader(answers: dict[str, Result]) -> str | None:
             described = _described(answers)
@@ -178,18 +172,18 @@ class Administration:
         def enough(answers: dict[str, Result]) -> bool:
             return leader(answers) is not None
 
-        return leader(self._asker.ask(names, Describe(), timeout_s=ANSWER_S / 2, enough=enough))
+        return leader(self._probe.ask(names, Describe(), timeout_s=ANSWER_S / 2, enough=enough))
 
     def described(self) -> dict[str, dict[str, Any]]:
         """The status report of every responding node, by name."""
-        names = find_members(self._asker, self._given)
-        return _described(self._asker.ask(names, Describe(), timeout_s=ANSWER_S / 2))
+        names = find_members(self._probe, self._given)
+        return _described(self._probe.ask(names, Describe(), timeout_s=ANSWER_S / 2))
 
     def caught_up(self, name: str) -> bool:
         """Whether a node has applied group 0 up to about the highest commit index reported."""
         groups = {
-            node: said["raft"]["groups"].get(str(CONTROL)) or {"commit": 0, "applied": 0}
-            for node, said in self.described().items()
+            node: report["raft"]["groups"].get(str(CONTROL)) or {"commit": 0, "applied": 0}
+            for node, report in self.described().items()
         }
         goal = max((group["commit"] for group in groups.values()), default=0)
         return name in groups and 0 < goal <= groups[name]["applied"] + CLOSE_ENTRIES
@@ -197,26 +191,26 @@ class Administration:
     def _ask_leader(self, message: Query | Operation) -> Result:
         failure: Failure | None = None
         for timeout_s in rounds(time.monotonic() + self._wait_s):
-            endpoints = list(find_members(self._asker, self._given, timeout_s))
-            found = find_leader(self._asker, endpoints, timeout_s)
+            endpoints = list(find_members(self._probe, self._given, timeout_s))
+            found = find_leader(self._probe, endpoints, timeout_s)
             if found is None:
                 continue
             endpoint, leader = found
-            answer = self._asker.ask(
+            answer = self._probe.ask(
                 [endpoint], message, plugin=PLACEMENT, cluster=leader.cluster, timeout_s=ANSWER_S
             ).get(endpoint)
             if not isinstance(answer, Failure):
                 if answer is not None:
                     return answer
-            elif answer.code in LATER:
+            elif answer.code in RETRYABLE:
                 failure = answer
             else:
                 raise error_of(answer)
         if failure is not None and failure.code is Code.BUSY:
             raise error_of(failure)
-        raise self._silent(CONTROL)
+        raise self._no_leader(CONTROL)
 
-    def _silent(self, group: GroupId) -> Unavailable:
+    def _no_leader(self, group: GroupId) -> Unavailable:
         where = ", ".join(self._given)
         text = f"no leader of group {group} for {self._wait_s:g} s at {where}; try 'coterie status'"
         return Unavailable(text)
@@ -224,14 +218,14 @@ class Administration:
 
 def _described(answers: dict[str, Result]) -> dict[str, dict[str, Any]]:
     told = [json.loads(a.status) for a in answers.values() if isinstance(a, Described)]
-    return {said["node"]: said for said in told}
+    return {report["node"]: report for report in told}
 
 
 def _leaders(described: dict[str, dict[str, Any]]) -> dict[GroupId, str]:
     """The node that claims to lead each group in its highest known term."""
     claims: dict[GroupId, tuple[int, str]] = {}
-    for name, said in described.items():
-        for number, group in said["raft"]["groups"].items():
+    for name, report in described.items():
+        for number, group in report["raft"]["groups"].items():
             claim = (group["term"], name if group["role"] == "leader" else "")
             claims[int(number)] = max(claims.get(int(number), claim), claim)
     return {group: name for group, (_, name) in sorted(claims.items()) if name}

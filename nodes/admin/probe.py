@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from types import TracebackType
 from typing import Any
 
 import zmq
@@ -45,7 +44,7 @@ PAUSE_MS = 10
 """Pause between polling rounds."""
 
 
-class NodeAsker:
+class NodeProbe:
     """Blocking connections to some nodes. A context manager; not thread-safe."""
 
     def __init__(self) -> None:
@@ -66,15 +65,10 @@ class NodeAsker:
         self._client = random.SystemRandom().getrandbits(63) | 1
         self._sequence = 0
 
-    def __enter__(self) -> NodeAsker:
+    def __enter__(self) -> NodeProbe:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         self.close()
 
     def close(self) -> None:
@@ -159,7 +153,7 @@ class NodeAsker:
                 socket.connect(endpoint)
             except zmq.ZMQError as error:
                 socket.close(0)
-                raise ValueError(f"{endpoint!r} is no endpoint such as tcp://127.0.0.1:7001: "
+                raise ValueError(f"{endpoint!r} is not an endpoint such as tcp://127.0.0.1:7001: "
                                  f"{error}") from None  # fmt: skip
             self._sockets[endpoint] = socket
         return socket
@@ -175,6 +169,11 @@ def located(answers: dict[str, Result]) -> dict[str, Located]:
     return {e: answer for e, answer in answers.items() if isinstance(answer, Located)}
 
 
+def members_known(answers: dict[str, Result]) -> bool:
+    """Whether a node that follows a leader, and so knows the members, has responded."""
+    return any(answer.leader for answer in located(answers).values())
+
+
 def leader_among(answers: Iterable[Located]) -> Located | None:
     """The response of the node that leads in the highest reported term, if it responded."""
     known = list(answers)
@@ -185,14 +184,14 @@ def leader_among(answers: Iterable[Located]) -> Located | None:
     return None
 
 
-def reads(asker: NodeAsker, leader: str, cluster: int, timeout_s: float = 1.0) -> bool:
+def reads(probe: NodeProbe, leader: str, cluster: int, timeout_s: float = 1.0) -> bool:
     """Whether the node serves a linearizable read, which proves that it has a quorum."""
-    answers = asker.ask([leader], ListSessions(), cluster=cluster, timeout_s=timeout_s)
+    answers = probe.ask([leader], ListSessions(), cluster=cluster, timeout_s=timeout_s)
     return isinstance(answers.get(leader), SessionList)
 
 
 def find_leader(
-    asker: NodeAsker, endpoints: Sequence[str], timeout_s: float = ROUND_S
+    probe: NodeProbe, endpoints: Sequence[str], timeout_s: float = ROUND_S
 ) -> tuple[str, Located] | None:
     """The endpoint and response of the apparent leader of group 0. Only a read or a write proves
     that it still has a quorum."""
@@ -202,7 +201,7 @@ def find_leader(
         known = located(answers)
         return len(known) >= majority and leader_among(known.values()) is not None
 
-    known = located(asker.ask(endpoints, Locate(), timeout_s=timeout_s, enough=enough))
+    known = located(probe.ask(endpoints, Locate(), timeout_s=timeout_s, enough=enough))
     leader = leader_among(known.values())
     if leader is None:
         return None
@@ -210,7 +209,7 @@ def find_leader(
 
 
 def find_leader_of(
-    asker: NodeAsker, endpoints: Iterable[str], group: GroupId, timeout_s: float = ROUND_S
+    probe: NodeProbe, endpoints: Iterable[str], group: GroupId, timeout_s: float = ROUND_S
 ) -> str | None:
     """The endpoint of the apparent leader of a group."""
 
@@ -222,50 +221,46 @@ def find_leader_of(
             if led == group
         ]
 
-    answers = asker.ask(endpoints, Locate(), timeout_s=timeout_s, enough=lambda a: bool(claims(a)))
+    answers = probe.ask(endpoints, Locate(), timeout_s=timeout_s, enough=lambda a: bool(claims(a)))
     return max(claims(answers), default=(0, None))[1]
 
 
-def all_agree(asker: NodeAsker, endpoints: Sequence[str], leader: str) -> bool:
+def all_agree(probe: NodeProbe, endpoints: Sequence[str], leader: str) -> bool:
     """Whether every node has joined the cluster and follows this leader."""
-    known = located(asker.ask(endpoints, Locate()))
+    known = located(probe.ask(endpoints, Locate()))
     return len(known) == len(endpoints) and all(
         answer.settled and answer.leader == leader for answer in known.values()
     )
 
 
 def await_leader(
-    asker: NodeAsker,
+    probe: NodeProbe,
     endpoints: Sequence[str],
     deadline: float,
     *,
     everybody: bool = False,
-    go_on: Callable[[], bool] = lambda: True,
+    keep_waiting: Callable[[], bool] = lambda: True,
 ) -> Located | None:
     """Wait until a leader serves reads and, with `everybody`, every node follows it. Returns None
     at the monotonic `deadline` or once `go_on()` is false."""
     for timeout_s in rounds(deadline):
-        if not go_on():
+        if not keep_waiting():
             break
-        found = find_leader(asker, endpoints, timeout_s)
+        found = find_leader(probe, endpoints, timeout_s)
         if found is not None:
             endpoint, leader = found
-            agreed = not everybody or all_agree(asker, endpoints, leader.node)
-            if agreed and reads(asker, endpoint, leader.cluster):
+            agreed = not everybody or all_agree(probe, endpoints, leader.node)
+            if agreed and reads(probe, endpoint, leader.cluster):
                 return leader
     return None
 
 
 def find_members(
-    asker: NodeAsker, endpoints: Sequence[str], timeout_s: float = ROUND_S
+    probe: NodeProbe, endpoints: Sequence[str], timeout_s: float = ROUND_S
 ) -> dict[str, str]:
     """Node names ("?" if unknown) by endpoint: the given endpoints, and the advertised ones of the
     other members."""
-
-    def members_known(answers: dict[str, Result]) -> bool:
-        return any(answer.leader for answer in located(answers).values())
-
-    heard = located(asker.ask(endpoints, Locate(), timeout_s=timeout_s, enough=members_known))
+    heard = located(probe.ask(endpoints, Locate(), timeout_s=timeout_s, enough=members_known))
     names = {endpoint: answer.node for endpoint, answer in heard.items()}
     for answer in heard.values():
         for member in answer.members:

@@ -8,12 +8,11 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Mapping, Sequence
-from types import TracebackType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ...protocols.plugin import Result
 from ...protocols.session.messages import Describe, Described, Locate
-from .probe import NodeAsker, await_leader, located
+from .probe import NodeProbe, await_leader, located, members_known
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -27,7 +26,7 @@ COLUMNS = (
     "DURABILITY", "INSECURE",
 )  # fmt: skip
 NUMBERS = ("TERM", "LED", "LOG", "APPLIED", "LAG", "FSYNC P99", "MEMORY")
-LEAST = ("LOG", "APPLIED", "DURABILITY", "LED", "MEMORY", "FSYNC P99", "TERM")
+OPTIONAL_COLUMNS = ("LOG", "APPLIED", "DURABILITY", "LED", "MEMORY", "FSYNC P99", "TERM")
 """Columns that a narrow terminal drops, in this order."""
 
 Node = tuple[str, str, dict[str, Any] | None]
@@ -43,7 +42,7 @@ class Status(NamedTuple):
 
     @property
     def answering(self) -> int:
-        return sum(said is not None for _, _, said in self.nodes)
+        return sum(report is not None for _, _, report in self.nodes)
 
 
 class Observer:
@@ -52,26 +51,21 @@ class Observer:
     def __init__(self, endpoints: Sequence[str]) -> None:
         """Raises ValueError if `endpoints` is empty."""
         if not endpoints:
-            raise ValueError("names no node; write tcp://HOST:PORT,…")
+            raise ValueError("no node given; use tcp://HOST:PORT,…")
         self._given = list(dict.fromkeys(endpoints))
-        self._asker = NodeAsker()
+        self._probe = NodeProbe()
 
     def __enter__(self) -> Observer:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        self._asker.close()
+    def __exit__(self, *exception: object) -> None:
+        self._probe.close()
 
-    def look(self, *, wait_s: float = ANSWER_WAIT_S, read: bool = True) -> Status:
+    def sample(self, *, wait_s: float = ANSWER_WAIT_S, read: bool = True) -> Status:
         """Discover the members and collect their reports. Without `read`, a claim to lead is taken
         on trust. Raises ValueError for an invalid endpoint."""
-        asker = self._asker
-        heard = located(asker.ask(self._given, Locate(), timeout_s=wait_s, enough=_members_known))
+        probe = self._probe
+        heard = located(probe.ask(self._given, Locate(), timeout_s=wait_s, enough=members_known))
         names = {e: answer.node for e, answer in heard.items()}
         advertised = {
             member.node: member.client_endpoint
@@ -81,24 +75,24 @@ class Observer:
         reached = set(names.values())
         asked = [*self._given, *(e for node, e in advertised.items() if node not in reached)]
         answers = {
-            e: _described(a) for e, a in asker.ask(asked, Describe(), timeout_s=wait_s).items()
+            e: _described(a) for e, a in probe.ask(asked, Describe(), timeout_s=wait_s).items()
         }
-        said: dict[str, Node] = {}
+        report: dict[str, Node] = {}
         for endpoint in asked:
             status = answers.get(endpoint)
             if status is not None:
-                said.setdefault(status["node"], (status["node"], endpoint, status))
+                report.setdefault(status["node"], (status["node"], endpoint, status))
         for node, endpoint in advertised.items():
-            said.setdefault(node, (node, endpoint, None))
+            report.setdefault(node, (node, endpoint, None))
         if not advertised:  # no member list, so silent nodes have no name
             for endpoint in self._given:
                 if answers.get(endpoint) is None:
-                    said.setdefault(endpoint, ("?", endpoint, None))
-        nodes = sorted(said.values(), key=lambda node: (node[0], node[1]))
+                    report.setdefault(endpoint, ("?", endpoint, None))
+        nodes = sorted(report.values(), key=lambda node: (node[0], node[1]))
         leader = _claimed(nodes)
         if read and heard:  # includes silent nodes: the majority is counted among all
             deadline = time.monotonic() + READ_WAIT_S
-            serving = await_leader(asker, [endpoint for _, endpoint, _ in nodes], deadline)
+            serving = await_leader(probe, [endpoint for _, endpoint, _ in nodes], deadline)
             leader = serving.node if serving is not None else ""
         return Status(nodes, leader, leader != "")
 
@@ -106,18 +100,14 @@ class Observer:
 def collect(endpoints: Sequence[str]) -> Status:
     """Poll once. Raises ValueError for an invalid endpoint."""
     with Observer(endpoints) as observer:
-        return observer.look()
-
-
-def _members_known(answers: dict[str, Result]) -> bool:
-    return any(answer.leader for answer in located(answers).values())
+        return observer.sample()
 
 
 def _claimed(nodes: Sequence[Node]) -> str:
     """The node that claims to lead group 0 in the highest term."""
     latest, leader = -1, ""
-    for name, _, said in nodes:
-        control = _groups(said).get("0", {})
+    for name, _, report in nodes:
+        control = _groups(report).get("0", {})
         if control.get("role") == "leader" and control["term"] > latest:
             latest, leader = control["term"], name
     return leader
@@ -126,42 +116,47 @@ def _claimed(nodes: Sequence[Node]) -> str:
 def _described(answer: Result | None) -> dict[str, Any] | None:
     if not isinstance(answer, Described):
         return None
-    said: dict[str, Any] = json.loads(answer.status)
-    return said
+    report: dict[str, Any] = json.loads(answer.status)
+    return report
 
 
-def _exact(said: dict[str, Any] | None) -> dict[str, Any] | None:
+def _exact(report: dict[str, Any] | None) -> dict[str, Any] | None:
     """Format the cluster id as hex, since JSON readers may round 64-bit numbers."""
-    return said and {**said, "cluster": f"{said['cluster']:016x}"}
+    return report and {**report, "cluster": f"{report['cluster']:016x}"}
 
 
-def to_json(status: Status) -> str:
+def to_json(status: Status) -> dict[str, Any]:
     """The status as a JSON object, with each node's full report."""
     nodes = [
-        {"node": name, "endpoint": endpoint, "answers": said is not None, "status": _exact(said)}
-        for name, endpoint, said in status.nodes
+        {
+            "node": name,
+            "endpoint": endpoint,
+            "answers": report is not None,
+            "status": _exact(report),
+        }
+        for name, endpoint, report in status.nodes
     ]
-    return json.dumps({"quorum": status.quorum, "leader": status.leader, "nodes": nodes}, indent=2)
+    return {"quorum": status.quorum, "leader": status.leader, "nodes": nodes}
 
 
 def to_text(status: Status) -> str:
     """A plain table followed by the summary."""
-    table = [list(COLUMNS), *rows(status)]
-    widths = [max(len(row[column]) for row in table) for column in range(len(COLUMNS))]
-    lines = [
-        "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
-        for row in table
-    ]
-    return "\n".join([*lines, "", summary(status)])
+    return f"{aligned([COLUMNS, *rows(status)])}\n\n{summary(status)}"
+
+
+def aligned(rows: Sequence[Sequence[str]]) -> str:
+    """Rows of equal length as a plain table."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
 
 
 def fitting(
-    columns: Sequence[str], rows: Sequence[Sequence[str]], least: Sequence[str], width: int
+    columns: Sequence[str], rows: Sequence[Sequence[str]], optional: Sequence[str], width: int
 ) -> list[int]:
-    """Indexes of the columns that fit into `width`, dropping those in `least` in order."""
+    """Indexes of the columns that fit into `width`, dropping those in `optional` in order."""
     widths = [2 + max(map(len, column)) for column in zip(columns, *rows, strict=True)]
     places = list(range(len(columns)))
-    for name in least:
+    for name in optional:
         if sum(widths[place] for place in places) <= width:
             break
         places.remove(columns.index(name))
@@ -176,7 +171,7 @@ def to_table(status: Status, width: int) -> Table:
 
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False, padding=(0, 1, 0, 0))
     found = rows(status)
-    places = fitting(COLUMNS, found, LEAST, width)
+    places = fitting(COLUMNS, found, OPTIONAL_COLUMNS, width)
     for column in [COLUMNS[place] for place in places]:
         table.add_column(column, justify="right" if column in NUMBERS else "left", no_wrap=True)
     for row in found:
@@ -194,8 +189,8 @@ def rows(status: Status) -> list[list[str]]:
     """A row of `COLUMNS` per node. LOG and APPLIED are entries summed over all groups; LAG counts
     entries committed on any node and not applied on this one."""
     commits: dict[str, int] = {}
-    for _, _, said in status.nodes:
-        for number, group in _groups(said).items():
+    for _, _, report in status.nodes:
+        for number, group in _groups(report).items():
             commits[number] = max(commits.get(number, 0), group["commit"])
     return [_row(*node, commits) for node in status.nodes]
 
@@ -203,11 +198,13 @@ def rows(status: Status) -> list[list[str]]:
 def summary(status: Status) -> str:
     """The leader, or the problem and the next step."""
     answer = f"{status.answering} of {len(status.nodes)} nodes answer"
-    full = [name for name, _, said in status.nodes if said and said["process"].get("disk_full")]
+    full = [
+        name for name, _, report in status.nodes if report and report["process"].get("disk_full")
+    ]
     if full:
         answer += f"; the disk of {', '.join(full)} is full: free some space, then restart the node"
     if status.quorum:
-        return f"{status.leader} leads; {answer}{_strangers(status)}"
+        return f"{status.leader} leads; {answer}{_non_members(status)}"
     if not status.answering:
         return f"no quorum: {answer}; start them (coterie up), or name others in COTERIE_ENDPOINTS"
     return (
@@ -216,30 +213,32 @@ def summary(status: Status) -> str:
     )
 
 
-def _strangers(status: Status) -> str:
+def _non_members(status: Status) -> str:
     """A warning about responding nodes that are not members."""
-    leader = next((said for name, _, said in status.nodes if name == status.leader), None)
+    leader = next((report for name, _, report in status.nodes if name == status.leader), None)
     members = [member["node"] for member in _groups(leader).get("0", {}).get("members", ())]
-    strangers = [name for name, _, said in status.nodes if said and members and name not in members]
-    if not strangers:
+    non_members = [
+        name for name, _, report in status.nodes if report and members and name not in members
+    ]
+    if not non_members:
         return ""
     return (
-        f"\n{', '.join(strangers)} answer but are no members, and keep nothing; let them join: "
+        f"\n{', '.join(non_members)} answer but are not members, and store nothing; add them: "
         "coterie member add NODE HOST:PORT"
     )
 
 
-def _groups(said: Mapping[str, Any] | None) -> dict[str, dict[str, Any]]:
-    groups: dict[str, dict[str, Any]] = said["raft"]["groups"] if said is not None else {}
+def _groups(report: Mapping[str, Any] | None) -> dict[str, dict[str, Any]]:
+    groups: dict[str, dict[str, Any]] = report["raft"]["groups"] if report is not None else {}
     return groups
 
 
 def _row(
-    name: str, endpoint: str, said: dict[str, Any] | None, commits: Mapping[str, int]
+    name: str, endpoint: str, report: dict[str, Any] | None, commits: Mapping[str, int]
 ) -> list[str]:
-    if said is None:
+    if report is None:
         return [name, endpoint, "silent", *["-"] * (len(COLUMNS) - 3)]
-    groups, process = _groups(said), said["process"]
+    groups, process = _groups(report), report["process"]
     control = groups["0"]
     led = sum(group["role"] == "leader" for group in groups.values())
     lag = sum(max(0, commits[number] - group["applied"]) for number, group in groups.items())

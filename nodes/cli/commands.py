@@ -16,28 +16,10 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
-from .options import PORT, endpoints_option
+from .common import DATA, PORT, WrongUsage, data_option
 
 if TYPE_CHECKING:
     from ..local.layout import NodePlan
-
-DATA = "coterie-data"
-
-
-class WrongSetting(click.ClickException):
-    """One line that names the setting; exits 64 (EX_USAGE of BSD's sysexits)."""
-
-    exit_code = 64
-
-
-data_option = click.option(
-    "--data",
-    type=click.Path(file_okay=False, path_type=Path),
-    default=DATA,
-    envvar="COTERIE_DATA",
-    show_default=True,
-    help="Directory of the cluster.",
-)
 
 
 @click.command()
@@ -48,22 +30,22 @@ data_option = click.option(
 @click.option("--bind", help="Where to listen: HOST[:PORT[:PEERS[:PUB]]] [as in --peers].")
 @click.option("--advertise", help="HOST:PORT by which clients reach this node [as in --peers].")
 @click.option("--durability", help="fsync or relaxed [fsync].")
-@click.option("--election-timeout", help="LEAST-MOST in milliseconds [150-300].")
-@click.option("--heartbeat", help="Milliseconds [50].")
-@click.option("--insecure", is_flag=True, help="Allow others than loopback, without keys.")
-@click.option("--segment-bytes", help="Size of a file of the log.")
+@click.option("--election-timeout", help="MIN-MAX in milliseconds [150-300].")
+@click.option("--heartbeat", help="Heartbeat interval in milliseconds [50].")
+@click.option("--insecure", is_flag=True, help="Allow unauthenticated non-loopback addresses.")
+@click.option("--segment-bytes", help="Size of one log segment file [16777216].")
 @click.option("--queue-memory-bytes", help="Memory for queues, beyond which puts are refused.")
-@click.option("--keys", help="Not there yet.")
+@click.option("--keys", help="Reserved; not supported.")
 @click.option("--log-level", help="debug, info, warning or error [info].")
 @click.option("--log-format", help="logfmt or json [logfmt].")
-@click.option("--http-listen", help="Address HTTP is served on [as --bind].")
-@click.option("--http-port", help="Port of HTTP, 0 for none [as --bind, +1000].")
-@click.option("--http-token", help="Who asks over HTTP bears this; better COTERIE_HTTP_TOKEN.")
-@click.option("--http-hosts", help="Names by which browsers may know this node: NAME,…")
+@click.option("--http-listen", help="HTTP listen address [as --bind].")
+@click.option("--http-port", help="HTTP port; 0 disables HTTP [client port + 1000].")
+@click.option("--http-token", help="Bearer token required over HTTP. Prefer COTERIE_HTTP_TOKEN.")
+@click.option("--http-hosts", help="Extra names accepted in the Host header: NAME,…")
 @click.option("--deadlock-detection", help="both, enqueue or sweep [both].")
-@click.option("--store", help="Where the cache's values are: embedded or redis://… [embedded].")
-@click.option("--cache-lines", help="Lines of this node's own cache [100].")
-@click.option("--cache-eviction", help="Which line makes room: lru or sieve [lru].")
+@click.option("--store", help="Backing store of the cache: embedded or redis://… [embedded].")
+@click.option("--cache-lines", help="Capacity of this node's cache, in entries [100].")
+@click.option("--cache-eviction", help="Eviction policy: lru or sieve [lru].")
 @click.option("--deaf", hidden=True)
 @click.option("--parent-pipe", hidden=True)
 def node(insecure: bool, join: str | None, **flags: str | None) -> NoReturn:
@@ -84,7 +66,7 @@ def node(insecure: bool, join: str | None, **flags: str | None) -> NoReturn:
         try:
             return NodeConfiguration.from_options(os.environ, insecure=lifted, **given)
         except ConfigurationError as error:
-            raise WrongSetting(str(error)) from None
+            raise WrongUsage(str(error)) from None
 
     peers = flags["peers"]
     joined = join or (None if peers else os.environ.get("COTERIE_JOIN"))
@@ -96,13 +78,13 @@ def node(insecure: bool, join: str | None, **flags: str | None) -> NoReturn:
 
 
 @click.command()
-@click.option("--nodes", type=click.IntRange(1, 15), help="How many [3, or as the data have].")
+@click.option("--nodes", type=click.IntRange(1, 15), help="Number of nodes [3, or as saved].")
 @data_option
-@click.option("--port", type=click.IntRange(1, 65000), help="Clients of node1 [7001].")
-@click.option("--http-port", type=click.IntRange(1, 65000), help="HTTP of node1 [8001].")
-@click.option("--store", help="Where the cache's values are: embedded or redis://… [embedded].")
+@click.option("--port", type=click.IntRange(1, 65000), help="Client port of node1 [7001].")
+@click.option("--http-port", type=click.IntRange(1, 65000), help="HTTP port of node1 [8001].")
+@click.option("--store", help="Backing store of the cache: embedded or redis://… [embedded].")
 @click.option("--durability", help="fsync or relaxed [fsync].")
-@click.option("--detach", is_flag=True, help="Return when a leader serves; end with `down`.")
+@click.option("--detach", is_flag=True, help="Run in the background; stop with `down`.")
 def up(
     nodes: int | None,
     data: Path,
@@ -134,11 +116,11 @@ def up(
             sys.exit(_detach(data, plans, options, env))
         sys.exit(_serve(data, plans, options, env))
     except PlanDiffers as error:
-        raise WrongSetting(str(error)) from None
+        raise WrongUsage(str(error)) from None
     except DirectoryInUse as error:
-        raise click.ClickException(f"{error}; end it: coterie down --data {data}") from None
+        raise click.ClickException(f"{error}; stop it: coterie down --data {data}") from None
     except PortInUse as error:
-        text = "end it, or use --http-port (for HTTP), or --port with a new --data"
+        text = "stop it, or use --http-port (for HTTP), or --port with a new --data"
         raise click.ClickException(f"{error}; {text}") from None
     except OSError as error:
         if lock is not None:  # the directory is not the cause
@@ -154,9 +136,9 @@ def _plans(
 ) -> list[NodePlan]:
     """The layout saved in the directory, or a new one from the flags."""
     from ..config.configuration import HTTP_OFFSET
-    from ..local.layout import PlanDiffers, kept, numbered, serving_http
+    from ..local.layout import PlanDiffers, load_layout, numbered, serving_http
 
-    found = kept(data)
+    found = load_layout(data)
     if found is None:
         first = port or PORT
         return numbered(nodes or 3, first, http_port or first + HTTP_OFFSET)
@@ -168,7 +150,7 @@ def _plans(
         )
     if port is not None and port != plans[0].client:
         raise PlanDiffers(
-            f"--port: {port}: the nodes of {data} know each other by port {plans[0].client} …; "
+            f"--port: {port}: the nodes of {data} use ports from {plans[0].client}; "
             "leave --port out, or take another --data"
         )
     return serving_http(plans, http_port) if http_port is not None else plans
@@ -196,49 +178,49 @@ def _check_configuration(
             store=store,
         )
     except ConfigurationError as error:
-        raise WrongSetting(str(error)) from None
+        raise WrongUsage(str(error)) from None
 
 
 def _serve(data: Path, plans: list[NodePlan], options: list[str], env: dict[str, str]) -> int:
-    from ..local.layout import keep, kept
+    from ..local.layout import load_layout, save_layout
     from ..local.live_view import live_view
-    from ..local.supervisor import Up
+    from ..local.supervisor import Supervisor
 
-    if kept(data) is None:
-        keep(data, plans)
-    cluster = Up(data, plans, options, functools.partial(print, flush=True), env)
+    if load_layout(data) is None:
+        save_layout(data, plans)
+    cluster = Supervisor(data, plans, options, functools.partial(print, flush=True), env)
     try:
         leader = cluster.await_ready()
         if leader is None and not cluster.leaving:
-            click.echo("no leader serves; see what the nodes say:", err=True)
+            click.echo("no leader was elected; the nodes logged:", err=True)
             for index in range(len(plans)):
                 click.echo("  " + cluster.launch.report(index), err=True)
             return 1
         if leader is not None:
-            click.echo(_served(data, plans, leader.node, leader.term))
+            click.echo(_banner(data, plans, leader.node, leader.term))
             members = {member.node for member in leader.members}
-            if strangers := [plan for plan in plans if plan.name not in members]:
-                click.echo(_no_members(strangers), err=True)
+            if non_members := [plan for plan in plans if plan.name not in members]:
+                click.echo(_no_members(non_members), err=True)
             with live_view([plan.endpoint for plan in plans]) as tick:
                 cluster.serve(tick)
-        click.echo("ending the nodes …")
+        click.echo("stopping the nodes …")
     finally:
         cluster.close()
-    click.echo(f"all nodes have ended; the data stay in {data}")
+    click.echo(f"all nodes have stopped; the data stays in {data}")
     return 0
 
 
-def _no_members(strangers: list[NodePlan]) -> str:
+def _no_members(non_members: list[NodePlan]) -> str:
     """The warning for a directory that a single node bootstrapped alone."""
     lines = [
-        f"{', '.join(plan.name for plan in strangers)} run but are no members of the cluster that "
-        "these data are of, and keep nothing. Let them join:"
+        f"{', '.join(plan.name for plan in non_members)} are running but are not members of "
+        "this directory's cluster, and store nothing. Add them:"
     ]
-    lines += [f"  coterie member add {plan.name} {plan.host}:{plan.client}" for plan in strangers]
+    lines += [f"  coterie member add {plan.name} {plan.host}:{plan.client}" for plan in non_members]
     return "\n".join(lines)
 
 
-def _served(data: Path, plans: list[NodePlan], leader: str, term: int) -> str:
+def _banner(data: Path, plans: list[NodePlan], leader: str, term: int) -> str:
     endpoints = ",".join(plan.endpoint for plan in plans)
     given = "" if data == Path(DATA) else f" --data {shlex.quote(str(data))}"
     lines = [f"{len(plans)} nodes serve from {data}; {leader} leads (term {term})", ""]
@@ -266,7 +248,7 @@ def _served(data: Path, plans: list[NodePlan], leader: str, term: int) -> str:
         '      with c.lock("orders/42") as grant:',
         "          print(grant.token)",
         "",
-        f"Ctrl-C (or: coterie down{given}) ends the nodes; the data stay.",
+        f"Ctrl-C (or: coterie down{given}) stops the nodes; the data stays.",
     ]
     return "\n".join(lines)
 
@@ -343,46 +325,7 @@ def _for_node(verb: str, text: str) -> Callable[..., Any]:
     return command
 
 
-kill = _for_node("kill", "Kill a node of a cluster that `up` runs (SIGKILL).")
-pause = _for_node("pause", "Stop a node's process without ending it (SIGSTOP).")
-resume = _for_node("resume", "Let a paused node go on (SIGCONT).")
-restart = _for_node("restart", "Start a node again with the same command, ending it first.")
-
-
-def listed(endpoints: str) -> list[str]:
-    """The endpoints of a list with commas."""
-    return [part.strip() for part in endpoints.split(",") if part.strip()]
-
-
-@click.command()
-@endpoints_option
-@click.option("--json", "as_json", is_flag=True, help="All that the nodes say of themselves.")
-def status(endpoints: str, as_json: bool) -> NoReturn:
-    """Show the nodes, partitions and queues. Exits 1 without a quorum."""
-    import json
-
-    from ..admin.status import collect, summary, to_json, to_table, to_text
-    from .ring_view import collect_queues, collect_ring, show_queues
-
-    try:
-        addresses = listed(endpoints)
-        found = collect(addresses)
-    except ValueError as error:
-        raise WrongSetting(f"--endpoints: {error}") from None
-    ring = collect_ring(addresses) if found.quorum else None
-    queues = collect_queues(addresses) if ring else []
-    if as_json:
-        content = json.loads(to_json(found))
-        whole = {**content, "ring": ring and ring.as_json(), "queues": queues}
-        click.echo(json.dumps(whole, indent=2))
-    elif sys.stdout.isatty():
-        from rich.console import Console
-
-        console = Console(highlight=False)
-        console.print(to_table(found, console.width), summary(found))
-        click.echo(f"\n{ring.as_table()}" if ring else "")
-    else:
-        click.echo(to_text(found) + (f"\n\n{ring.as_table()}" if ring else ""))
-    if queues and not as_json:
-        show_queues(queues)
-    sys.exit(0 if found.quorum else 1)
+kill = _for_node("kill", "Kill a node of a cluster started with `up` (SIGKILL).")
+pause = _for_node("pause", "Suspend a node's process (SIGSTOP).")
+resume = _for_node("resume", "Resume a paused node (SIGCONT).")
+restart = _for_node("restart", "Restart a node with the same settings.")

@@ -23,12 +23,12 @@ from ...clients.errors import Busy, CoterieError, Unavailable
 from ...protocols.placement.messages import MemberRow, Ring
 from ...protocols.plugin import CONTROL
 from ..admin.administration import Administration
+from ..admin.status import aligned
 from ..config.configuration import own_address, parse_address, parse_name
-from ..server.join import join_cluster, kept_peers
-from .options import endpoints_option, json_option
-from .ring_view import aligned
+from ..server.join import join_cluster, saved_peers
+from .common import endpoints_option, json_option, listed
 
-LOOK_S = 0.2
+POLL_S = 0.2
 
 TRANSFER_S = 5.0
 """Timeout of a leadership transfer."""
@@ -36,21 +36,20 @@ TRANSFER_S = 5.0
 COLUMNS = ("NODE", "ENDPOINT", "STATE", "VOTE IN 0", "SHOULD HOLD", "HOLDS")
 
 
-wait_option = click.option("--wait", is_flag=True, help="Return when it is done, all moves too.")
+wait_option = click.option("--wait", is_flag=True, help="Wait until all partitions have moved.")
 timeout_option = click.option(
     "--timeout",
     type=click.FloatRange(0),
     metavar="S",
-    help="Stop waiting after S seconds: exit 75. What began goes on.",
+    help="Exit 75 after S seconds. The change itself continues.",
 )
 
 
 @contextlib.contextmanager
 def administration(endpoints: str) -> Iterator[Administration]:
     """Connect to a cluster and map its errors to exit codes."""
-    parts = [part.strip() for part in endpoints.split(",")]
     try:
-        with Administration([endpoint_of(part) for part in parts if part]) as found:
+        with Administration([endpoint_of(part) for part in listed(endpoints)]) as found:
             yield found
     except Unavailable as error:
         raise NoQuorum(str(error)) from None
@@ -69,9 +68,9 @@ def joined_peers(join: str, flags: Mapping[str, str | None], check: Callable[[st
 
     name = given("name")
     if given("peers") or name is None:
-        raise WrongUsage("--join: goes with --name, and without --peers: the cluster tells them")
+        raise WrongUsage("--join: requires --name and cannot be combined with --peers")
     directory = Path(given("data") or f"coterie-data/{name}")
-    known = kept_peers(directory)
+    known = saved_peers(directory)
     if known is not None:
         return known
     try:
@@ -132,7 +131,7 @@ def add(
         cluster.add(name, *where)
         row = cluster.member(name)
         if wait:
-            _await(cluster, name, "joins", lambda now: _has_joined(now, name), timeout)
+            _await(cluster, name, "is joining", lambda now: _has_joined(now, name), timeout)
             row = cluster.member(name)
     if row is None:
         raise Failed(f"{name} was removed meanwhile; see: coterie member ls")
@@ -167,14 +166,14 @@ def remove(name: str, endpoints: str, wait: bool, timeout: float | None, as_json
             raise WrongUsage(f"no node {name!r}; there are {known}")
         cluster.remove(name)
         if wait:
-            _await(cluster, name, "leaves", lambda now: _row(now, name) is None, timeout)
+            _await(cluster, name, "is leaving", lambda now: _row(now, name) is None, timeout)
         row = cluster.member(name)
     if as_json:
         click.echo(json.dumps({"node": name, "removed": row is None}))
     elif row is None:
-        click.echo(f"{name} is no member any more: it ends by itself; then delete its data")
+        click.echo(f"{name} is no longer a member; delete its data after it has exited")
     else:
-        click.echo(f"{name} leaves: its partitions move away; look with: coterie member ls")
+        click.echo(f"{name} is leaving and its partitions are moving; see: coterie member ls")
 
 
 @click.group()
@@ -195,14 +194,14 @@ def transfer(where: tuple[str, ...], endpoints: str, as_json: bool) -> None:
     with administration(endpoints) as cluster:
         partitions = cluster.ring().partitions
         if partitions and group > partitions:
-            raise WrongUsage(f"there are groups 0 to {partitions}, none {group}")
+            raise WrongUsage(f"no group {group}; the groups are 0 to {partitions}")
         before = cluster.leaders().get(group)
         if before != name:
             cluster.hand_over(group, name)
         now = before
         deadline = time.monotonic() + TRANSFER_S
         while now != name and time.monotonic() < deadline:
-            time.sleep(LOOK_S / 4)
+            time.sleep(POLL_S / 4)
             now = cluster.leaders().get(group)
     if now != name:
         leads = f"{now} leads" if now else "nobody leads"
@@ -252,16 +251,16 @@ def _await(
                 bar.update(bar.length - moved)
                 return
             if deadline is not None and time.monotonic() >= deadline:
-                raise NotInTime(f"{name} {verb}, but not in time: {_lacking(now, name)}")
-            time.sleep(LOOK_S)
+                raise NotInTime(f"timed out while {name} {verb}: {_pending(now, name)}")
+            time.sleep(POLL_S)
 
 
-def _lacking(progress: Progress, name: str) -> str:
+def _pending(progress: Progress, name: str) -> str:
     """Why the change is not complete yet."""
     row = _row(progress, name)
     if row is not None and not row.incarnation:
-        return "it was not heard of yet; does it run?"
-    return f"{progress.ring.remaining} groups still move; look with: coterie member ls"
+        return "it has not connected yet; is it running?"
+    return f"{progress.ring.remaining} groups are still moving; see: coterie member ls"
 
 
 def _cells(row: MemberRow) -> tuple[str, ...]:

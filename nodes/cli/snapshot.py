@@ -17,14 +17,13 @@ import click
 
 from ...bus.loop_socket import is_loopback
 from ..config.configuration import HTTP_OFFSET, parse_peers
-from ..local.layout import keep, numbered, peers_option
+from ..local.layout import numbered, peers_option, save_layout
 from ..storage import backup
 from ..storage.disk import DiskError, sync_directory
 from ..storage.restore import PluginsDiffer, restore_backup
 from ..storage.verify import BackupFound, verify_backup
-from .commands import WrongSetting, data_option
+from .common import PORT, WrongUsage, data_option, endpoints_option, json_option
 from .members import administration
-from .options import PORT, endpoints_option, json_option
 from .verify import backup_text, given, reading, snapshot
 
 STANDARD_OUTPUT = Path("-")
@@ -33,7 +32,7 @@ STANDARD_OUTPUT = Path("-")
 @snapshot.command()
 @click.argument("file", type=click.Path(path_type=Path), metavar="FILE")
 @endpoints_option
-@click.option("--force", is_flag=True, help="Replace FILE if it is there.")
+@click.option("--force", is_flag=True, help="Replace FILE if it exists.")
 @json_option
 def save(file: Path, endpoints: str, force: bool, as_json: bool) -> None:
     """Back up a running cluster to FILE (- for standard output).
@@ -42,7 +41,7 @@ def save(file: Path, endpoints: str, force: bool, as_json: bool) -> None:
     so protect it like a data directory. Exits 69 without a quorum.
     """
     if not force and file != STANDARD_OUTPUT and file.exists():
-        raise click.ClickException(f"{file} is there already; --force replaces it")
+        raise click.ClickException(f"{file} already exists; --force replaces it")
     with reading(file):
         found = _save(file, endpoints, force)
     text = json.dumps(found.as_json(), indent=2) if as_json else backup_text(found)
@@ -58,7 +57,7 @@ def _save(file: Path, endpoints: str, force: bool) -> BackupFound:
         with open(descriptor, "w+b") as opened, administration(endpoints) as cluster:
             partitions = cluster.ring().partitions
             if not partitions:
-                text = "the cluster is still being founded; retry in a second"
+                text = "the cluster is still bootstrapping; retry in a second"
                 raise click.ClickException(text)
             backup.write(opened, range(partitions + 1), cluster.state)
             opened.flush()
@@ -92,9 +91,9 @@ def _publish(unfinished: Path, file: Path) -> None:
 @snapshot.command()
 @click.argument("file", type=click.Path(path_type=Path), metavar="FILE")
 @data_option
-@click.option("--nodes", type=click.IntRange(1, 15), help="How many `coterie up` is to run [3].")
-@click.option("--port", type=click.IntRange(1, 65000), help="Clients of node1 [7001].")
-@click.option("--peers", help="For `coterie node` on several machines: as its --peers.")
+@click.option("--nodes", type=click.IntRange(1, 15), help="Number of nodes for `coterie up` [3].")
+@click.option("--port", type=click.IntRange(1, 65000), help="Client port of node1 [7001].")
+@click.option("--peers", help="The --peers of a cluster that runs on several machines.")
 def restore(file: Path, data: Path, nodes: int | None, port: int | None, peers: str | None) -> None:
     """Create the data directories of a new cluster from the backup FILE (- for standard input).
 
@@ -102,13 +101,13 @@ def restore(file: Path, data: Path, nodes: int | None, port: int | None, peers: 
     The directory must be new or empty.
     """
     if peers is not None and (nodes is not None or port is not None):
-        raise WrongSetting("--peers: goes without --nodes and --port, which are for `coterie up`")
+        raise WrongUsage("--peers: cannot be combined with --nodes or --port")
     first = port or PORT
     plans = numbered(nodes or 3, first, first + HTTP_OFFSET)
     try:
         configured = parse_peers(peers_option(plans) if peers is None else peers)
     except ValueError as error:
-        raise WrongSetting(f"--peers: {error}") from None
+        raise WrongUsage(f"--peers: {error}") from None
     with reading(file), given(file) as read:
         if data.exists() and any(data.iterdir()):
             raise click.ClickException(f"{data} is not empty; give another --data")
@@ -120,7 +119,7 @@ def restore(file: Path, data: Path, nodes: int | None, port: int | None, peers: 
             text = f"{error.filename or data}: {error.strerror}"
             raise click.ClickException(text) from None
         if peers is None:
-            keep(data, plans)
+            save_layout(data, plans)
     names = ", ".join(peer.name for peer in configured)
     click.echo(f"{data} holds a new cluster of {names} with the state of {file}; start it:")
     store = " --store URL" if found.external else ""

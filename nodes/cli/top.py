@@ -23,8 +23,7 @@ from rich.text import Text
 
 from ..admin.status import Observer, Status, fitting, summary, to_table
 from ..monitoring.counters import quantile_s
-from .commands import WrongSetting, listed
-from .options import endpoints_option
+from .common import WrongUsage, endpoints_option, listed
 
 PERIOD_S = 1.0
 PIPE_WIDTH = 160
@@ -34,18 +33,18 @@ RATES = (
     "NODE", "OPS/S", "TURNS/S", "OPS/TURN", "FRAMES IN/S", "FRAMES OUT/S", "KIB IN/S", "KIB OUT/S",
     "DROPPED/S", "CPU",
 )  # fmt: skip
-LEAST = ("KIB IN/S", "KIB OUT/S", "OPS/TURN", "TURNS/S", "FRAMES IN/S", "FRAMES OUT/S")
+OPTIONAL_COLUMNS = ("KIB IN/S", "KIB OUT/S", "OPS/TURN", "TURNS/S", "FRAMES IN/S", "FRAMES OUT/S")
 PROTOCOLS = ("PROTOCOL", "ANSWERS/S", "P50", "P99", "FAILURES/S", "NOW")
 
 
-class Look(NamedTuple):
+class Sample(NamedTuple):
     """A status and its monotonic time."""
 
     at: float
     status: Status
 
 
-def node_rates(before: Look, after: Look) -> list[list[str]]:
+def node_rates(before: Sample, after: Sample) -> list[list[str]]:
     """A row of `RATES` for each node."""
     seconds = after.at - before.at
     rows = []
@@ -70,7 +69,7 @@ def node_rates(before: Look, after: Look) -> list[list[str]]:
     return rows
 
 
-def protocol_rates(before: Look, after: Look) -> list[list[str]]:
+def protocol_rates(before: Sample, after: Sample) -> list[list[str]]:
     """A row of `PROTOCOLS` per protocol, over all nodes, for the interval between the samples."""
     seconds = after.at - before.at
     answers: dict[str, list[int]] = {}
@@ -107,16 +106,16 @@ def _pairs(
     before: Status, after: Status
 ) -> Iterator[tuple[str, dict[str, Any] | None, dict[str, Any] | None]]:
     """Each node's name and its old and new process report; None if silent or restarted."""
-    known = {name: said["process"] for name, _, said in before.nodes if said is not None}
-    for name, _, said in after.nodes:
-        new = said["process"] if said is not None else None
+    known = {name: report["process"] for name, _, report in before.nodes if report is not None}
+    for name, _, report in after.nodes:
+        new = report["process"] if report is not None else None
         old = known.get(name)
-        if old is not None and new is not None and _is_another(old, new):
+        if old is not None and new is not None and _restarted(old, new):
             old = None
         yield name, old, new
 
 
-def _is_another(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
+def _restarted(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
     """In a container, a restarted process may have the same pid."""
     return bool(old["pid"] != new["pid"] or new["cpu_s"] < old["cpu_s"])
 
@@ -124,12 +123,12 @@ def _is_another(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
 def _now(status: Status) -> Mapping[str, Mapping[str, int]]:
     """Plugin gauges from the leader; queue gauges are summed over the partition leaders."""
     found: dict[str, Counter[str]] = {}
-    for name, _, said in status.nodes:
-        if said is None:
+    for name, _, report in status.nodes:
+        if report is None:
             continue
-        for plugin in said["process"]["answers"]:
-            if plugin in said and (name == status.leader or plugin == "queue"):
-                counts = {k: value for k, value in said[plugin].items() if type(value) is int}
+        for plugin in report["process"]["answers"]:
+            if plugin in report and (name == status.leader or plugin == "queue"):
+                counts = {k: value for k, value in report[plugin].items() if type(value) is int}
                 found.setdefault(plugin, Counter()).update(counts)
     return found
 
@@ -154,10 +153,10 @@ def _milliseconds(buckets: list[int], q: float) -> str:
     return f"{quantile_s(buckets, q) * 1000:.1f} ms" if sum(buckets) else "-"
 
 
-def picture(before: Look, after: Look, width: int) -> Group:
+def render(before: Sample, after: Sample, width: int) -> Group:
     """One screen for a terminal of this width."""
     rates = node_rates(before, after)
-    places = fitting(RATES, rates, LEAST, width)
+    places = fitting(RATES, rates, OPTIONAL_COLUMNS, width)
     return Group(
         Text(summary(after.status), style="bold" if after.status.quorum else "bold red"),
         to_table(after.status, width),
@@ -207,9 +206,9 @@ def _quit_within(descriptor: int | None, seconds: float) -> bool:
     return False
 
 
-def _look(observer: Observer) -> Look:
-    status = observer.look()
-    return Look(time.monotonic(), status)
+def _sample(observer: Observer) -> Sample:
+    status = observer.sample()
+    return Sample(time.monotonic(), status)
 
 
 @click.command()
@@ -224,26 +223,26 @@ def top(endpoints: str) -> NoReturn:
     try:
         code = _show(console, listed(endpoints), live=terminal)
     except ValueError as error:
-        raise WrongSetting(f"--endpoints: {error}") from None
+        raise WrongUsage(f"--endpoints: {error}") from None
     sys.exit(code)
 
 
 def _show(console: Console, endpoints: list[str], *, live: bool) -> int:
     """The exit code."""
     with Observer(endpoints) as observer, keys() as descriptor:
-        before = _look(observer)
+        before = _sample(observer)
         _quit_within(None, PERIOD_S)
-        after = _look(observer)
+        after = _sample(observer)
         if not live:
-            console.print(picture(before, after, console.width))
+            console.print(render(before, after, console.width))
             return 0 if after.status.quorum else 1
-        first = picture(before, after, console.width)
+        first = render(before, after, console.width)
         with (
             contextlib.suppress(KeyboardInterrupt),
             Live(first, console=console, screen=True, auto_refresh=False) as view,
         ):
             view.refresh()
             while not _quit_within(descriptor, after.at + PERIOD_S - time.monotonic()):
-                before, after = after, _look(observer)
-                view.update(picture(before, after, console.width), refresh=True)
+                before, after = after, _sample(observer)
+                view.update(render(before, after, console.width), refresh=True)
     return 0

@@ -17,6 +17,7 @@ import click
 
 from ...protocols.records import GroupState
 from ...protocols.snapshot import DamagedSnapshot
+from ..admin.status import aligned
 from ..storage.backup import DamagedBackup, is_backup
 from ..storage.verify import (
     BackupFound,
@@ -29,8 +30,7 @@ from ..storage.verify import (
     verify_snapshot,
 )
 from ..storage.wal import CorruptLog, ForeignLog
-from .options import json_option
-from .ring_view import aligned
+from .common import json_option
 
 MEBIBYTE = 1024 * 1024
 SEGMENTS = ("SEGMENT", "MIB", "USED", "BATCHES", "RECORDS", "ENTRIES")
@@ -130,11 +130,11 @@ def backup_text(found: BackupFound) -> str:
     lines = [
         aligned([SAVED, *rows]),
         "",
-        f"the backup of cluster {found.configuration.cluster:016x} is whole: "
+        f"the backup of cluster {found.configuration.cluster:016x} is intact: "
         f"{found.size:,} bytes, BLAKE2b {found.digest}",
     ]
     if found.external:
-        lines.append("the values of its caches are not in it: they are in the store behind them")
+        lines.append("cache values are not included: they are in the external store")
     return "\n".join(lines)
 
 
@@ -154,11 +154,11 @@ def _log(found: LogFound) -> str:
     lines = [aligned([SEGMENTS, *segments]), "", aligned([GROUPS, *groups]), ""]
     if found.torn_bytes:
         lines.append(
-            f"{found.torn_bytes} bytes of the last write never got to the disk: nobody counted on "
-            "them, and the node cuts them off when it starts"
+            f"{found.torn_bytes} bytes of the last write are incomplete and were never "
+            "acknowledged; the node truncates them at start-up"
         )
     records = sum(segment.records for segment in found.segments)
-    lines.append(f"the log is whole: {len(segments)} segments, {records:,} records")
+    lines.append(f"the log is intact: {len(segments)} segments, {records:,} records")
     return "\n".join(lines)
 
 
@@ -179,12 +179,12 @@ def _snapshot(found: SnapshotFound) -> str:
     lines = [
         f"group {header.group}, all entries up to {header.index} (term {header.term})",
         f"operation number {header.number}, log time {header.time_us / 1e6:.3f} s",
-        f"members: {' '.join(found.members)}  (in brackets: no vote)",
+        f"members: {' '.join(found.members)}  (learners in parentheses)",
         "",
         aligned([("SECTION", "BYTES"), *sections]),
         "",
-        f"the snapshot is whole: {found.size:,} bytes, BLAKE2b {found.digest}",
+        f"the snapshot is intact: {found.size:,} bytes, BLAKE2b {found.digest}",
     ]
     if not found.named:
-        lines.append("its name does not say what it holds: no node would find it")
+        lines.append("the file name does not match the contents: no node would find it")
     return "\n".join(lines)

@@ -16,8 +16,8 @@ from ...bus.loop_socket import is_loopback
 from ...protocols.mesi.eviction import Eviction
 from ...protocols.queue.plugin import MEMORY_BYTES
 from ...protocols.records import Member
-from . import parsers as values
-from .parsers import ConfigurationSecret, Detection, Durability, LogFormat, LogLevel
+from . import parsers
+from .parsers import Detection, Durability, InvalidSecret, LogFormat, LogLevel
 
 T = TypeVar("T")
 
@@ -80,7 +80,7 @@ class NodeConfiguration:
     election_timeout_s: tuple[float, float] = (0.150, 0.300)
     heartbeat_s: float = 0.050
     insecure: bool = False
-    segment_bytes: int = values.SEGMENT_BYTES
+    segment_bytes: int = parsers.SEGMENT_BYTES
     keys: None = None
     log_level: LogLevel = "info"
     log_format: LogFormat = "logfmt"
@@ -151,58 +151,58 @@ class NodeConfiguration:
         own = next((peer for peer in configured if peer.name == node), None)
         if own is None:
             known = ", ".join(peer.name for peer in configured)
-            raise options.wrong("name", name, f"is none of the configured nodes ({known})")
-        lifted = options.read("insecure", insecure, values.flag, "no")
+            raise options.wrong("name", name, f"is not one of the configured nodes ({known})")
+        allow_remote = options.read("insecure", insecure, parsers.flag, "no")
         binds = options.read("bind", bind, lambda text: _bind(text, own), _own_bind(own))
         for endpoint in binds:
-            if not lifted and not is_loopback(endpoint):
+            if not allow_remote and not is_loopback(endpoint):
                 text = f"{endpoint} is not a loopback address, so anybody who reaches it could "
-                raise options.wrong("bind", bind, text + "command the node; accept with --insecure")
-        timeout = options.read("election_timeout", election_timeout, values.range_ms, "150-300")
-        beat = options.read("heartbeat", heartbeat, values.milliseconds, "50")
+                raise options.wrong("bind", bind, text + "control the node; allow with --insecure")
+        timeout = options.read("election_timeout", election_timeout, parsers.range_ms, "150-300")
+        beat = options.read("heartbeat", heartbeat, parsers.milliseconds, "50")
         if beat * 2 > timeout[0]:
             text = "must be at most half the shortest election timeout"
             raise options.wrong("heartbeat", heartbeat, f"{text}, {timeout[0] * 1000:g} ms")
         advertised = options.read("advertise", advertise, _advertised, own.client_endpoint)
-        token = options.read("http_token", http_token, values.token, "")
+        token = options.read("http_token", http_token, parsers.token, "")
         listen = options.read("http_listen", http_listen, _host, _host_of(binds[0]))
-        if not lifted and not token and not is_loopback(f"tcp://{listen}:0"):
-            text = f"{listen} is no loopback address; ask for a token with --http-token, or accept "
+        if not allow_remote and not token and not is_loopback(f"tcp://{listen}:0"):
+            text = f"{listen} is not a loopback address; set --http-token, or allow "
             raise options.wrong("http_listen", http_listen, text + "anybody with --insecure")
-        named = options.read("http_hosts", http_hosts, values.host_names, "")
+        named = options.read("http_hosts", http_hosts, parsers.host_names, "")
         reached = (advertised, *(peer.client_endpoint for peer in configured))
         return cls(
             name=node,
-            data_dir=options.read("data", data, values.path, f"coterie-data/{node}"),
+            data_dir=options.read("data", data, parsers.path, f"coterie-data/{node}"),
             client_bind=binds[0],
             peer_bind=binds[1],
             publish_bind=binds[2],
             advertised_endpoint=advertised,
             peers=configured,
-            durability=options.read("durability", durability, values.durability, "fsync"),
+            durability=options.read("durability", durability, parsers.durability, "fsync"),
             election_timeout_s=timeout,
             heartbeat_s=beat,
-            insecure=lifted,
+            insecure=allow_remote,
             segment_bytes=options.read(
-                "segment_bytes", segment_bytes, values.segment_bytes, str(values.SEGMENT_BYTES)
+                "segment_bytes", segment_bytes, parsers.segment_bytes, str(parsers.SEGMENT_BYTES)
             ),
-            keys=options.read("keys", keys, values.no_keys, ""),
-            log_level=options.read("log_level", log_level, values.log_level, "info"),
-            log_format=options.read("log_format", log_format, values.log_format, "logfmt"),
+            keys=options.read("keys", keys, parsers.no_keys, ""),
+            log_level=options.read("log_level", log_level, parsers.log_level, "info"),
+            log_format=options.read("log_format", log_format, parsers.log_format, "logfmt"),
             deadlock_detection=options.read(
-                "deadlock_detection", deadlock_detection, values.detection, "both"
+                "deadlock_detection", deadlock_detection, parsers.detection, "both"
             ),
             queue_memory_bytes=options.read(
-                "queue_memory_bytes", queue_memory_bytes, values.memory_bytes, str(MEMORY_BYTES)
+                "queue_memory_bytes", queue_memory_bytes, parsers.memory_bytes, str(MEMORY_BYTES)
             ),
-            parent_pipe=options.read("parent_pipe", parent_pipe, values.descriptor, ""),
+            parent_pipe=options.read("parent_pipe", parent_pipe, parsers.descriptor, ""),
             http_listen=listen,
-            http_port=options.read("http_port", http_port, values.port, _http_port(binds[0])),
+            http_port=options.read("http_port", http_port, parsers.port, _http_port(binds[0])),
             http_token=token,
-            store=options.read("store", store, values.store_urls, values.EMBEDDED),
-            cache_lines=options.read("cache_lines", cache_lines, values.lines, "100"),
-            cache_eviction=options.read("cache_eviction", cache_eviction, values.eviction, "lru"),
-            deaf=options.read("deaf", deaf, values.flag, "no"),
+            store=options.read("store", store, parsers.store_urls, parsers.EMBEDDED),
+            cache_lines=options.read("cache_lines", cache_lines, parsers.lines, "100"),
+            cache_eviction=options.read("cache_eviction", cache_eviction, parsers.eviction, "lru"),
+            deaf=options.read("deaf", deaf, parsers.flag, "no"),
             http_hosts=named | {_host_of(known).strip("[]").lower() for known in reached},
         )
 
@@ -223,7 +223,7 @@ class _Options:
         source, value = self._source(setting, flag)
         try:
             return parse(default if value is None else value)
-        except ConfigurationSecret as error:
+        except InvalidSecret as error:
             raise ConfigurationError(source, None, str(error)) from None
         except ValueError as error:
             raise ConfigurationError(source, value, str(error)) from None
@@ -242,7 +242,7 @@ def parse_address(text: str) -> tuple[str, str, str]:
     match = _ADDRESS.fullmatch(text)
     if match is None or "*" in match["host"]:
         raise ValueError(f"{text!r} is not HOST:PORT[:PEERS[:PUB]], as in 127.0.0.1:7001")
-    return _three(match)
+    return _endpoints(match)
 
 
 def parse_name(text: str) -> str:
@@ -260,10 +260,10 @@ def parse_peers(text: str) -> tuple[Peer, ...]:
         if not equals:
             raise ValueError(f"{part!r} is not NAME=HOST:PORT, as in node1=127.0.0.1:7001")
         if parse_name(name) in peers:
-            raise ValueError(f"{name} is there twice")
+            raise ValueError(f"{name} is listed twice")
         peers[name] = Peer(name, *parse_address(address))
     if not peers:
-        raise ValueError("names no node; write NAME=HOST:PORT,…")
+        raise ValueError("no node given; use NAME=HOST:PORT,…")
     if len(peers) > NODES_MAX:
         raise ValueError(f"{len(peers)} nodes; at most {NODES_MAX}")
     endpoints = [e for peer in peers.values() for e in peer[1:]]
@@ -273,7 +273,7 @@ def parse_peers(text: str) -> tuple[Peer, ...]:
     return tuple(peers[name] for name in sorted(peers))
 
 
-def _three(match: re.Match[str]) -> tuple[str, str, str]:
+def _endpoints(match: re.Match[str]) -> tuple[str, str, str]:
     client = int(match["client"])
     peer = int(match["peer"] or client + PEER_OFFSET)
     publish = int(match["publish"] or client + PUBLISH_OFFSET)
@@ -293,12 +293,12 @@ def own_address(bind: str | None, advertise: str | None) -> str:
         raise ValueError(f"{bind!r} is not HOST[:PORT[:PEERS[:PUB]]], as in 10.0.0.4:7001")
     host = told["host"] if told else bound["host"]
     if host in ("*", "0.0.0.0", "[::]"):
-        raise ValueError(f"{host} is where to listen; say with --advertise HOST:PORT where "
+        raise ValueError(f"{host} is a wildcard; use --advertise HOST:PORT to say where "
                          "the others reach this node")  # fmt: skip
     default = told["client"] if told else str(PORT)
     listened = bound if bound["client"] else _ADDRESS.fullmatch(f"{host}:{default}")
     assert listened is not None
-    ports = [where.rpartition(":")[2] for where in _three(listened)]
+    ports = [where.rpartition(":")[2] for where in _endpoints(listened)]
     return ":".join([host, default if told else ports[0], *ports[1:]])
 
 
@@ -319,7 +319,7 @@ def _bind(text: str, own: Peer) -> tuple[str, str, str]:
         raise ValueError(f"ZeroMQ listens on addresses, not on the host name {host!r}; "
                          "give one with --bind, as in --bind 0.0.0.0")  # fmt: skip
     if match["client"] is not None:
-        three = _three(match)
+        three = _endpoints(match)
         return cast(
             "tuple[str, str, str]", tuple(endpoint(host, int(e.rpartition(":")[2])) for e in three)
         )
@@ -339,7 +339,7 @@ def _http_port(client_bind: str) -> str:
 def _host(text: str) -> str:
     match = re.fullmatch(_HOST, text)
     if match is None or text.startswith("tcp://"):
-        raise ValueError("is no address to listen on, as in 127.0.0.1 or 0.0.0.0")
+        raise ValueError("is not an address to listen on, as in 127.0.0.1 or 0.0.0.0")
     return "0.0.0.0" if text == "*" else text
 
 

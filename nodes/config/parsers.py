@@ -1,4 +1,4 @@
-"""Parsers for option values. Errors state the accepted form and never show a secret."""
+"""Parsers for option parsers. Errors state the accepted form and never show a secret."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ EMBEDDED = "embedded"
 LINES_MAX = 1_000_000
 
 
-class ConfigurationSecret(ValueError):
+class InvalidSecret(ValueError):
     """An invalid setting whose value must not be printed or logged."""
 
 
 def port(text: str) -> int:
     if not (text.isascii() and text.isdigit() and int(text) <= 65535):
-        raise ValueError("is no port (0: HTTP is not served)")
+        raise ValueError("is not a port (0: HTTP is not served)")
     return int(text)
 
 
 def token(text: str) -> str:
     if text and not re.fullmatch(r"[\x21-\x7e]{16,256}", text):
-        raise ConfigurationSecret("a token has 16 to 256 printable ASCII characters, no spaces")
+        raise InvalidSecret("a token has 16 to 256 printable ASCII characters, no spaces")
     return text
 
 
@@ -43,19 +43,19 @@ def host_names(text: str) -> frozenset[str]:
     names = [part.strip().lower() for part in text.split(",")]
     for name in filter(None, names):
         if not re.fullmatch(r"[a-z0-9_-][a-z0-9._-]*", name):
-            raise ValueError(f"{name!r} is no host name")
+            raise ValueError(f"{name!r} is not a host name")
     return frozenset(filter(None, names))
 
 
 def durability(text: str) -> Durability:
     if text not in ("fsync", "relaxed"):
-        raise ValueError("is neither fsync (every answer is on disk) nor relaxed")
+        raise ValueError("is neither fsync nor relaxed")
     return cast(Durability, text)
 
 
 def log_level(text: str) -> LogLevel:
     if text.lower() not in ("debug", "info", "warning", "error"):
-        raise ValueError("is none of debug, info, warning, error")
+        raise ValueError("is not one of debug, info, warning, error")
     return cast(LogLevel, text.lower())
 
 
@@ -67,13 +67,13 @@ def log_format(text: str) -> LogFormat:
 
 def detection(text: str) -> Detection:
     if text not in ("both", "enqueue", "sweep"):
-        raise ValueError("is none of both, enqueue (when a wait begins), sweep (every 5 s)")
+        raise ValueError("is not one of both, enqueue (when a wait begins), sweep (every 5 s)")
     return cast(Detection, text)
 
 
 def eviction(text: str) -> Eviction:
     if text not in ("lru", "sieve"):
-        raise ValueError("is neither lru (the line used least recently goes) nor sieve")
+        raise ValueError("is neither lru nor sieve")
     return cast(Eviction, text)
 
 
@@ -83,17 +83,17 @@ def milliseconds(text: str) -> float:
     except ValueError:
         value = math.nan
     if not 1 <= value <= 60_000:  # also refuses nan
-        raise ValueError("is no number of milliseconds from 1 to 60000")
+        raise ValueError("is not a number of milliseconds from 1 to 60000")
     return value / 1000
 
 
 def range_ms(text: str) -> tuple[float, float]:
     least, dash, most = text.partition("-")
     if not dash:
-        raise ValueError("is not LEAST-MOST in milliseconds, as in 150-300")
+        raise ValueError("is not MIN-MAX in milliseconds, as in 150-300")
     low, high = milliseconds(least), milliseconds(most)
     if high <= low:
-        raise ValueError("the second must be greater, or nodes stand for election together")
+        raise ValueError("the second must be greater, to avoid split votes")
     return low, high
 
 
@@ -115,7 +115,7 @@ def memory_bytes(text: str) -> int:
 
 def _bytes(text: str, least: int, most: int) -> int:
     if not text.isascii() or not text.isdigit():
-        raise ValueError("is no number of bytes")
+        raise ValueError("is not a number of bytes")
     if not least <= int(text) <= most:
         raise ValueError(f"is not within {least} and {most} bytes")
     return int(text)
@@ -123,18 +123,18 @@ def _bytes(text: str, least: int, most: int) -> int:
 
 def path(text: str) -> Path:
     if "\0" in text:
-        raise ValueError("is no path")
+        raise ValueError("is not a path")
     return Path(text)
 
 
 def no_keys(text: str) -> None:
     if text:
-        raise ValueError("keys are not there yet; bind loopback, or any address with --insecure")
+        raise ValueError("keys are not supported; bind loopback, or any address with --insecure")
 
 
 def descriptor(text: str) -> int | None:
     if text and not (text.isascii() and text.isdigit()):
-        raise ValueError("is no file descriptor")
+        raise ValueError("is not a file descriptor")
     return int(text) if text else None
 
 
@@ -145,7 +145,7 @@ def store_urls(text: str) -> tuple[str, ...]:
     urls = tuple(part.strip() for part in text.split(","))
     for url in urls:
         if url.partition("://")[0] not in ("redis", "rediss", "unix"):
-            raise ConfigurationSecret(
+            raise InvalidSecret(
                 "is neither embedded nor redis://HOST:PORT/DATABASE (rediss:// for TLS, "
                 "unix://PATH; several nodes of a Redis Cluster with commas)"
             )
@@ -154,5 +154,5 @@ def store_urls(text: str) -> tuple[str, ...]:
 
 def lines(text: str) -> int:
     if not (text.isascii() and text.isdigit() and int(text) <= LINES_MAX):
-        raise ValueError(f"is no number of lines from 0 to {LINES_MAX}")
+        raise ValueError(f"is not a number of lines from 0 to {LINES_MAX}")
     return int(text)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from ...clients.sync import Client
 
 SPIN_S = 0.3
-DEAF_S = 1.5
+STALL_S = 1.5
 WAIT_MAX_S = 3.0
 """A write must not wait for a silent reader longer than the reader's lease."""
 
@@ -27,68 +27,72 @@ WAITS_MIN_S = 0.2
 
 
 @dataclass
-class Priced:
+class CacheRun:
     """Hit rate, write latencies and stale reads."""
 
     hits_per_s: float = 0.0
-    heard_s: float = 0.0
-    deaf_s: float = 0.0
+    write_s: float = 0.0
+    stalled_write_s: float = 0.0
     reads: int = 0
     stale: list[str] = field(default_factory=list)
     errors: list[str] = field(default_factory=list)
 
-    def look(self, near: Cache, least: bytes) -> None:
+    def check_read(self, near: Cache, least: bytes) -> None:
         """Read through the near cache and record a stale value."""
         found = near["apple"]
         self.reads += 1
         if found != least:
             self.stale.append(f"read {found!r} after {least!r} was written")
 
-    def promises(self) -> dict[str, bool]:
+    def guarantees(self) -> dict[str, bool]:
         """Each guarantee and whether it held."""
         return {
             "a near cache never returned a price that was replaced": bool(self.reads)
             and not self.stale
             and not self.errors,
             f"a write waits for a silent reader, but less than {WAIT_MAX_S:g} s": (
-                WAITS_MIN_S < self.deaf_s < WAIT_MAX_S
+                WAITS_MIN_S < self.stalled_write_s < WAIT_MAX_S
             ),
         }
 
 
-async def play(priced: Priced, cluster: LocalCluster, write: Callable[[str], object]) -> None:
+async def play(cache_run: CacheRun, cluster: LocalCluster, write: Callable[[str], object]) -> None:
     """Run the demo, printing each step."""
-    await asyncio.to_thread(_play, priced, cluster, write)
+    await asyncio.to_thread(_play, cache_run, cluster, write)
 
 
-def _play(priced: Priced, cluster: LocalCluster, write: Callable[[str], object]) -> None:
+def _play(cache_run: CacheRun, cluster: LocalCluster, write: Callable[[str], object]) -> None:
     write("\nA cache: one program writes a price, another keeps it in its own memory.\n\n")
     try:
         with cluster.client(name="writer") as writer, cluster.client(name="reader") as reader:
-            _act(priced, writer, reader, write)
+            _run(cache_run, writer, reader, write)
     except Exception as error:
-        priced.errors.append(f"the cache: {error!r}")
+        cache_run.errors.append(f"the cache: {error!r}")
         write(f"  {error!r}\n")
 
 
-def _act(priced: Priced, writer: Client, reader: Client, write: Callable[[str], object]) -> None:
+def _run(
+    cache_run: CacheRun, writer: Client, reader: Client, write: Callable[[str], object]
+) -> None:
     prices, near = writer.cache("prices"), reader.cache("prices", near=100)
     prices["apple"] = b"1.00"
-    priced.look(near, b"1.00")
-    priced.hits_per_s = hits_per_s(near)
-    write(f"  the reader reads 1.00 out of its memory, {priced.hits_per_s:,.0f} times a second\n")
-    priced.heard_s = seconds(lambda: prices.set("apple", b"1.10"))
-    priced.look(near, b"1.10")
-    write(f"  1.10 is written in {priced.heard_s * 1000:.1f} ms; the reader's line went first\n")
-    # The reader's loop stands still: it hears no invalidation, and renews no lease.
-    loop = reader._channel._ready()
-    loop.call_soon_threadsafe(time.sleep, DEAF_S)
-    write(f"  now the reader hears nothing for {DEAF_S:g} s, and 1.20 is written …\n")
-    priced.deaf_s = seconds(lambda: prices.set("apple", b"1.20"))
-    priced.look(near, b"1.20")
+    cache_run.check_read(near, b"1.00")
+    cache_run.hits_per_s = hits_per_s(near)
     write(
-        f"  the write took {priced.deaf_s * 1000:,.0f} ms: until the reader could not trust its "
-        "line any more;\n  and what the reader returned next is 1.20\n"
+        f"  the reader reads 1.00 out of its memory, {cache_run.hits_per_s:,.0f} times a second\n"
+    )
+    cache_run.write_s = seconds(lambda: prices.set("apple", b"1.10"))
+    cache_run.check_read(near, b"1.10")
+    write(f"  1.10 is written in {cache_run.write_s * 1000:.1f} ms; the reader is invalidated\n")
+    # Stall the reader's loop: it receives no invalidation and renews no lease.
+    loop = reader._channel._ready()
+    loop.call_soon_threadsafe(time.sleep, STALL_S)
+    write(f"  now the reader stalls for {STALL_S:g} s, and 1.20 is written …\n")
+    cache_run.stalled_write_s = seconds(lambda: prices.set("apple", b"1.20"))
+    cache_run.check_read(near, b"1.20")
+    write(
+        f"  the write took {cache_run.stalled_write_s * 1000:,.0f} ms, until the reader's lease "
+        "expired;\n  the reader's next read returned 1.20\n"
     )
 
 

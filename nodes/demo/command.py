@@ -54,7 +54,7 @@ class LockSeen:
 
 
 @dataclass
-class Act:
+class LockRun:
     """Observations of the lock demo. Times are monotonic."""
 
     locks: dict[str, LockSeen] = field(default_factory=lambda: {n: LockSeen() for n in LOCKS})
@@ -89,15 +89,15 @@ class Act:
     def leave(self, name: str) -> None:
         self.locks[name].holder = ""
 
-    def promises(self) -> dict[str, bool]:
+    def guarantees(self) -> dict[str, bool]:
         """Each guarantee and whether it held."""
         went_on = self.went_on.is_set() and self.gap_s < GAP_MAX_S
         return {
-            "at no time did two hold the same lock": self.overlaps == 0,
+            "no lock ever had two holders": self.overlaps == 0,
             "the tokens of each lock rise strictly": self.not_rising == 0,
-            f"the locks went on within {GAP_MAX_S:g} s": went_on,
+            f"grants resumed within {GAP_MAX_S:g} s": went_on,
             "no client saw an error": not self.errors,
-            "every lock was granted again and again": all(
+            "every lock was granted repeatedly": all(
                 lock.grants > 1 for lock in self.locks.values()
             ),
         }
@@ -106,8 +106,8 @@ class Act:
 class Table:
     """The live table: repainted in place on a terminal, otherwise printed as periodic lines."""
 
-    def __init__(self, act: Act, write: Callable[[str], object], terminal: bool) -> None:
-        self._act = act
+    def __init__(self, run: LockRun, write: Callable[[str], object], terminal: bool) -> None:
+        self._run = run
         self._write = write
         self._terminal = terminal
         self._lines = 0
@@ -120,42 +120,42 @@ class Table:
             await asyncio.sleep(0.1 if self._terminal else 0.5)
 
     def paint(self) -> None:
-        act, elapsed = self._act, time.monotonic() - self._began
+        run, elapsed = self._run, time.monotonic() - self._began
         if not self._terminal:
-            counted = f"{act.grants:6} grants  {act.overlaps} overlaps"
-            self._write(f"{elapsed:5.1f} s  {counted}  {act.headline}\n")
+            counted = f"{run.grants:6} grants  {run.overlaps} overlaps"
+            self._write(f"{elapsed:5.1f} s  {counted}  {run.headline}\n")
             return
         lines = [
-            f"{elapsed:5.1f} s  {act.headline}",
+            f"{elapsed:5.1f} s  {run.headline}",
             "",
             f"  {'LOCK':10}{'HELD BY':12}{'TOKEN':>10}{'GRANTS':>10}",
         ]
-        for name, lock in act.locks.items():
+        for name, lock in run.locks.items():
             lines.append(f"  {name:10}{lock.holder:12}{lock.token:>10}{lock.grants:>10}")
-        lines += ["", f"  overlaps {act.overlaps}   tokens out of order {act.not_rising}"]
+        lines += ["", f"  overlaps {run.overlaps}   tokens out of order {run.not_rising}"]
         up = f"\x1b[{self._lines}A" if self._lines else ""
         self._write(up + "".join(f"\x1b[2K{line}\n" for line in lines))
         self._lines = len(lines)
 
 
-async def contend(act: Act, client: AsyncClient, name: str, who: str) -> None:
+async def contend(run: LockRun, client: AsyncClient, name: str, who: str) -> None:
     """Take and release a lock until cancelled."""
     lock = client.lock(name)
     while True:
         try:
             async with lock as grant:
-                act.enter(name, who, grant.token)
+                run.enter(name, who, grant.token)
                 try:
                     await asyncio.sleep(HOLD_S)
                 finally:
-                    act.leave(name)
+                    run.leave(name)
         except Exception as error:
-            act.errors.append(f"{who}: {error!r}")
+            run.errors.append(f"{who}: {error!r}")
             return
 
 
 @contextlib.asynccontextmanager
-async def contenders(act: Act, cluster: LocalCluster, timeout_s: float) -> AsyncIterator[None]:
+async def contenders(run: LockRun, cluster: LocalCluster, timeout_s: float) -> AsyncIterator[None]:
     """Run 32 tasks on 4 clients, 8 per lock. Calls and sessions survive `timeout_s` without a
     leader."""
     async with contextlib.AsyncExitStack() as stack:
@@ -166,7 +166,7 @@ async def contenders(act: Act, cluster: LocalCluster, timeout_s: float) -> Async
             await stack.enter_async_context(client)
             for task in range(TASKS_EACH):
                 lock = LOCKS[task % len(LOCKS)]
-                tasks.append(asyncio.create_task(contend(act, client, lock, f"{name}.{task + 1}")))
+                tasks.append(asyncio.create_task(contend(run, client, lock, f"{name}.{task + 1}")))
         try:
             yield
         finally:
@@ -175,37 +175,37 @@ async def contenders(act: Act, cluster: LocalCluster, timeout_s: float) -> Async
             await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def play(act: Act, cluster: LocalCluster) -> None:
+async def play(run: LockRun, cluster: LocalCluster) -> None:
     """Contend for the locks, kill the leader, wait for grants to resume, and restart the node."""
-    async with contenders(act, cluster, GAP_MAX_S):
-        act.headline = (
+    async with contenders(run, cluster, GAP_MAX_S):
+        run.headline = (
             f"{CLIENTS * TASKS_EACH} clients want {len(LOCKS)} locks; each holds one 5 ms"
         )
         await asyncio.sleep(BEFORE_S)
         leader = await asyncio.to_thread(cluster.leader)
-        act.headline = f"kill -9 of node{leader + 1}, the leader"
-        act.killed_at = time.monotonic()
+        run.headline = f"kill -9 of node{leader + 1}, the leader"
+        run.killed_at = time.monotonic()
         await asyncio.to_thread(cluster.kill, leader)
         successor = await asyncio.to_thread(cluster.leader)
-        act.succeeded = True
+        run.succeeded = True
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(act.went_on.wait(), GAP_MAX_S)
+            await asyncio.wait_for(run.went_on.wait(), GAP_MAX_S)
         await asyncio.sleep(AFTER_S / 2)
-        act.headline = (
-            f"node{successor + 1} leads; the locks stood still for {act.gap_s * 1000:.0f} ms; "
+        run.headline = (
+            f"node{successor + 1} leads; grants paused for {run.gap_s * 1000:.0f} ms; "
             f"node{leader + 1} starts again"
         )
         await asyncio.to_thread(cluster.restart, leader)
         await asyncio.sleep(AFTER_S / 2)
 
 
-async def perform(act: Act, cluster: LocalCluster, write: Callable[[str], object]) -> None:
+async def perform(run: LockRun, cluster: LocalCluster, write: Callable[[str], object]) -> None:
     """Run the lock demo with its live table."""
     terminal = sys.stdout.isatty()
-    table = Table(act, write, terminal)
+    table = Table(run, write, terminal)
     painting = asyncio.create_task(table.run())
     try:
-        await play(act, cluster)
+        await play(run, cluster)
     finally:
         painting.cancel()
         with contextlib.suppress(asyncio.CancelledError):
@@ -213,16 +213,16 @@ async def perform(act: Act, cluster: LocalCluster, write: Callable[[str], object
         table.paint()
 
 
-def verdict(act: Act, promises: dict[str, bool], errors: list[str]) -> list[str]:
+def verdict(run: LockRun, guarantees: dict[str, bool], errors: list[str]) -> list[str]:
     """The final report."""
     lines = [
         "",
-        f"the longest time without a grant since the kill: {act.gap_s * 1000:.0f} ms",
-        f"{act.grants} grants, {act.overlaps} overlaps; last tokens: "
-        + ", ".join(f"{name} {lock.token}" for name, lock in act.locks.items()),
+        f"the longest time without a grant since the kill: {run.gap_s * 1000:.0f} ms",
+        f"{run.grants} grants, {run.overlaps} overlaps; last tokens: "
+        + ", ".join(f"{name} {lock.token}" for name, lock in run.locks.items()),
     ]
-    for promise, held in promises.items():
-        lines.append(f"  {'kept  ' if held else 'BROKEN'}  {promise}")
+    for guarantee, held in guarantees.items():
+        lines.append(f"  {'kept  ' if held else 'BROKEN'}  {guarantee}")
     lines += [f"  {error}" for error in errors[:5]]
     return lines
 
@@ -238,19 +238,19 @@ def demo() -> None:
     def write(text: str) -> None:
         click.echo(text, nl=False)
 
-    act, deadlocked = Act(), demo_deadlock.Deadlocked()
-    handed, priced = demo_queue.Handed(), demo_cache.Priced()
+    run, deadlock_run = LockRun(), demo_deadlock.DeadlockRun()
+    queue_run, cache_run = demo_queue.QueueRun(), demo_cache.CacheRun()
     click.echo("Three node processes in a temporary directory, their logs on disk.\n")
     with LocalCluster(3) as cluster:
-        asyncio.run(perform(act, cluster, write))
-        asyncio.run(demo_deadlock.play(deadlocked, cluster, write))
-        asyncio.run(demo_queue.play(handed, cluster, write))
-        asyncio.run(demo_cache.play(priced, cluster, write))
-    promises: dict[str, bool] = {}
-    for part in (act, deadlocked, handed, priced):
-        promises |= part.promises()
-    errors = [*act.errors, *handed.errors, *priced.stale, *priced.errors]
-    click.echo("\n".join(verdict(act, promises, errors)))
+        asyncio.run(perform(run, cluster, write))
+        asyncio.run(demo_deadlock.play(deadlock_run, cluster, write))
+        asyncio.run(demo_queue.play(queue_run, cluster, write))
+        asyncio.run(demo_cache.play(cache_run, cluster, write))
+    guarantees: dict[str, bool] = {}
+    for part in (run, deadlock_run, queue_run, cache_run):
+        guarantees |= part.guarantees()
+    errors = [*run.errors, *queue_run.errors, *cache_run.stale, *cache_run.errors]
+    click.echo("\n".join(verdict(run, guarantees, errors)))
     click.echo("\nThe same in ten lines:\n\n" + PYTHON)
-    if not all(promises.values()):
+    if not all(guarantees.values()):
         sys.exit(1)

@@ -22,31 +22,31 @@ WAIT_S = 10.0
 
 
 @dataclass
-class Deadlocked:
+class DeadlockRun:
     """Observations of the two transactions."""
 
     ids: list[int] = field(default_factory=list)
     victims: list[int] = field(default_factory=list)
     went_on: list[int] = field(default_factory=list)
     cycle: list[tuple[int, int, str]] = field(default_factory=list)
-    told_s: float = 0.0
+    detected_s: float = 0.0
     left: int = 0
     """Edges left in the wait-for graph at the end."""
 
-    def promises(self) -> dict[str, bool]:
+    def guarantees(self) -> dict[str, bool]:
         """Each guarantee and whether it held."""
         one_each = len(self.victims) == len(self.went_on) == 1
         return {
-            "of two that wait for each other the younger is the victim, at once": one_each
+            "a deadlock aborts the younger transaction at once": one_each
             and self.victims == [max(self.ids)]
-            and self.told_s < AT_ONCE_S,
-            "the victim is told the circle": {edge[0] for edge in self.cycle} == set(self.ids),
+            and self.detected_s < AT_ONCE_S,
+            "the victim receives the cycle": {edge[0] for edge in self.cycle} == set(self.ids),
             "the other has both its locks, and nobody waits": one_each and self.left == 0,
         }
 
 
 async def take_both(
-    seen: Deadlocked, client: AsyncClient, names: tuple[str, str], meet: asyncio.Barrier
+    seen: DeadlockRun, client: AsyncClient, names: tuple[str, str], meet: asyncio.Barrier
 ) -> None:
     """Take one lock, wait for the other transaction, then request its lock."""
     from ...clients.errors import Deadlock
@@ -63,10 +63,10 @@ async def take_both(
     except Deadlock as deadlock:
         seen.victims.append(transaction.id)
         seen.cycle = deadlock.cycle
-        seen.told_s = time.monotonic() - asked_at
+        seen.detected_s = time.monotonic() - asked_at
 
 
-async def play(seen: Deadlocked, cluster: LocalCluster, write: Callable[[str], object]) -> None:
+async def play(seen: DeadlockRun, cluster: LocalCluster, write: Callable[[str], object]) -> None:
     """Let two transactions take two locks in opposite order, and draw what happens."""
     write("\nTwo transactions: one takes left, then right; the other right, then left.\n")
     async with contextlib.AsyncExitStack() as stack:
@@ -83,18 +83,18 @@ async def play(seen: Deadlocked, cluster: LocalCluster, write: Callable[[str], o
             )
         )
         seen.left = len(await clients[0].wait_graph())
-    for line in drawn(seen):
+    for line in describe(seen):
         write(line + "\n")
 
 
-def drawn(seen: Deadlocked) -> list[str]:
+def describe(seen: DeadlockRun) -> list[str]:
     """The cycle and the outcome as text."""
     lines = [
         f"  transaction {waiter} --waits for {name}, held by--> transaction {holder}"
         for waiter, holder, name in seen.cycle
     ]
     lines += [
-        f"  transaction {victim} got Deadlock after {seen.told_s * 1000:.0f} ms; its locks are free"
+        f"  transaction {victim} got Deadlock after {seen.detected_s * 1000:.0f} ms; locks released"
         for victim in seen.victims
     ]
     return lines + [f"  transaction {other} has both" for other in seen.went_on]

@@ -28,7 +28,7 @@ WAIT_MAX_S = 8.0
 
 
 @dataclass
-class Handed:
+class QueueRun:
     """The worker and count of each delivery, and the redelivery delay."""
 
     deliveries: list[int] = field(default_factory=list)
@@ -37,13 +37,13 @@ class Handed:
     left: int = -1
     errors: list[str] = field(default_factory=list)
 
-    def promises(self) -> dict[str, bool]:
+    def guarantees(self) -> dict[str, bool]:
         """Each guarantee and whether it held."""
         return {
-            "a message whose worker died went to the other, for the second time": (
+            "a dead worker's message was redelivered to the other worker": (
                 self.deliveries == [1, 2] and len(set(self.workers)) == 2 and not self.errors
             ),
-            "when it was done, nothing was left": self.left == 0,
+            "the queue was empty after the ack": self.left == 0,
         }
 
 
@@ -60,7 +60,7 @@ class Worker:
             text=True,
         )
 
-    def say(self) -> str:
+    def read_line(self) -> str:
         assert self.process.stdout is not None
         return self.process.stdout.readline().strip()
 
@@ -72,36 +72,36 @@ class Worker:
             self.process.stdin.close()
 
 
-async def play(handed: Handed, cluster: LocalCluster, write: Callable[[str], object]) -> None:
+async def play(queue_run: QueueRun, cluster: LocalCluster, write: Callable[[str], object]) -> None:
     """Run the demo, printing each step."""
-    await asyncio.to_thread(_play, handed, cluster, write)
+    await asyncio.to_thread(_play, queue_run, cluster, write)
 
 
-def _play(handed: Handed, cluster: LocalCluster, write: Callable[[str], object]) -> None:
-    write("\nA queue: two workers, processes of their own, wait for a message.\n\n")
+def _play(queue_run: QueueRun, cluster: LocalCluster, write: Callable[[str], object]) -> None:
+    write("\nA queue: two worker processes wait for a message.\n\n")
     try:
         with contextlib.ExitStack() as stack:
             workers = [Worker(number, cluster.endpoints) for number in (1, 2)]
             for worker in workers:
                 stack.callback(worker.end)
             for worker in workers:
-                if worker.say() != "ready":
+                if worker.read_line() != "ready":
                     raise RuntimeError(f"worker {worker.number} did not start")
             client = stack.enter_context(cluster.client(name="demo"))
-            _act(handed, client.queue(QUEUE, visibility=VISIBILITY_S), workers, write)
+            _run(queue_run, client.queue(QUEUE, visibility=VISIBILITY_S), workers, write)
     except Exception as error:
-        handed.errors.append(f"the queue: {error!r}")
+        queue_run.errors.append(f"the queue: {error!r}")
         write(f"  {error!r}\n")
 
 
-def _act(
-    handed: Handed, queue: Queue, workers: list[Worker], write: Callable[[str], object]
+def _run(
+    queue_run: QueueRun, queue: Queue, workers: list[Worker], write: Callable[[str], object]
 ) -> None:
     said: list[tuple[Worker, str]] = []
     heard = threading.Condition()
 
     def listen(worker: Worker) -> None:
-        while line := worker.say():
+        while line := worker.read_line():
             with heard:
                 said.append((worker, line))
                 heard.notify()
@@ -117,31 +117,31 @@ def _act(
 
     queue.put(b"photo-7.jpg")
     first, line = hear()
-    _took(handed, first, line)
-    write(f"  worker {first.number} takes photo-7.jpg, delivery {handed.deliveries[0]}\n")
+    _took(queue_run, first, line)
+    write(f"  worker {first.number} takes photo-7.jpg, delivery {queue_run.deliveries[0]}\n")
     killed_at = time.monotonic()
     first.process.kill()
     write(f"  kill -9 of worker {first.number}, in the middle of it\n")
     second, line = hear()
-    handed.again_s = time.monotonic() - killed_at
-    _took(handed, second, line)
+    queue_run.again_s = time.monotonic() - killed_at
+    _took(queue_run, second, line)
     write(
-        f"  worker {second.number} takes photo-7.jpg, delivery {handed.deliveries[1]}, "
-        f"{handed.again_s:.1f} s later (it was leased for {VISIBILITY_S:g} s)\n"
+        f"  worker {second.number} takes photo-7.jpg, delivery {queue_run.deliveries[1]}, "
+        f"{queue_run.again_s:.1f} s later (it was leased for {VISIBILITY_S:g} s)\n"
     )
     if hear() != (second, "done"):
-        raise RuntimeError(f"worker {second.number} did not do it")
+        raise RuntimeError(f"worker {second.number} did not acknowledge the message")
     stats = queue.stats()
-    handed.left = stats["ready"] + stats["delayed"] + stats["leased"]
+    queue_run.left = stats["ready"] + stats["delayed"] + stats["leased"]
     write("  and acks it; the queue is empty\n")
 
 
-def _took(handed: Handed, worker: Worker, line: str) -> None:
+def _took(queue_run: QueueRun, worker: Worker, line: str) -> None:
     word, _, deliveries = line.partition(" ")
     if word != "took":
         raise RuntimeError(f"worker {worker.number} said {line!r}")
-    handed.workers.append(worker.number)
-    handed.deliveries.append(int(deliveries))
+    queue_run.workers.append(worker.number)
+    queue_run.deliveries.append(int(deliveries))
 
 
 def main(endpoints: str) -> None:

@@ -18,11 +18,19 @@ from ...clients.errors import CoterieError, Unavailable
 from ...protocols.plugin import CONTROL, GroupId
 from ...protocols.session.messages import Locate
 from ..admin.administration import Administration
-from ..admin.probe import NodeAsker, await_leader, located
+from ..admin.probe import NodeProbe, await_leader, located
 from ..config.parsers import store_urls
 from ..ports import find_free, is_free
-from .launcher import Launch, NotRunning
-from .layout import DirectoryInUse, DirectoryLock, NodePlan, PortInUse, check_ports, keep, kept
+from .launcher import Launcher, NotRunning
+from .layout import (
+    DirectoryInUse,
+    DirectoryLock,
+    NodePlan,
+    PortInUse,
+    check_ports,
+    load_layout,
+    save_layout,
+)
 
 if TYPE_CHECKING:
     from ...clients.aio import AsyncClient
@@ -40,7 +48,7 @@ JOIN_WAIT_S = 60.0
 LEAVE_WAIT_S = 300.0
 """Timeout for a removed node's partitions to move away."""
 
-LOOK_S = 0.02
+POLL_S = 0.02
 NODES_MAX = 15
 
 
@@ -75,7 +83,7 @@ class LocalCluster:
         env: Mapping[str, str] | None = None,
     ) -> None:
         if not 1 <= nodes <= NODES_MAX:
-            raise ValueError(f"nodes={nodes}: 1 to {NODES_MAX} run on one machine")
+            raise ValueError(f"nodes={nodes}: must be from 1 to {NODES_MAX}")
         try:
             store_urls(store)
         except ValueError as error:  # its text has no password
@@ -83,7 +91,7 @@ class LocalCluster:
         self._nodes = nodes
         self._given = None if data_dir is None else Path(data_dir).absolute()
         self._env = {**(env or {}), "COTERIE_STORE": store}
-        self._launch: Launch | None = None
+        self._launch: Launcher | None = None
         self._lock: DirectoryLock | None = None
 
     def __enter__(self) -> Self:
@@ -178,9 +186,9 @@ class LocalCluster:
                 partitions = cluster.ring().partitions if group != CONTROL else 0
                 if partitions and not 0 <= group <= partitions:
                     raise ValueError(f"group={group}: this cluster has groups 0 to {partitions}")
-                time.sleep(LOOK_S)
+                time.sleep(POLL_S)
         raise Unavailable(
-            f"no leader of group {group} for {START_WAIT_S:g} s; {self._words(launch)}"
+            f"no leader of group {group} for {START_WAIT_S:g} s; {self._reports(launch)}"
         )
 
     # One node
@@ -232,19 +240,19 @@ class LocalCluster:
         """
         launch = self._running
         if len(self._indexes(launch)) >= NODES_MAX:
-            raise ValueError(f"{NODES_MAX} nodes are as many as run on one machine")
+            raise ValueError(f"{NODES_MAX} nodes is the limit of a local cluster")
         plan = self._next_plan(len(launch.plans) + 1)
         with Administration(self.endpoints, START_WAIT_S) as cluster:
             index = launch.add(plan)
             try:
                 cluster.add(plan.name, plan.endpoint, *plan.peer_endpoints)
-                self._keep(launch)
+                self._save_layout(launch)
                 launch.start(index)
                 self._await_answer(launch, index)
                 self._await_member(launch, cluster, index)
             except BaseException:
                 launch.remove(index)
-                self._keep(launch)
+                self._save_layout(launch)
                 with contextlib.suppress(CoterieError):
                     cluster.remove(plan.name)
                 raise
@@ -267,17 +275,17 @@ class LocalCluster:
             while cluster.member(name) is not None:
                 if time.monotonic() > deadline:
                     text = f"{name} still holds partitions after {LEAVE_WAIT_S:g} s"
-                    raise Unavailable(f"{text}; it goes on leaving, see 'coterie member ls'")
-                time.sleep(LOOK_S)
+                    raise Unavailable(f"{text}; the removal continues, see 'coterie member ls'")
+                time.sleep(POLL_S)
         launch.remove(index)
-        self._keep(launch)
+        self._save_layout(launch)
 
     # Internals
 
     @property
-    def _running(self) -> Launch:
+    def _running(self) -> Launcher:
         if self._launch is None:
-            raise ClusterClosed("the cluster does not run; use `with LocalCluster() as cluster:`")
+            raise ClusterClosed("the cluster is not running; use `with LocalCluster() as cluster:`")
         return self._launch
 
     def _index(self, i: int) -> int:
@@ -289,68 +297,73 @@ class LocalCluster:
         return i
 
     @staticmethod
-    def _indexes(launch: Launch) -> list[int]:
+    def _indexes(launch: Launcher) -> list[int]:
         """Indexes of the nodes that have not been removed."""
         return [index for index, plan in enumerate(launch.plans) if not plan.removed]
 
-    def _keep(self, launch: Launch) -> None:
+    def _save_layout(self, launch: Launcher) -> None:
         if self._given is not None:
-            keep(self._given, launch.plans)
+            save_layout(self._given, launch.plans)
 
     def _next_plan(self, number: int) -> NodePlan:
         client, peer, publish, http = find_free(4)
         return NodePlan(f"node{number}", client, peer, publish, http)
 
-    def _new_launch(self) -> Launch:
+    def _new_launch(self) -> Launcher:
         if self._given is None:
             directory = Path(tempfile.mkdtemp(prefix="coterie-"))
-            return Launch(_new_plans(self._nodes), directory, env=self._env, remove=True)
+            return Launcher(_new_plans(self._nodes), directory, env=self._env, remove=True)
         self._given.mkdir(parents=True, exist_ok=True)
         try:
             self._lock = DirectoryLock(self._given)
-            return Launch(_kept_plans(self._given, self._nodes), self._given, env=self._env)
+            return Launcher(
+                _load_or_create_layout(self._given, self._nodes), self._given, env=self._env
+            )
         except BaseException as error:
             self._release()
             if not isinstance(error, DirectoryInUse | PortInUse):
                 raise
-            raise Unavailable(f"{error}; end it, or take another data_dir") from error
+            raise Unavailable(f"{error}; stop it, or use another data_dir") from error
 
     def _release(self) -> None:
         if self._lock is not None:
             self._lock.release()
             self._lock = None
 
-    def _await_start(self, launch: Launch, deadline: float) -> None:
+    def _await_start(self, launch: Launcher, deadline: float) -> None:
         def all_run() -> bool:
             return all(launch.running(index) for index in self._indexes(launch))
 
         endpoints = [plan.endpoint for plan in launch.plans if not plan.removed]
-        with NodeAsker() as asker:
-            if await_leader(asker, endpoints, deadline, everybody=True, go_on=all_run) is None:
-                raise Unavailable(f"the cluster does not start; {self._words(launch)}")
+        with NodeProbe() as probe:
+            if (
+                await_leader(probe, endpoints, deadline, everybody=True, keep_waiting=all_run)
+                is None
+            ):
+                raise Unavailable(f"the cluster did not start; {self._reports(launch)}")
 
     @staticmethod
-    def _await_answer(launch: Launch, index: int) -> None:
+    def _await_answer(launch: Launcher, index: int) -> None:
         endpoint = launch.plans[index].endpoint
         deadline = time.monotonic() + START_WAIT_S
-        with NodeAsker() as asker:
+        with NodeProbe() as probe:
             while time.monotonic() < deadline and launch.running(index):
-                if located(asker.ask([endpoint], Locate())):
+                if located(probe.ask([endpoint], Locate())):
                     return
         raise Unavailable(f"the node does not answer; {launch.report(index)}")
 
     @staticmethod
-    def _await_member(launch: Launch, cluster: Administration, index: int) -> None:
+    def _await_member(launch: Launcher, cluster: Administration, index: int) -> None:
         name = launch.plans[index].name
         deadline = time.monotonic() + JOIN_WAIT_S
         while time.monotonic() < deadline and launch.running(index):
             row = cluster.member(name)
             if row is not None and row.state == "member" and (row.voter or cluster.caught_up(name)):
                 return
-            time.sleep(LOOK_S)
-        raise Unavailable(f"{name} does not join; {launch.report(index)}")
+            time.sleep(POLL_S)
+        raise Unavailable(f"{name} did not join; {launch.report(index)}")
 
-    def _words(self, launch: Launch) -> str:
+    def _reports(self, launch: Launcher) -> str:
         reports = (launch.report(index) for index in self._indexes(launch))
         return "\n  ".join(["the nodes:", *reports])
 
@@ -363,7 +376,7 @@ def _not_running() -> Iterator[None]:
         raise NodeNotRunning(str(error)) from None
 
 
-def _taken(launch: Launch) -> bool:
+def _taken(launch: Launcher) -> bool:
     """Whether an exited node's port is in use, so that other ports may work."""
     return any(
         not is_free(port)
@@ -381,12 +394,12 @@ def _new_plans(nodes: int) -> list[NodePlan]:
     ]
 
 
-def _kept_plans(directory: Path, nodes: int) -> list[NodePlan]:
+def _load_or_create_layout(directory: Path, nodes: int) -> list[NodePlan]:
     """The directory's saved layout, which fixes the peer addresses, or else a new one."""
-    plans = kept(directory)
+    plans = load_layout(directory)
     if plans is None:
         plans = _new_plans(nodes)
-        keep(directory, plans)
+        save_layout(directory, plans)
     there = sum(not plan.removed for plan in plans)
     if there != nodes:
         text = f"{directory} holds a cluster of {there}; start that, then add_node, remove_node"

@@ -35,7 +35,7 @@ class NotRunning(RuntimeError):
     """The node has exited or was never started."""
 
 
-class Launch:
+class Launcher:
     """The processes of one local cluster; each node keeps its data in `directory/NAME`.
 
     Different threads may handle different nodes. `remove` deletes the directory on close. `options`
@@ -181,7 +181,7 @@ class Launch:
     def report(self, index: int) -> str:
         """The node's state and last log lines, for error messages."""
         code = self.exit_code(index)
-        state = "runs" if self.running(index) else f"ended with {exit_words(code)}"
+        state = "runs" if self.running(index) else f"ended with {describe_exit(code)}"
         lines = self.last_lines(index).replace("\n", "\n    ")
         return f"{self.plans[index].name} {state}" + (f":\n    {lines}" if lines else "")
 
@@ -193,7 +193,7 @@ class Launch:
         if not gracefully:
             for process in self._processes.values():
                 process.kill()
-        self.let_go()  # the nodes see EOF and exit; the watcher resumes paused ones
+        self.close_pipes()  # the nodes see EOF and exit; the watcher resumes paused ones
         try:
             for index in self._processes:
                 self.await_end(index, TERM_WAIT_S)
@@ -215,7 +215,7 @@ class Launch:
         if self._remove:
             shutil.rmtree(self.directory, ignore_errors=True)
 
-    def let_go(self) -> None:
+    def close_pipes(self) -> None:
         """Close this process's pipe ends. A forked child does so at once, so that it does not keep
         the nodes alive."""
         if self._owner_held >= 0:
@@ -226,7 +226,7 @@ class Launch:
     def _running(self, index: int) -> subprocess.Popen[bytes]:
         if not self.running(index):
             code = self.exit_code(index)
-            state = "was not started" if code is None else f"has ended with {exit_words(code)}"
+            state = "was not started" if code is None else f"has ended with {describe_exit(code)}"
             raise NotRunning(f"{self.plans[index].name} {state}; restart it first")
         return self._processes[index]
 
@@ -234,7 +234,7 @@ class Launch:
         return self.directory / f"{self.plans[index].name}.log"
 
 
-def exit_words(code: int | None) -> str:
+def describe_exit(code: int | None) -> str:
     """Describe a `subprocess` return code."""
     if code is not None and code < 0:
         return f"signal {signal.Signals(-code).name}"
@@ -254,12 +254,12 @@ def environment(env: Mapping[str, str] | None) -> dict[str, str]:
     return environment
 
 
-_launched: weakref.WeakSet[Launch] = weakref.WeakSet()
+_launched: weakref.WeakSet[Launcher] = weakref.WeakSet()
 
 
 def _forked() -> None:
     for launch in list(_launched):
-        launch.let_go()
+        launch.close_pipes()
 
 
 os.register_at_fork(after_in_child=_forked)

@@ -102,7 +102,7 @@ def peers_option(plans: Sequence[NodePlan]) -> str:
     return ",".join(f"{plan.name}={plan.address}" for plan in plans if not plan.removed)
 
 
-def kept(directory: Path) -> list[NodePlan] | None:
+def load_layout(directory: Path) -> list[NodePlan] | None:
     """The saved layout, or None for a new directory. Raises `PlanDiffers` if it is unreadable."""
     path = directory / PLAN_FILE
     try:
@@ -122,7 +122,7 @@ def _plan(name: str, values: Sequence[int | bool]) -> NodePlan:
     return NodePlan(name, client, peer, publish, http, removed=values[-1] is True)
 
 
-def keep(directory: Path, plans: Sequence[NodePlan]) -> None:
+def save_layout(directory: Path, plans: Sequence[NodePlan]) -> None:
     """Save the layout atomically."""
     nodes = [plan[:6] if plan.removed else plan[:5] for plan in plans]
     keep_file(directory / PLAN_FILE, json.dumps({"nodes": nodes}))
@@ -137,7 +137,7 @@ def check_ports(plans: Sequence[NodePlan]) -> None:
                 continue
             if port in wanted:
                 raise PortInUse(
-                    f"port {port} is wanted twice, by {wanted[port]} and {plan.name}; a node takes"
+                    f"port {port} is assigned twice, to {wanted[port]} and {plan.name}; a node uses"
                     f" its port, that + {PEER_OFFSET} and that + {PUBLISH_OFFSET}, and one for HTTP"
                 )
             wanted[port] = plan.name

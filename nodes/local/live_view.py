@@ -28,7 +28,7 @@ def live_view(endpoints: Sequence[str]) -> Iterator[Callable[[], None] | None]:
     ):
 
         def show() -> None:
-            status = observer.look(wait_s=ANSWER_WAIT_S, read=False)
+            status = observer.sample(wait_s=ANSWER_WAIT_S, read=False)
             live.update(Group(to_table(status, console.width), summary(status)), refresh=True)
 
         yield show

@@ -20,9 +20,9 @@ from pathlib import Path
 from typing import Any
 
 from ...protocols.session.messages import Locate, Located
-from ..admin.probe import NodeAsker, await_leader
-from .launcher import Launch, NotRunning, exit_words
-from .layout import NodePlan, is_held, keep, kept
+from ..admin.probe import NodeProbe, await_leader
+from .launcher import Launcher, NotRunning, describe_exit
+from .layout import NodePlan, is_held, load_layout, save_layout
 
 CONTROL_FILE, STATE_FILE = "up.control", "up.json"
 START_WAIT_S = 30.0
@@ -32,8 +32,8 @@ TICK_S = 1.0
 LINE_BYTES = 512
 """POSIX's minimum PIPE_BUF, so that requests are written atomically."""
 
-LIVES_S = 5.0
-LEFT = "this node was removed from its cluster"
+RESTART_WAIT_S = 5.0
+REMOVED_TEXT = "this node was removed from its cluster"
 """Logged by a removed node before it exits."""
 
 VERBS = ("down", "kill", "pause", "resume", "restart")
@@ -47,7 +47,7 @@ class Refused(RuntimeError):
     """The supervisor refused the request or did not respond."""
 
 
-class Up:
+class Supervisor:
     """The nodes of one directory, run in the foreground until SIGINT, SIGTERM or `down`."""
 
     def __init__(
@@ -55,18 +55,18 @@ class Up:
         directory: Path,
         plans: Sequence[NodePlan],
         options: Sequence[str],
-        say: Callable[[str], None],
+        output: Callable[[str], None],
         env: Mapping[str, str] | None = None,
     ) -> None:
         """Start the nodes. The caller holds the directory lock and has checked the ports."""
         self._directory = directory
-        self._said = say
+        self._output = output
         self._leaving = False
         self._answers: dict[str, tuple[bool, str]] = {}
         self._reported: dict[int, int] = {}
         self._ready = False
         self._request = b""
-        self.launch = Launch(plans, directory, options=options, env=env)
+        self.launch = Launcher(plans, directory, options=options, env=env)
         control = directory / CONTROL_FILE
         with contextlib.suppress(FileNotFoundError):
             control.unlink()
@@ -84,7 +84,7 @@ class Up:
             signal.signal(signal.SIGHUP, self._on_signal)
         for index in range(len(plans)):
             self.launch.start(index)
-        self._keep_state()
+        self._save_state()
 
     def _on_signal(self, number: int, frame: object) -> None:
         if self._leaving:  # a second signal stops at once
@@ -96,18 +96,18 @@ class Up:
         endpoints = [plan.endpoint for plan in self.launch.plans]
         majority = len(endpoints) // 2 + 1
 
-        def go_on() -> bool:
+        def keep_waiting() -> bool:
             self._report_deaths()
             if select.select([self._control], [], [], 0)[0]:
                 self._read_requests()
             running = sum(map(self.launch.running, range(len(endpoints))))
             return not self._leaving and running >= majority
 
-        with NodeAsker() as asker:
+        with NodeProbe() as probe:
             deadline = time.monotonic() + START_WAIT_S
-            leader = await_leader(asker, endpoints, deadline, go_on=go_on)
+            leader = await_leader(probe, endpoints, deadline, keep_waiting=keep_waiting)
         self._ready = leader is not None
-        self._keep_state()
+        self._save_state()
         return leader
 
     @property
@@ -124,7 +124,7 @@ class Up:
                 with contextlib.suppress(BlockingIOError):
                     os.read(self._wake, 512)
             if self._report_deaths():
-                self._keep_state()
+                self._save_state()
             if self._control in readable:
                 self._read_requests()
             if tick is not None and not self._leaving:
@@ -150,13 +150,13 @@ class Up:
             words = line.decode(errors="replace").split(" ", 2)
             if len(words) == 3 and words[1] in VERBS:
                 name, verb, node = words
-                self._answers[name] = self._carry_out(verb, node)
+                self._answers[name] = self._execute(verb, node)
                 while len(self._answers) > ANSWERS_KEPT:
                     del self._answers[next(iter(self._answers))]
         self._report_deaths()
-        self._keep_state()
+        self._save_state()
 
-    def _carry_out(self, verb: str, node: str) -> tuple[bool, str]:
+    def _execute(self, verb: str, node: str) -> tuple[bool, str]:
         if verb == "down":
             self._leaving = True
             return True, "ending"
@@ -170,7 +170,7 @@ class Up:
                     self.launch.stop(index)
                 self._reported.pop(index, None)
                 self.launch.start(index)
-                if not self._lives(index):
+                if not self._started(index):
                     return False, self.launch.report(index)
             else:
                 {"kill": self.launch.kill, "pause": self.launch.pause,
@@ -178,15 +178,15 @@ class Up:
         except NotRunning as error:
             return False, f"{error}: coterie restart {node}"
         done = {"kill": "killed", "pause": "paused", "resume": "resumed", "restart": "started"}
-        self._say(f"{node} {done[verb]}")
+        self._print(f"{node} {done[verb]}")
         return True, f"{node} {done[verb]}"
 
-    def _lives(self, index: int) -> bool:
+    def _started(self, index: int) -> bool:
         """Whether a node that was just started responds, or is still running at the timeout."""
-        endpoint, deadline = self.launch.plans[index].endpoint, time.monotonic() + LIVES_S
-        with NodeAsker() as asker:
+        endpoint, deadline = self.launch.plans[index].endpoint, time.monotonic() + RESTART_WAIT_S
+        with NodeProbe() as probe:
             while self.launch.running(index) and time.monotonic() < deadline:
-                if asker.ask([endpoint], Locate(), timeout_s=0.1):
+                if probe.ask([endpoint], Locate(), timeout_s=0.1):
                     return True
         return self.launch.running(index)
 
@@ -199,29 +199,31 @@ class Up:
                 continue
             self._reported[index] = code
             found = True
-            if LEFT in self.launch.last_lines(index):
+            if REMOVED_TEXT in self.launch.last_lines(index):
                 self._forget(plan.name)
                 continue
             data = shlex.quote(str(self._directory))
-            self._say(
-                f"{plan.name} ended with {exit_words(code)}; start it again: "
+            self._print(
+                f"{plan.name} ended with {describe_exit(code)}; start it again: "
                 f"coterie restart {plan.name} --data {data}"
             )
             if code > 0:
-                self._say("    " + self.launch.last_lines(index).replace("\n", "\n    "))
+                self._print("    " + self.launch.last_lines(index).replace("\n", "\n    "))
         return found
 
     def _forget(self, name: str) -> None:
         """Mark a node as removed in the saved layout."""
-        self._say(f"{name} has left the cluster and is not started any more; delete its data")
-        found = kept(self._directory) or []
-        keep(self._directory, [p._replace(removed=True) if p.name == name else p for p in found])
+        self._print(f"{name} has left the cluster and will not be restarted; delete its data")
+        found = load_layout(self._directory) or []
+        save_layout(
+            self._directory, [p._replace(removed=True) if p.name == name else p for p in found]
+        )
 
-    def _say(self, text: str) -> None:
+    def _print(self, text: str) -> None:
         with contextlib.suppress(OSError):  # a full disk, or a terminal that is gone
-            self._said(text)
+            self._output(text)
 
-    def _keep_state(self) -> None:
+    def _save_state(self) -> None:
         nodes = []
         for index, plan in enumerate(self.launch.plans):
             running = self.launch.running(index)
@@ -256,7 +258,7 @@ def request(directory: Path, verb: str, node: str = "-") -> str:
     try:
         control = os.open(directory / CONTROL_FILE, os.O_WRONLY | os.O_NONBLOCK)
     except PermissionError:
-        raise Refused(f"the cluster on {directory} is another user's") from None
+        raise Refused(f"the cluster on {directory} belongs to another user") from None
     except OSError:
         raise NoCluster(f"no cluster runs on {directory} (any more)") from None
     try:
@@ -276,7 +278,7 @@ def request(directory: Path, verb: str, node: str = "-") -> str:
                 raise Refused(answer[1])
         if not is_held(directory):
             if verb == "down":
-                return "all nodes have ended; the data stay"
+                return "all nodes have stopped; the data stays"
             raise NoCluster(f"the cluster on {directory} has ended")
         time.sleep(0.02)
     raise Refused(f"process {state['pid']} (coterie up) does not answer; it may be stopped: "

@@ -18,15 +18,15 @@ from ...protocols.plugin import CONTROL
 from ...protocols.records import Configuration
 from ..config.parsers import LogFormat
 
-LOOK_S = 1.0
+POLL_S = 1.0
 
-DROPS_APART_S = 60.0
+DROP_LOG_INTERVAL_S = 60.0
 """Each cause of dropped frames is logged at once, then at most this often."""
 
 SLOW_WRITE_S = 0.100
 """The disk counts as slow when its p99 write time exceeds this."""
 
-UNTOLD = ("subscriptions",)
+HARMLESS_DROPS = ("subscriptions",)
 """Drop causes that lose nothing, such as a new subscriber's subscription message."""
 
 _PLAIN = re.compile(r"[A-Za-z0-9_.:/@+,*-]+")
@@ -37,12 +37,12 @@ debug, info, warning = logging.DEBUG, logging.INFO, logging.WARNING
 error, critical = logging.ERROR, logging.CRITICAL
 
 
-def say(level: int, message: str, *, exception: bool = False, **fields: Any) -> None:
+def log(level: int, message: str, *, exception: bool = False, **fields: Any) -> None:
     """Log an event. `exception` adds the current traceback."""
     _logger.log(level, "%s", message, exc_info=exception, extra={"fields": fields})
 
 
-def begin(node: str, level: str, form: LogFormat) -> None:
+def configure(node: str, level: str, form: LogFormat) -> None:
     """Send all logging of this process to standard error in this format."""
     handler = logging.StreamHandler()
     handler.setFormatter(LineFormatter(node, form))
@@ -81,7 +81,7 @@ def _value(value: Any) -> str:
     return text if _PLAIN.fullmatch(text) else json.dumps(text)
 
 
-class Watch:
+class ChangeLogger:
     """Polls a node every second and logs changes.
 
     `dropped` returns counts by cause, `writes` the p50 and p99 log write times in seconds, and
@@ -102,37 +102,37 @@ class Watch:
         self._configuration = configuration
         self._known: Configuration | None = None
         self._slow = False
-        self._told: dict[str, tuple[float, int]] = {}
+        self._logged: dict[str, tuple[float, int]] = {}
         self._timer: asyncio.TimerHandle | None = None
 
     def begin(self) -> None:
         """Poll until `end`."""
-        self._timer = self._loop.call_later(LOOK_S, self._on_timer)
+        self._timer = self._loop.call_later(POLL_S, self._on_timer)
 
     def end(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
 
     def _on_timer(self) -> None:
-        self.look(self._loop.time())
+        self.poll(self._loop.time())
         self.begin()
 
-    def look(self, now: float) -> None:
+    def poll(self, now: float) -> None:
         """Log what has changed, at the monotonic time `now`."""
         found = self._configuration()
         if found is not None and found != self._known:
             self._known = found
             members = ",".join(m.node if m.voter else f"{m.node}*" for m in found.members)
-            say(info, "configuration", group=CONTROL, members=members)
+            log(info, "configuration", group=CONTROL, members=members)
         p99_s = self._writes()[1]
         if (p99_s > SLOW_WRITE_S) != self._slow:
             self._slow = not self._slow
             level, message = (warning, "slow disk") if self._slow else (info, "disk is quick again")
-            say(level, message, fsync_ms_p99=round(p99_s * 1000, 1))
+            log(level, message, fsync_ms_p99=round(p99_s * 1000, 1))
         for cause, count in self._dropped().items():
-            at, told = self._told.get(cause, (-DROPS_APART_S, 0))
-            if count > told and now - at >= DROPS_APART_S and cause not in UNTOLD:
-                self._told[cause] = (now, count)
+            at, logged = self._logged.get(cause, (-DROP_LOG_INTERVAL_S, 0))
+            if count > logged and now - at >= DROP_LOG_INTERVAL_S and cause not in HARMLESS_DROPS:
+                self._logged[cause] = (now, count)
                 # Failed sends only mean an absent peer or client; dropped input is suspicious.
                 level = info if cause.startswith("send_") else warning
-                say(level, "dropped", cause=cause, count=count - told)
+                log(level, "dropped", cause=cause, count=count - logged)

@@ -91,16 +91,16 @@ def _protocols(status: Mapping[str, Any]) -> dict[str, Any]:
     answers, hints = status["process"]["answers"], status["process"]["hints"]
     protocols: dict[str, Any] = {}
     for plugin in (key for key in status if key not in PLUGINLESS):
-        said = dict(status[plugin])
+        report = dict(status[plugin])
         answered = answers.get(plugin)
         if answered is not None:
-            said["operations"] = answered["operations"]
-            said["results"] = answered["results"]
-            said["failures"] = answered["failures"]
-            said["answers"] = {"count": answered["answer"]["count"], **_times(answered["answer"])}
+            report["operations"] = answered["operations"]
+            report["results"] = answered["results"]
+            report["failures"] = answered["failures"]
+            report["answers"] = {"count": answered["answer"]["count"], **_times(answered["answer"])}
         if plugin in hints:
-            said["hints"] = hints[plugin]
-        protocols[plugin] = said
+            report["hints"] = hints[plugin]
+        protocols[plugin] = report
     return protocols
 
 
@@ -145,7 +145,7 @@ def _of_groups(node: str, groups: Mapping[Any, Any]) -> Iterator[Metric]:
     })  # fmt: skip
     yield _gauge(
         "coterie_raft_peer_lag_entries",
-        "Entries of the leader's log that a peer is not known to have; said by leaders only.",
+        "Entries of the leader's log that a peer is not known to have; leaders only.",
         (*labels, "peer"),
         {
             (node, str(number), peer): group["last_index"] - match
@@ -157,7 +157,7 @@ def _of_groups(node: str, groups: Mapping[Any, Any]) -> Iterator[Metric]:
 
 def _of_process(node: str, process: Mapping[str, Any]) -> Iterator[Metric]:
     info = ("node", "durability", "insecure")
-    yield _gauge("coterie_node_info", "1; how the node was started.", info, {
+    yield _gauge("coterie_node_info", "Always 1; the labels show settings.", info, {
         (node, process["durability"], str(process["insecure"]).lower()): 1
     })  # fmt: skip
     for name, text, key in (
@@ -176,7 +176,7 @@ def _of_process(node: str, process: Mapping[str, Any]) -> Iterator[Metric]:
             (node, "0.99"): process["log_write_ms_p99"] / 1000,
         },
     )
-    yield _counter("coterie_cpu_seconds", "Processor time taken.", ("node",), {
+    yield _counter("coterie_cpu_seconds", "CPU time used.", ("node",), {
         (node,): process["cpu_s"]
     })  # fmt: skip
     yield _counter("coterie_operations", "Operations received from clients.", ("node",), {
@@ -228,39 +228,43 @@ def _of_plugins(status: Mapping[str, Any]) -> Iterator[Metric]:
         for code, count in answered["failures"].items()
     })  # fmt: skip
     labels = ("node", "protocol")
-    yield _counter("coterie_hints", "Hints sent to clients.", labels, {
+    yield _counter("coterie_hints", "Notifications sent to clients.", labels, {
         (node, plugin): count for plugin, count in process["hints"].items()
     })  # fmt: skip
-    yield _histogram("coterie_answer_seconds", "From a request's frame to its answer.", labels, {
+    yield _histogram("coterie_answer_seconds", "Time from request to response.", labels, {
         (node, plugin): answered["answer"] for plugin, answered in answers.items()
     })  # fmt: skip
     for plugin in (key for key in status if key not in PLUGINLESS):
         yield from _of_plugin(node, plugin, status[plugin])
 
 
-QUEUES_RISING = (
+QUEUE_COUNTERS = (
     "put", "delivered", "redelivered", "acked", "dropped", "expired", "duplicates",
 )  # fmt: skip
-RISING = {("session", "ended"), ("session", "expired"), *(("queue", key) for key in QUEUES_RISING)}
+COUNTERS = {
+    ("session", "ended"),
+    ("session", "expired"),
+    *(("queue", key) for key in QUEUE_COUNTERS),
+}
 """Plugin values exported as counters; all others are gauges."""
 
 
-def _of_plugin(node: str, plugin: str, said: Mapping[str, Any]) -> Iterator[Metric]:
-    for key, value in said.items():
+def _of_plugin(node: str, plugin: str, report: Mapping[str, Any]) -> Iterator[Metric]:
+    for key, value in report.items():
         if isinstance(value, int | float) and not isinstance(value, bool):
-            make = _counter if (plugin, key) in RISING else _gauge
-            text = f"What the {plugin} protocol says of {key!r} on this node."
+            make = _counter if (plugin, key) in COUNTERS else _gauge
+            text = f"The {plugin} protocol's {key!r} statistic on this node."
             yield make(f"coterie_{plugin}_{key}", text, ("node",), {(node,): value})
     if plugin == "queue":
-        yield from _of_queues(node, said["queues"])
+        yield from _of_queues(node, report["queues"])
 
 
 def _of_queues(node: str, queues: Mapping[str, Mapping[str, Any]]) -> Iterator[Metric]:
     """Each queue by name, from the leader of its partition."""
     for key in next(iter(queues.values()), ()):
-        make = _counter if key in QUEUES_RISING else _gauge
+        make = _counter if key in QUEUE_COUNTERS else _gauge
         unit = {"bytes": "size_bytes", "oldest_s": "oldest_seconds"}.get(key, key)
-        text = f"What the leader says of {key!r} of a queue."
+        text = f"The {key!r} statistic of a queue, reported by its leader."
         yield make(f"coterie_queues_{unit}", text, ("node", "queue"), {
             (node, name): queue[key] for name, queue in queues.items()
         })  # fmt: skip
@@ -286,10 +290,10 @@ def _counter(name: str, text: str, labels: tuple[str, ...], samples: Samples) ->
 
 def _histogram(name: str, text: str, labels: tuple[str, ...], samples: Samples) -> Metric:
     family = HistogramMetricFamily(name, text, labels=labels)
-    for values, said in samples.items():
+    for values, report in samples.items():
         count, buckets = 0, []
-        for bound, counted in zip((*map(str, BOUNDS_S), "+Inf"), said["buckets"], strict=True):
+        for bound, counted in zip((*map(str, BOUNDS_S), "+Inf"), report["buckets"], strict=True):
             count += counted
             buckets.append((bound, count))
-        family.add_metric(values, buckets, said["ms_sum"] / 1000)
+        family.add_metric(values, buckets, report["ms_sum"] / 1000)
     return family

@@ -13,7 +13,7 @@ import gc
 YOUNG = 50_000
 """Allocations between young collections, each of which takes 1 to 2 ms."""
 
-LOOK_S = 1.0
+FREEZE_INTERVAL_S = 1.0
 
 NEVER = 1_000_000_000
 
@@ -30,14 +30,14 @@ class Collector:
         gc.collect()
         gc.freeze()
         gc.set_threshold(YOUNG, 20, NEVER)
-        self._timer = self._loop.call_later(LOOK_S, self._look)
+        self._timer = self._loop.call_later(FREEZE_INTERVAL_S, self._freeze_survivors)
 
     def end(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _look(self) -> None:
+    def _freeze_survivors(self) -> None:
         if gc.get_count()[1]:  # a young collection ran, so the heap grew
             gc.collect(1)
             gc.freeze()
-        self._timer = self._loop.call_later(LOOK_S, self._look)
+        self._timer = self._loop.call_later(FREEZE_INTERVAL_S, self._freeze_survivors)

@@ -17,7 +17,7 @@ from ..storage.disk import keep_file
 PEERS_FILE = "peers"
 
 
-def kept_peers(directory: Path) -> str | None:
+def saved_peers(directory: Path) -> str | None:
     """The `--peers` value saved by a node that has joined; None if it has not."""
     try:
         content = json.loads((directory / IDENTITY).read_text(encoding="utf-8"))

@@ -10,7 +10,7 @@ from ...bus.loop_socket import BindFailed
 from ...protocols.registry import BadPlugin, BrokenDistribution
 from ..config.configuration import NodeConfiguration
 from ..identity import ForeignDirectory, UnreadableIdentity
-from ..monitoring import logs as journal
+from ..monitoring import logs
 from ..storage.disk import DirectoryInUse, DiskError
 from ..storage.wal import CorruptLog, ForeignLog
 from .process import EXIT_DISK, EXIT_REFUSED, NodeProcess
@@ -20,7 +20,7 @@ EXIT_FAULT, EXIT_DATA = 1, 65
 
 def run(configuration: NodeConfiguration) -> int:
     """Run a node until it stops, and return the exit code."""
-    journal.begin(configuration.name, configuration.log_level, configuration.log_format)
+    logs.configure(configuration.name, configuration.log_level, configuration.log_format)
 
     async def serve() -> int:
         return await NodeProcess(configuration, asyncio.get_running_loop()).run()
@@ -42,7 +42,7 @@ def run(configuration: NodeConfiguration) -> int:
     except (BadPlugin, BrokenDistribution) as error:
         code, reason = EXIT_REFUSED, str(error)
     except PermissionError as error:
-        text = "give this user the directory, or name another one with --data"
+        text = "give this user access to the directory, or choose another with --data"
         code, reason = EXIT_FAULT, f"{error}; {text}"
-    journal.say(journal.error, "stop", reason=reason, exit_code=code)
+    logs.log(logs.error, "stop", reason=reason, exit_code=code)
     return code

@@ -11,7 +11,7 @@ from typing import Protocol
 
 from ...protocols.records import Configuration, Member, NodeId
 
-TOLD_MAX = 8
+REMOVED_PEERS_MAX = 8
 """The most recently removed nodes stay connected so that they learn of their removal."""
 
 
@@ -43,14 +43,14 @@ class PeerLinks:
             return
         self._followed = configuration
         wanted = dict(self._configured)
-        removed = [node for node, _ in configuration.removed[-TOLD_MAX:]]
+        removed = [node for node, _ in configuration.removed[-REMOVED_PEERS_MAX:]]
         wanted.update({node: self._linked[node] for node in removed if node in self._linked})
         for member in configuration.members:
             if member.peer_endpoint:
                 wanted[member.node] = (member.peer_endpoint, member.publish_endpoint)
         self._link(wanted)
 
-    def heard(self, member: Member) -> None:
+    def on_introduction(self, member: Member) -> None:
         """Use the addresses from a member's introduction."""
         endpoints = (member.peer_endpoint, member.publish_endpoint)
         if all(endpoints):

@@ -28,7 +28,7 @@ from .. import identity as identities
 from ..config.configuration import NodeConfiguration
 from ..engine.assembly import assemble, bus_codec
 from ..engine.engine import Effects, Engine
-from ..monitoring import logs as journal
+from ..monitoring import logs
 from ..monitoring.counters import Counters
 from ..plugins import installed
 from ..ports import http_socket
@@ -48,17 +48,17 @@ EXIT_OK, EXIT_SOFTWARE, EXIT_DISK, EXIT_REFUSED = 0, 70, 74, 76
 TRANSFER_WAIT_S = 1.0
 """How long SIGTERM waits for another node to take the leadership."""
 
-FAREWELL_S = 0.1
+REDIRECT_S = 0.1
 """How long a stopping leader keeps redirecting clients, which saves them a keepalive timeout."""
 
 BACKLOG_RECORDS = 16_384
 """More records than this waiting for the disk: clients' operations are refused as BUSY."""
 
-DISK_IS_SLOW = Failure(Code.BUSY, "the disk of the leader does not keep up; retry later")
+DISK_IS_SLOW = Failure(Code.BUSY, "the leader's disk cannot keep up; retry later")
 
 SWITCH_S = 0.0005
 
-FOUNDING_S = 5.0
+BOOTSTRAP_WARNING_S = 5.0
 """Warn if the node has not joined a cluster after this long."""
 
 
@@ -75,7 +75,7 @@ class NodeProcess:
         self._turn_scheduled = False
         self._durable = 0
         self._leaving_until: float | None = None
-        self._farewell_until = 0.0
+        self._redirect_until = 0.0
         self._disk_full: Failure | None = None
         self._counters = Counters()
         self._began_s = monotonic_s()
@@ -133,7 +133,7 @@ class NodeProcess:
             on_long=self._keeping.on_long,
         )
         self._storing = Storing(self._open_store(), loop, self._schedule)
-        self._watch = journal.Watch(
+        self._changes = logs.ChangeLogger(
             loop,
             dropped=self._dropped,
             writes=self._writer.write_times,
@@ -195,18 +195,18 @@ class NodeProcess:
         collector = Collector(loop)
         collector.begin()
         try:
-            self._carry_out(self.engine.start(monotonic_s()))
+            self._execute(self.engine.start(monotonic_s()))
             self._schedule()
-            journal.say(
-                journal.warning if self.configuration.insecure else journal.info,
+            logs.log(
+                logs.warning if self.configuration.insecure else logs.info,
                 "start",
                 clients=self._sockets.clients_endpoint,
                 incarnation=f"{self.engine.identity.incarnation:016x}",
                 durability=self.configuration.durability,
                 insecure=self.configuration.insecure,
             )
-            self._watch.begin()
-            loop.call_later(FOUNDING_S, self._tell_of_founding)
+            self._changes.begin()
+            loop.call_later(BOOTSTRAP_WARNING_S, self._warn_if_not_joined)
             if self._http is None:
                 return await self._stopped
             # Imported in a thread so that Raft starts at once; HTTP connections queue meanwhile.
@@ -219,21 +219,21 @@ class NodeProcess:
             await self._storing.close()
             self.close()
 
-    def _tell_of_founding(self) -> None:
+    def _warn_if_not_joined(self) -> None:
         """Explain the wait, which would otherwise look like a hang."""
         first = self.configuration.members[0].node
         if not self.engine.identity.cluster and not self._stopped.done():
             whom = (
                 "most of its peers" if first == self._node else f"{first}, the first of its peers,"
             )
-            text = f"this node is in no cluster yet; {whom} must answer"
-            journal.say(journal.warning, "waiting", reason=text)
+            text = f"this node has not joined a cluster yet; {whom} must answer"
+            logs.log(logs.warning, "waiting", reason=text)
 
     def close(self) -> None:
         """Stop the log's thread after its last write, close the sockets and the directory."""
         if self._timer is not None:
             self._timer.cancel()
-        self._watch.end()
+        self._changes.end()
         self._sockets.close()
         self._writer.close()
         self._keeping.close()
@@ -260,10 +260,10 @@ class NodeProcess:
             self._take_turn()
         except Exception:
             # A bug. Stop before later turns act on half-updated state.
-            self._stop(EXIT_SOFTWARE, "a defect")
-            journal.say(journal.critical, "a defect", exception=True)
+            self._stop(EXIT_SOFTWARE, "internal error")
+            logs.log(logs.critical, "a defect", exception=True)
             status = json.dumps(self.status(), default=str)
-            journal.say(journal.critical, "as it was", status=status)
+            logs.log(logs.critical, "status at failure", status=status)
 
     def _take_turn(self) -> None:
         began = monotonic_s()
@@ -278,10 +278,10 @@ class NodeProcess:
         self.engine.refusing = self._disk_full or slow_disk
         operations = self._receiver.receive(self.engine, began)
         if self._leaving_until is not None:
-            self._hand_over(began, self._leaving_until)
+            self._transfer_and_stop(began, self._leaving_until)
         if self._disk_full is not None or self._writer.hangs:
             self._keeping.hand_over(self.engine)
-        self._carry_out(self.engine.end())
+        self._execute(self.engine.end())
         self._keeping.work(monotonic_s())
         ended = monotonic_s()
         self._counters.turn(ended - began, operations)
@@ -313,21 +313,21 @@ class NodeProcess:
 
     # Effects
 
-    def _carry_out(self, effects: Effects) -> None:
+    def _execute(self, effects: Effects) -> None:
         if effects.cluster is not None:
             try:
                 identities.keep(self._storage.directory, self.engine.identity)
             except OSError as error:
-                self._on_write_failed(disk_error("keep the cluster's id", error))
-            journal.say(journal.info, "joined", cluster=f"{effects.cluster:016x}")
+                self._on_write_failed(disk_error("save the cluster id", error))
+            logs.log(logs.info, "joined", cluster=f"{effects.cluster:016x}")
         for note in effects.notes:
-            journal.say(journal.info, "note", text=note)
+            logs.log(logs.info, "note", text=note)
         # Submitting the write before sending gives 16 % more throughput at 128 tasks.
         if effects.records:
             self._writer.submit(effects.write_number, effects.records)
         self._peers.follow(self.engine.log.configuration())
         for member in effects.introduced:
-            self._peers.heard(member)
+            self._peers.on_introduction(member)
         self._sender.send(self.engine, effects)
         if effects.disk_tasks:
             self._keeping.carry_out(effects.disk_tasks)
@@ -336,7 +336,7 @@ class NodeProcess:
         if effects.stop is not None:
             self._stop(EXIT_REFUSED, effects.stop.text)
         for group, leader, term in effects.led:
-            journal.say(journal.info, "leader", group=group, term=term, leader=leader or "none")
+            logs.log(logs.info, "leader", group=group, term=term, leader=leader or "none")
 
     # Callbacks from the disk, signals and the parent process
 
@@ -347,7 +347,7 @@ class NodeProcess:
     def _on_write_failed(self, error: Exception) -> None:
         """Exit on a disk error. After a failed write or sync the contents are unknown, so it is
         never retried; damaged data is never used."""
-        journal.say(journal.critical, "stop", reason=f"its disk failed it: {error}")
+        logs.log(logs.critical, "stop", reason=f"disk error: {error}")
         identities.forget_boot(self._storage.directory, error)
         # Send nothing more: a response could depend on data that is not on disk.
         os._exit(EXIT_DISK)
@@ -355,7 +355,7 @@ class NodeProcess:
     def _on_disk_full(self, error: DiskFull) -> None:
         """Release the reserved space, which is enough to transfer leadership and refuse
         requests."""
-        journal.say(journal.error, "disk full", reason=error)
+        logs.log(logs.error, "disk full", reason=error)
         self._disk_full = Failure(Code.DISK_FULL, str(error))
         self._storage.disk.release_reserve()
         self._schedule()
@@ -363,27 +363,27 @@ class NodeProcess:
     def _on_parent(self, parent: int) -> None:
         if not os.read(parent, 1):
             self._loop.remove_reader(parent)
-            self._stop(EXIT_OK, "the process that started it has ended")
+            self._stop(EXIT_OK, "the parent process exited")
 
     def _leave(self) -> None:
         """SIGTERM: transfer leadership, then stop. A second signal stops at once."""
         if self._leaving_until is not None:
-            self._stop(EXIT_OK, "it was told to, twice")
+            self._stop(EXIT_OK, "received a second signal")
             return
         self._leaving_until = monotonic_s() + TRANSFER_WAIT_S
         self._schedule()
 
-    def _hand_over(self, now: float, until: float) -> None:
+    def _transfer_and_stop(self, now: float, until: float) -> None:
         """Transfer every leadership, then stay briefly to redirect clients."""
         if not self.engine.log.transfer():
-            self._farewell_until = now + FAREWELL_S
-        if now >= min(until, self._farewell_until):
-            self._stop(EXIT_OK, "it was told to")
+            self._redirect_until = now + REDIRECT_S
+        if now >= min(until, self._redirect_until):
+            self._stop(EXIT_OK, "received a signal")
 
     def _stop(self, code: int, reason: str) -> None:
         if not self._stopped.done():
-            level = journal.error if code else journal.info
-            journal.say(level, "stop", reason=reason, exit_code=code)
+            level = logs.error if code else logs.info
+            logs.log(level, "stop", reason=reason, exit_code=code)
             self._stopped.set_result(code)
 
     def status(self) -> dict[str, Any]:

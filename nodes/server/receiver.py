@@ -14,8 +14,8 @@ from ..engine.engine import Engine
 from ..monitoring.counters import Counters
 from ..system import monotonic_s
 
-FRAMES_A_TURN = 256
-OPERATIONS_A_TURN = 4096
+FRAMES_PER_TURN = 256
+OPERATIONS_PER_TURN = 4096
 RECEIVING_S = 0.010
 
 PEER_KINDS = (Kind.PEER,)
@@ -43,7 +43,7 @@ class Receiver:
         return self._receive_clients(engine, began)
 
     def _receive_peers(self, engine: Engine) -> None:
-        for frame in self._sockets.receive_peers(FRAMES_A_TURN):
+        for frame in self._sockets.receive_peers(FRAMES_PER_TURN):
             try:
                 plugin, cluster, envelope = self._codec.decode(
                     frame, engine.identity.cluster, PEER_KINDS, first_contact=True
@@ -63,7 +63,7 @@ class Receiver:
 
     def _receive_published(self, engine: Engine) -> None:
         """Publications are accepted only from the cluster that this node has joined."""
-        for topic, frame in self._sockets.receive_published(FRAMES_A_TURN):
+        for topic, frame in self._sockets.receive_published(FRAMES_PER_TURN):
             if self._deaf:
                 self._drop("deaf")
                 continue
@@ -84,7 +84,9 @@ class Receiver:
     def _receive_clients(self, engine: Engine, began: float) -> int:
         until = began + RECEIVING_S
         frames = operations = 0
-        while frames < FRAMES_A_TURN and operations < OPERATIONS_A_TURN and monotonic_s() < until:
+        while (
+            frames < FRAMES_PER_TURN and operations < OPERATIONS_PER_TURN and monotonic_s() < until
+        ):
             received = self._sockets.receive_clients(32)
             for route, frame in received:
                 frames += 1

@@ -14,7 +14,7 @@ from ...bus.publications import Numbering
 from ...protocols.errors import Code
 from ...protocols.plugin import Failure, Hint, Message, Result
 from ..engine.engine import Effects, Engine
-from ..monitoring import logs as journal
+from ..monitoring import logs
 from ..monitoring.counters import Counters
 from ..system import monotonic_s
 
@@ -35,28 +35,28 @@ class Sender:
         if effects.published:
             self._publish(engine, effects)
         cluster = engine.identity.cluster
-        leaving: dict[bytes, list[bytes]] = {}
+        outgoing: dict[bytes, list[bytes]] = {}
         if effects.answers:
             self._counters.answered(effects.answers, monotonic_s())
-            self._answer(cluster, effects, leaving)
+            self._answer(cluster, effects, outgoing)
         for (route, plugin), hints in effects.hints.items():
-            leaving.setdefault(route, []).extend(self._hints(cluster, plugin, hints))
-        for route, frames in leaving.items():
+            outgoing.setdefault(route, []).extend(self._notifications(cluster, plugin, hints))
+        for route, frames in outgoing.items():
             if frames:
                 self._sockets.send_client(route, *frames)
 
-    def _hints(self, cluster: int, plugin: str, hints: Sequence[Hint]) -> list[bytes]:
+    def _notifications(self, cluster: int, plugin: str, hints: Sequence[Hint]) -> list[bytes]:
         self._counters.hinted(plugin, hints)
         try:
             return self._codec.encode_tell(plugin, cluster, hints)
         except TooLarge as error:  # notifications may be lost
             self._counters.dropped["too_large_to_tell"] += 1
-            journal.say(journal.error, "cannot tell a client", plugin=plugin, reason=error)
+            logs.log(logs.error, "cannot notify a client", plugin=plugin, reason=error)
             return []
 
     def _send_peers(self, engine: Engine, effects: Effects) -> None:
         identity, log = engine.identity, engine.log
-        leaving: dict[str, list[bytes]] = {}
+        outgoing: dict[str, list[bytes]] = {}
         for (to, plugin), messages in effects.messages.items():
             try:
                 frames = self._codec.encode_peer(
@@ -69,10 +69,10 @@ class Sender:
                 )
             except TooLarge as error:
                 self._counters.dropped["too_large_for_peer"] += 1
-                journal.say(journal.error, "cannot send", to=to, reason=error)
+                logs.log(logs.error, "cannot send", to=to, reason=error)
                 continue
-            leaving.setdefault(to, []).extend(frames)
-        for to, frames in leaving.items():
+            outgoing.setdefault(to, []).extend(frames)
+        for to, frames in outgoing.items():
             self._sockets.send_peer(to, *frames)
 
     def _publish(self, engine: Engine, effects: Effects) -> None:
@@ -90,11 +90,11 @@ class Sender:
                 )
             except TooLarge as error:
                 self._counters.dropped["too_large_to_publish"] += 1
-                journal.say(journal.error, "cannot publish", plugin=plugin, reason=error)
+                logs.log(logs.error, "cannot publish", plugin=plugin, reason=error)
                 continue
             self._sockets.publish(topic, frame)
 
-    def _answer(self, cluster: int, effects: Effects, leaving: dict[bytes, list[bytes]]) -> None:
+    def _answer(self, cluster: int, effects: Effects, outgoing: dict[bytes, list[bytes]]) -> None:
         merged: dict[tuple[bytes, str, int], tuple[list[int], list[Result]]] = {}
         for request, results in effects.answers:
             key = (request.route, request.plugin, request.group)
@@ -112,7 +112,7 @@ class Sender:
                 frames = self._codec.encode_answer(
                     plugin, cluster, group, sequences, [failure] * len(sequences)
                 )
-            leaving.setdefault(route, []).extend(frames)
+            outgoing.setdefault(route, []).extend(frames)
 
 
 def by_topic(effects: Effects) -> dict[tuple[str, bytes], list[Message]]:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from ...protocols.records import GroupId, GroupState, Identity
 from .. import identity as identities
 from ..config.configuration import NodeConfiguration
-from ..monitoring import logs as journal
+from ..monitoring import logs
 from .disk import DiskError, FileDisk, disk_error
 from .log import Log
 from .snapshots import SnapshotStore
@@ -63,8 +63,8 @@ def _open_storage(configuration: NodeConfiguration, directory: Path) -> Storage:
         log = _log(configuration, disk, identity)
         recovered = log.open()
         if _may_lack(directory, identity, log):
-            journal.say(
-                journal.warning,
+            logs.log(
+                logs.warning,
                 "may have lost what it acknowledged: it comes back as a learner",
                 reason="unclean stop in mode relaxed" if log.unclean else "its log is gone",
             )

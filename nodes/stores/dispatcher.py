@@ -15,7 +15,7 @@ from typing import Any, Protocol, TypeAlias
 from ...protocols.errors import Code
 from ...protocols.plugin import Failure, GroupId
 from ..engine.engine import Engine
-from ..monitoring import logs as journal
+from ..monitoring import logs
 
 TASK_S = 2.0
 RUNNING_MAX, WAITING_MAX = 64, 4_096
@@ -125,7 +125,7 @@ class Storing:
             outcome = LATE
         except Exception as error:
             # The node goes on: what came of the task is unknown, as after a time-out.
-            journal.say(journal.error, "a defect of the store", exception=True, reason=error)
+            logs.log(logs.error, "a defect of the store", exception=True, reason=error)
             outcome = Failure(Code.STORE_UNSURE, f"the store failed: {error!r}")
         self._end(asked, outcome)
 

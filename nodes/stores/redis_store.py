@@ -47,7 +47,7 @@ from ...protocols.mesi.store import (
     Wiped,
 )
 from ...protocols.plugin import Failure, GroupId
-from ..monitoring import logs as journal
+from ..monitoring import logs
 from . import scripts
 from .memory import FENCED_OUT, STONE_S
 
@@ -110,7 +110,7 @@ class RedisStore:
     def _failure(self, code: Code, text: str) -> Failure:
         if text != self._failed:
             self._failed = text
-            journal.say(journal.warning, "store", reason=text)
+            logs.log(logs.warning, "store", reason=text)
         return Failure(code, text)
 
     async def _carry_out(self, at: _Partition, task: Task) -> Outcome:
@@ -262,7 +262,7 @@ def warn_of_eviction(about: dict[str, Any]) -> None:
     policy = about.get("maxmemory_policy", "noeviction")
     if about.get("maxmemory") and policy != "noeviction":
         text = f"maxmemory-policy is {policy}: reads may miss what was written; set noeviction"
-        journal.say(journal.warning, "store", reason=text)
+        logs.log(logs.warning, "store", reason=text)
 
 
 def without_password(url: str) -> str:

@@ -20,7 +20,7 @@ def exit_code(*arguments: str) -> int | str | None:
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_every_command_has_its_home(name: str) -> None:
+def test_every_command_can_be_loaded(name: str) -> None:
     module, attribute, _ = COMMANDS[name]
     command = getattr(importlib.import_module(module, "coterie"), attribute)
     assert isinstance(command, click.Command)

@@ -1,4 +1,4 @@
-"""What a node is told: precedence, derived addresses, and one clear line for what is wrong."""
+"""Node settings: precedence, derived addresses and error messages."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def test_others_than_loopback_need_insecure(bind: str) -> None:
 
 WRONG = [
     ({"name": "no de"}, "--name", "letters"),
-    ({"name": "n9", "peers": "n1=h:1"}, "--name", "none of the configured nodes (n1)"),
+    ({"name": "n9", "peers": "n1=h:1"}, "--name", "not one of the configured nodes (n1)"),
     ({"peers": "127.0.0.1:7001"}, "--peers", "NAME=HOST:PORT"),
     ({"peers": "node1=127.0.0.1"}, "--peers", "HOST:PORT"),
     ({"peers": "node1=*:7001"}, "--peers", "HOST:PORT"),
@@ -107,7 +107,7 @@ WRONG = [
     ({"segment_bytes": "1k"}, "--segment-bytes", "bytes"),
     ({"segment_bytes": "10"}, "--segment-bytes", "within"),
     ({"queue_memory_bytes": "1000"}, "--queue-memory-bytes", "within"),
-    ({"keys": "keys.toml"}, "--keys", "not there yet"),
+    ({"keys": "keys.toml"}, "--keys", "not supported"),
     ({"log_level": "loud"}, "--log-level", "debug"),
     ({"parent_pipe": "-1"}, "--parent-pipe", "descriptor"),
     ({"data": "a\0b"}, "--data", "path"),
@@ -139,11 +139,11 @@ def test_a_wrong_variable_is_named_with_its_value(
 def test_http_is_served_beside_the_clients_unless_told() -> None:
     node = configured()
     assert (node.http_listen, node.http_port, node.http_token) == ("127.0.0.1", 8001, "")
-    assert configured(peers="node1=127.0.0.1:65000").http_port == 0, "there is no such port"
+    assert configured(peers="node1=127.0.0.1:65000").http_port == 0, "there is not a such port"
     assert configured(http_port="0").http_port == 0
-    lifted = configured(bind="0.0.0.0", insecure="yes", peers="node1=n1.example:7001")
-    assert (lifted.http_listen, lifted.http_port) == ("0.0.0.0", 8001)
-    assert lifted.http_hosts == {"n1.example"}
+    allow_remote = configured(bind="0.0.0.0", insecure="yes", peers="node1=n1.example:7001")
+    assert (allow_remote.http_listen, allow_remote.http_port) == ("0.0.0.0", 8001)
+    assert allow_remote.http_hosts == {"n1.example"}
     named = configured(http_hosts="Locks.example, other", advertise="10.0.0.1:7001")
     assert named.http_hosts == {"locks.example", "other", "10.0.0.1", "127.0.0.1"}
 

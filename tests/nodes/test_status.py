@@ -1,4 +1,4 @@
-"""`coterie status` and `coterie top`, from what nodes said to what is shown."""
+"""How `coterie status` and `coterie top` present node reports."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ import pytest
 from rich.console import Console
 
 from coterie.nodes.admin.status import COLUMNS, Node, Status, rows, summary, to_table, to_text
-from coterie.nodes.cli.top import Look, node_rates, picture, protocol_rates
+from coterie.nodes.cli.top import Sample, node_rates, protocol_rates, render
 
 
 def node(name: str, *, role: str = "follower", applied: int = 10, **process: Any) -> Node:
     group = {"role": role, "term": 3, "last_index": 12, "commit": 12, "applied": applied}
     other = {"role": "follower", "term": 1, "last_index": 5, "commit": 5, "applied": 5}
     empty = {"frames_in": 0, "frames_out": 0, "bytes_in": 0, "bytes_out": 0}
-    said = {
+    report = {
         "node": name,
         "raft": {"groups": {"0": group, "1": other}},
         "lock": {"held": 4, "waits": 1},
@@ -26,7 +26,7 @@ def node(name: str, *, role: str = "follower", applied: int = 10, **process: Any
             "bus": {"clients": empty, "peers": empty}, "answers": {}, **process,
         },
     }  # fmt: skip
-    return name, f"tcp://{name}:7001", said
+    return name, f"tcp://{name}:7001", report
 
 
 def answers(fast: int, slow: int = 0, failures: int = 0) -> dict[str, Any]:
@@ -41,7 +41,7 @@ def answers(fast: int, slow: int = 0, failures: int = 0) -> dict[str, Any]:
     }
 
 
-def test_a_row_says_how_a_node_is() -> None:
+def test_status_row() -> None:
     status = Status([node("a", role="leader", applied=12), node("b", applied=9)], "a", True)
     first, second = (dict(zip(COLUMNS, row, strict=True)) for row in rows(status))
     assert (first["ROLE"], first["TERM"], first["LED"]) == ("leader", "3", "1/2")
@@ -75,9 +75,9 @@ def shown(thing: Any, width: int = 200) -> str:
     return file.getvalue()
 
 
-def test_on_a_terminal_a_node_cannot_speak_markup() -> None:
-    name, endpoint, said = node("[red]a[/red]", insecure=True)
-    text = shown(to_table(Status([(name, endpoint, said)], "", False), 200))
+def test_node_names_are_not_parsed_as_markup() -> None:
+    name, endpoint, report = node("[red]a[/red]", insecure=True)
+    text = shown(to_table(Status([(name, endpoint, report)], "", False), 200))
     assert "[red]a[/red]" in text
     assert "yes" in text
 
@@ -85,49 +85,49 @@ def test_on_a_terminal_a_node_cannot_speak_markup() -> None:
 @pytest.mark.parametrize("width", [60, 80, 100, 120])
 def test_a_narrow_terminal_has_fewer_columns_and_all_of_each(width: int) -> None:
     nodes = [node(f"node{number}", role="leader") for number in range(3)]
-    look = Look(1.0, Status(nodes, "node1", True))
-    text = shown(picture(look, look._replace(at=2.0), width), width)
+    sample = Sample(1.0, Status(nodes, "node1", True))
+    text = shown(render(sample, sample._replace(at=2.0), width), width)
     assert "\u2026" not in text and "tcp://node2:7001" in text and "INSECURE" in text
     assert ("DURABILITY" in text) == (width > 80), "what is left out is no more than must be"
 
 
 def test_rates_are_differences_over_time() -> None:
     more = {"frames_in": 40, "frames_out": 20, "bytes_in": 4096, "bytes_out": 2048}
-    before = Look(10.0, Status([node("a", role="leader", answers=answers(5))], "a", True))
+    before = Sample(10.0, Status([node("a", role="leader", answers=answers(5))], "a", True))
     later = node(
         "a", role="leader", turns=30, operations=300, cpu_s=2.0, dropped={"empty": 6},
         bus={"clients": more}, answers=answers(204, 1, 4),
     )  # fmt: skip
-    after = Look(12.0, Status([later], "a", True))
+    after = Sample(12.0, Status([later], "a", True))
     assert node_rates(before, after) == [
         ["a", "100", "10", "10.0", "20", "10", "2", "1", "3", "50 %"]
     ]
     ((plugin, rate, p50, p99, failures, now),) = protocol_rates(before, after)
     assert (plugin, rate, failures, now) == ("lock", "100", "2", "held 4 waits 1")
     assert (p50, p99) == ("0.1 ms", "0.1 ms")
-    assert "a leads" in shown(picture(before, after, 200))
+    assert "a leads" in shown(render(before, after, 200))
 
 
 @pytest.mark.parametrize("then", [("a", "tcp://a:7001", None), node("a", pid=6)])
 def test_there_is_no_rate_over_a_restart(then: Node) -> None:
-    before = Look(1.0, Status([then], "", False))
-    after = Look(2.0, Status([node("a", answers=answers(5))], "a", True))
+    before = Sample(1.0, Status([then], "", False))
+    after = Sample(2.0, Status([node("a", answers=answers(5))], "a", True))
     assert node_rates(before, after)[0][1:] == ["-"] * 9
     assert protocol_rates(before, after) == []
 
 
 def test_a_node_without_turns_or_answers_shows_none() -> None:
-    look = Look(1.0, Status([node("a", answers=answers(5))], "a", True))
-    (row,) = node_rates(look, look._replace(at=2.0))
+    sample = Sample(1.0, Status([node("a", answers=answers(5))], "a", True))
+    (row,) = node_rates(sample, sample._replace(at=2.0))
     assert row[1:4] == ["0", "0", "-"]
-    ((_, rate, p50, *_),) = protocol_rates(look, look._replace(at=2.0))
+    ((_, rate, p50, *_),) = protocol_rates(sample, sample._replace(at=2.0))
     assert (rate, p50) == ("0", "-")
 
 
 def test_a_protocol_that_counts_much_keeps_its_name() -> None:
-    name, endpoint, said = node("a", role="leader", answers=answers(5))
-    assert said is not None
-    said["lock"] = {f"counted_{number}": number for number in range(40)}
-    look = Look(1.0, Status([(name, endpoint, said)], "a", True))
-    text = shown(picture(look, look._replace(at=2.0), 200))
+    name, endpoint, report = node("a", role="leader", answers=answers(5))
+    assert report is not None
+    report["lock"] = {f"counted_{number}": number for number in range(40)}
+    sample = Sample(1.0, Status([(name, endpoint, report)], "a", True))
+    text = shown(render(sample, sample._replace(at=2.0), 200))
     assert "PROTOCOL" in text and "counted_39 39" in text

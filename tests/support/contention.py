@@ -1,8 +1,4 @@
-"""Locks under contention while something is done to the cluster: what must hold whatever happens.
-
-The clients are in this process, so two holders at once would be seen here, and so would a token
-that does not rise (`Act` and `contend` of the demo).
-"""
+"""Runs lock contention during a fault and checks mutual exclusion and rising tokens."""
 
 from __future__ import annotations
 
@@ -10,12 +6,12 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 import coterie
-from coterie.nodes.demo.command import Act, contenders
+from coterie.nodes.demo.command import LockRun, contenders
 
 from support.processes import DEADLINE_S
 
 
-async def go_on(act: Act) -> None:
+async def go_on(act: LockRun) -> None:
     """Wait until every lock was granted a few more times."""
     goals = {name: lock.grants + 3 for name, lock in act.locks.items()}
     loop = asyncio.get_running_loop()
@@ -26,9 +22,11 @@ async def go_on(act: Act) -> None:
         await asyncio.sleep(0.01)
 
 
-def under_load(cluster: coterie.LocalCluster, trouble: Callable[[Act], Awaitable[None]]) -> Act:
+def under_load(
+    cluster: coterie.LocalCluster, trouble: Callable[[LockRun], Awaitable[None]]
+) -> LockRun:
     """Do something to the cluster while 32 tasks contend for locks; check what they saw."""
-    act = Act()
+    act = LockRun()
 
     async def run() -> None:
         async with contenders(act, cluster, DEADLINE_S):
@@ -54,7 +52,8 @@ class Holder:
         self._tokens = [lock.token for lock in self._locks]
 
     def check(self, cluster: coterie.LocalCluster) -> None:
-        """Everything is held still, by the same tokens; when it is let go, tokens rise."""
+        """Check that all locks are still held with their tokens, and that later tokens are
+        higher."""
         with cluster.client(name="other", timeout=DEADLINE_S) as other:
             listed = {info.name: info.token for info in other.locks("held/")}
             held = list(zip(self._locks, self._tokens, strict=True))

@@ -1,4 +1,4 @@
-"""A cluster whose nodes a test killed, stopped or paused, made whole again."""
+"""Brings back the nodes that a test killed, stopped or paused."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 import coterie
-from coterie.nodes.admin.probe import NodeAsker, located
+from coterie.nodes.admin.probe import NodeProbe, located
 from coterie.nodes.local.cluster import NodeNotRunning
 from coterie.protocols.session.messages import Locate, Located
 
@@ -14,12 +14,11 @@ from support.processes import until
 
 
 def locate(endpoints: Sequence[str]) -> list[Located]:
-    """What each node that answers knows of its cluster; a busy one may be late, so at least one is
-    waited for."""
+    """The `Locate` responses of the nodes; waits for at least one."""
     found: list[Located] = []
 
     def answered() -> bool:
-        with NodeAsker() as asker:
+        with NodeProbe() as asker:
             found.extend(located(asker.ask(endpoints, Locate())).values())
         return bool(found)
 
@@ -28,8 +27,7 @@ def locate(endpoints: Sequence[str]) -> list[Located]:
 
 
 def recorded(endpoints: Sequence[str]) -> Located:
-    """The same of one node, once it follows a leader and every member was heard of: who founds does
-    not wait for all, and who comes later knows nobody yet."""
+    """One node's response, once it follows a leader and every member's incarnation is recorded."""
     found: list[Located] = []
 
     def complete() -> bool:

@@ -1,4 +1,4 @@
-"""Real processes in tests: waiting for conditions, and seeing that nothing is left behind."""
+"""Runs real processes in tests, waits for conditions and detects leftovers."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def clean_environment(**more: str) -> dict[str, str]:
 
 
 def command_line(*arguments: object, changes: str = "") -> list[str]:
-    """A command of ours. `changes` are made in its process first, such as to how long it waits."""
+    """A coterie command line. `changes` is Python code to run first, such as a timeout override."""
     program = ["-m", "coterie"]
     if changes:
         program = ["-c", f"{changes}\nfrom coterie.__main__ import main\nmain()"]
@@ -74,7 +74,7 @@ def coterie(
     changes: str = "",
     **more: str,
 ) -> subprocess.CompletedProcess[str]:
-    """Run a command of ours to its end."""
+    """Run a coterie command to completion."""
     return subprocess.run(
         command_line(*arguments, changes=changes),
         cwd=cwd,
@@ -88,7 +88,7 @@ def coterie(
 
 @contextmanager
 def running(*arguments: object, cwd: Path, **more: str) -> Iterator[subprocess.Popen[str]]:
-    """A command of ours that goes on; its output is in `cwd`/output. Killed at the end."""
+    """Run a coterie command in the background, with output in `cwd`/output. Killed on exit."""
     with open(cwd / "output", "a", encoding="utf-8") as output:
         process = subprocess.Popen(
             [sys.executable, "-P", "-u", "-m", "coterie", *map(str, arguments)],
@@ -125,8 +125,8 @@ def script(source: str, cwd: Path) -> Iterator[subprocess.Popen[str]]:
 
 
 def user_program(endpoints: Iterable[str], source: str) -> subprocess.Popen[str]:
-    """A user's program; `c` is its client, whose session ends by its own doing or not before the
-    test. Who starts the program ends it."""
+    """Start a program with a client `c` whose session outlasts the test. The caller must stop
+    it."""
     begin = "import asyncio, os, signal, sys, threading, time, coterie\n"
     begin += "c = coterie.Client(session_ttl=600)\n"
     return subprocess.Popen(
@@ -140,13 +140,13 @@ def user_program(endpoints: Iterable[str], source: str) -> subprocess.Popen[str]
 
 
 def line(process: subprocess.Popen[str]) -> str:
-    """The next line a program says."""
+    """The program's next line of output."""
     assert process.stdout is not None
     return process.stdout.readline().strip()
 
 
 def ended(process: subprocess.Popen[str]) -> tuple[int, str, str]:
-    """The code, output and complaints of a program that comes to its end."""
+    """Wait for a program and return its exit code, stdout and stderr."""
     try:
         output, complaints = process.communicate(timeout=DEADLINE_S)
     finally:
@@ -155,7 +155,7 @@ def ended(process: subprocess.Popen[str]) -> tuple[int, str, str]:
 
 
 def ended_after(process: subprocess.Popen[str], line: str) -> tuple[int, str, str]:
-    """The same of a program that goes on when it is told a line."""
+    """Like `ended`, after writing `line` to its standard input."""
     output, complaints = process.communicate(line, timeout=DEADLINE_S)
     return process.returncode, output, complaints
 

@@ -20,7 +20,7 @@ from ....clients.errors import CoterieError
 from ....nodes.admin.administration import CLOSE_ENTRIES, Administration
 from ....nodes.identity import FILE
 from ....nodes.local.cluster import LocalCluster
-from ....nodes.local.launcher import Launch, environment
+from ....nodes.local.launcher import Launcher, environment
 from ....nodes.local.layout import NodePlan
 from ....protocols.plugin import CONTROL
 from . import node
@@ -65,7 +65,7 @@ class Ground:
             self.network.close()
 
 
-class ChaosLaunch(Launch):
+class ChaosLaunch(Launcher):
     """Starts each node on its own host and disk."""
 
     def __init__(self, ground: Ground, *arguments: Any, **keywords: Any) -> None:
@@ -207,7 +207,7 @@ class ChaosCluster(LocalCluster):
             return super()._next_plan(number)
         return NodePlan(name, PORT, PEER_PORT, PUBLISH_PORT, HTTP_PORT, host=host.address)
 
-    def _new_launch(self) -> Launch:
+    def _new_launch(self) -> Launcher:
         directory = Path(tempfile.mkdtemp(prefix="coterie-chaos-", dir=self.ground.directory))
         plans = [self._next_plan(number) for number in range(1, self._count + 1)]
         options = [] if self.ground.network is None else ["--insecure"]

@@ -1,4 +1,4 @@
-"""A node's lines: one event, one line, whatever is in it."""
+"""Log formatting, escaping and rate limits."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Any, cast
 
 import pytest
 
-from coterie.nodes.monitoring import logs as journal
+from coterie.nodes.monitoring import logs
 from coterie.protocols.records import Configuration
 
 NASTY = 'two\r\nlines time=now level=error\tand "quotes" \\ \x00\x7f\x1b[31m é\u2028\u202e'
@@ -21,7 +21,7 @@ NASTY = 'two\r\nlines time=now level=error\tand "quotes" \\ \x00\x7f\x1b[31m é\
 
 @pytest.fixture
 def logger() -> Iterator[logging.Logger]:
-    """The node's logger, at its lowest level, told to nobody but the test."""
+    """The node's logger at debug level, isolated from other handlers."""
     logger = logging.getLogger("coterie.node")
     level, propagates = logger.level, logger.propagate
     logger.setLevel(logging.DEBUG)
@@ -36,7 +36,7 @@ def logger() -> Iterator[logging.Logger]:
 def listen(logger: logging.Logger, form: str) -> io.StringIO:
     stream = io.StringIO()
     handler = logging.StreamHandler(stream)
-    handler.setFormatter(journal.LineFormatter("node1", cast(Any, form)))
+    handler.setFormatter(logs.LineFormatter("node1", cast(Any, form)))
     logger.addHandler(handler)
     return stream
 
@@ -59,7 +59,7 @@ def parsed(line: str) -> dict[str, str]:
 
 def test_an_event_is_a_line_of_logfmt(logger: logging.Logger) -> None:
     stream = listen(logger, "logfmt")
-    journal.say(journal.info, "leader", group=0, term=5, leader="node2", settled=True)
+    logs.log(logs.info, "leader", group=0, term=5, leader="node2", settled=True)
     line = stream.getvalue()
     assert line.endswith(
         " level=info node=node1 msg=leader group=0 term=5 leader=node2 settled=true\n"
@@ -70,7 +70,7 @@ def test_an_event_is_a_line_of_logfmt(logger: logging.Logger) -> None:
 
 def test_an_event_is_a_line_of_json(logger: logging.Logger) -> None:
     stream = listen(logger, "json")
-    journal.say(journal.warning, "dropped", cause="empty", count=3)
+    logs.log(logs.warning, "dropped", cause="empty", count=3)
     found = json.loads(stream.getvalue())
     assert found.pop("time").endswith("Z")
     assert found == {
@@ -79,20 +79,20 @@ def test_an_event_is_a_line_of_json(logger: logging.Logger) -> None:
 
 
 @pytest.mark.parametrize("form", ["logfmt", "json"])
-def test_nobody_can_write_a_line_of_ours(logger: logging.Logger, form: str) -> None:
+def test_log_injection_is_escaped(logger: logging.Logger, form: str) -> None:
     stream = listen(logger, form)
-    journal.say(journal.error, NASTY, reason=NASTY, code=1)
+    logs.log(logs.error, NASTY, reason=NASTY, code=1)
     logger.warning("from a library: %s", NASTY)  # has no fields
     text = stream.getvalue()
     assert text.isascii()
     assert text.replace("\n", "").isprintable()
     first, second = text.splitlines()
-    told = json.loads(first) if form == "json" else parsed(first)
-    assert told["msg"] == NASTY
-    assert told["reason"] == NASTY
-    assert told["level"] == "error"
-    told = json.loads(second) if form == "json" else parsed(second)
-    assert told["msg"] == f"from a library: {NASTY}"
+    logged = json.loads(first) if form == "json" else parsed(first)
+    assert logged["msg"] == NASTY
+    assert logged["reason"] == NASTY
+    assert logged["level"] == "error"
+    logged = json.loads(second) if form == "json" else parsed(second)
+    assert logged["msg"] == f"from a library: {NASTY}"
 
 
 def test_a_traceback_is_part_of_its_line(logger: logging.Logger) -> None:
@@ -100,19 +100,19 @@ def test_a_traceback_is_part_of_its_line(logger: logging.Logger) -> None:
     try:
         raise ValueError("broken\nin two")
     except ValueError:
-        journal.say(journal.critical, "a defect", exception=True)
+        logs.log(logs.critical, "a defect", exception=True)
     (line,) = stream.getvalue().splitlines()
     assert "ValueError: broken\nin two" in parsed(line)["traceback"]
 
 
 class Node:
-    """What a watch looks at."""
+    """The inputs of a `ChangeLogger`."""
 
     def __init__(self) -> None:
         self.dropped: dict[str, int] = {}
         self.p99_s = 0.0
         self.configuration: Any = None
-        self.watch = journal.Watch(
+        self.watch = logs.ChangeLogger(
             asyncio.new_event_loop(),
             dropped=lambda: self.dropped,
             writes=lambda: (0.0, self.p99_s),
@@ -120,9 +120,9 @@ class Node:
         )
         self.now = 0.0
 
-    def look(self, seconds: float = 1.0) -> None:
+    def poll(self, seconds: float = 1.0) -> None:
         self.now += seconds
-        self.watch.look(self.now)
+        self.watch.poll(self.now)
 
 
 @pytest.fixture
@@ -132,7 +132,7 @@ def node() -> Iterator[Node]:
     node.watch._loop.close()
 
 
-def told(stream: io.StringIO) -> list[str]:
+def logged(stream: io.StringIO) -> list[str]:
     """The lines since the last call, without time, level and node."""
     lines = [line.partition(" msg=")[2] for line in stream.getvalue().splitlines()]
     stream.seek(0)
@@ -140,39 +140,39 @@ def told(stream: io.StringIO) -> list[str]:
     return lines
 
 
-def test_drops_are_told_at_once_and_then_once_a_minute(logger: logging.Logger, node: Node) -> None:
+def test_drop_logging_is_rate_limited(logger: logging.Logger, node: Node) -> None:
     stream = listen(logger, "logfmt")
-    node.look()
-    assert told(stream) == []
+    node.poll()
+    assert logged(stream) == []
     node.dropped = {"subscriptions": 1, "empty": 2}
-    node.look()
-    assert told(stream) == ["dropped cause=empty count=2"]
+    node.poll()
+    assert logged(stream) == ["dropped cause=empty count=2"]
     for count in range(3, 50):
         node.dropped["empty"] = count
-        node.look()
-    assert told(stream) == []
+        node.poll()
+    assert logged(stream) == []
     node.dropped["send_full"] = 7
-    node.look()
-    assert told(stream) == ["dropped cause=send_full count=7"]
-    node.look(journal.DROPS_APART_S)
-    assert told(stream) == ["dropped cause=empty count=47"]
+    node.poll()
+    assert logged(stream) == ["dropped cause=send_full count=7"]
+    node.poll(logs.DROP_LOG_INTERVAL_S)
+    assert logged(stream) == ["dropped cause=empty count=47"]
 
 
-def test_a_slow_disk_is_told_once_and_its_recovery(logger: logging.Logger, node: Node) -> None:
+def test_slow_disk_and_recovery_are_logged_once(logger: logging.Logger, node: Node) -> None:
     stream = listen(logger, "logfmt")
     node.p99_s = 0.25
-    node.look()
-    node.look()
-    assert told(stream) == ['"slow disk" fsync_ms_p99=250.0']
+    node.poll()
+    node.poll()
+    assert logged(stream) == ['"slow disk" fsync_ms_p99=250.0']
     node.p99_s = 0.001
-    node.look()
-    assert told(stream) == ['"disk is quick again" fsync_ms_p99=1.0']
+    node.poll()
+    assert logged(stream) == ['"disk is quick again" fsync_ms_p99=1.0']
 
 
-def test_a_configuration_is_told_when_it_changes(logger: logging.Logger, node: Node) -> None:
+def test_configuration_changes_are_logged(logger: logging.Logger, node: Node) -> None:
     stream = listen(logger, "logfmt")
     one, two = SimpleNamespace(node="a", voter=True), SimpleNamespace(node="b", voter=False)
     node.configuration = SimpleNamespace(members=(one, two))
-    node.look()
-    node.look()
-    assert told(stream) == ["configuration group=0 members=a,b*"]
+    node.poll()
+    node.poll()
+    assert logged(stream) == ["configuration group=0 members=a,b*"]

@@ -180,7 +180,7 @@ def test_a_quantile_is_never_above_the_longest() -> None:
     assert histogram.status()["ms_p99"] == pytest.approx(1.1)
 
 
-def test_queues_are_told_by_name(status: dict[str, Any]) -> None:
+def test_queue_metrics_are_labelled_by_name(status: dict[str, Any]) -> None:
     families = {f.name: f for f in text_string_to_metric_families(prometheus(status).decode())}
     assert families["coterie_queue_put"].type == "counter"
     assert families["coterie_queue_ready"].samples[0].value == 3

@@ -1,4 +1,4 @@
-"""What a node that joins tells and keeps, and how the ring is shown."""
+"""Addresses and saved state of a joining node, and the placement table."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from coterie.nodes.cli.ring_view import RingView
+from coterie.nodes.cli.status import RingView
 from coterie.nodes.config.configuration import own_address
 from coterie.nodes.identity import FILE
-from coterie.nodes.local.layout import NodePlan, keep, kept, peers_option
+from coterie.nodes.local.layout import NodePlan, load_layout, peers_option, save_layout
 from coterie.nodes.server import join as joining
-from coterie.nodes.server.join import PEERS_FILE, kept_peers
+from coterie.nodes.server.join import PEERS_FILE, saved_peers
 from coterie.protocols.placement.messages import Ring, RingRow
 
 
@@ -39,9 +39,9 @@ def test_by_which_address_the_others_reach_a_node(
     [("0.0.0.0", None, "--advertise"), ("*:7004", None, "--advertise"), ("a b", None, "HOST")],
 )
 def test_an_address_nobody_could_reach_is_refused(
-    bind: str, advertise: str | None, said: str
+    bind: str, advertise: str | None, report: str
 ) -> None:
-    with pytest.raises(ValueError, match=said):
+    with pytest.raises(ValueError, match=report):
         own_address(bind, advertise)
 
 
@@ -51,15 +51,15 @@ def test_the_others_are_reached_where_nodes_reach_each_other() -> None:
     assert joining._address(*where) == "172.28.57.3:7002:7101:7201"
 
 
-def test_who_has_joined_asks_nobody_any_more(tmp_path: Path) -> None:
-    assert kept_peers(tmp_path) is None
+def test_saved_peers_are_used_only_after_joining(tmp_path: Path) -> None:
+    assert saved_peers(tmp_path) is None
     (tmp_path / PEERS_FILE).write_text("node4=127.0.0.1:7004")
-    assert kept_peers(tmp_path) is None  # it never got that far
+    assert saved_peers(tmp_path) is None  # it never got that far
     identity = {"cluster": f"{0:016x}", "node": "node4", "incarnation": 1}
     (tmp_path / FILE).write_text(json.dumps(identity))
-    assert kept_peers(tmp_path) is None
+    assert saved_peers(tmp_path) is None
     (tmp_path / FILE).write_text(json.dumps({**identity, "cluster": f"{7:016x}"}))
-    assert kept_peers(tmp_path) == "node4=127.0.0.1:7004"
+    assert saved_peers(tmp_path) == "node4=127.0.0.1:7004"
 
 
 def test_a_plan_remembers_who_was_removed(tmp_path: Path) -> None:
@@ -68,8 +68,8 @@ def test_a_plan_remembers_who_was_removed(tmp_path: Path) -> None:
         NodePlan("node2", 4, 5, 6, 0, True),
         NodePlan("n3", 7, 8, 9, 11),
     ]
-    keep(tmp_path, plans)
-    assert kept(tmp_path) == plans
+    save_layout(tmp_path, plans)
+    assert load_layout(tmp_path) == plans
     assert peers_option(plans) == "node1=127.0.0.1:1:2:3,n3=127.0.0.1:7:8:9"
 
 
@@ -94,5 +94,5 @@ def test_the_ring_as_a_table() -> None:
     assert found["groups"][1]["leader"] is None
 
 
-def test_a_ring_before_its_founding() -> None:
-    assert RingView(ring(0), {}).as_table() == "the partitions are not founded yet"
+def test_ring_before_bootstrap() -> None:
+    assert RingView(ring(0), {}).as_table() == "the partitions are not created yet"

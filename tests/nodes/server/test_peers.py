@@ -1,8 +1,8 @@
-"""To whom a node is connected, as its cluster changes."""
+"""Peer connections follow membership changes."""
 
 from __future__ import annotations
 
-from coterie.nodes.server.peers import TOLD_MAX, PeerLinks
+from coterie.nodes.server.peers import REMOVED_PEERS_MAX, PeerLinks
 from coterie.protocols.records import Configuration, Member
 
 
@@ -36,33 +36,33 @@ def test_it_follows_the_configuration_and_keeps_its_settings() -> None:
     assert sockets.linked == {"b": ("B/peers", "B/pub")}, "no endpoint is known of c any more"
 
 
-def test_who_says_where_it_is_now_is_answered_there() -> None:
+def test_an_introduction_updates_the_peer_address() -> None:
     """Its move can only be recorded by a leader that reaches it."""
     sockets = Sockets()
     links = PeerLinks(sockets, "a", [member("a", "A"), member("b", "B")])
     configuration = Configuration(7, (member("a", "A"), member("b", "B")))
     links.follow(configuration)
-    links.heard(member("b", "B2"))
+    links.on_introduction(member("b", "B2"))
     links.follow(configuration)
     assert sockets.linked == {"b": ("B2/peers", "B2/pub")}
     links.follow(Configuration(7, (member("a", "A"), member("b", "B3"))))
     assert sockets.linked == {"b": ("B3/peers", "B3/pub")}
-    links.heard(member("c", "C"))
+    links.on_introduction(member("c", "C"))
     assert sockets.linked["c"] == ("C/peers", "C/pub"), "who was removed can be told"
 
 
-def test_who_was_removed_stays_connected_for_a_while() -> None:
+def test_recently_removed_peers_stay_connected() -> None:
     sockets = Sockets()
     links = PeerLinks(sockets, "a", [member("a", "A")])
     links.follow(Configuration(7, (member("a"), member("b", "B"))))
     links.follow(Configuration(7, (member("a"),), (), (("b", 1),)))
     assert list(sockets.linked) == ["b"]
-    later = tuple((f"n{number}", 1) for number in range(TOLD_MAX))
+    later = tuple((f"n{number}", 1) for number in range(REMOVED_PEERS_MAX))
     links.follow(Configuration(7, (member("a"),), (), (("b", 1), *later)))
     assert not sockets.linked
 
 
-def test_who_could_not_be_connected_for_want_of_a_descriptor_is_tried_again() -> None:
+def test_connect_is_retried_after_running_out_of_descriptors() -> None:
     sockets = Sockets()
     links = PeerLinks(sockets, "a", [member("a", "A"), member("b", "B")])
     configuration = Configuration(7, (member("a"), member("b", "B2"), member("c", "C")))

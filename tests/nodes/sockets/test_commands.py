@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from coterie.nodes import identity
-from coterie.nodes.admin.probe import NodeAsker, located
+from coterie.nodes.admin.probe import NodeProbe, located
 from coterie.protocols.session.messages import Locate, Located
 
 from support.healing import recorded
@@ -26,7 +26,7 @@ def endpoints(port: int) -> str:
 
 
 def locate(port: int) -> list[Located]:
-    with NodeAsker() as asker:
+    with NodeProbe() as asker:
         return list(located(asker.ask(endpoints(port).split(","), Locate())).values())
 
 
@@ -37,12 +37,12 @@ def output(directory: Path) -> str:
 def serves(directory: Path, process: subprocess.Popen[str]) -> None:
     def said_so() -> bool:
         assert process.poll() is None, output(directory)
-        return "ends the nodes; the data stay" in output(directory)
+        return "stops the nodes; the data stays" in output(directory)
 
     until(said_so, "up serves")
 
 
-class Ups:
+class UpCluster:
     """One cluster for all tests that only command it; each leaves it whole."""
 
     def __init__(self, directory: Path, port: int, http: int) -> None:
@@ -74,18 +74,18 @@ class Ups:
 
 
 @pytest.fixture(scope="module")
-def ups(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ups]:
+def ups(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UpCluster]:
     directory, port = tmp_path_factory.mktemp("up"), free_base(4)
     http = port + 1001
     with running("up", "--port", port, "--http-port", http, cwd=directory) as process:
         serves(directory, process)
-        yield Ups(directory, port, http)
+        yield UpCluster(directory, port, http)
         process.send_signal(signal.SIGTERM)
         assert process.wait(20) == 0
     until(lambda: not processes_of(directory), "all nodes have ended")
 
 
-def test_up_says_what_it_serves_and_what_to_type(ups: Ups) -> None:
+def test_up_says_what_it_serves_and_what_to_type(ups: UpCluster) -> None:
     said = output(ups.directory)
     assert "3 nodes serve from coterie-data; node" in said
     for node in range(3):
@@ -97,7 +97,7 @@ def test_up_says_what_it_serves_and_what_to_type(ups: Ups) -> None:
     assert f"curl http://127.0.0.1:{ups.http}/health" in said
 
 
-def test_status_is_a_table_or_json(ups: Ups) -> None:
+def test_status_is_a_table_or_json(ups: UpCluster) -> None:
     header, *rows = ups.table().splitlines()
     assert header.split()[:3] == ["NODE", "ENDPOINT", "ROLE"]
     assert [row.split()[0] for row in rows[:3]] == ["node1", "node2", "node3"]
@@ -112,7 +112,7 @@ def test_status_is_a_table_or_json(ups: Ups) -> None:
     assert pids == {int(line.split()[0]) for line in processes_of(ups.directory / "coterie-data/n")}
 
 
-def test_status_shows_where_queues_are(ups: Ups) -> None:
+def test_status_shows_where_queues_are(ups: UpCluster) -> None:
     assert ups.run("queue", "put", "seen", "x").returncode == 0
     (seen,) = ups.status()["queues"]
     assert seen["name"] == "seen" and len(seen["replicas"]) == 3
@@ -120,11 +120,11 @@ def test_status_shows_where_queues_are(ups: Ups) -> None:
     assert row[1:3] == [str(seen["partition"]), seen["primary"]]
 
 
-def test_one_reachable_node_is_enough_for_status(ups: Ups) -> None:
+def test_one_reachable_node_is_enough_for_status(ups: UpCluster) -> None:
     ups.table("--endpoints", f"tcp://127.0.0.1:{ups.port + 1}")
 
 
-def test_kill_is_reported_and_restart_heals(ups: Ups) -> None:
+def test_kill_is_reported_and_restart_heals(ups: UpCluster) -> None:
     leader = ups.status()["leader"]
     assert ups.run("kill", leader).stdout == f"{leader} killed\n"
     line = f"{leader} ended with signal SIGKILL; start it again: coterie restart {leader} --data"
@@ -140,7 +140,7 @@ def test_kill_is_reported_and_restart_heals(ups: Ups) -> None:
     until(lambda: ups.answering() == 3, "the node is back")
 
 
-def test_pause_and_resume_and_no_quorum(ups: Ups) -> None:
+def test_pause_and_resume_and_no_quorum(ups: UpCluster) -> None:
     for node in ("node1", "node2"):
         assert ups.run("pause", node).returncode == 0
     done = ups.run("status")
@@ -152,13 +152,13 @@ def test_pause_and_resume_and_no_quorum(ups: Ups) -> None:
     until(lambda: ups.status()["quorum"], "a leader serves again")
 
 
-def test_no_such_node_is_refused_with_those_there_are(ups: Ups) -> None:
+def test_no_such_node_is_refused_with_those_there_are(ups: UpCluster) -> None:
     done = ups.run("kill", "node4")
     assert done.returncode == 1
     assert "node1, node2, node3" in done.stderr
 
 
-def test_a_directory_in_use_is_named_with_who_holds_it(ups: Ups) -> None:
+def test_a_directory_in_use_is_named_with_who_holds_it(ups: UpCluster) -> None:
     done = ups.run("up")
     assert done.returncode == 1
     assert "coterie-data is in use by process" in done.stderr
@@ -181,7 +181,7 @@ def test_a_port_wanted_twice_is_named(tmp_path: Path) -> None:
     port = free_base()
     done = coterie("up", "--port", port, "--http-port", port + 100, cwd=tmp_path)
     assert done.returncode == 1
-    assert f"port {port + 100} is wanted twice, by node1 and node1" in done.stderr
+    assert f"port {port + 100} is assigned twice, to node1 and node1" in done.stderr
 
 
 def test_a_node_that_cannot_keep_its_clusters_id_says_so(tmp_path: Path) -> None:
@@ -193,7 +193,7 @@ def test_a_node_that_cannot_keep_its_clusters_id_says_so(tmp_path: Path) -> None
     peers = f"node1=127.0.0.1:{free_base()}"
     done = coterie("node", "--peers", peers, "--data", data, cwd=tmp_path)
     assert done.returncode == 74
-    assert "keep the cluster's id: Is a directory" in done.stderr
+    assert "save the cluster id: Is a directory" in done.stderr
     assert "defect" not in done.stderr
 
 
@@ -209,7 +209,7 @@ def test_ctrl_c_ends_all_and_the_data_are_found_again(tmp_path: Path) -> None:
             found.append(recorded(endpoints(port).split(",")))
             process.send_signal(signal.SIGINT)
             assert process.wait(20) == 0
-        assert "all nodes have ended; the data stay in coterie-data" in output(tmp_path)
+        assert "all nodes have stopped; the data stays in coterie-data" in output(tmp_path)
         assert processes_of(tmp_path) == []
         (tmp_path / "output").unlink()
     assert found[0].cluster == found[1].cluster
@@ -256,7 +256,7 @@ def test_nodes_beside_one_that_was_alone_are_told_to_join(tmp_path: Path) -> Non
         until(lambda: told in output(tmp_path), "it is told")
         status = coterie("status", cwd=tmp_path, COTERIE_ENDPOINTS=endpoints(port))
         assert "1 copy each" in status.stdout
-        assert "node2, node3 answer but are no members" in status.stdout
+        assert "node2, node3 answer but are not members" in status.stdout
 
 
 def test_nodes_end_when_up_is_killed(tmp_path: Path) -> None:
@@ -323,13 +323,13 @@ def test_a_wrong_variable_is_64_and_names_it(tmp_path: Path) -> None:
         assert len(done.stderr.splitlines()) == 1
 
 
-def test_status_of_nobody_is_1(tmp_path: Path) -> None:
+def test_status_exits_1_when_no_node_responds(tmp_path: Path) -> None:
     done = coterie("status", "--endpoints", f"tcp://127.0.0.1:{free_base()}", cwd=tmp_path)
     assert done.returncode == 1
     assert "no quorum: 0 of 1 nodes answer" in done.stdout
 
 
-def test_one_node_alone_runs_until_it_is_told(tmp_path: Path) -> None:
+def test_single_node_runs_until_sigterm(tmp_path: Path) -> None:
     port = free_base(1)
     with running("node", "--peers", f"node1=127.0.0.1:{port}", cwd=tmp_path) as process:
         until(lambda: any(answer.leader for answer in locate(port)), "it leads itself")

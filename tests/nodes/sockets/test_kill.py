@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import coterie
-from coterie.nodes.demo.command import PYTHON, Act
+from coterie.nodes.demo.command import PYTHON, LockRun
 
 from support.contention import go_on, under_load
 from support.healing import agreed, heal, locate, recorded
@@ -24,7 +24,7 @@ def kill_all(cluster: coterie.LocalCluster) -> None:
 
 
 def test_two_holders_and_a_token_that_falls_would_be_seen() -> None:
-    act = Act()
+    act = LockRun()
     act.enter("orders", "one", 7)
     act.leave("orders")
     act.enter("orders", "two", 8)
@@ -34,12 +34,12 @@ def test_two_holders_and_a_token_that_falls_would_be_seen() -> None:
     act.leave("orders")
     act.enter("orders", "four", 9)
     assert (act.overlaps, act.not_rising) == (1, 1)
-    kept = act.promises()
+    kept = act.guarantees()
     assert [promise for promise, held in kept.items() if held] == ["no client saw an error"]
 
 
 def test_clients_go_on_when_the_leader_is_killed(whole: coterie.LocalCluster) -> None:
-    async def trouble(act: Act) -> None:
+    async def trouble(act: LockRun) -> None:
         for _ in range(2):
             leader = await asyncio.to_thread(whole.leader)
             await asyncio.to_thread(whole.kill, leader)
@@ -50,7 +50,7 @@ def test_clients_go_on_when_the_leader_is_killed(whole: coterie.LocalCluster) ->
 
 
 def test_clients_go_on_when_the_leader_is_stopped(whole: coterie.LocalCluster) -> None:
-    async def trouble(act: Act) -> None:
+    async def trouble(act: LockRun) -> None:
         leader = await asyncio.to_thread(whole.leader)
         await asyncio.to_thread(whole.stop, leader)
         await go_on(act)
@@ -59,7 +59,7 @@ def test_clients_go_on_when_the_leader_is_stopped(whole: coterie.LocalCluster) -
 
 
 def test_a_paused_leader_is_replaced_and_steps_down(whole: coterie.LocalCluster) -> None:
-    async def trouble(act: Act) -> None:
+    async def trouble(act: LockRun) -> None:
         leader = await asyncio.to_thread(whole.leader)
         await asyncio.to_thread(whole.pause, leader)
         await go_on(act)
@@ -108,7 +108,7 @@ def test_locks_outlive_the_death_of_all_nodes(whole: coterie.LocalCluster) -> No
 
 
 def test_clients_go_on_after_all_were_killed(whole: coterie.LocalCluster) -> None:
-    async def trouble(act: Act) -> None:
+    async def trouble(act: LockRun) -> None:
         for _ in range(2):
             await asyncio.to_thread(kill_all, whole)
             await asyncio.to_thread(heal, whole)
@@ -122,7 +122,7 @@ def test_a_wiped_node_comes_back_and_counts_again() -> None:
     with coterie.LocalCluster(3) as cluster:
         before = {member.node: member.incarnation for member in recorded(cluster.endpoints).members}
 
-        async def trouble(act: Act) -> None:
+        async def trouble(act: LockRun) -> None:
             wiped = (await asyncio.to_thread(cluster.leader) + 1) % 3
             name = f"node{wiped + 1}"
             await asyncio.to_thread(cluster.kill, wiped)

@@ -17,14 +17,14 @@ from coterie.nodes import ports
 from coterie.nodes.local import cluster as local
 from coterie.nodes.local import watcher
 from coterie.nodes.local.cluster import ClusterClosed, NodeNotRunning
-from coterie.nodes.local.launcher import Launch
+from coterie.nodes.local.launcher import Launcher
 from coterie.nodes.local.layout import numbered
 
 from support.healing import agreed, locate, recorded
 from support.processes import processes_of, script, until
 
 
-def test_what_it_tells(cluster: coterie.LocalCluster) -> None:
+def test_properties(cluster: coterie.LocalCluster) -> None:
     assert len(set(cluster.endpoints)) == 3
     assert len(set(cluster.http)) == 3
     assert all(re.fullmatch(r"http://127\.0\.0\.1:\d+", url) for url in cluster.http)
@@ -83,7 +83,7 @@ def test_restart_of_a_running_node_replaces_it(whole: coterie.LocalCluster) -> N
     assert whole.pid(0) != pid
 
 
-def test_what_has_no_meaning_is_refused(cluster: coterie.LocalCluster) -> None:
+def test_invalid_arguments_are_rejected(cluster: coterie.LocalCluster) -> None:
     for index in (-1, 3):
         with pytest.raises(IndexError, match="nodes 0 to 2"):
             cluster.kill(index)
@@ -253,9 +253,9 @@ def test_other_ports_are_taken_when_one_is_lost(monkeypatch: pytest.MonkeyPatch)
     assert len(attempts) == 2
 
 
-def test_of_a_node_that_ended_its_last_life_is_told(tmp_path: Path) -> None:
+def test_exit_report_shows_only_the_last_run(tmp_path: Path) -> None:
     program = ["-c", "import os, sys; print('process', os.getpid(), file=sys.stderr)"]
-    launch = Launch(numbered(1, 7001, 8001), tmp_path, program=program)
+    launch = Launcher(numbered(1, 7001, 8001), tmp_path, program=program)
     try:
         for _ in range(2):
             launch.start(0)

@@ -17,7 +17,7 @@ import pytest
 
 import coterie
 from coterie.nodes.admin.administration import Administration
-from coterie.nodes.demo.command import Act
+from coterie.nodes.demo.command import LockRun
 from coterie.protocols.placement.messages import MemberRow
 
 from support.contention import Holder, go_on, under_load
@@ -118,7 +118,7 @@ def test_from_one_to_three_to_five_and_back_under_load() -> None:
         def five_vote() -> bool:
             return sum(row.voter for row in rows(cluster).values()) == 5
 
-        async def trouble(act: Act) -> None:
+        async def trouble(act: LockRun) -> None:
             for _ in range(4):
                 await asyncio.to_thread(cluster.add_node)
                 await go_on(act)
@@ -144,7 +144,7 @@ def test_a_kill_while_a_node_joins(role: str) -> None:
     with coterie.LocalCluster(3) as cluster, ThreadPoolExecutor(4) as pool:
         holder = Holder(cluster, 5)
 
-        async def trouble(act: Act) -> None:
+        async def trouble(act: LockRun) -> None:
             adding = asyncio.to_thread(cluster.add_node)
             added = asyncio.create_task(adding)
             await asyncio.to_thread(until, lambda: "node4" in rows(cluster), "it is recorded")
@@ -203,7 +203,7 @@ def typed(cluster: coterie.LocalCluster, directory: Path, *arguments: object) ->
 def test_status_shows_the_ring(three: coterie.LocalCluster, tmp_path: Path) -> None:
     code, said = typed(three, tmp_path, "status")
     assert code == 0
-    assert "12 partitions, 3 copies each, are in their places" in said
+    assert "12 partitions, 3 copies each, are in place" in said
     lines = said.splitlines()
     start = next(n for n, line in enumerate(lines) if line.startswith("GROUP  SHOULD HOLD"))
     groups = [line.split() for line in lines[start + 1 : start + 13]]
@@ -252,7 +252,7 @@ def test_a_leadership_is_handed_over(three: coterie.LocalCluster, tmp_path: Path
         (("node", "--name", "n4", "--join", "127.0.0.1:7001", "--bind", "10.0.0.9"), "--insecure"),
     ],
 )
-def test_what_has_no_meaning_exits_64(
+def test_invalid_requests_exit_64(
     three: coterie.LocalCluster, tmp_path: Path, arguments: tuple[str, ...], said: str
 ) -> None:
     code, told = typed(three, tmp_path, *arguments)
@@ -260,7 +260,7 @@ def test_what_has_no_meaning_exits_64(
     assert said in told
 
 
-def test_a_node_that_does_not_run_is_waited_for_in_vain(tmp_path: Path) -> None:
+def test_waiting_for_an_absent_node_times_out(tmp_path: Path) -> None:
     port = free_base(1)
     address = f"127.0.0.1:{port}"
     with coterie.LocalCluster(1) as cluster:
@@ -274,7 +274,7 @@ def test_a_node_that_does_not_run_is_waited_for_in_vain(tmp_path: Path) -> None:
             cluster, tmp_path, "member", "add", "node2", address, "--wait", "--timeout", "0.5"
         )
         assert code == 75
-        assert "not heard of yet" in said
+        assert "not connected yet" in said
         # Nobody waits for it either: the one node goes on alone, and lets it go again.
         assert cluster.leader() == 0
         assert typed(cluster, tmp_path, "member", "remove", "node2", "--wait")[0] == 0
@@ -335,7 +335,7 @@ def test_a_fourth_node_by_hand_beside_three_that_up_runs(tmp_path: Path) -> None
         with running(*join, cwd=fourth) as node:
             until(lambda: "4 of 4 nodes answer" in run("status").stdout, "it is back")
             assert members()["node4"]["incarnation"] == before
-            assert "no member any more" in typed("member", "remove", "node4", "--wait")
+            assert "no longer a member" in typed("member", "remove", "node4", "--wait")
             assert sorted(members()) == ["node1", "node2", "node3"]
             assert typed("lock", "x", "--", "true") == ""
             assert node.wait(30) == 76

@@ -18,8 +18,8 @@ import coterie
 from coterie.bench.clusters import caught_up, disk_of, sizes
 from coterie.clients.locks.election import AsyncElection
 from coterie.nodes.admin.administration import Administration
-from coterie.nodes.admin.probe import NodeAsker, find_leader
-from coterie.nodes.demo.command import Act
+from coterie.nodes.admin.probe import NodeProbe, find_leader
+from coterie.nodes.demo.command import LockRun
 from coterie.nodes.storage.verify import verify_log, verify_snapshot
 from coterie.protocols.coordination.plugin import VALUE_BYTES_MAX
 from coterie.protocols.session.messages import ListSessions, SessionList
@@ -132,7 +132,7 @@ def test_a_follower_is_filled_by_a_snapshot_under_load(lost: str) -> None:
         follower = (cluster.leader() + 1) % 3
         others = [node for node in NODES if node != follower]
 
-        async def trouble(act: Act) -> None:
+        async def trouble(act: LockRun) -> None:
             await asyncio.to_thread(cluster.kill, follower)
             await write(cluster, BEYOND_MEMORY)
             await asyncio.to_thread(await_compacted, cluster, *others)
@@ -163,7 +163,7 @@ def test_kills_while_the_log_is_made_shorter() -> None:
     with coterie.LocalCluster(3, env=SMALL) as cluster:
         holder = Holder(cluster, 50)
 
-        async def trouble(act: Act) -> None:
+        async def trouble(act: LockRun) -> None:
             writing = asyncio.create_task(write(cluster, WITHOUT_END))
             for _ in range(5):
                 await asyncio.to_thread(until, lambda: busy(cluster), "a snapshot is written")
@@ -201,7 +201,7 @@ def left_ms(cluster: coterie.LocalCluster) -> int:
     told: list[SessionList] = []
 
     def answered() -> bool:
-        with NodeAsker() as asker:
+        with NodeProbe() as asker:
             found = find_leader(asker, cluster.endpoints)
             if found is not None:
                 where, leader = found

@@ -121,7 +121,7 @@ def test_top_into_a_pipe_is_one_picture(cluster: LocalCluster, tmp_path: Path) -
 
 
 @pytest.mark.parametrize("key", [b"q", CTRL_C])
-def test_top_shows_frame_after_frame_until_told(endpoints: str, tmp_path: Path, key: bytes) -> None:
+def test_top_refreshes_until_quit(endpoints: str, tmp_path: Path, key: bytes) -> None:
     with terminal("top", cwd=tmp_path, COTERIE_ENDPOINTS=endpoints) as shown:
         shown.until("OPS/S", times=2)
         shown.until("PROTOCOL", times=2)
@@ -139,7 +139,7 @@ def test_up_on_a_terminal_shows_its_nodes_live(tmp_path: Path) -> None:
     port = free_base()
     try:
         with terminal("up", "--port", port, cwd=tmp_path) as shown:
-            shown.until("Ctrl-C (or: coterie down) ends the nodes")
+            shown.until("Ctrl-C (or: coterie down) stops the nodes")
             shown.until(f'with coterie.Client("tcp://127.0.0.1:{port},')
             shown.until("3 of 3 nodes answer")
             assert coterie("kill", "node2", cwd=tmp_path).returncode == 0
@@ -147,13 +147,13 @@ def test_up_on_a_terminal_shows_its_nodes_live(tmp_path: Path) -> None:
             shown.until("silent")
             shown.until("2 of 3 nodes answer")
             shown.type(CTRL_C)
-            shown.until("all nodes have ended; the data stay in coterie-data")
+            shown.until("all nodes have stopped; the data stays in coterie-data")
             assert shown.ended() == 0
     finally:
         until(lambda: not processes_of(tmp_path), "all nodes have ended")
 
 
-def test_a_node_tells_of_its_life_in_json(tmp_path: Path) -> None:
+def test_lifecycle_events_are_logged_as_json(tmp_path: Path) -> None:
     import json
 
     port = free_base(1)
@@ -182,4 +182,4 @@ def test_a_node_tells_of_its_life_in_json(tmp_path: Path) -> None:
     leads = lines[messages.index("leader")]
     assert (leads["group"], leads["leader"], leads["level"]) == (0, "node1", "info")
     assert leads["term"] >= 1
-    assert lines[messages.index("stop")]["reason"] == "it was told to"
+    assert lines[messages.index("stop")]["reason"] == "received a signal"

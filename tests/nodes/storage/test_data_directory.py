@@ -10,7 +10,7 @@ import pytest
 
 from coterie.nodes import identity as identities
 from coterie.nodes.config.configuration import NodeConfiguration
-from coterie.nodes.monitoring import logs as journal
+from coterie.nodes.monitoring import logs
 from coterie.nodes.storage.data_directory import Storage, open_storage
 from coterie.nodes.storage.disk import DiskFull, FileDisk
 from coterie.nodes.storage.snapshots import CorruptSnapshot, file_name, new_digest
@@ -148,7 +148,7 @@ def test_a_kill_while_starting_without_the_log_hides_no_loss(
     for segment in (tmp_path / "log").glob("*.wal"):
         segment.unlink()
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-        patch.setattr(journal, "say", interrupted)
+        patch.setattr(logs, "log", interrupted)
         open_storage(configuration(tmp_path))
     storage = open_storage(configuration(tmp_path))
     assert storage.identity.incarnation != before.identity.incarnation

@@ -91,7 +91,7 @@ def test_a_log_that_is_whole_passes_and_is_not_touched(tmp_path: Path) -> None:
     }  # fmt: skip
     table = verify_wal(tmp_path / "log")
     assert table.exit_code == 0
-    assert "0001.wal" in table.stdout and "the log is whole" in table.stdout
+    assert "0001.wal" in table.stdout and "the log is intact" in table.stdout
     assert files(tmp_path) == before
 
 
@@ -164,7 +164,7 @@ def test_a_snapshot_that_is_whole_passes(tmp_path: Path) -> None:
     elsewhere.write_bytes(path.read_bytes())
     text = verify_snapshot(elsewhere)
     assert text.exit_code == 0
-    assert "the snapshot is whole" in text.stdout and "no node would find it" in text.stdout
+    assert "the snapshot is intact" in text.stdout and "no node would find it" in text.stdout
 
 
 @pytest.mark.parametrize("damage", ["cut", "changed", "empty", "junk", "other name"])

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
+import sys
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 import click
 
@@ -13,6 +15,8 @@ from ...clients.sync import Client
 from ...protocols.placement.messages import Ring
 from ...protocols.plugin import GroupId
 from ..admin.administration import Administration
+from ..admin.status import aligned, collect, summary, to_json, to_table, to_text
+from .common import WrongUsage, endpoints_option, json_option, listed
 
 COLUMNS = ("GROUP", "SHOULD HOLD", "HOLDS", "LEADER", "MOVING")
 QUEUES_SHOWN = 20
@@ -51,20 +55,20 @@ class RingView(NamedTuple):
             )
             for row in self.ring.groups
         ]
-        words = self.in_words()
+        words = self.summary()
         return f"{aligned([COLUMNS, *cells])}\n\n{words}" if cells else words
 
-    def in_words(self) -> str:
+    def summary(self) -> str:
         """The placement in one sentence."""
         ring = self.ring
         if not ring.partitions:
-            return "the partitions are not founded yet"
+            return "the partitions are not created yet"
         if ring.remaining:
             verb = "has" if ring.remaining == 1 else "have"
             return f"{ring.remaining} of {ring.partitions} partitions still {verb} to move"
         copies = min((sum(voter for _, voter in row.members) for row in ring.groups), default=0)
         each = f"{copies} {'copy' if copies == 1 else 'copies'} each"
-        return f"{ring.partitions} partitions, {each}, are in their places"
+        return f"{ring.partitions} partitions, {each}, are in place"
 
 
 def collect_ring(endpoints: Sequence[str]) -> RingView | None:
@@ -93,10 +97,32 @@ def show_queues(queues: Sequence[Mapping[str, Any]]) -> None:
         click.echo(f"… and {len(queues) - QUEUES_SHOWN} more: coterie queue ls")
 
 
-def aligned(rows: Sequence[Sequence[str]]) -> str:
-    """Rows of the same length as a text table."""
-    widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
-    return "\n".join(
-        "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
-        for row in rows
-    )
+@click.command()
+@endpoints_option
+@json_option
+def status(endpoints: str, as_json: bool) -> NoReturn:
+    """Show the nodes, partitions and queues. Exits 1 without a quorum."""
+    addresses = listed(endpoints)
+    try:
+        found = collect(addresses)
+    except ValueError as error:
+        raise WrongUsage(f"--endpoints: {error}") from None
+    ring = collect_ring(addresses) if found.quorum else None
+    queues = collect_queues(addresses) if ring else []
+    if as_json:
+        content = {**to_json(found), "ring": ring and ring.as_json(), "queues": queues}
+        click.echo(json.dumps(content, indent=2))
+    else:
+        if sys.stdout.isatty():
+            from rich.console import Console
+
+            console = Console(highlight=False)
+            console.print(to_table(found, console.width))
+            click.echo(summary(found))
+        else:
+            click.echo(to_text(found))
+        if ring:
+            click.echo(f"\n{ring.as_table()}")
+        if queues:
+            show_queues(queues)
+    sys.exit(0 if found.quorum else 1)
