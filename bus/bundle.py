@@ -11,11 +11,11 @@ from typing import Annotated
 
 import msgspec
 
-from .loop_socket import TOGETHER_FRAMES
+from .loop_socket import MESSAGE_FRAMES_MAX
 
 MAGIC = b"cB"
 
-_Frames = Annotated[list[bytes], msgspec.Meta(max_length=TOGETHER_FRAMES)]
+_Frames = Annotated[list[bytes], msgspec.Meta(max_length=MESSAGE_FRAMES_MAX)]
 _decoder: msgspec.msgpack.Decoder[list[bytes]] = msgspec.msgpack.Decoder(_Frames)
 
 

@@ -85,7 +85,7 @@ class ClientSockets(SocketSet):
     def receive(self, limit: int) -> list[tuple[str, bytes]]:
         """(endpoint, frame) pairs from up to `limit` messages, read round-robin."""
         self._announced = False
-        parts = _in_turn(self._links, limit)
+        parts = _round_robin(self._links, limit)
         return [(endpoint, frame) for endpoint, _, part in parts for frame in unbundle(part)]
 
     def listen(self, publishers: Mapping[str, None], topics: Mapping[bytes, None]) -> None:
@@ -103,7 +103,7 @@ class ClientSockets(SocketSet):
                 link.raw.set(zmq.UNSUBSCRIBE, topic)
             for topic in begun:
                 link.raw.set(zmq.SUBSCRIBE, topic)
-            link.unseen = True
+            link.needs_poll = True
         self._topics = dict.fromkeys(topics)
         for endpoint in wanted:
             if endpoint not in self._publishers:
@@ -127,7 +127,7 @@ class ClientSockets(SocketSet):
     def receive_published(self, limit: int) -> list[tuple[bytes, bytes]]:
         """Up to `limit` (topic, frame), from all publishers in turn."""
         self._announced = False
-        return [(topic, frame) for _, topic, frame in _in_turn(self._publishers, limit)]
+        return [(topic, frame) for _, topic, frame in _round_robin(self._publishers, limit)]
 
     def close(self) -> None:
         """Close every socket; the context's `term()` waits up to 500 ms for their last frames."""
@@ -136,7 +136,7 @@ class ClientSockets(SocketSet):
         super().close()
 
 
-def _in_turn(links: dict[str, LoopSocket], limit: int) -> list[tuple[str, bytes, bytes]]:
+def _round_robin(links: dict[str, LoopSocket], limit: int) -> list[tuple[str, bytes, bytes]]:
     """Up to `limit` (endpoint, topic or b"", frame); the next call begins with another socket."""
     frames: list[tuple[str, bytes, bytes]] = []
     for endpoint in list(links):

@@ -22,13 +22,13 @@ RawSocket: TypeAlias = "zmq.Socket[Any]"
 NOBLOCK, SNDMORE, EVENTS, RCVMORE = zmq.NOBLOCK, zmq.SNDMORE, zmq.EVENTS, zmq.RCVMORE
 POLLIN, POLLOUT = int(zmq.POLLIN), int(zmq.POLLOUT)
 
-DISCARDED_PER_LOOK = 256
+DISCARDED_PER_POLL = 256
 
-TOGETHER_FRAMES, TOGETHER_BYTES = 64, 64 * 1024
+MESSAGE_FRAMES_MAX, MESSAGE_BYTES_MAX = 64, 64 * 1024
 """Limits of one ZeroMQ message, unless it is a single larger frame. Messages are delivered whole,
 and high-water marks count messages."""
 
-SENDS_PER_LOOK = 64
+SENDS_PER_POLL = 64
 """How often a send-only socket is polled."""
 
 
@@ -44,7 +44,7 @@ class AddressInUse(BindFailed):
     """Another socket listens there."""
 
     def __init__(self, endpoint: str) -> None:
-        super().__init__(endpoint, "the address is in use; stop who holds it or take another port")
+        super().__init__(endpoint, "the address is in use; stop its owner or choose another port")
 
 
 class NotLoopback(BindFailed):
@@ -53,7 +53,7 @@ class NotLoopback(BindFailed):
     def __init__(self, endpoint: str) -> None:
         super().__init__(
             endpoint,
-            "anybody who reaches it could command the node; "
+            "anyone who can reach it could control the node; "
             "bind a loopback address, or accept that with --insecure",
         )
 
@@ -97,9 +97,9 @@ def messages(frames: Sequence[bytes]) -> Sequence[Sequence[bytes]]:
     room = -1
     for frame in frames:
         room -= len(frame)
-        if room < 0 or len(found[-1]) == TOGETHER_FRAMES:
+        if room < 0 or len(found[-1]) == MESSAGE_FRAMES_MAX:
             found.append([])
-            room = TOGETHER_BYTES - len(frame)
+            room = MESSAGE_BYTES_MAX - len(frame)
         found[-1].append(frame)
     return found
 
@@ -113,12 +113,12 @@ class LoopSocket:
     ) -> None:
         self.raw = raw
         self.readable = False
-        self.unseen = True
+        self.needs_poll = True
         self._writable = False
         self._owner = owner
         self._prefixed = prefixed
         self._prefix = b""
-        self._amid = False
+        self._mid_message = False
         """True while more of a message is to be received."""
         self._taken = 0
         """Frames of this message so far."""
@@ -134,7 +134,7 @@ class LoopSocket:
 
     def look(self) -> bool:
         """Poll EVENTS and flush the outbox. Returns True if the socket is readable."""
-        self.unseen = False
+        self.needs_poll = False
         try:
             events = int(self.raw.get(EVENTS))
             while self._outbox and events & POLLOUT:
@@ -217,24 +217,24 @@ class LoopSocket:
         """Receive up to `limit` (prefix or b"", frame) pairs without blocking. Excess parts of an
         oversized message are dropped, so that it cannot starve other senders."""
         frames: list[tuple[bytes, bytes]] = []
-        if not (self.readable or self.unseen):
+        if not (self.readable or self.needs_poll):
             return frames
         receive, get, asked = self.raw.recv, self.raw.get, False
         try:
             for _ in range(limit):
                 frame = receive(NOBLOCK)
-                if self._prefixed and not self._amid:
+                if self._prefixed and not self._mid_message:
                     self._prefix, frame = frame, receive(NOBLOCK) if get(RCVMORE) else b""
-                self._taken = self._taken + 1 if self._amid else 1
-                self._amid = bool(get(RCVMORE))
-                if self._taken > TOGETHER_FRAMES:
+                self._taken = self._taken + 1 if self._mid_message else 1
+                self._mid_message = bool(get(RCVMORE))
+                if self._taken > MESSAGE_FRAMES_MAX:
                     self._owner.counters["too_many_frames"] += 1
                 elif frame:
                     frames.append((self._prefix, frame))
                 else:
                     self._owner.counters["empty"] += 1
                 # Usually there is one message, and polling is cheaper than catching `Again`.
-                if not self._amid and not asked:
+                if not self._mid_message and not asked:
                     asked = True
                     if not int(get(EVENTS)) & POLLIN:
                         self._emptied()
@@ -248,12 +248,12 @@ class LoopSocket:
 
     def _emptied(self) -> None:
         """The socket is drained. Only a non-empty outbox needs another poll."""
-        self.readable = self.unseen = False
+        self.readable = self.needs_poll = False
         if self._outbox:
             self._touched()
 
     def _touched(self) -> None:
-        self.unseen = True
+        self.needs_poll = True
         self._owner.touch()
 
     def _failed(self, error: zmq.ZMQError) -> None:
@@ -282,12 +282,12 @@ class SendOnly(LoopSocket):
     def _touched(self) -> None:
         """Input is not urgent, so poll only occasionally."""
         self._sends += 1
-        if self._sends % SENDS_PER_LOOK == 0:
+        if self._sends % SENDS_PER_POLL == 0:
             super()._touched()
 
     def look(self) -> bool:
         if super().look():
-            self._owner.counters[self._cause] += len(self.receive(DISCARDED_PER_LOOK))
+            self._owner.counters[self._cause] += len(self.receive(DISCARDED_PER_POLL))
             self.readable = False
             super()._touched()  # there may be more
         return False
@@ -314,7 +314,7 @@ class SocketSet:
         self._sockets: list[LoopSocket] = []
         self._announced = False
         self.attended = False
-        self._look_scheduled = False
+        self._poll_scheduled = False
         self._closed = False
 
     def add(self, socket: LoopSocket) -> None:
@@ -333,13 +333,13 @@ class SocketSet:
 
     def touch(self) -> None:
         """Ensure that a socket just used is polled before the loop sleeps."""
-        if not self.attended and not self._look_scheduled:
-            self._look_scheduled = True
+        if not self.attended and not self._poll_scheduled:
+            self._poll_scheduled = True
             self.loop.call_soon(self.look)
 
     def look(self) -> None:
         """Poll recently used sockets and notify the owner of input."""
-        self._look_scheduled = False
+        self._poll_scheduled = False
         if self.pending():
             self.announce()
 
@@ -347,7 +347,7 @@ class SocketSet:
         """True if any socket may have input. Polls only those used since their last poll."""
         found = False
         for socket in self._sockets:
-            if (socket.unseen and socket.look()) or socket.readable:
+            if (socket.needs_poll and socket.look()) or socket.readable:
                 found = True
         return found
 

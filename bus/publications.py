@@ -19,7 +19,7 @@ class Numbering:
     def next(self, plugin: str, topic: bytes) -> int:
         """The number of the next frame: 1, 2, …"""
         number = self._last.get((plugin, topic), 0) + 1
-        _keep(self._last, (plugin, topic), number, self._limit)
+        _remember(self._last, (plugin, topic), number, self._limit)
         return number
 
 
@@ -31,18 +31,18 @@ class Gaps:
         self._limit = limit
         self._last: OrderedDict[tuple[str, int, str, bytes], int] = OrderedDict()
 
-    def came(self, sender: str, incarnation: int, plugin: str, topic: bytes, number: int) -> int:
+    def record(self, sender: str, incarnation: int, plugin: str, topic: bytes, number: int) -> int:
         """Record a frame and return how many were skipped before it. The first frame and a
         restarted sequence skip none."""
         key = (sender, incarnation, plugin, topic)
         last = self._last.get(key)
-        _keep(self._last, key, number, self._limit)
+        _remember(self._last, key, number, self._limit)
         missing = max(0, number - last - 1) if last is not None else 0
         self.lost += missing
         return missing
 
 
-def _keep(last: OrderedDict[Any, int], key: Any, number: int, limit: int) -> None:
+def _remember(last: OrderedDict[Any, int], key: Any, number: int, limit: int) -> None:
     last[key] = number
     last.move_to_end(key)
     if len(last) > limit:

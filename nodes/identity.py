@@ -16,8 +16,9 @@ from typing import Any
 
 import msgspec
 
+from ..protocols.errors import Code
 from ..protocols.records import Identity
-from .storage.disk import DiskFull, keep_file
+from .files import replace_file
 
 FILE, BOOT = "node.json", "boot"
 RESTORING = "restoring"
@@ -46,42 +47,42 @@ def load(directory: Path, node: str) -> Identity:
         )
     try:
         content: Any = json.loads(path.read_text(encoding="utf-8"))
-        kept = Identity(int(content["cluster"], 16), content["node"], int(content["incarnation"]))
+        stored = Identity(int(content["cluster"], 16), content["node"], int(content["incarnation"]))
     except FileNotFoundError:
         if any((directory / "log").glob("*.wal")):
             raise UnreadableIdentity(
                 f"{directory} holds a log but no {FILE}: move the directory away and start again;"
-                " the node then joins anew and is filled by the others"
+                " the node then rejoins and copies the data from its peers"
             ) from None
-        kept = Identity(0, node, draw_incarnation())
-        keep(directory, kept)
+        stored = Identity(0, node, draw_incarnation())
+        save(directory, stored)
     except (ValueError, KeyError, TypeError) as error:
         raise UnreadableIdentity(
             f"{path} is damaged ({error}): move the directory away and start again; the node then"
-            " joins anew and is filled by the others"
+            " rejoins and copies the data from its peers"
         ) from error
-    if kept.node != node:
+    if stored.node != node:
         raise ForeignDirectory(
-            f"{directory} belongs to node {kept.node!r}, not {node!r}; give each node its own"
+            f"{directory} belongs to node {stored.node!r}, not {node!r}; give each node its own"
         )
-    return kept
+    return stored
 
 
-def keep(directory: Path, identity: Identity) -> None:
+def save(directory: Path, identity: Identity) -> None:
     """Write `node.json`."""
     content = {
         "cluster": f"{identity.cluster:016x}",
         "node": identity.node,
         "incarnation": identity.incarnation,
     }
-    keep_file(directory / FILE, json.dumps(content))
+    replace_file(directory / FILE, json.dumps(content))
 
 
 def renewed(directory: Path, identity: Identity) -> Identity:
     """Store a new incarnation, so that the node rejoins as a learner."""
-    anew = msgspec.structs.replace(identity, incarnation=draw_incarnation())
-    keep(directory, anew)
-    return anew
+    updated = msgspec.structs.replace(identity, incarnation=draw_incarnation())
+    save(directory, updated)
+    return updated
 
 
 def same_boot(directory: Path) -> bool:
@@ -100,7 +101,7 @@ def note_boot(directory: Path) -> None:
 def forget_boot(directory: Path, error: Exception) -> None:
     """Stop trusting unsynced writes after a disk error, which the kernel reports only once. A full
     disk loses nothing."""
-    if not isinstance(error, DiskFull):
+    if getattr(error, "code", None) is not Code.DISK_FULL:
         with contextlib.suppress(OSError):
             (directory / BOOT).unlink(missing_ok=True)
 

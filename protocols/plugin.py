@@ -325,7 +325,7 @@ class Plugin(Protocol):
 ANSWERS_BYTES = 4 << 20
 """Once the responses to a frame exceed this, its remaining queries must be retried."""
 
-_ASK_AGAIN = Failure(Code.BUSY, "the answers to one frame are too large; ask for the rest again")
+_ASK_AGAIN = Failure(Code.BUSY, "the responses to one frame are too large; retry the rest")
 _encode = msgspec.msgpack.Encoder().encode
 
 

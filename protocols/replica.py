@@ -156,7 +156,7 @@ class Replica:
         windows = sum(1 + len(window.answers) for window in self.windows.values())
         return windows + sum(machine.size() for machine in self.machines.values())
 
-    def put_off_digest(self) -> None:
+    def schedule_digest(self) -> None:
         """Schedule the next state comparison."""
         self.digest_at = self.number + max(self._digest_operations, 2 * self.size())
 
@@ -197,12 +197,12 @@ class Replica:
         moment = self.moment
         operations = command.operations
         if 0 < command.not_after_us < moment.time_us:
-            late = Failure(Code.STALE_REQUEST, "the request came after its time; send it anew")
+            late = Failure(Code.STALE_REQUEST, "the request arrived after its deadline; retry it")
             return [late] * len(operations)
         moment.client, moment.session, moment.principal = command.client, command.session, 0
         machine = self.machines.get(command.plugin)
         if machine is None:
-            unknown = Failure(Code.UNKNOWN_PLUGIN, f"{command.plugin!r} keeps nothing here")
+            unknown = Failure(Code.UNKNOWN_PLUGIN, f"{command.plugin!r} has no state in this group")
             return [unknown] * len(operations)
         window = self._window(command)
         if isinstance(window, Failure):

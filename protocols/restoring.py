@@ -10,14 +10,14 @@ from .snapshot import WINDOWS, DamagedSnapshot, Header, Reader
 
 
 @contextmanager
-def _sensible() -> Iterator[None]:
+def _as_damage() -> Iterator[None]:
     """Turn any exception, including a third-party machine's, into `DamagedSnapshot`."""
     try:
         yield
     except DamagedSnapshot:
         raise
     except Exception as error:
-        raise DamagedSnapshot(f"its contents make no sense here: {error!r}") from error
+        raise DamagedSnapshot(f"its contents cannot be loaded: {error!r}") from error
 
 
 class Restoring:
@@ -31,7 +31,7 @@ class Restoring:
     def feed(self, data: bytes) -> None:
         """Take the next piece of the stream. Raises `DamagedSnapshot`."""
         replica = self.replica
-        with _sensible():
+        with _as_damage():
             for section, chunk in self._reader.feed(data):
                 if section == WINDOWS:
                     replica.codec.decode_windows(chunk, replica.windows)
@@ -43,7 +43,7 @@ class Restoring:
         header, replica = self._reader.header, self.replica
         if header is None or not self._reader.complete:
             raise DamagedSnapshot("its end is missing")
-        with _sensible():
+        with _as_damage():
             for machine in replica.machines.values():
                 machine.restored()
         replica.header, replica.applied = header, header.index

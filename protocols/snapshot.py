@@ -108,14 +108,14 @@ class Reader:
 
     def _check(self, item: object) -> tuple[str, bytes] | None:
         if self.complete:
-            raise DamagedSnapshot("there is something behind the end of the snapshot")
+            raise DamagedSnapshot("there is data after the end of the snapshot")
         match item:
             case [str() as section, bytes() as chunk, int() as crc]:
                 self._crc = zlib.crc32(chunk, zlib.crc32(section.encode(), self._crc))
                 if crc != self._crc:
                     raise DamagedSnapshot("a checksum is wrong")
             case _:
-                raise DamagedSnapshot("an item is no section, chunk and checksum")
+                raise DamagedSnapshot("an item is not a section, chunk and checksum")
         if (self.header is None) is not (section == HEADER):
             raise DamagedSnapshot("it does not begin with its one header")
         if section == HEADER:

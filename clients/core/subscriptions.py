@@ -45,7 +45,7 @@ class Listening:
         except Malformed:
             return
         assert isinstance(envelope, Publish)
-        self._gaps.came(envelope.sender, envelope.incarnation, plugin, topic, envelope.number)
+        self._gaps.record(envelope.sender, envelope.incarnation, plugin, topic, envelope.number)
         hear = self._hear.get(plugin)
         if hear is not None:
             for message in envelope.messages:

@@ -17,11 +17,12 @@ import click
 
 from ...bus.loop_socket import is_loopback
 from ..config.configuration import HTTP_OFFSET, parse_peers
+from ..files import sync_directory
 from ..local.layout import numbered, peers_option, save_layout
 from ..storage import backup
-from ..storage.disk import DiskError, sync_directory
+from ..storage.disk import DiskError
 from ..storage.restore import PluginsDiffer, restore_backup
-from ..storage.verify import BackupFound, verify_backup
+from ..storage.verify import BackupReport, verify_backup
 from .common import PORT, WrongUsage, data_option, endpoints_option, json_option
 from .members import administration
 from .verify import backup_text, given, reading, snapshot
@@ -48,7 +49,7 @@ def save(file: Path, endpoints: str, force: bool, as_json: bool) -> None:
     click.echo(text, err=file == STANDARD_OUTPUT)
 
 
-def _save(file: Path, endpoints: str, force: bool) -> BackupFound:
+def _save(file: Path, endpoints: str, force: bool) -> BackupReport:
     """Write and verify a temporary file, then publish it."""
     directory = None if file == STANDARD_OUTPUT else file.absolute().parent
     descriptor, name = tempfile.mkstemp(prefix=f".{file.name}.", dir=directory)

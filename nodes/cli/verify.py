@@ -20,11 +20,11 @@ from ...protocols.snapshot import DamagedSnapshot
 from ..admin.status import aligned
 from ..storage.backup import DamagedBackup, is_backup
 from ..storage.verify import (
-    BackupFound,
+    BackupReport,
     InUse,
-    LogFound,
+    LogReport,
     NoSuchLog,
-    SnapshotFound,
+    SnapshotReport,
     verify_backup,
     verify_log,
     verify_snapshot,
@@ -115,7 +115,7 @@ def verify_file(file: Path, as_json: bool) -> None:
     click.echo(json.dumps(found, indent=2) if as_json else text)
 
 
-def backup_text(found: BackupFound) -> str:
+def backup_text(found: BackupReport) -> str:
     """A summary of a backup's contents."""
     rows = [
         (
@@ -138,7 +138,7 @@ def backup_text(found: BackupFound) -> str:
     return "\n".join(lines)
 
 
-def _log(found: LogFound) -> str:
+def _log(found: LogReport) -> str:
     segments = [
         (
             segment.name,
@@ -173,7 +173,7 @@ def _group(state: GroupState) -> tuple[str, ...]:
     )
 
 
-def _snapshot(found: SnapshotFound) -> str:
+def _snapshot(found: SnapshotReport) -> str:
     header = found.header
     sections = [(name, f"{size:,}") for name, size in found.sections.items()]
     lines = [

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from ..config.configuration import HTTP_OFFSET, PEER_OFFSET, PUBLISH_OFFSET
+from ..files import replace_file
 from ..ports import Holder, command_of, held_by, is_free
-from ..storage.disk import keep_file
 
 PLAN_FILE, LOCK_FILE = "cluster.json", "cluster.lock"
 LOOPBACK = "127.0.0.1"
@@ -125,7 +125,7 @@ def _plan(name: str, values: Sequence[int | bool]) -> NodePlan:
 def save_layout(directory: Path, plans: Sequence[NodePlan]) -> None:
     """Save the layout atomically."""
     nodes = [plan[:6] if plan.removed else plan[:5] for plan in plans]
-    keep_file(directory / PLAN_FILE, json.dumps({"nodes": nodes}))
+    replace_file(directory / PLAN_FILE, json.dumps({"nodes": nodes}))
 
 
 def check_ports(plans: Sequence[NodePlan]) -> None:

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from ..admin.administration import Administration
 from ..config.configuration import parse_address
+from ..files import replace_file
 from ..identity import FILE as IDENTITY
-from ..storage.disk import keep_file
 
 PEERS_FILE = "peers"
 
@@ -43,7 +43,7 @@ def join_cluster(cluster: Administration, name: str, address: str, directory: Pa
     members[name] = own
     peers = ",".join(f"{node}={_address(*where)}" for node, where in sorted(members.items()))
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    keep_file(directory / PEERS_FILE, peers)
+    replace_file(directory / PEERS_FILE, peers)
     return peers
 
 

@@ -36,7 +36,7 @@ from ..storage.data_directory import open_storage
 from ..storage.disk import DiskFull, disk_error
 from ..storage.disk_thread import DiskThread
 from ..storage.log_writer import LogWriter
-from ..storage.maintenance import Keeping
+from ..storage.maintenance import DiskMaintenance
 from ..stores.dispatcher import Store, Storing
 from ..system import monotonic_s, processor_s, resident_bytes
 from .gc_policy import Collector
@@ -115,7 +115,7 @@ class NodeProcess:
         )
         self._sender = Sender(self._codec, self._sockets, self._counters)
         self._disk_thread = DiskThread(loop.call_soon_threadsafe)
-        self._keeping = Keeping(
+        self._maintenance = DiskMaintenance(
             storage.snapshots,
             storage.log,
             execute=self._disk_thread.execute,
@@ -130,7 +130,7 @@ class NodeProcess:
             loop.call_soon_threadsafe,
             on_failed=self._on_write_failed,
             on_full=self._on_disk_full,
-            on_long=self._keeping.on_long,
+            on_long=self._maintenance.on_long,
         )
         self._storing = Storing(self._open_store(), loop, self._schedule)
         self._changes = logs.ChangeLogger(
@@ -236,7 +236,7 @@ class NodeProcess:
         self._changes.end()
         self._sockets.close()
         self._writer.close()
-        self._keeping.close()
+        self._maintenance.close()
         self._disk_thread.close()
         self._storage.disk.close()
         self._context.term()
@@ -272,7 +272,7 @@ class NodeProcess:
         if self._durable:
             self.engine.durable(self._durable)
             self._durable = 0
-        self._keeping.tell(self.engine)
+        self._maintenance.deliver(self.engine)
         self._storing.tell(self.engine)
         slow_disk = DISK_IS_SLOW if self._writer.backlog > BACKLOG_RECORDS else None
         self.engine.refusing = self._disk_full or slow_disk
@@ -280,9 +280,9 @@ class NodeProcess:
         if self._leaving_until is not None:
             self._transfer_and_stop(began, self._leaving_until)
         if self._disk_full is not None or self._writer.hangs:
-            self._keeping.hand_over(self.engine)
+            self._maintenance.hand_over(self.engine)
         self._execute(self.engine.end())
-        self._keeping.work(monotonic_s())
+        self._maintenance.work(monotonic_s())
         ended = monotonic_s()
         self._counters.turn(ended - began, operations)
         self._sockets.attended = False
@@ -292,7 +292,7 @@ class NodeProcess:
 
     def _set_timer(self, now: float) -> None:
         at = self.engine.deadline()
-        resume = self._keeping.deadline()
+        resume = self._maintenance.deadline()
         if resume is not None:
             at = min(at or resume, resume)
         if self._leaving_until is not None:
@@ -316,7 +316,7 @@ class NodeProcess:
     def _execute(self, effects: Effects) -> None:
         if effects.cluster is not None:
             try:
-                identities.keep(self._storage.directory, self.engine.identity)
+                identities.save(self._storage.directory, self.engine.identity)
             except OSError as error:
                 self._on_write_failed(disk_error("save the cluster id", error))
             logs.log(logs.info, "joined", cluster=f"{effects.cluster:016x}")
@@ -330,7 +330,7 @@ class NodeProcess:
             self._peers.on_introduction(member)
         self._sender.send(self.engine, effects)
         if effects.disk_tasks:
-            self._keeping.carry_out(effects.disk_tasks)
+            self._maintenance.submit(effects.disk_tasks)
         if effects.store_tasks:
             self._storing.carry_out(effects.store_tasks)
         if effects.stop is not None:

@@ -76,7 +76,7 @@ class Receiver:
                 continue
             assert isinstance(envelope, Publish)
             sender, incarnation = envelope.sender, envelope.incarnation
-            missing = self._gaps.came(sender, incarnation, plugin, topic, envelope.number)
+            missing = self._gaps.record(sender, incarnation, plugin, topic, envelope.number)
             if missing:
                 self._counters.dropped["published_lost"] += missing
             engine.receive(sender, incarnation, 0, plugin, envelope.messages)

@@ -60,7 +60,7 @@ def check(path: Path) -> str:
     """Verify a backup and return its hex digest. Raises `DamagedBackup`, OSError."""
     size = _size(path)
     if size < len(MAGIC) or not is_backup(path):
-        raise DamagedBackup("it is no backup, or only the beginning of one")
+        raise DamagedBackup("it is not a backup, or is truncated")
     with open(path, "rb") as file:
         digest = _digest(file, size)
         if file.read() != digest:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Protocol
 
 from ...protocols.errors import Code
+from ..files import sync_directory
 
 MIB = 1 << 20
 _BLOCK = bytes(MIB)
@@ -37,7 +38,7 @@ class DiskFailed(DiskError):
     """A read, write or sync failed. The node must end; it must not try again."""
 
     advice = (
-        "The node stops, since nobody knows what the disk kept: check the disk, then start the "
+        "The node stops, because writes may have been lost: check the disk, then start the "
         "node again; if its log does not open, replace its data directory by an empty one"
     )
 
@@ -278,23 +279,3 @@ def _full_sync(file: int) -> None:
         fcntl.fcntl(file, fcntl.F_FULLFSYNC)
     else:
         os.fsync(file)
-
-
-def keep_file(path: Path, text: str) -> None:
-    """Replace a small file atomically and durably."""
-    temporary = path.with_name(f".{path.name}.new")
-    with open(temporary, "w", encoding="utf-8") as file:
-        file.write(text)
-        file.flush()
-        os.fsync(file.fileno())
-    os.replace(temporary, path)
-    sync_directory(path.parent)
-
-
-def sync_directory(directory: Path) -> None:
-    """Make changes to the directory's entries durable."""
-    file = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(file)
-    finally:
-        os.close(file)

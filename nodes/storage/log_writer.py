@@ -21,7 +21,7 @@ Write: TypeAlias = tuple[WriteNumber, Sequence[Record]]
 HANGS_S = 5.0
 """A node transfers its leaderships when a write takes longer than this."""
 
-TOLD_S = 1.0
+COMPACTION_RETRY_S = 1.0
 """The interval between compaction requests for the same segment."""
 
 
@@ -58,15 +58,15 @@ class LogWriter:
         self._on_failed = on_failed
         self._on_full = on_full
         self._on_long = on_long
-        self._told: tuple[int, float] = (0, 0.0)
+        self._last_request: tuple[int, float] = (0, 0.0)
         self._call = call_soon_threadsafe
         self._queue: SimpleQueue[Write | None] = SimpleQueue()
         self._submitted = 0
         self._written = 0
         self._times: deque[float] = deque(maxlen=1024)
         self._began = float("inf")
-        self._maker: threading.Thread | None = None
-        self._maker_error: DiskError | None = None
+        self._allocator: threading.Thread | None = None
+        self._allocator_error: DiskError | None = None
         self._thread = threading.Thread(target=self._run, name="coterie-log", daemon=True)
         self._thread.start()
 
@@ -107,8 +107,8 @@ class LogWriter:
         except Exception as error:  # includes bugs: the node must stop
             self.failed = error
             self._call(self._on_failed, error)
-        if self._maker is not None:
-            self._maker.join()
+        if self._allocator is not None:
+            self._allocator.join()
 
     def _take(self) -> tuple[list[Write], bool]:
         """Wait for writes. Returns all queued ones, and False if the writer is closing."""
@@ -133,32 +133,36 @@ class LogWriter:
                 self._times.append(time.perf_counter() - began)
                 self._written += len(records)
             self._call(self._on_durable, writes[-1][0])
-            self._shorten()
-            self._tend()
+            self._request_compaction()
+            self._maintain_segments()
         return go_on
 
-    def _shorten(self) -> None:
+    def _request_compaction(self) -> None:
         """Request compaction when the oldest segment changes, then once per second."""
         oldest, now = self._log.oldest, time.monotonic()
-        if self._on_long is None or (oldest == self._told[0] and now < self._told[1] + TOLD_S):
+        if self._on_long is None or (
+            oldest == self._last_request[0] and now < self._last_request[1] + COMPACTION_RETRY_S
+        ):
             return
         groups = self._log.pinning()
         if groups:
-            self._told = oldest, now
+            self._last_request = oldest, now
             self._call(self._on_long, groups)
 
-    def _tend(self) -> None:
+    def _maintain_segments(self) -> None:
         """Preallocate the next segment and delete obsolete ones in the background."""
-        if self._maker is None:
+        if self._allocator is None:
             wants = self._log.wants_segment
             if not wants:
                 self.full = False
             if self._log.release() or (wants and not self.full):
-                self._maker = threading.Thread(target=self._maintain, name="coterie-log-segment")
-                self._maker.start()
-        elif not self._maker.is_alive():
-            self._maker = None
-            error, self._maker_error = self._maker_error, None
+                self._allocator = threading.Thread(
+                    target=self._maintain, name="coterie-log-segment"
+                )
+                self._allocator.start()
+        elif not self._allocator.is_alive():
+            self._allocator = None
+            error, self._allocator_error = self._allocator_error, None
             if isinstance(error, DiskFull):
                 self.full = True
                 if self._on_full is not None:
@@ -172,4 +176,4 @@ class LogWriter:
             if not self.full:
                 self._log.prepare()
         except DiskError as error:
-            self._maker_error = error
+            self._allocator_error = error

@@ -25,7 +25,7 @@ HAND_OVER_S = 5.0
 and each election uses some of the remaining space."""
 
 
-class Keeping:
+class DiskMaintenance:
     """Runs the engine's disk tasks. `schedule` requests a turn, which must call `deliver` first and
     `work` last."""
 
@@ -42,13 +42,13 @@ class Keeping:
     ) -> None:
         self._tasks = SnapshotTasks(store, log, self, execute, clock)
         self._schedule = schedule
-        self._came: list[tuple[str, tuple[Any, ...]]] = []
+        self._results: list[tuple[str, tuple[Any, ...]]] = []
         self._rests_until: float | None = None
         self._hands_over_at = 0.0
         self.on_full = on_full
         self.on_failed = on_failed
 
-    def carry_out(self, tasks: Sequence[tuple[str, tuple[Any, ...]]]) -> None:
+    def submit(self, tasks: Sequence[tuple[str, tuple[Any, ...]]]) -> None:
         """Start the disk tasks of a turn."""
         for name, arguments in tasks:
             getattr(self._tasks, name)(*arguments)
@@ -64,11 +64,11 @@ class Keeping:
         """When the next slice is due, or None if idle."""
         return self._rests_until
 
-    def tell(self, engine: Engine) -> None:
+    def deliver(self, engine: Engine) -> None:
         """Pass the results since the last turn to Raft."""
-        if self._came:
-            came, self._came = self._came, []
-            for name, arguments in came:
+        if self._results:
+            results, self._results = self._results, []
+            for name, arguments in results:
                 getattr(engine.log, name)(*arguments)
 
     def hand_over(self, engine: Engine) -> None:
@@ -82,28 +82,28 @@ class Keeping:
     # Callbacks from the tasks and the log writer
 
     def on_saved(self, group: GroupId, snapshot: Snapshot) -> None:
-        self._hear("on_saved", group, snapshot)
+        self._enqueue("on_saved", group, snapshot)
 
     def on_save_failed(self, group: GroupId) -> None:
-        self._hear("on_save_failed", group)
+        self._enqueue("on_save_failed", group)
 
     def on_digested(self, group: GroupId, index: int, digest: bytes) -> None:
-        self._hear("on_digested", group, index, digest)
+        self._enqueue("on_digested", group, index, digest)
 
     def on_fetched(self, group: GroupId, first: int, entries: Sequence[Entry]) -> None:
-        self._hear("on_fetched", group, first, entries)
+        self._enqueue("on_fetched", group, first, entries)
 
     def on_snapshot_fetched(
         self, group: GroupId, snapshot: Snapshot, offset: int, data: bytes
     ) -> None:
-        self._hear("on_snapshot_fetched", group, snapshot, offset, data)
+        self._enqueue("on_snapshot_fetched", group, snapshot, offset, data)
 
     def on_long(self, groups: Sequence[GroupId]) -> None:
-        self._hear("compact", groups)
+        self._enqueue("compact", groups)
 
     def on_ready(self) -> None:
         self._schedule()
 
-    def _hear(self, name: str, *arguments: Any) -> None:
-        self._came.append((name, arguments))
+    def _enqueue(self, name: str, *arguments: Any) -> None:
+        self._results.append((name, arguments))
         self._schedule()

@@ -41,13 +41,14 @@ from ...protocols.snapshot import Header
 from .. import identity
 from ..config.configuration import Peer
 from ..engine.assembly import replicas_of, versions_of
+from ..files import sync_directory
 from ..plugins import installed
 from . import backup
 from .data_directory import LOG, SNAPSHOTS
-from .disk import FileDisk, sync_directory
+from .disk import FileDisk
 from .log import Log
 from .snapshots import SnapshotStore, new_digest
-from .verify import BackupFound, verify_backup
+from .verify import BackupReport, verify_backup
 
 RISE = 10**10
 """The jump in operation numbers: 28 hours at 100,000 per second in one group. Message ids are
@@ -82,7 +83,7 @@ class Node:
             disk.close()
 
 
-def restore_backup(path: Path, directory: Path, peers: Sequence[Peer]) -> BackupFound:
+def restore_backup(path: Path, directory: Path, peers: Sequence[Peer]) -> BackupReport:
     """Create a new subdirectory of `directory` for each peer. Raises `DamagedSnapshot`,
     `PluginsDiffer`, `DiskError`, OSError."""
     found = verify_backup(path)
@@ -96,17 +97,17 @@ def restore_backup(path: Path, directory: Path, peers: Sequence[Peer]) -> Backup
         Member(peer.name, identity.draw_incarnation(), number < VOTERS_MAX, *peer[1:])
         for number, peer in enumerate(peers)
     ]
-    founding = Configuration(secrets.randbits(64) or 1, tuple(members), ours)
+    initial = Configuration(secrets.randbits(64) or 1, tuple(members), ours)
     nodes: dict[NodeId, Node] = {}
     try:
         for member in members:
             nodes[member.node] = Node(directory / member.node, member)
-        _restore_groups(path, founding, nodes, replicas_of(plugins))
+        _restore_groups(path, initial, nodes, replicas_of(plugins))
         for node in nodes.values():
             node.write_log()
         for name, node in nodes.items():
-            of = Identity(founding.cluster, name, node.member.incarnation)
-            identity.keep(node.directory, of)
+            of = Identity(initial.cluster, name, node.member.incarnation)
+            identity.save(node.directory, of)
         for node in nodes.values():
             (node.directory / identity.RESTORING).unlink()
             sync_directory(node.directory)
@@ -118,7 +119,7 @@ def restore_backup(path: Path, directory: Path, peers: Sequence[Peer]) -> Backup
 
 
 def _restore_groups(
-    path: Path, founding: Configuration, nodes: Mapping[NodeId, Node], replicas: Replicas
+    path: Path, initial: Configuration, nodes: Mapping[NodeId, Node], replicas: Replicas
 ) -> None:
     table = PlacementTable()
     groups = 0
@@ -126,22 +127,22 @@ def _restore_groups(
         replica = replicas.make(group)
         header = restore(replica, (piece for _, piece in pieces))
         replica.moment.number += RISE
-        replica.put_off_digest()
+        replica.schedule_digest()
         if group == CONTROL:
-            table = _found(replica, founding.members)
-            _part(replica)
-            configuration = founding
+            table = _place_partitions(replica, initial.members)
+            _detach_sessions(replica)
+            configuration = initial
         else:
-            configuration = table.initial_configuration(group, founding.cluster)
+            configuration = table.initial_configuration(group, initial.cluster)
         stream = replica.snapshot(header.term, header.index, encode(configuration))
         holders = [nodes[member.node] for member in configuration.members]
-        _keep(group, header, stream, holders)
+        _store_snapshot(group, header, stream, holders)
         groups += 1
     if groups != 1 + len(table.groups):  # nodes would bootstrap missing ones empty
         raise backup.DamagedBackup("partitions are missing")
 
 
-def _found(replica: Replica, members: tuple[Member, ...]) -> PlacementTable:
+def _place_partitions(replica: Replica, members: tuple[Member, ...]) -> PlacementTable:
     """Place the partitions on the new nodes, as at bootstrap."""
     old = replica.machines["placement"]
     assert isinstance(old, PlacementTable)
@@ -152,7 +153,7 @@ def _found(replica: Replica, members: tuple[Member, ...]) -> PlacementTable:
     return table
 
 
-def _part(replica: Replica) -> None:
+def _detach_sessions(replica: Replica) -> None:
     """Detach sessions from their clients, whose state is newer, so that they expire."""
     sessions = replica.machines[SESSIONS]
     assert isinstance(sessions, SessionTable)
@@ -162,7 +163,9 @@ def _part(replica: Replica) -> None:
         replica.windows[number].client = client
 
 
-def _keep(group: GroupId, at: Header, stream: Iterable[bytes], nodes: Sequence[Node]) -> None:
+def _store_snapshot(
+    group: GroupId, at: Header, stream: Iterable[bytes], nodes: Sequence[Node]
+) -> None:
     """Store a snapshot on each of these nodes."""
     names = [node.snapshots.new_name(group) for node in nodes]
     for node, name in zip(nodes, names, strict=True):

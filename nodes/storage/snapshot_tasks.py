@@ -113,7 +113,7 @@ class SnapshotTasks:
 
     def save(self, group: GroupId, index: int, term: int, stream: Iterator[bytes]) -> None:
         """Save a snapshot, abandoning the group's unfinished one; `on_saved` follows."""
-        self._give_up(group)
+        self._cancel_save(group)
         save = self._saves[group] = _Save(group, index, term, stream)
         self._pulled.append(save)
 
@@ -139,7 +139,7 @@ class SnapshotTasks:
 
     def drop(self, group: GroupId) -> None:
         """Delete a group's snapshots. Its `DropRecord` must be durable."""
-        self._give_up(group)
+        self._cancel_save(group)
         self._pulled = deque(stream for stream in self._pulled if stream.group != group)
         self._run(lambda: self._store.drop(group), _ignore)
 
@@ -172,7 +172,7 @@ class SnapshotTasks:
         """The first stream that does not wait for the disk."""
         return next((s for s in self._pulled if s.waiting < WAITING_BYTES_MAX), None)
 
-    def _give_up(self, group: GroupId) -> None:
+    def _cancel_save(self, group: GroupId) -> None:
         save = self._saves.pop(group, None)
         if save is not None:
             save.ended = True
@@ -232,13 +232,13 @@ class SnapshotTasks:
                     return disk_error("keeping a snapshot", error)
                 return error
 
-        def told(result: Any) -> None:
+        def on_result(result: Any) -> None:
             if isinstance(result, Exception):
                 self._failed(result, save)
             elif save is None or not save.ended:
                 done(result)
 
-        self._execute(guarded, told)
+        self._execute(guarded, on_result)
 
     def _failed(self, error: Exception, save: _Save | None) -> None:
         if not isinstance(error, DiskFull) or save is None:

@@ -38,7 +38,7 @@ class NoSuchLog(Exception):
     """The directory holds no log."""
 
 
-class SegmentFound(NamedTuple):
+class SegmentReport(NamedTuple):
     """A segment: the size of its file, how much of it is used, and what is in it."""
 
     name: str
@@ -49,10 +49,10 @@ class SegmentFound(NamedTuple):
     entries: int
 
 
-class LogFound(NamedTuple):
+class LogReport(NamedTuple):
     """A valid log. `torn_bytes` of an unacknowledged write are truncated at the next start."""
 
-    segments: list[SegmentFound]
+    segments: list[SegmentReport]
     groups: dict[GroupId, GroupState]
     torn_bytes: int
     released: int
@@ -67,7 +67,7 @@ class LogFound(NamedTuple):
         }
 
 
-class SnapshotFound(NamedTuple):
+class SnapshotReport(NamedTuple):
     """A valid snapshot. `sections` gives the bytes per plugin. `named` is False if the file was
     renamed."""
 
@@ -86,12 +86,12 @@ class SnapshotFound(NamedTuple):
         return {**header, **rest}
 
 
-class BackupFound(NamedTuple):
+class BackupReport(NamedTuple):
     """A valid backup and the snapshot of each group."""
 
     size: int
     digest: str
-    groups: list[SnapshotFound]
+    groups: list[SnapshotReport]
 
     @property
     def configuration(self) -> Configuration:
@@ -112,7 +112,7 @@ class BackupFound(NamedTuple):
         }
 
 
-def verify_log(directory: Path) -> LogFound:
+def verify_log(directory: Path) -> LogReport:
     """Read the log in a node's data directory, or in the directory given. Raises `CorruptLog` or
     `ForeignLog` if it is damaged, `InUse`, `NoSuchLog`, OSError."""
     log = directory / LOG if (directory / LOG).is_dir() else directory
@@ -133,7 +133,7 @@ def verify_log(directory: Path) -> LogFound:
     found = recover(numbers, lambda number: (log / segment_name(number)).read_bytes(), take)
     groups = replay.groups()
     segments = [
-        SegmentFound(
+        SegmentReport(
             segment_name(number),
             (log / segment_name(number)).stat().st_size,
             wal.position(found.extents[number][1]) if number in found.extents else 0,
@@ -148,10 +148,10 @@ def verify_log(directory: Path) -> LogFound:
         if state.snapshot is not None and not (kept / file_name(group, state.snapshot)).exists():
             reason = f"the snapshot it names, {file_name(group, state.snapshot)}, is missing"
             raise wal.CorruptLog(numbers[-1], 0, f"group {group}: {reason}")
-    return LogFound(segments, dict(sorted(groups.items())), found.torn[1], found.released)
+    return LogReport(segments, dict(sorted(groups.items())), found.torn[1], found.released)
 
 
-def verify_snapshot(path: Path) -> SnapshotFound:
+def verify_snapshot(path: Path) -> SnapshotReport:
     """Read the file of a snapshot. Raises `DamagedSnapshot`, OSError."""
     found = _read_snapshot(_group_of(path), _blocks(path))
     kept = parse_name(path.name)
@@ -164,7 +164,7 @@ def verify_snapshot(path: Path) -> SnapshotFound:
     return found._replace(named=kept is not None)
 
 
-def verify_backup(path: Path) -> BackupFound:
+def verify_backup(path: Path) -> BackupReport:
     """Read the file of a backup. Raises `DamagedSnapshot`, OSError."""
     digest = backup.check(path)
     groups = [
@@ -173,10 +173,10 @@ def verify_backup(path: Path) -> BackupFound:
     ]
     if not groups or [found.header.group for found in groups] != list(range(len(groups))):
         raise backup.DamagedBackup("groups are missing")
-    return BackupFound(path.stat().st_size, digest, groups)
+    return BackupReport(path.stat().st_size, digest, groups)
 
 
-def _read_snapshot(group: GroupId, blocks: Iterable[bytes]) -> SnapshotFound:
+def _read_snapshot(group: GroupId, blocks: Iterable[bytes]) -> SnapshotReport:
     reader = Reader(group)
     digest, size = new_digest(), 0
     sections = Counter[str]()
@@ -189,7 +189,7 @@ def _read_snapshot(group: GroupId, blocks: Iterable[bytes]) -> SnapshotFound:
     if header is None or not reader.complete:
         raise DamagedSnapshot(f"it ends after {size} bytes, before its last item")
     members = [m.node if m.voter else f"({m.node})" for m in _configuration(header).members]
-    return SnapshotFound(header, size, digest.hexdigest(), dict(sections), members)
+    return SnapshotReport(header, size, digest.hexdigest(), dict(sections), members)
 
 
 def _configuration(header: Header) -> Configuration:

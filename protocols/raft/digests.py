@@ -38,7 +38,7 @@ class Digests:
 
     def begin(self, group: Group) -> None:
         """Start hashing a group whose operation number has reached `Replica.digest_at`."""
-        group.replica.put_off_digest()
+        group.replica.schedule_digest()
         if self.busy is None:
             self.busy = group.group
             stream = compaction.stream(group)

@@ -1,4 +1,4 @@
-"""Bundles: their bytes, and that a damaged one is refused as any junk is."""
+"""Bundle encoding, and rejection of damaged bundles."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from coterie.bus.bundle import bundle, unbundle
 from coterie.bus.frame import MAGIC, Malformed, unpack
-from coterie.bus.loop_socket import TOGETHER_FRAMES
+from coterie.bus.loop_socket import MESSAGE_FRAMES_MAX
 
 GOLDEN = b"cB\x92\xc4\x05cTone\xc4\x05cTtwo"
 
@@ -18,7 +18,9 @@ def test_golden_bundle() -> None:
     assert bundle([b"cTone"]) == b"cTone"
 
 
-@given(st.lists(st.binary().map(lambda rest: MAGIC + rest), min_size=1, max_size=TOGETHER_FRAMES))
+@given(
+    st.lists(st.binary().map(lambda rest: MAGIC + rest), min_size=1, max_size=MESSAGE_FRAMES_MAX)
+)
 def test_round_trip(frames: list[bytes]) -> None:
     assert unbundle(bundle(frames)) == frames
 
@@ -33,7 +35,7 @@ def test_a_damaged_bundle_is_a_malformed_frame(part: bytes) -> None:
 
 
 def test_a_bundle_holds_no_more_frames_than_a_message() -> None:
-    most = [MAGIC] * TOGETHER_FRAMES
+    most = [MAGIC] * MESSAGE_FRAMES_MAX
     assert unbundle(bundle(most)) == most
     too_many = bundle([*most, MAGIC])
     assert unbundle(too_many) == [too_many]

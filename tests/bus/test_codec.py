@@ -1,4 +1,4 @@
-"""The codec: envelopes come back as they went, roles are kept apart, junk costs no memory."""
+"""The codec: round trips, separation of roles, bounded memory on invalid input."""
 
 from __future__ import annotations
 
@@ -186,7 +186,7 @@ def test_unknown_fields_from_peers_pass_from_clients_not() -> None:
         None,
     ],
 )
-def test_wrong_asks_are_refused(body: Any) -> None:
+def test_invalid_requests_are_rejected(body: Any) -> None:
     assert reason(pack(Kind.ASK, plugin_code("toy"), CLUSTER) + msgpack.packb(body)) == "body"
 
 

@@ -1,4 +1,4 @@
-"""Published frames: their numbers and gaps, and how they come to the nodes of a simulated world."""
+"""Numbering, gap detection and simulated delivery of published frames."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ def test_the_topic_used_least_recently_is_forgotten() -> None:
 def test_a_gap_is_what_is_missing_before_a_frame() -> None:
     gaps = Gaps()
     numbers = (4, 5, 8, 9, 9, 3, 4)  # joined late; two lost; one doubled; begun again
-    assert [gaps.came("n", 1, "p", b"a", number) for number in numbers] == [0, 0, 2, 0, 0, 0, 0]
+    assert [gaps.record("n", 1, "p", b"a", number) for number in numbers] == [0, 0, 2, 0, 0, 0, 0]
     assert gaps.lost == 2
-    assert gaps.came("n", 2, "p", b"a", 7) == 0, "of another incarnation"
-    assert gaps.came("n", 1, "p", b"b", 7) == 0, "of another topic"
+    assert gaps.record("n", 2, "p", b"a", 7) == 0, "of another incarnation"
+    assert gaps.record("n", 1, "p", b"b", 7) == 0, "of another topic"
 
 
 def test_gaps_remember_no_more_than_they_may() -> None:
     gaps = Gaps(limit=2)
     for topic in (b"a", b"b", b"c"):
-        gaps.came("n", 1, "p", topic, 1)
-    assert gaps.came("n", 1, "p", b"a", 9) == 0
+        gaps.record("n", 1, "p", topic, 1)
+    assert gaps.record("n", 1, "p", b"a", 9) == 0
 
 
 class Cry(Message, frozen=True, tag=0):
@@ -92,7 +92,7 @@ def test_in_a_simulated_world_every_other_node_hears(encode: bool) -> None:
         assert node not in {sender for sender, _ in heard}
 
 
-def test_who_subscribed_is_sent_the_topics_it_wants() -> None:
+def test_subscribers_get_their_topics() -> None:
     world = CryingWorld(7)
     world.subscriptions["client"] = (b"a/", b"b/")
     assert world.subscribers("node1", b"b/1") == ["node2", "node3", "client"]

@@ -1,4 +1,4 @@
-"""The example of a foreign protocol, against the real replica and the real registry."""
+"""The rate limit example, against the real replica and registry."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What may be registered, what message types play which role, and what is found installed."""
+"""Plugin validation, message roles and discovery."""
 
 from __future__ import annotations
 

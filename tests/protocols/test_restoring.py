@@ -179,7 +179,7 @@ def test_the_next_comparison_is_put_off_alike(group: ControlGroup) -> None:
     other = fresh(group)
     restore(other, [stream_of(group.replica)])
     for replica in (group.replica, other):
-        replica.put_off_digest()
+        replica.schedule_digest()
     assert group.replica.digest_at == other.digest_at > group.replica.number
     assert other.size() == group.replica.size() > 100
 

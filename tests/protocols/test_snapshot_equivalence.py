@@ -1,9 +1,7 @@
-"""A replica made from a snapshot goes on exactly as the one that lived through it all.
+"""A restored replica behaves exactly like the original.
 
-What an apply looks at must be in the snapshot, or not matter: caches, indexes and memories of what
-was are not. Here clients ask for anything, also for what is another's, in a small world whose
-limits are reached all the time; a twin is made again and again from the live replica's snapshot,
-and both apply the same entries.
+Clients send arbitrary operations under tight limits. A twin is repeatedly restored from the live
+replica and both apply the same entries, which exposes any state missing from snapshots.
 """
 
 from __future__ import annotations

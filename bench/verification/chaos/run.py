@@ -29,7 +29,7 @@ GO_ON_S = 60.0
 """Within so long after the last fault every client must have gone on."""
 
 OPERATIONS_AFTER = 3
-TOLD_S = 50.0
+COMPACTION_RETRY_S = 50.0
 """How often it tells how it stands, at the end of a round."""
 
 FINISH_S = 90.0
@@ -86,7 +86,7 @@ class Run:
                     now = time.monotonic()
                     self.report.seconds = now - began
                     left_s = 60 * options.minutes - self.report.seconds
-                    if now - told > TOLD_S or not self.report.good:
+                    if now - told > COMPACTION_RETRY_S or not self.report.good:
                         told = now
                         self._tell(self.report.progress())
         except Unavailable as error:

@@ -17,7 +17,7 @@ from ....nodes.engine.assembly import assemble
 from ....nodes.engine.engine import Effects, Engine
 from ....nodes.server.sender import by_topic
 from ....nodes.storage.disk import DiskError, DiskFull
-from ....nodes.storage.maintenance import Keeping
+from ....nodes.storage.maintenance import DiskMaintenance
 from ....nodes.storage.wal import CorruptLog
 from ....protocols.errors import Code
 from ....protocols.plugin import CONTROL, Failure, Request
@@ -129,7 +129,7 @@ class SimulatedNode:
             return
         storage.found_whole()
         self.engine = engine
-        self._keeping = Keeping(
+        self._maintenance = DiskMaintenance(
             storage.snapshots,
             storage.log,
             execute=storage.execute,
@@ -138,7 +138,7 @@ class SimulatedNode:
             on_full=self.on_full,
             on_failed=self.fell,
         )
-        self.on_long = self._keeping.on_long
+        self.on_long = self._maintenance.on_long
         world.note("start", self.name, f"incarnation {storage.disk.incarnation}")
         self.heard, self.led_since_s = {}, {}
         effects = engine.start(self.now())
@@ -249,7 +249,7 @@ class SimulatedNode:
         if self._durable:
             engine.durable(self._durable)
             self._durable = 0
-        self._keeping.tell(engine)
+        self._maintenance.deliver(engine)
         stored, self._stored = self._stored, []
         for answer in stored:
             engine.stored(*answer)
@@ -260,7 +260,7 @@ class SimulatedNode:
         if self._leaving_until_s is not None:
             self._give_away(engine)
         if self.disk_full is not None:
-            self._keeping.hand_over(engine)
+            self._maintenance.hand_over(engine)
         effects = engine.end()
         self._busy_until_s = world.now + TURN_S + frames * FRAME_S
         world.invariants.turned(self, effects)
@@ -272,10 +272,10 @@ class SimulatedNode:
             self.storage.close()
             world.repair.left(self)
             return
-        self._keeping.work(world.now)
+        self._maintenance.work(world.now)
         if inbox or self._durable:
             self._schedule(world.now)
-        resume = self._keeping.deadline()
+        resume = self._maintenance.deadline()
         if resume is not None:
             self._schedule(resume)
         deadline = engine.deadline()
@@ -371,7 +371,7 @@ class SimulatedNode:
                 self.fell(error)
                 return
         if effects.disk_tasks:
-            self._keeping.carry_out(effects.disk_tasks)
+            self._maintenance.submit(effects.disk_tasks)
         for asked in effects.store_tasks:
             world.ask_store(self, asked)
         if leaving:

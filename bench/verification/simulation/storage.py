@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from ....nodes.storage.disk import DiskError, DiskFull, disk_error
 from ....nodes.storage.log import Log
-from ....nodes.storage.log_writer import TOLD_S
+from ....nodes.storage.log_writer import COMPACTION_RETRY_S
 from ....nodes.storage.snapshots import SnapshotStore
 from ....protocols.records import Entry, GroupId, GroupState, Record
 from .disk import SimulatedDisk
@@ -210,7 +210,7 @@ class Storage:
                 self.node.on_full(error)
             self.disk.settle()
         oldest, now = self.log.oldest, self.world.now
-        if oldest != self._told[0] or now >= self._told[1] + TOLD_S:
+        if oldest != self._told[0] or now >= self._told[1] + COMPACTION_RETRY_S:
             groups = self.log.pinning()
             if groups:
                 self._told = oldest, now

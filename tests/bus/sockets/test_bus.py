@@ -23,8 +23,8 @@ import zmq
 from coterie.bus.client_sockets import OUTBOX_MESSAGES, ClientSockets
 from coterie.bus.frame import CLIENT_FRAME_BYTES
 from coterie.bus.loop_socket import (
-    TOGETHER_BYTES,
-    TOGETHER_FRAMES,
+    MESSAGE_BYTES_MAX,
+    MESSAGE_FRAMES_MAX,
     AddressInUse,
     BindFailed,
     NotLoopback,
@@ -420,12 +420,12 @@ def test_raw_garbage_disturbs_nobody() -> None:
 
 def test_what_leaves_together_does_not_hold_up_each_other() -> None:
     """A message is heard only when its last byte has come."""
-    small, half, large = b"s", b"h" * (TOGETHER_BYTES // 2), b"l" * (TOGETHER_BYTES + 1)
+    small, half, large = b"s", b"h" * (MESSAGE_BYTES_MAX // 2), b"l" * (MESSAGE_BYTES_MAX + 1)
     assert messages([large]) == [[large]]
     assert messages([small, half, half, large, small]) == [[small, half], [half], [large], [small]]
     assert messages([b"", half, half, small]) == [[b"", half, half], [small]]
-    counts = [len(message) for message in messages([small] * (2 * TOGETHER_FRAMES + 1))]
-    assert counts == [TOGETHER_FRAMES, TOGETHER_FRAMES, 1]
+    counts = [len(message) for message in messages([small] * (2 * MESSAGE_FRAMES_MAX + 1))]
+    assert counts == [MESSAGE_FRAMES_MAX, MESSAGE_FRAMES_MAX, 1]
 
 
 def test_a_hundred_thousand_parts_disturb_nobody(foreign: zmq.Context[Any]) -> None:
@@ -443,12 +443,12 @@ def test_a_hundred_thousand_parts_disturb_nobody(foreign: zmq.Context[Any]) -> N
             junk.send(b"end")
             await answers(caller, endpoint)
             counters = node.sockets.counters
-            dropped = 100_001 - TOGETHER_FRAMES
+            dropped = 100_001 - MESSAGE_FRAMES_MAX
             await eventually(lambda: counters["too_many_frames"] == dropped, "the rest is dropped")
             junk.send(b"")
             await eventually(lambda: counters["empty"] == 1, "the count")
             junk.send(b"reformed")
-            heard = TOGETHER_FRAMES + 1
+            heard = MESSAGE_FRAMES_MAX + 1
             await eventually(lambda: max(node.routes.values()) == heard, "in step again")
             assert len(node.routes) == 2
             await answers(caller, endpoint)
@@ -482,7 +482,7 @@ def test_endless_parts_disturb_nobody() -> None:
                 raw.sendall(b"\x01\x04part" * 100_000)
                 await answers(caller, endpoint)
                 raw.sendall(b"\x00\x03end")
-                counters, dropped = node.sockets.counters, 100_001 - TOGETHER_FRAMES
+                counters, dropped = node.sockets.counters, 100_001 - MESSAGE_FRAMES_MAX
                 await eventually(lambda: counters["too_many_frames"] == dropped, "all taken")
                 raw.sendall(b"\x01\x04part" * 1000)
             await answers(caller, endpoint)  # it left in the middle of a message

@@ -347,7 +347,7 @@ def test_a_client_finds_a_publisher_that_came_back() -> None:
     run(test)
 
 
-def test_who_does_not_read_loses_and_holds_up_nobody() -> None:
+def test_a_slow_subscriber_does_not_block_others() -> None:
     async def test() -> None:
         async with (
             founded(1) as (node,),
@@ -373,7 +373,7 @@ def test_who_does_not_read_loses_and_holds_up_nobody() -> None:
     run(test)
 
 
-def test_a_hint_that_no_frame_holds_is_lost_and_counted() -> None:
+def test_an_oversized_notification_is_dropped_and_counted() -> None:
     """As many a hint is; the node goes on, and the next ones leave."""
 
     async def test() -> None:

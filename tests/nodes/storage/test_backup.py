@@ -1,4 +1,4 @@
-"""A backup is whole or refused, and what is made of it is a cluster of its own."""
+"""Backups are verified, and restore to an independent cluster."""
 
 from __future__ import annotations
 
@@ -178,7 +178,7 @@ def started(directory: Path, name: str, peers: tuple[Peer, ...] = PEERS) -> Engi
         storage.disk.close()
 
 
-def test_nobody_starts_on_what_is_half_restored(
+def test_a_half_restored_directory_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As a loss of power leaves it: it would be an empty cluster."""

@@ -1,4 +1,4 @@
-"""A data directory that is whole is gone on with; one that is not is set aside or refused."""
+"""An intact data directory is reused; any other is set aside or refused."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_snapshots_are_set_aside_with_a_log_that_is_gone(tmp_path: Path) -> None
     storage = open_storage(configuration(tmp_path))
     snapshot = keep_a_snapshot(storage)
     before = storage.identity
-    identities.keep(tmp_path, type(before)(5, before.node, before.incarnation))
+    identities.save(tmp_path, type(before)(5, before.node, before.incarnation))
     close(storage)
     for segment in (tmp_path / "log").glob("*.wal"):
         segment.unlink()
@@ -91,7 +91,7 @@ def after_a_kill(directory: Path) -> NodeConfiguration:
     relaxed = replace(configuration(directory), durability="relaxed")
     storage = open_storage(relaxed)
     before = storage.identity
-    identities.keep(directory, type(before)(5, before.node, before.incarnation))
+    identities.save(directory, type(before)(5, before.node, before.incarnation))
     storage.log.write(storage.log.encode([EntryRecord(1, Entry(1, 1, 0, 0))]))
     storage.disk.close()
     return relaxed
@@ -143,7 +143,7 @@ def test_a_kill_while_starting_without_the_log_hides_no_loss(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = open_storage(configuration(tmp_path))
-    identities.keep(tmp_path, type(before.identity)(5, "node1", before.identity.incarnation))
+    identities.save(tmp_path, type(before.identity)(5, "node1", before.identity.incarnation))
     close(before)
     for segment in (tmp_path / "log").glob("*.wal"):
         segment.unlink()
@@ -168,7 +168,7 @@ def test_an_empty_log_does_not_replace_the_one_that_was_set_aside(
     assert (tmp_path / "log.aside" / "0001.wal").read_bytes() == kept
 
 
-def test_who_may_not_read_the_log_has_no_failed_disk(
+def test_a_permission_error_is_not_a_disk_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In mode relaxed a failed disk costs all that was not synced."""

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from coterie.nodes import identity
+from coterie.nodes.files import replace_file
 from coterie.nodes.local import watcher
 from coterie.nodes.local.layout import DirectoryLock, is_held
 from coterie.nodes.storage.disk import (
@@ -21,7 +22,6 @@ from coterie.nodes.storage.disk import (
     DiskFull,
     FileDisk,
     disk_error,
-    keep_file,
 )
 from coterie.nodes.storage.log import Log
 from coterie.protocols.errors import Code
@@ -189,7 +189,7 @@ def test_a_small_file_is_on_disk_before_it_takes_its_place(
     for name in ("fsync", "replace"):
         real = getattr(os, name)
         monkeypatch.setattr(os, name, lambda *a, n=name, r=real: (done.append(n), r(*a)))
-    keep_file(tmp_path / "plan", "text")
+    replace_file(tmp_path / "plan", "text")
     assert done == ["fsync", "replace", "fsync"]
     assert (tmp_path / "plan").read_text() == "text"
 

@@ -1,4 +1,4 @@
-"""The log over disks that crash and fail: what `write` confirmed is there again."""
+"""Acknowledged WAL writes survive crashes and disk failures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A log that is made shorter: what it holds is what a model holds, whatever crash comes between."""
+"""WAL compaction, checked against a model with crashes at any point."""
 
 from __future__ import annotations
 
@@ -312,7 +312,7 @@ def test_a_log_with_snapshots_stays_short() -> None:
     assert indexes(make(disk)) == list(range(71, 81))
 
 
-def test_nobody_is_asked_while_the_log_is_short_and_nothing_removed_that_is_needed() -> None:
+def test_a_short_log_is_not_compacted_and_live_segments_stay() -> None:
     disk = MemoryDisk()
     log = long_log(disk, snapshots=False)
     assert len(disk.files) > SEGMENTS_MAX
@@ -582,7 +582,7 @@ class Writing:
                 await self.changed.wait()
 
 
-def test_the_writer_asks_who_keeps_the_log_long_and_removes_what_nobody_needs() -> None:
+def test_the_writer_requests_compaction_and_deletes_obsolete_segments() -> None:
     async def run() -> None:
         disk = MemoryDisk()
         writing = Writing(disk, heeds=True)
@@ -599,9 +599,9 @@ def test_the_writer_asks_who_keeps_the_log_long_and_removes_what_nobody_needs() 
     asyncio.run(run())
 
 
-def test_nobody_is_asked_again_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compaction_requests_are_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     async def run(pause_s: float) -> int:
-        monkeypatch.setattr(log_writer, "TOLD_S", pause_s)
+        monkeypatch.setattr(log_writer, "COMPACTION_RETRY_S", pause_s)
         writing = Writing(MemoryDisk(), heeds=False)
         while writing.index < 100:
             await writing.write()

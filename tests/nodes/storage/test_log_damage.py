@@ -1,4 +1,4 @@
-"""The log over disks that lie and rot: what was confirmed is there, or is missed aloud."""
+"""On a faulty disk, acknowledged writes survive or their loss is reported."""
 
 from __future__ import annotations
 

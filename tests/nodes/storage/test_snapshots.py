@@ -1,4 +1,4 @@
-"""Snapshots on disk: whole under their name or not there, and never the one the log names gone."""
+"""Snapshot files appear atomically, and the one the log refers to is kept."""
 
 from __future__ import annotations
 
@@ -377,7 +377,7 @@ def test_any_operation_may_fail(code: int, late: bool) -> None:
             assert [group for group, _ in bench.told.saved] == [1]
 
 
-def test_a_defect_of_a_job_is_told() -> None:
+def test_an_exception_in_a_job_is_reported() -> None:
     bench = Bench(MemoryDisk())
     bench.store.read = lambda *arguments: 1 // 0  # type: ignore[method-assign,assignment]
     bench.tasks.fetch_snapshot(1, snapshot_of(b""), 0, 10)

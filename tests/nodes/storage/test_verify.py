@@ -1,4 +1,4 @@
-"""`wal verify` and `snapshot verify`: what is whole passes, what is not is told."""
+"""`wal verify` and `snapshot verify` accept valid files and report damage."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The format of the log: what was synced is read again or missed aloud; a torn write is cut."""
+"""The WAL format: torn writes are truncated and other damage is reported."""
 
 from __future__ import annotations
 
