@@ -35,13 +35,13 @@ def test_by_which_address_the_others_reach_a_node(
 
 
 @pytest.mark.parametrize(
-    ("bind", "advertise", "said"),
+    ("bind", "advertise", "text"),
     [("0.0.0.0", None, "--advertise"), ("*:7004", None, "--advertise"), ("a b", None, "HOST")],
 )
 def test_an_address_nobody_could_reach_is_refused(
-    bind: str, advertise: str | None, report: str
+    bind: str, advertise: str | None, text: str
 ) -> None:
-    with pytest.raises(ValueError, match=report):
+    with pytest.raises(ValueError, match=text):
         own_address(bind, advertise)
 
 
