@@ -1,16 +1,12 @@
-"""What clients and the coordination plugin say to each other: semaphores, events, barriers,
-conditions, elections and fences.
+"""Wire messages for semaphores, events, barriers, conditions, elections and fences.
 
-The law: positions in `MESSAGES` are wire codes; append only. Each kind has names of its own. What
-is there by a name (all but a fence) is made by the first session that uses it and goes with the
-last one that did, a condition or election with the last that waits there or leads; settings given
-at first use are stored, others are refused with SETTINGS_DIFFER (`detail`: stored, given).
+Positions in `MESSAGES` are wire codes: append only. Each kind has its own namespace. First use
+creates a primitive and stores its settings; other settings fail with SETTINGS_DIFFER (`detail`:
+stored, given). See `table.py` for lifetimes.
 
-*Waits* are as those of locks: `Waiting` names one by its operation number, the outcome comes by
-`WokenLater` or `FailedLater`, and by the pulse under plugin "coordination" (granted with its
-token, or failed). A wait that came to its end stays until its client has sent `Leave`, or `Cancel`
-for its sequence; a permit and an election stay for as long as they are held, and `Leave` gives
-them back.
+`Waiting` identifies a wait by its operation number. `WokenLater`, `FailedLater` or `Pulsed` reports
+the outcome. A finished wait, a permit or a leadership stays until the client sends `Leave` or
+`Cancel`.
 """
 
 from __future__ import annotations
@@ -19,15 +15,18 @@ from ..plugin import Failure, Hint, Internal, Message, Operation, Query, Result
 
 
 class Waiting(Result, frozen=True, tag=0):
-    """In the FIFO under this operation number."""
+    """The request is queued under this operation number."""
 
     wait: int
 
 
 class WokenLater(Hint, frozen=True, tag=1):
-    """Told to the client of a wait that came to its end. `token` (> 0): of a permit its number
-    (that of the wait); of an event or condition the number of the command that woke it; of a
-    barrier 1 + the index among the parties; of an election its fencing token."""
+    """Notifies a client that its wait succeeded.
+
+    `token` is positive: the permit number (that of the wait), the number of the command that
+    signalled an event or condition, 1 + the arrival index at a barrier, or an election's fencing
+    token.
+    """
 
     session: int
     wait: int
@@ -35,7 +34,7 @@ class WokenLater(Hint, frozen=True, tag=1):
 
 
 class FailedLater(Hint, frozen=True, tag=2):
-    """Told to the client of a wait that failed (BROKEN_BARRIER)."""
+    """Notifies a client that its wait failed with BROKEN_BARRIER."""
 
     session: int
     wait: int
@@ -43,10 +42,11 @@ class FailedLater(Hint, frozen=True, tag=2):
 
 
 class Leave(Operation, frozen=True, tag=3):
-    """End whatever this operation number stands for in this session: a wait leaves, one that came
-    to its end is forgotten, a permit is given back, an election is resigned. `unheard`: its client
-    gave it up before it heard of an end, so a notification that came to it goes to another. Always
-    `Left`."""
+    """Remove the session's wait, permit or leadership with this number; always returns `Left`.
+
+    `unheard` means the client gave up before seeing the outcome, so a condition's notification
+    passes to another waiter.
+    """
 
     wait: int
     unheard: bool = False
@@ -57,8 +57,8 @@ class Left(Result, frozen=True, tag=4):
 
 
 class TakePermit(Operation, frozen=True, tag=5):
-    """Take a permit of a semaphore that was made with `value` of them: `Permitted` or `Waiting`;
-    `wait` false: WOULD_BLOCK. The permit belongs to the session."""
+    """Take a permit for the session from a semaphore with initial `value`. Returns `Permitted` or
+    `Waiting` (WOULD_BLOCK if `wait` is false)."""
 
     name: str
     value: int = 1
@@ -71,10 +71,12 @@ class Permitted(Result, frozen=True, tag=6):
 
 
 class GivePermits(Operation, frozen=True, tag=7):
-    """Give back `count` (1 to 1,000) permits: `Given`. They are those of this session that
-    `permits` names; without it the session's oldest, which may be on their way to somebody else
-    in the same client. Beyond those it has, a bounded semaphore answers NOT_HELD and gives none
-    back; any other gets new ones."""
+    """Release `count` (1 to 1,000) permits; returns `Given`.
+
+    `permits` selects them. The default is the session's oldest, which may be on their way to
+    another caller in the same client. If the session holds too few, a bounded semaphore fails with
+    NOT_HELD and releases none; an unbounded one gains permits.
+    """
 
     name: str
     value: int = 1
@@ -92,7 +94,7 @@ class InspectSemaphore(Query, frozen=True, tag=9):
 
 
 class SemaphoreState(Result, frozen=True, tag=10):
-    """`exists` false: nobody uses it, the rest is 0. `held`: permits in sessions' hands."""
+    """If the semaphore is not in use, `exists` is false and the other fields are 0."""
 
     exists: bool
     value: int = 0
@@ -103,19 +105,19 @@ class SemaphoreState(Result, frozen=True, tag=10):
 
 
 class SetEvent(Operation, frozen=True, tag=11):
-    """Set an event and wake all who wait: `EventState`."""
+    """Set an event and wake all waiters; returns `EventState`."""
 
     name: str
 
 
 class ClearEvent(Operation, frozen=True, tag=12):
-    """`EventState`. Who waited when it was set is woken all the same."""
+    """Clear an event; returns `EventState`. Waits from before it was set are still woken."""
 
     name: str
 
 
 class WaitEvent(Operation, frozen=True, tag=13):
-    """`EventState` (set) or `Waiting`; `wait` false: `EventState` however it is."""
+    """Returns `EventState` if the event is set or `wait` is false; otherwise `Waiting`."""
 
     name: str
     wait: bool = True
@@ -146,8 +148,8 @@ class Passed(Result, frozen=True, tag=17):
 
 
 class BreakBarrier(Operation, frozen=True, tag=18):
-    """Break a barrier: all who wait fail; `BarrierState`. `wait`: because the time of this wait is
-    up; nothing is broken if it has come to its end."""
+    """Break a barrier and fail its waits; returns `BarrierState`. If `wait` names a timed-out wait
+    that has finished meanwhile, nothing happens."""
 
     name: str
     parties: int
@@ -155,7 +157,7 @@ class BreakBarrier(Operation, frozen=True, tag=18):
 
 
 class ResetBarrier(Operation, frozen=True, tag=19):
-    """Mend a barrier; who waits now fails with BROKEN_BARRIER; `BarrierState`."""
+    """Reset a barrier; returns `BarrierState`. Current waits fail with BROKEN_BARRIER."""
 
     name: str
     parties: int
@@ -174,14 +176,14 @@ class BarrierState(Result, frozen=True, tag=21):
 
 
 class WaitCondition(Operation, frozen=True, tag=22):
-    """`Waiting`, always. Release the lock once this is answered, not before."""
+    """Returns `Waiting`. The client must release its lock only after this response."""
 
     name: str
 
 
 class NotifyCondition(Operation, frozen=True, tag=23):
-    """Wake those who have waited longest, `count` of them (0: all): `Notified`. One that is woken
-    and leaves by `Cancel`, or whose session ends before its `Leave`, hands its notification on."""
+    """Wake the `count` oldest waits (0: all); returns `Notified`. If a woken wait is cancelled, or
+    its session ends before `Leave`, the notification passes to the next."""
 
     name: str
     count: int = 1
@@ -225,8 +227,8 @@ class Resign(Operation, frozen=True, tag=29):
 
 
 class InspectElection(Query, frozen=True, tag=30):
-    """`ElectionState`. `after`: if the leader's token is this, the answer is held back until that
-    changes, at most for `linger_us` (up to 2 s)."""
+    """Returns `ElectionState`. While the leader's token equals `after`, long-poll for `linger_us`
+    (at most 2 s)."""
 
     name: str
     after: int = -1
@@ -244,8 +246,8 @@ class ElectionState(Result, frozen=True, tag=31):
 
 
 class CheckFence(Operation, frozen=True, tag=32):
-    """Note a token: `FencePassed`, or STALE_TOKEN if a higher one was seen (`detail`: it). A fence
-    is kept for ever."""
+    """Record a token. Returns `FencePassed`, or STALE_TOKEN with the highest token seen in
+    `detail`. Fences are never deleted."""
 
     name: str
     token: int
@@ -256,8 +258,8 @@ class FencePassed(Result, frozen=True, tag=33):
 
 
 class GoOn(Internal, frozen=True, tag=34):
-    """Proposed by the leader: one command wakes at most 1,000 waits; wake the next that are due at
-    this name. `kind` is that of the table."""
+    """Continue waking a primitive's waits; one command wakes at most 1,000. `kind` is defined in
+    `store.py`."""
 
     kind: int
     name: str

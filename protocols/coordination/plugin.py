@@ -1,7 +1,5 @@
-"""The coordination family on one node: requests are checked, long steps go on.
-
-The law: an election's watcher is held back only at the leader, and for no longer than it asked.
-"""
+"""The coordination plugin: validates requests, continues large wake-ups, and parks long-polling
+election queries at the leader."""
 
 from __future__ import annotations
 
@@ -37,7 +35,7 @@ VALUE_MAX = 2**31 - 1
 """Permits of a semaphore."""
 
 COUNT_MAX = 1_000
-"""Permits given back at once."""
+"""Permits released by one request."""
 
 PARTIES_MAX = 1_000
 TOKEN_MAX = 2**63 - 1
@@ -45,10 +43,10 @@ VALUE_BYTES_MAX = 64 * 1024
 LINGER_MAX_US = 2_000_000
 
 STEPS_MAX = 8
-"""Things that go on by one entry; each serves 1,000 waits."""
+"""`GoOn` commands per entry; each wakes up to 1,000 waits."""
 
 WATCHERS_MAX = 1_000
-"""Questions that wait here; more are answered at once."""
+"""Parked requests. Further ones are answered immediately."""
 
 _BAD_VALUE = Failure(Code.MALFORMED, f"a semaphore has from 0 to {VALUE_MAX} permits")
 _BAD_COUNT = Failure(Code.MALFORMED, f"give back 1 to {COUNT_MAX} permits at once")
@@ -59,7 +57,7 @@ _TOO_LARGE = Failure(Code.TOO_LARGE, f"a candidate's value has at most {VALUE_BY
 
 
 def _within(field: str, least: int, most: int, failure: Failure) -> Callable[[Any], Failure | None]:
-    """The check of a name and one number."""
+    """Build a validator for the name and one numeric field."""
 
     def check(operation: Any) -> Failure | None:
         if not least <= getattr(operation, field) <= most:
@@ -87,7 +85,7 @@ class _Watcher(msgspec.Struct):
 
 
 class CoordinationPlugin(Checking):
-    """See `messages.py` for what it is asked and answers."""
+    """Serves the requests in `messages.py`."""
 
     name = "coordination"
     version = 1
@@ -155,7 +153,7 @@ class CoordinationPlugin(Checking):
         return {"names": len(table.things), "fences": len(table.fences)}
 
     def _tell_watchers(self) -> None:
-        """Answer those whose election has another leader, and those who have waited enough."""
+        """Answer the watchers whose election changed leader or who timed out."""
         table, now, waiting = self._table(), self.port.now(), []
         for watcher in self._watchers:
             state = table.election_state(watcher.name)

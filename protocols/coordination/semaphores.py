@@ -1,8 +1,4 @@
-"""Semaphores: permits that belong to the session that took them.
-
-The law: a permit is free or in one session's hands. A bounded semaphore has as many as it was made
-with, for ever; any other gets one more when somebody gives back what he did not have.
-"""
+"""The rules of each kind of coordination primitive."""
 
 from __future__ import annotations
 
@@ -16,7 +12,8 @@ from .things import SEMAPHORE, Key, Thing
 
 
 class Semaphores(Serving):
-    """How permits are taken, given back and passed on."""
+    """A permit is free or held by one session. A bounded semaphore has a fixed total; an unbounded
+    one gains a permit when a session releases one it did not hold."""
 
     def _take_permit(self, moment: Moment, operation: TakePermit) -> Result:
         thing = self._semaphore(moment, operation)
@@ -62,7 +59,7 @@ class Semaphores(Serving):
         return thing if stored == given else differ(key, stored, given)
 
     def _permit(self, moment: Moment, key: Key) -> None:
-        """Give free permits to those who wait."""
+        """Give free permits to waiters."""
         free = self.things[key].free
         served = 0
         for row in self._next(key, free, lambda _: True):

@@ -1,7 +1,4 @@
-"""What all kinds of things have in common: being used, waiting in turn, being woken.
-
-The law: first come, first served, within what one command may do.
-"""
+"""Limits, FIFO waiting and wake-ups, common to all coordination primitives."""
 
 from __future__ import annotations
 
@@ -40,7 +37,7 @@ _QUEUE_FULL = Failure(Code.NO_ROOM, f"{WAITS_PER_THING_MAX} wait here already; r
 
 
 class Serving(Things):
-    """How sessions come to use a thing, wait for it, and are woken."""
+    """Admits sessions to primitives, queues their waits and wakes them."""
 
     def attach(self, replica: Replica) -> None:
         sessions = replica.machines["session"]
@@ -48,7 +45,7 @@ class Serving(Things):
         self._sessions = sessions
 
     def _used(self, moment: Moment, key: Key, new: Thing) -> Thing | Failure:
-        """The thing of this name, made if need be, in use by the session."""
+        """Return the primitive, creating it from `new` if needed, and register the session."""
         session = moment.session
         if session == 0:
             return _NO_SESSION
@@ -64,7 +61,7 @@ class Serving(Things):
                 return _THINGS_FULL
             thing = new
         elif (thing.size, thing.bounded) != (new.size, new.bounded):
-            return thing  # used by nobody who takes it for something else
+            return thing  # a session with different settings does not become a user
         self.use(session, thing)
         return thing
 
@@ -84,7 +81,7 @@ class Serving(Things):
         return len(self.queues.get(key, ()))
 
     def _next(self, key: Key, count: int, due: Callable[[Row], bool]) -> list[Row]:
-        """The first waits, at most `count` and `STEP`, that are due and whose session lives."""
+        """Return the leading waits that are due and alive: at most `count` and `STEP`."""
         alive = self._sessions.sessions
         found: list[Row] = []
         for row in self.queues.get(key, {}).values():

@@ -1,12 +1,12 @@
-"""Semaphores, events, barriers, conditions, elections and fences in the control group.
+"""The state machine for semaphores, events, barriers, conditions, elections and fences.
 
-The law: who waits is served first come, first served; nobody barges. What a session has goes with
-it: its permits are free again, its leadership is over, its waits leave, and a barrier it waited at
-is broken. A thing goes with the last session that used it; a condition or election already with the
-last who waits there or leads, and a fence never: it does not forget.
+Waits are served in FIFO order. When a session ends, its permits, leaderships and waits are
+released, and any barrier it waited at breaks. Until that cleanup, its waits are not overtaken. A
+primitive is deleted with the last session that used it; a condition or election with its last wait
+or leader; a fence never.
 
-One command serves at most `STEP` waits; where that was too little the leader proposes `GoOn`. The
-wait of a session that is ending is passed over by nobody: its end takes it away and goes on there.
+One command wakes at most `STEP` waits, and the leader proposes `GoOn` for the rest. Failure texts
+returned by `apply` are replicated state and must not be reworded.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ _LEFT = Left()
 
 
 class CoordinationTable(Semaphores):
-    """The state machine."""
+    """Routes operations to each kind of primitive and cleans up after sessions."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -128,7 +128,7 @@ class CoordinationTable(Semaphores):
         doomed = list(islice(self.rows.get(session, {}), limit))
         notified: dict[Key, int] = {}
         for number in doomed:
-            # As it is now: with the one before it a barrier may have broken, and failed this one.
+            # Read the row now: removing an earlier one may have broken its barrier.
             row = self.rows[session][number]
             if self.is_notified(row):
                 notified[CONDITION, row.name] = notified.get((CONDITION, row.name), 0) + 1
@@ -160,7 +160,7 @@ class CoordinationTable(Semaphores):
         return Elected(number, row.token) if row.token else Waiting(number)
 
     def snapshot(self) -> Iterable[bytes]:
-        """The state as of the call, encoded while the chunks are taken."""
+        """Capture the state now and encode it lazily."""
         return chunks_of(self.parts())
 
     def restore(self, chunk: bytes) -> None:
@@ -181,8 +181,6 @@ class CoordinationTable(Semaphores):
             return ElectionState("", 0, b"", 0, waiting)
         client = self._sessions.name_of(row.session)
         return ElectionState(client, row.session, row.value, row.token, waiting)
-
-    # Events and conditions
 
     def _set_event(self, moment: Moment, operation: SetEvent) -> Result:
         return self._flag_event(moment, operation.name, True)
@@ -223,7 +221,7 @@ class CoordinationTable(Semaphores):
         return Notified(self._wake_more(moment, (CONDITION, operation.name), operation.count))
 
     def _wake_more(self, moment: Moment, key: Key, count: int) -> int:
-        """Wake so many (0: all) of those that are not to be woken already."""
+        """Wake `count` (0: all) of the waits that are not already due."""
         due = self.things[key].due if key in self.queues else 0
         waiting = [number for number in self.queues.get(key, ()) if number > due]
         woken = waiting[:count] if count else waiting
@@ -232,7 +230,7 @@ class CoordinationTable(Semaphores):
         return len(woken)
 
     def _due(self, moment: Moment, key: Key, due: int) -> None:
-        """Wake all who wait by a number up to `due`, as many as one command may."""
+        """Mark the waits numbered up to `due` for waking, and wake the first `STEP`."""
         thing = msgspec.structs.replace(self.things[key], due=due, token=moment.number)
         self.things[key] = thing
         self._wake_due(moment, key)
@@ -241,8 +239,6 @@ class CoordinationTable(Semaphores):
         thing = self.things[key]
         for row in self._next(key, WAITS_PER_THING_MAX, lambda row: row.number <= thing.due):
             self._wake(moment, row, thing.token)
-
-    # Barriers
 
     def _wait_barrier(self, moment: Moment, operation: WaitBarrier) -> Result:
         thing = self._barrier(moment, operation.name, operation.parties)
@@ -255,7 +251,7 @@ class CoordinationTable(Semaphores):
         if len(queue) + 1 < thing.size:
             return self._wait(moment, key)
         if any(row.session not in self._sessions.sessions for row in queue.values()):
-            self._fail_all(moment, key, broken=True)  # its end breaks it, now rather than soon
+            self._fail_all(moment, key, broken=True)  # the session's cleanup would break it
             return _BROKEN
         for index, row in enumerate(list(queue.values())):
             self._wake(moment, row, index + 1)
@@ -264,7 +260,7 @@ class CoordinationTable(Semaphores):
     def _break_barrier(self, moment: Moment, operation: BreakBarrier) -> Result:
         key = (BARRIER, operation.name)
         if operation.wait and operation.wait not in self.queues.get(key, ()):
-            return self._barrier_state(key)  # its round is over: those who wait are of another
+            return self._barrier_state(key)  # the current waits belong to a later round
         return self._end_round(moment, operation.name, operation.parties, broken=True)
 
     def _reset_barrier(self, moment: Moment, operation: ResetBarrier) -> Result:
@@ -296,8 +292,6 @@ class CoordinationTable(Semaphores):
         if thing is None:
             return BarrierState(0, 0, False)
         return BarrierState(thing.size, self._waiting(key), thing.flag)
-
-    # Elections and fences
 
     def _campaign(self, moment: Moment, operation: Campaign) -> Result:
         key = (ELECTION, operation.name)
@@ -343,8 +337,6 @@ class CoordinationTable(Semaphores):
         self.fences[name] = token
         return FencePassed()
 
-    # The end of things
-
     def _leave(self, moment: Moment, operation: Leave) -> Result:
         row = self.rows.get(moment.session, {}).get(operation.wait)
         if row is not None:
@@ -352,14 +344,14 @@ class CoordinationTable(Semaphores):
         return _LEFT
 
     def _take_out(self, moment: Moment, row: Row, unheard: bool) -> None:
-        """Take a row away; a notification of which nobody heard goes to another."""
+        """Remove a row, passing on a notification that its client never saw."""
         notified = unheard and self.is_notified(row)
         self._remove(moment, row)
         if notified:
             self._wake_more(moment, (CONDITION, row.name), 1)
 
     def _remove(self, moment: Moment, row: Row) -> None:
-        """Take a row away, and serve those who come after it."""
+        """Remove a row and serve the waits behind it."""
         key = (row.kind, row.name)
         self.strike(row)
         if row.kind == SEMAPHORE and row.token:
@@ -369,7 +361,7 @@ class CoordinationTable(Semaphores):
 
     def _serve(self, moment: Moment, key: Key) -> None:
         if key not in self.things:
-            return  # it went with the last who used it
+            return  # deleted with its last user
         if key[0] == SEMAPHORE:
             self._permit(moment, key)
         elif key[0] == ELECTION:
@@ -379,12 +371,12 @@ class CoordinationTable(Semaphores):
 
     def _go_on(self, moment: Moment, operation: GoOn) -> Result:
         key = (operation.kind, operation.name)
-        self.pending.pop(key, None)  # whether it was there or not: that is no state
+        self.pending.pop(key, None)  # not replicated, so it must not affect the outcome
         self._serve(moment, key)
         return _LEFT
 
     def check(self) -> None:
-        """Every invariant of the law, from the state."""
+        """Assert the invariants."""
         alive, ending = self._sessions.sessions, self._sessions.ending
         fresh = Things()
         for chunk in self.snapshot():

@@ -1,7 +1,7 @@
-"""What there is by a name, who uses it, and who holds or awaits what: the state and its indexes.
+"""Stores coordination primitives, the sessions that use them, and their waits and holders.
 
-The law: `things`, `rows`, `uses` and `fences` are the state; every index is derived from them and
-equal on all replicas, in its order too.
+`primitives`, `rows`, `uses` and `fences` are replicated state. The indexes are derived, and have
+the same order on every replica.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from ..plugin import ClientId, SessionId
 from ..snapshot import cut
 
 SEMAPHORE, EVENT, BARRIER, CONDITION, ELECTION = range(5)
-"""Kinds; each has names of its own."""
+"""Kinds of primitive. Each has its own namespace."""
 
 KINDS = ("semaphore", "event", "barrier", "condition", "election")
 
@@ -24,9 +24,13 @@ Key: TypeAlias = tuple[int, str]
 
 
 class Thing(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What is there by a name. `size`: the permits a semaphore was made with, the parties of a
-    barrier. `free`: permits in nobody's hands. `flag`: an event is set, a barrier is broken.
-    `due`: waits of an event or condition up to this number are to be woken, by `token`."""
+    """A named primitive. The field order is part of the snapshot format.
+
+    - `size`: a semaphore's initial permits or a barrier's parties.
+    - `free`: available permits.
+    - `flag`: the event is set, or the barrier is broken.
+    - `due`: event or condition waits up to this number are to be woken with `token`.
+    """
 
     kind: int
     name: str
@@ -39,9 +43,8 @@ class Thing(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Row(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """What one operation of a session left: a wait while `token` is 0; then a permit, a
-    leadership, or a wait that was woken, or (-1) broken, and of which its client has not yet said
-    that it knows."""
+    """A wait while `token` is 0. Otherwise a permit, a leadership, or a woken or broken (-1) wait
+    that its client has not acknowledged."""
 
     number: int
     session: SessionId
@@ -53,7 +56,7 @@ class Row(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Things:
-    """The state and its indexes; they change together, and only here."""
+    """Keeps the state and its indexes consistent."""
 
     def __init__(self) -> None:
         self.leaderships = 0
@@ -65,20 +68,20 @@ class Things:
         self.rows: dict[SessionId, dict[int, Row]] = {}
         """By session, in order of number."""
         self.uses: dict[SessionId, dict[Key, int]] = {}
-        """By session, what it uses, with the count of its rows there."""
+        """By session: the primitives it uses, with its number of rows in each."""
         self.fences: dict[str, int] = {}
         """The highest token seen."""
         self.users: dict[Key, dict[SessionId, None]] = {}
         self.queues: dict[Key, dict[int, Row]] = {}
-        """Who waits, in order of number, which is the order they came in."""
+        """Waits in arrival order."""
         self.held: dict[Key, dict[SessionId, dict[int, Row]]] = {}
         """Permits and leaderships."""
         self.pending: dict[Key, None] = {}
-        """Things with waits that are due, but were too many for one command: the leader goes on
-        with them. No state: a replica made from a snapshot may have more here."""
+        """Primitives with more due waits than one command could wake. Not replicated: a restored
+        replica may list more."""
 
     def put(self, row: Row) -> None:
-        """Add a row, or put it in place of that of the same number."""
+        """Add a row, or replace the one with the same number."""
         key = (row.kind, row.name)
         rows = self.rows.setdefault(row.session, {})
         if row.number in rows:
@@ -97,17 +100,17 @@ class Things:
         key, uses = (row.kind, row.name), self.uses[row.session]
         uses[key] -= 1
         if not uses[key] and row.kind in (CONDITION, ELECTION):
-            self.leave(row.session, key)  # these have nothing to remember
+            self.leave(row.session, key)  # these kinds have no state besides their rows
 
     def use(self, session: SessionId, thing: Thing) -> None:
-        """The session uses this; it may be new, or changed."""
+        """Store the primitive and register the session as a user."""
         key = (thing.kind, thing.name)
         self.things[key] = thing
         self.uses.setdefault(session, {})[key] = 0
         self.users.setdefault(key, {})[session] = None
 
     def leave(self, session: SessionId, key: Key) -> None:
-        """The session uses this no more, and has nothing of it; the last one takes it along."""
+        """Unregister a session that has no rows left here. The last user deletes the primitive."""
         uses, users = self.uses[session], self.users[key]
         del uses[key], users[session]
         if not uses:
@@ -121,8 +124,7 @@ class Things:
         return list(self.held.get(key, {}).get(session, {}).values())
 
     def is_notified(self, row: Row) -> bool:
-        """Whether it waited at a condition and was woken, or is about to be. If nobody is there to
-        know, another is to be woken in its place."""
+        """Whether this is a condition wait that was woken or is due to be."""
         if row.kind != CONDITION:
             return False
         return row.token > 0 or row.number <= self.things[CONDITION, row.name].due
@@ -157,7 +159,7 @@ class Things:
     # Snapshots
 
     def parts(self) -> list[Sequence[object]]:
-        """A shallow copy of the state: things, uses, rows, fences."""
+        """A shallow copy of the state: primitives, uses, rows, fences."""
         return [
             list(self.things.values()),
             [(session, *key) for session, keys in self.uses.items() for key in keys],
@@ -166,7 +168,7 @@ class Things:
         ]
 
     def take(self, chunk: bytes) -> None:
-        """One chunk, into what had nothing but those before."""
+        """Load the next snapshot chunk."""
         part, rows = msgspec.msgpack.decode(chunk)
         for row in rows:
             if part == 0:
@@ -182,7 +184,7 @@ class Things:
                 self.fences[row[0]] = row[1]
 
     def settle(self) -> None:
-        """Make the indexes once all chunks were taken."""
+        """Build the indexes after the last chunk."""
         for session, keys in self.uses.items():
             for key in keys:
                 self.users.setdefault(key, {})[session] = None
@@ -197,7 +199,7 @@ class Things:
 
 
 def chunks_of(parts: list[Sequence[object]]) -> Iterable[bytes]:
-    """The state as chunks of bytes; restored in their order they give the identical ones."""
+    """Encode the state. A restored store encodes to identical chunks."""
     for part, rows in enumerate(parts):
         for taken in cut(rows):
             yield msgspec.msgpack.encode((part, taken))

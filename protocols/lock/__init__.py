@@ -1,1 +1,1 @@
-"""Locks in the control group: shared and exclusive, FIFO, fenced. See `table.py` for the law."""
+"""Shared and exclusive FIFO locks with fencing tokens. Start reading at `table.py`."""

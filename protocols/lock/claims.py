@@ -1,11 +1,11 @@
-"""Grants and waits, who they belong to, and the indexes by which they are found.
+"""Stores lock grants, waits and transactions, and the indexes over them.
 
-The law: `claims` and `transactions` are the state; every index is derived from them and equal on
-all replicas, in its order too: what is found first decides who is told, granted or aborted first.
+`claims` and `transactions` are replicated state. The indexes are derived, but must have the same
+order on every replica: it decides who is notified, granted or aborted first.
 
-Most grants are owners by themselves and never wait for a second lock. They are in no index but
-those of their session and lock: `owners` knows transactions, nests of which a second claim was
-asked for, and grants that wait to be upgraded.
+Most grants are their own owner and never wait for a second lock, so they are indexed only by
+session and by lock. `owners` holds only transactions, nested locks and grants that wait for an
+upgrade.
 """
 
 from __future__ import annotations
@@ -19,24 +19,26 @@ import msgspec
 from ..plugin import ClientId, SessionId
 
 NAMES_MAX = 1_000
-"""Of one AcquireAll."""
+"""Locks in one AcquireAll."""
 
 Edge: TypeAlias = tuple[int, int, str]
 """(waiting owner, holding owner, lock name)."""
 
 
 Asker: TypeAlias = tuple[SessionId, ClientId]
-"""Who asked for another one: its session then, and who it is."""
+"""The session and id of a client (such as the HTTP gateway) that acts for another session."""
 
 
 class Claim(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A grant, or a wait while `token` is 0. `number` (of the Acquire) names it.
+    """A grant, or a wait while `token` is 0. The field order is part of the snapshot format.
 
-    `group`: the first number of the AcquireAll it belongs to. `upgrade`: the number of the Upgrade
-    it waits for (while it is shared) or was made exclusive by; `before`: its token before that.
-    `asks`: how many count on a claim that was asked for with `once`; 0 for any other. `again`: 1 if
-    its transaction asked for it again and was told that it holds it, 2 if that it is exclusive.
-    `askers`: of a wait that others asked for on behalf of its session, those who did.
+    - `number`: the operation number of the Acquire, which identifies the claim.
+    - `group`: the first number of the AcquireAll it belongs to.
+    - `upgrade`: the Upgrade it waits for (if shared) or that made it exclusive.
+    - `before`: its token before that upgrade.
+    - `refs`: the reference count of a claim requested with `once`; otherwise 0.
+    - `reentry`: 1 if its transaction re-acquired it, 2 if it was exclusive at the time.
+    - `requesters`: the clients that requested this wait on behalf of its session.
     """
 
     number: int
@@ -56,7 +58,7 @@ class Claim(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def asked(self) -> int:
-        """The number of the operation by which its client knows the wait."""
+        """The operation number by which the client identifies this wait."""
         return self.upgrade or self.group or self.number
 
     @property
@@ -65,9 +67,11 @@ class Claim(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Transaction(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A transaction, or (not `begun`) a nest that was a victim and whose client was not yet heard
-    to know. Of a victim `cycle` tells the deadlock, and `waits` the operations it failed. `taken`:
-    a lock that it lost by force."""
+    """A transaction or, if not `begun`, a deadlock victim that its client has not yet aborted.
+
+    For a victim, `cycle` is the deadlock and `waits` lists the operations that failed. `taken`
+    names a lock that was force-released.
+    """
 
     number: int
     session: SessionId
@@ -79,8 +83,8 @@ class Transaction(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Owner(msgspec.Struct):
-    """What an owner has: derived. `waits` are those of its claims that wait, upgrades included;
-    `names` tells the claims of each lock, in order."""
+    """Index of one owner's claims. `waits` includes pending upgrades; `names` maps each lock to its
+    claim numbers, in order."""
 
     session: SessionId
     transaction: Transaction | None = None
@@ -90,34 +94,34 @@ class Owner(msgspec.Struct):
 
 
 class ClaimIndex:
-    """The state and its indexes; they change together, and only here."""
+    """Keeps the claims and their indexes consistent. It makes no granting decisions."""
 
     def __init__(self) -> None:
         self.clear()
 
     def clear(self) -> None:
         self.shared: dict[SessionId, None] = {}
-        """Sessions whose claims a snapshot under way refers to: to be copied before they change."""
+        """Sessions whose claims are shared with a snapshot in progress."""
         self._sharers = 0
         self._unsorted: dict[tuple[bool, str], None] = {}
         self._particular: list[Claim] = []
         self.claims: dict[SessionId, dict[int, Claim]] = {}
-        """By session, in order of number. A session stays until it ends, even without claims."""
+        """By session, ordered by number. A session stays until it ends, even without claims."""
         self.transactions: dict[SessionId, dict[int, Transaction]] = {}
         self.holders: dict[str, dict[int, Claim]] = {}
         self.waits: dict[str, dict[int, Claim]] = {}
-        """By lock, in order of number, which is the order they came in."""
+        """By lock, in arrival order."""
         self.upgrading: dict[str, dict[int, Claim]] = {}
-        """Grants that wait to be upgraded, by lock, in order of their Upgrades."""
+        """Grants waiting for an upgrade, by lock, ordered by Upgrade number."""
         self.upgrades: dict[int, Claim] = {}
-        """By the number of the Upgrade, waited for or granted."""
+        """Pending and granted upgrades, by Upgrade number."""
         self.owners: dict[int, Owner] = {}
         self.branching: dict[str, list[int]] = {}
-        """By lock, in order: the waits whose owner waits for something else too."""
+        """By lock, sorted: the waits whose owner also waits for something else."""
         self.once: dict[tuple[SessionId, str], int] = {}
-        """By session and lock: the claims that were asked for with `once`."""
+        """Claims requested with `once`, by session and lock."""
         self.failed: dict[int, Transaction] = {}
-        """By number: the waits that ended in a deadlock, with the victim they were of."""
+        """Maps each wait that ended in a deadlock to its victim."""
 
     def release(self) -> list[Any]:
         return [
@@ -125,12 +129,12 @@ class ClaimIndex:
         ]  # fmt: skip
 
     def owner_of(self, claim: Claim) -> Owner | None:
-        """None if the claim is an owner by itself."""
+        """Return the indexed owner of a claim, or None for a standalone claim."""
         owner = self.owners.get(claim.owner or claim.number)
         return owner if owner is not None and claim.number in owner.claims else None
 
     def nest(self, claim: Claim) -> Owner:
-        """The owner of a claim, made from it if it was one by itself."""
+        """Return the owner of a claim, creating one for a standalone claim."""
         owner = self.owner_of(claim)
         if owner is None:
             owner = self.owners[claim.number] = Owner(claim.session)
@@ -138,7 +142,7 @@ class ClaimIndex:
         return owner
 
     def put(self, claim: Claim) -> None:
-        """Add a claim, or put it in place of that of the same number."""
+        """Add a claim, or replace the one with the same number."""
         if self.shared:
             self.unshare(claim.session)
         name, number, shared = claim.name, claim.number, claim.shared
@@ -155,7 +159,7 @@ class ClaimIndex:
         if beside is None:
             index[name] = {number: claim}
         else:
-            # Out of order only who waited for several locks at once, while others shared this one.
+            # A waiting AcquireAll can be granted after later shared requests.
             late = number not in beside and next(reversed(beside)) > number
             beside[number] = claim
             if late:
@@ -172,7 +176,6 @@ class ClaimIndex:
                 self._own(owner, claim)
 
     def strike(self, claim: Claim) -> None:
-        """Remove a claim."""
         if self.shared:
             self.unshare(claim.session)
         name, number = claim.name, claim.number
@@ -200,7 +203,7 @@ class ClaimIndex:
                 del self.owners[key]
 
     def enroll(self, transaction: Transaction) -> None:
-        """Add a transaction, or put it in place of its former state."""
+        """Add or replace a transaction."""
         session, number = transaction.session, transaction.number
         self.transactions.setdefault(session, {})[number] = transaction
         owner = self.owners.get(number)
@@ -211,7 +214,7 @@ class ClaimIndex:
             self.failed[wait] = transaction
 
     def expel(self, transaction: Transaction) -> None:
-        """Forget a transaction; its claims have gone before."""
+        """Remove a transaction whose claims are already gone."""
         of_session = self.transactions[transaction.session]
         del of_session[transaction.number]
         if not of_session:
@@ -224,7 +227,7 @@ class ClaimIndex:
             del self.owners[transaction.number]
 
     def members(self, claim: Claim) -> list[Claim]:
-        """The waits of an AcquireAll, of which this is the first."""
+        """Return all waits of an AcquireAll, given the first."""
         claims, members = self.claims[claim.session], [claim]
         while True:
             other = claims.get(claim.number + len(members))
@@ -233,7 +236,7 @@ class ClaimIndex:
             members.append(other)
 
     def granted(self, session: SessionId, first: int) -> list[Claim]:
-        """The grants that are left of the AcquireAll of this number: any may have been released."""
+        """Return the unreleased grants of the AcquireAll numbered `first`."""
         claims = self.claims.get(session)
         if not claims:
             return []
@@ -243,27 +246,26 @@ class ClaimIndex:
     # Snapshots
 
     def share(self) -> tuple[list[tuple[SessionId, dict[int, Claim]]], list[Transaction]]:
-        """The state, for a snapshot. To copy a million claims takes longer than a turn may: those
-        of a session are shared with it, and copied when they change before it is done."""
+        """Return the state for a snapshot. Copying a million claims would stall the turn, so each
+        session's claims are copy-on-write until `end_share`."""
         self.shared = dict.fromkeys(self.claims)
         self._sharers += 1
         transactions = [t for of_session in self.transactions.values() for t in of_session.values()]
         return list(self.claims.items()), transactions
 
     def unshare(self, session: SessionId) -> None:
-        """The session's claims are about to change: a snapshot keeps them as they were."""
+        """Copy a session's claims before changing them, if a snapshot shares them."""
         if session in self.shared:
             del self.shared[session]
             self.claims[session] = self.claims[session].copy()
 
     def share_no_more(self) -> None:
-        """A snapshot is done."""
         self._sharers -= 1
         if not self._sharers:
             self.shared = {}
 
     def take_claims(self, session: SessionId, rows: Iterable[Claim]) -> None:
-        """Rows of a snapshot. What came out of order is put in order by `settle`."""
+        """Load snapshot rows. `finish_restore` sorts any that arrived out of order."""
         claims = self.claims.setdefault(session, {})
         for claim in rows:
             number = claim.number
@@ -277,7 +279,7 @@ class ClaimIndex:
                 self._particular.append(claim)
 
     def settle(self) -> None:
-        """Make the other indexes once all rows were taken. Those of most claims are there."""
+        """Build the remaining indexes after the last snapshot row."""
         for granted, name in self._unsorted:
             index = self.holders if granted else self.waits
             index[name] = dict(sorted(index[name].items()))
@@ -304,7 +306,7 @@ class ClaimIndex:
                 self.upgrading.setdefault(claim.name, {})[claim.number] = claim
 
     def check_indexes(self, sessions: Container[SessionId], ending: Container[SessionId]) -> None:
-        """Everything derived is what it would be if it were made anew."""
+        """Assert that the indexes equal freshly built ones."""
         fresh = ClaimIndex()
         for of_session in self.transactions.values():
             for transaction in of_session.values():
@@ -328,7 +330,7 @@ class ClaimIndex:
         for number, owner in self.owners.items():
             assert owner.claims or owner.transaction is not None
             anew = fresh.owners.get(number)
-            if anew is None:  # nobody names it as owner any more
+            if anew is None:  # no other claim names it as owner any more
                 assert list(owner.claims) == [number]
             else:
                 assert owner == anew and list(owner.waits) == list(anew.waits)
@@ -364,7 +366,7 @@ class ClaimIndex:
                 self._branch_no_more(next(iter(owner.waits.values())))
 
     def _branch(self, wait: Claim) -> None:
-        if not wait.token:  # an upgrade stands in no queue
+        if not wait.token:  # upgrades are not in the wait queue
             branching = self.branching.setdefault(wait.name, [])
             place = bisect_left(branching, wait.number)
             if place == len(branching) or branching[place] != wait.number:

@@ -32,14 +32,14 @@ OF_TRANSACTION = Failure(Code.NOT_HELD, "a transaction holds this lock, until it
 WAITED_FOR = Failure(Code.NO_ROOM, "it waits for this lock already; retry later")
 
 ASKERS_MAX = 64
-"""Of one wait, as many as are remembered."""
+"""Requesters recorded per wait."""
 
 
 class Converting(Owning):
     """What is done with a claim once it is there."""
 
     def _join(self, moment: Moment, wait: Claim) -> Result:
-        """Somebody else asks for what a session waits for, on its behalf."""
+        """Add the calling client to the requesters of an existing wait."""
         askers = (*wait.askers[1 - ASKERS_MAX :], self._asker(moment))
         self.put(replace(wait, client=moment.client, askers=askers))
         return Queued(wait.number)
@@ -49,7 +49,7 @@ class Converting(Owning):
         return NOT_HELD if claim is None else self._convert(moment, claim, operation.wait)
 
     def _convert(self, moment: Moment, claim: Claim, wait: bool) -> Result:
-        """Make a grant exclusive."""
+        """Make a grant exclusive. While the upgrade waits, the shared grant stays held."""
         name, number = claim.name, moment.number
         if not claim.shared:
             return Converted(claim.number, claim.token, False)
@@ -57,7 +57,7 @@ class Converting(Owning):
             return WAITED_FOR
         if name not in self.deferred and len(self.holders[name]) == 1:
             self._make_exclusive(moment, claim, number)
-            # Who wanted to share it beside another lock waits for its owner from now on.
+            # A shared AcquireAll now waits for this owner, which can close a cycle.
             done = Converted(claim.number, number, False, number)
             return self._resolve(moment, owner_id(claim), number) or done
         if not wait:
@@ -76,14 +76,14 @@ class Converting(Owning):
         return Converted(claim.number, claim.token, True)
 
     def _share(self, moment: Moment, claim: Claim, token: int, kind: str) -> None:
-        """Make a grant shared, or let it stay so."""
+        """Make a grant shared and cancel any pending upgrade."""
         shared = converted(claim, True, token, 0, 0)
         self.put(shared)
         self._record(kind, shared)
         self._advance_all(moment, (claim.name,))
 
     def _missing(self, session: SessionId, name: str) -> Failure:
-        """Why a session cannot release a lock by its name."""
+        """Explain why a session cannot release a lock by name."""
         for number in self.transactions.get(session, {}):
             if name in self.owners[number].names:
                 return OF_TRANSACTION
@@ -94,8 +94,10 @@ class Converting(Owning):
         return claim if claim is not None and claim.token and claim.name == name else None
 
     def _undo(self, moment: Moment, number: int, *, cancelled: bool = False) -> Failure | None:
-        """Undo the acquire or upgrade of this number, withdrawn or `cancelled`; how it failed,
-        if it did."""
+        """Undo an acquire or upgrade. Return its failure if it had already failed.
+
+        An undone upgrade gets its previous token back, because no caller saw the new one.
+        """
         session = moment.session
         claim = self.claims.get(session, {}).get(number)
         upgraded = self.upgrades.get(number)
@@ -110,20 +112,20 @@ class Converting(Owning):
                 return self._failure(session, number)
         elif (claim.asks or len(claim.askers)) > 1:
             askers = list(claim.askers)
-            # What was asked in a session before is withdrawn; in this one it is cancelled.
+            # Cancel comes from the requester's current session, Withdraw from a later one.
             own = self._asker(moment)
             found = [one == own if cancelled else one[1] == own[1] for one in askers]
             place = found.index(True) if True in found else None
             if place is not None:
                 del askers[place]
-            # Others count on it.
+            # Other requesters still rely on the claim.
             self.put(replace(claim, asks=max(0, claim.asks - 1), askers=tuple(askers)))
             return None
         elif claim.group and not claim.token:
             dropped = self.members(self.claims[session][claim.group])
         else:
             dropped = [claim]
-        # Who asked for it again counts on it: so it stays until their transaction ends.
+        # A re-acquired claim stays until its transaction ends.
         dropped = [member for member in dropped if not member.again]
         for member in dropped:
             self._drop(member, "released")

@@ -1,18 +1,17 @@
-"""Deadlocks: cycles of the wait-for graph.
+"""Finds cycles in the wait-for graph. Read-only; `resolver.py` breaks them.
 
-The law: a wait waits for every holder of its lock that it cannot share it with, for every grant to
-be upgraded there, if it would share, and for every earlier wait that it may not overtake. An owner
-needs all that it waits for. So a cycle of owners stays until one of them gives up, and where there
-is no cycle there is no deadlock. Only of an owner that asks for a lock while it still waits for the
-same lock is it not said that it waits for itself: its first wait was most likely given up. If it is
-granted after all, the sweep finds it. (Coffman, Elphick & Shoshani 1971; the earlier waits are the
-"soft edges" of PostgreSQL's detector.)
+A wait depends on every incompatible holder of its lock, on every pending upgrade (if the wait is
+shared), and on every earlier wait it may not overtake. An owner needs everything it waits for, so
+there is a deadlock exactly when there is a cycle of owners (Coffman, Elphick & Shoshani 1971;
+earlier waits are the "soft edges" of PostgreSQL's detector).
 
-The walk is depth-first and holds its own path: no recursion. Its nodes are claims that wait, the
-holders of a lock taken together, the beginnings of a lock's queue, and owners that wait for more
-than one thing; so it looks at each claim once, however many wait for it. In a queue it goes only to
-those who wait for something else too: of all others it is known where they lead, to the holders
-and the waits before them. Whatever is looked at is counted, so that a limit bounds the time.
+One exception: an owner that requests a lock it already waits for does not wait for itself, since
+the first wait was probably abandoned. If that wait is granted after all, the sweep finds the cycle.
+
+The search is an iterative depth-first walk. A lock's holders form one node, as does each prefix of
+its wait queue, so a claim is visited once however many wait for it. Within a queue the walk visits
+only owners that also wait for something else; the rest lead only to the holders and earlier waits.
+Every visit is counted, so a limit bounds the run time.
 """
 
 from __future__ import annotations
@@ -25,17 +24,17 @@ from ..plugin import SessionId
 from .claims import Claim, ClaimIndex, Owner
 
 Node: TypeAlias = int | str | tuple[str, int]
-"""An owner that waits for several things; the holders of a lock; a claim that waits; (minus) a wait
-and all before it."""
+"""An owner id, a lock name (its holders), (name, number) for a wait, or (name, -number) for a wait
+and all waits before it."""
 
 NOTHING = 0
-"""No owner has this id: a step that only looked."""
+"""A placeholder node that lets a long scan pause. No owner has this id."""
 
 STRIDE = 64
-"""Claims looked at in a step at most."""
+"""Most claims visited in one step."""
 
 Cycle: TypeAlias = list[tuple[Claim, Claim]]
-"""Each claim that waits, with a claim it waits for, which is of the owner that waits next."""
+"""Pairs of (wait, blocking claim). The blocker's owner owns the next pair's wait."""
 
 
 def owner_id(claim: Claim) -> int:
@@ -48,10 +47,10 @@ def victim_of(cycle: Cycle) -> Claim:
 
 
 def blocks(claim: Claim, wait: Claim) -> bool:
-    """Whether `wait` cannot be granted while `claim`, of the same lock, stands."""
+    """Whether `claim` prevents granting `wait`. Both are for the same lock."""
     if claim.number == wait.number:
         return False
-    if wait.token:  # it wants to be upgraded
+    if wait.token:  # a pending upgrade
         return claim.token > 0
     if claim.token:
         return not (claim.shared and wait.shared) or claim.upgrading
@@ -61,13 +60,15 @@ def blocks(claim: Claim, wait: Claim) -> bool:
 def look_back(
     index: ClaimIndex, alive: Mapping[SessionId, object], root: int, limit: int
 ) -> tuple[Cycle | None, bool]:
-    """A cycle through an owner that just began to wait, and whether all was looked at. It is
-    looked for backwards, among those who wait for it, for at most so many claims: mostly they are
-    few, or nobody, however far a search forwards would go."""
+    """Find a cycle through `root` within `limit` visits. Return (cycle, search completed).
+
+    It follows the owners that wait for `root`. They are usually few, even when a forward search
+    would be long.
+    """
     follows: dict[int, tuple[Claim, Claim]] = {}
-    """Of each owner found, a wait of it and what that waits for."""
+    """For each owner found: one of its waits and the claim that blocks it."""
     covered: dict[str, int] = {}
-    """By lock, the number after which all who wait there are found."""
+    """By lock: all waits after this number have been found."""
     ahead: list[Iterable[Claim]] = [index.owners[root].claims.values()]
     while ahead:
         for claim in ahead.pop():
@@ -96,14 +97,16 @@ def look_back(
                     if found is not None:
                         ahead.append(found.claims.values())
                     elif again or (claim.shared and not wait.shared):
-                        ahead.append((wait,))  # who waits for it need not wait for the claim
+                        ahead.append((wait,))  # its waiters may not be blocked by `claim`
     return None, True
 
 
 def _owner_of(index: ClaimIndex, wait: Claim) -> Owner | None:
-    """The owner of a wait, if it has anything beside it. Of a lone wait it depends on what was
-    there before a snapshot whether the index has one, and each look counts: all replicas must give
-    up a search at the same point."""
+    """Return the owner of a wait, unless the wait is all it has.
+
+    Whether a lone wait has an indexed owner differs after a snapshot restore. Visits are counted,
+    and every replica must give up a search at the same point.
+    """
     owner = index.owner_of(wait)
     if owner is None or (not wait.token and owner.transaction is None and len(owner.claims) == 1):
         return None
@@ -111,7 +114,7 @@ def _owner_of(index: ClaimIndex, wait: Claim) -> Owner | None:
 
 
 def _behind(index: ClaimIndex, claim: Claim, since: int) -> Iterator[Claim]:
-    """Those among whom the ones are that wait for a claim."""
+    """Yield the waits that `claim` might block."""
     for wait in reversed(index.waits.get(claim.name, {}).values()):
         if wait.number <= since:
             return
@@ -130,14 +133,14 @@ def _closed(
 
 
 class Search:
-    """A walk from each of some owners. `finished`: there was nothing more to be found."""
+    """A resumable forward search from the given owners."""
 
     def __init__(
         self, index: ClaimIndex, alive: Mapping[SessionId, object], roots: Iterable[int]
     ) -> None:
         self.finished = False
         self.looked = 0
-        """How many nodes and claims were looked at."""
+        """Nodes and claims visited so far."""
         self._index = index
         self._alive = alive
         self._roots = iter(list(roots))
@@ -147,8 +150,10 @@ class Search:
         self._exclusive: dict[str, list[int]] = {}
 
     def go_on(self, limit: int) -> Cycle | None:
-        """The next cycle; None after about `limit` looks, or when there is none. The index may
-        change from call to call: a cycle that is there all the time is found all the same."""
+        """Return the next cycle, or None when finished or after about `limit` visits.
+
+        The index may change between calls. A cycle that exists throughout is still found.
+        """
         self._exclusive.clear()
         end = self.looked + limit
         while self.looked < end:
@@ -175,7 +180,7 @@ class Search:
         return None
 
     def pass_over(self, victim: Claim) -> None:
-        """Go on as if the owner of this wait were gone."""
+        """Continue as if the owner of this wait were gone."""
         nodes: tuple[Node, ...] = (owner_id(victim), (victim.name, victim.number))
         while any(node in self._path for node in nodes):
             self._branches.pop()
@@ -201,12 +206,11 @@ class Search:
         return self._beyond(wait) if wait is not None else iter(())
 
     def _waits(self, owner: Owner) -> Iterator[Node]:
-        """What an owner waits for; what an ended session has goes by itself."""
+        """An owner's waits. Those of an ended session are about to be removed anyway."""
         waits = owner.waits if owner.session in self._alive else {}
         return iter([(wait.name, wait.number) for wait in waits.values()])
 
     def _beyond(self, wait: Claim) -> Iterator[Node]:
-        """What a claim that waits is waiting for."""
         index, name, number = self._index, wait.name, wait.number
         if wait.session not in self._alive:
             return
@@ -230,7 +234,7 @@ class Search:
             yield from self._asker(earlier)
 
     def _waiting(self, claims: Iterable[Claim]) -> Iterator[Node]:
-        """What the owners of these claims wait for, if they wait for something themselves."""
+        """Yield whatever the owners of these claims wait for."""
         owners = self._index.owners
         for claim in list(claims):
             self.looked += 1
@@ -244,12 +248,12 @@ class Search:
                 yield from self._waits(owner)
 
     def _asker(self, wait: Claim) -> Iterator[Node]:
-        """The owner of a wait, or the wait itself if it is an owner by itself."""
+        """The node of a wait's owner, or of the wait itself if it is standalone."""
         owner = _owner_of(self._index, wait)
         return iter([(wait.name, wait.number)] if owner is None else [owner_id(wait)])
 
     def _before(self, name: str, number: int) -> Iterator[Node]:
-        """The waits before this one, from the last whose owner waits for something else too."""
+        """The queue prefix ending at the last earlier wait whose owner has other waits."""
         branching = self._index.branching.get(name)
         place = bisect_left(branching, number) if branching else 0
         if branching and place:
@@ -262,7 +266,7 @@ class Search:
         yield from self._before(name, number)
 
     def _nearest_exclusive(self, name: str, number: int) -> Claim | None:
-        waiting = self._index.waits.get(name, {})  # nobody may be left since the last slice
+        waiting = self._index.waits.get(name, {})  # may have emptied since the last slice
         exclusive = self._exclusive.get(name)
         if exclusive is None:
             self.looked += len(waiting) // 8
@@ -276,7 +280,7 @@ class Search:
         return wait or self._index.upgrading.get(name, {}).get(number)
 
     def _cycle(self, start: Node) -> Cycle | None:
-        """The cycle that the path closes at `start`, if it stands as a whole."""
+        """Return the cycle that the path closes at `start`, if all its edges still exist."""
         nodes = list(self._path)
         self.looked += len(nodes) // 8
         waits: list[Claim] = []
@@ -295,8 +299,8 @@ class Search:
         return cycle
 
     def _blocker(self, wait: Claim, following: Claim) -> Claim | None:
-        """A claim of the owner of `following` that `wait` waits for. An owner that asks again for
-        a lock it waits for does not wait for itself: its first wait may yet be withdrawn."""
+        """Find a claim of `following`'s owner that blocks `wait`. The owner's own earlier wait does
+        not count, because it may still be withdrawn."""
         owner = self._index.owner_of(following)
         claims = [following] if owner is None else list(owner.claims.values())
         own = owner_id(wait) == owner_id(following)

@@ -1,9 +1,9 @@
-"""Who gets a lock next: grants, upgrades, deferrals, and the record of what happened.
+"""Decides which waits get a lock next, and notifies their clients.
 
-The law: the first wait is granted as soon as it can be, with the shared ones that follow it. What
-waits for several locks at once is granted when all of them are free for it; until then it keeps
-its place, and only those who could share the lock with it go before it. One command grants at most
-`STEP` waits; a lock for which that was too little is deferred, and opened by the next entry.
+The first wait is granted as soon as possible, together with the shared waits that follow it. An
+AcquireAll (a *group*) is granted when all its locks are available. Until then it keeps its place,
+and only requests that could share the lock with it may pass. One command grants at most `STEP`
+waits; a lock with more is deferred to a later log entry.
 """
 
 from __future__ import annotations
@@ -64,12 +64,12 @@ class Granting(ClaimIndex):
         return bool(self.deferred)
 
     def next_deferral_us(self) -> int | None:
-        """When the next deferred lock may be opened, in log time; None if there is none."""
+        """The log time at which the next deferral ends, if there is one."""
         self._settle_deferrals()
         return self._deferrals[0][0] if self._deferrals else None
 
     def openable(self, time_us: int, limit: int) -> list[OpenLock]:
-        """At most `limit` deferred locks whose time has come; earliest first."""
+        """Return up to `limit` commands that open locks whose deferral is over, earliest first."""
         found: list[OpenLock] = []
         while len(found) < limit:
             self._settle_deferrals()
@@ -77,7 +77,7 @@ class Granting(ClaimIndex):
                 break
             deadline_us, name = first = heapq.heappop(self._deferrals)
             while self._deferrals and self._deferrals[0] == first:
-                heapq.heappop(self._deferrals)  # put off, opened and put off until the same time
+                heapq.heappop(self._deferrals)  # deferred twice with the same deadline
             found.append(OpenLock(name, deadline_us))
         for opening in found:
             heapq.heappush(self._deferrals, (opening.deadline_us, opening.name))
@@ -88,7 +88,7 @@ class Granting(ClaimIndex):
         self.events.append((kind, claim))
 
     def _drop(self, claim: Claim, kind: str) -> None:
-        """Let a grant or wait go; `_advance` its lock once the command has let go of all."""
+        """Remove a claim. Call `advance` on its lock after the command's last removal."""
         self.strike(claim)
         if claim.group and not claim.token:
             self._obstacles.pop(claim.group, None)
@@ -100,7 +100,7 @@ class Granting(ClaimIndex):
                 self._advance(moment, name)
 
     def _advance(self, moment: Moment, name: str) -> None:
-        """Grant what can be granted of a lock."""
+        """Grant every wait for this lock that can be granted now."""
         if name in self.deferred:
             return
         pending = self.upgrading.get(name)
@@ -116,11 +116,11 @@ class Granting(ClaimIndex):
                 self._grant(moment, name, granted)
             if group is not None:
                 self._grant_group(moment, group)
-            elif not forsaken:  # else a group may have waited for them
+            elif not forsaken:  # otherwise a group may have been waiting behind them
                 return
 
     def _next(self, moment: Moment, name: str) -> tuple[list[Claim], Claim | None]:
-        """The waits that can be granted now, and after them the group, if one is ready."""
+        """Return the waits that can be granted now, and the ready group after them, if any."""
         alive = self._sessions.sessions
         holders = self.holders.get(name)
         held = len(holders) if holders else 0
@@ -130,7 +130,7 @@ class Granting(ClaimIndex):
             return granted, None
         for wait in self.waits[name].values():
             if wait.session not in alive:
-                break  # passed over by nobody: its end withdraws it, and goes on here
+                break  # the session's cleanup withdraws it and advances this lock
             if self._is_forsaken(wait):
                 self._forsaken.append(wait)
                 continue
@@ -154,7 +154,7 @@ class Granting(ClaimIndex):
         return granted, None
 
     def _waiting_for(self, wait: Claim) -> list[ClientId]:
-        """Who asked for it for its session and is there still: a dead node withdraws nothing."""
+        """Requesters whose own session is alive. A crashed gateway withdraws nothing."""
         alive = self._sessions.sessions
         return [client for session, client in wait.askers if session in alive]
 
@@ -162,13 +162,12 @@ class Granting(ClaimIndex):
         return bool(wait.askers) and not self._waiting_for(wait)
 
     def _asks_left(self, wait: Claim) -> int:
-        """How many count on it now; not all of very many are known by name."""
+        """The reference count less dead requesters. Only the latest requesters are recorded."""
         if not wait.askers or not wait.asks:
             return wait.asks
         return max(1, wait.asks - len(wait.askers) + len(self._waiting_for(wait)))
 
     def _asker(self, moment: Moment) -> Asker:
-        """Who acts for another one, with its session."""
         return self._sessions.by_client.get(moment.client, 0), moment.client
 
     def _grant(self, moment: Moment, name: str, granted: list[Claim]) -> None:
@@ -197,12 +196,12 @@ class Granting(ClaimIndex):
         self._record("granted", claim)
 
     def _era(self, moment: Moment, name: str) -> int:
-        """The token of who gets the lock now: that of those who hold it already, or a new one."""
+        """The token for a grant made now: the current holders' token, or a new one."""
         holders = self.holders.get(name)
         return next(iter(holders.values())).token if holders else moment.number
 
     def _grantable_first(self, wait: Claim) -> bool:
-        """Whether a wait could be granted if nothing but its lock counted."""
+        """Whether a wait could be granted, ignoring the other locks of its group."""
         return wait.session in self._sessions.sessions and self._grantable(wait)
 
     # Upgrades
@@ -222,7 +221,7 @@ class Granting(ClaimIndex):
     # Groups
 
     def _ready(self, moment: Moment, wait: Claim) -> bool:
-        """Whether all that was asked for together with this wait can be granted."""
+        """Whether every member of this wait's group can be granted."""
         claims = self.claims[wait.session]
         obstacle = claims.get(self._obstacles.get(wait.group, wait.group))
         if obstacle is not None and not self._grantable(
@@ -231,18 +230,18 @@ class Granting(ClaimIndex):
             return False
         members = self.members(claims[wait.group])
         for member in members:
-            # Before this wait itself only such stand that would share its lock.
+            # Only compatible waits precede `wait` itself.
             if not self._grantable(member, reached=member.number == wait.number):
                 self._obstacles[wait.group] = member.number
                 return False
-        # Last: a replica made from a snapshot knows no obstacle, and must come to the same.
+        # Checked last: a restored replica has no cached obstacle and must decide the same.
         if self._budget < min(len(members), STEP):
             self._defer(wait.name, moment.time_us)
             return False
         return True
 
     def _grantable(self, wait: Claim, *, reached: bool = False) -> bool:
-        """Whether nothing stands before this wait of a group. `reached`: no other wait does."""
+        """Whether nothing blocks this wait. With `reached`, earlier waits are not checked."""
         name = wait.name
         if name in self.deferred or name in self.upgrading:
             return False
@@ -258,7 +257,7 @@ class Granting(ClaimIndex):
             if earlier.number == wait.number:
                 return True
             if not (wait.shared and earlier.shared) or earlier.session not in alive:
-                return False  # as in `_next`, who has ended is passed over by nobody
+                return False  # as in `_next`, an ended session's wait is not overtaken
         return False
 
     def _grant_group(self, moment: Moment, wait: Claim) -> None:
@@ -270,8 +269,6 @@ class Granting(ClaimIndex):
         self._budget -= len(members)
         moment.tell(wait.client, GrantedAllLater(wait.session, wait.group, tokens))
 
-    # Deferrals
-
     def _defer(self, name: str, deadline_us: int) -> None:
         self.deferred[name] = deadline_us
         if len(self._deferrals) > 2 * len(self.deferred) + STEP:
@@ -280,7 +277,7 @@ class Granting(ClaimIndex):
             heapq.heappush(self._deferrals, (deadline_us, name))
 
     def _settle_deferrals(self) -> None:
-        """Drop what was opened or put off since from the top of the heap."""
+        """Pop heap entries for locks that were opened or deferred again."""
         heap = self._deferrals
         while heap and self.deferred.get(heap[0][1]) != heap[0][0]:
             heapq.heappop(heap)

@@ -1,7 +1,4 @@
-"""What can be read off the lock table: locks, their lists, and who waits for whom.
-
-The law: it changes nothing, and an answer fits a frame however large the table is.
-"""
+"""Read-only lock queries. Every response fits in a frame, however large the table is."""
 
 from __future__ import annotations
 
@@ -31,22 +28,21 @@ if TYPE_CHECKING:
 NameOf: TypeAlias = Callable[[SessionId], str]
 
 LOCKS_MAX = 1_000
-"""Locks in one answer."""
+"""Locks in one response."""
 
 CLAIMS_MAX = 1_000
-"""Holders, and waiters, told of one lock in one answer."""
+"""Holders, and waiters, listed per lock."""
 
 ANSWER_BYTES_MAX = 256 * 1024
-"""A list ends with the lock that makes it heavier than about this."""
+"""A page ends with the lock that takes it past this size."""
 
 EDGES_MAX = 10_000
 
 EVENTS_TOLD_MAX = 1_000
-"""Events in one answer."""
+"""Events in one response."""
 
 
 def answer(table: LockTable, query: object, name_of: NameOf) -> Result:
-    """The answer to any query of locks."""
     if isinstance(query, Inspect):
         return inspect(table, query.name, name_of)
     if isinstance(query, ListLocks):
@@ -66,11 +62,11 @@ def inspect(table: LockTable, name: str, name_of: NameOf) -> LockStates:
 
 
 def list_locks(table: LockTable, query: ListLocks, name_of: NameOf) -> LockStates:
-    """The next page in order of name.
+    """Return the next page of locks, ordered by name.
 
-    The names are not kept in order, for the sake of those who only lock: a page looks at all of
-    them and picks the first of those that match. Measured on one core: 22 ms with 100,000 locks,
-    85 ms with 300,000 (to sort them took 60 and 265)."""
+    Names are not kept sorted, because that would slow every acquire. Each page scans them all: 22
+    ms for 100,000 locks and 85 ms for 300,000 on one core (sorting took 60 and 265 ms).
+    """
     holders, waits, prefix, after = table.holders, table.waits, query.prefix, query.after
     names = [name for name in holders if name > after and name.startswith(prefix)]
     names += [
@@ -89,7 +85,7 @@ def list_locks(table: LockTable, query: ListLocks, name_of: NameOf) -> LockState
 
 
 def watch(table: LockTable, query: Watch, name_of: NameOf) -> LockEvents:
-    """What happened after a revision, as far as it is remembered."""
+    """Return the retained events after a revision."""
     newest = table.revision
     oldest = newest - len(table.events)
     complete = oldest <= query.after <= newest
@@ -106,8 +102,8 @@ def watch(table: LockTable, query: Watch, name_of: NameOf) -> LockEvents:
 
 
 def graph(table: LockTable, name_of: NameOf) -> GraphEdges:
-    """The wait-for graph: each wait waits for the holders of its lock that it cannot share it
-    with, and for the nearest earlier wait that it may not overtake. By waiting owner."""
+    """Return the wait-for graph, sorted by waiting owner. A wait has edges to incompatible holders
+    and to the nearest earlier wait it may not overtake."""
     edges: list[tuple[int, int, str]] = []
     owners: dict[int, tuple[int, str, int, bool]] = {}
     for wait, claim in islice(_edges(table), EDGES_MAX):
@@ -164,6 +160,6 @@ def _state(table: LockTable, name: str, name_of: NameOf) -> LockState:
 
 
 def _weight(state: LockState) -> int:
-    """About how many bytes a state takes in a frame, generously."""
+    """A generous estimate of the encoded size in bytes."""
     claims = sum(len(client.encode()) + 24 for client, *_ in (*state.holders, *state.waiters))
     return len(state.name.encode()) + 32 + claims

@@ -1,18 +1,16 @@
-"""What clients and the lock plugin say to each other.
+"""Wire messages of the lock plugin. Positions in `MESSAGES` are wire codes: append only.
 
-The law: positions in `MESSAGES` are wire codes; append only. A grant is named by the operation
-number of the Acquire that asked for it; its token is the number at which the present era began
-(an exclusive grant, an upgrade, or the first of a run of shared grants).
+A grant is identified by the operation number of its Acquire. Its fencing token is the number of the
+command that began the lock's current epoch (see `table.py`).
 
-*Owners* are the nodes of the wait-for graph: a transaction, or a nest of locks of one thread or
-task. An owner is named by the operation number of its beginning: that of `BeginTransaction`, or of
-the first Acquire of the nest, which is sent with `owner` 0; what is asked for within the nest
-names it. A grant whose number nobody names as owner is an owner by itself.
+*Owners* are the nodes of the wait-for graph: a transaction, or the nested locks of one thread or
+task. An owner's id is the number of its `BeginTransaction` or of its outermost Acquire. That
+Acquire has `owner` 0, and nested requests name it. A grant that nothing names is its own owner.
 
-A *victim* of a deadlock loses everything at once, and its waits, told by `AbortedLater` and the
-pulse, and every later request that names it, fail with DEADLOCK until its client has sent `Abort`
-(or `Commit`, which fails with it too). `Failure.detail` of DEADLOCK is the cycle, three strings
-for each edge: waiting owner, holding owner, lock name; the victim is the highest of the waiting.
+A deadlock *victim* loses all its locks at once. Its waits (reported by `AbortedLater` and `Pulsed`)
+and later requests fail with DEADLOCK until the client sends `Abort` or `Commit`. `Failure.detail`
+holds the cycle as three strings per edge: waiting owner, holding owner, lock name. The victim is
+the highest waiting owner.
 """
 
 from __future__ import annotations
@@ -21,14 +19,15 @@ from ..plugin import Failure, Hint, Internal, Message, Operation, Query, Result
 
 
 class Acquire(Operation, frozen=True, tag=0):
-    """Ask for a lock: `Granted` or `Queued`. `wait` false: WOULD_BLOCK instead of queueing.
+    """Request a lock. Returns `Granted` or `Queued` (WOULD_BLOCK if `wait` is false).
 
-    `owner`: see above; NOT_HELD if there is no such owner (any more) in this session, DEADLOCK if
-    it is a victim, or this very wait made it one. A transaction that holds the lock already is
-    answered `Converted`, or its shared grant is upgraded; BUSY if it waits for the lock already.
-    `lock_delay_us`: how long nobody gets the lock after this session expired while holding it.
-    `once`: the session has one such claim of a lock; who asks again is given that one, and counts
-    on it too (`Cancel` and `Withdraw` let it go with the last of them). Without `owner` only."""
+    - `owner`: NOT_HELD if the session has no such owner; DEADLOCK if it is or becomes a victim. A
+      transaction that already holds the lock gets `Converted` or an upgrade; one that already waits
+      for it gets NO_ROOM.
+    - `lock_delay_us`: how long the lock stays unavailable if the session expires holding it.
+    - `once`: repeated requests of the session share one reference-counted claim, which the last
+      `Cancel` or `Withdraw` removes. Ignored with `owner`.
+    """
 
     name: str
     shared: bool = False
@@ -46,15 +45,14 @@ class Granted(Result, frozen=True, tag=1):
 
 
 class Queued(Result, frozen=True, tag=2):
-    """In the FIFO under this operation number; the outcome comes by `GrantedLater` or the pulse."""
+    """The request waits under this number. `GrantedLater` or `Pulsed` reports the outcome."""
 
     wait: int
 
 
 class Release(Operation, frozen=True, tag=3):
-    """Release a grant of this session; NOT_HELD if it does not hold it. The number of a wait is
-    taken as `Withdraw` would. `grant` 0: the one asked for by `once`. `token`, if not 0: only if
-    the grant has it."""
+    """Release a grant of this session, or fail with NOT_HELD. A wait's number withdraws the wait.
+    `grant` 0 means the claim made with `once`. A non-zero `token` must match."""
 
     name: str
     grant: int
@@ -66,7 +64,7 @@ class Released(Result, frozen=True, tag=4):
 
 
 class GrantedLater(Hint, frozen=True, tag=5):
-    """Told to the client of a wait (also of an upgrade) when it is granted."""
+    """Notifies a client that its wait or upgrade was granted."""
 
     session: int
     wait: int
@@ -74,7 +72,7 @@ class GrantedLater(Hint, frozen=True, tag=5):
 
 
 class Inspect(Query, frozen=True, tag=6):
-    """One lock."""
+    """Read the state of one lock."""
 
     name: str
 
@@ -101,8 +99,8 @@ class LockState(Message, frozen=True):
 
 
 class LockStates(Result, frozen=True, tag=8):
-    """Answers Inspect (none or one) and ListLocks; `more`: ask again after the last name.
-    `revision`: this shows every change up to it; `Watch` from there."""
+    """Response to Inspect and ListLocks. If `more`, continue after the last name. It reflects every
+    change up to `revision`, so a `Watch` can start there."""
 
     locks: tuple[LockState, ...]
     more: bool = False
@@ -122,32 +120,32 @@ class GraphEdges(Result, frozen=True, tag=10):
 
 
 class OpenLock(Internal, frozen=True, tag=11):
-    """Proposed by the leader: this lock was deferred until then, by a lock delay or because one
-    command may grant only 1,000 waits; go on granting."""
+    """Resume granting a lock that was deferred until `deadline_us`, by a lock delay or by the limit
+    of 1,000 grants per command."""
 
     name: str
     deadline_us: int
 
 
 class BeginTransaction(Operation, frozen=True, tag=12):
-    """Begin a transaction: `Begun`. `first`: the id of the victim it repeats, to be its id again
-    so that it ages; if that id is still in use the transaction gets a new one all the same."""
+    """Begin a transaction; returns `Begun`. A retried victim passes its old id as `first` to keep
+    its age. If that id is still in use, it gets a new one."""
 
     first: int = 0
 
 
 class Begun(Result, frozen=True, tag=13):
-    """`transaction` is its id, an operation number: the `owner` of what is asked for within it."""
+    """`transaction` is the id to pass as `owner` in the transaction's requests."""
 
     transaction: int
 
 
 class AcquireAll(Operation, frozen=True, tag=14):
-    """Ask for 1 to 1,000 different locks at once: all of them are granted by one command, or none.
+    """Request 1 to 1,000 distinct locks atomically. The fields are as in Acquire.
 
-    `GrantedAll` or `Queued`, and then `GrantedAllLater`; otherwise as Acquire. It waits in the
-    FIFO of every name. MALFORMED if its owner holds one of them already. With n the number of
-    this operation, the grant of `names[i]` is n + i, and without an `owner` they are one of id n.
+    Returns `GrantedAll`, or `Queued` followed by `GrantedAllLater`. It waits in every lock's queue.
+    MALFORMED if the owner already has one of the locks. If the operation number is n, the grant of
+    `names[i]` is n + i, and the owner defaults to n.
     """
 
     names: tuple[str, ...]
@@ -165,7 +163,7 @@ class GrantedAll(Result, frozen=True, tag=15):
 
 
 class GrantedAllLater(Hint, frozen=True, tag=16):
-    """Told to the client of an AcquireAll that waited (`Pulsed.tokens` tells it too)."""
+    """Notifies a client that its AcquireAll was granted. `Pulsed.tokens` reports it too."""
 
     session: int
     wait: int
@@ -173,31 +171,33 @@ class GrantedAllLater(Hint, frozen=True, tag=16):
 
 
 class Commit(Operation, frozen=True, tag=17):
-    """End a transaction: all its locks and waits go; `Ended`. NOT_HELD if this session has no such
-    transaction (any more); DEADLOCK if it was a victim: it is ended by this as by `Abort`."""
+    """End a transaction and drop its locks and waits; returns `Ended`. NOT_HELD if the session has
+    no such transaction. A victim is ended too, but gets DEADLOCK."""
 
     transaction: int
 
 
 class Abort(Operation, frozen=True, tag=18):
-    """End an owner, a transaction or a nest: all its locks and waits go; always `Ended`. Also says
-    that its client knows that it was a victim."""
+    """End an owner and drop its locks and waits; always returns `Ended`. For a victim, this
+    acknowledges the deadlock."""
 
     owner: int
 
 
 class Ended(Result, frozen=True, tag=19):
-    """`taken`: a lock of the transaction that was taken by force before."""
+    """`taken` names a lock that was force-released during the transaction."""
 
     taken: str = ""
 
 
 class Upgrade(Operation, frozen=True, tag=20):
-    """Make a shared grant exclusive, ahead of all who wait: `Converted`, or `Queued` and then
-    `GrantedLater` with the number of this operation. Until then the grant stays shared, and no
-    further shared grants are made. DEADLOCK for one of two that upgrade at once. `wait` false:
-    WOULD_BLOCK instead of queueing. NOT_HELD if it is not held; `Cancel` or `Withdraw` leaves it
-    shared with the token it had."""
+    """Make a shared grant exclusive, ahead of all waiters.
+
+    Returns `Converted`, or `Queued` followed by `GrantedLater` with this operation's number.
+    Meanwhile the grant stays shared and no new shared grants are made. One of two concurrent
+    upgrades gets DEADLOCK. Also fails with NOT_HELD, or WOULD_BLOCK if `wait` is false. `Cancel`
+    and `Withdraw` restore the shared grant and its token.
+    """
 
     name: str
     grant: int
@@ -205,16 +205,16 @@ class Upgrade(Operation, frozen=True, tag=20):
 
 
 class Downgrade(Operation, frozen=True, tag=21):
-    """Make an exclusive grant shared; those who wait to share it get it now. `Converted`, with the
-    same token; NOT_HELD."""
+    """Make an exclusive grant shared and admit shared waiters. Returns `Converted` with the same
+    token, or NOT_HELD."""
 
     name: str
     grant: int
 
 
 class Converted(Result, frozen=True, tag=22):
-    """A grant that was held before, as it is now. `upgrade`: the operation that made it exclusive,
-    if it is this one."""
+    """The current state of an existing grant. `upgrade` is this operation's number if it made the
+    grant exclusive."""
 
     grant: int
     token: int
@@ -223,8 +223,7 @@ class Converted(Result, frozen=True, tag=22):
 
 
 class AbortedLater(Hint, frozen=True, tag=23):
-    """Told to the client of a victim: these waits of it ended with `failure` (a DEADLOCK), and
-    whatever `owner` held is lost."""
+    """Notifies a victim's client that `waits` failed and `owner` lost all its locks."""
 
     session: int
     owner: int
@@ -233,28 +232,27 @@ class AbortedLater(Hint, frozen=True, tag=23):
 
 
 class Withdraw(Operation, frozen=True, tag=24):
-    """Undo the acquire or upgrade of this number, as `Cancel` would by its sequence: a wait leaves,
-    a grant is released (all of an AcquireAll), an upgrade is undone. `Released`, or DEADLOCK if it
-    failed that way; so is `Cancelled.failure`."""
+    """Undo an acquire or upgrade by operation number, as `Cancel` does by sequence number. Returns
+    `Released`, or DEADLOCK if the wait had failed (like `Cancelled.failure`)."""
 
     wait: int
 
 
 class ForceRelease(Operation, frozen=True, tag=25):
-    """Take a lock from whoever holds it; `ForceReleased`. Those who wait get it; the holders'
-    clients are told `LostLater`. At most 1,000 holders: repeat while there are any."""
+    """Revoke a lock from up to 1,000 holders; repeat for more. Returns `ForceReleased`. The holders
+    get `LostLater`, and waiters are granted."""
 
     name: str
 
 
 class ForceReleased(Result, frozen=True, tag=26):
-    """(client name, session, grant) of those it was taken from; none: nobody held it."""
+    """(client name, session, grant) of each revoked holder."""
 
     holders: tuple[tuple[str, int, int], ...]
 
 
 class LostLater(Hint, frozen=True, tag=27):
-    """Told to the client of a grant that was taken away by `ForceRelease`."""
+    """Notifies a client that `ForceRelease` revoked its grant."""
 
     session: int
     grant: int
@@ -262,9 +260,8 @@ class LostLater(Hint, frozen=True, tag=27):
 
 
 class Watch(Query, frozen=True, tag=28):
-    """What happened to the locks whose name begins with `prefix` after revision `after`; at most
-    1,000 events an answer. `linger_us`: with nothing to tell, the answer is held back until there
-    is something, at most so long (up to 2 s)."""
+    """Read up to 1,000 events after revision `after` for locks starting with `prefix`. If there are
+    none, long-poll for `linger_us` (at most 2 s)."""
 
     prefix: str
     after: int
@@ -272,13 +269,14 @@ class Watch(Query, frozen=True, tag=28):
 
 
 class LockEvents(Result, frozen=True, tag=29):
-    """(kind, lock name, client name, session, operation number, token) in order. Kinds: granted,
-    released, waiting, withdrawn, upgraded, downgraded, aborted (lost as a victim), expired (lost
-    with its session), forced. A client whose session has ended has no name ("").
+    """Events in order, as (kind, lock name, client name, session, operation number, token).
 
-    `revision`: watch on from here; further events may be there already. `complete` false: what
-    came after `after` is partly forgotten (1,000 events are kept, and none over a restart): list
-    anew, and watch from that list's revision."""
+    Kinds: granted, released, waiting, withdrawn, upgraded, downgraded, aborted (deadlock victim),
+    expired (with its session), forced. The client name is "" once its session has ended.
+
+    Continue watching from `revision`. If `complete` is false, events were missed (1,000 are kept,
+    in memory): list the locks again and watch from that list's revision.
+    """
 
     events: tuple[tuple[str, str, str, int, int, int], ...]
     revision: int
@@ -286,16 +284,17 @@ class LockEvents(Result, frozen=True, tag=29):
 
 
 class SetDetection(Internal, frozen=True, tag=30):
-    """Proposed by a leader configured otherwise than the table: where deadlocks are looked for
-    (0 at each enqueue and by the sweep, 1 at each enqueue, 2 by the sweep)."""
+    """Set the deadlock detection mode to the leader's: 0 both, 1 on enqueue, 2 by sweep."""
 
     mode: int
 
 
 class BreakDeadlock(Internal, frozen=True, tag=31):
-    """Proposed by the leader's sweep: a cycle it found. Each edge: lock name, number of the claim
-    that waits (a wait, or a grant to be upgraded), number of the claim that it waits for. The
-    latter belongs to the owner that waits by the next edge. Nothing happens if one is gone."""
+    """Break a cycle found by the leader's sweep, unless an edge has gone since.
+
+    Each edge is (lock name, waiting claim, blocking claim). The blocker's owner owns the next
+    edge's wait.
+    """
 
     edges: tuple[tuple[str, int, int], ...]
 

@@ -1,8 +1,8 @@
-"""Owners: transactions and nests, their end, and the deadlocks they get into.
+"""Breaks deadlocks by aborting a victim.
 
-The law: a victim is the highest id of a cycle that stands, at the moment it is named. It loses
-everything by that very command, which lets all go before it grants anything. It stays known as a
-victim, so that nothing it asked for meanwhile is granted, until its client says that it knows.
+The victim is the highest owner id in a cycle that exists when the command is applied. That command
+drops all the victim's claims before it grants anything. The victim stays on record until its client
+acknowledges, so that its requests in flight are not granted.
 """
 
 from __future__ import annotations
@@ -31,24 +31,24 @@ CLAIMS_PER_SESSION_MAX = 100_000
 """Grants, waits and transactions of one session."""
 
 CLAIMS_PER_OWNER_MAX = 1_000
-"""Grants and waits of one transaction, or of one nest: all of them are let go by one command."""
+"""Grants and waits of one owner. A single command must be able to release them all."""
 
 BACKWARDS_MAX, FORWARDS_MAX = 1_000, 500
-"""Looks of the two searches for a deadlock that an owner may have closed by beginning to wait:
-less than a millisecond together. What they would have found beyond that the sweep finds."""
+"""Visit limits for the two searches on enqueue, under a millisecond together. The sweep finds what
+they miss."""
 
 VICTIMS_MAX = 8
-"""Deadlocks broken by one command; further ones are left to the sweep too."""
+"""Deadlocks broken by one command. The rest are left to the sweep."""
 
 CYCLE_TOLD_MAX = 64
-"""Edges of a cycle that are told, from the victim's on: by the highest owner in them its client
-knows which it is."""
+"""Edges reported per cycle. They start at the victim, so the client can still identify it as the
+highest owner."""
 
 VICTIMS_KEPT = 10
 NOTES_KEPT = 100
 
 BOTH, ENQUEUE, SWEEP = 0, 1, 2
-"""Where deadlocks are looked for: when somebody begins to wait, and by the leader's sweep."""
+"""Detection modes: when a request starts to wait, by the leader's sweep, or both."""
 
 RELEASED = Released()
 NO_SESSION = Failure(Code.MALFORMED, "a lock is held by a session; open one first")
@@ -63,7 +63,6 @@ _ENDED = Ended()
 
 
 def deadlock(cycle: Iterable[Edge]) -> Failure:
-    """What a victim is answered."""
     told = tuple(str(part) for edge in cycle for part in edge)
     text = "chosen to break a deadlock: all its locks are gone; abort, and begin anew"
     return Failure(Code.DEADLOCK, text, told)
@@ -80,12 +79,12 @@ class Owning(Granting):
         self.deadlocks = 0
         """Victims since this node started."""
         self.victims: deque[tuple[int, int, tuple[Edge, ...]]] = deque(maxlen=VICTIMS_KEPT)
-        """The last of them: log time, owner, cycle."""
+        """The latest victims: (log time, owner, cycle)."""
         self.notes: deque[str] = deque(maxlen=NOTES_KEPT)
         """Lines for the log of the node that leads."""
 
     def owner(self, session: SessionId, number: int) -> Owner | None:
-        """The owner of this id, if it is of this session; a grant becomes one by being named."""
+        """Return the session's owner with this id, creating it from a standalone claim."""
         owner = self.owners.get(number)
         if owner is not None:
             return owner if owner.session == session else None
@@ -105,8 +104,10 @@ class Owning(Granting):
         return Begun(number)
 
     def _is_used(self, number: int) -> bool:
-        """Whether this is an owner, or a claim of any session, which may yet become one. To look
-        through 100,000 sessions takes 5 ms; only victims that repeat ask for it."""
+        """Whether this id is an owner, or a claim that could become one.
+
+        Scanning 100,000 sessions takes 5 ms, but only retried victims need it.
+        """
         return number in self.owners or any(number in rows for rows in self.claims.values())
 
     def _commit(self, moment: Moment, operation: Commit) -> Result:
@@ -121,7 +122,7 @@ class Owning(Granting):
         return _ENDED
 
     def _end_owner(self, moment: Moment, number: int) -> None:
-        """Let go all that an owner of this session has."""
+        """Drop all claims of one of this session's owners."""
         owner = self.owners.get(number)
         if owner is not None and owner.session == moment.session:
             claims = list(owner.claims.values())
@@ -135,10 +136,8 @@ class Owning(Granting):
             self.expel(transaction)
         self._advance_all(moment, {claim.name: None for claim in claims})
 
-    # Deadlocks
-
     def _failure(self, session: SessionId, number: int) -> Failure | None:
-        """How a wait of this number ended, if it was a victim's."""
+        """Return the DEADLOCK failure of a wait, if it belonged to a victim."""
         victim = self.failed.get(number)
         return deadlock(victim.cycle) if victim and victim.session == session else None
 
@@ -148,8 +147,10 @@ class Owning(Granting):
         return RELEASED
 
     def _resolve(self, moment: Moment, root: int, asking: int) -> Result | None:
-        """Break the deadlocks that an owner closed by beginning to wait. `asking`: the number of
-        what it asked for; its answer if it is a victim itself."""
+        """Break the deadlocks that owner `root` caused by starting to wait.
+
+        If `root` is a victim, return the response to its operation numbered `request`.
+        """
         if self.detection == SWEEP:
             return None
         answer: Result | None = None
@@ -170,7 +171,6 @@ class Owning(Granting):
         return answer
 
     def _cycle_through(self, root: int) -> Cycle | None:
-        """A deadlock that an owner is in, if it waits for anything."""
         owner = self.owners.get(root)
         if owner is None or not owner.waits:
             return None
@@ -182,7 +182,7 @@ class Owning(Granting):
         return cycle
 
     def _forsake(self, cycle: Cycle, names: dict[str, None]) -> bool:
-        """Withdraw the waits of a cycle whose askers are all gone: then it was no deadlock."""
+        """Withdraw the cycle's waits that have no live requester; then no victim is needed."""
         forsaken = [wait for wait, _ in cycle if self._is_forsaken(wait)]
         for wait in forsaken:
             self._drop(wait, "withdrawn")
@@ -192,7 +192,7 @@ class Owning(Granting):
     def _sacrifice(
         self, moment: Moment, cycle: Cycle, names: dict[str, None], asking: int
     ) -> Failure:
-        """Let go all of a victim, to be granted to others later; `names` collects the locks."""
+        """Drop the victim's claims and add their locks to `names`, for the caller to advance."""
         victim = victim_of(cycle)
         number, session, client = owner_id(victim), victim.session, victim.client
         owner = self.owner_of(victim)
@@ -217,7 +217,7 @@ class Owning(Granting):
         return failure
 
     def _break(self, moment: Moment, operation: BreakDeadlock) -> Result:
-        """Break a deadlock that the sweep found, if it still stands."""
+        """Break a deadlock that the sweep found, if it still exists."""
         cycle = [found for edge in operation.edges if (found := self._standing(*edge)) is not None]
         following = [*cycle[1:], *cycle[:1]]
         if len(cycle) == len(operation.edges) > 0 and all(
@@ -231,7 +231,7 @@ class Owning(Granting):
         return RELEASED
 
     def _standing(self, name: str, number: int, other: int) -> tuple[Claim, Claim] | None:
-        """The claims of an edge, if it stands."""
+        """Return the two claims of an edge, if it still exists."""
         waiting, holders = self.waits.get(name, {}), self.holders.get(name, {})
         wait = waiting.get(number) or self.upgrading.get(name, {}).get(number)
         claim = holders.get(other) or waiting.get(other)

@@ -1,7 +1,7 @@
-"""Locks on one node: requests are checked, deadlocks swept for, deferred locks opened.
+"""The lock plugin: validates requests, sweeps for deadlocks and reopens deferred locks.
 
-The law: only the leader looks at deadlines and at the whole graph, and it only proposes; the table
-looks again.
+Only the leader checks deadlines and the whole graph. It proposes what it finds, and the table
+checks again when the entry is applied.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ from .table import LockTable
 from .watching import Watchers
 
 DETECTIONS = ("both", "enqueue", "sweep")
-"""Where deadlocks are looked for: when somebody begins to wait, by the leader's sweep, or both."""
+"""Names of the deadlock detection modes, indexed by mode number."""
 
 OPENINGS_MAX = 8
 """Deferred locks opened by one entry; each may grant 1,000 waits."""
 
 BREAKS_MAX = 8
-"""Deadlocks broken by one entry; each may let go 1,000 locks."""
+"""Deadlocks broken by one entry; each may release 1,000 locks."""
 
 LOCK_DELAY_MAX_US = 3_600_000_000
 
@@ -62,10 +62,11 @@ def _check_acquire_all(operation: AcquireAll) -> Failure | None:
 
 
 class LockPlugin(Checking):
-    """See `messages.py` for what it is asked and answers.
+    """Serves the requests in `messages.py`.
 
-    `detection` is one of `DETECTIONS`. What counts is what the table says, the same on every
-    node: a leader that was told otherwise has it changed when it takes office."""
+    `detection` is one of `DETECTIONS`. The mode in effect is replicated state; a new leader
+    proposes its own setting if that differs.
+    """
 
     name = "lock"
     version = 1
@@ -116,7 +117,7 @@ class LockPlugin(Checking):
         return min(wanted) if wanted else None
 
     def _wanted_at(self) -> float | None:
-        """When this leader wants to propose something or go on with its sweep."""
+        """When this leader next needs to propose or to continue its sweep."""
         table, now = self._table(), self.port.now()
         if self._breaks or table.detection != self._mode:
             return max(self._retry_at(), now)
@@ -125,7 +126,7 @@ class LockPlugin(Checking):
             wanted.append(swept)
         deadline_us = table.next_deferral_us()
         if deadline_us is not None:
-            # Log time may move slower than the clock: then it is looked at again.
+            # Log time can lag the clock; an early wake-up just reschedules.
             left_us = deadline_us - self.port.log_time_us(CONTROL)
             wanted.append(now + max(0, left_us) / 1e6)
         return max(self._retry_at(), min(wanted)) if wanted else None

@@ -1,7 +1,4 @@
-"""The lock table as chunks of bytes, and back.
-
-The law: a table restored from its chunks, in their order, gives the identical chunks.
-"""
+"""Snapshot format of the lock table. A restored table encodes to identical chunks."""
 
 from __future__ import annotations
 
@@ -26,14 +23,14 @@ _SCALARS, _DEFERRED, _CLAIMS, _TRANSACTIONS = 0, 1, 2, 3
 
 
 def give(table: LockTable) -> Iterator[bytes]:
-    """The chunks of a table as it is now, encoded while they are taken."""
+    """Capture the state now and encode it lazily."""
     claims, transactions = table.share()
     scalars = (table.revision, table.detection)
     chunks = _encode(scalars, list(table.deferred.items()), claims, transactions)
 
     def shared() -> Iterator[bytes]:
         try:
-            yield b""  # so that it has begun, and comes to its end also when it is given up
+            yield b""  # primes the generator, so `finally` runs even if nothing is read
             yield from chunks
         finally:
             table.share_no_more()
@@ -71,7 +68,7 @@ def _encode(
 
 
 def take(table: LockTable, chunk: bytes) -> None:
-    """One chunk, into a table that had nothing but those before."""
+    """Load the next chunk."""
     kind, rows = msgspec.msgpack.decode(chunk)
     if kind == _SCALARS:
         table.revision, table.detection = rows

@@ -1,8 +1,7 @@
-"""The leader's audit of the wait-for graph: a walk over the whole of it, in slices.
+"""The leader's periodic search of the whole wait-for graph, one bounded slice per turn.
 
-The law: it changes nothing; it names what it found, and the table looks again. A turn takes one
-slice, however large the graph. A deadlock stays until it is broken, so what is there when a sweep
-begins is found by its end, whatever else comes and goes meanwhile.
+The sweep only reports cycles; the table verifies them. A deadlock lasts until it is broken, so one
+that exists when a sweep starts is found despite concurrent changes.
 """
 
 from __future__ import annotations
@@ -15,17 +14,17 @@ from .deadlock import Search, victim_of
 from .messages import BreakDeadlock
 
 PERIOD_S = 5.0
-"""From the beginning of one sweep to the beginning of the next."""
+"""Interval between the starts of two sweeps."""
 
 SLICE = 2_000
-"""Looks of the walk in one turn: some milliseconds."""
+"""Visits per turn: a few milliseconds."""
 
 EDGES_MAX = 2_000
-"""A longer cycle is left alone: one command would look at too much."""
+"""Longer cycles are ignored, because verifying one would make a command too slow."""
 
 
 class Sweep:
-    """When to look, how far the walk has come, and what was found."""
+    """Schedules sweeps and holds the one in progress."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -34,7 +33,7 @@ class Sweep:
         self._found: list[BreakDeadlock] = []
 
     def deadline(self, index: ClaimIndex, now: float) -> float | None:
-        """When it wants `go_on`: at once within a sweep; None while nobody waits."""
+        """When to call `advance`: now during a sweep, None while nothing waits."""
         if self._search is not None:
             return now
         return self._next_s if index.waits or index.upgrading else None
@@ -42,7 +41,7 @@ class Sweep:
     def go_on(
         self, index: ClaimIndex, alive: Mapping[SessionId, object], now: float
     ) -> list[BreakDeadlock]:
-        """One slice; at the end of a sweep the cycles it found."""
+        """Run one slice. The last slice returns the cycles found."""
         deadline = self.deadline(index, now)
         if deadline is None or deadline > now:
             return []
@@ -66,9 +65,9 @@ class Sweep:
         return self._found
 
     def repeat(self, at: float) -> None:
-        """What was found could not be proposed: look again, then."""
+        """Sweep again by `at`, because proposing the findings failed."""
         self._next_s = min(self._next_s, at)
 
     def forget(self) -> None:
-        """Give up a sweep under way: this node leads no more."""
+        """Discard the sweep in progress."""
         self._search = None

@@ -1,22 +1,19 @@
-"""The lock table of the control group: shared and exclusive locks, first come, first served.
+"""The lock state machine: shared and exclusive FIFO locks in the control group.
 
-The law: holders of a lock are one exclusive grant or any number of shared ones; a request waits
-behind every earlier one that it cannot share the lock with, so nobody barges and no writer
-starves. Only a grant to be upgraded goes before those who wait, and while it waits nobody else
-gets to share the lock. A free lock that nobody waits for leaves no state.
+A lock has one exclusive holder or any number of shared ones. A request waits behind every earlier
+incompatible request, so writers never starve. Only an upgrade jumps the queue, and no shared grants
+are made while it waits. An idle lock leaves no state.
 
-Tokens. An *era* of a lock is one exclusive grant (or upgrade), or a run of shared grants without a
-gap; its token is the operation number of the command that began it. A command first lets go all
-that it lets go, then grants. So it begins at most one era per lock, and as operation numbers rise,
-so do the tokens of a lock: strictly from each exclusive holder to the next, for ever, whether the
-lock was free in between or not. A downgrade goes on in its own era.
+Fencing tokens. An *epoch* is one exclusive grant or upgrade, or an unbroken run of shared grants.
+Its token is the operation number of the command that began it. A command does all its releases
+before any grant, so it begins at most one epoch per lock. Tokens therefore increase strictly
+between exclusive holders, even if the lock was idle in between. A downgrade stays in its epoch.
 
-Deferral. A lock in `deferred` grants nothing until the leader proposes `OpenLock`: after the
-lock delay of a holder that expired, or because one command may grant only 1,000 waits.
+Deadlocks. Only a new wait or an upgrade can close a cycle, since a grant goes to a request that was
+already next. Those operations call the resolver.
 
-Deadlocks. A cycle of owners that wait for each other is closed by somebody beginning to wait, or
-to be upgraded; never by a grant, since who gets a lock is who was next already. So it is looked
-for there and then, and the highest owner id of it dies (see `deadlock.py`).
+Failure texts returned by `apply` are replicated state. Rewording one makes replicas of different
+versions diverge.
 """
 
 from __future__ import annotations
@@ -82,7 +79,7 @@ _TABLE_FULL = Failure(Code.NO_ROOM, f"{LOCKS_MAX} locks are held; release some a
 
 
 class LockTable(Converting):
-    """The state machine."""
+    """Applies lock operations, using the parts built in `__init__`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -146,7 +143,7 @@ class LockTable(Converting):
         return None
 
     def news(self, moment: Moment, session: SessionId, number: int) -> Result | None:
-        if number < 0:  # is this very grant still there?
+        if number < 0:  # asks whether this exact grant is still held
             held = self.claims.get(session, {}).get(-number)
             return Granted(-number, held.token) if held is not None and held.token else None
         claim = self.claims.get(session, {}).get(number) or self.upgrades.get(number)
@@ -182,7 +179,7 @@ class LockTable(Converting):
                 return refused
         name, number, shared = operation.name, moment.number, operation.shared
         if name in self.waits and self._is_forsaken(next(iter(self.waits[name].values()))):
-            self._advance(moment, name)  # else it would keep out who may share the lock
+            self._advance(moment, name)  # an abandoned wait must not block shared requests
         holders = self.holders.get(name)
         if (name in self.waits or name in self.deferred or name in self.upgrading) and not (
             shared and self._may_pass(name)
@@ -252,7 +249,7 @@ class LockTable(Converting):
         return Queued(number)
 
     def _ask_again(self, moment: Moment, operation: Acquire) -> Result:
-        """The session has a claim of this lock: one more counts on it. How it stands."""
+        """Add a reference to the session's `once` claim and report its state."""
         claim = self.claims[moment.session][self.once[moment.session, operation.name]]
         if claim.shared != operation.shared:
             return _OTHER_MODE
@@ -307,7 +304,7 @@ class LockTable(Converting):
         return self._resolve(moment, operation.owner or first, first) or Queued(first)
 
     def _is_free(self, name: str, shared: bool) -> bool:
-        """Whether a request that comes now is granted at once."""
+        """Whether a new request would be granted immediately."""
         if name in self.deferred or name in self.upgrading:
             return False
         if name in self.waits and not (shared and self._may_pass(name)):
@@ -319,8 +316,7 @@ class LockTable(Converting):
         return shared and first.shared and len(holders) < HOLDERS_PER_LOCK_MAX
 
     def _may_pass(self, name: str) -> bool:
-        """Whether a request may share a lock before all who wait for it: they would share it too,
-        but wait for other locks beside."""
+        """Whether a shared request may pass the queue: every wait is a shared AcquireAll."""
         if name in self.deferred or name in self.upgrading:
             return False
         alive = self._sessions.sessions
@@ -328,14 +324,14 @@ class LockTable(Converting):
         return all(wait.shared and wait.group and wait.session in alive for wait in waiting)
 
     def _refused(self, moment: Moment, owner: Owner, operation: Acquire) -> Result | None:
-        """How an acquire within an owner ends before the lock is looked at, if it does."""
+        """Handle victims, re-entry and the owner's limit. None means: acquire as usual."""
         transaction = owner.transaction
         if transaction is not None:
             if transaction.cycle:
                 return deadlock(transaction.cycle)
             numbers = owner.names.get(operation.name)
             if numbers is not None:
-                number = numbers[0]  # of a transaction there is one
+                number = numbers[0]  # a transaction has one claim per lock
                 claim = owner.claims[number]
                 if not claim.token:
                     if not claim.askers or claim.shared != operation.shared:
@@ -422,7 +418,7 @@ class LockTable(Converting):
         return claims + len(self.deferred) + sum(map(len, self.transactions.values()))
 
     def check(self) -> None:
-        """Every invariant of the law, from the state."""
+        """Assert the invariants."""
         self.check_indexes(self._sessions.sessions, self._sessions.ending)
         for holding in self.holders.values():
             assert len(holding) == 1 or all(claim.shared for claim in holding.values())
@@ -442,7 +438,7 @@ class LockTable(Converting):
             assert not ready or first.session not in self._sessions.sessions, f"{name}: upgrade"
         if not self.overlooked:
             cycle = Search(self, self.alive, self.owners).go_on(10**9)
-            # An owner that asks again for what it waits for may yet come to wait for itself.
+            # An owner that requests a lock twice can end up waiting for itself.
             assert cycle is None or len(cycle) == 1, f"a deadlock stays: {cycle}"
         deferrals = set(self._deferrals)
         assert all((deadline, name) in deferrals for name, deadline in self.deferred.items())

@@ -1,7 +1,7 @@
-"""Those who watch the locks: their questions wait at the leader until there is something to tell.
+"""Long-polling `Watch` requests, parked at the leader until there are events.
 
-The law: nothing is kept for a watcher but its question. An answer says up to which revision it
-tells; whoever asks from there on, here or at another leader, misses nothing.
+Only the request is kept. Each response carries a revision from which the client can resume, at any
+leader.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from .table import LockTable
 LINGER_MAX_US = 2_000_000
 
 PAUSE_S = 0.05
-"""Who waits is told at most so often: a busy table has much to look through."""
+"""Minimum interval between scans of the events, which are costly on a busy table."""
 
 WATCHERS_MAX = 1_000
-"""Questions that wait here; more are answered at once, with nothing."""
+"""Parked requests. Further ones are answered immediately."""
 
 
 class _Watcher(msgspec.Struct):
-    """A question that waits; nothing for it was found up to `seen`."""
+    """A parked request that has no matching event up to revision `seen`."""
 
     request: Request
     prefix: str
@@ -31,7 +31,7 @@ class _Watcher(msgspec.Struct):
 
 
 class Watchers:
-    """The questions that wait, in order of arrival."""
+    """The parked requests, in arrival order."""
 
     def __init__(self) -> None:
         self._waiting: list[_Watcher] = []
@@ -39,7 +39,7 @@ class Watchers:
         self._next_s = 0.0
 
     def deadline(self, table: LockTable, now: float) -> float | None:
-        """When it wants `serve`."""
+        """When to call `serve`."""
         if not self._waiting:
             return None
         if table.revision != self._seen:
@@ -47,7 +47,7 @@ class Watchers:
         return min(watcher.until_s for watcher in self._waiting)
 
     def admit(self, port: Port, table: LockTable, request: Request, query: Watch) -> None:
-        """Answer a question, or let it wait."""
+        """Answer a request now or park it."""
         linger_s = min(query.linger_us, LINGER_MAX_US) / 1e6
         if len(self._waiting) >= WATCHERS_MAX:
             linger_s = 0.0
@@ -58,7 +58,7 @@ class Watchers:
             self._waiting.append(watcher)
 
     def serve(self, port: Port, table: LockTable) -> None:
-        """Answer those for whom there is something, and those who have waited long enough."""
+        """Answer the requests that have events or have timed out."""
         now = port.now()
         deadline = self.deadline(table, now)
         if deadline is None or deadline > now:

@@ -1,8 +1,4 @@
-"""What may be asked of queues at all, whatever they hold.
-
-The law: what is refused here would mean nothing in any state of the queues; and a put is weighed
-before it is proposed.
-"""
+"""Stateless validation of queue requests, and memory estimates for puts, before proposing."""
 
 from __future__ import annotations
 
@@ -43,12 +39,12 @@ NAME_MAX = 255
 HOUR_US = 3_600_000_000
 VISIBILITY_MIN_US, VISIBILITY_MAX_US = 1_000, 12 * HOUR_US
 LATER_MAX_US = 366 * 24 * HOUR_US
-"""The longest delay, ttl or memory of a `dedup_id`."""
+"""The longest delay, ttl or deduplication window."""
 
 COUNT_MAX = 1 << 40
 CONSUMER_MAX = (1 << 63) - 1
 ATTENDING_MAX = 1_000
-"""Consumers told of in one request."""
+"""Consumers in one `Attend`."""
 
 _NO_ROWS = Failure(Code.MALFORMED, f"put 1 to {ROWS_MAX} messages at once")
 _BODY = Failure(Code.TOO_LARGE, f"a body has at most {BODY_BYTES_MAX} bytes")
@@ -79,7 +75,7 @@ _COUNT = Failure(Code.MALFORMED, "a count is not negative")
 
 
 def weigh(put: Put) -> int | Failure:
-    """About the bytes of memory a put takes, or why it is refused."""
+    """Validate a put and estimate the bytes of memory it needs."""
     rows = put.rows
     if not name_is_good(put.queue):
         return BAD_NAME
@@ -148,7 +144,7 @@ def _settle(operation: Settle) -> Failure | None:
     if not 1 <= len(rows) <= STEP:
         return _SETTLEMENTS
     for row in rows:
-        if row.verb:  # an ACK is good
+        if row.verb:  # an ACK needs no check
             least = VISIBILITY_MIN_US if row.verb == EXTEND else 0
             most = VISIBILITY_MAX_US if row.verb == EXTEND else LATER_MAX_US
             if not (0 < row.verb <= 5 and least <= row.argument_us <= most):
@@ -201,4 +197,4 @@ CHECKS: Mapping[type[Any], Callable[[Any], Failure | None]] = {
     Peek: _peek,
     Look: _look,
 }
-"""By type, what finds a fault; a `Put` is weighed."""
+"""Validators by request type. `Put` is validated by `weigh`."""

@@ -1,9 +1,8 @@
-"""Who takes messages from the queues of a partition, at its leader: credit, and whose turn it is.
+"""The leader's registry of a partition's consumers: credit and round-robin order.
 
-The law: this is soft state, a second old at most; what was leased to whom stands in the table.
-What a consumer has been told of beyond what it says it has, and what is on its way to it, counts
-against its credit, so it is never given more than it asked for. Idle hands are served before
-anybody's reserve, and who was served last stands last.
+This is soft state that expires after a second; leases are in the replicated table. Unconfirmed and
+proposed deliveries count against a consumer's credit, so it never gets more than it requested.
+Waiting receivers are served before any prefetch buffer, and a served consumer moves to the back.
 """
 
 from __future__ import annotations
@@ -18,13 +17,13 @@ from ..plugin import ClientId
 from .messages import Attending, Await
 
 ATTENDANCE_S = 1.0
-"""A consumer that was not heard of for so long is given nothing more."""
+"""A consumer that is silent this long gets no more messages."""
 
 RECALL_S = 2.0
-"""And after so long again, what it fetched and did not begin goes to others."""
+"""After this much more silence, its prefetched messages go to other consumers."""
 
 CONSUMERS_MAX = 10_000
-"""Consumers at one partition; more are not heard."""
+"""Consumers per partition. Further ones get BUSY."""
 
 WAITS_MAX = 10_000
 """`Await`s at one partition."""
@@ -34,8 +33,12 @@ Key: TypeAlias = tuple[str, ClientId, int]
 
 
 class Consumer(msgspec.Struct, gc=False):
-    """`told`: the highest token it was told of. `beyond`: tokens above `known` it was told of;
-    `promised`: how many more were proposed for it."""
+    """Flow-control state of one consumer.
+
+    `known` is the highest token it confirmed and `sent` the highest sent to it; `unconfirmed` lists
+    those in between. `proposed` counts leases not yet applied, and `receivers` its waiting
+    receivers.
+    """
 
     queue: str
     client: ClientId
@@ -63,24 +66,23 @@ class Consumer(msgspec.Struct, gc=False):
                 self.beyond.popleft()
 
     def tell(self, tokens: Iterable[int]) -> None:
-        """It is told of these, in order."""
         for token in tokens:
             self.beyond.append(token)
             self.told = token
 
     @property
     def wants(self) -> int:
-        """How many it may be given now."""
+        """How many messages it can take now."""
         return self.credit - len(self.beyond) - self.promised
 
     @property
     def wants_at_once(self) -> int:
-        """How many of them for hands that are idle."""
+        """How many of those would go to waiting receivers."""
         return min(self.wants, self.hungry - len(self.beyond) - self.promised)
 
 
 class Wait(msgspec.Struct, gc=False):
-    """Somebody's `Await`."""
+    """A registered `Await`."""
 
     size: int
     bytes: int
@@ -88,7 +90,7 @@ class Wait(msgspec.Struct, gc=False):
 
 
 class Share(msgspec.Struct, gc=False):
-    """What a consumer is to be given. `begun`: it counts as begun at once."""
+    """Messages allotted to a consumer. With `begun`, the deliveries count immediately."""
 
     consumer: Consumer
     count: int
@@ -100,22 +102,17 @@ class Hall:
 
     def __init__(self) -> None:
         self.settled = False
-        """Everything of earlier terms was applied: what is leased to whom is known."""
         self.queues: dict[str, dict[Key, Consumer]] = {}
-        """By queue, in order of their turns."""
+        """By queue, in round-robin order."""
         self.count = 0
         self.waits: dict[tuple[str, int], dict[ClientId, Wait]] = {}
         """By queue and what is waited for."""
         self.waiting = 0
         self.stirred: dict[str, None] = {}
-        """Queues to be looked at when the turn ends."""
         self.coming: dict[str, int] = {}
-        """Messages put in this turn."""
         self.expected: dict[str, int] = {}
-        """By queue: messages proposed together with leases that may take them, less those
-        leases: what `open` will change by."""
         self.recalls: dict[Key, float] = {}
-        """Consumers that were gone, and when what they fetched is to be recalled."""
+        """When to recall the prefetched messages of each absent consumer."""
         self.sweep_at = 0.0
 
     # --- consumers ------------------------------------------------------------------------------
@@ -125,7 +122,7 @@ class Hall:
         return consumers.get(key) if consumers is not None else None
 
     def admit(self, client: ClientId, said: Attending) -> Consumer | None:
-        """A consumer that was not here; None if there are too many."""
+        """Register a new consumer. Return None if there are too many."""
         if self.count >= CONSUMERS_MAX:
             return None
         consumer = Consumer(said.queue, client, said.consumer, known=said.known, told=said.known)
@@ -142,7 +139,7 @@ class Hall:
                 del self.queues[consumer.queue]
 
     def sweep(self, now: float) -> None:
-        """Dismiss who was not heard of for long; their turn to be recalled will come."""
+        """Expire silent consumers and waits, and schedule the consumers' recalls."""
         self.sweep_at = now + ATTENDANCE_S / 4
         for consumers in list(self.queues.values()):
             for consumer in [c for c in consumers.values() if c.until_s < now]:
@@ -156,8 +153,8 @@ class Hall:
                 del self.waits[key]
 
     def share(self, queue: str, supply: int, now: float, most: int) -> list[Share]:
-        """Divide up to `supply` messages: first among idle hands, then among reserves, evenly, and
-        what does not divide in turn. Nobody is given more than `most`."""
+        """Divide up to `supply` messages evenly, at most `most` each: first among waiting
+        receivers, then among prefetch buffers. Remainders go round-robin."""
         consumers = self.queues.get(queue)
         if not consumers or supply <= 0:
             return []
@@ -205,7 +202,7 @@ class Hall:
 def _divide(
     consumers: Sequence[Consumer], wants: Sequence[int], given: dict[Key, int], supply: int
 ) -> int:
-    """Give each of them up to what it wants in all, evenly; what of the supply is left."""
+    """Raise `given` evenly towards `wants` and return the remaining supply."""
     hungry = [
         (c, want) for c, want in zip(consumers, wants, strict=True) if want > given.get(c.key, 0)
     ]

@@ -1,11 +1,10 @@
-"""Which messages have a deadline, found by its log time.
+"""A hierarchical bucket index of deadlines in log time.
 
-The law: a deadline is found within a tick (16 ms) after it passed, never before. Adding and
-dropping cost the same however many there are, and what is dropped leaves nothing behind: most
-leases are settled long before they run out.
+A deadline is reported within one tick (16 ms) after it passes, never before. Adding and dropping
+are O(1) and leave no tombstones, because most leases are settled long before they expire.
 
-This is an index each node keeps for the day it leads; what it finds is only proposed, and looked
-at again when it is applied. So its inner order is no part of the replicated state.
+Every replica keeps the index in case it becomes leader. Expiries are checked again when applied, so
+its internal order is not replicated state.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ T = TypeVar("T")
 
 
 class Deadlines(Generic[T]):
-    """Things by number, each with a value and one deadline."""
+    """Numbered items, each with a value and one deadline."""
 
     __slots__ = ("_bound", "_eras", "_spans", "_ticks")
 
@@ -29,7 +28,7 @@ class Deadlines(Generic[T]):
         self._spans: dict[int, dict[int, None]] = {}
         self._eras: dict[int, dict[int, None]] = {}
         self._bound = 0
-        """No tick comes before this one."""
+        """A lower bound on the earliest tick."""
 
     def __bool__(self) -> bool:
         return bool(self._ticks)
@@ -42,7 +41,7 @@ class Deadlines(Generic[T]):
         things[number] = value
 
     def add_all(self, deadline_us: int, numbers: Iterable[int], value: T) -> None:
-        """Things that have the same deadline."""
+        """Add items that share a deadline."""
         tick = deadline_us >> TICK_BITS
         things = self._ticks.get(tick)
         if things is None:
@@ -50,7 +49,7 @@ class Deadlines(Generic[T]):
         things.update(dict.fromkeys(numbers, value))
 
     def drop(self, deadline_us: int, number: int) -> None:
-        """Forget a thing that is there."""
+        """Remove an item, which must exist."""
         tick = deadline_us >> TICK_BITS
         things = self._ticks[tick]
         del things[number]
@@ -83,12 +82,11 @@ class Deadlines(Generic[T]):
                 del self._eras[era]
 
     def next_us(self) -> int | None:
-        """No deadline is found before this log time. It may be too early, but `due` asked then
-        brings it nearer; None if there is no deadline at all."""
+        """A lower bound on when `due` finds something, or None if empty. `due` tightens it."""
         return (self._bound + 1) << TICK_BITS if self._ticks else None
 
     def due(self, time_us: int, limit: int) -> list[tuple[int, T]]:
-        """At most `limit` things whose tick has passed, earliest ticks first."""
+        """Return up to `limit` items whose tick has passed, earliest tick first."""
         found: list[tuple[int, T]] = []
         for place, tick in enumerate(self._ordered()):
             if place == 0:

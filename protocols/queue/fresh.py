@@ -1,7 +1,7 @@
-"""Messages that are ready and were never leased, in the batches they were put in.
+"""Compact storage for ready, never-leased messages, in the batches they were put in.
 
-The law: by priority, then in order of their ids, which is the order they came in. Nothing leaves
-from the middle: a message that may (a ttl, a group) does not stand here.
+Messages are ordered by priority, then by id (arrival order). They leave only from the front, so
+messages with a ttl or a group are stored elsewhere.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from .records import FIRST_PRIORITY, Batch, rank, size
 BYTES_MAX = 1 << 62
 
 TAKEN_BYTES_MAX = 64 * 1024
-"""When so much of a batch is gone, the rest is a batch of its own: else what is gone would stay in
-memory, uncounted, as long as the last of them waits."""
+"""Trim a batch once this much of it is consumed. Otherwise the consumed rows would stay in memory,
+unaccounted, until its last message leaves."""
 
 
 class Lane:
-    """One priority. `taken`: so many of the first batch are gone, of `taken_bytes`."""
+    """The batches of one priority. `taken` rows (`taken_bytes`) of the first are consumed."""
 
     __slots__ = ("batches", "taken", "taken_bytes")
 
@@ -31,7 +31,7 @@ class Lane:
 
 
 class Fresh:
-    """`count` messages in lanes; `levels` are the lanes' places, the highest priority first."""
+    """Holds `count` messages. `levels` lists the keys of `lanes`, highest priority first."""
 
     __slots__ = ("count", "lanes", "levels")
 
@@ -41,8 +41,7 @@ class Fresh:
         self.levels: list[int] = []
 
     def put(self, priority: int, batch: Batch) -> None:
-        """Put a batch behind the others of its priority. What continues the last one is joined to
-        it, so that equal contents are equal batches."""
+        """Append a batch. Consecutive ids are merged, so equal contents give equal batches."""
         level = FIRST_PRIORITY - priority
         lane = self.lanes.get(level)
         if lane is None:
@@ -63,12 +62,12 @@ class Fresh:
         return rank(FIRST_PRIORITY - level, lane.batches[0].first + lane.taken)
 
     def take(self, count: int, bytes_max: int) -> tuple[Batch, int]:
-        """The next messages of one batch, at most `count`, and no more than it takes to reach
-        `bytes_max`; and their bytes. There must be one."""
+        """Remove up to `count` messages from the next batch, stopping once `bytes_max` is reached.
+        Return them and their size. There must be one."""
         return self._take(self.levels[0], count, bytes_max)
 
     def take_oldest(self) -> tuple[Batch, int]:
-        """The message with the lowest id of all priorities, and its bytes; there must be one."""
+        """Remove the lowest id of any priority, which must exist. Return it and its size."""
         return self._take(self._oldest_level(), 1, 0)
 
     def _take(self, level: int, count: int, bytes_max: int) -> tuple[Batch, int]:
@@ -110,7 +109,7 @@ class Fresh:
         return batch.first + lane.taken, batch.at_us
 
     def __iter__(self) -> Iterator[tuple[int, int, Row]]:
-        """(id, log time, row), the next one first."""
+        """Yield (id, log time, row) in delivery order."""
         for level in self.levels:
             lane = self.lanes[level]
             start = lane.taken
@@ -127,6 +126,6 @@ class Fresh:
         ]
 
     def take_batch(self) -> tuple[Batch, int]:
-        """The rest of some batch, and its bytes; there must be one."""
+        """Remove the rest of any batch, which must exist. Return it and its size."""
         level, lane = next(iter(self.lanes.items()))
         return self._take(level, len(lane.batches[0].rows), BYTES_MAX)

@@ -1,7 +1,6 @@
-"""What was purged or deleted gives its memory back, a step at a time.
+"""Frees purged and deleted messages in steps; a million at once would stall the turn.
 
-The law: it is no state any more. No operation finds it, no snapshot holds it, and each node frees
-it when it likes; only to free a million records at once would take longer than a turn may.
+Garbage is invisible to operations and snapshots, so each node frees it at its own pace.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ from .records import MESSAGE_BYTES, STEP, Held
 
 
 def free_ready(places: Places) -> Iterator[None]:
-    """The steps that free what is ready or delayed in `places` now. It is cut off at once."""
+    """Detach the ready and delayed messages now, and return the steps that free them."""
     steps = (
         _fresh(places.fresh, places.shared),
         _held(places, places.waiting, places.shared.ttl),
@@ -30,7 +29,7 @@ def free_ready(places: Places) -> Iterator[None]:
 
 
 def free_all(places: Places) -> Iterator[None]:
-    """The steps that free everything. Nothing uses `places` any more."""
+    """Return the steps that free a store that is no longer used."""
     return _chain((
         free_ready(places),
         _held(places, places.leased, places.shared.due),

@@ -45,12 +45,11 @@ class Leasing(Putting):
 
     @property
     def leases_left(self) -> int:
-        """So many more messages may be leased at once."""
+        """How many more messages may be leased."""
         return LEASED_MAX - len(self.leased)
 
     def lease(self, moment: Moment, lease: Lease) -> int:
-        """Give messages to a consumer, under tokens that begin with that of this operation; how
-        many."""
+        """Lease messages under consecutive tokens and return how many."""
         count = min(lease.count, STEP, self.leases_left)
         token, due_us = moment.number * PLACES, moment.time_us + self.settings.visibility_us
         given, left = 0, LEASE_BYTES
@@ -63,7 +62,7 @@ class Leasing(Putting):
                 continue
             if not fresh.count:
                 break
-            if order:  # not beyond it
+            if order:  # stop before the first record in `order`
                 limit = min(limit, order.first - fresh.first_rank)
             taken, total = self._lease_fresh(lease, token + given, due_us, limit, left)
             given += taken
@@ -75,7 +74,7 @@ class Leasing(Putting):
     def _lease_fresh(
         self, lease: Lease, token: int, due_us: int, limit: int, left: int
     ) -> tuple[int, int]:
-        """Lease messages of one batch, by the handful; how many, and their bytes."""
+        """Lease messages from one batch in bulk. Return their count and size."""
         batch, total = self.fresh.take(limit, left)
         first, at_us, count = batch.first, batch.at_us, len(batch.rows)
         client, consumer, begun = lease.client, lease.consumer, lease.begun
@@ -93,7 +92,7 @@ class Leasing(Putting):
         return count, total
 
     def _lease_one(self, lease: Lease, token: int, due_us: int) -> int:
-        """Lease the first of those with a place of their own; its bytes."""
+        """Lease the first record in `order` and return its size."""
         held = self.waiting[self.order.first & _MESSAGE]
         self.take_waiting(held)
         deliveries, begun = held.deliveries, lease.begun
@@ -131,7 +130,7 @@ class Leasing(Putting):
         return tuple(outcomes)
 
     def _settle(self, moment: Moment, held: Held, row: Settlement) -> int:
-        """Anything but an ACK, of a message that is leased."""
+        """Apply any verb but ACK to a current lease."""
         verb, time_us = row.verb, moment.time_us
         if verb == BEGIN and held.begun:
             return DONE
@@ -149,7 +148,7 @@ class Leasing(Putting):
         return DONE
 
     def _settle_late(self, moment: Moment, row: Settlement) -> int:
-        """The message is not leased by that token: it may have been, and not again since."""
+        """Settle under an expired lease, which is valid until the message is leased again."""
         message, verb, time_us = row.id, row.verb, moment.time_us
         place = next((p for p in (self.waiting, self.delayed, self.dead) if message in p), None)
         if place is None or not row.token or place[message].token != row.token:
@@ -177,23 +176,23 @@ class Leasing(Putting):
         return DONE
 
     def _may_lease_again(self, held: Held) -> bool:
-        """May the lease that ran out go on?"""
+        """Whether an expired lease may resume."""
         return self.leases_left > 0 and held.row.group not in self.flying
 
     def _begin(self, held: Held, time_us: int) -> None:
-        """It is in the program's hands now."""
+        """The application received the message: count it and restart the visibility timeout."""
         due_us = time_us + self.settings.visibility_us
-        if held.begun:  # before its lease ran out
+        if held.begun:  # already counted before its lease expired
             self.put_leased(replace(held, due_us=due_us))
             return
         self.delivered += 1
         self.redelivered += held.deliveries > 0
         self.put_leased(replace(held, begun=True, deliveries=held.deliveries + 1, due_us=due_us))
 
-    # --- what deadlines do ----------------------------------------------------------------------
+    # --- expiry ---------------------------------------------------------------------------------
 
     def expire(self, time_us: int, message: int, deadline_us: int) -> bool:
-        """The leader saw this deadline pass; is it so?"""
+        """Apply a deadline that the leader saw pass. Return False if it no longer holds."""
         if deadline_us > time_us:
             return False
         held = self.leased.get(message)
@@ -214,7 +213,7 @@ class Leasing(Putting):
         return False
 
     def recall(self, moment: Moment, client: int, consumer: int, up_to: int, limit: int) -> int:
-        """Give back what a consumer fetched and did not begin, by tokens up to `up_to`."""
+        """Requeue a consumer's prefetched messages with tokens up to `up_to`."""
         fetched: list[Held] = []
         for token, message in self.holders.get((client, consumer), {}).items():
             held = self.leased[message]
@@ -238,7 +237,7 @@ class Leasing(Putting):
     def _return(
         self, held: Held, time_us: int, delay_us: int, why: str, *, expired: bool = False
     ) -> None:
-        """A delivery was in vain: back to its place, or to the dead letters."""
+        """After a failed delivery, requeue the message or dead-letter it."""
         if held.begun and held.deliveries >= self.settings.max_deliveries:
             reason = f"delivered {held.deliveries} times; {why}"
             self._bury(held, reason, token=held.token if expired else 0)
@@ -246,7 +245,7 @@ class Leasing(Putting):
             self._put_back(held if expired else _settled(held), time_us, delay_us)
 
     def _put_back(self, held: Held, time_us: int, delay_us: int = 0) -> None:
-        """Into its old place, at once or later; not what has outlived its ttl by then."""
+        """Requeue at the original position, now or after a delay, unless the ttl has passed."""
         if delay_us > 0:
             self.put_delayed(replace(held, due_us=time_us + delay_us))
         elif held.row.ttl_us and held.expires_us <= time_us:
@@ -274,7 +273,7 @@ class Leasing(Putting):
 
 
 def _settled(held: Held) -> Held:
-    """Its lease was settled: what is said under its token from now on is stale."""
+    """Clear the lease, so that further use of its token is STALE."""
     return replace(held, token=0, client=0, consumer=0, begun=False)
 
 

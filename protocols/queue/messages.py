@@ -1,9 +1,9 @@
-"""What clients and the queue plugin say to each other, and what its leader writes into the log.
+"""Wire and log messages of the queue plugin. Positions in `MESSAGES` are wire codes: append only.
 
-The law: positions in `MESSAGES` are wire codes; append only. A message id is (operation number of
-its put) * 2**14 + its place in that put; a lease token the same of its `Lease`: both are unique in
-the partition and rise for ever. What clients may send much of is bounded while it is decoded. All
-durations are microseconds; deadlines are log time.
+A message id is its put's operation number * 2**14 + its position in the put. A lease token is
+derived from its `Lease` the same way. Both are unique in the partition and always increase.
+Client-supplied sequences are bounded during decoding. Durations are microseconds; deadlines are log
+time.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from msgspec import Meta
 from ..plugin import Failure, Hint, Internal, Message, Operation, Query, Result
 
 PLACES = 1 << 14
-"""Messages that one operation may put or lease stay below this."""
+"""Ids or tokens reserved per operation number."""
 
 REJECT, DROP_OLDEST, BLOCK = 0, 1, 2
-"""What becomes of a put that finds the queue full (`QueueSettings.on_full`). BLOCK is refused like
-REJECT; the client waits for room and asks again."""
+"""Values of `QueueSettings.on_full`. The node treats BLOCK like REJECT; the client waits for room
+and retries."""
 
 DROPPING = "dropping"
-"""In the detail of a FULL: one put drops only so many old messages, so put it again."""
+"""In the detail of a FULL failure: the put reached its limit of dropped messages, so retry it."""
 
 ACK, NACK, RELEASE, REJECTED, EXTEND, BEGIN = 0, 1, 2, 3, 4, 5
 """Verbs of a `Settlement`."""
@@ -61,16 +61,15 @@ class Row(Message, frozen=True):
 
 
 class Declare(Operation, frozen=True, tag=0):
-    """Make the queue with these settings, if there is none by this name; else change nothing."""
+    """Create the queue with these settings, unless it exists."""
 
     queue: str
     settings: QueueSettings
 
 
 class Configure(Operation, frozen=True, tag=1):
-    """Replace the settings of a queue (NO_QUEUE), and pause or resume it: while paused nothing is
-    delivered. None: as it was. `before`: only if these are its settings still; the answer tells
-    which are now."""
+    """Replace a queue's settings, and pause or resume delivery; None leaves a value unchanged.
+    `before` makes the settings a compare-and-set. Returns `Declared` or NO_QUEUE."""
 
     queue: str
     settings: QueueSettings | None = None
@@ -87,8 +86,8 @@ class Declared(Result, frozen=True, tag=2):
 
 
 class Put(Operation, frozen=True, tag=3):
-    """Put messages, at most 10,000. `whole`: all or none; else as many as there is room for, in
-    order (the puts of several callers of one turn)."""
+    """Enqueue up to 10,000 messages: atomically if `whole`, otherwise as many as fit, in order
+    (used to batch the puts of several callers)."""
 
     queue: str
     rows: Annotated[tuple[Row, ...], Meta(max_length=10_000)]
@@ -96,16 +95,16 @@ class Put(Operation, frozen=True, tag=3):
 
 
 class Stored(Result, frozen=True, tag=4):
-    """`ids[i]` is the message of `rows[i]` (an older one's for a known `dedup_id`); if they are
-    fewer than the rows, `failure` says why the rest was refused."""
+    """`ids[i]` is the id of `rows[i]`, or of the original for a duplicate. If there are fewer ids
+    than rows, `failure` says why the rest were refused."""
 
     ids: tuple[int, ...]
     failure: Failure | None = None
 
 
 class Settlement(Message, frozen=True):
-    """What a consumer says of one message. `argument_us`: the delay of a NACK, or what the lease
-    shall last from now on (EXTEND). `reason`: of REJECTED."""
+    """A consumer's action on one message. `argument_us` is the delay of a NACK or the new lease
+    duration of an EXTEND. `reason` is for REJECTED."""
 
     id: int
     token: int
@@ -115,12 +114,15 @@ class Settlement(Message, frozen=True):
 
 
 class Settle(Operation, frozen=True, tag=5):
-    """Settle messages of a queue, at most 1,000. An expired lease still counts as long as the
-    message was not leased again.
+    """Settle up to 1,000 messages. An expired lease is valid until the message is leased again.
 
-    ACK: done with. NACK: back to its place, after a delay. RELEASE: back at once; a delivery that
-    was counted is taken back. REJECTED: to the dead letters. EXTEND. BEGIN: a message fetched ahead
-    is now in the program's hands: the delivery is counted and its visibility starts."""
+    - ACK: delete the message.
+    - NACK: requeue it at its original position, after a delay.
+    - RELEASE: requeue it now, without counting the delivery.
+    - REJECTED: move it to the dead letters.
+    - EXTEND: set a new lease deadline.
+    - BEGIN: a prefetched message reached the application; count it and restart its lease.
+    """
 
     queue: str
     rows: Annotated[tuple[Settlement, ...], Meta(max_length=1_000)]
@@ -133,11 +135,15 @@ class Settled(Result, frozen=True, tag=6):
 
 
 class Attending(Message, frozen=True):
-    """One consumer's wish. It has all that was leased to it up to the token `known`, and takes up
-    to `credit` messages beyond that, `hungry` of them for hands that are idle now: these are served
-    before anybody's reserve, and what they are given counts as begun at once. `begun`: so does the
-    rest. `again`: tell once more what was leased to it beyond `known`. `credit` 0 ends it (what is
-    leased stays so, and is told as before)."""
+    """One consumer's flow-control state.
+
+    - `known`: it has received all its leases up to this token.
+    - `credit`: how many more it accepts. 0 unregisters it; its leases stay and are still sent.
+    - `hungry`: how many of those are for waiting receivers. They are served before any prefetch and
+      count as begun.
+    - `begun`: the rest count as begun too.
+    - `again`: resend its leases after `known`.
+    """
 
     queue: str
     consumer: int
@@ -149,22 +155,22 @@ class Attending(Message, frozen=True):
 
 
 class Attend(Query, frozen=True, tag=7):
-    """Consumers of this client say that they are there: whenever their credit changes, and in the
-    pulse. Kept by the leader in memory for a second; answered at once."""
+    """Register or refresh consumers. Sent when credit changes and with each keepalive. The leader
+    responds immediately and keeps them in memory for a second."""
 
     rows: Annotated[tuple[Attending, ...], Meta(max_length=1_000)]
 
 
 class Attended(Result, frozen=True, tag=8):
-    """By row: the highest token ever told to this consumer in this term (at least its `known`), to
-    one that goes also of what is leased to it; or -1 if there is no such queue."""
+    """Per row: the highest token sent to the consumer in this term (at least `known`), or -1 if the
+    queue does not exist. For a departing consumer, unsent leases count too."""
 
     told: tuple[int, ...]
 
 
 class Delivery(Message, frozen=True):
-    """A leased message. `deliveries` counts this one. `left_us`: until the lease runs out, when it
-    was told. `begun`: it counts already; else it will with BEGIN."""
+    """A leased message. `deliveries` includes this one. `left_us` is the lease time left when it
+    was sent. Unless `begun`, the delivery counts only after BEGIN."""
 
     id: int
     token: int
@@ -177,8 +183,8 @@ class Delivery(Message, frozen=True):
 
 
 class Delivered(Hint, frozen=True, tag=9):
-    """To a consumer, who had all up to the token `after` (else something was lost, and it asks
-    `again`). Deliveries are in order of token."""
+    """Deliveries in token order. `after` is the previous token sent; a consumer that lacks it
+    missed a notification and sets `Attending.again`."""
 
     queue: str
     consumer: int
@@ -187,9 +193,11 @@ class Delivered(Hint, frozen=True, tag=9):
 
 
 class Await(Query, frozen=True, tag=10):
-    """Tell me when there is room for `size` messages of together `bytes` bytes, or the queue is
-    drained; kept by the leader in memory for a second, so it is repeated in the pulse. Answered at
-    once by how it stands, after a confirmed round."""
+    """Subscribe to room for `size` messages totalling `bytes`, or to the queue draining.
+
+    The response is a linearizable read of the condition. The subscription lasts a second, so
+    clients repeat it with each keepalive.
+    """
 
     queue: str
     what: int
@@ -202,7 +210,7 @@ class Awaited(Result, frozen=True, tag=11):
 
 
 class Came(Hint, frozen=True, tag=12):
-    """What an `Await` waited for may be there: ask."""
+    """The condition of an `Await` may hold now; the client should check again."""
 
     queue: str
     what: int
@@ -219,8 +227,8 @@ class DeleteQueue(Operation, frozen=True, tag=14):
 
 
 class Redrive(Operation, frozen=True, tag=15):
-    """Dead letters with these ids, at most 1,000, or the oldest 1,000 with an id `above` this one,
-    become ready again, their deliveries forgotten and their ttl beginning anew."""
+    """Requeue up to 1,000 dead letters: `ids`, or else the oldest with an id over `above`. Their
+    delivery count and ttl are reset."""
 
     queue: str
     ids: Annotated[tuple[int, ...], Meta(max_length=1_000)] = ()
@@ -228,8 +236,8 @@ class Redrive(Operation, frozen=True, tag=15):
 
 
 class Counted(Result, frozen=True, tag=16):
-    """How many messages an operation concerned (0 also where there was no queue to delete).
-    `more`: some are left, ask again, for those above the `last` that was redriven."""
+    """How many messages an operation affected (0 if there was no queue to delete). If `more`,
+    repeat the redrive above `last`."""
 
     count: int
     more: bool = False
@@ -246,7 +254,7 @@ class Peek(Query, frozen=True, tag=17):
 
 
 class Seen(Message, frozen=True):
-    """A message as it stands. `reason`: why it is dead."""
+    """A peeked message. `reason` says why it was dead-lettered."""
 
     id: int
     deliveries: int
@@ -263,8 +271,8 @@ class Peeked(Result, frozen=True, tag=18):
 
 
 class Look(Query, frozen=True, tag=19):
-    """How do queues whose names begin with `prefix`, beyond the name `after`, stand? At most 1,000
-    of this partition, in order of name. A `prefix` with `exact` is a name."""
+    """Read statistics of up to 1,000 of this partition's queues that start with `prefix`, in name
+    order after `after`. With `exact`, `prefix` is the whole name."""
 
     prefix: str = ""
     after: str = ""
@@ -272,9 +280,8 @@ class Look(Query, frozen=True, tag=19):
 
 
 class Standing(Message, frozen=True):
-    """A queue: what it holds now, and counts since it was made. `oldest_us`: how long the oldest
-    ready message has been in the queue, in log time. `held`: of the ready ones, those that wait
-    behind the first of their group."""
+    """A queue's current sizes and lifetime counters. `oldest_us` is the age of the oldest ready
+    message in log time. `held` counts ready messages blocked behind their group."""
 
     queue: str
     settings: QueueSettings
@@ -311,23 +318,22 @@ class Lease(Internal, frozen=True, tag=21):
 
 
 class Leased(Result, frozen=True, tag=22):
-    """So many were leased; their tokens begin with the operation number * 2**14, `first`."""
+    """`count` messages were leased, under consecutive tokens from `first`."""
 
     first: int
     count: int
 
 
 class Expire(Internal, frozen=True, tag=23):
-    """Proposed by the leader: these deadlines have passed, as (queue, message id, deadline), at
-    most 256: delays end, leases run out, messages outlive their ttl. Message 0 stands for the
-    `dedup_id`s of the queue whose time has passed, at most 1,000."""
+    """Up to 256 passed delay, lease or ttl deadlines, as (queue, message id, deadline). Message id
+    0 expires up to 1,000 of the queue's `dedup_id`s."""
 
     rows: tuple[tuple[str, int, int], ...]
 
 
 class Recall(Internal, frozen=True, tag=24):
-    """Proposed by the leader: a consumer is gone; what it fetched ahead and did not begin, with
-    tokens up to `up_to`, goes back uncounted, at most 1,000."""
+    """Requeue up to 1,000 prefetched messages of an absent consumer, with tokens up to `up_to`,
+    without counting the deliveries."""
 
     queue: str
     client: int
@@ -336,7 +342,7 @@ class Recall(Internal, frozen=True, tag=24):
 
 
 class Stepped(Result, frozen=True, tag=25):
-    """An internal command did so much."""
+    """How many items an internal command processed."""
 
     count: int
 

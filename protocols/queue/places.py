@@ -1,12 +1,12 @@
-"""Where the messages of one queue are: ready, delayed, leased or dead; each message once.
+"""Stores one queue's messages by state: ready, delayed, leased or dead.
 
-The law: every message is in exactly one place, and moves by `take_…` from one and `put_…` into the
-next. A message of a group is offered only while it is the first of the group and none of the group
-is leased; so a group is in order, and one at a time is under way. What has no place of its own
-stands in `fresh`; ready is that and `waiting`; `order` has what of `waiting` may be leased now.
+Each message is in exactly one container, and moves by a `take_*` followed by a `put_*`. Ready
+messages are in `fresh` (batches) or `waiting` (individual records); `order` ranks the waiting ones
+that may be leased now. A message group offers only its first message, and only while none of the
+group is leased, so groups are delivered in order, one at a time.
 
-`fresh`, `waiting`, `delayed`, `leased` and `dead` are state, in their order; everything else is
-derived from them.
+`fresh`, `waiting`, `delayed`, `leased` and `dead` are replicated state, including their order.
+Everything else is derived.
 """
 
 from __future__ import annotations
@@ -23,9 +23,11 @@ from .records import HELD_BYTES, MESSAGE_BYTES, Held, rank, size
 
 
 class Shared:
-    """What the queues of a partition share: `due` finds what is leased or delayed, `ttl` what is
-    waiting and may outlive its ttl, `names` the queues that remember `dedup_id`s. `bytes`: about
-    what all messages take of the node's memory."""
+    """Deadline indexes and memory accounting shared by the queues of a partition.
+
+    `due` indexes leases and delays, `ttl` waiting messages, and `dedup` the queues that have
+    `dedup_id`s to expire. `bytes` estimates the memory in use.
+    """
 
     def __init__(self) -> None:
         self.due: Deadlines[Places] = Deadlines()
@@ -35,14 +37,14 @@ class Shared:
 
 
 class Group(msgspec.Struct, gc=False):
-    """Messages of a group that are waiting or delayed, in order; the one in `order`, or 0."""
+    """A group's waiting and delayed messages. `offered` is the one in `order`, or 0."""
 
     ids: SortedKeys[int]
     offered: int = 0
 
 
 class Places:
-    """`bytes`: bodies and headers of what is ready or delayed."""
+    """One queue's messages. `bytes` counts bodies and headers of the ready and delayed ones."""
 
     def __init__(self, name: str, shared: Shared) -> None:
         self.name = name
@@ -52,13 +54,13 @@ class Places:
         self.dead: dict[int, Held] = {}
         self.dead_order: SortedKeys[int] = SortedKeys()
         self.holders: dict[tuple[int, int], dict[int, int]] = {}
-        """By (client, consumer): tokens of its leases, in order, and their messages."""
+        """By (client, consumer): lease token to message id."""
         self.flying: dict[str, int] = {}
-        """By group: the message of it that is leased."""
+        """The leased message of each group."""
         self.clear()
 
     def clear(self) -> None:
-        """Nothing is ready or delayed."""
+        """Detach the ready and delayed messages."""
         self.fresh = Fresh()
         self.waiting: dict[int, Held] = {}
         self.order: SortedKeys[int] = SortedKeys()
@@ -71,12 +73,12 @@ class Places:
 
     @property
     def held(self) -> int:
-        """Ready ones that stand behind another one of their group."""
+        """Ready messages that wait behind another message of their group."""
         return len(self.waiting) - len(self.order)
 
     @property
     def open(self) -> int:
-        """Ready ones that may be leased now."""
+        """Ready messages that may be leased now."""
         return self.fresh.count + len(self.order)
 
     @property
@@ -171,11 +173,11 @@ class Places:
     # --- memory ---------------------------------------------------------------------------------
 
     def charge(self, row: Row) -> None:
-        """A message with a place of its own came."""
+        """Account for the memory of a new record."""
         self.shared.bytes += size(row) + MESSAGE_BYTES + HELD_BYTES
 
     def forget(self, row: Row) -> None:
-        """It is gone."""
+        """Account for a deleted record."""
         self.shared.bytes -= size(row) + MESSAGE_BYTES + HELD_BYTES
 
     # --- groups ---------------------------------------------------------------------------------
@@ -216,7 +218,7 @@ class Places:
             self.order.add(self.waiting[wanted].rank)
         group.offered = wanted
 
-    # --- looking --------------------------------------------------------------------------------
+    # --- inspection -----------------------------------------------------------------------------
 
     def oldest(self) -> tuple[int, int] | None:
         """(id, log time of its put) of the message with the lowest id that may be leased."""
@@ -227,7 +229,7 @@ class Places:
         return min(found) if found else None
 
     def oldest_offered(self) -> Held | None:
-        """The one in `order` with the lowest id: the first of one of the priorities."""
+        """The record in `order` with the lowest id. Only each priority's first can be it."""
         found: Held | None = None
         key = self.order.first if self.order else None
         while key is not None:

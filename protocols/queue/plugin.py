@@ -1,9 +1,7 @@
-"""Queues on one node: requests are checked and weighed, messages handed out, deadlines proposed.
+"""The queue plugin: validates requests, enforces the memory limit and proposes expiries.
 
-The law: nothing leaves before it is committed: a delivery is told when its lease was applied. Who
-takes messages is known to the leader alone and for a second; what is leased to whom stands in the
-table (see `serving.py`). Only the leader looks at deadlines, and it only proposes; the table looks
-again.
+Each partition this node leads has a `Dispatcher` that delivers messages. Only the leader checks
+deadlines. It proposes what it finds, and the table checks again when the entry is applied.
 """
 
 from __future__ import annotations
@@ -52,13 +50,13 @@ from .standing import told
 from .table import NO_QUEUE, QueueTable, is_there
 
 MEMORY_BYTES = 256 * 1024 * 1024
-"""`queue_memory_bytes`, unless the node is told otherwise."""
+"""Default of `queue_memory_bytes`."""
 
 EXPIRIES_MAX = 256
 """Deadlines proposed in one entry."""
 
 RECALLS_MAX = 16
-"""Consumers recalled from in one entry."""
+"""Recalls proposed in one entry."""
 
 FOREVER = float("inf")
 
@@ -70,18 +68,18 @@ _FULL = Failure(
 
 
 class _Admitted(msgspec.Struct):
-    """A proposal that puts `weight` bytes into memory; `token`: who else is to hear of it."""
+    """Wraps the `token` of a proposal that reserved `weight` bytes of memory."""
 
     token: Any
     weight: int
 
 
 class QueuePlugin(Serving):
-    """See `messages.py` for what it is asked and answers.
+    """Serves the requests in `messages.py`.
 
-    `memory_bytes` bounds what all queues this node holds copies of take of its memory: past it the
-    leader refuses puts (FULL). It is looked at before a put is proposed, on this node alone, so a
-    node may hold more by what was put through other leaders."""
+    A leader refuses puts with FULL once all queue replicas on its node use `memory_bytes`. The
+    check is local, so puts accepted by other leaders can take a node over the limit.
+    """
 
     name = "queue"
     version = 1
@@ -94,9 +92,9 @@ class QueuePlugin(Serving):
         self._memory_bytes = memory_bytes
         self._proposed_bytes = 0
         self._weight = 0
-        """Of the puts of the request that is being looked at."""
+        """Estimated bytes of the puts in the request being validated."""
         self._held_bytes: int | None = None
-        """Of all groups, in this turn."""
+        """Memory used by all groups, cached for the turn."""
         self._refused_for_memory = False
         self._garbage = False
 
@@ -126,7 +124,7 @@ class QueuePlugin(Serving):
             return weight
         hall = self._halls.get(request.group)
         if hall is None:
-            return None  # it will be told who leads
+            return None  # proposing will fail with NOT_LEADER
         if self.memory() + self._weight + weight > self._memory_bytes:
             self._refused_for_memory = True
             return _FULL
@@ -137,7 +135,7 @@ class QueuePlugin(Serving):
         return None
 
     def memory(self) -> int:
-        """About what queues take of this node's memory, and what is proposed will take."""
+        """Estimate the memory that queues use on this node, including proposed puts."""
         if self._held_bytes is None:
             tables = (self._table(group) for group in self.port.groups() if group != CONTROL)
             self._held_bytes = sum(table.shared.bytes for table in tables)
@@ -233,7 +231,7 @@ class QueuePlugin(Serving):
             if group != CONTROL:
                 table: Any = machine(group)
                 hall = halls.get(group)
-                # Every turn comes by here, and most have nothing to do with queues.
+                # This runs every turn, and most turns do not touch queues.
                 if table.stirred or table.has_garbage or (hall is not None and hall.stirred):
                     self._end_turn(group, hall, table)
         self._held_bytes = None
@@ -281,7 +279,7 @@ class QueuePlugin(Serving):
         return wanted if wanted < FOREVER else None
 
     def _wanted_at(self, group: GroupId, hall: Hall, now: float) -> float:
-        """When this leader wants a turn."""
+        """When this partition next needs a turn."""
         table, wanted = self._table(group), FOREVER
         if (hall.stirred or table.stirred) and (hall.queues or hall.waits):
             wanted = max(now, self._retry_at(group))
@@ -293,7 +291,7 @@ class QueuePlugin(Serving):
             own = min(hall.recalls.values()) if hall.recalls else FOREVER
             deadline_us = table.next_deadline_us()
             if deadline_us is not None:
-                # Log time may move slower than the clock: then it is looked at again.
+                # Log time can lag the clock; an early wake-up just reschedules.
                 left_us = deadline_us - self.port.log_time_us(group)
                 own = min(own, now + max(0, left_us) / 1e6)
             if own < FOREVER:
@@ -309,7 +307,7 @@ class QueuePlugin(Serving):
                 self._propose(self._due(group, hall, now), group)
 
     def _due(self, group: GroupId, hall: Hall, now: float) -> list[Internal]:
-        """What is to be proposed because its time has come."""
+        """Return the expiries and recalls to propose now."""
         due: list[Internal] = []
         table = self._table(group)
         time_us, next_us = self.port.log_time_us(group), table.next_deadline_us()
@@ -329,7 +327,7 @@ class QueuePlugin(Serving):
     # --- inspection -----------------------------------------------------------------------------
 
     def status(self) -> dict[str, Any]:
-        """Of the partitions this node leads, and of its memory."""
+        """Report memory use and the queues of the partitions this node leads."""
         led = [(self._table(group), hall) for group, hall in self._halls.items()]
         times = [self.port.log_time_us(group) for group in self._halls]
         return {

@@ -36,7 +36,7 @@ _TOO_LARGE = Failure(Code.TOO_LARGE, "more than the whole queue may hold (max_le
 
 
 class _Run(msgspec.Struct):
-    """Rows side by side, on their way into one batch."""
+    """Consecutive rows being collected into one batch."""
 
     first: int = 0
     rows: list[Row] = []
@@ -88,7 +88,7 @@ class Putting(Places):
         return self._refusal(count, total) is None
 
     def _refusal(self, count: int, total: int) -> Failure | None:
-        """Why there is no room for `count` more of `total` bytes."""
+        """Explain why `count` more messages of `total` bytes do not fit, or return None."""
         settings = self.settings
         if settings.max_length:
             if count > settings.max_length:
@@ -103,8 +103,8 @@ class Putting(Places):
         return None
 
     def _make_room(self, count: int, total: int, *, ready: bool = False) -> Failure | None:
-        """Why there is no room even after dropping what may be dropped, of the `ready` only or of
-        all."""
+        """Drop old messages if the settings allow it (only ready ones with `ready`). Return a
+        failure if there is still no room."""
         while True:
             refused = self._refusal(count, total)
             if refused is None or refused is _TOO_LARGE:
@@ -139,8 +139,8 @@ class Putting(Places):
     def _place(
         self, first: int, rows: Sequence[Row], time_us: int, *, checked: bool
     ) -> tuple[list[int], Failure | None]:
-        """Put row after row until there is no room; what has no place of its own by batches.
-        `checked`: there is room for all. Returns the ids, and why there are no more."""
+        """Store rows until one does not fit; `checked` means that all fit. Return the ids and the
+        reason for stopping early."""
         ids: list[int] = []
         run = _Run()
         for message, row in enumerate(rows, first):
@@ -167,9 +167,9 @@ class Putting(Places):
         return ids, None
 
     def _make_room_beside(self, run: _Run, row: Row, time_us: int) -> Failure | None:
-        """Room for `row` beside those of `run`, which were not put in yet."""
+        """Make room for `row` in addition to `run`, which is not stored yet."""
         total = size(row)
-        # Those of the run are ready, too: nothing delayed is dropped before them.
+        # The run's rows are ready too, so they must be dropped before any delayed message.
         refused = self._make_room(len(run.rows) + 1, run.total + total, ready=bool(run.rows))
         if refused is None or not run.rows:
             return refused
@@ -212,8 +212,8 @@ class Putting(Places):
         return True
 
     def _drop_delayed(self) -> bool:
-        """Drop the message that was delayed first; False if there is none. (What stands behind its
-        group is never dropped.)"""
+        """Drop the message that was delayed first; False if there is none. Ready messages blocked
+        behind their group are never dropped."""
         held = next(iter(self.delayed.values()), None)
         if held is None:
             return False
@@ -221,8 +221,6 @@ class Putting(Places):
         self.forget(held.row)
         self.dropped += 1
         return True
-
-    # --- dedup ids ------------------------------------------------------------------------------
 
     def _recall(self, dedup_id: str, time_us: int) -> Remembered | None:
         found = self.known.get(dedup_id)
@@ -283,13 +281,12 @@ class Putting(Places):
 
 
 def _is_particular(row: Row) -> bool:
-    """Has it a place of its own?"""
+    """Whether the row cannot be stored in a batch."""
     return bool(row.delay_us or row.ttl_us or row.group)
 
 
 def _plain(rows: Sequence[Row]) -> int | None:
-    """Bytes of rows that may stand in one batch; None if one of them has a place of its own, or
-    may be known."""
+    """Return the size of rows that form one batch and need no deduplication; otherwise None."""
     priority, total = rows[0].priority, 0
     for row in rows:
         if row.delay_us or row.ttl_us or row.group or row.dedup_id or row.priority != priority:

@@ -1,8 +1,17 @@
-"""One queue: its places and their moves (`places`, `putting`, `leasing`), and what is done to it as
-a whole.
+"""The rules of one queue: put, lease, settle, expire, redrive and purge.
 
-The law: what concerns more messages than one operation may touch is cut off at once and freed
-later, or goes on in steps that are asked for one by one.
+Puts. A refused row is not stored. Messages dropped to make room are counted; one put drops a
+bounded number and is retried if that was not enough.
+
+Leases. A settlement with the wrong token is STALE and changes nothing. An expired lease stays valid
+until the message is leased again; a settled one does not. A delivery counts once it has begun, and
+a message is dead-lettered as soon as `max_deliveries` have failed.
+
+Every operation does bounded work. Larger jobs are paged, or detach their messages to be freed
+later.
+
+Failure texts and dead-letter reasons are replicated state. Rewording one makes replicas of
+different versions diverge.
 """
 
 from __future__ import annotations
@@ -18,14 +27,14 @@ from .records import HELD_BYTES, MESSAGE_BYTES, STEP, Batch, Held, size
 
 
 class Queue(Leasing):
-    """A queue of a partition."""
+    """Applies the queue's settings to its `MessageStore` and `DedupWindow`."""
 
     def purge(self) -> tuple[int, Iterator[None]]:
-        """Drop what is ready or delayed; how much, and the steps that free it."""
+        """Drop ready and delayed messages. Return their count and the steps that free them."""
         return self.length, free_ready(self)
 
     def delete(self) -> Iterator[None]:
-        """Drop everything; the steps that free it."""
+        """Drop everything and return the steps that free it."""
         return chain(free_all(self), self._forget_all())
 
     def _forget_all(self) -> Iterator[None]:
@@ -36,7 +45,7 @@ class Queue(Leasing):
             yield
 
     def redrive(self, time_us: int, redrive: Redrive) -> Counted:
-        """Dead letters become ready again. Redriven ones may be more than `max_length`."""
+        """Make dead letters ready again, even if that exceeds `max_length`."""
         if redrive.ids:
             ids = [i for i in dict.fromkeys(redrive.ids[:STEP]) if i in self.dead]
             following = None

@@ -1,7 +1,7 @@
-"""What a queue is made of: messages as they were put, and what has happened to them since.
+"""Stored forms of messages, and queue limits. Field order is part of the snapshot format.
 
-The law: a record is immutable and is replaced, never changed, so a snapshot needs only a shallow
-copy. A message that was only put costs what was put: it stands in its `Batch` until it is leased.
+Records are immutable, so a snapshot needs only a shallow copy. A plain message stays in its
+`Batch`, with no record of its own, until it is leased.
 """
 
 from __future__ import annotations
@@ -20,24 +20,23 @@ DEAD_MAX = 100_000
 """Dead letters of a queue; the oldest beyond that are dropped, and counted."""
 
 REMEMBERED_MAX = 100_000
-"""`dedup_id`s remembered for a queue; the oldest beyond that are forgotten before their time."""
+"""`dedup_id`s kept per queue. Beyond that the oldest are evicted early."""
 
 STEP = 1_000
-"""Messages that one operation concerns, a `Put` and what it drops apart."""
+"""Most messages that one operation other than `Put` may touch."""
 
 LEASE_BYTES = 256 * 1024
-"""When so much is leased by one `Lease`, it ends."""
+"""A `Lease` stops once it has leased this many bytes."""
 
 MESSAGE_BYTES, HELD_BYTES = 140, 240
-"""What a message costs a node beside its body and headers, and one that was ever leased, delayed
-or has a place of its own (a ttl, a group) beyond that: measured, for `queue_memory_bytes`."""
+"""Measured memory overhead of any message, and the extra for a `Record`."""
 
 FIRST_PRIORITY = 127
 
 
 class Batch(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Messages of one put, side by side; `rows[i]` has the id `first + i`. None of them was leased
-    before. `at_us`: the log time of the put."""
+    """Consecutive never-leased messages of one put at log time `at_us`. `rows[i]` has the id `first
+    + i`."""
 
     first: int
     at_us: int
@@ -45,11 +44,11 @@ class Batch(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Held(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A message with a history, or with a place of its own.
+    """A message that has been leased, or that has a delay, ttl or group.
 
-    `token` is that of its last lease (0: none since it was put or redriven) to a `consumer` of a
-    `client`; `begun` if that delivery was counted. `due_us`: when the lease or the delay ends.
-    `deliveries` that counted. `reason`: why it is dead.
+    `token`, `client` and `consumer` describe its last lease (0 if none), and `begun` says whether
+    `deliveries` counts that one. `due_us` is when the lease or delay ends. `reason` says why it was
+    dead-lettered.
     """
 
     id: int
@@ -65,12 +64,12 @@ class Held(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def rank(self) -> int:
-        """Its place among those that are ready: lower goes first."""
+        """Sort key among ready messages; lower goes first."""
         return rank(self.row.priority, self.id)
 
     @property
     def expires_us(self) -> int:
-        """When it outlives its ttl, in log time; it must have one."""
+        """The log time at which its ttl, which must be set, ends."""
         return self.at_us + self.row.ttl_us
 
 

@@ -1,8 +1,8 @@
-"""Messages are handed out to the consumers of the partitions this node leads.
+"""Leases messages to a partition's consumers and sends the deliveries.
 
-The law: all leases of a turn are one command, behind the puts of that turn, so that a put and the
-lease of who waits for it share an entry. A delivery is told when its lease was applied; a hint that
-is lost is told again from the table.
+All leases of a turn form one command, proposed after the turn's puts, so a put and its lease share
+a log entry. A delivery is sent only after its lease is applied. Lost notifications are resent from
+the table.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from .records import LEASE_BYTES, STEP, Held, size
 from .table import QueueTable
 
 HANDED_OUT_MAX = 4_096
-"""Messages leased by one entry, about; the rest waits for the next turn."""
+"""Approximate limit on messages leased per entry. The rest wait for the next turn."""
 
 SETTLING_S = 3.0
-"""After an election consumers have so long to be heard of, before what they fetched is recalled."""
+"""Time for consumers to reach a new leader before their prefetched messages are recalled."""
 
 _MANY_CONSUMERS = Failure(Code.BUSY, "too many consumers at this partition; retry later")
 
 
 class HandedOut(msgspec.Struct):
-    """The leases of a turn, and by how many messages it changes what was expected of queues."""
+    """The leases proposed in one turn, and their net effect on each queue's supply."""
 
     hall: Hall
     shares: list[Share]
@@ -39,7 +39,7 @@ class HandedOut(msgspec.Struct):
 
 
 class Serving(Checking):
-    """Consumers come, are given messages, and are gone."""
+    """Serves one partition for one term of this node's leadership."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -47,7 +47,7 @@ class Serving(Checking):
         """By group that this node leads."""
 
     def _attend(self, group: GroupId, hall: Hall, client: int, said: Attending) -> int | Failure:
-        """Hear a consumer; the highest token it was told of, -1 if there is no such queue."""
+        """Update a consumer. Return the highest token sent to it, or -1 if there is no queue."""
         queue = self._table(group).queues.get(said.queue)
         consumer = hall.find((said.queue, client, said.consumer))
         if queue is None:
@@ -73,7 +73,8 @@ class Serving(Checking):
     def _take_leave(
         self, group: GroupId, queue: Queue, consumer: Consumer | None, client: int, said: Attending
     ) -> int:
-        """Who goes hears of all that was leased to it, also if it never came: it gives it back."""
+        """Report all leases to a departing consumer, even unreceived ones, so it can return
+        them."""
         if said.again:
             self._tell_again(
                 group, queue, Consumer(said.queue, client, said.consumer, known=said.known)
@@ -83,7 +84,7 @@ class Serving(Checking):
         return max(told, said.known, max(leases, default=0))
 
     def _tell_again(self, group: GroupId, queue: Queue, consumer: Consumer) -> None:
-        """Tell once more all that is leased to it beyond what it has."""
+        """Resend every lease that the consumer has not confirmed."""
         leases = queue.holders.get((consumer.client, consumer.number), {})
         tokens = sorted(token for token in leases if token > consumer.known)
         consumer.beyond.clear()
@@ -91,7 +92,7 @@ class Serving(Checking):
         self._tell(group, consumer, [queue.leased[leases[token]] for token in tokens])
 
     def _tell(self, group: GroupId, consumer: Consumer, leased: Iterable[Held]) -> None:
-        """Tell a consumer what was leased to it, in pieces that fit a frame."""
+        """Send deliveries, split to fit in frames."""
         now_us = self.port.log_time_us(group)
         deliveries: list[Delivery] = []
         total = 0
@@ -124,7 +125,7 @@ class Serving(Checking):
         self.port.tell(consumer.client, hint)
 
     def _note_absent(self, group: GroupId, hall: Hall) -> None:
-        """Who had leases under another leader and does not come here, is gone: time runs."""
+        """Start dispatching. Schedule recalls for lease holders, in case they never reconnect."""
         due_s = self.port.now() + SETTLING_S
         for name, queue in self._table(group).queues.items():
             for client, number in queue.holders:
@@ -133,7 +134,7 @@ class Serving(Checking):
     def _hand_out(
         self, group: GroupId, hall: Hall, table: QueueTable, names: Iterable[str], now: float
     ) -> None:
-        """Propose leases for who waits, in one command."""
+        """Propose leases in one command. During `backoff`, only mark the queues for later."""
         shares: list[Share] = []
         leases: list[Internal] = []
         expected: dict[str, int] = {}
@@ -166,7 +167,7 @@ class Serving(Checking):
             self.port.propose(group, command, HandedOut(hall, shares, expected))
 
     def _take_back(self, handed_out: HandedOut) -> None:
-        """The leases were applied, or are not to be."""
+        """Release the reservations of a proposal that was applied or failed."""
         hall = handed_out.hall
         for share in handed_out.shares:
             share.consumer.promised -= share.count
@@ -180,7 +181,7 @@ class Serving(Checking):
         self._take_back(handed_out)
         table = self._table(group)
         for share, leased in zip(handed_out.shares, results, strict=True):
-            # It may have been away meanwhile, and be another one now.
+            # The consumer may have expired and registered again meanwhile.
             consumer = handed_out.hall.find(share.consumer.key) or share.consumer
             queue = table.queues.get(consumer.queue)
             if type(leased) is not Leased or queue is None or not leased.count:

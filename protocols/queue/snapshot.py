@@ -1,8 +1,7 @@
-"""The queues of a partition as chunks of bytes, and back.
+"""Snapshot format of a partition's queues.
 
-The law: a table restored from its chunks, in their order, gives the identical chunks, and does the
-same with everything that follows. So the order of every dictionary of the state is kept, and the
-batches of fresh messages are cut by their contents alone, not by how they lie in memory.
+A restored table encodes to identical chunks and behaves identically. Dictionary order is therefore
+preserved, and batches are split by content, not by their layout in memory.
 """
 
 from __future__ import annotations
@@ -20,16 +19,16 @@ if TYPE_CHECKING:
     from .table import QueueTable
 
 CHUNK_RECORDS, CHUNK_BYTES = 1_000, 64 * 1024
-"""About so much makes one chunk."""
+"""Approximate limits of one chunk."""
 
 RECORD_BYTES = 40
-"""About what a record costs in a chunk beside its body and headers."""
+"""Approximate encoded size of a record without body and headers."""
 
 WAITING, DELAYED, LEASED, DEAD = 0, 1, 2, 3
 
 
 class QueuePart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
-    """A queue begins; the parts that follow are its."""
+    """Starts a queue. The parts that follow belong to it."""
 
     name: str
     settings: QueueSettings
@@ -66,7 +65,7 @@ class Copy(msgspec.Struct, gc=False):
 
 
 def give(table: QueueTable) -> Iterator[bytes]:
-    """The chunks of a table as it is now, encoded while they are taken."""
+    """Capture the queues now and encode them lazily."""
     return _encode([_copy(queue) for queue in table.queues.values()])
 
 
@@ -82,8 +81,7 @@ def _copy(queue: Queue) -> Copy:
 
 
 class _Chunks:
-    """Gathers parts until they make a chunk. `records` and `bytes`: what the parts hold, and those
-    that are to be added next."""
+    """Collects parts into chunks. `records` and `bytes` include the part about to be added."""
 
     def __init__(self) -> None:
         self._parts: list[Part] = []
@@ -93,14 +91,14 @@ class _Chunks:
         self._parts.append(part)
 
     def take(self) -> Iterator[bytes]:
-        """The chunk, if there is anything."""
+        """Yield the current chunk, unless it is empty."""
         if self._parts:
             yield msgspec.msgpack.encode(self._parts)
             self._parts, self.records, self.bytes = [], 0, 0
 
     def cut(self, sizes: Iterable[int]) -> Iterator[int]:
-        """Where to cut a row of records: after so many the chunk is full. What was cut is to be
-        added and taken before the next place is asked for."""
+        """Yield each position at which a chunk is full. The caller must `add` and `take` before
+        advancing the iterator."""
         records, bytes_ = self.records, self.bytes
         for place, one in enumerate(sizes, 1):
             records += 1
@@ -165,7 +163,7 @@ def _remembered(chunks: _Chunks, records: list[Remembered]) -> Iterator[bytes]:
 
 
 def take(table: QueueTable, chunk: bytes) -> None:
-    """One chunk, into a table that had nothing but those before."""
+    """Load the next chunk into `queues`."""
     for part in _decode(chunk):
         if type(part) is QueuePart:
             queue = Queue(part.name, table.shared, part.settings)

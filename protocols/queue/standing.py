@@ -1,7 +1,4 @@
-"""How the queues of some partitions stand, for people and their metrics.
-
-The law: nothing decides by it. It looks at every queue, so it is made only when somebody asks.
-"""
+"""Queue statistics for status and metrics. They visit every queue, so are computed on demand."""
 
 from __future__ import annotations
 
@@ -11,13 +8,13 @@ from typing import Any
 from .table import QueueTable
 
 TOLD_MAX = 200
-"""Queues told of by name."""
+"""Queues listed by name."""
 
 SUMS = (
     "ready", "delayed", "leased", "dead", "put", "delivered", "redelivered", "acked", "dropped",
     "expired", "duplicates", "consumers",
 )  # fmt: skip
-"""What is added up over queues."""
+"""Fields summed over all queues."""
 
 
 def told(
@@ -25,7 +22,7 @@ def told(
     times_us: Sequence[int],
     consumers: Sequence[Mapping[str, Sized]],
 ) -> dict[str, Any]:
-    """Sums over all queues, and by name the first so many queues."""
+    """Return totals for all queues and details for the first `LISTED_MAX`."""
     sums = dict.fromkeys(SUMS, 0)
     oldest_us = count = 0
     queues: dict[str, dict[str, Any]] = {}

@@ -1,7 +1,7 @@
-"""The queues of one partition: the state machine.
+"""The queue state machine of one partition: routes each operation to its `Queue`.
 
-The law: each operation concerns one queue by name, and is decided by its state and by log time as
-they stand when it is applied. What no entry has expired is there.
+Outcomes depend only on the state and the log time. Nothing expires except through a log entry.
+Failure texts returned by `apply` are replicated state and must not be reworded.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ from .queue import Queue
 from .records import QUEUES_MAX, STEP, Held, size
 
 PEEK_BYTES = 1 << 20
-"""No more of bodies and headers is shown at once, one message apart."""
+"""Limit on bodies and headers per peek. The first message is always returned."""
 
 LOOK_MAX = 1_000
 
@@ -62,8 +62,8 @@ _NOT_READ = Failure(Code.MALFORMED, "only the leader's plugin answers this")
 
 
 class QueueTable:
-    """`stirred`: queues in which something may be possible now that was not before (a lease, a
-    put, somebody's wait is over), since this was last emptied; for the leader's plugin."""
+    """All queues of a partition. `dirty` names those that changed since the plugin last checked for
+    possible leases and finished waits."""
 
     def __init__(self) -> None:
         self.shared = Shared()
@@ -202,14 +202,13 @@ class QueueTable:
         return bool(self.shared.due or self.shared.ttl or self.shared.names)
 
     def next_deadline_us(self) -> int | None:
-        """Not before this log time does `passed` find anything; None if there is no deadline."""
+        """A lower bound on when `passed` finds something; None if there is no deadline."""
         shared = self.shared
         times = (shared.due.next_us(), shared.ttl.next_us(), shared.names.next_us())
         return min([time for time in times if time is not None], default=None)
 
     def passed(self, time_us: int, limit: int) -> tuple[tuple[str, int, int], ...]:
-        """At most `limit` deadlines that have passed, as the rows of an `Expire`. Garbage has
-        deadlines, too, until it is freed."""
+        """Return up to `limit` passed deadlines as `Expire` rows, skipping unfreed garbage."""
         found: list[tuple[str, int, int]] = []
         for message, places in self.shared.due.due(time_us, limit):
             held = places.leased.get(message) or places.delayed.get(message)
@@ -231,24 +230,24 @@ class QueueTable:
         return bool(self._garbage)
 
     def free(self) -> None:
-        """Give back a step of what was purged or deleted."""
+        """Free one step of purged or deleted messages."""
         if self._garbage and next(self._garbage[0], self) is self:
             self._garbage.popleft()
 
     def release(self) -> Iterator[None]:
-        """The steps that free the whole table, which nobody needs any more."""
+        """Free a discarded table in steps."""
         yield from chain.from_iterable(self._garbage)
         while self.queues:
             _, queue = self.queues.popitem()
             yield from queue.delete()
 
-    # --- what a replica asks --------------------------------------------------------------------
+    # --- state machine interface ----------------------------------------------------------------
 
     def end_session(self, moment: Moment, session: SessionId, limit: int) -> int:
         return 0
 
     def cancel(self, moment: Moment, answered: Result) -> None:
-        """Partitions know no `Cancel`."""
+        """Partitions do not support `Cancel`."""
 
     def news(self, moment: Moment, session: SessionId, number: int) -> Result | None:
         return None
@@ -260,7 +259,7 @@ class QueueTable:
         snapshot.take(self, chunk)
 
     def restored(self) -> None:
-        """Everything derived was derived chunk by chunk."""
+        """Nothing to do: `restore` builds the indexes."""
 
     def size(self) -> int:
         return sum(1 + queue.count + len(queue.remembered) for queue in self.queues.values())
@@ -274,7 +273,7 @@ class QueueTable:
             self._check_memory()
 
     def _check_deadlines(self) -> None:
-        """Every deadline is found, and nothing else but what is garbage."""
+        """Assert that the indexes hold every deadline, and otherwise only garbage."""
         due: dict[int, Places] = dict(self.shared.due.due(1 << 62, 1 << 62))
         ttl: dict[int, Places] = dict(self.shared.ttl.due(1 << 62, 1 << 62))
         for queue in self.queues.values():
@@ -292,12 +291,12 @@ class QueueTable:
     def _check_memory(self) -> None:
         assert self.shared.bytes == sum(queue.memory() for queue in self.queues.values())
 
-    # --- looking --------------------------------------------------------------------------------
+    # --- inspection -----------------------------------------------------------------------------
 
     def look(
         self, look: Look, time_us: int, consumers: Callable[[str], int] = lambda name: 0
     ) -> list[Standing]:
-        """How queues stand, in order of their names."""
+        """Return queue statistics in name order."""
         if look.exact:
             names = [look.prefix] if look.prefix in self.queues else []
         else:
@@ -311,8 +310,8 @@ class QueueTable:
 
 
 def is_there(queue: Queue, what: int, count: int, total: int) -> bool:
-    """Is there room for `count` messages of `total` bytes, or is the queue drained? What is more
-    than the queue may ever hold need only find it empty."""
+    """Whether the condition of an `Await` holds. A request for more room than the queue's capacity
+    is satisfied when the queue is empty."""
     if what != ROOM:
         return queue.drained()
     most, most_bytes = queue.settings.max_length, queue.settings.max_bytes
@@ -344,7 +343,7 @@ def _dead(queue: Queue) -> Iterator[Held]:
 
 
 def _next(queue: Queue) -> Iterator[Held]:
-    """What would be leased, one after the other, if nothing was settled meanwhile."""
+    """Yield the available messages in delivery order."""
     fresh = (Held(message, row, at_us) for message, at_us, row in queue.fresh)
     order = (queue.waiting[key & (1 << 64) - 1] for key in queue.order)
     return heapq.merge(fresh, order, key=lambda held: held.rank)

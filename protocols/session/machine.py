@@ -1,9 +1,9 @@
-"""The session table of the control group.
+"""The session state machine of the control group.
 
-The law: a session ends by an entry of the log and by nothing else: its client's `EndSession`, a
-newer `OpenSession` of that client, or an `ExpireSession` that names a deadline which still stands
-and which log time has reached. Once it ended it is dead for good: its window is gone, so nothing
-of it is applied any more, and what it held is let go in bounded steps.
+Only a log entry ends a session: `EndSession`, a newer `OpenSession` from the same client, or an
+`ExpireSession` whose deadline is unchanged and has passed in log time. Ending is final. The
+session's deduplication window is deleted, so none of its requests apply any more, and its resources
+are released in bounded steps.
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ from .messages import (
 )
 
 SESSIONS_MAX = 100_000
-"""Sessions of a cluster, those still being emptied included."""
+"""Sessions per cluster, including those being cleaned up."""
 
 TTL_MIN_US, TTL_MAX_US = 1_000_000, 3_600_000_000
 """A session lives from one second to one hour without contact."""
 
 STEP = 1_000
-"""Things of an ended session let go by one command."""
+"""Resources of an ended session released by one command."""
 
 EXPIRY_STEP = 64
-"""The same for an expiry, of which one entry carries many."""
+"""The smaller step for an expiry, because one entry carries many expiries."""
 
 LIST_BYTES_MAX = 512 * 1024
-"""About how much a `SessionList` may weigh: it must fit a frame."""
+"""Approximate size limit of a `SessionList`, which must fit in a frame."""
 
 _CHUNK = 1_000
 _BUSY = Failure(Code.BUSY, f"the cluster has {SESSIONS_MAX} sessions; close some and retry")
@@ -54,7 +54,7 @@ _ENDED = SessionEnded()
 
 
 class Session(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A living session; `number` is the operation number that opened it."""
+    """A live session; `number` is the operation number that opened it."""
 
     number: SessionId
     client: ClientId
@@ -65,17 +65,17 @@ class Session(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class SessionTable:
-    """The state machine. Give it its replica by `attach` before anything is applied."""
+    """Tracks sessions and their deadlines. Call `attach` before applying anything."""
 
     def __init__(self) -> None:
         self.sessions: dict[SessionId, Session] = {}
         self.by_client: dict[ClientId, SessionId] = {}
         self.ending: dict[SessionId, bool] = {}
-        """Ended sessions whose things are not all let go; true if they expired or were lost."""
+        """Ended sessions that still hold resources; true if they expired or were lost."""
         self.ended = self.expired_ever = 0
-        """Sessions ended by clients and by deadlines, for figures: no part of the state."""
-        # One (deadline, session) per session, at or before its real deadline: derived, so that
-        # a keep-alive costs nothing here.
+        """Metrics, not replicated: sessions ended by their client and by expiry."""
+        # One (deadline, session) per session, at or before its real deadline. It is corrected
+        # lazily, so keepalives never touch the heap.
         self._heap: list[tuple[int, SessionId]] = []
         self._apply: dict[type[Any], Callable[[Moment, Any], Result]] = {
             KeepAlive: self._keep_alive,
@@ -111,7 +111,7 @@ class SessionTable:
         return 0
 
     def cancel(self, moment: Moment, answered: Result) -> None:
-        """No operation of sessions can be undone: they are repeatable instead."""
+        """Session operations cannot be undone; they are idempotent instead."""
 
     def news(self, moment: Moment, session: SessionId, number: int) -> Result | None:
         return None
@@ -121,7 +121,7 @@ class SessionTable:
         return found is not None and found.client == client
 
     def expired(self, session: SessionId) -> bool:
-        """While an ended session is let go: whether it expired or was lost, or ended in order."""
+        """Whether a session being cleaned up expired or was lost, rather than closed."""
         return self.ending.get(session, False)
 
     def name_of(self, session: SessionId) -> str:
@@ -143,12 +143,12 @@ class SessionTable:
             deadline_us, session = heapq.heappop(self._heap)
             found.append(ExpireSession(session, deadline_us))
         for expiry in found:
-            # Still there until the expiry is applied; the proposal may be lost.
+            # Keep it until the expiry is applied, because the proposal may be lost.
             heapq.heappush(self._heap, (expiry.deadline_us, expiry.session))
         return found
 
     def snapshot(self) -> Iterable[bytes]:
-        """Sessions and ending sessions as of the call, encoded while the chunks are taken."""
+        """Capture the state now and encode it lazily."""
         return _chunks(list(self.sessions.values()), list(self.ending.items()))
 
     def restore(self, chunk: bytes) -> None:
@@ -160,7 +160,7 @@ class SessionTable:
         self.ending.update(ending)
 
     def restored(self) -> None:
-        """Nothing is left to do: what is derived grew with the chunks."""
+        """Nothing to do: `restore` builds the indexes."""
 
     def size(self) -> int:
         return len(self.sessions) + len(self.ending)
@@ -254,7 +254,7 @@ class SessionTable:
         self._let_go(moment, number, limit)
 
     def _let_go(self, moment: Moment, number: SessionId, limit: int) -> None:
-        """One step; the session leaves `ending` with the last thing of it."""
+        """Release up to `limit` resources. The session leaves `ending` once it has none."""
         left = limit
         for machine in self.replica.machines.values():
             left -= machine.end_session(moment, number, left)

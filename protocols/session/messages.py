@@ -1,7 +1,4 @@
-"""What clients and the session plugin say to each other.
-
-The law: positions in `MESSAGES` are wire codes; append only.
-"""
+"""Wire messages of the session plugin. Positions in `MESSAGES` are wire codes: append only."""
 
 from __future__ import annotations
 
@@ -10,13 +7,16 @@ from ..records import Member
 
 
 class Locate(Query, frozen=True, tag=0):
-    """Who leads? Answered by any node at once, from what it knows; it may be out of date."""
+    """Find the leader. Any node responds immediately from its own, possibly stale, view."""
 
 
 class Located(Result, frozen=True, tag=1):
-    """`leader` is "" while there is none known. `cluster` is 0 before the cluster is founded. `led`
-    are the groups that the answering node leads as far as it knows, group 0 included: (group, term,
-    log time in microseconds). `partitions` counts groups 1 …; 0 while it knows of none."""
+    """A node's view of the cluster.
+
+    `leader` is "" if unknown, and `cluster` is 0 before bootstrap. `led` lists the groups this node
+    believes it leads, including group 0, as (group, term, log time in microseconds). `partitions`
+    counts the other groups; it is 0 if unknown.
+    """
 
     cluster: int
     node: str
@@ -52,16 +52,18 @@ class KeepAlive(Operation, frozen=True, tag=4):
 
 
 class KeptAlive(Result, frozen=True, tag=5):
-    """The session lives for `ttl_us` from now (0: not told)."""
+    """The session lives for `ttl_us` from now (0: not reported)."""
 
     ttl_us: int = 0
 
 
 class EndSession(Operation, frozen=True, tag=6):
-    """End the session of the request: its locks go at once. An unknown session is ended already.
-    Sent with `session` = 0 in the request and the session here (MEMORYLESS): repeatable. For a
-    principal `session` may be 0: whichever it has. `lost`: its client counts it as lost, since it
-    was not kept alive in time: the locks go as if it had expired, by their lock delay."""
+    """End a session and release its locks. Idempotent: an unknown session counts as ended.
+
+    Sent MEMORYLESS, with session 0 in the request header. For a principal, `session` 0 means its
+    current session. `lost` means the client failed to renew it in time, so lock delays apply as on
+    expiry.
+    """
 
     session: int
     lost: bool = False
@@ -79,15 +81,18 @@ class ExpireSession(Internal, frozen=True, tag=8):
 
 
 class EmptySession(Internal, frozen=True, tag=9):
-    """Proposed by the leader: let go the next 1,000 things of an ended session."""
+    """Proposed by the leader: release the next 1,000 resources of an ended session."""
 
     session: int
 
 
 class Pulse(Query, frozen=True, tag=10):
-    """A client with something open asks every 333 ms. `keep_alive`: also renew the session of the
-    request. `waits`: the (plugin, operation number) of its open waits, at most 1,000 a frame;
-    `principals`, if any: per wait the client in whose session it stands, 0 for the asker's own."""
+    """The keepalive and poll that an active client sends every 333 ms.
+
+    `keep_alive` renews the request's session. `waits` lists up to 1,000 open waits as (plugin,
+    operation number). `principals`, if given, names the client whose session owns each wait (0: the
+    sender).
+    """
 
     keep_alive: bool
     waits: tuple[tuple[str, int], ...] = ()
@@ -95,13 +100,14 @@ class Pulse(Query, frozen=True, tag=10):
 
 
 class Pulsed(Result, frozen=True, tag=11):
-    """Answered by the leader after a confirmed round (or the commit of the keep-alive).
+    """The leader's response, after confirming its leadership or committing the renewal.
 
-    `alive`: the session exists. `kept_alive`: the renewal this pulse asked for is committed.
-    `news`: for each wait of the pulse, in order: 0 still waiting; 1 granted (with its token);
-    2 gone (cancelled, let go, or never was); 3 failed. `failures`: why, as (position in `news`,
-    failure); at most 16 a pulse, the others wait for the next. `tokens`: (position in `news`,
-    tokens) of what is granted together, as by AcquireAll. `led` and `partitions` as in `Located`.
+    - `alive`: the session exists.
+    - `kept_alive`: the requested renewal is committed.
+    - `news`: (state, token) per wait. GONE means cancelled, released or unknown.
+    - `failures`: up to 16 of (position in `news`, failure). The rest come in later responses.
+    - `tokens`: (position in `news`, tokens) for multi-lock grants.
+    - `led`, `partitions`: as in `Located`.
     """
 
     alive: bool
@@ -128,17 +134,17 @@ class SessionList(Result, frozen=True, tag=13):
 
 
 class Describe(Query, frozen=True, tag=14):
-    """How is this node? Answered by any node at once."""
+    """Read a node's status. Any node responds immediately."""
 
 
 class Described(Result, frozen=True, tag=15):
-    """`status` is JSON: what the node and its plugins say of themselves."""
+    """The status of the node and its plugins, as JSON."""
 
     status: bytes
 
 
 WAITING, GRANTED, GONE, FAILED = 0, 1, 2, 3
-"""The kinds of news in `Pulsed.news`."""
+"""Wait states in `Pulsed.news`."""
 
 MESSAGES: tuple[type[Message], ...] = (
     Locate, Located, OpenSession, SessionOpened, KeepAlive, KeptAlive, EndSession, SessionEnded,

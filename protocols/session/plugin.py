@@ -1,7 +1,7 @@
-"""Sessions, the pulse and the location of the leader, on one node.
+"""The session plugin: serves keepalives and leader discovery, and proposes expiries.
 
-The law: only the leader looks at deadlines, in log time, and it only proposes: what it proposes
-names the deadline it saw, and the table checks again when the entry is applied.
+Only the leader checks deadlines, in log time. Its proposal names the deadline it saw, and the table
+checks again when the entry is applied.
 """
 
 from __future__ import annotations
@@ -47,19 +47,19 @@ EXPIRIES_MAX = 256
 """Expiries proposed in one entry."""
 
 EMPTYINGS_MAX = 8
-"""Steps of ended sessions proposed in one entry; each lets go up to 1,000 things."""
+"""Cleanup steps proposed in one entry; each releases up to 1,000 resources."""
 
 WAITS_MAX = 1_000
-"""Waits asked about by one pulse."""
+"""Waits polled by one `Pulse`."""
 
 FAILURES_MAX = 16
-"""Failed waits told by one pulse: a failure may tell a long story."""
+"""Failures in one `Pulsed`. A deadlock's detail can be large."""
 
 NAME_BYTES_MAX = 255
 
 
 class SessionPlugin(Checking):
-    """See `messages.py` for what it is asked and answers."""
+    """Serves the requests in `messages.py`."""
 
     name = "session"
     version = 1
@@ -125,7 +125,7 @@ class SessionPlugin(Checking):
         deadline_us = table.next_deadline_us()
         if deadline_us is None:
             return None
-        # Log time may move slower than the clock: then it is looked at again.
+        # Log time can lag the clock; an early wake-up just reschedules.
         left_us = deadline_us - self.port.log_time_us(CONTROL)
         return max(self._retry_at(), self.port.now() + max(0, left_us) / 1e6)
 
@@ -193,7 +193,7 @@ class SessionPlugin(Checking):
                 continue
             if together is not None:
                 tokens.append((place, together))
-            # Of the answers to a wait only a grant carries a token.
+            # Only a granted wait has a token.
             token = together[0] if together else getattr(found, "token", 0)
             news.append((GONE if found is None else GRANTED if token else WAITING, token))
         leader, term = self.port.leader(CONTROL)
@@ -212,7 +212,7 @@ class SessionPlugin(Checking):
         )
 
     def _led(self) -> tuple[tuple[int, int, int], ...]:
-        """The groups led here, with term and log time; of many pulses in a turn found once."""
+        """The groups this node leads, with term and log time. Cached for the turn."""
         port = self.port
         if self._led_at != port.now():
             self._led_at = port.now()
