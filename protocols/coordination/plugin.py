@@ -49,10 +49,10 @@ WATCHERS_MAX = 1_000
 """Parked requests. Further ones are answered immediately."""
 
 _BAD_VALUE = Failure(Code.MALFORMED, f"a semaphore has from 0 to {VALUE_MAX} permits")
-_BAD_COUNT = Failure(Code.MALFORMED, f"give back 1 to {COUNT_MAX} permits at once")
+_BAD_COUNT = Failure(Code.MALFORMED, f"release 1 to {COUNT_MAX} permits at once")
 _BAD_PARTIES = Failure(Code.MALFORMED, f"a barrier has 1 to {PARTIES_MAX} parties")
-_BAD_NUMBER = Failure(Code.MALFORMED, "a count is not negative")
-_BAD_TOKEN = Failure(Code.MALFORMED, "a token is a positive integer of 63 bits")
+_BAD_NUMBER = Failure(Code.MALFORMED, "count must not be negative")
+_BAD_TOKEN = Failure(Code.MALFORMED, "a token must be a positive 63-bit integer")
 _TOO_LARGE = Failure(Code.TOO_LARGE, f"a candidate's value has at most {VALUE_BYTES_MAX} bytes")
 
 
@@ -109,7 +109,7 @@ class CoordinationPlugin(Checking):
     def __init__(self) -> None:
         super().__init__()
         self._watchers: list[_Watcher] = []
-        self._told = 0
+        self._seen = 0
 
     def machine(self, group: GroupId) -> CoordinationTable | None:
         return CoordinationTable() if group == CONTROL else None
@@ -125,34 +125,34 @@ class CoordinationPlugin(Checking):
         ):
             until_s = self.port.now() + min(query.linger_us, LINGER_MAX_US) / 1e6
             self._watchers.append(_Watcher(token, query.name, query.after, until_s))
-            self._tell_watchers()
+            self._answer_watchers()
         else:
             super().on_read(group, token)
 
     def deadline(self) -> float | None:
         wanted = [watcher.until_s for watcher in self._watchers]
-        if self._table().pending and self._may_propose():
+        if self._table().store.pending and self._may_propose():
             wanted.append(max(self._retry_at(), self.port.now()))
         return min(wanted) if wanted else None
 
     def on_deadline(self) -> None:
         if not self._may_propose() or self.port.now() < self._retry_at():
             return
-        pending = list(self._table().pending)[:STEPS_MAX]
+        pending = list(self._table().store.pending)[:STEPS_MAX]
         self._propose([GoOn(kind, name) for kind, name in pending])
 
     def flush(self) -> None:
         if self._watchers and (
-            self._table().leaderships != self._told
+            self._table().store.leader_changes != self._seen
             or self.port.now() >= min(watcher.until_s for watcher in self._watchers)
         ):
-            self._tell_watchers()
+            self._answer_watchers()
 
     def status(self) -> dict[str, Any]:
         table = self._table()
-        return {"names": len(table.things), "fences": len(table.fences)}
+        return {"names": len(table.store.primitives), "fences": len(table.store.fences)}
 
-    def _tell_watchers(self) -> None:
+    def _answer_watchers(self) -> None:
         """Answer the watchers whose election changed leader or who timed out."""
         table, now, waiting = self._table(), self.port.now(), []
         for watcher in self._watchers:
@@ -161,7 +161,7 @@ class CoordinationPlugin(Checking):
                 waiting.append(watcher)
             else:
                 self.port.reply(watcher.request, [state])
-        self._watchers, self._told = waiting, table.leaderships
+        self._watchers, self._seen = waiting, table.store.leader_changes
 
     def _table(self) -> CoordinationTable:
         table = self.port.machine(CONTROL)

@@ -15,12 +15,13 @@ from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Any
 
-import msgspec
+from msgspec.structs import replace
 
 from ..errors import Code
 from ..plugin import Failure, Moment, Result, SessionId
+from ..replica import Replica
+from ..session.machine import SessionTable
 from .messages import (
-    BarrierState,
     BreakBarrier,
     Campaign,
     CheckFence,
@@ -28,8 +29,6 @@ from .messages import (
     ConditionState,
     Elected,
     ElectionState,
-    EventState,
-    FailedLater,
     FencePassed,
     GivePermits,
     GoOn,
@@ -40,9 +39,7 @@ from .messages import (
     InspectSemaphore,
     Leave,
     Left,
-    Notified,
     NotifyCondition,
-    Passed,
     ResetBarrier,
     Resign,
     SetEvent,
@@ -52,60 +49,63 @@ from .messages import (
     WaitEvent,
     Waiting,
 )
-from .semaphores import Semaphores
-from .serving import WAITS_PER_THING_MAX, WOULD_BLOCK, differ, row_of
-from .things import (
+from .primitives import BROKEN, BROKEN_BARRIER, Barriers, Elections, Semaphores, Signals
+from .store import (
     BARRIER,
     CONDITION,
     ELECTION,
     EVENT,
     SEMAPHORE,
     Key,
+    PrimitiveStore,
     Row,
-    Thing,
-    Things,
     chunks_of,
 )
+from .waiters import Waiters
 
 FENCES_MAX = 100_000
 
-BROKEN = -1
-"""The token of a wait at a barrier that broke."""
-
 _FENCES_FULL = Failure(Code.NO_ROOM, f"there are {FENCES_MAX} fences, and none is ever forgotten")
-_BROKEN = Failure(Code.BROKEN_BARRIER, "the barrier is broken; reset it to use it again")
 _NOT_LEADING = Failure(Code.NOT_HELD, "this session does not lead (any more)")
 _LEFT = Left()
 
 
-class CoordinationTable(Semaphores):
+class CoordinationTable:
     """Routes operations to each kind of primitive and cleans up after sessions."""
 
     def __init__(self) -> None:
-        super().__init__()
+        self.store = PrimitiveStore()
+        self._waiters = Waiters(self.store)
+        self.semaphores = Semaphores(self.store, self._waiters)
+        self.signals = Signals(self.store, self._waiters)
+        self.barriers = Barriers(self.store, self._waiters)
+        self.elections = Elections(self.store, self._waiters)
         self._apply: dict[type[Any], Callable[[Moment, Any], Result]] = {
-            TakePermit: self._take_permit,
-            GivePermits: self._give_permits,
-            SetEvent: self._set_event,
-            ClearEvent: self._clear_event,
-            WaitEvent: self._wait_event,
-            WaitBarrier: self._wait_barrier,
-            BreakBarrier: self._break_barrier,
-            ResetBarrier: self._reset_barrier,
-            WaitCondition: self._wait_condition,
-            NotifyCondition: self._notify,
-            Campaign: self._campaign,
+            TakePermit: self.semaphores.take,
+            GivePermits: self.semaphores.give,
+            SetEvent: self.signals.set_event,
+            ClearEvent: self.signals.clear_event,
+            WaitEvent: self.signals.wait_event,
+            WaitBarrier: self.barriers.wait,
+            BreakBarrier: self.barriers.abort,
+            ResetBarrier: self.barriers.reset,
+            WaitCondition: self.signals.wait_condition,
+            NotifyCondition: self.signals.notify,
+            Campaign: self.elections.campaign,
             Resign: self._resign,
             CheckFence: self._check_fence,
             Leave: self._leave,
-            GoOn: self._go_on,
+            GoOn: self._resume,
         }
 
+    def attach(self, replica: Replica) -> None:
+        sessions = replica.machines["session"]
+        assert isinstance(sessions, SessionTable)
+        self._sessions = sessions
+        self._waiters.alive = sessions.sessions
+
     def release(self) -> list[Any]:
-        return [
-            self.things, self.rows, self.uses, self.users, self.queues, self.held, self.pending,
-            self.fences,
-        ]  # fmt: skip
+        return self.store.release()
 
     def apply(self, moment: Moment, operation: Any) -> Result:
         return self._apply[type(operation)](moment, operation)
@@ -113,295 +113,163 @@ class CoordinationTable(Semaphores):
     def query(self, moment: Moment, query: Any) -> Result:
         kind = type(query)
         if kind is InspectSemaphore:
-            return self.semaphore_state(query.name)
+            return self.semaphores.state(query.name)
         if kind is InspectEvent:
-            return self._event_state((EVENT, query.name))
+            return self.signals.event_state((EVENT, query.name))
         if kind is InspectBarrier:
-            return self._barrier_state((BARRIER, query.name))
+            return self.barriers.state((BARRIER, query.name))
         if kind is InspectCondition:
-            return ConditionState(self._waiting((CONDITION, query.name)))
+            return ConditionState(self.store.waiting((CONDITION, query.name)))
         if kind is InspectElection:
             return self.election_state(query.name)
         return Failure(Code.MALFORMED, "send this query in a frame of its own")
 
     def end_session(self, moment: Moment, session: SessionId, limit: int) -> int:
-        doomed = list(islice(self.rows.get(session, {}), limit))
+        store = self.store
+        numbers = list(islice(store.rows.get(session, {}), limit))
         notified: dict[Key, int] = {}
-        for number in doomed:
+        for number in numbers:
             # Read the row now: removing an earlier one may have broken its barrier.
-            row = self.rows[session][number]
-            if self.is_notified(row):
+            row = store.rows[session][number]
+            if store.is_notified(row):
                 notified[CONDITION, row.name] = notified.get((CONDITION, row.name), 0) + 1
             self._remove(moment, row)
             if row.kind == BARRIER and not row.token:
-                self._fail_all(moment, (BARRIER, row.name), broken=True)
+                self.barriers.fail_all(moment, (BARRIER, row.name), broken=True)
         for key, count in notified.items():
-            self._wake_more(moment, key, count)
-        keys = list(islice(self.uses.get(session, {}), limit - len(doomed)))
+            self.signals.wake_more(moment, key, count)
+        keys = list(islice(store.uses.get(session, {}), limit - len(numbers)))
         for key in keys:
-            self.leave(session, key)
-        return len(doomed) + len(keys)
+            store.leave(session, key)
+        return len(numbers) + len(keys)
 
     def cancel(self, moment: Moment, answered: Result) -> Failure | None:
         number = getattr(answered, "wait", getattr(answered, "permit", 0))
         if type(answered) is Elected:
             number = answered.leadership
-        row = self.rows.get(moment.session, {}).get(number)
+        row = self.store.rows.get(moment.session, {}).get(number)
         if row is not None:
-            self._take_out(moment, row, True)
+            self._withdraw(moment, row, True)
         return None
 
     def news(self, moment: Moment, session: SessionId, number: int) -> Result | None:
-        row = self.rows.get(session, {}).get(abs(number))
+        row = self.store.rows.get(session, {}).get(abs(number))
         if row is None:
             return None
         if row.token == BROKEN:
-            return _BROKEN
+            return BROKEN_BARRIER
         return Elected(number, row.token) if row.token else Waiting(number)
 
     def snapshot(self) -> Iterable[bytes]:
         """Capture the state now and encode it lazily."""
-        return chunks_of(self.parts())
+        return chunks_of(self.store.parts())
 
     def restore(self, chunk: bytes) -> None:
-        self.take(chunk)
+        self.store.restore(chunk)
 
     def restored(self) -> None:
-        self.settle()
+        self.store.finish_restore()
 
     def size(self) -> int:
         """Records in the state."""
-        rows = sum(map(len, self.rows.values())) + sum(map(len, self.uses.values()))
-        return len(self.things) + rows + len(self.fences)
+        store = self.store
+        rows = sum(map(len, store.rows.values())) + sum(map(len, store.uses.values()))
+        return len(store.primitives) + rows + len(store.fences)
 
     def election_state(self, name: str) -> ElectionState:
-        waiting = self._waiting((ELECTION, name))
-        row = self._leader((ELECTION, name))
+        waiting = self.store.waiting((ELECTION, name))
+        row = self.elections.leader((ELECTION, name))
         if row is None:
             return ElectionState("", 0, b"", 0, waiting)
         client = self._sessions.name_of(row.session)
         return ElectionState(client, row.session, row.value, row.token, waiting)
 
-    def _set_event(self, moment: Moment, operation: SetEvent) -> Result:
-        return self._flag_event(moment, operation.name, True)
-
-    def _clear_event(self, moment: Moment, operation: ClearEvent) -> Result:
-        return self._flag_event(moment, operation.name, False)
-
-    def _flag_event(self, moment: Moment, name: str, flag: bool) -> Result:
-        key = (EVENT, name)
-        thing = self._used(moment, key, Thing(EVENT, name))
-        if isinstance(thing, Failure):
-            return thing
-        if thing.flag != flag:
-            self.things[key] = msgspec.structs.replace(thing, flag=flag)
-            if flag:
-                self._due(moment, key, moment.number)
-        return self._event_state(key)
-
-    def _wait_event(self, moment: Moment, operation: WaitEvent) -> Result:
-        key = (EVENT, operation.name)
-        thing = self._used(moment, key, Thing(EVENT, operation.name))
-        if isinstance(thing, Failure):
-            return thing
-        if thing.flag or not operation.wait:
-            return self._event_state(key)
-        return self._wait(moment, key)
-
-    def _event_state(self, key: Key) -> EventState:
-        thing = self.things.get(key)
-        return EventState(thing is not None and thing.flag, self._waiting(key))
-
-    def _wait_condition(self, moment: Moment, operation: WaitCondition) -> Result:
-        key = (CONDITION, operation.name)
-        thing = self._used(moment, key, Thing(CONDITION, operation.name))
-        return thing if isinstance(thing, Failure) else self._wait(moment, key)
-
-    def _notify(self, moment: Moment, operation: NotifyCondition) -> Result:
-        return Notified(self._wake_more(moment, (CONDITION, operation.name), operation.count))
-
-    def _wake_more(self, moment: Moment, key: Key, count: int) -> int:
-        """Wake `count` (0: all) of the waits that are not already due."""
-        due = self.things[key].due if key in self.queues else 0
-        waiting = [number for number in self.queues.get(key, ()) if number > due]
-        woken = waiting[:count] if count else waiting
-        if woken:
-            self._due(moment, key, woken[-1])
-        return len(woken)
-
-    def _due(self, moment: Moment, key: Key, due: int) -> None:
-        """Mark the waits numbered up to `due` for waking, and wake the first `STEP`."""
-        thing = msgspec.structs.replace(self.things[key], due=due, token=moment.number)
-        self.things[key] = thing
-        self._wake_due(moment, key)
-
-    def _wake_due(self, moment: Moment, key: Key) -> None:
-        thing = self.things[key]
-        for row in self._next(key, WAITS_PER_THING_MAX, lambda row: row.number <= thing.due):
-            self._wake(moment, row, thing.token)
-
-    def _wait_barrier(self, moment: Moment, operation: WaitBarrier) -> Result:
-        thing = self._barrier(moment, operation.name, operation.parties)
-        if isinstance(thing, Failure):
-            return thing
-        key = (BARRIER, thing.name)
-        if thing.flag:
-            return _BROKEN
-        queue = self.queues.get(key, {})
-        if len(queue) + 1 < thing.size:
-            return self._wait(moment, key)
-        if any(row.session not in self._sessions.sessions for row in queue.values()):
-            self._fail_all(moment, key, broken=True)  # the session's cleanup would break it
-            return _BROKEN
-        for index, row in enumerate(list(queue.values())):
-            self._wake(moment, row, index + 1)
-        return Passed(thing.size - 1)
-
-    def _break_barrier(self, moment: Moment, operation: BreakBarrier) -> Result:
-        key = (BARRIER, operation.name)
-        if operation.wait and operation.wait not in self.queues.get(key, ()):
-            return self._barrier_state(key)  # the current waits belong to a later round
-        return self._end_round(moment, operation.name, operation.parties, broken=True)
-
-    def _reset_barrier(self, moment: Moment, operation: ResetBarrier) -> Result:
-        return self._end_round(moment, operation.name, operation.parties, broken=False)
-
-    def _end_round(self, moment: Moment, name: str, parties: int, *, broken: bool) -> Result:
-        thing = self._barrier(moment, name, parties)
-        if isinstance(thing, Failure):
-            return thing
-        key = (BARRIER, name)
-        self._fail_all(moment, key, broken=broken)
-        return self._barrier_state(key)
-
-    def _fail_all(self, moment: Moment, key: Key, *, broken: bool) -> None:
-        self.things[key] = msgspec.structs.replace(self.things[key], flag=broken)
-        for row in list(self.queues.get(key, {}).values()):
-            self.put(msgspec.structs.replace(row, token=BROKEN))
-            moment.tell(row.client, FailedLater(row.session, row.number, _BROKEN))
-
-    def _barrier(self, moment: Moment, name: str, parties: int) -> Thing | Failure:
-        key = (BARRIER, name)
-        thing = self._used(moment, key, Thing(BARRIER, name, size=parties))
-        if isinstance(thing, Failure) or thing.size == parties:
-            return thing
-        return differ(key, f"{thing.size} parties", f"{parties} parties")
-
-    def _barrier_state(self, key: Key) -> BarrierState:
-        thing = self.things.get(key)
-        if thing is None:
-            return BarrierState(0, 0, False)
-        return BarrierState(thing.size, self._waiting(key), thing.flag)
-
-    def _campaign(self, moment: Moment, operation: Campaign) -> Result:
-        key = (ELECTION, operation.name)
-        contested = key in self.held or key in self.queues
-        if contested and not operation.wait:
-            return WOULD_BLOCK
-        thing = self._used(moment, key, Thing(ELECTION, operation.name))
-        if isinstance(thing, Failure):
-            return thing
-        if contested:
-            return self._wait(moment, key, operation.value)
-        failure = self._full(moment.session)
-        if failure is not None:
-            return failure
-        self.put(row_of(moment, key, moment.number, operation.value))
-        return Elected(moment.number, moment.number)
-
     def _resign(self, moment: Moment, operation: Resign) -> Result:
-        row = self._leader((ELECTION, operation.name))
+        row = self.elections.leader((ELECTION, operation.name))
         if row is None or (row.session, row.number) != (moment.session, operation.leadership):
             return _NOT_LEADING
         self._remove(moment, row)
         return _LEFT
 
-    def _leader(self, key: Key) -> Row | None:
-        for of_session in self.held.get(key, {}).values():
-            return next(iter(of_session.values()))
-        return None
-
-    def _elect(self, moment: Moment, key: Key) -> None:
-        if key not in self.held:
-            for row in self._next(key, 1, lambda _: True):
-                self._wake(moment, row, moment.number)
-
     def _check_fence(self, moment: Moment, operation: CheckFence) -> Result:
         name, token = operation.name, operation.token
-        highest = self.fences.get(name)
-        if highest is None and len(self.fences) >= FENCES_MAX:
+        highest = self.store.fences.get(name)
+        if highest is None and len(self.store.fences) >= FENCES_MAX:
             return _FENCES_FULL
         if highest is not None and token < highest:
             text = f"the fence {name!r} has seen token {highest}; {token} is of an earlier holder"
             return Failure(Code.STALE_TOKEN, text, (str(highest),))
-        self.fences[name] = token
+        self.store.fences[name] = token
         return FencePassed()
 
     def _leave(self, moment: Moment, operation: Leave) -> Result:
-        row = self.rows.get(moment.session, {}).get(operation.wait)
+        row = self.store.rows.get(moment.session, {}).get(operation.wait)
         if row is not None:
-            self._take_out(moment, row, operation.unheard)
+            self._withdraw(moment, row, operation.unheard)
         return _LEFT
 
-    def _take_out(self, moment: Moment, row: Row, unheard: bool) -> None:
+    def _withdraw(self, moment: Moment, row: Row, unheard: bool) -> None:
         """Remove a row, passing on a notification that its client never saw."""
-        notified = unheard and self.is_notified(row)
+        notified = unheard and self.store.is_notified(row)
         self._remove(moment, row)
         if notified:
-            self._wake_more(moment, (CONDITION, row.name), 1)
+            self.signals.wake_more(moment, (CONDITION, row.name), 1)
 
     def _remove(self, moment: Moment, row: Row) -> None:
         """Remove a row and serve the waits behind it."""
         key = (row.kind, row.name)
-        self.strike(row)
+        self.store.remove(row)
         if row.kind == SEMAPHORE and row.token:
-            thing = self.things[key]
-            self.things[key] = msgspec.structs.replace(thing, free=thing.free + 1)
+            primitive = self.store.primitives[key]
+            self.store.primitives[key] = replace(primitive, free=primitive.free + 1)
         self._serve(moment, key)
 
     def _serve(self, moment: Moment, key: Key) -> None:
-        if key not in self.things:
+        if key not in self.store.primitives:
             return  # deleted with its last user
         if key[0] == SEMAPHORE:
-            self._permit(moment, key)
+            self.semaphores.serve(moment, key)
         elif key[0] == ELECTION:
-            self._elect(moment, key)
+            self.elections.serve(moment, key)
         elif key[0] in (EVENT, CONDITION):
-            self._wake_due(moment, key)
+            self.signals.serve(moment, key)
 
-    def _go_on(self, moment: Moment, operation: GoOn) -> Result:
+    def _resume(self, moment: Moment, operation: GoOn) -> Result:
         key = (operation.kind, operation.name)
-        self.pending.pop(key, None)  # not replicated, so it must not affect the outcome
+        self.store.pending.pop(key, None)  # not replicated, so it must not affect the outcome
         self._serve(moment, key)
         return _LEFT
 
     def check(self) -> None:
         """Assert the invariants."""
+        store = self.store
         alive, ending = self._sessions.sessions, self._sessions.ending
-        fresh = Things()
+        fresh = PrimitiveStore()
         for chunk in self.snapshot():
-            fresh.take(chunk)
-        fresh.settle()
-        for name in ("things", "rows", "uses", "fences", "users", "queues", "held"):
-            assert getattr(self, name) == getattr(fresh, name), name
-        assert all(list(queue) == sorted(queue) for queue in self.queues.values())
-        for session in (*self.uses, *self.rows):
+            fresh.restore(chunk)
+        fresh.finish_restore()
+        for name in ("primitives", "rows", "uses", "fences", "users", "queues", "held"):
+            assert getattr(self.store, name) == getattr(fresh, name), name
+        assert all(list(queue) == sorted(queue) for queue in store.queues.values())
+        for session in (*store.uses, *store.rows):
             assert session in alive or session in ending
-        for rows in self.rows.values():
+        for rows in store.rows.values():
             for row in rows.values():
-                assert row.session in self.users[row.kind, row.name], "what waits or holds, uses"
-        for key, thing in self.things.items():
-            assert self.users[key], f"{key}: in use by nobody"
-            held = sum(map(len, self.held.get(key, {}).values()))
+                assert row.session in store.users[row.kind, row.name], "row of a non-user"
+        for key, primitive in store.primitives.items():
+            assert store.users[key], f"{key}: in use by nobody"
+            held = sum(map(len, store.held.get(key, {}).values()))
             if key[0] == SEMAPHORE:
-                assert thing.free >= 0
-                assert not thing.bounded or thing.free + held == thing.size
+                assert primitive.free >= 0
+                assert not primitive.bounded or primitive.free + held == primitive.size
             if key[0] == BARRIER:
-                assert self._waiting(key) < thing.size and not (thing.flag and key in self.queues)
+                assert store.waiting(key) < primitive.size and not (
+                    primitive.flag and key in store.queues
+                )
             if key[0] == ELECTION:
                 assert held <= 1
-            queue = self.queues.get(key)
-            if queue and key not in self.pending:
+            queue = store.queues.get(key)
+            if queue and key not in store.pending:
                 first = next(iter(queue.values()))
-                free = thing.free > 0 or (key[0] == ELECTION and not held)
-                assert first.session not in alive or not (free or first.number <= thing.due)
+                free = primitive.free > 0 or (key[0] == ELECTION and not held)
+                assert first.session not in alive or not (free or first.number <= primitive.due)

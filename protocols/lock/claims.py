@@ -25,7 +25,7 @@ Edge: TypeAlias = tuple[int, int, str]
 """(waiting owner, holding owner, lock name)."""
 
 
-Asker: TypeAlias = tuple[SessionId, ClientId]
+Requester: TypeAlias = tuple[SessionId, ClientId]
 """The session and id of a client (such as the HTTP gateway) that acts for another session."""
 
 
@@ -52,12 +52,12 @@ class Claim(msgspec.Struct, array_like=True, frozen=True, gc=False):
     group: int = 0
     upgrade: int = 0
     before: int = 0
-    asks: int = 0
-    again: int = 0
-    askers: tuple[Asker, ...] = ()
+    refs: int = 0
+    reentry: int = 0
+    requesters: tuple[Requester, ...] = ()
 
     @property
-    def asked(self) -> int:
+    def request_number(self) -> int:
         """The operation number by which the client identifies this wait."""
         return self.upgrade or self.group or self.number
 
@@ -97,14 +97,11 @@ class ClaimIndex:
     """Keeps the claims and their indexes consistent. It makes no granting decisions."""
 
     def __init__(self) -> None:
-        self.clear()
-
-    def clear(self) -> None:
-        self.shared: dict[SessionId, None] = {}
+        self.copy_on_write: dict[SessionId, None] = {}
         """Sessions whose claims are shared with a snapshot in progress."""
-        self._sharers = 0
+        self._snapshots = 0
         self._unsorted: dict[tuple[bool, str], None] = {}
-        self._particular: list[Claim] = []
+        self._unindexed: list[Claim] = []
         self.claims: dict[SessionId, dict[int, Claim]] = {}
         """By session, ordered by number. A session stays until it ends, even without claims."""
         self.transactions: dict[SessionId, dict[int, Transaction]] = {}
@@ -133,17 +130,32 @@ class ClaimIndex:
         owner = self.owners.get(claim.owner or claim.number)
         return owner if owner is not None and claim.number in owner.claims else None
 
-    def nest(self, claim: Claim) -> Owner:
+    def ensure_owner(self, claim: Claim) -> Owner:
         """Return the owner of a claim, creating one for a standalone claim."""
         owner = self.owner_of(claim)
         if owner is None:
             owner = self.owners[claim.number] = Owner(claim.session)
-            self._own(owner, claim)
+            self.add_to_owner(owner, claim)
         return owner
+
+    def find_owner(self, session: SessionId, number: int) -> Owner | None:
+        """Return the session's owner with this id, creating it from a standalone claim."""
+        owner = self.owners.get(number)
+        if owner is not None:
+            return owner if owner.session == session else None
+        claim = self.claims[session].get(number)
+        return self.ensure_owner(claim) if claim is not None and not claim.owner else None
+
+    def is_used(self, number: int) -> bool:
+        """Whether this id is an owner, or a claim that could become one.
+
+        Scanning 100,000 sessions takes 5 ms, but only retried victims need it.
+        """
+        return number in self.owners or any(number in rows for rows in self.claims.values())
 
     def put(self, claim: Claim) -> None:
         """Add a claim, or replace the one with the same number."""
-        if self.shared:
+        if self.copy_on_write:
             self.unshare(claim.session)
         name, number, shared = claim.name, claim.number, claim.shared
         claims = self.claims[claim.session]
@@ -155,15 +167,15 @@ class ClaimIndex:
                 del self.waits[name]
         claims[number] = claim
         index = self.holders if claim.token else self.waits
-        beside = index.get(name)
-        if beside is None:
+        of_lock = index.get(name)
+        if of_lock is None:
             index[name] = {number: claim}
         else:
             # A waiting AcquireAll can be granted after later shared requests.
-            late = number not in beside and next(reversed(beside)) > number
-            beside[number] = claim
+            late = number not in of_lock and next(reversed(of_lock)) > number
+            of_lock[number] = claim
             if late:
-                index[name] = dict(sorted(beside.items()))
+                index[name] = dict(sorted(of_lock.items()))
         if old is not None and old.upgrade and (old.upgrade, old.shared) != (claim.upgrade, shared):
             self._end_upgrade(old)
         if claim.upgrade:
@@ -173,18 +185,18 @@ class ClaimIndex:
         if claim.owner or number in self.owners:
             owner = self.owners.get(claim.owner) if claim.owner else self.owner_of(claim)
             if owner is not None:
-                self._own(owner, claim)
+                self.add_to_owner(owner, claim)
 
-    def strike(self, claim: Claim) -> None:
-        if self.shared:
+    def remove(self, claim: Claim) -> None:
+        if self.copy_on_write:
             self.unshare(claim.session)
         name, number = claim.name, claim.number
         index = self.holders if claim.token else self.waits
-        beside = index[name]
-        del self.claims[claim.session][number], beside[number]
-        if not beside:
+        of_lock = index[name]
+        del self.claims[claim.session][number], of_lock[number]
+        if not of_lock:
             del index[name]
-        if claim.asks:
+        if claim.refs:
             del self.once[claim.session, name]
         if claim.upgrade:
             self._end_upgrade(claim)
@@ -192,7 +204,7 @@ class ClaimIndex:
         owner = self.owners.get(key)
         if owner is not None and number in owner.claims:
             if owner.waits:
-                self._await_no_more(owner, number)
+                self._remove_wait(owner, number)
             del owner.claims[number]
             others = tuple(other for other in owner.names[name] if other != number)
             if others:
@@ -202,7 +214,7 @@ class ClaimIndex:
             if not owner.claims and owner.transaction is None:
                 del self.owners[key]
 
-    def enroll(self, transaction: Transaction) -> None:
+    def put_transaction(self, transaction: Transaction) -> None:
         """Add or replace a transaction."""
         session, number = transaction.session, transaction.number
         self.transactions.setdefault(session, {})[number] = transaction
@@ -213,7 +225,7 @@ class ClaimIndex:
         for wait in transaction.waits:
             self.failed[wait] = transaction
 
-    def expel(self, transaction: Transaction) -> None:
+    def remove_transaction(self, transaction: Transaction) -> None:
         """Remove a transaction whose claims are already gone."""
         of_session = self.transactions[transaction.session]
         del of_session[transaction.number]
@@ -248,58 +260,58 @@ class ClaimIndex:
     def share(self) -> tuple[list[tuple[SessionId, dict[int, Claim]]], list[Transaction]]:
         """Return the state for a snapshot. Copying a million claims would stall the turn, so each
         session's claims are copy-on-write until `end_share`."""
-        self.shared = dict.fromkeys(self.claims)
-        self._sharers += 1
+        self.copy_on_write = dict.fromkeys(self.claims)
+        self._snapshots += 1
         transactions = [t for of_session in self.transactions.values() for t in of_session.values()]
         return list(self.claims.items()), transactions
 
     def unshare(self, session: SessionId) -> None:
         """Copy a session's claims before changing them, if a snapshot shares them."""
-        if session in self.shared:
-            del self.shared[session]
+        if session in self.copy_on_write:
+            del self.copy_on_write[session]
             self.claims[session] = self.claims[session].copy()
 
-    def share_no_more(self) -> None:
-        self._sharers -= 1
-        if not self._sharers:
-            self.shared = {}
+    def end_share(self) -> None:
+        self._snapshots -= 1
+        if not self._snapshots:
+            self.copy_on_write = {}
 
-    def take_claims(self, session: SessionId, rows: Iterable[Claim]) -> None:
+    def restore_claims(self, session: SessionId, rows: Iterable[Claim]) -> None:
         """Load snapshot rows. `finish_restore` sorts any that arrived out of order."""
         claims = self.claims.setdefault(session, {})
         for claim in rows:
             number = claim.number
             claims[number] = claim
             index = self.holders if claim.token else self.waits
-            beside = index.setdefault(claim.name, {})
-            if beside and next(reversed(beside)) > number:
+            of_lock = index.setdefault(claim.name, {})
+            if of_lock and next(reversed(of_lock)) > number:
                 self._unsorted[claim.token > 0, claim.name] = None
-            beside[number] = claim
-            if claim.owner or claim.upgrade or claim.asks:
-                self._particular.append(claim)
+            of_lock[number] = claim
+            if claim.owner or claim.upgrade or claim.refs:
+                self._unindexed.append(claim)
 
-    def settle(self) -> None:
+    def finish_restore(self) -> None:
         """Build the remaining indexes after the last snapshot row."""
         for granted, name in self._unsorted:
             index = self.holders if granted else self.waits
             index[name] = dict(sorted(index[name].items()))
-        particular = {claim.number: claim for claim in self._particular}
-        for claim in self._particular:
+        unindexed = {claim.number: claim for claim in self._unindexed}
+        for claim in self._unindexed:
             first = self.claims[claim.session].get(claim.owner)
             if first is not None:
-                particular[first.number] = first
-        named = {claim.owner: None for claim in self._particular if claim.owner}
-        self._unsorted, self._particular = {}, []
+                unindexed[first.number] = first
+        named = {claim.owner: None for claim in self._unindexed if claim.owner}
+        self._unsorted, self._unindexed = {}, []
         upgrades: list[Claim] = []
-        for _, claim in sorted(particular.items()):
-            if claim.asks:
+        for _, claim in sorted(unindexed.items()):
+            if claim.refs:
                 self.once[claim.session, claim.name] = claim.number
             if claim.upgrade:
                 upgrades.append(claim)
             if claim.owner or claim.upgrading or claim.number in named:
                 owner = self.owners.setdefault(claim.owner or claim.number, Owner(claim.session))
                 if claim.owner or owner.session == claim.session:
-                    self._own(owner, claim)
+                    self.add_to_owner(owner, claim)
         for claim in sorted(upgrades, key=lambda claim: claim.upgrade):
             self.upgrades[claim.upgrade] = claim
             if claim.shared:
@@ -310,13 +322,13 @@ class ClaimIndex:
         fresh = ClaimIndex()
         for of_session in self.transactions.values():
             for transaction in of_session.values():
-                fresh.enroll(transaction)
+                fresh.put_transaction(transaction)
         for session, rows in self.claims.items():
             assert session in sessions or session in ending
             assert list(rows) == sorted(rows)
-            fresh.take_claims(session, rows.values())
+            fresh.restore_claims(session, rows.values())
         assert all(session in self.claims for session in self.transactions)
-        fresh.settle()
+        fresh.finish_restore()
         for name in ("holders", "waits", "upgrading"):
             ours, theirs = getattr(self, name), getattr(fresh, name)
             assert ours == theirs, name
@@ -325,7 +337,7 @@ class ClaimIndex:
         assert self.branching == fresh.branching
         assert self.failed == fresh.failed
         assert self.once == fresh.once
-        asked = sum(c.asks > 0 for rows in self.claims.values() for c in rows.values())
+        asked = sum(c.refs > 0 for rows in self.claims.values() for c in rows.values())
         assert len(self.once) == asked
         for number, owner in self.owners.items():
             assert owner.claims or owner.transaction is not None
@@ -338,14 +350,14 @@ class ClaimIndex:
 
     # Owners
 
-    def _own(self, owner: Owner, claim: Claim) -> None:
+    def add_to_owner(self, owner: Owner, claim: Claim) -> None:
         number = claim.number
         if number not in owner.claims:
             owner.names[claim.name] = (*owner.names.get(claim.name, ()), number)
         owner.claims[number] = claim
         if claim.token and not claim.upgrading:
             if owner.waits:
-                self._await_no_more(owner, number)
+                self._remove_wait(owner, number)
             return
         waits = owner.waits
         late = number not in waits and bool(waits) and next(reversed(waits)) > number
@@ -358,12 +370,12 @@ class ClaimIndex:
         elif len(owner.waits) > 2:
             self._branch(claim)
 
-    def _await_no_more(self, owner: Owner, number: int) -> None:
+    def _remove_wait(self, owner: Owner, number: int) -> None:
         wait = owner.waits.pop(number, None)
         if wait is not None and owner.waits:
-            self._branch_no_more(wait)
+            self._unbranch(wait)
             if len(owner.waits) == 1:
-                self._branch_no_more(next(iter(owner.waits.values())))
+                self._unbranch(next(iter(owner.waits.values())))
 
     def _branch(self, wait: Claim) -> None:
         if not wait.token:  # upgrades are not in the wait queue
@@ -372,7 +384,7 @@ class ClaimIndex:
             if place == len(branching) or branching[place] != wait.number:
                 branching.insert(place, wait.number)
 
-    def _branch_no_more(self, wait: Claim) -> None:
+    def _unbranch(self, wait: Claim) -> None:
         if not wait.token:
             branching = self.branching[wait.name]
             del branching[bisect_left(branching, wait.number)]

@@ -57,7 +57,7 @@ def blocks(claim: Claim, wait: Claim) -> bool:
     return claim.number < wait.number and not (claim.shared and wait.shared)
 
 
-def look_back(
+def search_backwards(
     index: ClaimIndex, alive: Mapping[SessionId, object], root: int, limit: int
 ) -> tuple[Cycle | None, bool]:
     """Find a cycle through `root` within `limit` visits. Return (cycle, search completed).
@@ -139,7 +139,7 @@ class Search:
         self, index: ClaimIndex, alive: Mapping[SessionId, object], roots: Iterable[int]
     ) -> None:
         self.finished = False
-        self.looked = 0
+        self.visited = 0
         """Nodes and claims visited so far."""
         self._index = index
         self._alive = alive
@@ -149,15 +149,15 @@ class Search:
         self._branches: list[Iterator[Node]] = []
         self._exclusive: dict[str, list[int]] = {}
 
-    def go_on(self, limit: int) -> Cycle | None:
+    def advance(self, limit: int) -> Cycle | None:
         """Return the next cycle, or None when finished or after about `limit` visits.
 
         The index may change between calls. A cycle that exists throughout is still found.
         """
         self._exclusive.clear()
-        end = self.looked + limit
-        while self.looked < end:
-            self.looked += 1
+        end = self.visited + limit
+        while self.visited < end:
+            self.visited += 1
             if not self._branches:
                 root = next(self._roots, None)
                 if root is None:
@@ -179,7 +179,7 @@ class Search:
                 self._enter(node)
         return None
 
-    def pass_over(self, victim: Claim) -> None:
+    def skip(self, victim: Claim) -> None:
         """Continue as if the owner of this wait were gone."""
         nodes: tuple[Node, ...] = (owner_id(victim), (victim.name, victim.number))
         while any(node in self._path for node in nodes):
@@ -203,14 +203,14 @@ class Search:
         if number < 0:
             return self._queue(name, -number)
         wait = self._claim(name, number)
-        return self._beyond(wait) if wait is not None else iter(())
+        return self._dependencies(wait) if wait is not None else iter(())
 
     def _waits(self, owner: Owner) -> Iterator[Node]:
         """An owner's waits. Those of an ended session are about to be removed anyway."""
         waits = owner.waits if owner.session in self._alive else {}
         return iter([(wait.name, wait.number) for wait in waits.values()])
 
-    def _beyond(self, wait: Claim) -> Iterator[Node]:
+    def _dependencies(self, wait: Claim) -> Iterator[Node]:
         index, name, number = self._index, wait.name, wait.number
         if wait.session not in self._alive:
             return
@@ -231,23 +231,23 @@ class Search:
             return
         earlier = self._nearest_exclusive(name, number)
         if earlier is not None:
-            yield from self._asker(earlier)
+            yield from self._owner_node(earlier)
 
     def _waiting(self, claims: Iterable[Claim]) -> Iterator[Node]:
         """Yield whatever the owners of these claims wait for."""
         owners = self._index.owners
         for claim in list(claims):
-            self.looked += 1
+            self.visited += 1
             owner = owners.get(claim.owner or claim.number)
             if owner is None or not owner.waits or claim.number not in owner.claims:
-                if not self.looked % STRIDE:
+                if not self.visited % STRIDE:
                     yield NOTHING
             elif len(owner.waits) > 1:
                 yield claim.owner or claim.number
             else:
                 yield from self._waits(owner)
 
-    def _asker(self, wait: Claim) -> Iterator[Node]:
+    def _owner_node(self, wait: Claim) -> Iterator[Node]:
         """The node of a wait's owner, or of the wait itself if it is standalone."""
         owner = _owner_of(self._index, wait)
         return iter([(wait.name, wait.number)] if owner is None else [owner_id(wait)])
@@ -269,7 +269,7 @@ class Search:
         waiting = self._index.waits.get(name, {})  # may have emptied since the last slice
         exclusive = self._exclusive.get(name)
         if exclusive is None:
-            self.looked += len(waiting) // 8
+            self.visited += len(waiting) // 8
             exclusive = [n for n, wait in waiting.items() if not wait.shared]
             self._exclusive[name] = exclusive
         place = bisect_left(exclusive, number)
@@ -282,7 +282,7 @@ class Search:
     def _cycle(self, start: Node) -> Cycle | None:
         """Return the cycle that the path closes at `start`, if all its edges still exist."""
         nodes = list(self._path)
-        self.looked += len(nodes) // 8
+        self.visited += len(nodes) // 8
         waits: list[Claim] = []
         for node in nodes[nodes.index(start) :]:
             if isinstance(node, tuple) and node[1] > 0:

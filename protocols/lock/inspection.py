@@ -5,12 +5,13 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TypeAlias
 
 from ..errors import Code
 from ..plugin import Failure, Result, SessionId
-from .claims import Claim
+from .claims import Claim, ClaimIndex
 from .deadlock import blocks, owner_id
+from .events import EventLog
 from .messages import (
     Graph,
     GraphEdges,
@@ -22,9 +23,6 @@ from .messages import (
     Watch,
 )
 
-if TYPE_CHECKING:
-    from .table import LockTable
-
 NameOf: TypeAlias = Callable[[SessionId], str]
 
 LOCKS_MAX = 1_000
@@ -33,41 +31,41 @@ LOCKS_MAX = 1_000
 CLAIMS_MAX = 1_000
 """Holders, and waiters, listed per lock."""
 
-ANSWER_BYTES_MAX = 256 * 1024
+RESPONSE_BYTES_MAX = 256 * 1024
 """A page ends with the lock that takes it past this size."""
 
 EDGES_MAX = 10_000
 
-EVENTS_TOLD_MAX = 1_000
+EVENTS_MAX = 1_000
 """Events in one response."""
 
 
-def answer(table: LockTable, query: object, name_of: NameOf) -> Result:
+def answer(index: ClaimIndex, log: EventLog, query: object, name_of: NameOf) -> Result:
     if isinstance(query, Inspect):
-        return inspect(table, query.name, name_of)
+        return inspect(index, log, query.name, name_of)
     if isinstance(query, ListLocks):
-        return list_locks(table, query, name_of)
+        return list_locks(index, log, query, name_of)
     if isinstance(query, Watch):
-        return watch(table, query, name_of)
+        return watch(log, query, name_of)
     if isinstance(query, Graph):
-        return graph(table, name_of)
+        return graph(index, name_of)
     return Failure(Code.MALFORMED, "send this query in a frame of its own")
 
 
-def inspect(table: LockTable, name: str, name_of: NameOf) -> LockStates:
+def inspect(index: ClaimIndex, log: EventLog, name: str, name_of: NameOf) -> LockStates:
     """One lock, or none if nobody holds it or waits for it."""
-    if name not in table.holders and name not in table.waits:
-        return LockStates((), revision=table.revision)
-    return LockStates((_state(table, name, name_of),), revision=table.revision)
+    if name not in index.holders and name not in index.waits:
+        return LockStates((), revision=log.revision)
+    return LockStates((_state(index, name, name_of),), revision=log.revision)
 
 
-def list_locks(table: LockTable, query: ListLocks, name_of: NameOf) -> LockStates:
+def list_locks(index: ClaimIndex, log: EventLog, query: ListLocks, name_of: NameOf) -> LockStates:
     """Return the next page of locks, ordered by name.
 
     Names are not kept sorted, because that would slow every acquire. Each page scans them all: 22
     ms for 100,000 locks and 85 ms for 300,000 on one core (sorting took 60 and 265 ms).
     """
-    holders, waits, prefix, after = table.holders, table.waits, query.prefix, query.after
+    holders, waits, prefix, after = index.holders, index.waits, query.prefix, query.after
     names = [name for name in holders if name > after and name.startswith(prefix)]
     names += [
         name for name in waits if name not in holders and name > after and name.startswith(prefix)
@@ -76,51 +74,51 @@ def list_locks(table: LockTable, query: ListLocks, name_of: NameOf) -> LockState
     states: list[LockState] = []
     size = 0
     for name in page:
-        state = _state(table, name, name_of)
+        state = _state(index, name, name_of)
         states.append(state)
-        size += _weight(state)
-        if size > ANSWER_BYTES_MAX:
+        size += _encoded_size(state)
+        if size > RESPONSE_BYTES_MAX:
             break
-    return LockStates(tuple(states), len(states) < len(names), table.revision)
+    return LockStates(tuple(states), len(states) < len(names), log.revision)
 
 
-def watch(table: LockTable, query: Watch, name_of: NameOf) -> LockEvents:
+def watch(log: EventLog, query: Watch, name_of: NameOf) -> LockEvents:
     """Return the retained events after a revision."""
-    newest = table.revision
-    oldest = newest - len(table.events)
+    newest = log.revision
+    oldest = newest - len(log.recent)
     complete = oldest <= query.after <= newest
     after = query.after if complete else oldest
     events: list[tuple[str, str, str, int, int, int]] = []
-    for kind, claim in islice(table.events, after - oldest, None):
+    for kind, claim in islice(log.recent, after - oldest, None):
         after += 1
         if claim.name.startswith(query.prefix):
             client = name_of(claim.session)
             events.append((kind, claim.name, client, claim.session, claim.number, claim.token))
-            if len(events) == EVENTS_TOLD_MAX:
+            if len(events) == EVENTS_MAX:
                 break
     return LockEvents(tuple(events), after, complete)
 
 
-def graph(table: LockTable, name_of: NameOf) -> GraphEdges:
+def graph(index: ClaimIndex, name_of: NameOf) -> GraphEdges:
     """Return the wait-for graph, sorted by waiting owner. A wait has edges to incompatible holders
     and to the nearest earlier wait it may not overtake."""
     edges: list[tuple[int, int, str]] = []
     owners: dict[int, tuple[int, str, int, bool]] = {}
-    for wait, claim in islice(_edges(table), EDGES_MAX):
+    for wait, claim in islice(_edges(index), EDGES_MAX):
         edges.append((owner_id(wait), owner_id(claim), wait.name))
         for one in (wait, claim):
             number, session = owner_id(one), one.session
-            transaction = number in table.transactions.get(session, ())
+            transaction = number in index.transactions.get(session, ())
             owners[number] = (number, name_of(session), session, transaction)
     return GraphEdges(tuple(sorted(edges)), tuple(owners[number] for number in sorted(owners)))
 
 
-def _edges(table: LockTable) -> Iterator[tuple[Claim, Claim]]:
-    for name, pending in table.upgrading.items():
+def _edges(index: ClaimIndex) -> Iterator[tuple[Claim, Claim]]:
+    for name, pending in index.upgrading.items():
         for wait in pending.values():
-            yield from ((wait, c) for c in table.holders[name].values() if blocks(c, wait))
-    for name, waiting in table.waits.items():
-        holding: Mapping[int, Claim] = table.holders.get(name, {})
+            yield from ((wait, c) for c in index.holders[name].values() if blocks(c, wait))
+    for name, waiting in index.waits.items():
+        holding: Mapping[int, Claim] = index.holders.get(name, {})
         first = next(iter(holding.values()), None)
         held_shared = first is None or first.shared  # an exclusive holder is alone
         last: Claim | None = None
@@ -128,7 +126,7 @@ def _edges(table: LockTable) -> Iterator[tuple[Claim, Claim]]:
         for wait in waiting.values():
             blocking = holding
             if wait.shared and held_shared:
-                blocking = table.upgrading.get(name, {})
+                blocking = index.upgrading.get(name, {})
             yield from ((wait, claim) for claim in blocking.values())
             nearest = last_exclusive if wait.shared else last
             if nearest is not None:
@@ -138,9 +136,9 @@ def _edges(table: LockTable) -> Iterator[tuple[Claim, Claim]]:
                 last_exclusive = wait
 
 
-def _state(table: LockTable, name: str, name_of: NameOf) -> LockState:
-    holding, waiting = table.holders.get(name, {}), table.waits.get(name, {})
-    told = [
+def _state(index: ClaimIndex, name: str, name_of: NameOf) -> LockState:
+    holding, waiting = index.holders.get(name, {}), index.waits.get(name, {})
+    reported = [
         tuple(
             (name_of(claim.session), claim.session, claim.number, claim.shared)
             for claim in islice(claims.values(), CLAIMS_MAX)
@@ -152,14 +150,14 @@ def _state(table: LockTable, name: str, name_of: NameOf) -> LockState:
         name,
         shared=first is not None and first.shared,
         token=first.token if first is not None else 0,
-        holders=told[0],
-        waiters=told[1],
-        omitted=len(holding) + len(waiting) - len(told[0]) - len(told[1]),
-        upgrades=tuple(islice(table.upgrading.get(name, ()), CLAIMS_MAX)),
+        holders=reported[0],
+        waiters=reported[1],
+        omitted=len(holding) + len(waiting) - len(reported[0]) - len(reported[1]),
+        upgrades=tuple(islice(index.upgrading.get(name, ()), CLAIMS_MAX)),
     )
 
 
-def _weight(state: LockState) -> int:
+def _encoded_size(state: LockState) -> int:
     """A generous estimate of the encoded size in bytes."""
     claims = sum(len(client.encode()) + 24 for client, *_ in (*state.holders, *state.waiters))
     return len(state.name.encode()) + 32 + claims

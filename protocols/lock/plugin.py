@@ -24,9 +24,9 @@ from .messages import (
     Upgrade,
     Watch,
 )
-from .owners import CLAIMS_PER_OWNER_MAX, ENQUEUE
+from .resolver import ENQUEUE
 from .sweep import Sweep
-from .table import LockTable
+from .table import CLAIMS_PER_OWNER_MAX, LockTable
 from .watching import Watchers
 
 DETECTIONS = ("both", "enqueue", "sweep")
@@ -41,9 +41,7 @@ BREAKS_MAX = 8
 LOCK_DELAY_MAX_US = 3_600_000_000
 
 _BAD_DELAY = Failure(Code.MALFORMED, "lock_delay must be from 0 seconds to 1 hour")
-_BAD_NAMES = Failure(
-    Code.MALFORMED, f"ask for 1 to {CLAIMS_PER_OWNER_MAX} locks at once, each of them once"
-)
+_BAD_NAMES = Failure(Code.MALFORMED, f"request 1 to {CLAIMS_PER_OWNER_MAX} distinct locks at once")
 
 
 def _check_acquire(operation: Acquire) -> Failure | None:
@@ -106,25 +104,28 @@ class LockPlugin(Checking):
     def on_leader(self, group: GroupId, leader: NodeId | None, term: int) -> None:
         super().on_leader(group, leader, term)
         if group == CONTROL:
-            self._sweep.forget()
+            self._sweep.reset()
             self._breaks.clear()
 
     def deadline(self) -> float | None:
         watched = self._watchers.deadline(self._table(), self.port.now())
         if not self._may_propose():
             return watched
-        wanted = [at for at in (self._wanted_at(), watched) if at is not None]
+        wanted = [at for at in (self._leader_deadline(), watched) if at is not None]
         return min(wanted) if wanted else None
 
-    def _wanted_at(self) -> float | None:
+    def _leader_deadline(self) -> float | None:
         """When this leader next needs to propose or to continue its sweep."""
         table, now = self._table(), self.port.now()
-        if self._breaks or table.detection != self._mode:
+        if self._breaks or table.resolver.detection != self._mode:
             return max(self._retry_at(), now)
         wanted: list[float] = []
-        if table.detection != ENQUEUE and (swept := self._sweep.deadline(table, now)) is not None:
+        if (
+            table.resolver.detection != ENQUEUE
+            and (swept := self._sweep.deadline(table.index, now)) is not None
+        ):
             wanted.append(swept)
-        deadline_us = table.next_deferral_us()
+        deadline_us = table.deferrals.next_us()
         if deadline_us is not None:
             # Log time can lag the clock; an early wake-up just reschedules.
             left_us = deadline_us - self.port.log_time_us(CONTROL)
@@ -136,13 +137,13 @@ class LockPlugin(Checking):
         self._watchers.serve(self.port, table)
         if not self._may_propose() or now < self._retry_at():
             return
-        if table.detection != ENQUEUE:
-            self._breaks += self._sweep.go_on(table, table.alive, now)
+        if table.resolver.detection != ENQUEUE:
+            self._breaks += self._sweep.advance(table.index, table.alive, now)
         proposals: list[Internal] = []
-        proposals += table.openable(self.port.log_time_us(CONTROL), OPENINGS_MAX)
+        proposals += table.deferrals.due(self.port.log_time_us(CONTROL), OPENINGS_MAX)
         proposals += self._breaks[:BREAKS_MAX]
         del self._breaks[:BREAKS_MAX]
-        if table.detection != self._mode:
+        if table.resolver.detection != self._mode:
             proposals.append(SetDetection(self._mode))
         self._propose(proposals)
 
@@ -157,17 +158,17 @@ class LockPlugin(Checking):
     def status(self) -> dict[str, Any]:
         table = self._table()
         return {
-            "held": len(table.holders),
-            "contended": len(table.waits),
-            "waits": sum(map(len, table.waits.values())),
-            "deferred": len(table.deferred),
-            "transactions": sum(map(len, table.transactions.values())),
-            "deadlock_detection": DETECTIONS[table.detection],
-            "deadlocks": table.deadlocks,
+            "held": len(table.index.holders),
+            "contended": len(table.index.waits),
+            "waits": sum(map(len, table.index.waits.values())),
+            "deferred": len(table.deferrals.until),
+            "transactions": sum(map(len, table.index.transactions.values())),
+            "deadlock_detection": DETECTIONS[table.resolver.detection],
+            "deadlocks": table.resolver.deadlocks,
             "sweeps": self._sweep.count,
             "victims": [
                 {"time_us": time_us, "owner": owner, "cycle": cycle}
-                for time_us, owner, cycle in table.victims
+                for time_us, owner, cycle in table.resolver.victims
             ],
         }
 

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import islice
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from ..plugin import SessionId
 from ..snapshot import cut
-from .claims import Claim, Transaction
-from .owners import SWEEP
-
-if TYPE_CHECKING:
-    from .table import LockTable
+from .claims import Claim, ClaimIndex, Transaction
+from .deferrals import Deferrals
+from .events import EventLog
+from .resolver import DeadlockResolver
 
 ROWS_MAX = 1_000
 """Rows in one chunk."""
@@ -22,22 +20,24 @@ ROWS_MAX = 1_000
 _SCALARS, _DEFERRED, _CLAIMS, _TRANSACTIONS = 0, 1, 2, 3
 
 
-def give(table: LockTable) -> Iterator[bytes]:
+def capture(
+    index: ClaimIndex, deferrals: Deferrals, events: EventLog, resolver: DeadlockResolver
+) -> Iterator[bytes]:
     """Capture the state now and encode it lazily."""
-    claims, transactions = table.share()
-    scalars = (table.revision, table.detection)
-    chunks = _encode(scalars, list(table.deferred.items()), claims, transactions)
+    claims, transactions = index.share()
+    scalars = (events.revision, resolver.detection)
+    chunks = _encode(scalars, list(deferrals.until.items()), claims, transactions)
 
     def shared() -> Iterator[bytes]:
         try:
             yield b""  # primes the generator, so `finally` runs even if nothing is read
             yield from chunks
         finally:
-            table.share_no_more()
+            index.end_share()
 
-    given = shared()
-    next(given)
-    return given
+    stream = shared()
+    next(stream)
+    return stream
 
 
 def _encode(
@@ -67,17 +67,23 @@ def _encode(
         yield encode((_TRANSACTIONS, ended))
 
 
-def take(table: LockTable, chunk: bytes) -> None:
+def restore(
+    index: ClaimIndex,
+    deferrals: Deferrals,
+    events: EventLog,
+    resolver: DeadlockResolver,
+    chunk: bytes,
+) -> None:
     """Load the next chunk."""
     kind, rows = msgspec.msgpack.decode(chunk)
     if kind == _SCALARS:
-        table.revision, table.detection = rows
-        table.overlooked = table.detection == SWEEP
+        events.revision, detection = rows
+        resolver.set_detection(detection)
     elif kind == _DEFERRED:
-        table.deferred.update(rows)
+        deferrals.until.update(rows)
     elif kind == _CLAIMS:
         for session, fields in rows:
-            table.take_claims(session, msgspec.convert(fields, list[Claim]))
+            index.restore_claims(session, msgspec.convert(fields, list[Claim]))
     else:
         for transaction in msgspec.convert(rows, list[Transaction]):
-            table.enroll(transaction)
+            index.put_transaction(transaction)

@@ -38,7 +38,7 @@ class Sweep:
             return now
         return self._next_s if index.waits or index.upgrading else None
 
-    def go_on(
+    def advance(
         self, index: ClaimIndex, alive: Mapping[SessionId, object], now: float
     ) -> list[BreakDeadlock]:
         """Run one slice. The last slice returns the cycles found."""
@@ -50,24 +50,24 @@ class Sweep:
             self._search, self._found = Search(index, alive, index.owners), []
         search, steps = self._search, SLICE
         while steps > 0 and not search.finished:
-            before = search.looked
-            cycle = search.go_on(steps)
-            steps -= search.looked - before
+            before = search.visited
+            cycle = search.advance(steps)
+            steps -= search.visited - before
             if cycle is not None:
-                search.pass_over(victim_of(cycle))
+                search.skip(victim_of(cycle))
                 if len(cycle) <= EDGES_MAX:
                     edges = tuple((w.name, w.number, c.number) for w, c in cycle)
                     self._found.append(BreakDeadlock(edges))
         if not search.finished:
             return []
         self.count += 1
-        self.forget()
+        self.reset()
         return self._found
 
     def repeat(self, at: float) -> None:
         """Sweep again by `at`, because proposing the findings failed."""
         self._next_s = min(self._next_s, at)
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Discard the sweep in progress."""
         self._search = None

@@ -18,7 +18,8 @@ versions diverge.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
 from typing import Any
 
@@ -26,11 +27,14 @@ from msgspec.structs import replace
 
 from ..errors import Code
 from ..plugin import Failure, Moment, Result, SessionId
-from . import inspection
-from .claims import Claim, Owner
-from .conversions import NOT_HELD, WAITED_FOR, WOULD_BLOCK, Converting
-from .deadlock import Search, owner_id
-from .granting import HOLDERS_PER_LOCK_MAX, STEP
+from ..replica import Replica
+from ..session.machine import SessionTable
+from . import inspection, snapshot
+from .claims import Claim, ClaimIndex, Owner, Requester, Transaction
+from .deadlock import owner_id
+from .deferrals import Deferrals
+from .events import EventLog
+from .granting import HOLDERS_PER_LOCK_MAX, STEP, Granter, converted
 from .messages import (
     Abort,
     Acquire,
@@ -41,33 +45,52 @@ from .messages import (
     Commit,
     Converted,
     Downgrade,
+    Ended,
     ForceRelease,
+    ForceReleased,
     Granted,
     GrantedAll,
+    LostLater,
     OpenLock,
     Queued,
     Release,
+    Released,
     SetDetection,
     Upgrade,
     Withdraw,
 )
-from .owners import (
-    CLAIMS_PER_OWNER_MAX,
-    CLAIMS_PER_SESSION_MAX,
-    NO_OWNER,
-    NO_SESSION,
-    OWNER_FULL,
-    RELEASED,
-    SESSION_FULL,
-    deadlock,
-)
-from .snapshot import give, take
+from .resolver import DeadlockResolver, deadlock
 
 LOCKS_MAX = 1_000_000
 """Locks held or deferred at once."""
 
 WAITS_PER_LOCK_MAX = 10_000
 
+CLAIMS_PER_SESSION_MAX = 100_000
+"""Grants, waits and transactions of one session."""
+
+CLAIMS_PER_OWNER_MAX = 1_000
+"""Grants and waits of one owner. A single command must be able to release them all."""
+
+REQUESTERS_MAX = 64
+"""Requesters recorded per wait."""
+
+NOTES_KEPT = 100
+
+RELEASED = Released()
+NO_SESSION = Failure(Code.MALFORMED, "a lock is held by a session; open one first")
+SESSION_FULL = Failure(
+    Code.NO_ROOM, f"the session has {CLAIMS_PER_SESSION_MAX} grants and waits; release some"
+)
+OWNER_FULL = Failure(
+    Code.NO_ROOM, f"it has {CLAIMS_PER_OWNER_MAX} locks, the most for one transaction or nest"
+)
+NO_OWNER = Failure(Code.NOT_HELD, "the transaction, or the lock this one is nested in, has ended")
+_ENDED = Ended()
+WOULD_BLOCK = Failure(Code.WOULD_BLOCK, "the lock is held or waited for")
+NOT_HELD = Failure(Code.NOT_HELD, "this grant is not held (any more)")
+OF_TRANSACTION = Failure(Code.NOT_HELD, "a transaction holds this lock, until it ends")
+WAITED_FOR = Failure(Code.NO_ROOM, "it waits for this lock already; retry later")
 _OTHER_MODE = Failure(
     Code.SETTINGS_DIFFER, "the session has this lock in the other mode; release it first"
 )
@@ -78,11 +101,17 @@ _LOCK_FULL = Failure(
 _TABLE_FULL = Failure(Code.NO_ROOM, f"{LOCKS_MAX} locks are held; release some and retry")
 
 
-class LockTable(Converting):
+class LockTable:
     """Applies lock operations, using the parts built in `__init__`."""
 
     def __init__(self) -> None:
-        super().__init__()
+        self.notes: deque[str] = deque(maxlen=NOTES_KEPT)
+        """Log lines that the plugin emits if this node leads."""
+        self.index = ClaimIndex()
+        self.deferrals = Deferrals()
+        self.events = EventLog()
+        self._granter = Granter(self.index, self.deferrals, self.events)
+        self.resolver = DeadlockResolver(self.index, self._granter, self.notes.append)
         self._apply: dict[type[Any], Callable[[Moment, Any], Result]] = {
             Acquire: self._acquire,
             AcquireAll: self._acquire_all,
@@ -96,42 +125,62 @@ class LockTable(Converting):
             ForceRelease: self._force,
             OpenLock: self._open,
             SetDetection: self._set_detection,
-            BreakDeadlock: self._break,
+            BreakDeadlock: self.resolver.break_cycle,
         }
 
+    def attach(self, replica: Replica) -> None:
+        sessions = replica.machines["session"]
+        assert isinstance(sessions, SessionTable)
+        self._sessions = sessions
+        self._granter.alive = sessions.sessions
+
+    @property
+    def alive(self) -> Mapping[SessionId, object]:
+        """The sessions that have not ended."""
+        return self._sessions.sessions
+
+    def deadlines_pending(self) -> bool:
+        return bool(self.deferrals.until)
+
+    def release(self) -> list[Any]:
+        return self.index.release()
+
     def apply(self, moment: Moment, operation: Any) -> Result:
-        self._budget = STEP
-        if self.shared:
-            self.unshare(moment.session)
+        self._granter.budget = STEP
+        if self.index.copy_on_write:
+            self.index.unshare(moment.session)
         return self._apply[type(operation)](moment, operation)
 
     def query(self, moment: Moment, query: Any) -> Result:
-        return inspection.answer(self, query, self._sessions.name_of)
+        return inspection.answer(self.index, self.events, query, self._sessions.name_of)
 
     def end_session(self, moment: Moment, session: SessionId, limit: int) -> int:
-        if self.shared:
-            self.unshare(session)
-        claims = self.claims.get(session)
+        index = self.index
+        if index.copy_on_write:
+            index.unshare(session)
+        claims = index.claims.get(session)
         if claims is None:
             return 0
-        self._budget = STEP
+        self._granter.budget = STEP
         expired = self._sessions.expired(session)
-        doomed = list(islice(claims.values(), limit))
-        for claim in doomed:
-            self._drop(claim, "expired" if expired else "released")
+        dropped = list(islice(claims.values(), limit))
+        for claim in dropped:
+            self._granter.drop(claim, "expired" if expired else "released")
             if expired and claim.token and claim.lock_delay_us:
                 deadline_us = moment.time_us + claim.lock_delay_us
-                self._defer(claim.name, max(deadline_us, self.deferred.get(claim.name, 0)))
-        self._advance_all(moment, {claim.name: None for claim in doomed})
-        ended = list(islice(self.transactions.get(session, {}).values(), limit - len(doomed)))
+                self.deferrals.defer(
+                    claim.name, max(deadline_us, self.deferrals.until.get(claim.name, 0))
+                )
+        self._granter.advance_all(moment, {claim.name: None for claim in dropped})
+        ended = list(islice(index.transactions.get(session, {}).values(), limit - len(dropped)))
         for transaction in ended:
-            self.expel(transaction)
-        if not claims and session not in self.transactions:
-            del self.claims[session]
-        return len(doomed) + len(ended)
+            index.remove_transaction(transaction)
+        if not claims and session not in index.transactions:
+            del index.claims[session]
+        return len(dropped) + len(ended)
 
     def cancel(self, moment: Moment, answered: Result) -> Failure | None:
-        self._budget = STEP
+        self._granter.budget = STEP
         if type(answered) is Granted or type(answered) is GrantedAll:
             return self._undo(moment, answered.grant, cancelled=True)
         if type(answered) is Queued:
@@ -143,53 +192,57 @@ class LockTable(Converting):
         return None
 
     def news(self, moment: Moment, session: SessionId, number: int) -> Result | None:
+        index = self.index
         if number < 0:  # asks whether this exact grant is still held
-            held = self.claims.get(session, {}).get(-number)
+            held = index.claims.get(session, {}).get(-number)
             return Granted(-number, held.token) if held is not None and held.token else None
-        claim = self.claims.get(session, {}).get(number) or self.upgrades.get(number)
+        claim = index.claims.get(session, {}).get(number) or index.upgrades.get(number)
         if claim is not None and claim.session == session:
             if not claim.token or (claim.upgrading and claim.upgrade == number):
                 return Queued(number)
             if claim.group != number:
                 return Granted(number, claim.token)
-        granted = self.granted(session, number)
+        granted = index.granted(session, number)
         if granted:
             return GrantedAll(number, tuple(claim.token for claim in granted))
-        return self._failure(session, number)
+        return self.resolver.failure_of(session, number)
 
     # Acquire
 
     def _acquire(self, moment: Moment, operation: Acquire) -> Result:
+        index = self.index
         session = moment.session
         once = operation.once and not operation.owner
-        if once and (session, operation.name) in self.once:
-            return self._ask_again(moment, operation)
-        claims = self.claims.get(session)
+        if once and (session, operation.name) in index.once:
+            return self._add_reference(moment, operation)
+        claims = index.claims.get(session)
         if claims is None:
             if session == 0:
                 return NO_SESSION
-            claims = self.claims[session] = {}
-        elif len(claims) + len(self.transactions.get(session, ())) >= CLAIMS_PER_SESSION_MAX:
+            claims = index.claims[session] = {}
+        elif len(claims) + len(index.transactions.get(session, ())) >= CLAIMS_PER_SESSION_MAX:
             return SESSION_FULL
         owner = None
         if operation.owner:
-            owner = self.owner(session, operation.owner)
-            refused = NO_OWNER if owner is None else self._refused(moment, owner, operation)
+            owner = index.find_owner(session, operation.owner)
+            refused = NO_OWNER if owner is None else self._check_owner(moment, owner, operation)
             if refused is not None:
                 return refused
         name, number, shared = operation.name, moment.number, operation.shared
-        if name in self.waits and self._is_forsaken(next(iter(self.waits[name].values()))):
-            self._advance(moment, name)  # an abandoned wait must not block shared requests
-        holders = self.holders.get(name)
-        if (name in self.waits or name in self.deferred or name in self.upgrading) and not (
-            shared and self._may_pass(name)
+        if name in index.waits and self._granter.is_abandoned(
+            next(iter(index.waits[name].values()))
         ):
+            self._granter.advance(moment, name)  # an abandoned wait must not block shared requests
+        holders = index.holders.get(name)
+        if (
+            name in index.waits or name in self.deferrals.until or name in index.upgrading
+        ) and not (shared and self._granter.may_pass(name)):
             return self._wait(moment, operation, claims)
         if holders is None:
-            if len(self.holders) + len(self.deferred) >= LOCKS_MAX:
+            if len(index.holders) + len(self.deferrals.until) >= LOCKS_MAX:
                 return _TABLE_FULL
             token = number
-            holders = self.holders[name] = {}
+            holders = index.holders[name] = {}
         elif shared and (first := next(iter(holders.values()))).shared:
             if len(holders) >= HOLDERS_PER_LOCK_MAX:
                 return _LOCK_FULL
@@ -207,25 +260,27 @@ class LockTable(Converting):
             token,
         )
         if once:
-            claim = replace(claim, asks=1)
-            self.once[session, name] = number
+            claim = replace(claim, refs=1)
+            index.once[session, name] = number
+        # Hot path: `ClaimIndex.put` and `EventLog.record` are inlined, as in `_wait`.
         holders[number] = claims[number] = claim
         if owner is not None:
-            self._own(owner, claim)
-        self.revision += 1
-        self.events.append(("granted", claim))
+            index.add_to_owner(owner, claim)
+        self.events.revision += 1
+        self.events.recent.append(("granted", claim))
         return Granted(number, token)
 
     def _wait(self, moment: Moment, operation: Acquire, claims: dict[int, Claim]) -> Result:
+        index = self.index
         if not operation.wait:
             return WOULD_BLOCK
         name, number = operation.name, moment.number
-        waiting = self.waits.get(name)
+        waiting = index.waits.get(name)
         if waiting is None:
-            waiting = self.waits[name] = {}
+            waiting = index.waits[name] = {}
         elif len(waiting) >= WAITS_PER_LOCK_MAX:
             return _LOCK_FULL
-        asker, once = self._asker(moment), operation.once and not operation.owner
+        requester, once = self._requester(moment), operation.once and not operation.owner
         claim = Claim(
             number,
             moment.session,
@@ -235,54 +290,64 @@ class LockTable(Converting):
             operation.owner,
             operation.lock_delay_us,
             0,
-            asks=int(once),
-            askers=(asker,) if once or asker[0] != moment.session else (),
+            refs=int(once),
+            requesters=(requester,) if once or requester[0] != moment.session else (),
         )
         waiting[number] = claims[number] = claim
-        if claim.asks:
-            self.once[claim.session, name] = number
-        self.revision += 1
-        self.events.append(("waiting", claim))
+        if claim.refs:
+            index.once[claim.session, name] = number
+        self.events.revision += 1
+        self.events.recent.append(("waiting", claim))
         if operation.owner:
-            self._own(self.owners[operation.owner], claim)
-            return self._resolve(moment, operation.owner, number) or Queued(number)
+            index.add_to_owner(index.owners[operation.owner], claim)
+            return self.resolver.resolve(moment, operation.owner, number) or Queued(number)
         return Queued(number)
 
-    def _ask_again(self, moment: Moment, operation: Acquire) -> Result:
+    def _add_reference(self, moment: Moment, operation: Acquire) -> Result:
         """Add a reference to the session's `once` claim and report its state."""
-        claim = self.claims[moment.session][self.once[moment.session, operation.name]]
+        claim = self.index.claims[moment.session][self.index.once[moment.session, operation.name]]
         if claim.shared != operation.shared:
             return _OTHER_MODE
         if not claim.token and not operation.wait:
             return WOULD_BLOCK
         if not claim.token:
-            return self._join(moment, replace(claim, asks=claim.asks + 1))
-        self.put(replace(claim, client=moment.client, asks=claim.asks + 1))
+            return self._join(moment, replace(claim, refs=claim.refs + 1))
+        self.index.put(replace(claim, client=moment.client, refs=claim.refs + 1))
         return Granted(claim.number, claim.token)
 
+    def _join(self, moment: Moment, wait: Claim) -> Result:
+        """Add the calling client to the requesters of an existing wait."""
+        requesters = (*wait.requesters[1 - REQUESTERS_MAX :], self._requester(moment))
+        self.index.put(replace(wait, client=moment.client, requesters=requesters))
+        return Queued(wait.number)
+
+    def _requester(self, moment: Moment) -> Requester:
+        return self._sessions.by_client.get(moment.client, 0), moment.client
+
     def _acquire_all(self, moment: Moment, operation: AcquireAll) -> Result:
+        index = self.index
         session, names, first = moment.session, operation.names, moment.number
         if session == 0:
             return NO_SESSION
-        claims = self.claims.setdefault(session, {})
-        others = len(self.transactions.get(session, ()))
+        claims = index.claims.setdefault(session, {})
+        others = len(index.transactions.get(session, ()))
         if len(claims) + others + len(names) > CLAIMS_PER_SESSION_MAX:
             return SESSION_FULL
         if operation.owner:
-            refused = self._refused_all(session, operation)
+            refused = self._check_owner_all(session, operation)
             if refused is not None:
                 return refused
-        free = all(self._is_free(name, operation.shared) for name in names)
+        free = all(self._granter.is_free(name, operation.shared) for name in names)
         if not free and not operation.wait:
             return WOULD_BLOCK
-        if free and len(self.holders) + len(self.deferred) + len(names) > LOCKS_MAX:
+        if free and len(index.holders) + len(self.deferrals.until) + len(names) > LOCKS_MAX:
             return _TABLE_FULL
-        if not free and any(len(self.waits.get(n, ())) >= WAITS_PER_LOCK_MAX for n in names):
+        if not free and any(len(index.waits.get(n, ())) >= WAITS_PER_LOCK_MAX for n in names):
             return _LOCK_FULL
         moment.number += len(names) - 1  # each grant has a number of its own
         tokens: list[int] = []
         for number, name in enumerate(names, first):
-            tokens.append(self._era(moment, name) if free else 0)
+            tokens.append(self._granter.next_token(moment, name) if free else 0)
             owner = operation.owner or (first if number > first else 0)
             claim = Claim(
                 number,
@@ -295,35 +360,15 @@ class LockTable(Converting):
                 tokens[-1],
                 first,
             )
-            self.put(claim)
+            index.put(claim)
             if number == owner_id(claim):
-                self.nest(claim)
-            self._record("granted" if free else "waiting", claim)
+                index.ensure_owner(claim)
+            self.events.record("granted" if free else "waiting", claim)
         if free:
             return GrantedAll(first, tuple(tokens))
-        return self._resolve(moment, operation.owner or first, first) or Queued(first)
+        return self.resolver.resolve(moment, operation.owner or first, first) or Queued(first)
 
-    def _is_free(self, name: str, shared: bool) -> bool:
-        """Whether a new request would be granted immediately."""
-        if name in self.deferred or name in self.upgrading:
-            return False
-        if name in self.waits and not (shared and self._may_pass(name)):
-            return False
-        holders = self.holders.get(name)
-        if holders is None:
-            return True
-        first = next(iter(holders.values()))
-        return shared and first.shared and len(holders) < HOLDERS_PER_LOCK_MAX
-
-    def _may_pass(self, name: str) -> bool:
-        """Whether a shared request may pass the queue: every wait is a shared AcquireAll."""
-        if name in self.deferred or name in self.upgrading:
-            return False
-        alive = self._sessions.sessions
-        waiting = self.waits[name].values()
-        return all(wait.shared and wait.group and wait.session in alive for wait in waiting)
-
-    def _refused(self, moment: Moment, owner: Owner, operation: Acquire) -> Result | None:
+    def _check_owner(self, moment: Moment, owner: Owner, operation: Acquire) -> Result | None:
         """Handle victims, re-entry and the owner's limit. None means: acquire as usual."""
         transaction = owner.transaction
         if transaction is not None:
@@ -334,21 +379,21 @@ class LockTable(Converting):
                 number = numbers[0]  # a transaction has one claim per lock
                 claim = owner.claims[number]
                 if not claim.token:
-                    if not claim.askers or claim.shared != operation.shared:
+                    if not claim.requesters or claim.shared != operation.shared:
                         return WAITED_FOR
                     return self._join(moment, claim) if operation.wait else WOULD_BLOCK
-                again = max(claim.again, 1 if claim.shared else 2)
+                reentry = max(claim.reentry, 1 if claim.shared else 2)
                 client = claim.client if claim.upgrading else moment.client
-                if (again, client) != (claim.again, claim.client):
-                    claim = replace(claim, client=client, again=again)
-                    self.put(claim)
+                if (reentry, client) != (claim.reentry, claim.client):
+                    claim = replace(claim, client=client, reentry=reentry)
+                    self.index.put(claim)
                 if operation.shared:
                     return Converted(number, claim.token, claim.shared)
                 return self._convert(moment, claim, operation.wait)
         return OWNER_FULL if len(owner.claims) >= CLAIMS_PER_OWNER_MAX else None
 
-    def _refused_all(self, session: SessionId, operation: AcquireAll) -> Result | None:
-        owner = self.owner(session, operation.owner)
+    def _check_owner_all(self, session: SessionId, operation: AcquireAll) -> Result | None:
+        owner = self.index.find_owner(session, operation.owner)
         if owner is None:
             return NO_OWNER
         if owner.transaction is not None and owner.transaction.cycle:
@@ -360,10 +405,11 @@ class LockTable(Converting):
     # Release
 
     def _release(self, moment: Moment, operation: Release) -> Result:
+        index = self.index
         name = operation.name
-        number = operation.grant or self.once.get((moment.session, name), 0)
-        holders = self.holders.get(name)
-        claims = self.claims.get(moment.session)
+        number = operation.grant or index.once.get((moment.session, name), 0)
+        holders = index.holders.get(name)
+        claims = index.claims.get(moment.session)
         if holders is None or claims is None or number not in claims or number not in holders:
             if operation.grant and self._waits_for(moment.session, name, number):
                 self._undo(moment, number)
@@ -372,73 +418,208 @@ class LockTable(Converting):
         claim = claims[number]
         if operation.token and operation.token != claim.token:
             return NOT_HELD
-        if self.owners or claim.upgrade or claim.asks:
-            self.strike(claim)
-        else:
+        if index.owners or claim.upgrade or claim.refs:
+            index.remove(claim)
+        else:  # hot path: `ClaimIndex.remove`, inlined
             del claims[number]
             if len(holders) == 1:
-                del self.holders[name]
+                del index.holders[name]
             else:
                 del holders[number]
-        self.revision += 1
-        self.events.append(("released", claim))
-        if name in self.waits or name in self.upgrading:
-            self._advance(moment, name)
+        self.events.revision += 1
+        self.events.recent.append(("released", claim))
+        if name in index.waits or name in index.upgrading:
+            self._granter.advance(moment, name)
         return RELEASED
 
     def _waits_for(self, session: SessionId, name: str, number: int) -> bool:
-        claim = self.claims.get(session, {}).get(number) or self.upgrades.get(number)
+        claim = self.index.claims.get(session, {}).get(number) or self.index.upgrades.get(number)
         return claim is not None and (claim.session, claim.name) == (session, name)
 
     def _withdraw(self, moment: Moment, operation: Withdraw) -> Result:
         return self._undo(moment, operation.wait) or RELEASED
 
+    def _missing(self, session: SessionId, name: str) -> Failure:
+        """Explain why a session cannot release a lock by name."""
+        for number in self.index.transactions.get(session, {}):
+            if name in self.index.owners[number].names:
+                return OF_TRANSACTION
+        return NOT_HELD
+
+    def _undo(self, moment: Moment, number: int, *, cancelled: bool = False) -> Failure | None:
+        """Undo an acquire or upgrade. Return its failure if it had already failed.
+
+        An undone upgrade gets its previous token back, because no caller saw the new one.
+        """
+        index = self.index
+        session = moment.session
+        claim = index.claims.get(session, {}).get(number)
+        upgraded = index.upgrades.get(number)
+        if claim is None and upgraded is not None:
+            if upgraded.session == session and upgraded.reentry < 2:
+                token = upgraded.token if upgraded.shared else upgraded.before
+                self._share(moment, upgraded, token, "withdrawn")
+            return None
+        if claim is None or (claim.group == number and claim.token):
+            dropped = index.granted(session, number)
+            if not dropped:
+                return self.resolver.failure_of(session, number)
+        elif (claim.refs or len(claim.requesters)) > 1:
+            requesters = list(claim.requesters)
+            # Cancel comes from the requester's current session, Withdraw from a later one.
+            own = self._requester(moment)
+            found = [one == own if cancelled else one[1] == own[1] for one in requesters]
+            place = found.index(True) if True in found else None
+            if place is not None:
+                del requesters[place]
+            # Other requesters still rely on the claim.
+            index.put(replace(claim, refs=max(0, claim.refs - 1), requesters=tuple(requesters)))
+            return None
+        elif claim.group and not claim.token:
+            dropped = index.members(index.claims[session][claim.group])
+        else:
+            dropped = [claim]
+        # A re-acquired claim stays until its transaction ends.
+        dropped = [member for member in dropped if not member.reentry]
+        for member in dropped:
+            self._granter.drop(member, "released")
+        self._granter.advance_all(moment, [member.name for member in dropped])
+        return None
+
+    def _force(self, moment: Moment, operation: ForceRelease) -> Result:
+        name, name_of = operation.name, self._sessions.name_of
+        holders = list(islice(self.index.holders.get(name, {}).values(), STEP))
+        for claim in holders:
+            self._granter.drop(claim, "forced")
+            owner = self.index.owners.get(claim.owner)
+            if owner is not None and owner.transaction is not None:
+                self.index.put_transaction(replace(owner.transaction, taken=name))
+            moment.tell(claim.client, LostLater(claim.session, claim.number, name))
+        self._granter.advance_all(moment, (name,))
+        taken = tuple((name_of(c.session), c.session, c.number) for c in holders)
+        if taken:
+            by = name_of(moment.session) or f"client {moment.client:x}"
+            of = ", ".join(f"{who!r} (session {session})" for who, session, _ in taken[:8])
+            self.notes.append(f"lock {name!r} was taken by force from {of} by {by!r}")
+        return ForceReleased(taken)
+
+    # Upgrade and downgrade
+
+    def _upgrade(self, moment: Moment, operation: Upgrade) -> Result:
+        claim = self._held(moment.session, operation.name, operation.grant)
+        return NOT_HELD if claim is None else self._convert(moment, claim, operation.wait)
+
+    def _convert(self, moment: Moment, claim: Claim, wait: bool) -> Result:
+        """Make a grant exclusive. While the upgrade waits, the shared grant stays held."""
+        name, number = claim.name, moment.number
+        if not claim.shared:
+            return Converted(claim.number, claim.token, False)
+        if claim.upgrade:
+            return WAITED_FOR
+        if name not in self.deferrals.until and len(self.index.holders[name]) == 1:
+            self._granter.make_exclusive(moment, claim, number)
+            # A shared AcquireAll now waits for this owner, which can close a cycle.
+            done = Converted(claim.number, number, False, number)
+            return self.resolver.resolve(moment, owner_id(claim), number) or done
+        if not wait:
+            return WOULD_BLOCK
+        self.index.ensure_owner(claim)
+        self.index.put(converted(claim, True, claim.token, number, 0))
+        self.events.record("waiting", claim)
+        return self.resolver.resolve(moment, owner_id(claim), number) or Queued(number)
+
+    def _downgrade(self, moment: Moment, operation: Downgrade) -> Result:
+        claim = self._held(moment.session, operation.name, operation.grant)
+        if claim is None:
+            return NOT_HELD
+        if not claim.shared:
+            self._share(moment, claim, claim.token, "downgraded")
+        return Converted(claim.number, claim.token, True)
+
+    def _share(self, moment: Moment, claim: Claim, token: int, kind: str) -> None:
+        """Make a grant shared and cancel any pending upgrade."""
+        shared = converted(claim, True, token, 0, 0)
+        self.index.put(shared)
+        self.events.record(kind, shared)
+        self._granter.advance_all(moment, (claim.name,))
+
+    def _held(self, session: SessionId, name: str, number: int) -> Claim | None:
+        claim = self.index.claims.get(session, {}).get(number)
+        return claim if claim is not None and claim.token and claim.name == name else None
+
+    # Transactions
+
+    def _begin(self, moment: Moment, operation: BeginTransaction) -> Result:
+        index = self.index
+        session, number = moment.session, moment.number
+        if session == 0:
+            return NO_SESSION
+        claims = index.claims.setdefault(session, {})
+        if len(claims) + len(index.transactions.get(session, ())) >= CLAIMS_PER_SESSION_MAX:
+            return SESSION_FULL
+        if 0 < operation.first < number and not index.is_used(operation.first):
+            number = operation.first
+        index.put_transaction(Transaction(number, session, moment.client, True))
+        return Begun(number)
+
+    def _commit(self, moment: Moment, operation: Commit) -> Result:
+        transaction = self.index.transactions.get(moment.session, {}).get(operation.transaction)
+        if transaction is None or not transaction.begun:
+            return Failure(Code.NOT_HELD, "the transaction has ended")
+        self._end_owner(moment, transaction.number)
+        return deadlock(transaction.cycle) if transaction.cycle else Ended(transaction.taken)
+
+    def _abort(self, moment: Moment, operation: Abort) -> Result:
+        self._end_owner(moment, operation.owner)
+        return _ENDED
+
+    def _end_owner(self, moment: Moment, number: int) -> None:
+        """Drop all claims of one of this session's owners."""
+        index = self.index
+        owner = index.owners.get(number)
+        if owner is not None and owner.session == moment.session:
+            claims = list(owner.claims.values())
+        else:
+            claim = index.claims.get(moment.session, {}).get(number)
+            claims = [claim] if claim is not None and not claim.owner else []
+        for claim in claims:
+            self._granter.drop(claim, "released")
+        transaction = index.transactions.get(moment.session, {}).get(number)
+        if transaction is not None:
+            index.remove_transaction(transaction)
+        self._granter.advance_all(moment, {claim.name: None for claim in claims})
+
+    # Commands from the leader
+
     def _open(self, moment: Moment, operation: OpenLock) -> Result:
-        name, deadline_us = operation.name, operation.deadline_us
-        if self.deferred.get(name) == deadline_us and deadline_us <= moment.time_us:
-            del self.deferred[name]
-            self._advance_all(moment, (name,))
+        if self.deferrals.open(operation.name, operation.deadline_us, moment.time_us):
+            self._granter.advance_all(moment, (operation.name,))
+        return RELEASED
+
+    def _set_detection(self, moment: Moment, operation: SetDetection) -> Result:
+        self.resolver.set_detection(operation.mode)
         return RELEASED
 
     # Snapshots
 
     def snapshot(self) -> Iterable[bytes]:
-        return give(self)
+        return snapshot.capture(self.index, self.deferrals, self.events, self.resolver)
 
     def restore(self, chunk: bytes) -> None:
-        take(self, chunk)
+        snapshot.restore(self.index, self.deferrals, self.events, self.resolver, chunk)
 
     def restored(self) -> None:
-        self.settle()
-        self._rebuild_deferrals()
+        self.index.finish_restore()
+        self.deferrals.rebuild()
 
     def size(self) -> int:
         """Records in the state."""
-        claims = sum(map(len, self.claims.values())) + len(self.claims)
-        return claims + len(self.deferred) + sum(map(len, self.transactions.values()))
+        claims = sum(map(len, self.index.claims.values())) + len(self.index.claims)
+        return claims + len(self.deferrals.until) + sum(map(len, self.index.transactions.values()))
 
     def check(self) -> None:
         """Assert the invariants."""
-        self.check_indexes(self._sessions.sessions, self._sessions.ending)
-        for holding in self.holders.values():
-            assert len(holding) == 1 or all(claim.shared for claim in holding.values())
-            assert len({claim.token for claim in holding.values()}) == 1, "one era, one token"
-        for name, waiting in self.waits.items():
-            assert list(waiting) == sorted(waiting), "first come, first served"
-            for wait in waiting.values():
-                if not self._grantable_first(wait):
-                    break
-                assert wait.group, f"{name}: the first wait could be granted"
-                members = self.members(self.claims[wait.session][wait.group])
-                ready = all(self._grantable(member) for member in members)
-                assert not ready, f"{name}: what waits for several locks could be granted"
-        for name, pending in self.upgrading.items():
-            ready = len(self.holders[name]) == 1 and name not in self.deferred
-            first = next(iter(pending.values()))
-            assert not ready or first.session not in self._sessions.sessions, f"{name}: upgrade"
-        if not self.overlooked:
-            cycle = Search(self, self.alive, self.owners).go_on(10**9)
-            # An owner that requests a lock twice can end up waiting for itself.
-            assert cycle is None or len(cycle) == 1, f"a deadlock stays: {cycle}"
-        deferrals = set(self._deferrals)
-        assert all((deadline, name) in deferrals for name, deadline in self.deferred.items())
+        self.index.check_indexes(self._sessions.sessions, self._sessions.ending)
+        self._granter.check()
+        self.resolver.check()
+        self.deferrals.check()

@@ -42,7 +42,7 @@ class Watchers:
         """When to call `serve`."""
         if not self._waiting:
             return None
-        if table.revision != self._seen:
+        if table.events.revision != self._seen:
             return max(self._next_s, now)
         return min(watcher.until_s for watcher in self._waiting)
 
@@ -52,9 +52,9 @@ class Watchers:
         if len(self._waiting) >= WATCHERS_MAX:
             linger_s = 0.0
         watcher = _Watcher(request, query.prefix, query.after, port.now() + linger_s)
-        if not self._told(port, table, watcher):
+        if not self._try_reply(port, table, watcher):
             if not self._waiting:
-                self._seen = table.revision
+                self._seen = table.events.revision
             self._waiting.append(watcher)
 
     def serve(self, port: Port, table: LockTable) -> None:
@@ -63,11 +63,11 @@ class Watchers:
         deadline = self.deadline(table, now)
         if deadline is None or deadline > now:
             return
-        self._next_s, self._seen = now + PAUSE_S, table.revision
+        self._next_s, self._seen = now + PAUSE_S, table.events.revision
         waiting, self._waiting = self._waiting, []
-        self._waiting = [one for one in waiting if not self._told(port, table, one)]
+        self._waiting = [one for one in waiting if not self._try_reply(port, table, one)]
 
-    def _told(self, port: Port, table: LockTable, watcher: _Watcher) -> bool:
+    def _try_reply(self, port: Port, table: LockTable, watcher: _Watcher) -> bool:
         found = table.query(port.moment(CONTROL), Watch(watcher.prefix, watcher.seen))
         assert isinstance(found, LockEvents)
         watcher.seen = found.revision

@@ -52,26 +52,26 @@ _PRIORITY = Failure(Code.MALFORMED, "a priority is from -128 to 127")
 _TIME = Failure(Code.MALFORMED, "a delay or ttl is from 0 to 366 days")
 _NAMES = Failure(Code.TOO_LARGE, f"group and dedup_id have at most {NAME_MAX} characters")
 _HEADERS = Failure(
-    Code.TOO_LARGE, f"at most {HEADERS_MAX} headers of together {HEADER_BYTES_MAX} characters"
+    Code.TOO_LARGE, f"at most {HEADERS_MAX} headers totalling {HEADER_BYTES_MAX} characters"
 )
 _SETTLEMENTS = Failure(Code.MALFORMED, f"settle 1 to {STEP} messages at once")
 _SETTLEMENT = Failure(
     Code.MALFORMED,
-    "a message is settled by one of the six verbs; a lease lasts from 1 ms to 12 h, a delay is at"
+    "the settlement verb must be from 0 to 5; a lease lasts from 1 ms to 12 h, a delay is at"
     " most 366 days",
 )
 _SETTINGS = Failure(
     Code.MALFORMED,
     "visibility is from 1 ms to 12 h, max_deliveries from 1; max_length and max_bytes are not"
-    " negative; on_full is one of the three; dedup ids are remembered for at most 366 days",
+    " negative; on_full is reject, drop_oldest or block; the dedup window is at most 366 days",
 )
-_IDS = Failure(Code.MALFORMED, f"name at most {STEP} messages at once; none of them is negative")
+_IDS = Failure(Code.MALFORMED, f"name at most {STEP} messages at once; ids must not be negative")
 _ATTENDING = Failure(
     Code.MALFORMED,
-    f"tell of at most {ATTENDING_MAX} consumers at once; their numbers are not negative",
+    f"list at most {ATTENDING_MAX} consumers at once; their numbers must not be negative",
 )
-_AWAIT = Failure(Code.MALFORMED, "wait for room for 1 or more, or until it is drained")
-_COUNT = Failure(Code.MALFORMED, "a count is not negative")
+_AWAIT = Failure(Code.MALFORMED, "wait for room for 1 to 10000 messages, or for a drained queue")
+_COUNT = Failure(Code.MALFORMED, "count must not be negative")
 
 
 def weigh(put: Put) -> int | Failure:
@@ -90,14 +90,14 @@ def weigh(put: Put) -> int | Failure:
         if (
             row.headers or row.delay_us or row.ttl_us or row.priority or row.group or row.dedup_id
         ):  # fmt: skip
-            particulars = _weigh_particulars(row)
-            if isinstance(particulars, Failure):
-                return particulars
-            total += particulars
+            options = _weigh_options(row)
+            if isinstance(options, Failure):
+                return options
+            total += options
     return total
 
 
-def _weigh_particulars(row: Row) -> int | Failure:
+def _weigh_options(row: Row) -> int | Failure:
     if not -128 <= row.priority <= 127:
         return _PRIORITY
     if not (0 <= row.delay_us <= LATER_MAX_US and 0 <= row.ttl_us <= LATER_MAX_US):

@@ -16,7 +16,7 @@ import msgspec
 from ..plugin import ClientId
 from .messages import Attending, Await
 
-ATTENDANCE_S = 1.0
+CONSUMER_TTL_S = 1.0
 """A consumer that is silent this long gets no more messages."""
 
 RECALL_S = 2.0
@@ -45,40 +45,40 @@ class Consumer(msgspec.Struct, gc=False):
     number: int
     begun: bool = True
     known: int = 0
-    told: int = 0
+    sent: int = 0
     credit: int = 0
-    hungry: int = 0
+    receivers: int = 0
     until_s: float = 0.0
-    promised: int = 0
-    beyond: deque[int] = msgspec.field(default_factory=deque)
+    proposed: int = 0
+    unconfirmed: deque[int] = msgspec.field(default_factory=deque)
 
     @property
     def key(self) -> Key:
         return (self.queue, self.client, self.number)
 
-    def hear(self, said: Attending, until_s: float) -> None:
-        self.credit, self.hungry, self.begun = said.credit, said.hungry, said.begun
+    def update(self, request: Attending, until_s: float) -> None:
+        self.credit, self.receivers, self.begun = request.credit, request.hungry, request.begun
         self.until_s = until_s
-        if said.known > self.known:
-            self.known = said.known
-            self.told = max(self.told, said.known)
-            while self.beyond and self.beyond[0] <= said.known:
-                self.beyond.popleft()
+        if request.known > self.known:
+            self.known = request.known
+            self.sent = max(self.sent, request.known)
+            while self.unconfirmed and self.unconfirmed[0] <= request.known:
+                self.unconfirmed.popleft()
 
-    def tell(self, tokens: Iterable[int]) -> None:
+    def mark_sent(self, tokens: Iterable[int]) -> None:
         for token in tokens:
-            self.beyond.append(token)
-            self.told = token
+            self.unconfirmed.append(token)
+            self.sent = token
 
     @property
-    def wants(self) -> int:
+    def capacity(self) -> int:
         """How many messages it can take now."""
-        return self.credit - len(self.beyond) - self.promised
+        return self.credit - len(self.unconfirmed) - self.proposed
 
     @property
-    def wants_at_once(self) -> int:
+    def immediate_capacity(self) -> int:
         """How many of those would go to waiting receivers."""
-        return min(self.wants, self.hungry - len(self.beyond) - self.promised)
+        return min(self.capacity, self.receivers - len(self.unconfirmed) - self.proposed)
 
 
 class Wait(msgspec.Struct, gc=False):
@@ -97,20 +97,16 @@ class Share(msgspec.Struct, gc=False):
     begun: bool
 
 
-class Hall:
+class ConsumerRegistry:
     """The consumers and waits of one partition that this node leads."""
 
     def __init__(self) -> None:
-        self.settled = False
         self.queues: dict[str, dict[Key, Consumer]] = {}
         """By queue, in round-robin order."""
         self.count = 0
         self.waits: dict[tuple[str, int], dict[ClientId, Wait]] = {}
         """By queue and what is waited for."""
         self.waiting = 0
-        self.stirred: dict[str, None] = {}
-        self.coming: dict[str, int] = {}
-        self.expected: dict[str, int] = {}
         self.recalls: dict[Key, float] = {}
         """When to recall the prefetched messages of each absent consumer."""
         self.sweep_at = 0.0
@@ -121,17 +117,19 @@ class Hall:
         consumers = self.queues.get(key[0])
         return consumers.get(key) if consumers is not None else None
 
-    def admit(self, client: ClientId, said: Attending) -> Consumer | None:
+    def register(self, client: ClientId, request: Attending) -> Consumer | None:
         """Register a new consumer. Return None if there are too many."""
         if self.count >= CONSUMERS_MAX:
             return None
-        consumer = Consumer(said.queue, client, said.consumer, known=said.known, told=said.known)
-        self.queues.setdefault(said.queue, {})[consumer.key] = consumer
+        consumer = Consumer(
+            request.queue, client, request.consumer, known=request.known, sent=request.known
+        )
+        self.queues.setdefault(request.queue, {})[consumer.key] = consumer
         self.count += 1
         self.recalls.pop(consumer.key, None)
         return consumer
 
-    def dismiss(self, consumer: Consumer) -> None:
+    def unregister(self, consumer: Consumer) -> None:
         consumers = self.queues[consumer.queue]
         if consumers.pop(consumer.key, None) is not None:
             self.count -= 1
@@ -140,10 +138,10 @@ class Hall:
 
     def sweep(self, now: float) -> None:
         """Expire silent consumers and waits, and schedule the consumers' recalls."""
-        self.sweep_at = now + ATTENDANCE_S / 4
+        self.sweep_at = now + CONSUMER_TTL_S / 4
         for consumers in list(self.queues.values()):
             for consumer in [c for c in consumers.values() if c.until_s < now]:
-                self.dismiss(consumer)
+                self.unregister(consumer)
                 self.recalls[consumer.key] = now + RECALL_S
         for key, waits in list(self.waits.items()):
             for client in [c for c, wait in waits.items() if wait.until_s < now]:
@@ -158,11 +156,11 @@ class Hall:
         consumers = self.queues.get(queue)
         if not consumers or supply <= 0:
             return []
-        present = [c for c in consumers.values() if c.wants > 0 and c.until_s >= now]
+        present = [c for c in consumers.values() if c.capacity > 0 and c.until_s >= now]
         given: dict[Key, int] = {}
-        supply = _divide(present, [min(c.wants_at_once, most) for c in present], given, supply)
+        supply = _divide(present, [min(c.immediate_capacity, most) for c in present], given, supply)
         idle = dict(given)
-        _divide(present, [min(c.wants, most) for c in present], given, supply)
+        _divide(present, [min(c.capacity, most) for c in present], given, supply)
         shares: list[Share] = []
         for consumer in present:
             at_once = 0 if consumer.begun else idle.get(consumer.key, 0)
@@ -177,13 +175,13 @@ class Hall:
 
     # --- waits ----------------------------------------------------------------------------------
 
-    def wait(self, client: ClientId, asked: Await, until_s: float) -> None:
-        waits = self.waits.setdefault((asked.queue, asked.what), {})
+    def wait(self, client: ClientId, request: Await, until_s: float) -> None:
+        waits = self.waits.setdefault((request.queue, request.what), {})
         if client not in waits:
             if self.waiting >= WAITS_MAX:
                 return
             self.waiting += 1
-        waits[client] = Wait(asked.size, asked.bytes, until_s)
+        waits[client] = Wait(request.size, request.bytes, until_s)
 
     def end_wait(self, client: ClientId, queue: str, what: int) -> None:
         waits = self.waits.get((queue, what), {})
@@ -200,19 +198,19 @@ class Hall:
 
 
 def _divide(
-    consumers: Sequence[Consumer], wants: Sequence[int], given: dict[Key, int], supply: int
+    consumers: Sequence[Consumer], capacity: Sequence[int], given: dict[Key, int], supply: int
 ) -> int:
-    """Raise `given` evenly towards `wants` and return the remaining supply."""
-    hungry = [
-        (c, want) for c, want in zip(consumers, wants, strict=True) if want > given.get(c.key, 0)
+    """Raise `given` evenly towards `capacity` and return the remaining supply."""
+    unfilled = [
+        (c, want) for c, want in zip(consumers, capacity, strict=True) if want > given.get(c.key, 0)
     ]
-    while hungry and supply > 0:
-        each = max(1, supply // len(hungry))
-        for consumer, want in hungry:
+    while unfilled and supply > 0:
+        each = max(1, supply // len(unfilled))
+        for consumer, want in unfilled:
             had = given.get(consumer.key, 0)
             count = min(each, want - had, supply)
             if count > 0:
                 given[consumer.key] = had + count
                 supply -= count
-        hungry = [(c, want) for c, want in hungry if want > given.get(c.key, 0)]
+        unfilled = [(c, want) for c, want in unfilled if want > given.get(c.key, 0)]
     return supply

@@ -35,39 +35,39 @@ class Deadlines(Generic[T]):
 
     def add(self, deadline_us: int, number: int, value: T) -> None:
         tick = deadline_us >> TICK_BITS
-        things = self._ticks.get(tick)
-        if things is None:
-            things = self._open(tick)
-        things[number] = value
+        items = self._ticks.get(tick)
+        if items is None:
+            items = self._open(tick)
+        items[number] = value
 
     def add_all(self, deadline_us: int, numbers: Iterable[int], value: T) -> None:
         """Add items that share a deadline."""
         tick = deadline_us >> TICK_BITS
-        things = self._ticks.get(tick)
-        if things is None:
-            things = self._open(tick)
-        things.update(dict.fromkeys(numbers, value))
+        items = self._ticks.get(tick)
+        if items is None:
+            items = self._open(tick)
+        items.update(dict.fromkeys(numbers, value))
 
     def drop(self, deadline_us: int, number: int) -> None:
         """Remove an item, which must exist."""
         tick = deadline_us >> TICK_BITS
-        things = self._ticks[tick]
-        del things[number]
-        if not things:
+        items = self._ticks[tick]
+        del items[number]
+        if not items:
             self._close(tick)
 
     def _open(self, tick: int) -> dict[int, T]:
         if not self._ticks or tick < self._bound:
             self._bound = tick
-        things: dict[int, T] = {}
-        self._ticks[tick] = things
+        items: dict[int, T] = {}
+        self._ticks[tick] = items
         span = tick >> SPAN_BITS
         ticks = self._spans.get(span)
         if ticks is None:
             ticks = self._spans[span] = {}
             self._eras.setdefault(span >> SPAN_BITS, {})[span] = None
         ticks[tick] = None
-        return things
+        return items
 
     def _close(self, tick: int) -> None:
         del self._ticks[tick]
@@ -93,10 +93,10 @@ class Deadlines(Generic[T]):
                 self._bound = tick
             if (tick + 1) << TICK_BITS > time_us:
                 break
-            for thing in self._ticks[tick].items():
+            for item in self._ticks[tick].items():
                 if len(found) >= limit:
                     return found
-                found.append(thing)
+                found.append(item)
         return found
 
     def _ordered(self) -> Iterator[int]:

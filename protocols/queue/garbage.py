@@ -10,31 +10,31 @@ from collections.abc import Iterator, MutableMapping
 from ..sorted_keys import SortedKeys
 from .deadlines import Deadlines
 from .fresh import Fresh
-from .places import Group, Places, Shared
-from .records import MESSAGE_BYTES, STEP, Held
+from .records import MESSAGE_BYTES, STEP, Record
+from .store import Group, MessageStore, Shared
 
 
-def free_ready(places: Places) -> Iterator[None]:
+def free_ready(store: MessageStore) -> Iterator[None]:
     """Detach the ready and delayed messages now, and return the steps that free them."""
     steps = (
-        _fresh(places.fresh, places.shared),
-        _held(places, places.waiting, places.shared.ttl),
-        _held(places, places.delayed, places.shared.due),
-        _keys(places.order),
-        _groups(places.groups),
+        _fresh(store.fresh, store.shared),
+        _records(store, store.waiting, store.shared.ttl),
+        _records(store, store.delayed, store.shared.due),
+        _keys(store.order),
+        _groups(store.groups),
     )
-    places.clear()
-    places.bytes = 0
+    store.clear()
+    store.bytes = 0
     return _chain(steps)
 
 
-def free_all(places: Places) -> Iterator[None]:
+def free_all(store: MessageStore) -> Iterator[None]:
     """Return the steps that free a store that is no longer used."""
     return _chain((
-        free_ready(places),
-        _held(places, places.leased, places.shared.due),
-        _held(places, places.dead, None),
-        _keys(places.dead_order),
+        free_ready(store),
+        _records(store, store.leased, store.shared.due),
+        _records(store, store.dead, None),
+        _keys(store.dead_order),
     ))  # fmt: skip
 
 
@@ -54,16 +54,18 @@ def _fresh(fresh: Fresh, shared: Shared) -> Iterator[None]:
             yield
 
 
-def _held(
-    places: Places, messages: MutableMapping[int, Held], index: Deadlines[Places] | None
+def _records(
+    store: MessageStore,
+    messages: MutableMapping[int, Record],
+    index: Deadlines[MessageStore] | None,
 ) -> Iterator[None]:
     while messages:
         for _ in range(min(STEP, len(messages))):
-            _, held = messages.popitem()
-            deadline_us = held.due_us or (held.expires_us if held.row.ttl_us else 0)
+            _, record = messages.popitem()
+            deadline_us = record.due_us or (record.expires_us if record.row.ttl_us else 0)
             if index is not None and deadline_us:
-                index.drop(deadline_us, held.id)
-            places.forget(held.row)
+                index.drop(deadline_us, record.id)
+            store.uncharge(record.row)
         yield
 
 

@@ -12,7 +12,7 @@ from typing import Any, ClassVar, Literal
 
 import msgspec
 
-from ..checking import RETRY_S, Checks
+from ..checking import RETRY_S, Checking, Checks
 from ..errors import NOT_REMEMBERED, Code
 from ..plugin import (
     CONTROL,
@@ -28,7 +28,8 @@ from ..plugin import (
     answers,
 )
 from . import admission
-from .consumers import ATTENDANCE_S, Hall
+from .consumers import CONSUMER_TTL_S
+from .dispatcher import Dispatcher, LeaseProposal
 from .messages import (
     MESSAGES,
     ROOM,
@@ -45,9 +46,8 @@ from .messages import (
 )
 from .queue import Queue
 from .records import MESSAGE_BYTES
-from .serving import HandedOut, Serving
-from .standing import told
-from .table import NO_QUEUE, QueueTable, is_there
+from .stats import summarize
+from .table import NO_QUEUE, QueueTable, is_satisfied
 
 MEMORY_BYTES = 256 * 1024 * 1024
 """Default of `queue_memory_bytes`."""
@@ -74,7 +74,7 @@ class _Admitted(msgspec.Struct):
     weight: int
 
 
-class QueuePlugin(Serving):
+class QueuePlugin(Checking):
     """Serves the requests in `messages.py`.
 
     A leader refuses puts with FULL once all queue replicas on its node use `memory_bytes`. The
@@ -89,11 +89,12 @@ class QueuePlugin(Serving):
 
     def __init__(self, memory_bytes: int = MEMORY_BYTES) -> None:
         super().__init__()
+        self._dispatchers: dict[GroupId, Dispatcher] = {}
         self._memory_bytes = memory_bytes
         self._proposed_bytes = 0
         self._weight = 0
         """Estimated bytes of the puts in the request being validated."""
-        self._held_bytes: int | None = None
+        self._stored_bytes: int | None = None
         """Memory used by all groups, cached for the turn."""
         self._refused_for_memory = False
         self._garbage = False
@@ -104,14 +105,14 @@ class QueuePlugin(Serving):
     # --- requests -------------------------------------------------------------------------------
 
     def on_request(self, request: Request) -> None:
-        hall = self._halls.get(request.group)
+        dispatcher = self._dispatchers.get(request.group)
         if (
-            hall is not None
-            and hall.settled
+            dispatcher is not None
+            and dispatcher.ready
             and request.operations
             and all(type(one) is Attend for one in request.operations)
         ):
-            self._answer(request.group, hall, request)
+            self._answer(request.group, dispatcher, request)
         else:
             self._weight = 0
             super().on_request(request)
@@ -122,24 +123,22 @@ class QueuePlugin(Serving):
         weight = admission.weigh(operation)
         if isinstance(weight, Failure):
             return weight
-        hall = self._halls.get(request.group)
-        if hall is None:
+        dispatcher = self._dispatchers.get(request.group)
+        if dispatcher is None:
             return None  # proposing will fail with NOT_LEADER
         if self.memory() + self._weight + weight > self._memory_bytes:
             self._refused_for_memory = True
             return _FULL
         self._weight += weight
-        name = operation.queue
-        hall.coming[name] = hall.coming.get(name, 0) + len(operation.rows)
-        hall.stirred[name] = None
+        dispatcher.on_put(operation.queue, len(operation.rows))
         return None
 
     def memory(self) -> int:
         """Estimate the memory that queues use on this node, including proposed puts."""
-        if self._held_bytes is None:
+        if self._stored_bytes is None:
             tables = (self._table(group) for group in self.port.groups() if group != CONTROL)
-            self._held_bytes = sum(table.shared.bytes for table in tables)
-        return self._held_bytes + self._proposed_bytes
+            self._stored_bytes = sum(table.shared.bytes for table in tables)
+        return self._stored_bytes + self._proposed_bytes
 
     def _submit(self, request: Request, command: Command, token: Any) -> None:
         if self._weight:
@@ -151,8 +150,8 @@ class QueuePlugin(Serving):
         if type(token) is _Admitted:
             self._proposed_bytes -= token.weight
             token = token.token
-        if type(token) is HandedOut:
-            self._on_leased(group, token, results)
+        if type(token) is LeaseProposal:
+            token.dispatcher.on_leased(token, results)
         else:
             super().on_applied(group, token, results)
 
@@ -160,8 +159,8 @@ class QueuePlugin(Serving):
         if type(token) is _Admitted:
             self._proposed_bytes -= token.weight
             token = token.token
-        if type(token) is HandedOut:
-            self._take_back(token)
+        if type(token) is LeaseProposal:
+            token.dispatcher.unreserve(token)
             self._retries[group] = self.port.now() + RETRY_S
         else:
             super().on_failed(group, token, failure)
@@ -169,126 +168,137 @@ class QueuePlugin(Serving):
     # --- queries --------------------------------------------------------------------------------
 
     def on_read(self, group: GroupId, token: Any) -> None:
-        hall = self._halls.get(group)
-        if hall is None:
-            failure = Failure(Code.NOT_LEADER, "leadership was just lost; ask again")
+        dispatcher = self._dispatchers.get(group)
+        if dispatcher is None:
+            failure = Failure(Code.NOT_LEADER, "this node just lost leadership; retry")
             self._refuse(token, failure)
             return
-        if not hall.settled:
-            hall.settled = True
-            self._note_absent(group, hall)
-        self._answer(group, hall, token)
+        if not dispatcher.ready:
+            dispatcher.start()
+        self._answer(group, dispatcher, token)
 
-    def _answer(self, group: GroupId, hall: Hall, request: Request) -> None:
-        answer = partial(self._answered, group, hall, request.client)
+    def _answer(self, group: GroupId, dispatcher: Dispatcher, request: Request) -> None:
+        answer = partial(self._answered, group, dispatcher, request.client)
         self.port.reply(request, answers(request.operations, answer))
 
-    def _answered(self, group: GroupId, hall: Hall, client: int, query: Any) -> Result:
+    def _answered(self, group: GroupId, dispatcher: Dispatcher, client: int, query: Any) -> Result:
         fault = self._fault_of_query(query)
         if fault is not None:
             return fault
         table = self._table(group)
         if type(query) is Attend:
-            rows = [self._attend(group, hall, client, row) for row in query.rows]
+            rows = [dispatcher.attend(client, row) for row in query.rows]
             refused = next((row for row in rows if isinstance(row, Failure)), None)
             return refused or Attended(tuple(row for row in rows if isinstance(row, int)))
         if type(query) is Look:
             time_us = self.port.log_time_us(group)
-            consumers = {name: len(present) for name, present in hall.queues.items()}
+            consumers = {name: len(present) for name, present in dispatcher.registry.queues.items()}
             return Looked(tuple(table.look(query, time_us, lambda name: consumers.get(name, 0))))
         if type(query) is Await:
-            return self._await(hall, table, client, query)
+            return self._await(dispatcher, table, client, query)
         return table.query(self.port.moment(group), query)
 
     def _fault_of_query(self, query: Query) -> Failure | None:
         check = self.checks.get(type(query))
         return check(query) if check is not None else None
 
-    def _await(self, hall: Hall, table: QueueTable, client: int, query: Await) -> Result:
+    def _await(
+        self, dispatcher: Dispatcher, table: QueueTable, client: int, query: Await
+    ) -> Result:
         queue = table.queues.get(query.queue)
         if queue is None:
             return NO_QUEUE
-        if self._is_there(queue, query.what, query.size, query.bytes):
-            hall.end_wait(client, query.queue, query.what)
+        if self._is_satisfied(queue, query.what, query.size, query.bytes):
+            dispatcher.registry.end_wait(client, query.queue, query.what)
             return Awaited(True)
-        until_s = self.port.now() + ATTENDANCE_S
-        hall.wait(client, query, until_s)
+        until_s = self.port.now() + CONSUMER_TTL_S
+        dispatcher.registry.wait(client, query, until_s)
         return Awaited(False)
 
-    def _is_there(self, queue: Queue, what: int, count: int, total: int) -> bool:
+    def _is_satisfied(self, queue: Queue, what: int, count: int, total: int) -> bool:
         weight = count * MESSAGE_BYTES + total
         if what == ROOM and self.memory() + weight > self._memory_bytes:
             self._refused_for_memory = True
             return False
-        return is_there(queue, what, count, total)
+        return is_satisfied(queue, what, count, total)
 
     # --- the turn ends --------------------------------------------------------------------------
 
     def flush(self) -> None:
         self._garbage = False
-        halls, machine = self._halls, self.port.machine
+        dispatchers, machine = self._dispatchers, self.port.machine
         for group in self.port.groups():
             if group != CONTROL:
                 table: Any = machine(group)
-                hall = halls.get(group)
+                dispatcher = dispatchers.get(group)
                 # This runs every turn, and most turns do not touch queues.
-                if table.stirred or table.has_garbage or (hall is not None and hall.stirred):
-                    self._end_turn(group, hall, table)
-        self._held_bytes = None
+                if (
+                    table.dirty
+                    or table.has_garbage
+                    or (dispatcher is not None and dispatcher.dirty)
+                ):
+                    self._end_turn(group, dispatcher, table)
+        self._stored_bytes = None
 
-    def _end_turn(self, group: GroupId, hall: Hall | None, table: QueueTable) -> None:
+    def _end_turn(self, group: GroupId, dispatcher: Dispatcher | None, table: QueueTable) -> None:
         if table.has_garbage:
             table.free()
             self._garbage |= table.has_garbage
-        stirred, table.stirred = table.stirred, {}
-        if hall is not None and (stirred or hall.stirred):
-            names = {**hall.stirred, **stirred}
-            if hall.waits:
-                self._end_waits(hall, table, names)
-            hall.stirred = {}
-            if hall.queues and hall.settled:
-                self._hand_out(group, hall, table, names, self.port.now())
-            hall.coming.clear()
+        dirty, table.dirty = table.dirty, {}
+        if dispatcher is not None and (dirty or dispatcher.dirty):
+            names = {**dispatcher.dirty, **dirty}
+            if dispatcher.registry.waits:
+                self._end_waits(dispatcher, table, names)
+            dispatcher.dirty = {}
+            if dispatcher.registry.queues and dispatcher.ready:
+                dispatcher.dispatch(table, names, backoff=self.port.now() < self._retry_at(group))
+            dispatcher.incoming.clear()
 
-    def _end_waits(self, hall: Hall, table: QueueTable, names: Iterable[str]) -> None:
+    def _end_waits(self, dispatcher: Dispatcher, table: QueueTable, names: Iterable[str]) -> None:
         if self._refused_for_memory:
             self._refused_for_memory = False  # until one of them is refused again
-            names = dict.fromkeys(name for name, _ in hall.waits)
+            names = dict.fromkeys(name for name, _ in dispatcher.registry.waits)
         for name in names:
             queue = table.queues.get(name)
-            for client, what, wait in hall.waits_of(name):
-                if queue is None or self._is_there(queue, what, wait.size, wait.bytes):
-                    hall.end_wait(client, name, what)
+            for client, what, wait in dispatcher.registry.waits_of(name):
+                if queue is None or self._is_satisfied(queue, what, wait.size, wait.bytes):
+                    dispatcher.registry.end_wait(client, name, what)
                     self.port.tell(client, Came(name, what))
 
     # --- leadership and time --------------------------------------------------------------------
 
     def on_leader(self, group: GroupId, leader: NodeId | None, term: int) -> None:
         super().on_leader(group, leader, term)
-        self._halls.pop(group, None)
+        self._dispatchers.pop(group, None)
         if leader == self.port.node and group != CONTROL:
-            self._halls[group] = Hall()
+            self._dispatchers[group] = Dispatcher(self.port, group)
 
     def deadline(self) -> float | None:
         now = self.port.now()
         if self._garbage:
             return now
         wanted = FOREVER
-        for group, hall in self._halls.items():
-            wanted = min(wanted, self._wanted_at(group, hall, now))
+        for group, dispatcher in self._dispatchers.items():
+            wanted = min(wanted, self._partition_deadline(group, dispatcher, now))
         return wanted if wanted < FOREVER else None
 
-    def _wanted_at(self, group: GroupId, hall: Hall, now: float) -> float:
+    def _partition_deadline(self, group: GroupId, dispatcher: Dispatcher, now: float) -> float:
         """When this partition next needs a turn."""
         table, wanted = self._table(group), FOREVER
-        if (hall.stirred or table.stirred) and (hall.queues or hall.waits):
+        if (dispatcher.dirty or table.dirty) and (
+            dispatcher.registry.queues or dispatcher.registry.waits
+        ):
             wanted = max(now, self._retry_at(group))
             if wanted <= now:
                 return now
-        if hall.count or hall.waiting:
-            wanted = min(wanted, hall.sweep_at)
+        if dispatcher.registry.count or dispatcher.registry.waiting:
+            wanted = min(wanted, dispatcher.registry.sweep_at)
         if group not in self._batches:
-            own = min(hall.recalls.values()) if hall.recalls else FOREVER
+            own = (
+                min(dispatcher.registry.recalls.values())
+                if dispatcher.registry.recalls
+                else FOREVER
+            )
             deadline_us = table.next_deadline_us()
             if deadline_us is not None:
                 # Log time can lag the clock; an early wake-up just reschedules.
@@ -300,13 +310,15 @@ class QueuePlugin(Serving):
 
     def on_deadline(self) -> None:
         now = self.port.now()
-        for group, hall in self._halls.items():
-            if now >= hall.sweep_at and (hall.count or hall.waiting):
-                hall.sweep(now)
+        for group, dispatcher in self._dispatchers.items():
+            if now >= dispatcher.registry.sweep_at and (
+                dispatcher.registry.count or dispatcher.registry.waiting
+            ):
+                dispatcher.registry.sweep(now)
             if group not in self._batches and now >= self._retry_at(group):
-                self._propose(self._due(group, hall, now), group)
+                self._propose(self._due(group, dispatcher, now), group)
 
-    def _due(self, group: GroupId, hall: Hall, now: float) -> list[Internal]:
+    def _due(self, group: GroupId, dispatcher: Dispatcher, now: float) -> list[Internal]:
         """Return the expiries and recalls to propose now."""
         due: list[Internal] = []
         table = self._table(group)
@@ -315,12 +327,14 @@ class QueuePlugin(Serving):
             rows = table.passed(time_us, EXPIRIES_MAX)
             if rows:
                 due.append(Expire(rows))
-        for key in [key for key, at in hall.recalls.items() if at <= now][:RECALLS_MAX]:
-            del hall.recalls[key]
+        for key in [key for key, at in dispatcher.registry.recalls.items() if at <= now][
+            :RECALLS_MAX
+        ]:
+            del dispatcher.registry.recalls[key]
             name, client, number = key
             queue = table.queues.get(name)
-            leases = queue.holders.get((client, number)) if queue is not None else None
-            if hall.find(key) is None and leases:
+            leases = queue.store.holders.get((client, number)) if queue is not None else None
+            if dispatcher.registry.find(key) is None and leases:
                 due.append(Recall(name, client, number, max(leases)))
         return due
 
@@ -328,10 +342,19 @@ class QueuePlugin(Serving):
 
     def status(self) -> dict[str, Any]:
         """Report memory use and the queues of the partitions this node leads."""
-        led = [(self._table(group), hall) for group, hall in self._halls.items()]
-        times = [self.port.log_time_us(group) for group in self._halls]
+        led = [(self._table(group), dispatcher) for group, dispatcher in self._dispatchers.items()]
+        times = [self.port.log_time_us(group) for group in self._dispatchers]
         return {
             "memory_bytes": self.memory(),
             "memory_bytes_max": self._memory_bytes,
-            **told([table for table, _ in led], times, [hall.queues for _, hall in led]),
+            **summarize(
+                [table for table, _ in led],
+                times,
+                [dispatcher.registry.queues for _, dispatcher in led],
+            ),
         }
+
+    def _table(self, group: GroupId) -> QueueTable:
+        table = self.port.machine(group)
+        assert isinstance(table, QueueTable)
+        return table

@@ -16,82 +16,480 @@ different versions diverge.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import chain
 
+import msgspec
+from msgspec.structs import replace
+
+from ..errors import Code
+from ..plugin import Failure, Moment, Result
+from .dedup import DedupWindow
 from .garbage import free_all, free_ready
-from .leasing import Leasing
-from .messages import Counted, Redrive, Standing
-from .putting import REMEMBERED_BYTES
-from .records import HELD_BYTES, MESSAGE_BYTES, STEP, Batch, Held, size
+from .messages import (
+    ACK,
+    BEGIN,
+    DONE,
+    DROP_OLDEST,
+    DROPPING,
+    EXTEND,
+    NACK,
+    PLACES,
+    REJECTED,
+    RELEASE,
+    STALE,
+    Counted,
+    Lease,
+    Put,
+    QueueSettings,
+    Redrive,
+    Row,
+    Settlement,
+    Standing,
+    Stored,
+)
+from .records import (
+    DEAD_MAX,
+    LEASE_BYTES,
+    LEASED_MAX,
+    STEP,
+    Batch,
+    DedupEntry,
+    Record,
+    size,
+)
+from .store import MessageStore, Shared
+
+LEASE_COUNT_MAX = STEP
+"""Messages leased by one `Lease`."""
+
+REASON_MAX = 1_000
+"""Characters of a reason that are kept."""
+
+_MESSAGE = (1 << 64) - 1
 
 
-class Queue(Leasing):
+_LONG = Failure(Code.FULL, "the queue has max_length messages; take some out and retry")
+_BIG = Failure(Code.FULL, "the queue has max_bytes of messages; take some out and retry")
+_DROPPING = Failure(Code.FULL, "many old messages have to go first; put it again", (DROPPING,))
+_TOO_LARGE = Failure(Code.TOO_LARGE, "more than the whole queue may hold (max_length, max_bytes)")
+
+
+class _Run(msgspec.Struct):
+    """Consecutive rows being collected into one batch."""
+
+    first: int = 0
+    rows: list[Row] = []
+    total: int = 0
+
+    def accepts(self, message: int, row: Row) -> bool:
+        return (
+            message == self.first + len(self.rows)
+            and row.priority == self.rows[0].priority
+            and not _needs_record(row)
+        )
+
+    def add(self, message: int, row: Row) -> None:
+        if not self.rows:
+            self.first = message
+        self.rows.append(row)
+        self.total += size(row)
+
+
+class Queue:
     """Applies the queue's settings to its `MessageStore` and `DedupWindow`."""
+
+    def __init__(self, name: str, shared: Shared, settings: QueueSettings) -> None:
+        self.name = name
+        self.settings = settings
+        self.paused = False
+        self.store = MessageStore(name, shared)
+        self.dedup = DedupWindow(name, shared)
+        # Lifetime counters, part of the replicated state.
+        self.put_count = self.dropped = self.duplicates = 0
+        self.delivered = self.redelivered = self.acked = self.expired = 0
+        self._drops_left = 0
+
+    # --- puts -------------------------------------------------------------------------------------
+
+    def put(self, moment: Moment, put: Put) -> Result:
+        rows, time_us, first = put.rows, moment.time_us, moment.number * PLACES
+        if not rows:
+            return Stored(())
+        if self.dedup.entries:
+            self.dedup.expire(time_us, self.settings.dedup_us)
+        total = _batch_size(rows)
+        if total is not None and self.has_room(len(rows), total):
+            self._put_fresh(first, rows, time_us, total)
+            return Stored(tuple(range(first, first + len(rows))))
+        self._drops_left = STEP + len(rows)
+        if put.whole:
+            return self._put_whole(first, rows, time_us)
+        return self._put_each(first, rows, time_us)
+
+    def has_room(self, count: int, total: int) -> bool:
+        return self._refusal(count, total) is None
+
+    def _refusal(self, count: int, total: int) -> Failure | None:
+        """Explain why `count` more messages of `total` bytes do not fit, or return None."""
+        settings = self.settings
+        if settings.max_length:
+            if count > settings.max_length:
+                return _TOO_LARGE
+            if self.store.length + count > settings.max_length:
+                return _LONG
+        if settings.max_bytes:
+            if total > settings.max_bytes:
+                return _TOO_LARGE
+            if self.store.bytes + total > settings.max_bytes:
+                return _BIG
+        return None
+
+    def _make_room(self, count: int, total: int, *, ready: bool = False) -> Failure | None:
+        """Drop old messages if the settings allow it (only ready ones with `ready`). Return a
+        failure if there is still no room."""
+        while True:
+            refused = self._refusal(count, total)
+            if refused is None or refused is _TOO_LARGE:
+                return refused
+            if self.settings.on_full != DROP_OLDEST:
+                return refused
+            if not self._drops_left:
+                return _DROPPING
+            if not (self.store.drop_oldest_ready() or (not ready and self.store.drop_delayed())):
+                return refused
+            self._drops_left -= 1
+            self.dropped += 1
+
+    def _put_whole(self, first: int, rows: Sequence[Row], time_us: int) -> Result:
+        new: dict[str, None] = {}
+        count = total = 0
+        window_us = self.settings.dedup_us
+        for row in rows:
+            if row.dedup_id:
+                if row.dedup_id in new or self.dedup.find(row.dedup_id, time_us, window_us):
+                    continue
+                new[row.dedup_id] = None
+            count += 1
+            total += size(row)
+        refused = self._make_room(count, total) if count else None
+        if refused is not None:
+            return refused
+        return Stored(tuple(self._place(first, rows, time_us, checked=True)[0]))
+
+    def _put_each(self, first: int, rows: Sequence[Row], time_us: int) -> Result:
+        ids, refused = self._place(first, rows, time_us, checked=False)
+        return Stored(tuple(ids), refused)
+
+    def _place(
+        self, first: int, rows: Sequence[Row], time_us: int, *, checked: bool
+    ) -> tuple[list[int], Failure | None]:
+        """Store rows until one does not fit; `checked` means that all fit. Return the ids and the
+        reason for stopping early."""
+        ids: list[int] = []
+        run, window_us = _Run(), self.settings.dedup_us
+        for message, row in enumerate(rows, first):
+            known = self.dedup.find(row.dedup_id, time_us, window_us) if row.dedup_id else None
+            if known is not None:
+                self.duplicates += 1
+                ids.append(known.id)
+                continue
+            if run.rows and not run.accepts(message, row):
+                self._put_run(run, time_us)
+            if not checked:
+                refused = self._make_room_beside(run, row, time_us)
+                if refused is not None:
+                    self._put_run(run, time_us)
+                    return ids, refused
+            if row.dedup_id:
+                self.dedup.add(DedupEntry(row.dedup_id, message, time_us), window_us)
+            ids.append(message)
+            if _needs_record(row):
+                self._put_record(message, row, time_us)
+            else:
+                run.add(message, row)
+        self._put_run(run, time_us)
+        return ids, None
+
+    def _make_room_beside(self, run: _Run, row: Row, time_us: int) -> Failure | None:
+        """Make room for `row` in addition to `run`, which is not stored yet."""
+        total = size(row)
+        # The run's rows are ready too, so they must be dropped before any delayed message.
+        refused = self._make_room(len(run.rows) + 1, run.total + total, ready=bool(run.rows))
+        if refused is None or not run.rows:
+            return refused
+        self._put_run(run, time_us)  # so that the first of them may be dropped
+        return self._make_room(1, total)
+
+    def _put_run(self, run: _Run, time_us: int) -> None:
+        if run.rows:
+            self._put_fresh(run.first, tuple(run.rows), time_us, run.total)
+            run.rows.clear()
+            run.total = 0
+
+    def _put_fresh(self, first: int, rows: tuple[Row, ...], time_us: int, total: int) -> None:
+        self.store.put_fresh(Batch(first, time_us, rows), total)
+        self.put_count += len(rows)
+
+    def _put_record(self, message: int, row: Row, time_us: int) -> None:
+        self.put_count += 1
+        self.store.charge(row)
+        if row.delay_us:
+            self.store.put_delayed(Record(message, row, time_us, due_us=time_us + row.delay_us))
+        else:
+            self.store.put_waiting(Record(message, row, time_us))
+
+    # --- leases ---------------------------------------------------------------------------------
+
+    @property
+    def leases_left(self) -> int:
+        """How many more messages may be leased."""
+        return LEASED_MAX - len(self.store.leased)
+
+    def lease(self, moment: Moment, lease: Lease) -> int:
+        """Lease messages under consecutive tokens and return how many."""
+        count = min(lease.count, LEASE_COUNT_MAX, self.leases_left)
+        token, due_us = moment.number * PLACES, moment.time_us + self.settings.visibility_us
+        given, left = 0, LEASE_BYTES
+        while given < count and left > 0 and not self.paused:
+            order, fresh = self.store.order, self.store.fresh
+            limit = count - given
+            if order and (not fresh.count or order.first < fresh.first_rank):
+                left -= self._lease_one(lease, token + given, due_us)
+                given += 1
+                continue
+            if not fresh.count:
+                break
+            if order:  # stop before the first record in `order`
+                limit = min(limit, order.first - fresh.first_rank)
+            taken, total = self.store.lease_fresh(lease, token + given, due_us, limit, left)
+            given += taken
+            left -= total
+        if lease.begun:
+            self.delivered += given
+        return given
+
+    def _lease_one(self, lease: Lease, token: int, due_us: int) -> int:
+        """Lease the first record in `order` and return its size."""
+        store = self.store
+        record = store.waiting[store.order.first & _MESSAGE]
+        store.take_waiting(record)
+        deliveries, begun = record.deliveries, lease.begun
+        if begun and deliveries:
+            self.redelivered += 1
+        store.put_leased(
+            Record(
+                record.id,
+                record.row,
+                record.at_us,
+                deliveries + begun,
+                token,
+                lease.client,
+                lease.consumer,
+                begun,
+                due_us,
+            )
+        )
+        return size(record.row)
+
+    # --- settlements ----------------------------------------------------------------------------
+
+    def settle(self, moment: Moment, rows: Sequence[Settlement]) -> tuple[int, ...]:
+        leased, outcomes = self.store.leased, []
+        for row in rows:
+            record = leased.get(row.id)
+            if record is None or record.token != row.token:
+                outcomes.append(self._settle_late(moment, row))
+            elif row.verb == ACK:
+                self.store.take_leased(record)
+                self._ack(record)
+                outcomes.append(DONE)
+            else:
+                outcomes.append(self._settle(moment, record, row))
+        return tuple(outcomes)
+
+    def _settle(self, moment: Moment, record: Record, row: Settlement) -> int:
+        """Apply any verb but ACK to a current lease."""
+        verb, time_us = row.verb, moment.time_us
+        if verb == BEGIN and record.begun:
+            return DONE
+        self.store.take_leased(record)
+        if verb == NACK:
+            self._fail_delivery(record, time_us, row.argument_us, "refused")
+        elif verb == RELEASE:
+            self._requeue(_uncounted(record), time_us)
+        elif verb == REJECTED:
+            self._dead_letter(record, row.reason)
+        elif verb == EXTEND:
+            self.store.put_leased(replace(record, due_us=time_us + row.argument_us))
+        else:
+            self._begin(record, time_us)
+        return DONE
+
+    def _settle_late(self, moment: Moment, row: Settlement) -> int:
+        """Settle under an expired lease, which is valid until the message is leased again."""
+        store = self.store
+        message, verb, time_us = row.id, row.verb, moment.time_us
+        place = next((p for p in (store.waiting, store.delayed, store.dead) if message in p), None)
+        if place is None or not row.token or place[message].token != row.token:
+            return STALE
+        record = place[message]
+        lives = place is not store.dead
+        if verb in (EXTEND, BEGIN) and not self._may_lease_again(record):
+            return STALE
+        if not lives and verb not in (ACK, REJECTED):
+            return STALE
+        take = store.take_waiting if place is store.waiting else store.take_delayed
+        (take if lives else store.take_dead)(record)
+        if verb == ACK:
+            self._ack(record)
+        elif verb == NACK:
+            self._requeue(_settled(record), time_us, row.argument_us)
+        elif verb == RELEASE:
+            self._requeue(_uncounted(record), time_us)
+        elif verb == REJECTED:
+            self._dead_letter(record, row.reason)
+        elif verb == EXTEND:
+            store.put_leased(replace(record, due_us=time_us + row.argument_us))
+        else:
+            self._begin(record, time_us)
+        return DONE
+
+    def _may_lease_again(self, record: Record) -> bool:
+        """Whether an expired lease may resume."""
+        return self.leases_left > 0 and record.row.group not in self.store.in_flight
+
+    def _begin(self, record: Record, time_us: int) -> None:
+        """The application received the message: count it and restart the visibility timeout."""
+        due_us = time_us + self.settings.visibility_us
+        if record.begun:  # already counted before its lease expired
+            self.store.put_leased(replace(record, due_us=due_us))
+            return
+        self.delivered += 1
+        self.redelivered += record.deliveries > 0
+        self.store.put_leased(
+            replace(record, begun=True, deliveries=record.deliveries + 1, due_us=due_us)
+        )
+
+    # --- expiry ---------------------------------------------------------------------------------
+
+    def expire(self, time_us: int, message: int, deadline_us: int) -> bool:
+        """Apply a deadline that the leader saw pass. Return False if it no longer holds."""
+        store = self.store
+        if deadline_us > time_us:
+            return False
+        record = store.leased.get(message)
+        if record is not None and record.due_us == deadline_us:
+            store.take_leased(record)
+            self._fail_delivery(record, time_us, 0, "its last lease ran out", expired=True)
+            return True
+        record = store.delayed.get(message)
+        if record is not None and record.due_us == deadline_us:
+            store.take_delayed(record)
+            self._requeue(record, time_us)
+            return True
+        record = store.waiting.get(message)
+        if record is not None and record.row.ttl_us and record.expires_us == deadline_us:
+            store.take_waiting(record)
+            self._expire_ttl(record)
+            return True
+        return False
+
+    def recall(self, moment: Moment, client: int, consumer: int, up_to: int, limit: int) -> int:
+        """Requeue a consumer's prefetched messages with tokens up to `up_to`."""
+        fetched: list[Record] = []
+        for token, message in self.store.holders.get((client, consumer), {}).items():
+            record = self.store.leased[message]
+            if token <= up_to and not record.begun and len(fetched) < limit:
+                fetched.append(record)
+        for record in fetched:
+            self.store.take_leased(record)
+            self._requeue(_settled(record), moment.time_us)
+        return len(fetched)
+
+    # --- moves ----------------------------------------------------------------------------------
+
+    def _ack(self, record: Record) -> None:
+        self.acked += 1
+        self.store.uncharge(record.row)
+
+    def _expire_ttl(self, record: Record) -> None:
+        self.expired += 1
+        self.store.uncharge(record.row)
+
+    def _fail_delivery(
+        self, record: Record, time_us: int, delay_us: int, why: str, *, expired: bool = False
+    ) -> None:
+        """After a failed delivery, requeue the message or dead-letter it."""
+        if record.begun and record.deliveries >= self.settings.max_deliveries:
+            reason = f"delivered {record.deliveries} times; {why}"
+            self._dead_letter(record, reason, token=record.token if expired else 0)
+        else:
+            self._requeue(record if expired else _settled(record), time_us, delay_us)
+
+    def _requeue(self, record: Record, time_us: int, delay_us: int = 0) -> None:
+        """Requeue at the original position, now or after a delay, unless the ttl has passed."""
+        if delay_us > 0:
+            self.store.put_delayed(replace(record, due_us=time_us + delay_us))
+        elif record.row.ttl_us and record.expires_us <= time_us:
+            self._expire_ttl(record)
+        else:
+            self.store.put_waiting(replace(record, due_us=0))
+
+    def _dead_letter(self, record: Record, reason: str, *, token: int = 0) -> None:
+        store = self.store
+        reason = reason[:REASON_MAX]
+        store.put_dead(replace(record, token=token, begun=False, due_us=0, reason=reason))
+        if len(store.dead) > DEAD_MAX:
+            oldest = store.dead[store.dead_order.first]
+            store.take_dead(oldest)
+            store.uncharge(oldest.row)
+            self.dropped += 1
+
+    # --- the whole queue --------------------------------------------------------------------------
 
     def purge(self) -> tuple[int, Iterator[None]]:
         """Drop ready and delayed messages. Return their count and the steps that free them."""
-        return self.length, free_ready(self)
+        return self.store.length, free_ready(self.store)
 
     def delete(self) -> Iterator[None]:
         """Drop everything and return the steps that free it."""
-        return chain(free_all(self), self._forget_all())
-
-    def _forget_all(self) -> Iterator[None]:
-        self._unwatch()
-        while self.remembered:
-            for _ in range(min(STEP, len(self.remembered))):
-                self._forget_first()
-            yield
+        return chain(free_all(self.store), self.dedup.free())
 
     def redrive(self, time_us: int, redrive: Redrive) -> Counted:
         """Make dead letters ready again, even if that exceeds `max_length`."""
+        store = self.store
         if redrive.ids:
-            ids = [i for i in dict.fromkeys(redrive.ids[:STEP]) if i in self.dead]
+            ids = [i for i in dict.fromkeys(redrive.ids[:STEP]) if i in store.dead]
             following = None
         else:
             ids = []
-            following = self.dead_order.first_from(redrive.above + 1)
+            following = store.dead_order.first_from(redrive.above + 1)
             while following is not None and len(ids) < STEP:
                 ids.append(following)
-                following = self.dead_order.first_from(following + 1)
+                following = store.dead_order.first_from(following + 1)
         for message in ids:
-            held = self.dead[message]
-            self.take_dead(held)
-            self.put_waiting(Held(held.id, held.row, time_us))
+            record = store.dead[message]
+            store.take_dead(record)
+            store.put_waiting(Record(record.id, record.row, time_us))
         return Counted(len(ids), following is not None, last=ids[-1] if ids else 0)
-
-    def restore_fresh(self, priority: int, batch: Batch) -> None:
-        """A piece of a snapshot."""
-        self.fresh.put(priority, batch)
-        total = sum(map(size, batch.rows))
-        self.bytes += total
-        self.shared.bytes += total + len(batch.rows) * MESSAGE_BYTES
-
-    def memory(self) -> int:
-        """What this queue should have added to `Shared.bytes`; slow, for checks."""
-        places = (self.waiting, self.delayed, self.leased, self.dead)
-        held = [held.row for place in places for held in place.values()]
-        fresh = [row for _, _, row in self.fresh]
-        names = sum(REMEMBERED_BYTES + len(record.dedup_id) for record in self.remembered)
-        records = len(fresh) * MESSAGE_BYTES + len(held) * (MESSAGE_BYTES + HELD_BYTES)
-        return sum(map(size, fresh)) + sum(map(size, held)) + records + names
 
     def drained(self) -> bool:
         """Nothing is ready, delayed or leased."""
-        return not self.length and not self.leased
+        return not self.store.length and not self.store.leased
 
-    def standing(self, time_us: int, consumers: int = 0) -> Standing:
-        oldest = self.oldest()
+    def stats(self, time_us: int, consumers: int = 0) -> Standing:
+        store = self.store
+        oldest = store.oldest()
         return Standing(
             self.name,
             self.settings,
             self.paused,
-            ready=self.ready,
-            delayed=len(self.delayed),
-            leased=len(self.leased),
-            dead=len(self.dead),
-            bytes=self.bytes,
+            ready=store.ready,
+            delayed=len(store.delayed),
+            leased=len(store.leased),
+            dead=len(store.dead),
+            bytes=store.bytes,
             oldest_us=max(0, time_us - oldest[1]) if oldest is not None else 0,
             put=self.put_count,
             delivered=self.delivered,
@@ -101,5 +499,40 @@ class Queue(Leasing):
             expired=self.expired,
             duplicates=self.duplicates,
             consumers=consumers,
-            held=self.held,
+            held=store.blocked,
         )
+
+    def check(self) -> None:
+        store = self.store
+        store.check()
+        self.dedup.check()
+        assert len(store.leased) <= LEASED_MAX
+        assert len(store.dead) <= DEAD_MAX
+        for record in store.leased.values():
+            assert record.token and record.due_us, record
+        for record in store.delayed.values():
+            assert record.due_us, record
+
+
+def _needs_record(row: Row) -> bool:
+    """Whether the row cannot be stored in a batch."""
+    return bool(row.delay_us or row.ttl_us or row.group)
+
+
+def _batch_size(rows: Sequence[Row]) -> int | None:
+    """Return the size of rows that form one batch and need no deduplication; otherwise None."""
+    priority, total = rows[0].priority, 0
+    for row in rows:
+        if row.delay_us or row.ttl_us or row.group or row.dedup_id or row.priority != priority:
+            return None
+        total += len(row.body) if not row.headers else size(row)
+    return total
+
+
+def _settled(record: Record) -> Record:
+    """Clear the lease, so that further use of its token is STALE."""
+    return replace(record, token=0, client=0, consumer=0, begun=False)
+
+
+def _uncounted(record: Record) -> Record:
+    return replace(_settled(record), deliveries=record.deliveries - record.begun)

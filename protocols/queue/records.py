@@ -19,7 +19,7 @@ LEASED_MAX = 100_000
 DEAD_MAX = 100_000
 """Dead letters of a queue; the oldest beyond that are dropped, and counted."""
 
-REMEMBERED_MAX = 100_000
+DEDUP_MAX = 100_000
 """`dedup_id`s kept per queue. Beyond that the oldest are evicted early."""
 
 STEP = 1_000
@@ -28,7 +28,7 @@ STEP = 1_000
 LEASE_BYTES = 256 * 1024
 """A `Lease` stops once it has leased this many bytes."""
 
-MESSAGE_BYTES, HELD_BYTES = 140, 240
+MESSAGE_BYTES, RECORD_BYTES = 140, 240
 """Measured memory overhead of any message, and the extra for a `Record`."""
 
 FIRST_PRIORITY = 127
@@ -43,7 +43,7 @@ class Batch(msgspec.Struct, array_like=True, frozen=True, gc=False):
     rows: tuple[Row, ...]
 
 
-class Held(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A message that has been leased, or that has a delay, ttl or group.
 
     `token`, `client` and `consumer` describe its last lease (0 if none), and `begun` says whether
@@ -73,7 +73,7 @@ class Held(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return self.at_us + self.row.ttl_us
 
 
-class Remembered(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class DedupEntry(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A `dedup_id` and the message that was put with it."""
 
     dedup_id: str

@@ -7,21 +7,19 @@ preserved, and batches are split by content, not by their layout in memory.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TypeAlias
 
 import msgspec
 
 from .messages import QueueSettings
 from .queue import Queue
-from .records import FIRST_PRIORITY, Batch, Held, Remembered, size
-
-if TYPE_CHECKING:
-    from .table import QueueTable
+from .records import FIRST_PRIORITY, Batch, DedupEntry, Record, size
+from .store import MessageStore, Shared
 
 CHUNK_RECORDS, CHUNK_BYTES = 1_000, 64 * 1024
 """Approximate limits of one chunk."""
 
-RECORD_BYTES = 40
+ENCODED_BYTES = 40
 """Approximate encoded size of a record without body and headers."""
 
 WAITING, DELAYED, LEASED, DEAD = 0, 1, 2, 3
@@ -41,16 +39,16 @@ class FreshPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):
     batches: list[Batch]
 
 
-class HeldPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2):
+class RecordPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=2):
     place: int
-    held: list[Held]
+    records: list[Record]
 
 
-class RememberedPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=3):
-    records: list[Remembered]
+class DedupPart(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=3):
+    records: list[DedupEntry]
 
 
-Part: TypeAlias = QueuePart | FreshPart | HeldPart | RememberedPart
+Part: TypeAlias = QueuePart | FreshPart | RecordPart | DedupPart
 
 _decode = msgspec.msgpack.Decoder(list[Part]).decode
 
@@ -60,13 +58,13 @@ class Copy(msgspec.Struct, gc=False):
 
     head: QueuePart
     fresh: list[tuple[int, int, list[Batch]]]
-    held: tuple[list[Held], ...]
-    remembered: list[Remembered]
+    records: tuple[list[Record], ...]
+    dedup: list[DedupEntry]
 
 
-def give(table: QueueTable) -> Iterator[bytes]:
+def capture(queues: dict[str, Queue]) -> Iterator[bytes]:
     """Capture the queues now and encode them lazily."""
-    return _encode([_copy(queue) for queue in table.queues.values()])
+    return _encode([_copy(queue) for queue in queues.values()])
 
 
 def _copy(queue: Queue) -> Copy:
@@ -75,9 +73,9 @@ def _copy(queue: Queue) -> Copy:
         queue.expired, queue.duplicates,
     )  # fmt: skip
     head = QueuePart(queue.name, queue.settings, queue.paused, counts)
-    places = (queue.waiting, queue.delayed, queue.leased, queue.dead)
-    held = tuple(list(place.values()) for place in places)
-    return Copy(head, queue.fresh.copy(), held, list(queue.remembered))
+    containers = (queue.store.waiting, queue.store.delayed, queue.store.leased, queue.store.dead)
+    records = tuple(list(container.values()) for container in containers)
+    return Copy(head, queue.store.fresh.copy(), records, list(queue.dedup.entries))
 
 
 class _Chunks:
@@ -102,7 +100,7 @@ class _Chunks:
         records, bytes_ = self.records, self.bytes
         for place, one in enumerate(sizes, 1):
             records += 1
-            bytes_ += RECORD_BYTES + one
+            bytes_ += ENCODED_BYTES + one
             if records >= CHUNK_RECORDS or bytes_ >= CHUNK_BYTES:
                 yield place
                 records = bytes_ = 0
@@ -115,13 +113,13 @@ def _encode(copies: list[Copy]) -> Iterator[bytes]:
     while copies:
         copy = copies.pop()
         chunks.records += 1
-        chunks.bytes += RECORD_BYTES + len(copy.head.name)
+        chunks.bytes += ENCODED_BYTES + len(copy.head.name)
         chunks.add(copy.head)
         for level, taken, batches in copy.fresh:
             yield from _fresh(chunks, FIRST_PRIORITY - level, taken, batches)
-        for place, held in enumerate(copy.held):
-            yield from _held(chunks, place, held)
-        yield from _remembered(chunks, copy.remembered)
+        for place, records in enumerate(copy.records):
+            yield from _records(chunks, place, records)
+        yield from _dedup(chunks, copy.dedup)
     yield from chunks.take()
 
 
@@ -142,52 +140,52 @@ def _fresh(chunks: _Chunks, priority: int, taken: int, batches: Iterable[Batch])
         chunks.add(FreshPart(priority, pieces))
 
 
-def _held(chunks: _Chunks, place: int, held: list[Held]) -> Iterator[bytes]:
+def _records(chunks: _Chunks, place: int, records: list[Record]) -> Iterator[bytes]:
     start = 0
-    for stop in chunks.cut(size(one.row) + len(one.reason) for one in held):
-        chunks.add(HeldPart(place, held[start:stop]))
-        yield from chunks.take()
-        start = stop
-    if start < len(held):
-        chunks.add(HeldPart(place, held[start:]))
-
-
-def _remembered(chunks: _Chunks, records: list[Remembered]) -> Iterator[bytes]:
-    start = 0
-    for stop in chunks.cut(len(record.dedup_id) for record in records):
-        chunks.add(RememberedPart(records[start:stop]))
+    for stop in chunks.cut(size(one.row) + len(one.reason) for one in records):
+        chunks.add(RecordPart(place, records[start:stop]))
         yield from chunks.take()
         start = stop
     if start < len(records):
-        chunks.add(RememberedPart(records[start:]))
+        chunks.add(RecordPart(place, records[start:]))
 
 
-def take(table: QueueTable, chunk: bytes) -> None:
+def _dedup(chunks: _Chunks, records: list[DedupEntry]) -> Iterator[bytes]:
+    start = 0
+    for stop in chunks.cut(len(record.dedup_id) for record in records):
+        chunks.add(DedupPart(records[start:stop]))
+        yield from chunks.take()
+        start = stop
+    if start < len(records):
+        chunks.add(DedupPart(records[start:]))
+
+
+def restore(queues: dict[str, Queue], shared: Shared, chunk: bytes) -> None:
     """Load the next chunk into `queues`."""
     for part in _decode(chunk):
         if type(part) is QueuePart:
-            queue = Queue(part.name, table.shared, part.settings)
+            queue = Queue(part.name, shared, part.settings)
             queue.paused = part.paused
             (
                 queue.put_count, queue.delivered, queue.redelivered, queue.acked, queue.dropped,
                 queue.expired, queue.duplicates,
             ) = part.counts  # fmt: skip
-            table.add(queue)
+            queues[queue.name] = queue
         else:
-            queue = table.queues[next(reversed(table.queues))]
+            queue = queues[next(reversed(queues))]
             if type(part) is FreshPart:
                 for batch in part.batches:
-                    queue.restore_fresh(part.priority, batch)
-            elif type(part) is HeldPart:
-                _restore_held(queue, part)
+                    queue.store.put_fresh(batch, sum(map(size, batch.rows)))
+            elif type(part) is RecordPart:
+                _restore_records(queue.store, part)
             else:
-                assert type(part) is RememberedPart
+                assert type(part) is DedupPart
                 for record in part.records:
-                    queue.restore_remembered(record)
+                    queue.dedup.add(record, queue.settings.dedup_us)
 
 
-def _restore_held(queue: Queue, part: HeldPart) -> None:
-    put = (queue.put_waiting, queue.put_delayed, queue.put_leased, queue.put_dead)[part.place]
-    for held in part.held:
-        queue.charge(held.row)
-        put(held)
+def _restore_records(store: MessageStore, part: RecordPart) -> None:
+    put = (store.put_waiting, store.put_delayed, store.put_leased, store.put_dead)[part.place]
+    for record in part.records:
+        store.charge(record.row)
+        put(record)

@@ -45,9 +45,9 @@ from .messages import (
     Standing,
     Stepped,
 )
-from .places import Places, Shared
 from .queue import Queue
-from .records import QUEUES_MAX, STEP, Held, size
+from .records import QUEUES_MAX, STEP, Record, size
+from .store import MessageStore, Shared
 
 PEEK_BYTES = 1 << 20
 """Limit on bodies and headers per peek. The first message is always returned."""
@@ -69,7 +69,7 @@ class QueueTable:
         self.shared = Shared()
         self.queues: dict[str, Queue] = {}
         self.names: list[str] = []
-        self.stirred: dict[str, None] = {}
+        self.dirty: dict[str, None] = {}
         self._garbage: deque[Iterator[None]] = deque()
         self._apply: dict[type[Any], Callable[[Moment, Any], Result]] = {
             Declare: self._declare,
@@ -96,7 +96,7 @@ class QueueTable:
         if queue is None:
             return NO_QUEUE
         if type(query) is Await:
-            return Awaited(is_there(queue, query.what, query.size, query.bytes))
+            return Awaited(is_satisfied(queue, query.what, query.size, query.bytes))
         assert type(query) is Peek, query
         return Peeked(tuple(_peek(queue, query)))
 
@@ -108,12 +108,9 @@ class QueueTable:
             return Declared(queue.settings, queue.paused)
         if len(self.queues) >= QUEUES_MAX:
             return _TABLE_FULL
-        self.add(Queue(operation.queue, self.shared, operation.settings))
+        self.queues[operation.queue] = Queue(operation.queue, self.shared, operation.settings)
+        insort(self.names, operation.queue)
         return Declared(operation.settings, created=True)
-
-    def add(self, queue: Queue) -> None:
-        self.queues[queue.name] = queue
-        insort(self.names, queue.name)
 
     def _configure(self, moment: Moment, operation: Configure) -> Result:
         queue = self.queues.get(operation.queue)
@@ -123,7 +120,7 @@ class QueueTable:
             queue.settings = operation.settings
         if operation.paused is not None:
             queue.paused = operation.paused
-        self.stirred[queue.name] = None
+        self.dirty[queue.name] = None
         return Declared(queue.settings, queue.paused)
 
     def _delete(self, moment: Moment, operation: DeleteQueue) -> Result:
@@ -131,9 +128,9 @@ class QueueTable:
         if queue is None:
             return Counted(0, found=False)
         del self.names[bisect_left(self.names, queue.name)]
-        count = queue.count
+        count = queue.store.count
         self._garbage.append(queue.delete())
-        self.stirred[queue.name] = None
+        self.dirty[queue.name] = None
         return Counted(count)
 
     def _purge(self, moment: Moment, operation: Purge) -> Result:
@@ -142,7 +139,7 @@ class QueueTable:
             return NO_QUEUE
         count, steps = queue.purge()
         self._garbage.append(steps)
-        self.stirred[queue.name] = None
+        self.dirty[queue.name] = None
         return Counted(count)
 
     # --- messages -------------------------------------------------------------------------------
@@ -151,21 +148,21 @@ class QueueTable:
         queue = self.queues.get(operation.queue)
         if queue is None:
             return NO_QUEUE
-        self.stirred[queue.name] = None
+        self.dirty[queue.name] = None
         return queue.put(moment, operation)
 
     def _settle(self, moment: Moment, operation: Settle) -> Result:
         queue = self.queues.get(operation.queue)
         if queue is None:
             return Settled((STALE,) * len(operation.rows))
-        self.stirred[queue.name] = None
+        self.dirty[queue.name] = None
         return Settled(queue.settle(moment, operation.rows))
 
     def _redrive(self, moment: Moment, operation: Redrive) -> Result:
         queue = self.queues.get(operation.queue)
         if queue is None:
             return NO_QUEUE
-        self.stirred[queue.name] = None
+        self.dirty[queue.name] = None
         return queue.redrive(moment.time_us, operation)
 
     def _lease(self, moment: Moment, operation: Lease) -> Result:
@@ -181,10 +178,10 @@ class QueueTable:
             if queue is None:
                 continue
             if not message:
-                queue.tidy(moment.time_us)
+                queue.dedup.on_timer(moment.time_us, queue.settings.dedup_us)
             elif not queue.expire(moment.time_us, message, deadline_us):
                 continue
-            self.stirred[name] = None
+            self.dirty[name] = None
             count += 1
         return Stepped(count)
 
@@ -192,36 +189,41 @@ class QueueTable:
         queue = self.queues.get(operation.queue)
         if queue is None:
             return NO_QUEUE
-        self.stirred[queue.name] = None
+        self.dirty[queue.name] = None
         client, consumer = operation.client, operation.consumer
         return Stepped(queue.recall(moment, client, consumer, operation.up_to, STEP))
 
     # --- deadlines ------------------------------------------------------------------------------
 
     def deadlines_pending(self) -> bool:
-        return bool(self.shared.due or self.shared.ttl or self.shared.names)
+        return bool(self.shared.due or self.shared.ttl or self.shared.dedup)
 
     def next_deadline_us(self) -> int | None:
         """A lower bound on when `passed` finds something; None if there is no deadline."""
         shared = self.shared
-        times = (shared.due.next_us(), shared.ttl.next_us(), shared.names.next_us())
+        times = (shared.due.next_us(), shared.ttl.next_us(), shared.dedup.next_us())
         return min([time for time in times if time is not None], default=None)
 
     def passed(self, time_us: int, limit: int) -> tuple[tuple[str, int, int], ...]:
         """Return up to `limit` passed deadlines as `Expire` rows, skipping unfreed garbage."""
         found: list[tuple[str, int, int]] = []
-        for message, places in self.shared.due.due(time_us, limit):
-            held = places.leased.get(message) or places.delayed.get(message)
-            if held is not None and self.queues.get(places.name) is places:
-                found.append((places.name, message, held.due_us))
-        for message, places in self.shared.ttl.due(time_us, limit - len(found)):
-            held = places.waiting.get(message)
-            if held is not None and self.queues.get(places.name) is places:
-                found.append((places.name, message, held.expires_us))
-        for _, places in self.shared.names.due(time_us, limit - len(found)):
-            if self.queues.get(places.name) is places:
-                found.append((places.name, 0, 0))
+        for message, store in self.shared.due.due(time_us, limit):
+            record = store.leased.get(message) or store.delayed.get(message)
+            if record is not None and self._is_live(store):
+                found.append((store.name, message, record.due_us))
+        for message, store in self.shared.ttl.due(time_us, limit - len(found)):
+            record = store.waiting.get(message)
+            if record is not None and self._is_live(store):
+                found.append((store.name, message, record.expires_us))
+        for key, name in self.shared.dedup.due(time_us, limit - len(found)):
+            timer = self.queues[name].dedup.timer if name in self.queues else None
+            if timer is not None and timer[1] == key:  # not that of a deleted namesake
+                found.append((name, 0, 0))
         return tuple(found)
+
+    def _is_live(self, store: MessageStore) -> bool:
+        queue = self.queues.get(store.name)
+        return queue is not None and queue.store is store
 
     # --- memory ---------------------------------------------------------------------------------
 
@@ -253,16 +255,18 @@ class QueueTable:
         return None
 
     def snapshot(self) -> Iterable[bytes]:
-        return snapshot.give(self)
+        return snapshot.capture(self.queues)
 
     def restore(self, chunk: bytes) -> None:
-        snapshot.take(self, chunk)
+        snapshot.restore(self.queues, self.shared, chunk)
 
     def restored(self) -> None:
-        """Nothing to do: `restore` builds the indexes."""
+        self.names = sorted(self.queues)
 
     def size(self) -> int:
-        return sum(1 + queue.count + len(queue.remembered) for queue in self.queues.values())
+        return sum(
+            1 + queue.store.count + len(queue.dedup.entries) for queue in self.queues.values()
+        )
 
     def check(self) -> None:
         assert self.names == sorted(self.queues)
@@ -274,22 +278,24 @@ class QueueTable:
 
     def _check_deadlines(self) -> None:
         """Assert that the indexes hold every deadline, and otherwise only garbage."""
-        due: dict[int, Places] = dict(self.shared.due.due(1 << 62, 1 << 62))
-        ttl: dict[int, Places] = dict(self.shared.ttl.due(1 << 62, 1 << 62))
+        due: dict[int, MessageStore] = dict(self.shared.due.due(1 << 62, 1 << 62))
+        ttl: dict[int, MessageStore] = dict(self.shared.ttl.due(1 << 62, 1 << 62))
         for queue in self.queues.values():
-            for held in (*queue.leased.values(), *queue.delayed.values()):
-                assert due.pop(held.id) is queue
-            for held in queue.waiting.values():
-                if held.row.ttl_us:
-                    assert ttl.pop(held.id) is queue
-        names = [queue.name for _, queue in self.shared.names.due(1 << 62, 1 << 62)]
+            for record in (*queue.store.leased.values(), *queue.store.delayed.values()):
+                assert due.pop(record.id) is queue.store
+            for record in queue.store.waiting.values():
+                if record.row.ttl_us:
+                    assert ttl.pop(record.id) is queue.store
+        names = [name for _, name in self.shared.dedup.due(1 << 62, 1 << 62)]
         assert len(names) == len(dict.fromkeys(names)) or self._garbage
-        assert all(queue.name in names for queue in self.queues.values() if queue.remembered)
+        assert all(queue.name in names for queue in self.queues.values() if queue.dedup.entries)
         if not self._garbage:
             assert not due and not ttl
 
     def _check_memory(self) -> None:
-        assert self.shared.bytes == sum(queue.memory() for queue in self.queues.values())
+        assert self.shared.bytes == sum(
+            queue.store.memory() + queue.dedup.memory() for queue in self.queues.values()
+        )
 
     # --- inspection -----------------------------------------------------------------------------
 
@@ -306,10 +312,10 @@ class QueueTable:
                 if not name.startswith(look.prefix):
                     break
                 names.append(name)
-        return [self.queues[name].standing(time_us, consumers(name)) for name in names]
+        return [self.queues[name].stats(time_us, consumers(name)) for name in names]
 
 
-def is_there(queue: Queue, what: int, count: int, total: int) -> bool:
+def is_satisfied(queue: Queue, what: int, count: int, total: int) -> bool:
     """Whether the condition of an `Await` holds. A request for more room than the queue's capacity
     is satisfied when the queue is empty."""
     if what != ROOM:
@@ -321,29 +327,29 @@ def is_there(queue: Queue, what: int, count: int, total: int) -> bool:
 
 def _peek(queue: Queue, peek: Peek) -> Iterator[Seen]:
     total = 0
-    for held in islice(_dead(queue) if peek.dead else _next(queue), min(peek.count, STEP)):
-        row = held.row
+    for record in islice(_dead(queue) if peek.dead else _next(queue), min(peek.count, STEP)):
+        row = record.row
         total += size(row)
         if total > PEEK_BYTES and total > size(row):
             return
         yield Seen(
-            held.id,
-            held.deliveries,
+            record.id,
+            record.deliveries,
             row.body,
             row.headers,
             row.wall_us,
             row.priority,
             row.group,
-            held.reason,
+            record.reason,
         )
 
 
-def _dead(queue: Queue) -> Iterator[Held]:
-    return (queue.dead[message] for message in queue.dead_order)
+def _dead(queue: Queue) -> Iterator[Record]:
+    return (queue.store.dead[message] for message in queue.store.dead_order)
 
 
-def _next(queue: Queue) -> Iterator[Held]:
+def _next(queue: Queue) -> Iterator[Record]:
     """Yield the available messages in delivery order."""
-    fresh = (Held(message, row, at_us) for message, at_us, row in queue.fresh)
-    order = (queue.waiting[key & (1 << 64) - 1] for key in queue.order)
-    return heapq.merge(fresh, order, key=lambda held: held.rank)
+    fresh = (Record(message, row, at_us) for message, at_us, row in queue.store.fresh)
+    order = (queue.store.waiting[key & (1 << 64) - 1] for key in queue.store.order)
+    return heapq.merge(fresh, order, key=lambda record: record.rank)

@@ -72,7 +72,7 @@ class SessionTable:
         self.by_client: dict[ClientId, SessionId] = {}
         self.ending: dict[SessionId, bool] = {}
         """Ended sessions that still hold resources; true if they expired or were lost."""
-        self.ended = self.expired_ever = 0
+        self.ended = self.expirations = 0
         """Metrics, not replicated: sessions ended by their client and by expiry."""
         # One (deadline, session) per session, at or before its real deadline. It is corrected
         # lazily, so keepalives never touch the heap.
@@ -130,14 +130,14 @@ class SessionTable:
 
     def next_deadline_us(self) -> int | None:
         """The earliest deadline in log time; None without sessions."""
-        self._settle()
+        self._fix_heap_top()
         return self._heap[0][0] if self._heap else None
 
     def due(self, time_us: int, limit: int) -> list[ExpireSession]:
         """At most `limit` sessions whose deadline is at or before `time_us`; earliest first."""
         found: list[ExpireSession] = []
         while len(found) < limit:
-            self._settle()
+            self._fix_heap_top()
             if not self._heap or self._heap[0][0] > time_us:
                 break
             deadline_us, session = heapq.heappop(self._heap)
@@ -239,7 +239,7 @@ class SessionTable:
 
     def _empty(self, moment: Moment, operation: EmptySession) -> Result:
         if operation.session in self.ending:
-            self._let_go(moment, operation.session, STEP)
+            self._clean_up(moment, operation.session, STEP)
         return _ENDED
 
     def _end(self, moment: Moment, number: SessionId, *, expired: bool, limit: int) -> None:
@@ -248,12 +248,12 @@ class SessionTable:
         del self.replica.windows[number]
         self.ending[number] = expired
         if expired:
-            self.expired_ever += 1
+            self.expirations += 1
         else:
             self.ended += 1
-        self._let_go(moment, number, limit)
+        self._clean_up(moment, number, limit)
 
-    def _let_go(self, moment: Moment, number: SessionId, limit: int) -> None:
+    def _clean_up(self, moment: Moment, number: SessionId, limit: int) -> None:
         """Release up to `limit` resources. The session leaves `ending` once it has none."""
         left = limit
         for machine in self.replica.machines.values():
@@ -262,7 +262,7 @@ class SessionTable:
                 return
         del self.ending[number]
 
-    def _settle(self) -> None:
+    def _fix_heap_top(self) -> None:
         """Bring the earliest real deadline to the top of the heap."""
         heap, sessions = self._heap, self.sessions
         while heap:

@@ -46,7 +46,7 @@ from .messages import (
 EXPIRIES_MAX = 256
 """Expiries proposed in one entry."""
 
-EMPTYINGS_MAX = 8
+CLEANUPS_MAX = 8
 """Cleanup steps proposed in one entry; each releases up to 1,000 resources."""
 
 WAITS_MAX = 1_000
@@ -135,7 +135,7 @@ class SessionPlugin(Checking):
         table = self._table()
         proposals: list[Internal] = [
             EmptySession(session)
-            for session, _ in zip(table.ending, range(EMPTYINGS_MAX))  # noqa: B905
+            for session, _ in zip(table.ending, range(CLEANUPS_MAX))  # noqa: B905
         ]
         proposals += table.due(self.port.log_time_us(CONTROL), EXPIRIES_MAX)
         self._propose(proposals)
@@ -146,18 +146,18 @@ class SessionPlugin(Checking):
             "sessions": len(table.sessions),
             "ending": len(table.ending),
             "ended": table.ended,
-            "expired": table.expired_ever,
+            "expired": table.expirations,
         }
 
     def _on_pulse(self, request: Request) -> None:
         pulse = request.operations[0]
         if len(request.operations) != 1 or type(pulse) is not Pulse:
-            self._refuse(request, Failure(Code.MALFORMED, "a pulse is sent in a frame of its own"))
+            self._refuse(request, Failure(Code.MALFORMED, "send a Pulse in a frame of its own"))
         elif len(pulse.principals) not in (0, len(pulse.waits)):
-            text = "a pulse names a principal for each wait or for none"
+            text = "a Pulse must name a principal for each wait or for none"
             self._refuse(request, Failure(Code.MALFORMED, text))
         elif len(pulse.waits) > WAITS_MAX:
-            text = f"a pulse asks about at most {WAITS_MAX} waits; send several"
+            text = f"a Pulse may list at most {WAITS_MAX} waits; send several"
             self._refuse(request, Failure(Code.MALFORMED, text))
         elif pulse.keep_alive and request.session:
             command = self.command(request)

@@ -14,7 +14,7 @@ from pytest_benchmark.fixture import BenchmarkFixture
 
 from coterie.protocols.lock.deadlock import Search
 from coterie.protocols.lock.messages import Acquire, BeginTransaction, Withdraw
-from coterie.protocols.lock.owners import BACKWARDS_MAX
+from coterie.protocols.lock.resolver import BACKWARDS_MAX
 from coterie.protocols.lock.sweep import SLICE
 from coterie.protocols.lock.table import LockTable
 
@@ -135,6 +135,6 @@ def test_a_slice_of_the_sweep(benchmark: BenchmarkFixture) -> None:
         crowd.do(Acquire(f"lock/{number + 1}", owner=owner))
 
     def first_slice() -> None:
-        Search(crowd.table, crowd.table.alive, crowd.table.owners).go_on(SLICE)
+        Search(crowd.table.index, crowd.table.alive, crowd.table.index.owners).advance(SLICE)
 
     benchmark(first_slice)

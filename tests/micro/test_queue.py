@@ -65,7 +65,7 @@ class Applier:
     def lease(self) -> list[Settlement]:
         leased = self.apply(Lease("q", 7, 1, ROWS, True))
         assert isinstance(leased, Leased) and leased.count == ROWS
-        holder = self.table.queues["q"].holders[7, 1]
+        holder = self.table.queues["q"].store.holders[7, 1]
         tokens = range(leased.first, leased.first + leased.count)
         return [Settlement(holder[token], token, ACK) for token in tokens]
 
@@ -90,7 +90,7 @@ def test_encode_an_entry_of_256(benchmark: BenchmarkFixture, applier: Applier) -
 def test_apply_a_put_of_256(benchmark: BenchmarkFixture, applier: Applier) -> None:
     payload = applier.encode(put())
     benchmark.pedantic(applier.feed, (payload,), rounds=200)
-    assert applier.table.queues["q"].ready == 200 * ROWS
+    assert applier.table.queues["q"].store.ready == 200 * ROWS
 
 
 def test_apply_a_lease_of_256(benchmark: BenchmarkFixture, applier: Applier) -> None:
@@ -132,4 +132,4 @@ def test_restore_a_snapshot_of_100_000(benchmark: BenchmarkFixture, applier: App
         return table
 
     table = benchmark.pedantic(restore, rounds=5)
-    assert table.queues["q"].ready == applier.table.queues["q"].ready
+    assert table.queues["q"].store.ready == applier.table.queues["q"].store.ready

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from coterie.protocols.coordination import plugin as plugins
-from coterie.protocols.coordination import serving, table
+from coterie.protocols.coordination import table, waiters
 from coterie.protocols.coordination.messages import (
     BarrierState,
     BreakBarrier,
@@ -98,7 +98,13 @@ class World:
 
     def assert_empty(self) -> None:
         table = self.table
-        assert not (table.things or table.rows or table.uses or table.queues or table.held)
+        assert not (
+            table.store.primitives
+            or table.store.rows
+            or table.store.uses
+            or table.store.queues
+            or table.store.held
+        )
 
 
 @pytest.fixture
@@ -174,7 +180,7 @@ class TestSemaphores:
                 result = world.ask(who, other)
                 assert code(result) is Code.SETTINGS_DIFFER
                 assert result.detail[0] == "value 3" and len(result.detail) == 2
-        assert world.sessions[1] not in world.table.uses
+        assert world.sessions[1] not in world.table.store.uses
         world.end(0)
         assert isinstance(world.ask(1, TakePermit("s", 5)), Permitted), "gone with its users"
 
@@ -219,12 +225,12 @@ class TestEvents:
         assert isinstance(world.ask(3, WaitEvent("e")), Waiting)
         for who, wait in zip((1, 2, 1), waits, strict=True):
             world.ask(who, Leave(wait))
-        assert list(world.table.rows) == [world.sessions[3]]
+        assert list(world.table.store.rows) == [world.sessions[3]]
 
     def test_many_are_woken_by_steps_even_if_it_is_cleared(
         self, world: World, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(serving, "STEP", 2)
+        monkeypatch.setattr(waiters, "STEP", 2)
         waits = [world.ask(1, WaitEvent("e")).wait for _ in range(5)]
         world.ask(0, SetEvent("e"))
         world.ask(0, ClearEvent("e"))
@@ -367,7 +373,7 @@ class TestConditions:
     def test_one_that_is_about_to_be_woken_is_not_counted_again(
         self, world: World, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(serving, "STEP", 1)
+        monkeypatch.setattr(waiters, "STEP", 1)
         for _ in range(4):
             world.ask(0, WaitCondition("c"))
         assert world.ask(1, NotifyCondition("c", 2)) == Notified(2)
@@ -437,10 +443,10 @@ def test_one_without_a_session_gets_nothing(world: World) -> None:
 
 
 def test_limits(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(serving, "WAITS_PER_THING_MAX", 1)
-    monkeypatch.setattr(serving, "THINGS_PER_SESSION_MAX", 2)
-    monkeypatch.setattr(serving, "THINGS_MAX", 3)
-    monkeypatch.setattr(serving, "ROWS_PER_SESSION_MAX", 3)
+    monkeypatch.setattr(waiters, "WAITS_PER_PRIMITIVE_MAX", 1)
+    monkeypatch.setattr(waiters, "PRIMITIVES_PER_SESSION_MAX", 2)
+    monkeypatch.setattr(waiters, "PRIMITIVES_MAX", 3)
+    monkeypatch.setattr(waiters, "ROWS_PER_SESSION_MAX", 3)
     monkeypatch.setattr(table, "FENCES_MAX", 1)
     world.ask(0, TakePermit("s"))
     world.ask(1, TakePermit("s"))
@@ -461,7 +467,7 @@ def test_names_without_settings_are_used_only_while_somebody_waits_or_leads(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A program may have a condition or an election for each of its orders, for years."""
-    monkeypatch.setattr(serving, "THINGS_PER_SESSION_MAX", 2)
+    monkeypatch.setattr(waiters, "PRIMITIVES_PER_SESSION_MAX", 2)
     for order in range(5):
         waits = [world.ask(0, WaitCondition(f"c{order}")).wait for _ in range(2)]
         assert world.ask(1, NotifyCondition(f"c{order}")) == Notified(1)
@@ -499,14 +505,14 @@ def test_a_snapshot_gives_the_same_and_the_same_bytes(world: World) -> None:
         restore(other, chunks)
         other.check()
         assert list(other.snapshot()) == chunks
-        assert other.queues == world.table.queues and other.held == world.table.held
+        assert other.store.queues == world.table.store.queues and other.store.held == world.table.store.held
         world.group.replica.machines["coordination"] = other
 
 
 def test_a_replica_made_from_a_snapshot_goes_on_with_permits_too(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(serving, "STEP", 1)
+    monkeypatch.setattr(waiters, "STEP", 1)
     monkeypatch.setattr(session_machine, "STEP", 1)
     world.ask(0, SetEvent("e"))
     for who in (0, 0, 1, 1, 1):  # one of the first leaves with its session, the other bars the way
@@ -518,11 +524,11 @@ def test_a_replica_made_from_a_snapshot_goes_on_with_permits_too(
     other = CoordinationTable()
     other.attach(world.group.replica)
     restore(other, world.table.snapshot())
-    assert other.pending == world.table.pending == {(0, "s"): None}
-    assert world.table.semaphore_state("s").waiting == 2
+    assert other.store.pending == world.table.store.pending == {(0, "s"): None}
+    assert world.table.semaphores.state("s").waiting == 2
     world.group.replica.machines["coordination"] = other
     world.group.one("coordination", GoOn(0, "s"))
-    assert world.table.semaphore_state("s").waiting == 1
+    assert world.table.semaphores.state("s").waiting == 1
 
 
 class TestThePlugin:
@@ -576,7 +582,7 @@ class TestThePlugin:
         return port.answered()[0] if port.answers else None
 
     def test_a_new_leader_goes_on(self, port: DirectPort, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(serving, "STEP", 1)
+        monkeypatch.setattr(waiters, "STEP", 1)
         session = port.group.open(7)
         operations = [WaitEvent("e"), WaitEvent("e"), SetEvent("e")]
         port.request(operations, session=session)

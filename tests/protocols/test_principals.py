@@ -23,7 +23,7 @@ from coterie.protocols.lock.messages import (
     SetDetection,
     Withdraw,
 )
-from coterie.protocols.lock.owners import SWEEP
+from coterie.protocols.lock.resolver import SWEEP
 from coterie.protocols.plugin import Cancel, Cancelled, Command, Failure, Operation, Request
 from coterie.protocols.session.messages import (
     EndSession,
@@ -84,7 +84,7 @@ def code(result: Any) -> Code:
 
 
 def holders(group: Acting, name: str) -> list[int]:
-    return [claim.session for claim in group.locks.holders.get(name, {}).values()]
+    return [claim.session for claim in group.locks.index.holders.get(name, {}).values()]
 
 
 def test_what_is_asked_for_another_is_the_others(group: Acting) -> None:
@@ -100,7 +100,7 @@ def test_what_is_asked_for_another_is_the_others(group: Acting) -> None:
 def test_a_repetition_is_answered_from_the_askers_memory(group: Acting) -> None:
     granted = group.act(FIRST, ALICE, Acquire("a"), sequence=1_000)
     assert group.act(FIRST, ALICE, Acquire("a"), sequence=1_000) == granted
-    assert len(group.locks.holders["a"]) == 1
+    assert len(group.locks.index.holders["a"]) == 1
 
 
 def test_one_command_acts_for_several(group: Acting) -> None:
@@ -117,7 +117,7 @@ def test_one_command_acts_for_several(group: Acting) -> None:
 
 def test_an_unknown_principal_can_do_nothing(group: Acting) -> None:
     refused = group.act(FIRST, 999, Acquire("a"))
-    assert code(refused) is Code.PERMISSION_DENIED and not group.locks.holders
+    assert code(refused) is Code.PERMISSION_DENIED and not group.locks.index.holders
     assert code(group.act(FIRST, 999, KeepAlive(), "session")) is Code.PERMISSION_DENIED
     assert group.act(FIRST, 999, EndSession(0), "session") == SessionEnded()
     assert len(group.sessions.sessions) == 4
@@ -136,7 +136,7 @@ def test_a_principals_session_is_kept_alive_and_ended_at_any_gateway(group: Acti
     assert group.sessions.sessions[number].deadline_us == group.time_us + TTL_US
     group.act(FIRST, ALICE, Acquire("a"))
     assert group.act(SECOND, ALICE, EndSession(0), "session") == SessionEnded()
-    assert number not in group.sessions.sessions and not group.locks.holders
+    assert number not in group.sessions.sessions and not group.locks.index.holders
 
 
 def test_nobody_ends_the_session_of_another_by_its_number(group: Acting) -> None:
@@ -154,7 +154,7 @@ def test_an_expired_principal_is_gone_for_all_gateways(group: Acting) -> None:
     group.one("session", ExpireSession(number, deadline_us))
     for gateway in (FIRST, SECOND):
         assert code(group.act(gateway, ALICE, Acquire("b"))) is Code.PERMISSION_DENIED
-    assert not group.locks.holders
+    assert not group.locks.index.holders
 
 
 def test_a_wait_is_told_to_who_asked(group: Acting) -> None:
@@ -189,9 +189,9 @@ def test_a_cancel_undoes_what_was_asked_for_another(group: Acting) -> None:
     wait = group.act(SECOND, BOB, Acquire("a"), sequence=60)
     assert isinstance(wait, Queued) and isinstance(held, Granted)
     assert group.act(SECOND, BOB, Cancel(60), sequence=61) == Cancelled()
-    assert not group.locks.waits
+    assert not group.locks.index.waits
     assert group.act(FIRST, ALICE, Cancel(50), sequence=51) == Cancelled()
-    assert not group.locks.holders
+    assert not group.locks.index.holders
 
 
 # once
@@ -200,7 +200,7 @@ def test_a_cancel_undoes_what_was_asked_for_another(group: Acting) -> None:
 def test_a_session_has_one_such_claim(group: Acting) -> None:
     granted = group.act(FIRST, ALICE, Acquire("a", once=True))
     assert group.act(SECOND, ALICE, Acquire("a", once=True)) == granted
-    assert len(group.locks.holders["a"]) == 1 and not group.locks.waits
+    assert len(group.locks.index.holders["a"]) == 1 and not group.locks.index.waits
     assert isinstance(group.act(SECOND, BOB, Acquire("a", once=True)), Queued)
 
 
@@ -224,8 +224,8 @@ def test_what_only_a_dead_node_asked_for_is_granted_to_nobody(group: Acting) -> 
     behind = group.act(SECOND, ALICE, Acquire("a"))
     group.one("session", EndSession(group.gateways[FIRST], lost=True), client=FIRST)
     group.act(SECOND, ALICE, Release("a", held.grant))
-    assert [claim.number for claim in group.locks.holders["a"].values()] == [behind.wait]
-    assert not group.locks.waits
+    assert [claim.number for claim in group.locks.index.holders["a"].values()] == [behind.wait]
+    assert not group.locks.index.waits
 
 
 def test_a_group_gets_what_a_dead_node_asked_for_before_it(group: Acting) -> None:
@@ -286,7 +286,7 @@ def test_it_goes_with_the_last_who_asked(group: Acting, granted: bool) -> None:
     group.act(SECOND, BOB, Acquire("a", once=True), sequence=80)
     if granted:
         group.act(FIRST, ALICE, Release("a", held.grant))
-    index = group.locks.holders if granted else group.locks.waits
+    index = group.locks.index.holders if granted else group.locks.index.waits
     group.act(SECOND, BOB, Cancel(80), sequence=81)
     assert [claim.session for claim in index["a"].values()] == [group.owned[BOB]]
     group.act(FIRST, BOB, Cancel(70), sequence=71)
@@ -317,7 +317,7 @@ def test_a_wait_is_not_released_by_name(group: Acting) -> None:
     group.act(FIRST, ALICE, Acquire("a"))
     group.act(FIRST, BOB, Acquire("a", once=True))
     assert code(group.act(FIRST, BOB, Release("a", 0))) is Code.NOT_HELD
-    assert len(group.locks.waits["a"]) == 1
+    assert len(group.locks.index.waits["a"]) == 1
 
 
 def test_the_other_mode_is_refused(group: Acting) -> None:
@@ -341,9 +341,9 @@ def test_it_survives_a_snapshot(group: Acting) -> None:
 def test_other_claims_stand_beside_it(group: Acting) -> None:
     group.act(FIRST, ALICE, Acquire("a", shared=True))
     first = group.act(FIRST, ALICE, Acquire("a", shared=True, once=True))
-    assert isinstance(first, Granted) and len(group.locks.holders["a"]) == 2
+    assert isinstance(first, Granted) and len(group.locks.index.holders["a"]) == 2
     group.act(FIRST, ALICE, Release("a", 0, first.token))
-    assert len(group.locks.holders["a"]) == 1
+    assert len(group.locks.index.holders["a"]) == 1
 
 
 @pytest.mark.parametrize("upgraded", [False, True])
@@ -358,11 +358,11 @@ def test_what_a_transaction_was_told_elsewhere_is_not_taken_back(
     told = group.act(SECOND, ALICE, Acquire("a", owner=transaction))
     assert isinstance(told, Converted) and not told.shared
     assert group.act(FIRST, ALICE, Cancel(1_000)) == Cancelled()
-    assert [claim.token for claim in group.locks.holders["a"].values()] == [told.token]
-    assert not any(claim.shared for claim in group.locks.holders["a"].values())
+    assert [claim.token for claim in group.locks.index.holders["a"].values()] == [told.token]
+    assert not any(claim.shared for claim in group.locks.index.holders["a"].values())
     group.locks.check()
     group.act(SECOND, ALICE, Commit(transaction))
-    assert not group.locks.holders
+    assert not group.locks.index.holders
 
 
 def test_an_upgrade_asked_for_elsewhere_is_taken_back(group: Acting) -> None:
@@ -370,7 +370,7 @@ def test_an_upgrade_asked_for_elsewhere_is_taken_back(group: Acting) -> None:
     group.act(FIRST, ALICE, Acquire("a", shared=True, owner=transaction))
     group.act(SECOND, ALICE, Acquire("a", owner=transaction), sequence=1_000)
     assert group.act(SECOND, ALICE, Cancel(1_000)) == Cancelled()
-    assert [claim.shared for claim in group.locks.holders["a"].values()] == [True]
+    assert [claim.shared for claim in group.locks.index.holders["a"].values()] == [True]
 
 
 # --- transactions over several nodes ------------------------------------------------------------
@@ -404,9 +404,9 @@ def test_the_wait_of_a_transaction_goes_with_the_last_who_asked(group: Acting) -
     group.act(FIRST, BOB, Acquire("a", owner=transaction), sequence=70)
     group.act(SECOND, BOB, Acquire("a", owner=transaction), sequence=80)
     group.act(FIRST, BOB, Cancel(70), sequence=71)
-    assert len(group.locks.waits["a"]) == 1
+    assert len(group.locks.index.waits["a"]) == 1
     group.act(SECOND, BOB, Cancel(80), sequence=81)
-    assert not group.locks.waits
+    assert not group.locks.index.waits
 
 
 def test_what_a_dead_node_asked_for_a_transaction_is_granted_to_nobody(group: Acting) -> None:
@@ -414,7 +414,7 @@ def test_what_a_dead_node_asked_for_a_transaction_is_granted_to_nobody(group: Ac
     group.act(FIRST, BOB, Acquire("a", owner=begun(group, BOB)))
     group.one("session", EndSession(group.gateways[FIRST], lost=True), client=FIRST)
     group.act(SECOND, ALICE, Release("a", held.grant))
-    assert not holders(group, "a") and not group.locks.waits
+    assert not holders(group, "a") and not group.locks.index.waits
 
 
 @pytest.mark.parametrize("swept", [False, True])
@@ -429,10 +429,13 @@ def test_what_a_dead_node_asked_for_closes_no_circle(group: Acting, swept: bool)
     wait = group.act(SECOND, ALICE, Acquire("b", owner=first))
     assert isinstance(wait, Queued)
     if swept:
-        holding = next(iter(group.locks.holders["b"])), next(iter(group.locks.holders["a"]))
+        holding = (
+            next(iter(group.locks.index.holders["b"])),
+            next(iter(group.locks.index.holders["a"])),
+        )
         edges = (("b", wait.wait, holding[0]), ("a", forsaken.wait, holding[1]))
         group.act(SECOND, ALICE, BreakDeadlock(edges))
-    assert not group.locks.deadlocks and list(group.locks.waits) == ["b"]
+    assert not group.locks.resolver.deadlocks and list(group.locks.index.waits) == ["b"]
     group.act(SECOND, BOB, Commit(second))
     assert holders(group, "b") == [group.owned[ALICE]]
 
@@ -446,7 +449,7 @@ def test_who_withdraws_twice_leaves_nothing_behind(group: Acting) -> None:
         group.act(gateway, BOB, Acquire("a", once=True))
     for gateway in (FIRST, FIRST, SECOND, third):
         group.act(gateway, BOB, Withdraw(wait))
-    assert not group.locks.waits and not group.locks.once
+    assert not group.locks.index.waits and not group.locks.index.once
     assert isinstance(group.act(SECOND, BOB, Acquire("a", once=True)), Queued)
 
 

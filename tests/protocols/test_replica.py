@@ -75,7 +75,7 @@ def test_a_copy_is_answered_again_and_not_applied_again(group: ControlGroup) -> 
     number = group.replica.number
     assert send(group, session, 1, Acquire("a")) == first == Granted(number, number)
     assert group.replica.number == number
-    assert len(group.locks.holders["a"]) == 1 and not group.locks.waits
+    assert len(group.locks.index.holders["a"]) == 1 and not group.locks.index.waits
 
 
 def test_a_copy_in_the_same_entry_is_answered_again(group: ControlGroup) -> None:
@@ -94,7 +94,7 @@ def test_answers_under_done_below_are_forgotten_and_late_copies_refused(
     window = group.replica.windows[session]
     assert list(window.answers) == [2]
     assert code(send(group, session, 1, Acquire("a"))) is Code.STALE_REQUEST
-    assert not group.locks.holders
+    assert not group.locks.index.holders
     # A late, lower done_below brings nothing back.
     assert code(send(group, session, 1, Acquire("a"), done_below=0)) is Code.STALE_REQUEST
 
@@ -112,7 +112,7 @@ def test_an_unknown_ended_or_foreign_session_is_refused(group: ControlGroup) -> 
     number = group.replica.number
     assert code(send(group, 999, 1, Acquire("a"))) is Code.SESSION_EXPIRED
     assert code(send(group, session, 1, Acquire("a"), client=8)) is Code.PERMISSION_DENIED
-    assert not group.locks.holders and group.replica.number == number
+    assert not group.locks.index.holders and group.replica.number == number
     assert 999 not in group.replica.windows
 
 
@@ -136,23 +136,23 @@ class TestCancel:
         session = group.open(7)
         send(group, session, 1, Acquire("a"))
         assert send(group, session, 2, Cancel(1)) == Cancelled()
-        assert not group.locks.holders and not group.locks.claims[session]
+        assert not group.locks.index.holders and not group.locks.index.claims[session]
 
     def test_of_a_wait_lets_it_leave(self, group: ControlGroup) -> None:
         one, two = group.open(7), group.open(8)
         send(group, one, 1, Acquire("a"))
         assert isinstance(send(group, two, 1, Acquire("a"), client=8), Queued)
         assert send(group, two, 2, Cancel(1), client=8) == Cancelled()
-        assert not group.locks.waits and len(group.locks.holders["a"]) == 1
+        assert not group.locks.index.waits and len(group.locks.index.holders["a"]) == 1
 
     def test_of_a_wait_granted_meanwhile_releases_it(self, group: ControlGroup) -> None:
         one, two = group.open(7), group.open(8)
         granted = send(group, one, 1, Acquire("a"))
         send(group, two, 1, Acquire("a"), client=8)
         send(group, one, 2, Release("a", granted.grant))
-        assert group.locks.holders["a"]
+        assert group.locks.index.holders["a"]
         assert send(group, two, 2, Cancel(1), client=8) == Cancelled()
-        assert not group.locks.holders
+        assert not group.locks.index.holders
 
     @pytest.mark.parametrize("later_us", [0, HOUR_US])
     def test_before_the_operation_makes_its_late_copy_do_nothing(
@@ -162,7 +162,7 @@ class TestCancel:
         assert send(group, session, 2, Cancel(1)) == Cancelled()
         group.time_us += later_us
         assert code(send(group, session, 1, Acquire("a"))) is Code.CANCELLED
-        assert not group.locks.holders
+        assert not group.locks.index.holders
 
     def test_twice_and_with_copies_between(self, group: ControlGroup) -> None:
         session = group.open(7)
@@ -170,7 +170,7 @@ class TestCancel:
             sequence = 2 if isinstance(step, Cancel) else 1
             result = send(group, session, sequence, step)
         assert code(result) is Code.CANCELLED
-        assert not group.locks.holders
+        assert not group.locks.index.holders
 
     def test_a_late_copy_below_done_below_is_stale_for_ever(self, group: ControlGroup) -> None:
         session = group.open(7)
@@ -180,7 +180,7 @@ class TestCancel:
         assert code(send(group, session, 1, Acquire("a"))) is Code.STALE_REQUEST
         assert send(group, session, 2, Cancel(1)) == Cancelled(), "repeated until confirmed"
         assert list(group.replica.windows[session].answers) == [3], "no tombstone is needed"
-        assert list(group.locks.holders) == ["b"]
+        assert list(group.locks.index.holders) == ["b"]
 
     def test_of_a_released_grant_harms_no_other(self, group: ControlGroup) -> None:
         one, two = group.open(7), group.open(8)
@@ -189,7 +189,7 @@ class TestCancel:
         send(group, two, 1, Acquire("a"), client=8)
         assert send(group, one, 3, Cancel(1)) == Cancelled()
         assert send(group, one, 3, Cancel(2)) == Cancelled(), "a release cannot be undone"
-        assert [claim.session for claim in group.locks.holders["a"].values()] == [two]
+        assert [claim.session for claim in group.locks.index.holders["a"].values()] == [two]
 
     def test_of_a_refusal_undoes_nothing(self, group: ControlGroup) -> None:
         session = group.open(7)
@@ -197,7 +197,7 @@ class TestCancel:
         assert code(send(group, session, 2, Acquire("a", wait=False))) is Code.WOULD_BLOCK
         number = group.replica.number
         assert send(group, session, 3, Cancel(2)) == Cancelled()
-        assert group.replica.number == number and group.locks.holders
+        assert group.replica.number == number and group.locks.index.holders
 
     def test_without_a_session_is_refused(self, group: ControlGroup) -> None:
         assert code(group.one("lock", Cancel(1), client=7)) is Code.MALFORMED

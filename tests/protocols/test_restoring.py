@@ -57,7 +57,7 @@ def group() -> ControlGroup:
     group.time_us += 10_000_000
     deadline_us = group.sessions.sessions[sessions[1]].deadline_us
     group.one("session", ExpireSession(sessions[1], deadline_us))
-    assert group.locks.waits and group.locks.holders and group.locks.deferred
+    assert group.locks.index.waits and group.locks.index.holders and group.locks.deferrals.until
     return group
 
 
@@ -201,7 +201,7 @@ def test_waits_of_one_lock_stand_in_order_of_number(group: ControlGroup) -> None
     restore(other, [stream_of(group.replica)])
     other.check()
     locks: Any = other.machines["lock"]
-    assert list(locks.waits["z"]) == list(group.locks.waits["z"])
+    assert list(locks.index.waits["z"]) == list(group.locks.index.waits["z"])
 
 
 def end_the_first_session(group: ControlGroup) -> None:
@@ -258,7 +258,7 @@ def test_a_released_replica_leaves_nothing_to_the_collector(group: ControlGroup)
     stream = replica.snapshot(3, 1, b"members")
     before = stream_of(replica)
     assert list(replica.release()), "in steps"
-    assert not locks.claims and not locks.holders and not replica.machines
+    assert not locks.index.claims and not locks.index.holders and not replica.machines
     assert b"".join(stream) == before
 
 

@@ -71,7 +71,7 @@ class TestTable:
         group.ask(first, Acquire("a"))
         second = group.open(7, attempt=2)
         assert list(group.sessions.sessions) == [second] == list(group.replica.windows)
-        assert not group.locks.holders
+        assert not group.locks.index.holders
         late = group.one("session", OpenSession(1, TTL_US), client=7)
         assert code(late) is Code.STALE_REQUEST
 
@@ -124,10 +124,10 @@ class TestTable:
         for number in range(7):
             group.ask(session, Acquire(f"lock{number}"))
         group.one("session", EndSession(session), client=7)
-        left = [len(group.locks.holders)]
+        left = [len(group.locks.index.holders)]
         while group.sessions.ending:
             group.one("session", EmptySession(session))
-            left.append(len(group.locks.holders))
+            left.append(len(group.locks.index.holders))
         assert left == [4, 1, 0]
         group.one("session", EmptySession(session))
 
@@ -329,7 +329,7 @@ class TestPulse:
             port.request([Pulse(keep_alive, waits)], session=two)
             port.commit() if keep_alive else port.confirm_reads()
             (pulsed,) = port.answered()
-            token = group.locks.claims[two][first].token
+            token = group.locks.index.claims[two][first].token
             assert pulsed.news == ((GRANTED, token), (WAITING, 0), (GONE, 0), (GONE, 0))
 
     def test_brings_failures_and_what_was_granted_together(
@@ -352,7 +352,7 @@ class TestPulse:
         port.request([Pulse(False, tuple(("lock", wait) for wait in waits))], session=two)
         port.confirm_reads()
         (pulsed,) = port.answered()
-        tokens = tuple(group.locks.claims[two][waits[0] + place].token for place in (0, 1))
+        tokens = tuple(group.locks.index.claims[two][waits[0] + place].token for place in (0, 1))
         assert pulsed.news[0] == (GRANTED, tokens[0]) and pulsed.tokens == ((0, tokens),)
         assert [kind for kind, _ in pulsed.news[1:]] == [FAILED, WAITING], "the rest comes later"
         ((place, failure),) = pulsed.failures
@@ -444,5 +444,5 @@ class TestDeadlines:
             port.plugin.on_deadline()
             port.commit()
             rounds += 1
-        assert rounds == 2 and not port.group.locks.holders and not port.group.sessions.ending
+        assert rounds == 2 and not port.group.locks.index.holders and not port.group.sessions.ending
         assert port.plugin.status() == {"sessions": 0, "ending": 0, "ended": 0, "expired": 1}

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from coterie.protocols.coordination import messages as things
-from coterie.protocols.coordination import serving
+from coterie.protocols.coordination import waiters
 from coterie.protocols.lock import granting, table
 from coterie.protocols.lock import messages as locks
 from coterie.protocols.plugin import Cancel
@@ -117,7 +117,7 @@ def any_lock_operation(world: Twins) -> Any:
 
 def open_locks(world: Twins) -> None:
     world.time_us += world.random.randint(0, 2_000_000)
-    for opening in world.locks.openable(world.time_us, 4):
+    for opening in world.locks.deferrals.due(world.time_us, 4):
         world.one("lock", opening)
 
 
@@ -146,7 +146,7 @@ def any_coordination(world: Twins) -> Any:
 def serve_on(world: Twins) -> None:
     """As the leader would, be it the one or the other."""
     leader = world.random.choice([world.replica, world.twin])
-    for kind, name in list(leader.machines["coordination"].pending)[:3]:  # type: ignore[attr-defined]
+    for kind, name in list(leader.machines["coordination"].store.pending)[:3]:  # type: ignore[attr-defined]
         world.one("coordination", things.GoOn(kind, name))
 
 
@@ -160,7 +160,7 @@ def test_locks(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("seed", range(10))
 def test_coordination(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(serving, "STEP", 3)
+    monkeypatch.setattr(waiters, "STEP", 3)
     monkeypatch.setattr(session_machine, "STEP", 4)
     monkeypatch.setattr(session_machine, "EXPIRY_STEP", 2)
     Twins(seed).live("coordination", any_coordination, serve_on)

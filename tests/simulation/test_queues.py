@@ -10,8 +10,9 @@ import pytest
 
 from coterie.bench.verification.simulation.simulator import Failed, Options, World
 from coterie.protocols.plugin import Command, Failure, Moment, Request
-from coterie.protocols.queue import leasing, plugin, snapshot
+from coterie.protocols.queue import plugin, snapshot
 from coterie.protocols.queue.messages import DONE
+from coterie.protocols.queue.queue import Queue
 from coterie.protocols.queue.table import QueueTable
 from coterie.protocols.replica import MEMORYLESS
 
@@ -55,18 +56,18 @@ def safeguard(remove: Callable[[Patch], None]) -> Callable[[Patch], None]:
 @safeguard
 def a_stale_ack_is_refused(patch: Patch) -> None:
     """Whoever had a message once may acknowledge it."""
-    settle = leasing.Leasing.settle
+    settle = Queue.settle
 
     def lenient(self: Any, moment: Moment, rows: Any) -> tuple[int, ...]:
         for row in rows:
-            held = self.leased.get(row.id)
+            held = self.store.leased.get(row.id)
             if held is not None and row.verb == 0 and held.token != row.token:
-                self.take_leased(held)
-                self._finish(held)
+                self.store.take_leased(held)
+                self._ack(held)
                 return (DONE,) * len(rows)
         return settle(self, moment, rows)
 
-    patch.setattr(leasing.Leasing, "settle", lenient)
+    patch.setattr(Queue, "settle", lenient)
 
 
 @safeguard
@@ -92,13 +93,13 @@ def leases_that_run_out_are_found(patch: Patch) -> None:
 @safeguard
 def a_snapshot_holds_what_is_leased(patch: Patch) -> None:
     """Leases are left out of snapshots."""
-    restore = snapshot._restore_held
+    restore = snapshot._restore_records
 
     def partial(queue: Any, part: Any) -> None:
         if part.place != snapshot.LEASED:
             restore(queue, part)
 
-    patch.setattr(snapshot, "_restore_held", partial)
+    patch.setattr(snapshot, "_restore_records", partial)
 
 
 @safeguard

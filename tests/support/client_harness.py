@@ -91,8 +91,11 @@ class Cluster:
     def locks(self) -> dict[str, int]:
         """How many hold or wait, by lock."""
         table: Any = self.replica.machines["lock"]
-        names = {**table.holders, **table.waits}
-        return {n: len(table.holders.get(n, ())) + len(table.waits.get(n, ())) for n in names}
+        names = {**table.index.holders, **table.index.waits}
+        return {
+            n: len(table.index.holders.get(n, ())) + len(table.index.waits.get(n, ()))
+            for n in names
+        }
 
     def expire_everything(self) -> None:
         """Log time passes every deadline, and the leader says so."""

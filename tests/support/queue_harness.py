@@ -181,7 +181,9 @@ class QueueCluster(Partitioned):
 
     @staticmethod
     def _leased_beyond(places: Any, client: int, number: int, token: int) -> list[Any]:
-        lease = [h for h in places.leased.values() if (h.client, h.consumer) == (client, number)]
+        lease = [
+            h for h in places.store.leased.values() if (h.client, h.consumer) == (client, number)
+        ]
         return sorted((h for h in lease if h.token > token), key=lambda h: h.token)
 
     def _lease(self, group: int, client: int, found: Consumer, count: int, at_once: bool) -> None:

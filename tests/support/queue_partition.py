@@ -26,7 +26,7 @@ from coterie.protocols.queue.messages import (
     Settlement,
 )
 from coterie.protocols.queue.queue import Queue
-from coterie.protocols.queue.records import Held
+from coterie.protocols.queue.records import Record
 from coterie.protocols.queue.table import QueueTable
 from coterie.protocols.replica import MEMORYLESS
 
@@ -89,19 +89,19 @@ class Partition:
     def lease(
         self, count: int = 1, *, client: int = 7, consumer: int = 1, begun: bool = True,
         name: str = "q",
-    ) -> list[Held]:  # fmt: skip
+    ) -> list[Record]:  # fmt: skip
         """What was leased, in order of token."""
         leased = self.apply(Lease(name, client, consumer, count, begun))
         return self.by_tokens(leased.first, leased.count, name)
 
-    def by_tokens(self, first: int, count: int, name: str = "q") -> list[Held]:
-        by_token = {held.token: held for held in self.queue(name).leased.values()}
+    def by_tokens(self, first: int, count: int, name: str = "q") -> list[Record]:
+        by_token = {held.token: held for held in self.queue(name).store.leased.values()}
         return [by_token[token] for token in range(first, first + count)]
 
     def bodies(self, count: int = 1_000, **of: Any) -> list[bytes]:
         return [held.row.body for held in self.lease(count, **of)]
 
-    def settle(self, verb: str, held: Held, name: str = "q", **of: Any) -> int:
+    def settle(self, verb: str, held: Record, name: str = "q", **of: Any) -> int:
         return self.settle_all([Settlement(held.id, held.token, VERBS[verb], **of)], name)[0]
 
     def settle_all(self, rows: Sequence[Settlement], name: str = "q") -> tuple[int, ...]:

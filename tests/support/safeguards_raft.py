@@ -144,12 +144,12 @@ def an_exclusive_grant_begins_an_era(patch: Patch) -> None:
 
     def era(self: Any, moment: Any, name: str) -> int:
         tokens = self.__dict__.setdefault("_last_tokens", {})
-        holders = self.holders.get(name)
+        holders = self._index.holders.get(name)
         token = next(iter(holders.values())).token if holders else tokens.get(name, moment.number)
         tokens[name] = token
         return int(token)
 
-    patch.setattr(granting.Granting, "_era", era)
+    patch.setattr(granting.Granter, "next_token", era)
 
 
 @safeguard(test="protocols/lock/test_table.py::test_an_upgrade_has_a_token_of_its_own")
@@ -158,8 +158,8 @@ def an_upgrade_begins_an_era(patch: Patch) -> None:
 
     def make_exclusive(self: Any, moment: Any, claim: Any, upgrade: int) -> Any:
         upgraded = granting.converted(claim, False, claim.token, upgrade, claim.token)
-        self.put(upgraded)
-        self._record("upgraded", upgraded)
+        self._index.put(upgraded)
+        self._events.record("upgraded", upgraded)
         return upgraded
 
-    patch.setattr(granting.Granting, "_make_exclusive", make_exclusive)
+    patch.setattr(granting.Granter, "make_exclusive", make_exclusive)

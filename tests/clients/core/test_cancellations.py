@@ -30,7 +30,7 @@ from coterie.protocols.lock.messages import (
     Release,
     Upgrade,
 )
-from coterie.protocols.lock.owners import CYCLE_TOLD_MAX
+from coterie.protocols.lock.resolver import CYCLE_EDGES_MAX
 from coterie.protocols.plugin import Failure
 
 from support.client_harness import ENDPOINTS, Cluster, Driven
@@ -86,7 +86,7 @@ def test_only_the_victim_of_a_large_circle_loses_its_locks(cluster: Cluster) -> 
         client.exchange()
         return call.result
 
-    size = CYCLE_TOLD_MAX + 10
+    size = CYCLE_EDGES_MAX + 10
     ring = [ask(BeginTransaction()).transaction for _ in range(size)]
     for place, owner in enumerate(ring):
         assert isinstance(ask(Acquire(f"a{place}", owner=owner)), Granted)
@@ -314,8 +314,8 @@ def test_what_lets_go_is_sent_until_it_is_confirmed(
     client.pass_time(2.0)
     assert client.core.session is held.session
     machines: Any = cluster.replica.machines
-    assert not machines["lock"].owners and cluster.locks() == {}
-    assert not any(machines["coordination"].held.values())
+    assert not machines["lock"].index.owners and cluster.locks() == {}
+    assert not any(machines["coordination"].store.held.values())
 
 
 # --- two of a kind --------------------------------------------------------------------------------

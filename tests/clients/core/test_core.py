@@ -881,8 +881,8 @@ def test_a_lost_wait_that_the_cluster_let_go_is_asked_for_anew(cluster: Cluster)
     table: Any = cluster.replica.machines["lock"]
     session = client.core.session
     assert session is not None
-    claim = table.claims[session.number].pop(waiting.wait)
-    del table.waits["a"]
+    claim = table.index.claims[session.number].pop(waiting.wait)
+    del table.index.waits["a"]
     client.pass_time(0.4)
     assert cluster.locks() == {"a": 2}
     assert waiting.wait > claim.number and not waiting.completed

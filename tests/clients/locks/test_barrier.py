@@ -51,7 +51,7 @@ def test_a_wait_whose_time_is_up_late_breaks_no_round_but_its_own(
         return await waiting
 
     assert asyncio.run(run()) == last
-    assert table._barrier_state((2, "b")) == BarrierState(2, 1, False)
+    assert table.barriers.state((2, "b")) == BarrierState(2, 1, False)
 
 
 @pytest.mark.parametrize("refused", [False, True])
@@ -84,4 +84,4 @@ def test_a_wait_that_the_cluster_never_took_on_ends_all_the_same(
     cluster.dead, cluster.refuse = [], lambda plugin, asked: None
     client.pass_time(5.0)
     table: Any = cluster.replica.machines["coordination"]
-    assert not table.rows
+    assert not table.store.rows

@@ -49,7 +49,7 @@ def test_a_deadlock_at_the_end_of_a_wait_is_told_though_the_lock_is_gone() -> No
 
     async def run() -> None:
         waiting = asyncio.create_task(wait())
-        while not things.queues or "b" in cluster.locks():
+        while not things.store.queues or "b" in cluster.locks():
             await asyncio.sleep(0)
         ask(Acquire("b", owner=older))
         ask(Acquire("a", owner=older))

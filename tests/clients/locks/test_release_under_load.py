@@ -60,5 +60,5 @@ def test_what_is_held_is_let_go_though_the_client_is_busy(
     asyncio.run(run())
     locks: Any = cluster.replica.machines["lock"]
     things: Any = cluster.replica.machines["coordination"]
-    assert all(claim.shared for claim in locks.holders.get("a", {}).values())
-    assert not things.held
+    assert all(claim.shared for claim in locks.index.holders.get("a", {}).values())
+    assert not things.store.held

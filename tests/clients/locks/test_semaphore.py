@@ -20,7 +20,7 @@ from support.client_harness import Cluster, Driven, FakeDriver
 def standing(cluster: Cluster) -> SemaphoreState:
     """Of the semaphore "s", in the table."""
     table: Any = cluster.replica.machines["coordination"]
-    found: SemaphoreState = table.semaphore_state("s")
+    found: SemaphoreState = table.semaphores.state("s")
     return found
 
 

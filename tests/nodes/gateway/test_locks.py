@@ -59,7 +59,7 @@ def test_who_holds_nothing_is_no_victim_to_its_caller() -> None:
     assert asyncio.run(run())
     table: Any = cluster.replica.machines["lock"]
     assert cluster.locks() == {"a": 1}
-    assert not table.transactions, "no victim is remembered that nobody asks about"
+    assert not table.index.transactions, "no victim is remembered that nobody asks about"
 
 
 @pytest.mark.parametrize("gone_after_s", [0.0, 3.0, 15.0])

@@ -237,7 +237,7 @@ def test_sessions_stay_and_their_clients_do_not_reach_them(tmp_path: Path) -> No
     after = list(vars(machines["session"])["sessions"].values())
     assert [s.deadline_us for s in after] == [s.deadline_us for s in before]
     assert 1234 not in vars(machines["session"])["by_client"]
-    assert list(vars(machines["lock"])["holders"]) == ["held"]
+    assert list(machines["lock"].index.holders) == ["held"]
 
 
 def test_a_backup_that_lacks_a_partition_is_refused(tmp_path: Path) -> None:

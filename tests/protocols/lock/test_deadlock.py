@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from coterie.protocols.errors import Code
-from coterie.protocols.lock import owners
+from coterie.protocols.lock import resolver
 from coterie.protocols.lock import table as lock_table
 from coterie.protocols.lock.deadlock import STRIDE, Search
 from coterie.protocols.lock.messages import (
@@ -49,7 +49,7 @@ class World:
         self.table: LockTable = self.group.locks
         self.plugin.on_deadline()
         self.port.commit()
-        assert DETECTIONS[self.table.detection] == mode
+        assert DETECTIONS[self.table.resolver.detection] == mode
         self.session_of: dict[int, int] = {}
         self.aborted: dict[int, AbortedLater] = {}
         self.granted: dict[int, int] = {}
@@ -89,16 +89,18 @@ class World:
         self.port.clock = end
 
     def settle(self) -> None:
-        if self.table.detection == owners.SWEEP:
+        if self.table.resolver.detection == resolver.SWEEP:
             self.sweep()
 
     def victims(self) -> list[int]:
-        found = (t for of_session in self.table.transactions.values() for t in of_session.values())
+        found = (
+            t for of_session in self.table.index.transactions.values() for t in of_session.values()
+        )
         return sorted(transaction.number for transaction in found if transaction.cycle)
 
     def has(self, owner: int) -> dict[str, bool]:
         """What an owner has, and whether it holds it."""
-        found = self.table.owners.get(owner)
+        found = self.table.index.owners.get(owner)
         claims = found.claims.values() if found is not None else ()
         return {claim.name: claim.token > 0 for claim in claims}
 
@@ -106,7 +108,7 @@ class World:
 @pytest.fixture(params=["enqueue", "forwards", "sweep", "both"])
 def world(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> World:
     if request.param == "forwards":  # at the enqueue, with no look back
-        monkeypatch.setattr(owners, "BACKWARDS_MAX", 0)
+        monkeypatch.setattr(resolver, "BACKWARDS_MAX", 0)
         return World("enqueue")
     return World(request.param)
 
@@ -145,7 +147,7 @@ def test_a_cycle_costs_its_youngest_owner(world: World, size: int, seed: int) ->
     assert world.victims() == [victim]
     assert not world.has(victim), "its locks are gone at once"
     last = ring[steps[-1]]
-    if last == victim and world.table.detection != owners.SWEEP:
+    if last == victim and world.table.resolver.detection != resolver.SWEEP:
         told = answers[victim]
     else:
         told = world.aborted[victim].failure
@@ -254,7 +256,7 @@ def test_two_upgrades(world: World) -> None:
     world.ask(two, Upgrade("a", grants[two]))
     world.settle()
     assert world.victims() == [two]
-    (claim,) = world.table.holders["a"].values()
+    (claim,) = world.table.index.holders["a"].values()
     assert claim.owner == one and not claim.shared
 
 
@@ -267,7 +269,7 @@ def test_two_upgrades_of_grants_that_are_owners_by_themselves(world: World) -> N
     world.listen()
     world.settle()
     assert world.victims() == [grants[1]]
-    assert world.granted == {first.wait: world.table.holders["a"][grants[0]].token}
+    assert world.granted == {first.wait: world.table.index.holders["a"][grants[0]].token}
     moment = group.replica.moment
     assert group.locks.news(moment, sessions[0], first.wait).token > 0
     assert group.ask(sessions[1], Abort(grants[1])) == Ended() and not world.victims()
@@ -282,7 +284,7 @@ def test_through_an_upgrade(world: World) -> None:
     world.lock(two, "b")
     world.settle()
     assert world.victims() == [two]
-    assert [claim.shared for claim in world.table.holders["a"].values()] == [False]
+    assert [claim.shared for claim in world.table.index.holders["a"].values()] == [False]
 
 
 def test_an_upgrade_that_is_had_at_once_may_close_a_circle(world: World) -> None:
@@ -362,7 +364,7 @@ def test_two_nests_of_threads_that_take_locks_one_within_the_other(world: World)
     world.listen()
     world.settle()
     assert world.victims() == [b]
-    assert list(world.granted) == [wait] and list(group.locks.holders["b"]) == [wait]
+    assert list(world.granted) == [wait] and list(group.locks.index.holders["b"]) == [wait]
     assert code(group.ask(two, Acquire("c", owner=b))) is Code.DEADLOCK, "until it says it knows"
     assert group.ask(two, Abort(b)) == Ended()
     assert code(group.ask(two, Acquire("c", owner=b))) is Code.NOT_HELD, "that nest is over"
@@ -374,11 +376,11 @@ def test_a_thread_that_asks_for_what_it_holds(world: World) -> None:
     grant = group.ask(one, Acquire("a")).grant
     group.ask(one, Acquire("a", owner=grant))
     world.settle()
-    assert world.victims() == [grant] and not group.locks.holders
+    assert world.victims() == [grant] and not group.locks.index.holders
     other = group.ask(one, Acquire("b")).grant
     group.ask(one, Acquire("b"))
     world.settle()
-    assert world.victims() == [grant] and other in group.locks.holders["b"], "two owners"
+    assert world.victims() == [grant] and other in group.locks.index.holders["b"], "two owners"
 
 
 def test_victims_whose_client_never_says_that_it_knows_are_bounded(
@@ -405,7 +407,7 @@ def test_who_asks_again_for_what_it_waits_for_is_no_victim(world: World) -> None
     nest = group.ask(one, Acquire("b")).grant
     waits = [group.ask(one, Acquire("a", owner=nest)).wait for _ in range(2)]
     world.settle()
-    assert not world.victims() and list(group.locks.waits["a"]) == waits
+    assert not world.victims() and list(group.locks.index.waits["a"]) == waits
 
 
 def test_who_asks_again_waits_for_those_who_came_in_between(world: World) -> None:
@@ -434,9 +436,9 @@ def test_who_asked_again_and_is_granted_its_first_wait_is_found_by_the_sweep() -
         group.ask(one, Acquire("a", owner=nest))
     group.ask(two, Release("a", held))
     other = group.ask(two, Acquire("a")).wait
-    assert not world.victims() and other not in group.locks.holders["a"]
+    assert not world.victims() and other not in group.locks.index.holders["a"]
     world.sweep()
-    assert world.victims() == [nest] and other in group.locks.holders["a"]
+    assert world.victims() == [nest] and other in group.locks.index.holders["a"]
 
 
 def test_through_several_locks_asked_for_at_once(world: World) -> None:
@@ -444,7 +446,7 @@ def test_through_several_locks_asked_for_at_once(world: World) -> None:
     world.lock(one, "a")
     world.lock(two, "b")
     assert isinstance(world.ask(one, AcquireAll(("x", "b"), owner=one)), Queued)
-    assert "x" not in world.table.holders, "all or none"
+    assert "x" not in world.table.index.holders, "all or none"
     world.ask(two, AcquireAll(("y", "a"), owner=two))
     world.settle()
     assert world.victims() == [two]
@@ -550,7 +552,7 @@ def test_the_owner_of_another_session_is_nobodys(world: World) -> None:
             assert code(world.ask(other, operation)) is Code.NOT_HELD
         assert world.ask(other, Abort(owner)) == Ended()
     assert code(world.ask(other, Commit(one))) is Code.NOT_HELD
-    assert sorted(world.table.holders) == ["a", "b"] and one in world.table.owners
+    assert sorted(world.table.index.holders) == ["a", "b"] and one in world.table.index.owners
 
 
 def test_a_proposal_that_is_refused_is_made_again() -> None:
@@ -624,7 +626,7 @@ def test_a_victim_that_gave_up_waiting_learns_it_all_the_same(
 
 
 def test_a_victim_at_once_that_gave_up_asking_learns_it(world: World) -> None:
-    if world.table.detection == owners.SWEEP:
+    if world.table.resolver.detection == resolver.SWEEP:
         return
     one, two = world.begin(), world.begin()
     world.lock(one, "a")
@@ -670,7 +672,7 @@ def test_the_same_victims_on_every_replica(world: World) -> None:
     for entry in world.group.log:
         other.feed(entry)
     assert list(other.locks.snapshot()) == list(world.table.snapshot())
-    assert other.locks.victims == world.table.victims
+    assert other.locks.resolver.victims == world.table.resolver.victims
 
 
 def test_a_replica_made_from_a_snapshot_finds_the_same(world: World) -> None:
@@ -709,8 +711,8 @@ def test_a_replica_made_from_a_snapshot_gives_up_a_search_at_the_same_point(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Waits without anything beside them may be in one's index and not in the other's."""
-    monkeypatch.setattr(owners, "BACKWARDS_MAX", 20)
-    monkeypatch.setattr(owners, "FORWARDS_MAX", 10)
+    monkeypatch.setattr(resolver, "BACKWARDS_MAX", 20)
+    monkeypatch.setattr(resolver, "FORWARDS_MAX", 10)
     for waits in range(4, 14):
         group = ControlGroup()
         one, many, another = (group.open(client) for client in (1, 2, 3))
@@ -757,21 +759,21 @@ def test_a_victim_is_told_of_in_the_log_and_in_the_status(world: World) -> None:
 
 def test_the_mode_is_the_tables_and_follows_the_leader() -> None:
     world = World("sweep")
-    world.group.one("lock", SetDetection(owners.BOTH))
+    world.group.one("lock", SetDetection(resolver.BOTH))
     assert world.plugin.deadline() == world.port.clock
     world.plugin.on_deadline()
-    assert [c.operations for c, _ in world.port.proposals] == [[SetDetection(owners.SWEEP)]]
+    assert [c.operations for c, _ in world.port.proposals] == [[SetDetection(resolver.SWEEP)]]
     world.port.commit()
-    assert world.table.detection == owners.SWEEP and world.plugin.deadline() is None
+    assert world.table.resolver.detection == resolver.SWEEP and world.plugin.deadline() is None
     other = LockTable()
     other.attach(world.group.replica)
     restore(other, world.table.snapshot())
-    assert other.detection == owners.SWEEP
+    assert other.resolver.detection == resolver.SWEEP
 
 
 def test_a_search_that_is_cut_short_leaves_it_to_the_sweep(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(owners, "BACKWARDS_MAX", 1)
-    monkeypatch.setattr(owners, "FORWARDS_MAX", 3)
+    monkeypatch.setattr(resolver, "BACKWARDS_MAX", 1)
+    monkeypatch.setattr(resolver, "FORWARDS_MAX", 3)
     world = World("both")
     one, two = world.begin(), world.begin()
     world.lock(one, "a")
@@ -792,7 +794,7 @@ def test_one_command_breaks_few_deadlocks_and_the_sweep_the_rest() -> None:
         world.lock(owner, "b", shared=True)
         world.lock(owner, "a")
     world.lock(first, "b")
-    assert len(world.victims()) == owners.VICTIMS_MAX
+    assert len(world.victims()) == resolver.VICTIMS_MAX
     world.sweep()
     assert world.victims() == others
     assert world.has(first) == {"a": True, "b": True}
@@ -807,8 +809,8 @@ def test_an_ended_session_is_in_no_cycle(world: World) -> None:
     sessions = world.group.sessions
     ended = sessions.sessions.pop(world.session_of[two])
     world.table.apply(_moment(world, one), Acquire("b", owner=one))
-    search = Search(world.table, world.table.alive, world.table.owners)
-    assert search.go_on(1_000) is None and search.finished
+    search = Search(world.table.index, world.table.alive, world.table.index.owners)
+    assert search.advance(1_000) is None and search.finished
     assert not world.victims()
     sessions.sessions[ended.number] = ended
 
@@ -825,7 +827,7 @@ def test_a_sweep_of_a_large_graph_goes_in_slices() -> None:
     group = ControlGroup()
     table, moment = group.locks, group.replica.moment
     moment.session, moment.client = group.open(1), 1
-    table.detection = owners.SWEEP
+    table.resolver.detection = resolver.SWEEP
 
     def do(operation: Any) -> Any:
         moment.number += 1
@@ -839,12 +841,12 @@ def test_a_sweep_of_a_large_graph_goes_in_slices() -> None:
     do(Acquire("n4990", owner=chain[-1]))
     sweep, found, slices = Sweep(), [], 0
     while not sweep.count:
-        found += sweep.go_on(table, table.alive, 1.0)
+        found += sweep.advance(table.index, table.alive, 1.0)
         slices += 1
     assert slices > 3 and len(found) == 1 and len(found[0].edges) == 10
-    search = Search(table, table.alive, table.owners)
-    search.go_on(SLICE)
-    assert search.looked == SLICE
+    search = Search(table.index, table.alive, table.index.owners)
+    search.advance(SLICE)
+    assert search.visited == SLICE
 
 
 @pytest.mark.parametrize("looks", range(1, 10))
@@ -855,10 +857,10 @@ def test_a_sweep_goes_on_when_what_it_looks_at_goes_between_two_slices(looks: in
     world.lock(three, "b")
     world.lock(one, "b")
     world.lock(two, "a", shared=True)
-    search = Search(world.table, world.table.alive, [two, one])
-    search.go_on(looks)
+    search = Search(world.table.index, world.table.alive, [two, one])
+    search.advance(looks)
     world.ask(two, Abort(two))
-    assert search.go_on(100) is None and search.finished
+    assert search.advance(100) is None and search.finished
 
 
 def test_a_look_at_a_lock_that_many_share_is_bounded_too() -> None:
@@ -871,11 +873,11 @@ def test_a_look_at_a_lock_that_many_share_is_bounded_too() -> None:
         table.apply(moment, Acquire("crowded", shared=True))
     moment.number += 1
     table.apply(moment, Acquire("crowded", owner=asker))
-    search = Search(table, table.alive, [asker])
-    assert search.go_on(100) is None
-    assert not search.finished and 100 <= search.looked <= 100 + STRIDE
-    assert search.go_on(10_000) is None
-    assert search.finished and search.looked >= 2_000
+    search = Search(table.index, table.alive, [asker])
+    assert search.advance(100) is None
+    assert not search.finished and 100 <= search.visited <= 100 + STRIDE
+    assert search.advance(10_000) is None
+    assert search.finished and search.visited >= 2_000
 
 
 def test_converted_in_a_transaction(world: World) -> None:
@@ -888,7 +890,7 @@ def test_converted_in_a_transaction(world: World) -> None:
     more = world.lock(one, "a")
     assert isinstance(more, Converted) and (more.grant, more.shared) == (first.grant, False)
     assert more.token > first.token and more.upgrade == more.token
-    assert len(world.table.holders["a"]) == 1
+    assert len(world.table.index.holders["a"]) == 1
 
 
 def test_ten_random_owners_always_come_to_an_end(world: World) -> None:
@@ -901,11 +903,17 @@ def test_ten_random_owners_always_come_to_an_end(world: World) -> None:
                 world.lock(owner, source.choice("abcdef"), shared=source.random() < 0.4)
         world.settle()
         for _ in members:
-            ready = [o for o in members if all(world.has(o).values()) and o in world.table.owners]
+            ready = [
+                o for o in members if all(world.has(o).values()) and o in world.table.index.owners
+            ]
             assert ready, "somebody can always go on"
             for owner in ready:
                 world.ask(owner, Commit(owner))
-            members = [owner for owner in members if owner in world.table.owners]
+            members = [owner for owner in members if owner in world.table.index.owners]
             if not members:
                 break
-        assert not world.table.holders and not world.table.waits and not world.table.owners
+        assert (
+            not world.table.index.holders
+            and not world.table.index.waits
+            and not world.table.index.owners
+        )

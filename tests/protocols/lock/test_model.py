@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from coterie.protocols.errors import Code
-from coterie.protocols.lock import owners
+from coterie.protocols.lock import resolver
 from coterie.protocols.lock.messages import (
     Abort,
     AbortedLater,
@@ -176,7 +176,7 @@ class Model:
 
 
 NAMES = st.sampled_from(["a", "b", "c"])
-BACKWARDS_MAX = owners.BACKWARDS_MAX
+BACKWARDS_MAX = resolver.BACKWARDS_MAX
 
 
 class LockFamilyMatchesTheModel(RuleBasedStateMachine):
@@ -196,7 +196,7 @@ class LockFamilyMatchesTheModel(RuleBasedStateMachine):
 
     @initialize(mode=st.sampled_from(["both", "enqueue", "sweep"]), back=st.booleans())
     def configure(self, mode: str, back: bool) -> None:
-        owners.BACKWARDS_MAX = BACKWARDS_MAX if back else 0
+        resolver.BACKWARDS_MAX = BACKWARDS_MAX if back else 0
         self.plugin = LockPlugin(mode)
         self.port = DirectPort(self.group, self.plugin)
         self.plugin.on_deadline()
@@ -207,7 +207,7 @@ class LockFamilyMatchesTheModel(RuleBasedStateMachine):
             self.sessions[client] = self.group.open(client, attempt=self.attempts)
 
     def teardown(self) -> None:
-        owners.BACKWARDS_MAX = BACKWARDS_MAX
+        resolver.BACKWARDS_MAX = BACKWARDS_MAX
 
     # What clients ask
 
@@ -394,10 +394,10 @@ class LockFamilyMatchesTheModel(RuleBasedStateMachine):
         """Go on from a snapshot."""
         table: LockTable = self.group.locks
         chunks = list(table.snapshot())
-        events = table.events
+        events = table.events.recent
         table.clear()
         restore(table, chunks)
-        table.events = events
+        table.events.recent = events
         assert list(table.snapshot()) == chunks
 
     @rule()
@@ -419,7 +419,7 @@ class LockFamilyMatchesTheModel(RuleBasedStateMachine):
         table: LockTable = self.group.locks
         found = [
             (c.number, c.session, c.owner or c.number, c.name, c.shared, c.token, c.upgrade)
-            for claims in table.claims.values()
+            for claims in table.index.claims.values()
             for c in claims.values()
         ]
         assert sorted(found) == sorted(
@@ -477,7 +477,7 @@ class LockFamilyMatchesTheModel(RuleBasedStateMachine):
         """They were granted within the command after all (a victim made room)."""
         table: LockTable = self.group.locks
         for claim in claims:
-            found = table.claims[claim.session].get(claim.number)
+            found = table.index.claims[claim.session].get(claim.number)
             claim.token = found.token if found is not None else claim.token
 
     def again(self, result: Any, claim: Held, shared: bool, wait: bool, number: int) -> None:
@@ -585,6 +585,6 @@ def code(result: Any) -> Code:
     return result.code
 
 
-assert owners.BOTH == 0
+assert resolver.BOTH == 0
 TestAgainstTheModel = LockFamilyMatchesTheModel.TestCase
 TestAgainstTheModel.settings = settings(max_examples=100, stateful_step_count=40, deadline=None)

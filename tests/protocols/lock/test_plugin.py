@@ -83,7 +83,7 @@ def test_bad_operations_are_refused_and_the_others_go_on(port: DirectPort) -> No
         Code.MALFORMED,
     ]
     assert all(isinstance(results[place], Granted) for place in (1, 4))
-    assert list(port.group.locks.holders) == ["a", "c"]
+    assert list(port.group.locks.index.holders) == ["a", "c"]
 
 
 def test_an_empty_frame_is_answered_empty(port: DirectPort) -> None:
@@ -158,4 +158,4 @@ def test_the_leader_opens_a_lock_after_its_delay(port: DirectPort) -> None:
     plugin.on_leader(CONTROL, "node2", 8)
     assert plugin.deadline() == port.clock, "a new term asks again"
     port.commit()
-    assert plugin.deadline() is None and not group.locks.deferred
+    assert plugin.deadline() is None and not group.locks.deferrals.until

@@ -77,8 +77,8 @@ def expire(group: ControlGroup, session: int) -> None:
 
 def assert_nothing_left(group: ControlGroup) -> None:
     locks: LockTable = group.locks
-    assert not locks.holders and not locks.waits and not locks.deferred
-    assert not any(locks.claims.values())
+    assert not locks.index.holders and not locks.index.waits and not locks.deferrals.until
+    assert not any(locks.index.claims.values())
 
 
 def test_exclusive_waits_in_order_and_tokens_rise(group: ControlGroup) -> None:
@@ -147,7 +147,7 @@ def test_of_several_locks_the_others_go_if_one_was_taken_before_it_was_heard(
     news = group.locks.news(group.replica.moment, session, waiting.wait)
     assert type(news) is GrantedAll and len(news.tokens) == 2, "its client sees that one is missing"
     group.ask(session, Cancel(sequence))
-    assert not group.locks.holders
+    assert not group.locks.index.holders
 
 
 def test_of_a_grant_that_is_watched_only_itself_counts(group: ControlGroup) -> None:
@@ -175,7 +175,7 @@ def test_a_transaction_is_told_what_was_taken_from_it(group: ControlGroup) -> No
     twin.restored()
     assert list(twin.snapshot()) == list(group.locks.snapshot())
     assert group.ask(session, Commit(transaction)) == Ended("x")
-    assert not group.locks.holders
+    assert not group.locks.index.holders
 
 
 def test_nobody_barges_and_no_writer_starves(group: ControlGroup) -> None:
@@ -204,7 +204,7 @@ def test_a_try_leaves_no_trace(group: ControlGroup) -> None:
     one, two = group.open(1), group.open(2)
     grant = group.ask(one, Acquire("a")).grant
     assert code(group.ask(two, Acquire("a", wait=False))) is Code.WOULD_BLOCK
-    assert not group.locks.waits and not group.locks.claims[two]
+    assert not group.locks.index.waits and not group.locks.index.claims[two]
     group.ask(one, Release("a", grant))
     assert_nothing_left(group)
 
@@ -217,7 +217,7 @@ def test_only_the_holder_releases_and_only_once(group: ControlGroup) -> None:
         assert code(group.ask(session, Release(name, number))) is Code.NOT_HELD
     assert group.ask(one, Release("a", grant)) == Released()
     assert code(group.ask(one, Release("a", grant))) is Code.NOT_HELD
-    assert list(group.locks.holders["a"]) == [wait]
+    assert list(group.locks.index.holders["a"]) == [wait]
 
 
 def test_releasing_a_wait_withdraws_it(group: ControlGroup) -> None:
@@ -253,7 +253,7 @@ def test_the_wait_of_a_dead_session_is_never_granted(
     group.one("session", ExpireSession(two, group.sessions.sessions[two].deadline_us))
     assert group.sessions.ending == {two: True}, "its wait is still to be let go"
     group.ask(one, Release("a", grant))
-    assert hints(group) == [] and "a" not in group.locks.holders
+    assert hints(group) == [] and "a" not in group.locks.index.holders
     assert code(group.ask(one, Acquire("a", wait=False))) is Code.WOULD_BLOCK
     group.one("session", EmptySession(two))
     assert [told for _, told, _ in hints(group)] == [wait], "its end lets the queue move"
@@ -267,7 +267,7 @@ def test_a_session_that_holds_and_waits_for_the_same_lock_ends(group: ControlGro
     group.one("session", EndSession(one), client=1)
     ((client, told, token),) = hints(group)
     assert (client, told) == (2, wait) and token > first.token
-    assert group.locks.holders["a"][wait].token == token
+    assert group.locks.index.holders["a"][wait].token == token
 
 
 def test_one_end_lets_several_locks_go_with_an_era_each(group: ControlGroup) -> None:
@@ -302,10 +302,10 @@ class TestLockDelay:
         two = group.open(2, ttl_us=60_000_000)
         wait = group.ask(two, Acquire("a")).wait
         expire(group, one)
-        assert hints(group) == [] and "a" not in group.locks.holders
+        assert hints(group) == [] and "a" not in group.locks.index.holders
         assert isinstance(group.ask(two, Acquire("b")), Granted), "no delay was asked for"
         deadline_us = group.time_us + 5_000_000
-        assert group.locks.deferred == {"a": deadline_us}
+        assert group.locks.deferrals.until == {"a": deadline_us}
         assert group.replica.deadlines_pending()
         group.one("lock", OpenLock("a", deadline_us))
         assert hints(group) == [], "too early"
@@ -322,7 +322,7 @@ class TestLockDelay:
         expire(group, one)
         deadline_us = group.time_us + 9_000_000
         group.one("session", ExpireSession(two, group.sessions.sessions[two].deadline_us))
-        assert group.locks.deferred == {"a": deadline_us}
+        assert group.locks.deferrals.until == {"a": deadline_us}
         assert not group.replica.windows and group.replica.deadlines_pending()
 
     def test_is_kept_by_a_snapshot(self, group: ControlGroup) -> None:
@@ -330,8 +330,8 @@ class TestLockDelay:
         group.ask(one, Acquire("a", lock_delay_us=5_000_000))
         expire(group, one)
         other = restored(group)
-        assert other.deferred == group.locks.deferred
-        assert other.openable(group.time_us + 5_000_000, 9) == [
+        assert other.deferrals.until == group.locks.deferrals.until
+        assert other.deferrals.due(group.time_us + 5_000_000, 9) == [
             OpenLock("a", group.time_us + 5_000_000)
         ]
 
@@ -357,7 +357,7 @@ class TestLockDelay:
         else:
             group.one("session", EndSession(one, lost=True), client=1)
         assert hints(group) == []
-        assert group.locks.deferred == {"a": group.time_us + 5_000_000}
+        assert group.locks.deferrals.until == {"a": group.time_us + 5_000_000}
 
     def test_an_acquire_meanwhile_waits(self, group: ControlGroup) -> None:
         one = group.open(1)
@@ -389,14 +389,14 @@ def test_a_thousand_readers_are_let_in_by_steps(
     group.ask(one, Release("a", grant))
     told = hints(group)
     for _ in range(2):
-        ((name, deadline_us),) = group.locks.deferred.items()
-        (opening,) = group.locks.openable(group.time_us, 9)
+        ((name, deadline_us),) = group.locks.deferrals.until.items()
+        (opening,) = group.locks.deferrals.due(group.time_us, 9)
         assert opening == OpenLock(name, deadline_us)
         group.one("lock", opening)
         told += hints(group)
     assert [wait for _, wait, _ in told] == waits
     assert len({token for *_, token in told}) == 1
-    assert not group.locks.deferred and list(group.locks.waits["a"]) == [writer]
+    assert not group.locks.deferrals.until and list(group.locks.index.waits["a"]) == [writer]
 
 
 def test_limits(group: ControlGroup, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -443,8 +443,8 @@ def test_a_snapshot_keeps_the_order_of_waits_of_many_sessions(
     group.ask(idle, Release("b", grant))
     locks: LockTable = group.locks
     other = restored(group)
-    assert list(other.waits["a"].items()) == list(locks.waits["a"].items())
-    assert other.holders == locks.holders and list(other.claims) == list(locks.claims)
+    assert list(other.index.waits["a"].items()) == list(locks.index.waits["a"].items())
+    assert other.index.holders == locks.index.holders and list(other.index.claims) == list(locks.index.claims)
     assert list(other.snapshot()) == list(locks.snapshot())
 
 
@@ -455,7 +455,7 @@ def test_a_snapshot_is_of_the_moment_it_was_taken(group: ControlGroup) -> None:
     group.ask(session, Acquire("b"))
     group.ask(session, Acquire("a"))
     other = from_chunks(group, chunks)
-    assert list(other.holders) == ["a"] and not other.waits
+    assert list(other.index.holders) == ["a"] and not other.index.waits
 
 
 def test_a_snapshot_that_is_given_up_costs_nothing_later(group: ControlGroup) -> None:
@@ -469,9 +469,9 @@ def test_a_snapshot_that_is_given_up_costs_nothing_later(group: ControlGroup) ->
         del given_up
     for _ in group.locks.snapshot():
         pass
-    before = group.locks.claims[session]
+    before = group.locks.index.claims[session]
     group.ask(session, Acquire("d"))
-    assert group.locks.claims[session] is before, "nobody shares it, so it was not copied"
+    assert group.locks.index.claims[session] is before, "nobody shares it, so it was not copied"
 
 
 def query(group: ControlGroup, what: Any) -> Any:
@@ -502,7 +502,7 @@ def test_lists_come_in_pages_by_name(group: ControlGroup, monkeypatch: pytest.Mo
         found += [state.name for state in page.locks]
         more, pages = page.more, pages + 1
     assert found == [f"a{number}" for number in range(1, 8)] and pages == 3
-    monkeypatch.setattr(inspection, "ANSWER_BYTES_MAX", 1)
+    monkeypatch.setattr(inspection, "RESPONSE_BYTES_MAX", 1)
     page = query(group, ListLocks())
     assert len(page.locks) == 1 and page.more
 
@@ -757,14 +757,14 @@ class LockTableMatchesTheModel(RuleBasedStateMachine):
         locks: LockTable = self.group.locks
         found = {
             claim.number: (claim.session, claim.name, claim.shared, claim.token)
-            for claims in locks.claims.values()
+            for claims in locks.index.claims.values()
             for claim in claims.values()
         }
         assert found == {
             request.number: (request.session, request.name, request.shared, request.token)
             for request in self.model.requests
         }
-        assert locks.deferred == self.model.deferred
+        assert locks.deferrals.until == self.model.deferred
         assert self.group.sessions.ending == self.ending
         assert hints(self.group) == self.model.told
         self.model.told = []

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from coterie.protocols.errors import Code
-from coterie.protocols.lock import granting, inspection, owners, table, watching
+from coterie.protocols.lock import granting, inspection, table, watching
 from coterie.protocols.lock.messages import (
     Acquire,
     AcquireAll,
@@ -81,7 +81,7 @@ def test_every_change_is_told_once_and_in_order(port: DirectPort) -> None:
 
 
 def test_pages_and_forgotten_events(port: DirectPort, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(inspection, "EVENTS_TOLD_MAX", 3)
+    monkeypatch.setattr(inspection, "EVENTS_MAX", 3)
     group = port.group
     session = group.open(1)
     grants = [group.ask(session, Acquire(f"a{number}")).grant for number in range(8)]
@@ -106,7 +106,7 @@ def test_pages_and_forgotten_events(port: DirectPort, monkeypatch: pytest.Monkey
 def test_a_watcher_is_answered_when_there_is_something(port: DirectPort) -> None:
     group, plugin = port.group, port.plugin
     session = group.open(1)
-    port.request([Watch("a", group.locks.revision, 1_000_000)])
+    port.request([Watch("a", group.locks.events.revision, 1_000_000)])
     port.confirm_reads()
     assert not port.answers and plugin.deadline() == port.clock + 1
     group.ask(session, Acquire("b"))
@@ -151,7 +151,7 @@ def test_a_lock_is_taken_by_force_and_that_is_written_down(port: DirectPort) -> 
     assert taken.holders == (("c1", one, grant),)
     told = [hint for client, hint in group.replica.take_hints() if client == 1]
     assert told == [LostLater(one, grant, "a")]
-    assert list(group.locks.holders["a"]) == [wait]
+    assert list(group.locks.index.holders["a"]) == [wait]
     assert code(group.ask(one, Release("a", grant))) is Code.NOT_HELD
     assert group.ask(three, ForceRelease("free")).holders == ()
     port.plugin.flush()
@@ -203,7 +203,6 @@ class TestLimits:
 
     def test_of_a_session(self, port: DirectPort, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(table, "CLAIMS_PER_SESSION_MAX", 3)
-        monkeypatch.setattr(owners, "CLAIMS_PER_SESSION_MAX", 3)
         group = port.group
         session = group.open(1)
         group.ask(session, Acquire("a"))
@@ -233,9 +232,9 @@ class TestLimits:
             for name in "ab":
                 group.ask(two, Acquire(name, shared=True))
         group.one("session", EndSession(one), client=1)
-        assert sum(map(len, group.locks.holders.values())) == 3
+        assert sum(map(len, group.locks.index.holders.values())) == 3
         self.open_all(port)
-        assert not group.locks.waits
+        assert not group.locks.index.waits
 
     def test_of_one_command_that_grants_several_locks_at_once(
         self, port: DirectPort, monkeypatch: pytest.MonkeyPatch
@@ -249,9 +248,9 @@ class TestLimits:
             group.ask(two, Acquire("a", shared=True))
         group.ask(two, AcquireAll(("c", "d", "e")))
         group.one("session", EndSession(one), client=1)
-        assert list(group.locks.holders) == ["a"]
+        assert list(group.locks.index.holders) == ["a"]
         self.open_all(port)
-        assert not group.locks.waits
+        assert not group.locks.index.waits
 
     def open_all(self, port: DirectPort) -> None:
         for _ in range(8):
@@ -259,7 +258,7 @@ class TestLimits:
             for command, _ in port.proposals:
                 assert all(type(operation) is OpenLock for operation in command.operations)
             port.commit()
-        assert not port.group.locks.deferred
+        assert not port.group.locks.deferrals.until
 
 
 @pytest.mark.parametrize(

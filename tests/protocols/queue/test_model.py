@@ -19,8 +19,8 @@ from hypothesis.stateful import (
 )
 
 from coterie.protocols.plugin import Failure
-from coterie.protocols.queue import leasing, putting, snapshot
-from coterie.protocols.queue import queue as whole
+from coterie.protocols.queue import dedup, snapshot
+from coterie.protocols.queue import queue as queue_module
 from coterie.protocols.queue.messages import (
     DONE,
     DROP_OLDEST,
@@ -46,7 +46,7 @@ from coterie.protocols.queue.messages import (
 
 from support.queue_partition import SECOND, VERBS, Partition
 
-LEASED_MAX, DEAD_MAX, REMEMBERED_MAX, STEP = 6, 3, 3, 2
+LEASED_MAX, DEAD_MAX, DEDUP_MAX, STEP = 6, 3, 3, 2
 VISIBILITY_US, DEDUP_US = 2 * SECOND, 5 * SECOND
 TICK_US = 1 << 14
 
@@ -160,7 +160,7 @@ class Naive:
             message = Message(number * PLACES + place, row, time_us)
             if row.dedup_id:
                 self.known.append((row.dedup_id, message.id, time_us))
-                del self.known[:-REMEMBERED_MAX]
+                del self.known[:-DEDUP_MAX]
             if row.delay_us:
                 self.move(message, "delayed", time_us + row.delay_us)
             self.messages.append(message)
@@ -461,11 +461,11 @@ def dataclasses_replace(said: Settlement) -> Settlement:
 
 
 def test_it_does_what_a_naive_queue_does(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(leasing, "LEASED_MAX", LEASED_MAX)
-    monkeypatch.setattr(leasing, "DEAD_MAX", DEAD_MAX)
-    monkeypatch.setattr(putting, "REMEMBERED_MAX", REMEMBERED_MAX)
-    monkeypatch.setattr(putting, "STEP", STEP)
-    monkeypatch.setattr(whole, "STEP", STEP)
+    monkeypatch.setattr(queue_module, "LEASED_MAX", LEASED_MAX)
+    monkeypatch.setattr(queue_module, "DEAD_MAX", DEAD_MAX)
+    monkeypatch.setattr(dedup, "DEDUP_MAX", DEDUP_MAX)
+    monkeypatch.setattr(dedup, "STEP", STEP)
+    monkeypatch.setattr(queue_module, "STEP", STEP)
     monkeypatch.setattr(snapshot, "CHUNK_RECORDS", 3)
     phases = (Phase.explicit, Phase.reuse, Phase.generate, Phase.shrink)
     given = settings(max_examples=150, stateful_step_count=50, deadline=None, phases=phases)

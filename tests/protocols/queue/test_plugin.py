@@ -8,7 +8,8 @@ import pytest
 
 from coterie.protocols.errors import NOT_REMEMBERED, Code
 from coterie.protocols.plugin import CONTROL, Failure, Message
-from coterie.protocols.queue import consumers, leasing, plugin, serving
+from coterie.protocols.queue import consumers, dispatcher, plugin
+from coterie.protocols.queue import queue as queue_module
 from coterie.protocols.queue.messages import (
     ACK,
     DRAINED,
@@ -255,7 +256,7 @@ def test_a_message_that_was_there_is_leased_when_somebody_comes(world: World) ->
     world.ask(put(b"a", b"b"))
     come(world, credit=5)
     assert world.told() == [(7, 1, [b"a", b"b"])]
-    (held, _) = world.table.queues["q"].leased.values()
+    (held, _) = world.table.queues["q"].store.leased.values()
     assert (held.client, held.consumer, held.begun, held.deliveries) == (7, 1, True, 1)
 
 
@@ -275,7 +276,7 @@ def test_nobody_is_given_more_than_its_credit(world: World) -> None:
     world.pass_time(0.3)
     assert come(world, credit=3) > 0
     assert world.told() == [], "it has not said that it has them"
-    tokens = sorted(held.token for held in world.table.queues["q"].leased.values())
+    tokens = sorted(held.token for held in world.table.queues["q"].store.leased.values())
     come(world, credit=3, known=tokens[1])
     assert world.told() == [(7, 1, [b"3", b"4"])]
 
@@ -395,7 +396,7 @@ def test_too_many_consumers(world: World, monkeypatch: pytest.MonkeyPatch) -> No
 def test_a_lot_is_told_in_pieces_that_follow_each_other(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(serving, "STEP", 2)
+    monkeypatch.setattr(dispatcher, "STEP", 2)
     world.ask(put(*[b"%d" % n for n in range(5)]))
     come(world, credit=5, hungry=0)
     hints = [hint for _, hint in world.hints()]
@@ -407,7 +408,7 @@ def test_a_lot_is_told_in_pieces_that_follow_each_other(
 
 
 def test_a_turn_hands_out_only_so_much(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(serving, "HANDED_OUT_MAX", 3)
+    monkeypatch.setattr(dispatcher, "DISPATCH_MAX", 3)
     world.ask(put(*[b"x"] * 10))
     come(world, 1, credit=10, hungry=10)
     assert [len(bodies) for _, _, bodies in world.told()] == [3, 3, 3, 1]
@@ -416,12 +417,12 @@ def test_a_turn_hands_out_only_so_much(world: World, monkeypatch: pytest.MonkeyP
 def test_no_more_is_proposed_than_may_be_leased(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(leasing, "LEASED_MAX", 3)
+    monkeypatch.setattr(queue_module, "LEASED_MAX", 3)
     world.ask(put(*[b"%d" % number for number in range(5)]))
     come(world, credit=4, hungry=4)  # and the leader comes to rest
     ((_, _, told),) = world.told()
     assert told == [b"0", b"1", b"2"]
-    first = next(iter(world.table.queues["q"].leased.values()))
+    first = next(iter(world.table.queues["q"].store.leased.values()))
     world.ask(Settle("q", (Settlement(first.id, first.token, ACK),)))
     world.rest()
     assert [bodies for _, _, bodies in world.told()] == [[b"3"]]
@@ -482,7 +483,7 @@ def test_the_time_left_is_told(world: World) -> None:
     world.pass_time(5)
     come(world, again=True)
     (_, hint) = world.hints()[-1]
-    (held,) = world.table.queues["q"].leased.values()
+    (held,) = world.table.queues["q"].store.leased.values()
     assert hint.deliveries == (
         Delivery(held.id, held.token, 1, b"a", (("h", "v"),), 123, 25 * SECOND, True),
     )
@@ -509,7 +510,7 @@ def test_who_waits_until_it_is_drained_is_told(world: World) -> None:
     world.ask(put(b"a"))
     come(world)
     assert world.ask(Await("q", DRAINED)) == [Awaited(False)]
-    (held,) = world.table.queues["q"].leased.values()
+    (held,) = world.table.queues["q"].store.leased.values()
     world.ask(Settle("q", (Settlement(held.id, held.token, ACK),)))
     world.rest()
     assert (7, Came("q", DRAINED)) in world.hints()
@@ -586,7 +587,7 @@ def test_what_a_gone_consumer_fetched_is_recalled(world: World) -> None:
     assert world.kinds() == ["Recall"]
     come(world, 3, credit=3)
     assert world.told() == [(7, 3, [b"a", b"b"])]
-    assert world.table.queues["q"].waiting == {}
+    assert world.table.queues["q"].store.waiting == {}
 
 
 def test_who_comes_back_in_time_keeps_what_it_fetched(world: World) -> None:
@@ -600,7 +601,7 @@ def test_who_comes_back_in_time_keeps_what_it_fetched(world: World) -> None:
     come(world, 1, hungry=0, begun=False)
     world.pass_time(0.9)
     world.rest()
-    assert len(world.table.queues["q"].leased) == 1
+    assert len(world.table.queues["q"].store.leased) == 1
 
 
 def test_a_new_leader_recalls_from_who_does_not_come(world: World) -> None:
@@ -608,12 +609,12 @@ def test_a_new_leader_recalls_from_who_does_not_come(world: World) -> None:
     come(world, 1, hungry=0, begun=False)
     come(world, 2, hungry=0, begun=False)
     world.elect()
-    known = max(held.token for held in world.table.queues["q"].leased.values())
+    known = max(held.token for held in world.table.queues["q"].store.leased.values())
     for _ in range(6):
         world.pass_time(0.7)
         come(world, 2, hungry=0, begun=False, known=known, credit=1)
     assert world.kinds(-2) == ["Recall"]
-    assert [held.consumer for held in world.table.queues["q"].leased.values()] == [2, 2]
+    assert [held.consumer for held in world.table.queues["q"].store.leased.values()] == [2, 2]
 
 
 # Memory
@@ -700,7 +701,7 @@ def test_status_tells_of_queues(world: World) -> None:
 def test_a_recall_is_looked_at_again(world: World) -> None:
     world.ask(put(b"a"))
     come(world, 1, hungry=0, begun=False)
-    (held,) = world.table.queues["q"].leased.values()
+    (held,) = world.table.queues["q"].store.leased.values()
     world.ask(Settle("q", (Settlement(held.id, held.token, 5),)))
     result = world.table.apply(world.group.replica.moment, Recall("q", 7, 1, held.token))
     assert result.count == 0  # type: ignore[attr-defined]

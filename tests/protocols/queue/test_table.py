@@ -8,7 +8,8 @@ import pytest
 
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Failure
-from coterie.protocols.queue import leasing, putting, records
+from coterie.protocols.queue import dedup, records
+from coterie.protocols.queue import queue as queue_module
 from coterie.protocols.queue.fresh import TAKEN_BYTES_MAX
 from coterie.protocols.queue.messages import (
     ACK,
@@ -345,11 +346,14 @@ def test_late_words_of_all_kinds(partition: Partition) -> None:
         argument_us = SECOND if verb in ("nack", "extend") else 0
         assert partition.settle(verb, one, argument_us=argument_us) == DONE, verb
     queue = partition.queue()
-    assert [h.row.body for h in queue.delayed.values()] == [b"1"]
-    assert [(h.row.body, h.deliveries) for h in queue.waiting.values()] == [(b"2", 0)]
-    assert [h.row.body for h in queue.dead.values()] == [b"3"]
-    assert [(h.row.body, h.deliveries) for h in queue.leased.values()] == [(b"4", 1), (b"5", 1)]
-    assert [h.due_us - partition.moment.time_us for h in queue.leased.values()] == [
+    assert [h.row.body for h in queue.store.delayed.values()] == [b"1"]
+    assert [(h.row.body, h.deliveries) for h in queue.store.waiting.values()] == [(b"2", 0)]
+    assert [h.row.body for h in queue.store.dead.values()] == [b"3"]
+    assert [(h.row.body, h.deliveries) for h in queue.store.leased.values()] == [
+        (b"4", 1),
+        (b"5", 1),
+    ]
+    assert [h.due_us - partition.moment.time_us for h in queue.store.leased.values()] == [
         SECOND, 30 * SECOND,
     ]  # fmt: skip
 
@@ -393,8 +397,8 @@ def test_what_was_fetched_ahead_counts_when_it_is_begun(partition: Partition) ->
         assert (poison.deliveries, neighbour.deliveries) == (deliveries - 1, 0)
         partition.settle("begin", poison, "p")
         partition.pass_time(11)
-    assert [h.row.body for h in partition.queue("p").dead.values()] == [b"poison"]
-    assert [(h.row.body, h.deliveries) for h in partition.queue("p").waiting.values()] == [
+    assert [h.row.body for h in partition.queue("p").store.dead.values()] == [b"poison"]
+    assert [(h.row.body, h.deliveries) for h in partition.queue("p").store.waiting.values()] == [
         (b"neighbour", 0)
     ]
     assert standing(partition, "p").delivered == 2
@@ -408,7 +412,7 @@ def test_visibility_starts_when_a_message_is_begun(partition: Partition) -> None
     assert partition.pass_time(29.9) == 0
     assert partition.settle("begin", a) == DONE, "again changes nothing"
     assert partition.pass_time(0.2) == 1
-    assert partition.queue().waiting[a.id].deliveries == 1
+    assert partition.queue().store.waiting[a.id].deliveries == 1
 
 
 def test_what_a_gone_consumer_fetched_goes_back_uncounted(partition: Partition) -> None:
@@ -427,7 +431,7 @@ def test_what_a_gone_consumer_fetched_goes_back_uncounted(partition: Partition) 
 def test_only_so_many_are_leased_at_once(
     partition: Partition, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(leasing, "LEASED_MAX", 3)
+    monkeypatch.setattr(queue_module, "LEASED_MAX", 3)
     partition.put(*[b"x"] * 5)
     held = partition.lease(5)
     assert len(held) == 3 and not partition.lease(5)
@@ -488,7 +492,7 @@ def test_rejected_with_a_reason_of_bounded_length(partition: Partition) -> None:
     partition.settle("reject", a, reason="no such customer" + "!" * 2_000)
     (seen,) = partition.query(Peek("q", 10, dead=True)).messages
     assert seen.reason.startswith("no such customer")
-    assert len(seen.reason) == leasing.REASON_MAX
+    assert len(seen.reason) == queue_module.REASON_MAX
 
 
 def test_redriven_by_id_or_the_oldest(partition: Partition) -> None:
@@ -531,11 +535,11 @@ def test_a_redriven_message_has_its_ttl_anew(partition: Partition) -> None:
 def test_the_oldest_dead_letters_make_room(
     partition: Partition, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(leasing, "DEAD_MAX", 2)
+    monkeypatch.setattr(queue_module, "DEAD_MAX", 2)
     partition.put(b"a", b"b", b"c")
     for one in reversed(partition.lease(3)):
         partition.settle("reject", one)
-    assert [h.row.body for h in partition.queue().dead.values()] == [b"c", b"b"]
+    assert [h.row.body for h in partition.queue().store.dead.values()] == [b"c", b"b"]
     assert standing(partition).dropped == 1
 
 
@@ -588,7 +592,7 @@ def test_dropping_the_oldest_is_counted(partition: Partition) -> None:
 
 
 def test_one_put_drops_only_so_many(partition: Partition, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(putting, "STEP", 3)
+    monkeypatch.setattr(queue_module, "STEP", 3)
     partition.declare("p", max_bytes=10, on_full=DROP_OLDEST)
     partition.put(*[b"x"] * 10, name="p")
     assert partition.put(b"y" * 9, name="p").failure.detail == (DROPPING,)
@@ -631,7 +635,7 @@ def test_dedup_ids_are_forgotten_though_nobody_puts_any_more(
     partition: Partition, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else a node of many queues that were used once would refuse every put in the end."""
-    monkeypatch.setattr(putting, "STEP", 2)
+    monkeypatch.setattr(dedup, "STEP", 2)
     for number in range(5):
         partition.put(b"x", dedup_id=f"{number}")
         partition.pass_time(1)
@@ -640,9 +644,9 @@ def test_dedup_ids_are_forgotten_though_nobody_puts_any_more(
     twin = partition.twin()
     for one in (partition, twin):
         one.pass_time(299)
-        assert len(one.queue().remembered) == 5, "in its own time"
+        assert len(one.queue().dedup.entries) == 5, "in its own time"
         one.pass_time(302)
-        assert not one.queue().remembered
+        assert not one.queue().dedup.entries
         assert one.table.shared.bytes == 0
         assert not one.table.deadlines_pending()
         one.table.check()
@@ -660,12 +664,12 @@ def test_a_deleted_queue_takes_its_dedup_ids_with_it(partition: Partition) -> No
 def test_dedup_ids_are_bounded_by_count(
     partition: Partition, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(putting, "REMEMBERED_MAX", 2)
+    monkeypatch.setattr(dedup, "DEDUP_MAX", 2)
     first = partition.put(b"a", dedup_id="1").ids
     for dedup_id in "23":
         partition.put(b"x", dedup_id=dedup_id)
     assert partition.put(b"a", dedup_id="1").ids != first
-    assert len(partition.queue().remembered) == 2
+    assert len(partition.queue().dedup.entries) == 2
 
 
 def test_a_whole_put_needs_room_only_for_what_is_new(partition: Partition) -> None:
@@ -791,8 +795,8 @@ def test_what_was_taken_of_a_batch_does_not_stay_in_memory(partition: Partition)
     rows = tuple(Row(bytes(10_000)) for _ in range(100))
     stored = partition.apply(Put("q", rows, True))
     for _ in range(99):
-        partition.queue("q").fresh.take(1, 1)
-    (lane,) = partition.queue("q").fresh.lanes.values()
+        partition.queue("q").store.fresh.take(1, 1)
+    (lane,) = partition.queue("q").store.fresh.lanes.values()
     assert len(lane.batches[0].rows) <= 1 + TAKEN_BYTES_MAX // 10_000
-    assert partition.queue("q").fresh.oldest()[0] == stored.ids[-1]
+    assert partition.queue("q").store.fresh.oldest()[0] == stored.ids[-1]
     partition.apply(Purge("q"))

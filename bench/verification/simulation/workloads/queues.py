@@ -146,7 +146,7 @@ class QueueWorld:
             for engine in self._engines():
                 queue = self._queue(engine, name)
                 if queue is not None:
-                    dead = [held.row.body.decode() for held in queue.dead.values()]
+                    dead = [held.row.body.decode() for held in queue.store.dead.values()]
             end = self.note(name, "the end", "remaining")
             end.end(self.now_us, "done", dead)
             records = [note.record(number, name) for number, note in enumerate(self.notes[name])]

@@ -7,7 +7,7 @@ from typing import Any
 
 from .table import QueueTable
 
-TOLD_MAX = 200
+LISTED_MAX = 200
 """Queues listed by name."""
 
 SUMS = (
@@ -17,7 +17,7 @@ SUMS = (
 """Fields summed over all queues."""
 
 
-def told(
+def summarize(
     tables: Sequence[QueueTable],
     times_us: Sequence[int],
     consumers: Sequence[Mapping[str, Sized]],
@@ -29,15 +29,15 @@ def told(
     for table, time_us, present in zip(tables, times_us, consumers, strict=True):
         count += len(table.queues)
         for name, queue in table.queues.items():
-            standing = queue.standing(time_us, len(present.get(name, ())))
+            stats = queue.stats(time_us, len(present.get(name, ())))
             for field in SUMS:
-                sums[field] += getattr(standing, field)
-            oldest_us = max(oldest_us, standing.oldest_us)
-            if len(queues) < TOLD_MAX:
+                sums[field] += getattr(stats, field)
+            oldest_us = max(oldest_us, stats.oldest_us)
+            if len(queues) < LISTED_MAX:
                 queues[name] = {
-                    **{field: getattr(standing, field) for field in SUMS},
-                    "bytes": standing.bytes,
-                    "oldest_s": standing.oldest_us / 1e6,
-                    "paused": standing.paused,
+                    **{field: getattr(stats, field) for field in SUMS},
+                    "bytes": stats.bytes,
+                    "oldest_s": stats.oldest_us / 1e6,
+                    "paused": stats.paused,
                 }
     return {"count": count, **sums, "oldest_s": oldest_us / 1e6, "queues": queues}

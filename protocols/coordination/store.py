@@ -7,7 +7,7 @@ the same order on every replica.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import msgspec
 
@@ -23,7 +23,7 @@ Key: TypeAlias = tuple[int, str]
 """Kind and name."""
 
 
-class Thing(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class Primitive(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A named primitive. The field order is part of the snapshot format.
 
     - `size`: a semaphore's initial permits or a barrier's parties.
@@ -55,16 +55,13 @@ class Row(msgspec.Struct, array_like=True, frozen=True, gc=False):
     value: bytes = b""
 
 
-class Things:
+class PrimitiveStore:
     """Keeps the state and its indexes consistent."""
 
     def __init__(self) -> None:
-        self.leaderships = 0
+        self.leader_changes = 0
         """Counts the changes of leaders since this node started."""
-        self.clear()
-
-    def clear(self) -> None:
-        self.things: dict[Key, Thing] = {}
+        self.primitives: dict[Key, Primitive] = {}
         self.rows: dict[SessionId, dict[int, Row]] = {}
         """By session, in order of number."""
         self.uses: dict[SessionId, dict[Key, int]] = {}
@@ -80,6 +77,15 @@ class Things:
         """Primitives with more due waits than one command could wake. Not replicated: a restored
         replica may list more."""
 
+    def release(self) -> list[Any]:
+        return [
+            self.primitives, self.rows, self.uses, self.users, self.queues, self.held, self.pending,
+            self.fences,
+        ]  # fmt: skip
+
+    def waiting(self, key: Key) -> int:
+        return len(self.queues.get(key, ()))
+
     def put(self, row: Row) -> None:
         """Add a row, or replace the one with the same number."""
         key = (row.kind, row.name)
@@ -91,7 +97,7 @@ class Things:
         rows[row.number] = row
         self._link(key, row)
 
-    def strike(self, row: Row) -> None:
+    def remove(self, row: Row) -> None:
         self._unlink(row)
         rows = self.rows[row.session]
         del rows[row.number]
@@ -102,10 +108,10 @@ class Things:
         if not uses[key] and row.kind in (CONDITION, ELECTION):
             self.leave(row.session, key)  # these kinds have no state besides their rows
 
-    def use(self, session: SessionId, thing: Thing) -> None:
+    def use(self, session: SessionId, primitive: Primitive) -> None:
         """Store the primitive and register the session as a user."""
-        key = (thing.kind, thing.name)
-        self.things[key] = thing
+        key = (primitive.kind, primitive.name)
+        self.primitives[key] = primitive
         self.uses.setdefault(session, {})[key] = 0
         self.users.setdefault(key, {})[session] = None
 
@@ -116,7 +122,7 @@ class Things:
         if not uses:
             del self.uses[session]
         if not users:
-            del self.users[key], self.things[key]
+            del self.users[key], self.primitives[key]
             self.pending.pop(key, None)
 
     def held_by(self, key: Key, session: SessionId) -> list[Row]:
@@ -127,13 +133,13 @@ class Things:
         """Whether this is a condition wait that was woken or is due to be."""
         if row.kind != CONDITION:
             return False
-        return row.token > 0 or row.number <= self.things[CONDITION, row.name].due
+        return row.token > 0 or row.number <= self.primitives[CONDITION, row.name].due
 
     def _link(self, key: Key, row: Row) -> None:
         if row.token == 0:
             self.queues.setdefault(key, {})[row.number] = row
         elif row.kind in (SEMAPHORE, ELECTION):
-            self.leaderships += row.kind == ELECTION
+            self.leader_changes += row.kind == ELECTION
             of_session = self.held.setdefault(key, {}).setdefault(row.session, {})
             late = bool(of_session) and next(reversed(of_session)) > row.number
             of_session[row.number] = row
@@ -148,7 +154,7 @@ class Things:
             if not queue:
                 del self.queues[key]
         elif row.kind in (SEMAPHORE, ELECTION):
-            self.leaderships += row.kind == ELECTION
+            self.leader_changes += row.kind == ELECTION
             held = self.held[key]
             del held[row.session][row.number]
             if not held[row.session]:
@@ -161,19 +167,19 @@ class Things:
     def parts(self) -> list[Sequence[object]]:
         """A shallow copy of the state: primitives, uses, rows, fences."""
         return [
-            list(self.things.values()),
+            list(self.primitives.values()),
             [(session, *key) for session, keys in self.uses.items() for key in keys],
             [row for rows in self.rows.values() for row in rows.values()],
             list(self.fences.items()),
         ]
 
-    def take(self, chunk: bytes) -> None:
+    def restore(self, chunk: bytes) -> None:
         """Load the next snapshot chunk."""
         part, rows = msgspec.msgpack.decode(chunk)
         for row in rows:
             if part == 0:
-                thing = Thing(*row)
-                self.things[thing.kind, thing.name] = thing
+                primitive = Primitive(*row)
+                self.primitives[primitive.kind, primitive.name] = primitive
             elif part == 1:
                 session, kind, name = row
                 self.uses.setdefault(session, {})[kind, name] = 0
@@ -183,7 +189,7 @@ class Things:
             else:
                 self.fences[row[0]] = row[1]
 
-    def settle(self) -> None:
+    def finish_restore(self) -> None:
         """Build the indexes after the last chunk."""
         for session, keys in self.uses.items():
             for key in keys:
@@ -192,9 +198,9 @@ class Things:
         for row in sorted(everything, key=lambda row: row.number):
             self.uses[row.session][row.kind, row.name] += 1
             self._link((row.kind, row.name), row)
-        for key, thing in self.things.items():
+        for key, primitive in self.primitives.items():
             queue = self.queues.get(key)
-            if queue and (thing.free or next(iter(queue)) <= thing.due):
+            if queue and (primitive.free or next(iter(queue)) <= primitive.due):
                 self.pending[key] = None
 
 

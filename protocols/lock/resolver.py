@@ -1,0 +1,173 @@
+"""Breaks deadlocks by aborting a victim.
+
+The victim is the highest owner id in a cycle that exists when the command is applied. That command
+drops all the victim's claims before it grants anything. The victim stays on record until its client
+acknowledges, so that its requests in flight are not granted.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+
+from ..errors import Code
+from ..plugin import Failure, Moment, Result, SessionId
+from .claims import Claim, ClaimIndex, Edge, Transaction
+from .deadlock import Cycle, Search, blocks, owner_id, search_backwards, victim_of
+from .granting import Granter
+from .messages import (
+    AbortedLater,
+    BreakDeadlock,
+    Released,
+)
+
+BACKWARDS_MAX, FORWARDS_MAX = 1_000, 500
+"""Visit limits for the two searches on enqueue, under a millisecond together. The sweep finds what
+they miss."""
+
+VICTIMS_MAX = 8
+"""Deadlocks broken by one command. The rest are left to the sweep."""
+
+CYCLE_EDGES_MAX = 64
+"""Edges reported per cycle. They start at the victim, so the client can still identify it as the
+highest owner."""
+
+VICTIMS_KEPT = 10
+
+BOTH, ENQUEUE, SWEEP = 0, 1, 2
+"""Detection modes: when a request starts to wait, by the leader's sweep, or both."""
+
+
+def deadlock(cycle: Iterable[Edge]) -> Failure:
+    reported = tuple(str(part) for edge in cycle for part in edge)
+    text = "chosen to break a deadlock: all its locks are gone; abort, and begin anew"
+    return Failure(Code.DEADLOCK, text, reported)
+
+
+class DeadlockResolver:
+    """`detection` is replicated state. The statistics are local to this node."""
+
+    def __init__(self, index: ClaimIndex, granter: Granter, log: Callable[[str], None]) -> None:
+        self._index = index
+        self._granter = granter
+        self._log = log
+        self.detection = BOTH
+        self.may_have_missed = False
+        """Whether a deadlock may have been left to the sweep since this node started."""
+        self.deadlocks = 0
+        """Victims since this node started."""
+        self.victims: deque[tuple[int, int, tuple[Edge, ...]]] = deque(maxlen=VICTIMS_KEPT)
+        """The latest victims: (log time, owner, cycle)."""
+
+    def set_detection(self, mode: int) -> None:
+        self.detection = mode
+        self.may_have_missed |= mode == SWEEP
+
+    def failure_of(self, session: SessionId, number: int) -> Failure | None:
+        """Return the DEADLOCK failure of a wait, if it belonged to a victim."""
+        victim = self._index.failed.get(number)
+        return deadlock(victim.cycle) if victim and victim.session == session else None
+
+    def resolve(self, moment: Moment, root: int, request: int) -> Result | None:
+        """Break the deadlocks that owner `root` caused by starting to wait.
+
+        If `root` is a victim, return the response to its operation numbered `request`.
+        """
+        if self.detection == SWEEP:
+            return None
+        answer: Result | None = None
+        names: dict[str, None] = {}
+        for _ in range(VICTIMS_MAX):
+            cycle = self._cycle_through(root)
+            if cycle is None:
+                break
+            if self._withdraw_abandoned(cycle, names):
+                continue
+            failure = self._abort_victim(moment, cycle, names, request)
+            if owner_id(victim_of(cycle)) == root:
+                answer = failure
+                break
+        else:
+            self.may_have_missed = True
+        self._granter.advance_all(moment, names)
+        return answer
+
+    def _cycle_through(self, root: int) -> Cycle | None:
+        owner = self._index.owners.get(root)
+        if owner is None or not owner.waits:
+            return None
+        cycle, finished = search_backwards(self._index, self._granter.alive, root, BACKWARDS_MAX)
+        if not finished:
+            search = Search(self._index, self._granter.alive, [root])
+            cycle = search.advance(FORWARDS_MAX)
+            self.may_have_missed |= cycle is None and not search.finished
+        return cycle
+
+    def _withdraw_abandoned(self, cycle: Cycle, names: dict[str, None]) -> bool:
+        """Withdraw the cycle's waits that have no live requester; then no victim is needed."""
+        abandoned = [wait for wait, _ in cycle if self._granter.is_abandoned(wait)]
+        for wait in abandoned:
+            self._granter.drop(wait, "withdrawn")
+            names[wait.name] = None
+        return bool(abandoned)
+
+    def _abort_victim(
+        self, moment: Moment, cycle: Cycle, names: dict[str, None], request: int
+    ) -> Failure:
+        """Drop the victim's claims and add their locks to `names`, for the caller to advance."""
+        victim = victim_of(cycle)
+        number, session, client = owner_id(victim), victim.session, victim.client
+        owner = self._index.owner_of(victim)
+        claims = [victim] if owner is None else list(owner.claims.values())
+        place = [wait for wait, _ in cycle].index(victim)
+        reported = [*cycle[place:], *cycle[:place]][:CYCLE_EDGES_MAX]
+        edges = tuple((owner_id(wait), owner_id(claim), wait.name) for wait, claim in reported)
+        waits = {
+            claim.request_number: None for claim in claims if not claim.token or claim.upgrading
+        }
+        waits.pop(request, None)
+        for claim in claims:
+            self._granter.drop(claim, "aborted")
+            names[claim.name] = None
+        known = self._index.transactions.get(session, {}).get(number)
+        begun = known is not None and known.begun
+        self._index.put_transaction(
+            Transaction(number, session, client, begun, tuple(waits), edges)
+        )
+        failure = deadlock(edges)
+        moment.tell(client, AbortedLater(session, number, tuple(waits), failure))
+        self.deadlocks += 1
+        self.victims.append((moment.time_us, number, edges))
+        description = ", ".join(f"{w} waits for {h} by {name!r}" for w, h, name in edges)
+        self._log(f"deadlock broken: {number} of {len(cycle)} aborted ({description})")
+        return failure
+
+    def break_cycle(self, moment: Moment, operation: BreakDeadlock) -> Result:
+        """Break a deadlock that the sweep found, if it still exists."""
+        cycle = [found for edge in operation.edges if (found := self._edge(*edge)) is not None]
+        following = [*cycle[1:], *cycle[:1]]
+        if len(cycle) == len(operation.edges) > 0 and all(
+            (owner_id(claim), claim.session) == (owner_id(after), after.session)
+            for (_, claim), (after, _) in zip(cycle, following, strict=True)
+        ):
+            names: dict[str, None] = {}
+            if not self._withdraw_abandoned(cycle, names):
+                self._abort_victim(moment, cycle, names, 0)
+            self._granter.advance_all(moment, names)
+        return Released()
+
+    def _edge(self, name: str, number: int, other: int) -> tuple[Claim, Claim] | None:
+        """Return the two claims of an edge, if it still exists."""
+        waiting, holders = self._index.waits.get(name, {}), self._index.holders.get(name, {})
+        wait = waiting.get(number) or self._index.upgrading.get(name, {}).get(number)
+        claim = holders.get(other) or waiting.get(other)
+        if wait is None or claim is None or wait.session not in self._granter.alive:
+            return None
+        own = owner_id(wait) == owner_id(claim)
+        return (wait, claim) if blocks(claim, wait) and (claim.token or not own) else None
+
+    def check(self) -> None:
+        if not self.may_have_missed:
+            cycle = Search(self._index, self._granter.alive, self._index.owners).advance(10**9)
+            # An owner that requests a lock twice can end up waiting for itself.
+            assert cycle is None or len(cycle) == 1, f"a deadlock stays: {cycle}"

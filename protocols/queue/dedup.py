@@ -1,0 +1,83 @@
+"""Remembers a queue's `dedup_id`s for a time window, or until `DEDUP_MAX` newer ones arrive."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+
+from .records import DEDUP_MAX, STEP, DedupEntry
+from .store import Shared
+
+ENTRY_BYTES = 220
+"""Memory overhead of an entry, besides the characters of its id."""
+
+
+class DedupWindow:
+    """The window length is passed to each call, because the queue can be reconfigured."""
+
+    def __init__(self, queue: str, shared: Shared) -> None:
+        self._queue = queue
+        self._shared = shared
+        self.entries: deque[DedupEntry] = deque()
+        """Replicated state, oldest first. An id that was reused after its window appears twice."""
+        self._latest: dict[str, DedupEntry] = {}
+        self.timer: tuple[int, int] | None = None
+        """The (deadline, key) in `Shared.dedup` that expires entries even if puts stop."""
+
+    def find(self, dedup_id: str, time_us: int, window_us: int) -> DedupEntry | None:
+        entry = self._latest.get(dedup_id)
+        return entry if entry is not None and time_us < entry.at_us + window_us else None
+
+    def add(self, entry: DedupEntry, window_us: int) -> None:
+        self.entries.append(entry)
+        self._latest[entry.dedup_id] = entry
+        self._shared.bytes += ENTRY_BYTES + len(entry.dedup_id)
+        if self.timer is None:
+            self._set_timer(entry.at_us + 2 * window_us)
+        while len(self.entries) > DEDUP_MAX:
+            self._evict()
+
+    def expire(self, time_us: int, window_us: int) -> None:
+        """Evict up to `STEP` entries that have left the window."""
+        for _ in range(STEP):
+            if not self.entries or time_us < self.entries[0].at_us + window_us:
+                return
+            self._evict()
+
+    def on_timer(self, time_us: int, window_us: int) -> None:
+        self.expire(time_us, window_us)
+        self._cancel_timer()
+        if self.entries:
+            expires_us = self.entries[0].at_us + window_us
+            self._set_timer(expires_us if expires_us <= time_us else expires_us + window_us)
+
+    def free(self) -> Iterator[None]:
+        """Evict everything, in steps."""
+        self._cancel_timer()
+        while self.entries:
+            for _ in range(min(STEP, len(self.entries))):
+                self._evict()
+            yield
+
+    def memory(self) -> int:
+        """Recompute this window's share of `Shared.bytes`, for checks."""
+        return sum(ENTRY_BYTES + len(entry.dedup_id) for entry in self.entries)
+
+    def check(self) -> None:
+        assert len(self.entries) <= DEDUP_MAX
+        assert self._latest == {entry.dedup_id: entry for entry in self.entries}
+
+    def _set_timer(self, due_us: int) -> None:
+        self.timer = due_us, self.entries[0].id
+        self._shared.dedup.add(*self.timer, self._queue)
+
+    def _cancel_timer(self) -> None:
+        if self.timer is not None:
+            self._shared.dedup.drop(*self.timer)
+            self.timer = None
+
+    def _evict(self) -> None:
+        entry = self.entries.popleft()
+        if self._latest.get(entry.dedup_id) is entry:
+            del self._latest[entry.dedup_id]
+        self._shared.bytes -= ENTRY_BYTES + len(entry.dedup_id)

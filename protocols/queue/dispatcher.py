@@ -1,0 +1,207 @@
+"""Leases messages to a partition's consumers and sends the deliveries.
+
+All leases of a turn form one command, proposed after the turn's puts, so a put and its lease share
+a log entry. A delivery is sent only after its lease is applied. Lost notifications are resent from
+the table.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+import msgspec
+
+from ..errors import Code
+from ..plugin import Command, Failure, GroupId, Internal, Port, Result
+from ..replica import MEMORYLESS
+from .consumers import CONSUMER_TTL_S, Consumer, ConsumerRegistry, Share
+from .messages import Attending, Delivered, Delivery, Lease, Leased
+from .queue import Queue
+from .records import LEASE_BYTES, STEP, Record, size
+from .table import QueueTable
+
+DISPATCH_MAX = 4_096
+"""Approximate limit on messages leased per entry. The rest wait for the next turn."""
+
+RECONNECT_GRACE_S = 3.0
+"""Time for consumers to reach a new leader before their prefetched messages are recalled."""
+
+_MANY_CONSUMERS = Failure(Code.BUSY, "too many consumers at this partition; retry later")
+
+
+class LeaseProposal(msgspec.Struct):
+    """The leases proposed in one turn, and their net effect on each queue's supply."""
+
+    dispatcher: Dispatcher
+    shares: list[Share]
+    expected: dict[str, int]
+
+
+class Dispatcher:
+    """Serves one partition for one term of this node's leadership."""
+
+    def __init__(self, port: Port, group: GroupId) -> None:
+        self._port = port
+        self._group = group
+        self.registry = ConsumerRegistry()
+        self.ready = False
+        """Entries of earlier terms are applied, so the table shows every lease."""
+        self.dirty: dict[str, None] = {}
+        """Queues to check at the end of the turn."""
+        self.incoming: dict[str, int] = {}
+        """By queue: messages proposed in this turn."""
+        self._expected: dict[str, int] = {}
+        """By queue: how the proposals in flight will change the number of available messages."""
+
+    def on_put(self, name: str, count: int) -> None:
+        """Note a put that is being proposed, so that this turn can already lease its messages."""
+        self.incoming[name] = self.incoming.get(name, 0) + count
+        self.dirty[name] = None
+
+    def attend(self, client: int, request: Attending) -> int | Failure:
+        """Update a consumer. Return the highest token sent to it, or -1 if there is no queue."""
+        queue = self._table().queues.get(request.queue)
+        consumer = self.registry.find((request.queue, client, request.consumer))
+        if queue is None:
+            if consumer is not None:
+                self.registry.unregister(consumer)
+            return -1
+        if request.credit == 0:
+            self.registry.recalls.pop((request.queue, client, request.consumer), None)
+            if consumer is not None:
+                self.registry.unregister(consumer)
+            return self._depart(queue, consumer, client, request)
+        new = consumer is None
+        if consumer is None:
+            consumer = self.registry.register(client, request)
+            if consumer is None:
+                return _MANY_CONSUMERS
+        consumer.update(request, self._port.now() + CONSUMER_TTL_S)
+        if new or request.again:
+            self._resend(queue, consumer)
+        self.dirty[request.queue] = None
+        return consumer.sent
+
+    def _depart(
+        self, queue: Queue, consumer: Consumer | None, client: int, request: Attending
+    ) -> int:
+        """Report all leases to a departing consumer, even unreceived ones, so it can return
+        them."""
+        if request.again:
+            self._resend(
+                queue, Consumer(request.queue, client, request.consumer, known=request.known)
+            )
+        sent = consumer.sent if consumer is not None else 0
+        leases = queue.store.holders.get((client, request.consumer), {})
+        return max(sent, request.known, max(leases, default=0))
+
+    def _resend(self, queue: Queue, consumer: Consumer) -> None:
+        """Resend every lease that the consumer has not confirmed."""
+        leases = queue.store.holders.get((consumer.client, consumer.number), {})
+        tokens = sorted(token for token in leases if token > consumer.known)
+        consumer.unconfirmed.clear()
+        consumer.sent = consumer.known
+        self._send(consumer, [queue.store.leased[leases[token]] for token in tokens])
+
+    def _send(self, consumer: Consumer, leased: Iterable[Record]) -> None:
+        """Send deliveries, split to fit in frames."""
+        now_us = self._port.log_time_us(self._group)
+        deliveries: list[Delivery] = []
+        total = 0
+        for record in leased:
+            row = record.row
+            count = record.deliveries + (not record.begun)
+            left_us = max(0, record.due_us - now_us)
+            deliveries.append(
+                Delivery(
+                    record.id,
+                    record.token,
+                    count,
+                    row.body,
+                    row.headers,
+                    row.wall_us,
+                    left_us,
+                    record.begun,
+                )
+            )
+            total += len(row.body) if not row.headers else size(row)
+            if total >= LEASE_BYTES or len(deliveries) >= STEP:
+                self._send_frame(consumer, deliveries)
+                deliveries, total = [], 0
+        if deliveries:
+            self._send_frame(consumer, deliveries)
+
+    def _send_frame(self, consumer: Consumer, deliveries: list[Delivery]) -> None:
+        notification = Delivered(consumer.queue, consumer.number, consumer.sent, tuple(deliveries))
+        consumer.mark_sent([delivery.token for delivery in deliveries])
+        self._port.tell(consumer.client, notification)
+
+    def start(self) -> None:
+        """Start dispatching. Schedule recalls for lease holders, in case they never reconnect."""
+        self.ready = True
+        due_s = self._port.now() + RECONNECT_GRACE_S
+        for name, queue in self._table().queues.items():
+            for client, number in queue.store.holders:
+                self.registry.recalls[name, client, number] = due_s
+
+    def dispatch(self, table: QueueTable, names: Iterable[str], backoff: bool) -> None:
+        """Propose leases in one command. During `backoff`, only mark the queues for later."""
+        shares: list[Share] = []
+        leases: list[Internal] = []
+        expected: dict[str, int] = {}
+        total, now = 0, self._port.now()
+        for name in names:
+            queue = table.queues.get(name)
+            if queue is None or queue.paused or name not in self.registry.queues:
+                continue
+            if total >= DISPATCH_MAX or backoff:
+                self.dirty[name] = None
+                continue
+            incoming = self.incoming.get(name, 0)
+            supply = queue.store.available + incoming + self._expected.get(name, 0)
+            supply = min(supply, queue.leases_left, DISPATCH_MAX)
+            found = self.registry.share(name, supply, now, STEP)
+            for share in found:
+                consumer, count = share.consumer, share.count
+                leases.append(Lease(name, consumer.client, consumer.number, count, share.begun))
+                consumer.proposed += count
+                total += count
+            if found:
+                shares += found
+                change = incoming - sum(share.count for share in found)
+                expected[name] = change
+                if after := self._expected.pop(name, 0) + change:
+                    self._expected[name] = after
+        if leases:
+            numbers = [MEMORYLESS] * len(leases)
+            command = Command("queue", 0, 0, 0, 0, numbers, leases)
+            self._port.propose(self._group, command, LeaseProposal(self, shares, expected))
+
+    def unreserve(self, proposal: LeaseProposal) -> None:
+        """Release the reservations of a proposal that was applied or failed."""
+        for share in proposal.shares:
+            share.consumer.proposed -= share.count
+            self.dirty[share.consumer.queue] = None
+        for name, change in proposal.expected.items():
+            left = self._expected.pop(name, 0) - change
+            if left:
+                self._expected[name] = left
+
+    def on_leased(self, proposal: LeaseProposal, results: Sequence[Result]) -> None:
+        self.unreserve(proposal)
+        table = self._table()
+        for share, leased in zip(proposal.shares, results, strict=True):
+            # The consumer may have expired and registered again meanwhile.
+            consumer = self.registry.find(share.consumer.key) or share.consumer
+            queue = table.queues.get(consumer.queue)
+            if type(leased) is not Leased or queue is None or not leased.count:
+                continue
+            leases = queue.store.holders.get((consumer.client, consumer.number), {})
+            tokens = range(leased.first, leased.first + leased.count)
+            found = [queue.store.leased[leases[token]] for token in tokens if token in leases]
+            self._send(consumer, found)
+
+    def _table(self) -> QueueTable:
+        table = self._port.machine(self._group)
+        assert isinstance(table, QueueTable)
+        return table
