@@ -1,7 +1,6 @@
-"""What the search for deadlocks costs when somebody begins to wait, and a slice of the sweep.
+"""Cost of the deadlock search on enqueue, and of one sweep slice.
 
-Mostly it ends with a look at those who wait for who began to wait. `popular`: they are too many, so
-that it goes forwards too, and into the worst there is: up to the limit of what it may look at.
+The backward search usually suffices. With `popular` it hits its limit, and so does the forward one.
 """
 
 from __future__ import annotations

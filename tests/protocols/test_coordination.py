@@ -56,7 +56,7 @@ from coterie.protocols.session.messages import EmptySession, EndSession, ExpireS
 from support.control_group import TTL_US, ControlGroup, DirectPort, restore
 
 
-class World:
+class Harness:
     """A control group with a few sessions, and what their clients were told."""
 
     def __init__(self) -> None:
@@ -108,8 +108,8 @@ class World:
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def env() -> Harness:
+    return Harness()
 
 
 def code(result: Any) -> Code:
@@ -118,417 +118,420 @@ def code(result: Any) -> Code:
 
 
 class TestSemaphores:
-    def test_permits_are_passed_on_in_order(self, world: World) -> None:
-        permits = [world.ask(0, TakePermit("s", 2)).permit for _ in range(2)]
-        waits = [world.ask(who, TakePermit("s", 2)).wait for who in (1, 2)]
-        assert code(world.ask(3, TakePermit("s", 2, wait=False))) is Code.WOULD_BLOCK
-        assert world.query(InspectSemaphore("s")) == SemaphoreState(True, 2, False, 0, 2, 2)
-        assert world.ask(0, GivePermits("s", 2)) == Given()
-        assert world.told() == [(waits[0], waits[0])]
-        assert world.ask(0, Leave(permits[1])) == Left()
-        assert world.told() == [(waits[1], waits[1])]
+    def test_permits_are_passed_on_in_order(self, env: Harness) -> None:
+        permits = [env.ask(0, TakePermit("s", 2)).permit for _ in range(2)]
+        waits = [env.ask(who, TakePermit("s", 2)).wait for who in (1, 2)]
+        assert code(env.ask(3, TakePermit("s", 2, wait=False))) is Code.WOULD_BLOCK
+        assert env.query(InspectSemaphore("s")) == SemaphoreState(True, 2, False, 0, 2, 2)
+        assert env.ask(0, GivePermits("s", 2)) == Given()
+        assert env.told() == [(waits[0], waits[0])]
+        assert env.ask(0, Leave(permits[1])) == Left()
+        assert env.told() == [(waits[1], waits[1])]
         for who in (1, 2):
-            world.ask(who, GivePermits("s", 2))
-        assert world.query(InspectSemaphore("s")) == SemaphoreState(True, 2, False, 2, 0, 0)
+            env.ask(who, GivePermits("s", 2))
+        assert env.query(InspectSemaphore("s")) == SemaphoreState(True, 2, False, 2, 0, 0)
 
-    def test_nobody_barges(self, world: World) -> None:
-        world.ask(0, TakePermit("s"))
-        wait = world.ask(1, TakePermit("s")).wait
-        world.ask(0, GivePermits("s"))
-        assert isinstance(world.ask(0, TakePermit("s")), Waiting)
-        assert world.told() == [(wait, wait)]
+    def test_nobody_barges(self, env: Harness) -> None:
+        env.ask(0, TakePermit("s"))
+        wait = env.ask(1, TakePermit("s")).wait
+        env.ask(0, GivePermits("s"))
+        assert isinstance(env.ask(0, TakePermit("s")), Waiting)
+        assert env.told() == [(wait, wait)]
 
-    def test_what_a_session_has_goes_with_it(self, world: World) -> None:
-        world.ask(0, TakePermit("s"))
-        world.ask(1, TakePermit("s"))
-        wait = world.ask(2, TakePermit("s")).wait
-        world.end(1)
-        assert world.told() == []
-        world.end(0)
-        assert world.told() == [(wait, wait)]
-        world.end(2)
-        world.assert_empty()
+    def test_what_a_session_has_goes_with_it(self, env: Harness) -> None:
+        env.ask(0, TakePermit("s"))
+        env.ask(1, TakePermit("s"))
+        wait = env.ask(2, TakePermit("s")).wait
+        env.end(1)
+        assert env.told() == []
+        env.end(0)
+        assert env.told() == [(wait, wait)]
+        env.end(2)
+        env.assert_empty()
 
-    def test_an_unbounded_one_can_be_given_more(self, world: World) -> None:
-        world.ask(0, GivePermits("s", 0, count=3))
+    def test_an_unbounded_one_can_be_given_more(self, env: Harness) -> None:
+        env.ask(0, GivePermits("s", 0, count=3))
         for who in (1, 2, 3):
-            assert isinstance(world.ask(who, TakePermit("s", 0)), Permitted)
-        assert isinstance(world.ask(4, TakePermit("s", 0)), Waiting)
+            assert isinstance(env.ask(who, TakePermit("s", 0)), Permitted)
+        assert isinstance(env.ask(4, TakePermit("s", 0)), Waiting)
 
-    def test_a_bounded_one_takes_back_only_what_was_taken(self, world: World) -> None:
-        world.ask(0, TakePermit("s", 2, True))
-        assert code(world.ask(1, GivePermits("s", 2, True))) is Code.NOT_HELD
-        assert code(world.ask(0, GivePermits("s", 2, True, 2))) is Code.NOT_HELD, "none at all"
-        assert world.query(InspectSemaphore("s")).held == 1
-        assert world.ask(0, GivePermits("s", 2, True)) == Given()
+    def test_a_bounded_one_takes_back_only_what_was_taken(self, env: Harness) -> None:
+        env.ask(0, TakePermit("s", 2, True))
+        assert code(env.ask(1, GivePermits("s", 2, True))) is Code.NOT_HELD
+        assert code(env.ask(0, GivePermits("s", 2, True, 2))) is Code.NOT_HELD, "none at all"
+        assert env.query(InspectSemaphore("s")).held == 1
+        assert env.ask(0, GivePermits("s", 2, True)) == Given()
 
-    def test_permits_are_given_back_by_name(self, world: World) -> None:
-        first, second = (world.ask(0, TakePermit("s", 2, True)).permit for _ in range(2))
-        other = world.ask(1, TakePermit("s", 2, True)).wait
-        assert world.ask(0, GivePermits("s", 2, True, 1, (second,))) == Given()
-        assert world.told() == [(other, other)]
-        again = world.ask(0, GivePermits("s", 2, True, 2, (second, other)))
+    def test_permits_are_given_back_by_name(self, env: Harness) -> None:
+        first, second = (env.ask(0, TakePermit("s", 2, True)).permit for _ in range(2))
+        other = env.ask(1, TakePermit("s", 2, True)).wait
+        assert env.ask(0, GivePermits("s", 2, True, 1, (second,))) == Given()
+        assert env.told() == [(other, other)]
+        again = env.ask(0, GivePermits("s", 2, True, 2, (second, other)))
         assert code(again) is Code.NOT_HELD, "the one is gone, the other another's"
-        assert code(world.ask(0, GivePermits("s", 2, True, 1, ()))) is Code.NOT_HELD
-        assert world.ask(0, GivePermits("s", 2, True, 2, (first, first))).code is Code.NOT_HELD
-        assert world.ask(0, GivePermits("s", 2, True, 1, (first,))) == Given()
+        assert code(env.ask(0, GivePermits("s", 2, True, 1, ()))) is Code.NOT_HELD
+        assert env.ask(0, GivePermits("s", 2, True, 2, (first, first))).code is Code.NOT_HELD
+        assert env.ask(0, GivePermits("s", 2, True, 1, (first,))) == Given()
 
-    def test_a_value_given_later_is_refused(self, world: World) -> None:
-        world.ask(0, TakePermit("s", 3))
+    def test_a_value_given_later_is_refused(self, env: Harness) -> None:
+        env.ask(0, TakePermit("s", 3))
         for other in (TakePermit("s", 5), TakePermit("s", 3, True), GivePermits("s", 4)):
             for who in (0, 1):
-                result = world.ask(who, other)
+                result = env.ask(who, other)
                 assert code(result) is Code.SETTINGS_DIFFER
                 assert result.detail[0] == "value 3" and len(result.detail) == 2
-        assert world.sessions[1] not in world.table.store.uses
-        world.end(0)
-        assert isinstance(world.ask(1, TakePermit("s", 5)), Permitted), "gone with its users"
+        assert env.sessions[1] not in env.table.store.uses
+        env.end(0)
+        assert isinstance(env.ask(1, TakePermit("s", 5)), Permitted), "gone with its users"
 
     def test_the_wait_of_a_dead_session_is_never_served(
-        self, world: World, monkeypatch: pytest.MonkeyPatch
+        self, env: Harness, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         from coterie.protocols.session import machine
 
         monkeypatch.setattr(machine, "STEP", 1)
-        world.ask(0, TakePermit("s"))
-        world.ask(1, TakePermit("other"))
-        world.ask(1, TakePermit("s"))
-        wait = world.ask(2, TakePermit("s")).wait
-        world.end(1)
-        world.ask(0, GivePermits("s"))
-        assert world.told() == []
-        assert isinstance(world.ask(3, TakePermit("s")), Waiting), "nor does anybody barge"
-        world.group.one("session", EmptySession(world.sessions[1]))
-        assert world.told() == [(wait, wait)]
+        env.ask(0, TakePermit("s"))
+        env.ask(1, TakePermit("other"))
+        env.ask(1, TakePermit("s"))
+        wait = env.ask(2, TakePermit("s")).wait
+        env.end(1)
+        env.ask(0, GivePermits("s"))
+        assert env.told() == []
+        assert isinstance(env.ask(3, TakePermit("s")), Waiting), "nor does anybody barge"
+        env.group.one("session", EmptySession(env.sessions[1]))
+        assert env.told() == [(wait, wait)]
 
     @pytest.mark.parametrize("queued", [False, True])
-    def test_a_cancelled_take_holds_nothing(self, world: World, queued: bool) -> None:
+    def test_a_cancelled_take_holds_nothing(self, env: Harness, queued: bool) -> None:
         if queued:
-            world.ask(0, TakePermit("s"))
-        world.ask(1, TakePermit("s"))
-        world.cancel(1)
+            env.ask(0, TakePermit("s"))
+        env.ask(1, TakePermit("s"))
+        env.cancel(1)
         if queued:
-            world.ask(0, GivePermits("s"))
-        assert world.query(InspectSemaphore("s")) == SemaphoreState(True, 1, False, 1, 0, 0)
+            env.ask(0, GivePermits("s"))
+        assert env.query(InspectSemaphore("s")) == SemaphoreState(True, 1, False, 1, 0, 0)
 
 
 class TestEvents:
-    def test_who_waits_is_woken_and_who_comes_later_passes(self, world: World) -> None:
-        assert world.ask(0, WaitEvent("e", wait=False)) == EventState(False)
-        waits = [world.ask(who, WaitEvent("e")).wait for who in (1, 2, 1)]
-        assert world.query(InspectEvent("e")) == EventState(False, 3)
-        assert world.ask(0, SetEvent("e")) == EventState(True)
-        number = world.group.replica.number
-        assert world.told() == [(wait, number) for wait in waits]
-        assert world.ask(3, WaitEvent("e")) == EventState(True)
-        assert world.ask(0, ClearEvent("e")) == EventState(False)
-        assert isinstance(world.ask(3, WaitEvent("e")), Waiting)
+    def test_waiters_are_woken_and_later_waits_pass(self, env: Harness) -> None:
+        assert env.ask(0, WaitEvent("e", wait=False)) == EventState(False)
+        waits = [env.ask(who, WaitEvent("e")).wait for who in (1, 2, 1)]
+        assert env.query(InspectEvent("e")) == EventState(False, 3)
+        assert env.ask(0, SetEvent("e")) == EventState(True)
+        number = env.group.replica.number
+        assert env.told() == [(wait, number) for wait in waits]
+        assert env.ask(3, WaitEvent("e")) == EventState(True)
+        assert env.ask(0, ClearEvent("e")) == EventState(False)
+        assert isinstance(env.ask(3, WaitEvent("e")), Waiting)
         for who, wait in zip((1, 2, 1), waits, strict=True):
-            world.ask(who, Leave(wait))
-        assert list(world.table.store.rows) == [world.sessions[3]]
+            env.ask(who, Leave(wait))
+        assert list(env.table.store.rows) == [env.sessions[3]]
 
     def test_many_are_woken_by_steps_even_if_it_is_cleared(
-        self, world: World, monkeypatch: pytest.MonkeyPatch
+        self, env: Harness, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(waiters, "STEP", 2)
-        waits = [world.ask(1, WaitEvent("e")).wait for _ in range(5)]
-        world.ask(0, SetEvent("e"))
-        world.ask(0, ClearEvent("e"))
-        later = world.ask(2, WaitEvent("e")).wait
-        woken = [wait for wait, _ in world.told()]
-        port = DirectPort(world.group, CoordinationPlugin())
+        waits = [env.ask(1, WaitEvent("e")).wait for _ in range(5)]
+        env.ask(0, SetEvent("e"))
+        env.ask(0, ClearEvent("e"))
+        later = env.ask(2, WaitEvent("e")).wait
+        woken = [wait for wait, _ in env.told()]
+        port = DirectPort(env.group, CoordinationPlugin())
         while port.plugin.deadline() is not None:
             port.plugin.on_deadline()
             port.commit()
-            woken += [wait for wait, _ in world.told()]
+            woken += [wait for wait, _ in env.told()]
         assert woken == waits and later not in woken
 
-    def test_it_is_unset_when_its_last_user_is_gone(self, world: World) -> None:
-        world.ask(0, SetEvent("e"))
-        world.ask(1, WaitEvent("e"))
-        world.end(0)
-        assert world.query(InspectEvent("e")).is_set
-        world.end(1)
-        assert not world.query(InspectEvent("e")).is_set
-        world.assert_empty()
+    def test_it_is_unset_when_its_last_user_is_gone(self, env: Harness) -> None:
+        env.ask(0, SetEvent("e"))
+        env.ask(1, WaitEvent("e"))
+        env.end(0)
+        assert env.query(InspectEvent("e")).is_set
+        env.end(1)
+        assert not env.query(InspectEvent("e")).is_set
+        env.assert_empty()
 
 
 class TestBarriers:
-    def test_the_last_to_arrive_lets_all_pass(self, world: World) -> None:
+    def test_the_last_to_arrive_lets_all_pass(self, env: Harness) -> None:
         for _ in range(2):
-            waits = [world.ask(who, WaitBarrier("b", 3)).wait for who in (0, 1)]
-            assert world.query(InspectBarrier("b")) == BarrierState(3, 2, False)
-            assert world.ask(2, WaitBarrier("b", 3)) == Passed(2)
-            assert world.told() == [(waits[0], 1), (waits[1], 2)], "1 + the index"
-            assert world.query(InspectBarrier("b")) == BarrierState(3, 0, False)
+            waits = [env.ask(who, WaitBarrier("b", 3)).wait for who in (0, 1)]
+            assert env.query(InspectBarrier("b")) == BarrierState(3, 2, False)
+            assert env.ask(2, WaitBarrier("b", 3)) == Passed(2)
+            assert env.told() == [(waits[0], 1), (waits[1], 2)], "1 + the index"
+            assert env.query(InspectBarrier("b")) == BarrierState(3, 0, False)
 
-    def test_one_party(self, world: World) -> None:
-        assert world.ask(0, WaitBarrier("b", 1)) == Passed(0)
+    def test_one_party(self, env: Harness) -> None:
+        assert env.ask(0, WaitBarrier("b", 1)) == Passed(0)
 
-    def test_broken_until_it_is_reset(self, world: World) -> None:
-        wait = world.ask(0, WaitBarrier("b", 2)).wait
-        assert world.ask(1, BreakBarrier("b", 2)) == BarrierState(2, 0, True)
-        assert world.told() == [(wait, -1)]
-        assert code(world.ask(1, WaitBarrier("b", 2))) is Code.BROKEN_BARRIER
-        assert world.ask(1, ResetBarrier("b", 2)) == BarrierState(2, 0, False)
-        assert isinstance(world.ask(1, WaitBarrier("b", 2)), Waiting)
+    def test_broken_until_it_is_reset(self, env: Harness) -> None:
+        wait = env.ask(0, WaitBarrier("b", 2)).wait
+        assert env.ask(1, BreakBarrier("b", 2)) == BarrierState(2, 0, True)
+        assert env.told() == [(wait, -1)]
+        assert code(env.ask(1, WaitBarrier("b", 2))) is Code.BROKEN_BARRIER
+        assert env.ask(1, ResetBarrier("b", 2)) == BarrierState(2, 0, False)
+        assert isinstance(env.ask(1, WaitBarrier("b", 2)), Waiting)
 
-    def test_whose_time_is_up_breaks_its_own_round_only(self, world: World) -> None:
-        late = world.ask(0, WaitBarrier("b", 2)).wait
-        world.ask(1, WaitBarrier("b", 2))
-        next_round = world.ask(1, WaitBarrier("b", 2)).wait
-        assert world.ask(0, BreakBarrier("b", 2, late)) == BarrierState(2, 1, False)
-        assert world.told() == [(late, 1)]
-        assert world.ask(1, BreakBarrier("b", 2, next_round)) == BarrierState(2, 0, True)
-        assert world.told() == [(next_round, -1)]
+    def test_whose_time_is_up_breaks_its_own_round_only(self, env: Harness) -> None:
+        late = env.ask(0, WaitBarrier("b", 2)).wait
+        env.ask(1, WaitBarrier("b", 2))
+        next_round = env.ask(1, WaitBarrier("b", 2)).wait
+        assert env.ask(0, BreakBarrier("b", 2, late)) == BarrierState(2, 1, False)
+        assert env.told() == [(late, 1)]
+        assert env.ask(1, BreakBarrier("b", 2, next_round)) == BarrierState(2, 0, True)
+        assert env.told() == [(next_round, -1)]
 
-    def test_a_reset_fails_those_who_wait(self, world: World) -> None:
-        wait = world.ask(0, WaitBarrier("b", 2)).wait
-        world.ask(1, ResetBarrier("b", 2))
-        assert world.told() == [(wait, -1)]
+    def test_a_reset_fails_those_who_wait(self, env: Harness) -> None:
+        wait = env.ask(0, WaitBarrier("b", 2)).wait
+        env.ask(1, ResetBarrier("b", 2))
+        assert env.told() == [(wait, -1)]
 
-    def test_who_leaves_does_not_break_it_but_who_dies_does(self, world: World) -> None:
-        world.ask(0, WaitBarrier("b", 3))
-        world.cancel(0)
-        first = world.ask(1, WaitBarrier("b", 3)).wait
-        world.ask(0, WaitBarrier("b", 3))
-        assert world.told() == []
-        world.end(0)
-        assert world.told() == [(first, -1)]
-        assert world.query(InspectBarrier("b")).broken
+    def test_leaving_does_not_break_it_but_session_end_does(self, env: Harness) -> None:
+        env.ask(0, WaitBarrier("b", 3))
+        env.cancel(0)
+        first = env.ask(1, WaitBarrier("b", 3)).wait
+        env.ask(0, WaitBarrier("b", 3))
+        assert env.told() == []
+        env.end(0)
+        assert env.told() == [(first, -1)]
+        assert env.query(InspectBarrier("b")).broken
 
-    def test_nobody_passes_with_one_who_died(
-        self, world: World, monkeypatch: pytest.MonkeyPatch
+    def test_nobody_passes_with_a_dead_session(
+        self, env: Harness, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """What its session had is let go in steps, and its wait is not among the first."""
         monkeypatch.setattr(session_machine, "STEP", 1)
-        world.ask(0, TakePermit("s"))
-        world.ask(0, WaitBarrier("b", 3))
-        wait = world.ask(1, WaitBarrier("b", 3)).wait
-        world.end(0)
-        assert code(world.ask(2, WaitBarrier("b", 3))) is Code.BROKEN_BARRIER
-        failed = [hint for _, hint in world.group.replica.take_hints()]
+        env.ask(0, TakePermit("s"))
+        env.ask(0, WaitBarrier("b", 3))
+        wait = env.ask(1, WaitBarrier("b", 3)).wait
+        env.end(0)
+        assert code(env.ask(2, WaitBarrier("b", 3))) is Code.BROKEN_BARRIER
+        failed = [hint for _, hint in env.group.replica.take_hints()]
         assert all(isinstance(hint, FailedLater) for hint in failed)
         assert wait in [hint.wait for hint in failed if isinstance(hint, FailedLater)]
-        world.group.one("session", EmptySession(world.sessions[0]))
-        assert world.query(InspectBarrier("b")).broken
+        env.group.one("session", EmptySession(env.sessions[0]))
+        assert env.query(InspectBarrier("b")).broken
 
-    def test_other_parties_are_refused(self, world: World) -> None:
-        world.ask(0, WaitBarrier("b", 2))
-        result = world.ask(1, WaitBarrier("b", 3))
+    def test_other_parties_are_refused(self, env: Harness) -> None:
+        env.ask(0, WaitBarrier("b", 2))
+        result = env.ask(1, WaitBarrier("b", 3))
         assert code(result) is Code.SETTINGS_DIFFER and result.detail == ("2 parties", "3 parties")
 
     @pytest.mark.parametrize("kind", [WaitBarrier("b", 5), WaitEvent("e"), TakePermit("s")])
-    def test_a_session_ends_that_waits_several_times(self, world: World, kind: Operation) -> None:
+    def test_a_session_ends_that_waits_several_times(self, env: Harness, kind: Operation) -> None:
         """Found by fuzzing: the first wait to go broke the barrier of the second, and a wait that
         was gone already was taken away again."""
-        world.ask(1, kind)
+        env.ask(1, kind)
         for _ in range(3):
-            world.ask(0, kind)
-        world.end(0)
-        world.group.tick()
-        world.end(1)
-        world.assert_empty()
+            env.ask(0, kind)
+        env.end(0)
+        env.group.tick()
+        env.end(1)
+        env.assert_empty()
 
 
 class TestConditions:
-    def test_the_longest_waiting_are_woken(self, world: World) -> None:
-        waits = [world.ask(who, WaitCondition("c")).wait for who in (0, 1, 2, 3)]
-        assert world.ask(4, NotifyCondition("c", 2)) == Notified(2)
-        assert [wait for wait, _ in world.told()] == waits[:2]
-        assert world.ask(4, NotifyCondition("c", 0)) == Notified(2)
-        assert [wait for wait, _ in world.told()] == waits[2:]
-        assert world.ask(4, NotifyCondition("c")) == Notified(0)
-        assert world.ask(4, NotifyCondition("nobody")) == Notified(0)
-        assert world.query(InspectCondition("c")) == ConditionState(0)
+    def test_the_longest_waiting_are_woken(self, env: Harness) -> None:
+        waits = [env.ask(who, WaitCondition("c")).wait for who in (0, 1, 2, 3)]
+        assert env.ask(4, NotifyCondition("c", 2)) == Notified(2)
+        assert [wait for wait, _ in env.told()] == waits[:2]
+        assert env.ask(4, NotifyCondition("c", 0)) == Notified(2)
+        assert [wait for wait, _ in env.told()] == waits[2:]
+        assert env.ask(4, NotifyCondition("c")) == Notified(0)
+        assert env.ask(4, NotifyCondition("nobody")) == Notified(0)
+        assert env.query(InspectCondition("c")) == ConditionState(0)
 
-    def test_a_notification_is_not_lost_with_who_was_cancelled(self, world: World) -> None:
-        world.ask(0, WaitCondition("c"))
-        other = world.ask(1, WaitCondition("c")).wait
-        world.ask(2, NotifyCondition("c"))
-        world.told()
-        world.cancel(0)
-        assert [wait for wait, _ in world.told()] == [other]
+    def test_a_notification_is_not_lost_with_a_cancelled_wait(self, env: Harness) -> None:
+        env.ask(0, WaitCondition("c"))
+        other = env.ask(1, WaitCondition("c")).wait
+        env.ask(2, NotifyCondition("c"))
+        env.told()
+        env.cancel(0)
+        assert [wait for wait, _ in env.told()] == [other]
 
     @pytest.mark.parametrize("first", ["notified", "ended"])
-    def test_a_notification_is_not_lost_with_who_died(
-        self, world: World, first: str, monkeypatch: pytest.MonkeyPatch
+    def test_a_notification_is_not_lost_with_a_dead_session(
+        self, env: Harness, first: str, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(session_machine, "STEP", 1)
-        world.ask(0, SetEvent("e"))
+        env.ask(0, SetEvent("e"))
         for _ in range(3):
-            world.ask(0, WaitCondition("c"))
-        others = [world.ask(who, WaitCondition("c")).wait for who in (1, 2, 3)]
+            env.ask(0, WaitCondition("c"))
+        others = [env.ask(who, WaitCondition("c")).wait for who in (1, 2, 3)]
         if first == "notified":
-            assert world.ask(4, NotifyCondition("c", 2)) == Notified(2)
-            assert len(world.told()) == 2
-        world.end(0)
+            assert env.ask(4, NotifyCondition("c", 2)) == Notified(2)
+            assert len(env.told()) == 2
+        env.end(0)
         if first == "ended":  # what it had is not gone yet
-            assert world.ask(4, NotifyCondition("c", 2)) == Notified(2)
-            assert not world.told()
-        while world.group.sessions.ending:
-            world.group.one("session", EmptySession(world.sessions[0]))
-        assert [wait for wait, _ in world.told()] == others[:2]
+            assert env.ask(4, NotifyCondition("c", 2)) == Notified(2)
+            assert not env.told()
+        while env.group.sessions.ending:
+            env.group.one("session", EmptySession(env.sessions[0]))
+        assert [wait for wait, _ in env.told()] == others[:2]
 
     def test_one_that_is_about_to_be_woken_is_not_counted_again(
-        self, world: World, monkeypatch: pytest.MonkeyPatch
+        self, env: Harness, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(waiters, "STEP", 1)
         for _ in range(4):
-            world.ask(0, WaitCondition("c"))
-        assert world.ask(1, NotifyCondition("c", 2)) == Notified(2)
-        assert world.ask(1, NotifyCondition("c", 1)) == Notified(1)
+            env.ask(0, WaitCondition("c"))
+        assert env.ask(1, NotifyCondition("c", 2)) == Notified(2)
+        assert env.ask(1, NotifyCondition("c", 1)) == Notified(1)
         for _ in range(3):
-            world.group.one("coordination", GoOn(3, "c"))
-        assert len(world.told()) == 3
-        assert world.query(InspectCondition("c")) == ConditionState(1)
+            env.group.one("coordination", GoOn(3, "c"))
+        assert len(env.told()) == 3
+        assert env.query(InspectCondition("c")) == ConditionState(1)
 
 
 class TestElections:
-    def test_candidates_lead_in_turn_by_rising_tokens(self, world: World) -> None:
-        first = world.ask(0, Campaign("e", b"one"))
-        waits = [world.ask(who, Campaign("e", b"two")).wait for who in (1, 2)]
+    def test_candidates_lead_in_turn_by_rising_tokens(self, env: Harness) -> None:
+        first = env.ask(0, Campaign("e", b"one"))
+        waits = [env.ask(who, Campaign("e", b"two")).wait for who in (1, 2)]
         assert isinstance(first, Elected)
-        state = world.query(InspectElection("e"))
-        assert state == ElectionState("c1", world.sessions[0], b"one", first.token, 2)
-        assert code(world.ask(1, Resign("e", first.leadership))) is Code.NOT_HELD
-        assert world.ask(0, Resign("e", first.leadership)) == Left()
-        ((wait, token),) = world.told()
+        state = env.query(InspectElection("e"))
+        assert state == ElectionState("c1", env.sessions[0], b"one", first.token, 2)
+        assert code(env.ask(1, Resign("e", first.leadership))) is Code.NOT_HELD
+        assert env.ask(0, Resign("e", first.leadership)) == Left()
+        ((wait, token),) = env.told()
         assert wait == waits[0] and token > first.token
-        world.end(1)
-        ((wait, later),) = world.told()
+        env.end(1)
+        ((wait, later),) = env.told()
         assert wait == waits[1] and later > token
-        assert world.query(InspectElection("e")).client == "c3"
-        assert world.ask(2, Resign("e", wait)) == Left()
-        assert world.query(InspectElection("e")) == ElectionState("", 0, b"", 0, 0)
-        assert world.ask(3, Campaign("e")).token > later
+        assert env.query(InspectElection("e")).client == "c3"
+        assert env.ask(2, Resign("e", wait)) == Left()
+        assert env.query(InspectElection("e")) == ElectionState("", 0, b"", 0, 0)
+        assert env.ask(3, Campaign("e")).token > later
 
-    def test_a_try(self, world: World) -> None:
-        world.ask(0, Campaign("e"))
-        assert code(world.ask(1, Campaign("e", wait=False))) is Code.WOULD_BLOCK
+    def test_a_try(self, env: Harness) -> None:
+        env.ask(0, Campaign("e"))
+        assert code(env.ask(1, Campaign("e", wait=False))) is Code.WOULD_BLOCK
 
     @pytest.mark.parametrize("queued", [False, True])
-    def test_a_cancelled_campaign_leads_nothing(self, world: World, queued: bool) -> None:
-        leader = world.ask(0, Campaign("e")) if queued else None
-        world.ask(1, Campaign("e"))
-        world.cancel(1)
+    def test_a_cancelled_campaign_leads_nothing(self, env: Harness, queued: bool) -> None:
+        leader = env.ask(0, Campaign("e")) if queued else None
+        env.ask(1, Campaign("e"))
+        env.cancel(1)
         if leader is not None:
-            world.ask(0, Resign("e", leader.leadership))
-        assert world.query(InspectElection("e")).token == 0
+            env.ask(0, Resign("e", leader.leadership))
+        assert env.query(InspectElection("e")).token == 0
 
 
-def test_fences_never_forget(world: World) -> None:
-    assert world.ask(0, CheckFence("f", 7)) == FencePassed()
-    assert world.ask(1, CheckFence("f", 7)) == FencePassed(), "an equal one passes"
-    assert world.ask(1, CheckFence("f", 9)) == FencePassed()
+def test_fences_never_forget(env: Harness) -> None:
+    assert env.ask(0, CheckFence("f", 7)) == FencePassed()
+    assert env.ask(1, CheckFence("f", 7)) == FencePassed(), "an equal one passes"
+    assert env.ask(1, CheckFence("f", 9)) == FencePassed()
     for who in range(5):
-        world.end(who)
-    result = world.group.one("coordination", CheckFence("f", 8), client=9)
+        env.end(who)
+    result = env.group.one("coordination", CheckFence("f", 8), client=9)
     assert code(result) is Code.STALE_TOKEN and getattr(result, "detail", ()) == ("9",)
 
 
-def test_an_expired_session_is_as_one_that_ended(world: World) -> None:
-    permit = world.ask(0, TakePermit("s"))
+def test_an_expired_session_is_as_one_that_ended(env: Harness) -> None:
+    permit = env.ask(0, TakePermit("s"))
     assert isinstance(permit, Permitted)
-    world.group.time_us += TTL_US
-    deadline_us = world.group.sessions.sessions[world.sessions[0]].deadline_us
-    world.group.one("session", ExpireSession(world.sessions[0], deadline_us))
-    world.assert_empty()
+    env.group.time_us += TTL_US
+    deadline_us = env.group.sessions.sessions[env.sessions[0]].deadline_us
+    env.group.one("session", ExpireSession(env.sessions[0], deadline_us))
+    env.assert_empty()
 
 
-def test_one_without_a_session_gets_nothing(world: World) -> None:
+def test_one_without_a_session_gets_nothing(env: Harness) -> None:
     for operation in (TakePermit("s"), WaitEvent("e"), Campaign("x"), WaitBarrier("b", 2)):
-        result = world.group.one("coordination", operation, client=3)
+        result = env.group.one("coordination", operation, client=3)
         assert code(result) is Code.MALFORMED
 
 
-def test_limits(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_limits(env: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(waiters, "WAITS_PER_PRIMITIVE_MAX", 1)
     monkeypatch.setattr(waiters, "PRIMITIVES_PER_SESSION_MAX", 2)
     monkeypatch.setattr(waiters, "PRIMITIVES_MAX", 3)
     monkeypatch.setattr(waiters, "ROWS_PER_SESSION_MAX", 3)
     monkeypatch.setattr(table, "FENCES_MAX", 1)
-    world.ask(0, TakePermit("s"))
-    world.ask(1, TakePermit("s"))
-    assert code(world.ask(2, TakePermit("s"))) is Code.NO_ROOM, "waits of one name"
-    world.ask(0, SetEvent("e"))
-    assert code(world.ask(0, SetEvent("f"))) is Code.NO_ROOM, "names of one session"
-    world.ask(3, TakePermit("t", 9))
-    assert code(world.ask(4, SetEvent("f"))) is Code.NO_ROOM, "names"
+    env.ask(0, TakePermit("s"))
+    env.ask(1, TakePermit("s"))
+    assert code(env.ask(2, TakePermit("s"))) is Code.NO_ROOM, "waits of one name"
+    env.ask(0, SetEvent("e"))
+    assert code(env.ask(0, SetEvent("f"))) is Code.NO_ROOM, "names of one session"
+    env.ask(3, TakePermit("t", 9))
+    assert code(env.ask(4, SetEvent("f"))) is Code.NO_ROOM, "names"
     for _ in range(2):
-        world.ask(3, TakePermit("t", 9))
-    assert code(world.ask(3, TakePermit("t", 9))) is Code.NO_ROOM, "rows of one session"
-    world.ask(0, CheckFence("f", 1))
-    assert code(world.ask(0, CheckFence("g", 1))) is Code.NO_ROOM
-    assert world.ask(0, CheckFence("f", 2)) == FencePassed()
+        env.ask(3, TakePermit("t", 9))
+    assert code(env.ask(3, TakePermit("t", 9))) is Code.NO_ROOM, "rows of one session"
+    env.ask(0, CheckFence("f", 1))
+    assert code(env.ask(0, CheckFence("g", 1))) is Code.NO_ROOM
+    assert env.ask(0, CheckFence("f", 2)) == FencePassed()
 
 
 def test_names_without_settings_are_used_only_while_somebody_waits_or_leads(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    env: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A program may have a condition or an election for each of its orders, for years."""
     monkeypatch.setattr(waiters, "PRIMITIVES_PER_SESSION_MAX", 2)
     for order in range(5):
-        waits = [world.ask(0, WaitCondition(f"c{order}")).wait for _ in range(2)]
-        assert world.ask(1, NotifyCondition(f"c{order}")) == Notified(1)
-        world.ask(0, Leave(waits[0]))
-        world.cancel(0)
-        world.ask(0, Leave(waits[1]))
-        elected = world.ask(0, Campaign(f"e{order}"))
-        assert code(world.ask(1, Campaign(f"e{order}", wait=False))) is Code.WOULD_BLOCK
-        assert world.ask(0, Resign(f"e{order}", elected.leadership)) == Left()
-    world.assert_empty()
+        waits = [env.ask(0, WaitCondition(f"c{order}")).wait for _ in range(2)]
+        assert env.ask(1, NotifyCondition(f"c{order}")) == Notified(1)
+        env.ask(0, Leave(waits[0]))
+        env.cancel(0)
+        env.ask(0, Leave(waits[1]))
+        elected = env.ask(0, Campaign(f"e{order}"))
+        assert code(env.ask(1, Campaign(f"e{order}", wait=False))) is Code.WOULD_BLOCK
+        assert env.ask(0, Resign(f"e{order}", elected.leadership)) == Left()
+    env.assert_empty()
 
 
-def test_a_snapshot_gives_the_same_and_the_same_bytes(world: World) -> None:
+def test_a_snapshot_gives_the_same_and_the_same_bytes(env: Harness) -> None:
     steps: list[Callable[[], Any]] = [
-        lambda: world.ask(0, TakePermit("s", 2)),
-        lambda: world.ask(1, TakePermit("s", 2)),
-        lambda: world.ask(1, TakePermit("s", 2)),
-        lambda: world.ask(0, GivePermits("s", 2)),
-        lambda: world.ask(2, WaitEvent("e")),
-        lambda: world.ask(3, SetEvent("e")),
-        lambda: world.ask(4, WaitBarrier("b", 2)),
-        lambda: world.ask(3, BreakBarrier("b", 2)),
-        lambda: world.ask(4, WaitCondition("c")),
-        lambda: world.ask(0, Campaign("x", b"v")),
-        lambda: world.ask(1, Campaign("x", b"w")),
-        lambda: world.ask(1, CheckFence("f", 3)),
-        lambda: world.end(0),
-        lambda: world.ask(2, NotifyCondition("c")),
+        lambda: env.ask(0, TakePermit("s", 2)),
+        lambda: env.ask(1, TakePermit("s", 2)),
+        lambda: env.ask(1, TakePermit("s", 2)),
+        lambda: env.ask(0, GivePermits("s", 2)),
+        lambda: env.ask(2, WaitEvent("e")),
+        lambda: env.ask(3, SetEvent("e")),
+        lambda: env.ask(4, WaitBarrier("b", 2)),
+        lambda: env.ask(3, BreakBarrier("b", 2)),
+        lambda: env.ask(4, WaitCondition("c")),
+        lambda: env.ask(0, Campaign("x", b"v")),
+        lambda: env.ask(1, Campaign("x", b"w")),
+        lambda: env.ask(1, CheckFence("f", 3)),
+        lambda: env.end(0),
+        lambda: env.ask(2, NotifyCondition("c")),
     ]
     for step in steps:
         step()
         other = CoordinationTable()
-        other.attach(world.group.replica)
-        chunks = list(world.table.snapshot())
+        other.attach(env.group.replica)
+        chunks = list(env.table.snapshot())
         restore(other, chunks)
         other.check()
         assert list(other.snapshot()) == chunks
-        assert other.store.queues == world.table.store.queues and other.store.held == world.table.store.held
-        world.group.replica.machines["coordination"] = other
+        assert (
+            other.store.queues == env.table.store.queues
+            and other.store.held == env.table.store.held
+        )
+        env.group.replica.machines["coordination"] = other
 
 
 def test_a_replica_made_from_a_snapshot_goes_on_with_permits_too(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    env: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(waiters, "STEP", 1)
     monkeypatch.setattr(session_machine, "STEP", 1)
-    world.ask(0, SetEvent("e"))
+    env.ask(0, SetEvent("e"))
     for who in (0, 0, 1, 1, 1):  # one of the first leaves with its session, the other bars the way
-        world.ask(who, TakePermit("s", 0))
-    world.end(0)
-    world.ask(2, GivePermits("s", 0, count=3))
-    while world.group.sessions.ending:
-        world.group.one("session", EmptySession(world.sessions[0]))
+        env.ask(who, TakePermit("s", 0))
+    env.end(0)
+    env.ask(2, GivePermits("s", 0, count=3))
+    while env.group.sessions.ending:
+        env.group.one("session", EmptySession(env.sessions[0]))
     other = CoordinationTable()
-    other.attach(world.group.replica)
-    restore(other, world.table.snapshot())
-    assert other.store.pending == world.table.store.pending == {(0, "s"): None}
-    assert world.table.semaphores.state("s").waiting == 2
-    world.group.replica.machines["coordination"] = other
-    world.group.one("coordination", GoOn(0, "s"))
-    assert world.table.semaphores.state("s").waiting == 1
+    other.attach(env.group.replica)
+    restore(other, env.table.snapshot())
+    assert other.store.pending == env.table.store.pending == {(0, "s"): None}
+    assert env.table.semaphores.state("s").waiting == 2
+    env.group.replica.machines["coordination"] = other
+    env.group.one("coordination", GoOn(0, "s"))
+    assert env.table.semaphores.state("s").waiting == 1
 
 
 class TestThePlugin:

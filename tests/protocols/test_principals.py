@@ -1,5 +1,5 @@
-"""Acting for another's session: numbered and remembered for who asks, owned by whom it is for; and
-the one claim of a lock that a session has, however often it asks (`once`)."""
+"""Requests on behalf of another session are deduplicated per requester and owned by the principal.
+Also covers reference-counted `once` claims."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ ALICE, BOB = 501, 502
 """Two clients that others act for."""
 
 
-class Acting(ControlGroup):
+class ProxyGroup(ControlGroup):
     """A control group with two gateways, and sessions of those they act for."""
 
     def __init__(self) -> None:
@@ -74,8 +74,8 @@ class Acting(ControlGroup):
 
 
 @pytest.fixture
-def group() -> Acting:
-    return Acting()
+def group() -> ProxyGroup:
+    return ProxyGroup()
 
 
 def code(result: Any) -> Code:
@@ -83,11 +83,11 @@ def code(result: Any) -> Code:
     return result.code
 
 
-def holders(group: Acting, name: str) -> list[int]:
+def holders(group: ProxyGroup, name: str) -> list[int]:
     return [claim.session for claim in group.locks.index.holders.get(name, {}).values()]
 
 
-def test_what_is_asked_for_another_is_the_others(group: Acting) -> None:
+def test_what_is_asked_for_another_is_the_others(group: ProxyGroup) -> None:
     granted = group.act(FIRST, ALICE, Acquire("a"))
     assert isinstance(granted, Granted)
     assert holders(group, "a") == [group.owned[ALICE]]
@@ -97,13 +97,13 @@ def test_what_is_asked_for_another_is_the_others(group: Acting) -> None:
     assert holders(group, "a") == []
 
 
-def test_a_repetition_is_answered_from_the_askers_memory(group: Acting) -> None:
+def test_a_repetition_is_answered_from_the_requesters_memory(group: ProxyGroup) -> None:
     granted = group.act(FIRST, ALICE, Acquire("a"), sequence=1_000)
     assert group.act(FIRST, ALICE, Acquire("a"), sequence=1_000) == granted
     assert len(group.locks.index.holders["a"]) == 1
 
 
-def test_one_command_acts_for_several(group: Acting) -> None:
+def test_one_command_acts_for_several(group: ProxyGroup) -> None:
     session = group.gateways[FIRST]
     operations = [Acquire("a"), Acquire("b"), Acquire("c")]
     command = Command("lock", FIRST, session, 0, 0, [101, 102, 103], operations, [ALICE, 0, BOB])
@@ -115,7 +115,7 @@ def test_one_command_acts_for_several(group: Acting) -> None:
     assert isinstance(own, Granted) and holders(group, "d") == [session]
 
 
-def test_an_unknown_principal_can_do_nothing(group: Acting) -> None:
+def test_an_unknown_principal_can_do_nothing(group: ProxyGroup) -> None:
     refused = group.act(FIRST, 999, Acquire("a"))
     assert code(refused) is Code.PERMISSION_DENIED and not group.locks.index.holders
     assert code(group.act(FIRST, 999, KeepAlive(), "session")) is Code.PERMISSION_DENIED
@@ -123,13 +123,13 @@ def test_an_unknown_principal_can_do_nothing(group: Acting) -> None:
     assert len(group.sessions.sessions) == 4
 
 
-def test_a_principals_session_is_opened_once_at_any_gateway(group: Acting) -> None:
+def test_a_principals_session_is_opened_once_at_any_gateway(group: ProxyGroup) -> None:
     number = group.open_for(FIRST, 777)
     assert group.open_for(SECOND, 777) == number
     assert group.sessions.sessions[number].client == 777
 
 
-def test_a_principals_session_is_kept_alive_and_ended_at_any_gateway(group: Acting) -> None:
+def test_a_principals_session_is_kept_alive_and_ended_at_any_gateway(group: ProxyGroup) -> None:
     number = group.owned[ALICE]
     group.time_us += 4_000_000
     assert group.act(SECOND, ALICE, KeepAlive(), "session") == KeptAlive(TTL_US)
@@ -139,14 +139,14 @@ def test_a_principals_session_is_kept_alive_and_ended_at_any_gateway(group: Acti
     assert number not in group.sessions.sessions and not group.locks.index.holders
 
 
-def test_nobody_ends_the_session_of_another_by_its_number(group: Acting) -> None:
+def test_nobody_ends_the_session_of_another_by_its_number(group: ProxyGroup) -> None:
     refused = group.act(FIRST, ALICE, EndSession(group.owned[BOB]), "session")
     assert code(refused) is Code.PERMISSION_DENIED
     assert group.one("session", EndSession(0), client=FIRST) == SessionEnded()
     assert group.gateways[FIRST] in group.sessions.sessions, "0 names nobody's own session"
 
 
-def test_an_expired_principal_is_gone_for_all_gateways(group: Acting) -> None:
+def test_an_expired_principal_is_gone_for_all_gateways(group: ProxyGroup) -> None:
     number = group.owned[ALICE]
     group.act(FIRST, ALICE, Acquire("a"))
     group.time_us += TTL_US
@@ -157,7 +157,7 @@ def test_an_expired_principal_is_gone_for_all_gateways(group: Acting) -> None:
     assert not group.locks.index.holders
 
 
-def test_a_wait_is_told_to_who_asked(group: Acting) -> None:
+def test_a_wait_is_reported_to_its_requester(group: ProxyGroup) -> None:
     held = group.act(FIRST, ALICE, Acquire("a"))
     wait = group.act(SECOND, BOB, Acquire("a"))
     assert isinstance(wait, Queued)
@@ -167,7 +167,7 @@ def test_a_wait_is_told_to_who_asked(group: Acting) -> None:
     assert (client, hint.session, hint.wait) == (SECOND, group.owned[BOB], wait.wait)
 
 
-def test_a_pulse_asks_about_the_waits_of_others(group: Acting) -> None:
+def test_a_keepalive_asks_about_the_waits_of_others(group: ProxyGroup) -> None:
     group.act(FIRST, ALICE, Acquire("a"))
     wait = group.act(SECOND, BOB, Acquire("a"))
     port = DirectPort(group, SessionPlugin())
@@ -184,7 +184,7 @@ def test_a_pulse_asks_about_the_waits_of_others(group: Acting) -> None:
     assert code(port.answered()[0]) is Code.MALFORMED
 
 
-def test_a_cancel_undoes_what_was_asked_for_another(group: Acting) -> None:
+def test_a_cancel_undoes_what_was_asked_for_another(group: ProxyGroup) -> None:
     held = group.act(FIRST, ALICE, Acquire("a"), sequence=50)
     wait = group.act(SECOND, BOB, Acquire("a"), sequence=60)
     assert isinstance(wait, Queued) and isinstance(held, Granted)
@@ -197,14 +197,14 @@ def test_a_cancel_undoes_what_was_asked_for_another(group: Acting) -> None:
 # once
 
 
-def test_a_session_has_one_such_claim(group: Acting) -> None:
+def test_a_session_has_one_such_claim(group: ProxyGroup) -> None:
     granted = group.act(FIRST, ALICE, Acquire("a", once=True))
     assert group.act(SECOND, ALICE, Acquire("a", once=True)) == granted
     assert len(group.locks.index.holders["a"]) == 1 and not group.locks.index.waits
     assert isinstance(group.act(SECOND, BOB, Acquire("a", once=True)), Queued)
 
 
-def test_a_wait_is_joined_and_told_to_all_who_asked(group: Acting) -> None:
+def test_a_wait_is_joined_and_reported_to_all_requesters(group: ProxyGroup) -> None:
     held = group.act(FIRST, ALICE, Acquire("a"))
     wait = group.act(FIRST, BOB, Acquire("a", once=True))
     assert group.act(SECOND, BOB, Acquire("a", once=True)) == wait
@@ -215,7 +215,7 @@ def test_a_wait_is_joined_and_told_to_all_who_asked(group: Acting) -> None:
     assert holders(group, "a") == [group.owned[BOB]]
 
 
-def test_what_only_a_dead_node_asked_for_is_granted_to_nobody(group: Acting) -> None:
+def test_what_only_a_dead_node_asked_for_is_granted_to_nobody(group: ProxyGroup) -> None:
     """The caller asked again elsewhere, and was told that it was not had in time."""
     held = group.act(SECOND, ALICE, Acquire("a"))
     group.act(FIRST, BOB, Acquire("a", once=True))
@@ -228,7 +228,7 @@ def test_what_only_a_dead_node_asked_for_is_granted_to_nobody(group: Acting) -> 
     assert not group.locks.index.waits
 
 
-def test_a_group_gets_what_a_dead_node_asked_for_before_it(group: Acting) -> None:
+def test_a_group_gets_what_a_dead_node_asked_for_before_it(group: ProxyGroup) -> None:
     held = group.act(SECOND, ALICE, Acquire("a"))
     group.act(FIRST, BOB, Acquire("a", once=True))
     carol = group.open(77)
@@ -238,7 +238,7 @@ def test_a_group_gets_what_a_dead_node_asked_for_before_it(group: Acting) -> Non
     assert holders(group, "a") == holders(group, "b") == [carol]
 
 
-def test_a_node_that_lost_its_session_no_longer_waits(group: Acting) -> None:
+def test_a_node_that_lost_its_session_no_longer_waits(group: ProxyGroup) -> None:
     """It had no time to say that its caller gave up."""
     held = group.act(SECOND, ALICE, Acquire("a"))
     group.act(FIRST, BOB, Acquire("a", once=True))
@@ -247,7 +247,9 @@ def test_a_node_that_lost_its_session_no_longer_waits(group: Acting) -> None:
     assert not holders(group, "a")
 
 
-def test_who_waits_on_through_another_session_of_its_node_keeps_its_place(group: Acting) -> None:
+def test_a_wait_resumed_through_another_session_of_its_node_keeps_its_place(
+    group: ProxyGroup,
+) -> None:
     """What is taken back is the asking of the session that was lost."""
     held = group.act(SECOND, ALICE, Acquire("a"))
     wait = group.act(FIRST, BOB, Acquire("a", once=True)).wait
@@ -258,7 +260,7 @@ def test_who_waits_on_through_another_session_of_its_node_keeps_its_place(group:
     assert holders(group, "a") == [group.owned[BOB]]
 
 
-def test_what_a_node_asked_in_a_session_before_outlives_no_cancel(group: Acting) -> None:
+def test_what_a_node_asked_in_a_session_before_outlives_no_cancel(group: ProxyGroup) -> None:
     """It never heard of that asking, and so cannot withdraw it."""
     held = group.act(SECOND, ALICE, Acquire("a"))
     group.act(FIRST, BOB, Acquire("a", once=True))
@@ -269,7 +271,7 @@ def test_what_a_node_asked_in_a_session_before_outlives_no_cancel(group: Acting)
     assert not holders(group, "a")
 
 
-def test_who_gives_up_beside_a_dead_node_leaves_nothing_to_be_granted(group: Acting) -> None:
+def test_giving_up_beside_a_dead_node_leaves_nothing_to_be_granted(group: ProxyGroup) -> None:
     held = group.act(SECOND, ALICE, Acquire("a"))
     group.act(FIRST, BOB, Acquire("a", once=True))
     group.one("session", EndSession(group.gateways[FIRST], lost=True), client=FIRST)
@@ -280,7 +282,7 @@ def test_who_gives_up_beside_a_dead_node_leaves_nothing_to_be_granted(group: Act
 
 
 @pytest.mark.parametrize("granted", [True, False])
-def test_it_goes_with_the_last_who_asked(group: Acting, granted: bool) -> None:
+def test_it_goes_with_the_last_requester(group: ProxyGroup, granted: bool) -> None:
     held = group.act(FIRST, ALICE, Acquire("a"))
     group.act(FIRST, BOB, Acquire("a", once=True), sequence=70)
     group.act(SECOND, BOB, Acquire("a", once=True), sequence=80)
@@ -293,7 +295,7 @@ def test_it_goes_with_the_last_who_asked(group: Acting, granted: bool) -> None:
     assert group.owned[BOB] not in [claim.session for claim in index.get("a", {}).values()]
 
 
-def test_giving_up_a_grant_leaves_it_to_the_others(group: Acting) -> None:
+def test_giving_up_a_grant_leaves_it_to_the_others(group: ProxyGroup) -> None:
     granted = group.act(FIRST, ALICE, Acquire("a", once=True))
     group.act(SECOND, ALICE, Acquire("a", once=True))
     assert group.act(SECOND, ALICE, Withdraw(granted.grant)) == Released()
@@ -302,7 +304,7 @@ def test_giving_up_a_grant_leaves_it_to_the_others(group: Acting) -> None:
     assert holders(group, "a") == []
 
 
-def test_it_is_released_by_name_and_token(group: Acting) -> None:
+def test_it_is_released_by_name_and_token(group: ProxyGroup) -> None:
     granted = group.act(FIRST, ALICE, Acquire("a", once=True))
     group.act(SECOND, ALICE, Acquire("a", once=True))
     assert code(group.act(SECOND, ALICE, Release("a", 0, granted.token + 1))) is Code.NOT_HELD
@@ -313,23 +315,23 @@ def test_it_is_released_by_name_and_token(group: Acting) -> None:
     assert again.token > granted.token
 
 
-def test_a_wait_is_not_released_by_name(group: Acting) -> None:
+def test_a_wait_is_not_released_by_name(group: ProxyGroup) -> None:
     group.act(FIRST, ALICE, Acquire("a"))
     group.act(FIRST, BOB, Acquire("a", once=True))
     assert code(group.act(FIRST, BOB, Release("a", 0))) is Code.NOT_HELD
     assert len(group.locks.index.waits["a"]) == 1
 
 
-def test_the_other_mode_is_refused(group: Acting) -> None:
+def test_the_other_mode_is_refused(group: ProxyGroup) -> None:
     group.act(FIRST, ALICE, Acquire("a", shared=True, once=True))
     assert code(group.act(FIRST, ALICE, Acquire("a", once=True))) is Code.SETTINGS_DIFFER
 
 
-def test_it_survives_a_snapshot(group: Acting) -> None:
+def test_it_survives_a_snapshot(group: ProxyGroup) -> None:
     group.act(FIRST, ALICE, Acquire("a", once=True))
     group.act(FIRST, BOB, Acquire("a", once=True))
     chunks = list(group.locks.snapshot())
-    group.locks.clear()
+    group.reset_locks()
     restore(group.locks, chunks)
     group.locks.check()
     assert isinstance(group.act(SECOND, ALICE, Acquire("a", once=True)), Granted)
@@ -338,7 +340,7 @@ def test_it_survives_a_snapshot(group: Acting) -> None:
     assert holders(group, "a") == [group.owned[BOB]]
 
 
-def test_other_claims_stand_beside_it(group: Acting) -> None:
+def test_other_claims_stand_beside_it(group: ProxyGroup) -> None:
     group.act(FIRST, ALICE, Acquire("a", shared=True))
     first = group.act(FIRST, ALICE, Acquire("a", shared=True, once=True))
     assert isinstance(first, Granted) and len(group.locks.index.holders["a"]) == 2
@@ -348,7 +350,7 @@ def test_other_claims_stand_beside_it(group: Acting) -> None:
 
 @pytest.mark.parametrize("upgraded", [False, True])
 def test_what_a_transaction_was_told_elsewhere_is_not_taken_back(
-    group: Acting, upgraded: bool
+    group: ProxyGroup, upgraded: bool
 ) -> None:
     """A caller gave up at one gateway and asked again at another, which was quicker."""
     transaction = group.act(FIRST, ALICE, BeginTransaction()).transaction
@@ -365,7 +367,7 @@ def test_what_a_transaction_was_told_elsewhere_is_not_taken_back(
     assert not group.locks.index.holders
 
 
-def test_an_upgrade_asked_for_elsewhere_is_taken_back(group: Acting) -> None:
+def test_an_upgrade_asked_for_elsewhere_is_taken_back(group: ProxyGroup) -> None:
     transaction = group.act(FIRST, ALICE, BeginTransaction()).transaction
     group.act(FIRST, ALICE, Acquire("a", shared=True, owner=transaction))
     group.act(SECOND, ALICE, Acquire("a", owner=transaction), sequence=1_000)
@@ -376,12 +378,12 @@ def test_an_upgrade_asked_for_elsewhere_is_taken_back(group: Acting) -> None:
 # --- transactions over several nodes ------------------------------------------------------------
 
 
-def begun(group: Acting, principal: int) -> int:
+def begun(group: ProxyGroup, principal: int) -> int:
     number: int = group.act(SECOND, principal, BeginTransaction()).transaction
     return number
 
 
-def test_the_wait_of_a_transaction_is_joined_at_another_node(group: Acting) -> None:
+def test_the_wait_of_a_transaction_is_joined_at_another_node(group: ProxyGroup) -> None:
     held = group.act(SECOND, ALICE, Acquire("a"))
     transaction = begun(group, BOB)
     wait = group.act(FIRST, BOB, Acquire("a", owner=transaction), sequence=70)
@@ -398,7 +400,7 @@ def test_the_wait_of_a_transaction_is_joined_at_another_node(group: Acting) -> N
     assert not holders(group, "a")
 
 
-def test_the_wait_of_a_transaction_goes_with_the_last_who_asked(group: Acting) -> None:
+def test_the_wait_of_a_transaction_goes_with_the_last_requester(group: ProxyGroup) -> None:
     group.act(SECOND, ALICE, Acquire("a"))
     transaction = begun(group, BOB)
     group.act(FIRST, BOB, Acquire("a", owner=transaction), sequence=70)
@@ -409,7 +411,7 @@ def test_the_wait_of_a_transaction_goes_with_the_last_who_asked(group: Acting) -
     assert not group.locks.index.waits
 
 
-def test_what_a_dead_node_asked_for_a_transaction_is_granted_to_nobody(group: Acting) -> None:
+def test_what_a_dead_node_asked_for_a_transaction_is_granted_to_nobody(group: ProxyGroup) -> None:
     held = group.act(SECOND, ALICE, Acquire("a"))
     group.act(FIRST, BOB, Acquire("a", owner=begun(group, BOB)))
     group.one("session", EndSession(group.gateways[FIRST], lost=True), client=FIRST)
@@ -418,7 +420,7 @@ def test_what_a_dead_node_asked_for_a_transaction_is_granted_to_nobody(group: Ac
 
 
 @pytest.mark.parametrize("swept", [False, True])
-def test_what_a_dead_node_asked_for_closes_no_circle(group: Acting, swept: bool) -> None:
+def test_what_a_dead_node_asked_for_closes_no_cycle(group: ProxyGroup, swept: bool) -> None:
     first, second = begun(group, ALICE), begun(group, BOB)
     group.act(SECOND, ALICE, Acquire("a", owner=first))
     group.act(SECOND, BOB, Acquire("b", owner=second))
@@ -440,7 +442,7 @@ def test_what_a_dead_node_asked_for_closes_no_circle(group: Acting, swept: bool)
     assert holders(group, "b") == [group.owned[ALICE]]
 
 
-def test_who_withdraws_twice_leaves_nothing_behind(group: Acting) -> None:
+def test_withdrawing_twice_leaves_nothing_behind(group: ProxyGroup) -> None:
     third = 23
     group.gateways[third] = group.open(third)
     group.act(FIRST, ALICE, Acquire("a"))
@@ -453,7 +455,7 @@ def test_who_withdraws_twice_leaves_nothing_behind(group: Acting) -> None:
     assert isinstance(group.act(SECOND, BOB, Acquire("a", once=True)), Queued)
 
 
-def test_what_a_dead_node_asked_for_keeps_no_reader_out(group: Acting) -> None:
+def test_what_a_dead_node_asked_for_keeps_no_reader_out(group: ProxyGroup) -> None:
     group.act(SECOND, ALICE, Acquire("a", shared=True, once=True))
     group.act(FIRST, BOB, Acquire("a", once=True))
     carol = group.open(77)

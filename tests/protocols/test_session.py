@@ -199,7 +199,7 @@ class TestTable:
             table.restore(chunk)
         assert len(table.sessions) == 1
 
-    def test_a_list_names_who_is_there(self, group: ControlGroup) -> None:
+    def test_a_list_names_live_sessions(self, group: ControlGroup) -> None:
         session = group.open(7, name="host:7")
         group.time_us += 2_500_000
         group.tick()

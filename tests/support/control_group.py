@@ -49,6 +49,11 @@ class ControlGroup:
     def locks(self) -> Any:
         return self.replica.machines["lock"]
 
+    def reset_locks(self) -> None:
+        """Empty the lock table in place, because the replica keeps references to it."""
+        self.locks.__init__()
+        self.locks.attach(self.replica)
+
     def apply(self, *commands: Command) -> list[list[Result]]:
         payload = self.codec.encode(commands)
         return self.feed(Entry(len(self.log) + 1, 1, self.time_us, COMMANDS, payload))

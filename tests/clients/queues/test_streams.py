@@ -659,7 +659,7 @@ def test_a_message_is_begun_before_the_program_sees_it(cluster: QueueCluster) ->
     user.exchange()
     (lease,) = hand.result
     assert begun_first == [True]
-    leased = cluster.table("jobs").queues["jobs"].leased[lease.delivery.id]
+    leased = cluster.table("jobs").queues["jobs"].store.leased[lease.delivery.id]
     assert leased.begun and leased.deliveries == 1
 
 

@@ -1,4 +1,4 @@
-"""Deadlocks, found when they close and by the leader's sweep alone: the same, on every replica."""
+"""Deadlock detection on enqueue and by the sweep gives the same outcome on every replica."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from coterie.protocols.plugin import Cancel, Failure
 from support.control_group import ControlGroup, DirectPort, restore
 
 
-class World:
+class Harness:
     """A control group, a session for each owner, and what became of them."""
 
     def __init__(self, mode: str) -> None:
@@ -106,11 +106,11 @@ class World:
 
 
 @pytest.fixture(params=["enqueue", "forwards", "sweep", "both"])
-def world(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> World:
+def env(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Harness:
     if request.param == "forwards":  # at the enqueue, with no look back
         monkeypatch.setattr(resolver, "BACKWARDS_MAX", 0)
-        return World("enqueue")
-    return World(request.param)
+        return Harness("enqueue")
+    return Harness(request.param)
 
 
 def code(result: Any) -> Code:
@@ -128,259 +128,259 @@ def closes(cycle: tuple[str, ...]) -> list[int]:
 
 @pytest.mark.parametrize("size", [2, 3, 10])
 @pytest.mark.parametrize("seed", range(6))
-def test_a_cycle_costs_its_youngest_owner(world: World, size: int, seed: int) -> None:
-    members = [world.begin() for _ in range(size)]
+def test_a_cycle_costs_its_youngest_owner(env: Harness, size: int, seed: int) -> None:
+    members = [env.begin() for _ in range(size)]
     order = list(range(size))
     random.Random(seed).shuffle(order)
     ring = [members[place] for place in order]
     for place, owner in enumerate(ring):
-        world.lock(owner, f"lock{place}")
+        env.lock(owner, f"lock{place}")
     steps = list(range(size))
     random.Random(seed + 1).shuffle(steps)
     answers = {}
     for place in steps:
-        assert not world.victims(), "before the last step there is no cycle"
+        assert not env.victims(), "before the last step there is no cycle"
         owner = ring[place]
-        answers[owner] = world.lock(owner, f"lock{(place + 1) % size}")
-    world.settle()
+        answers[owner] = env.lock(owner, f"lock{(place + 1) % size}")
+    env.settle()
     victim = max(members)
-    assert world.victims() == [victim]
-    assert not world.has(victim), "its locks are gone at once"
+    assert env.victims() == [victim]
+    assert not env.has(victim), "its locks are gone at once"
     last = ring[steps[-1]]
-    if last == victim and world.table.resolver.detection != resolver.SWEEP:
+    if last == victim and env.table.resolver.detection != resolver.SWEEP:
         told = answers[victim]
     else:
-        told = world.aborted[victim].failure
-        assert world.aborted[victim].waits == (answers[victim].wait,)
+        told = env.aborted[victim].failure
+        assert env.aborted[victim].waits == (answers[victim].wait,)
     assert code(told) is Code.DEADLOCK
     assert sorted(closes(told.detail)) == sorted(members)
     place = ring.index(victim)
     follower = ring[place - 1]
-    assert world.has(follower) == {f"lock{(place - 1) % size}": True, f"lock{place}": True}
+    assert env.has(follower) == {f"lock{(place - 1) % size}": True, f"lock{place}": True}
 
 
-def entangle(world: World, kind: str, place: int, follower: int) -> Callable[[int], Any]:
+def entangle(env: Harness, kind: str, place: int, follower: int) -> Callable[[int], Any]:
     """Let `follower` have what another will have to wait for, in one of the ways there are. The
     step by which that other begins to wait."""
     name = f"{kind}{place}"
     if kind == "held":
-        world.lock(follower, name)
-        return lambda owner: world.lock(owner, name)
-    bystander = world.begin()
-    world.lock(bystander, name, shared=True)
+        env.lock(follower, name)
+        return lambda owner: env.lock(owner, name)
+    bystander = env.begin()
+    env.lock(bystander, name, shared=True)
     if kind == "shared":
-        world.lock(follower, name, shared=True)
-        return lambda owner: world.lock(owner, name)
+        env.lock(follower, name, shared=True)
+        return lambda owner: env.lock(owner, name)
     if kind == "earlier":  # it waits for the bystander alone, and the next behind it
-        assert isinstance(world.lock(follower, name), Queued)
-        return lambda owner: world.lock(owner, name, shared=True)
-    world.lock(follower, name, shared=True)
+        assert isinstance(env.lock(follower, name), Queued)
+        return lambda owner: env.lock(owner, name, shared=True)
+    env.lock(follower, name, shared=True)
 
     def upgrade(owner: int) -> Any:
-        grant = world.lock(owner, name, shared=True).grant
-        world.ask(bystander, Abort(bystander))
-        return world.ask(owner, Upgrade(name, grant))
+        grant = env.lock(owner, name, shared=True).grant
+        env.ask(bystander, Abort(bystander))
+        return env.ask(owner, Upgrade(name, grant))
 
     return upgrade
 
 
 @pytest.mark.parametrize("size", [2, 3, 10])
 @pytest.mark.parametrize("kind", ["held", "shared", "earlier", "upgrade", "mixed"])
-def test_a_ring_of_every_kind(world: World, size: int, kind: str) -> None:
+def test_a_ring_of_every_kind(env: Harness, size: int, kind: str) -> None:
     """Each waits for the next in one way, or in every way in turn."""
     kinds = ("held", "shared", "earlier", "upgrade")
-    ring = [world.begin() for _ in range(size)]
+    ring = [env.begin() for _ in range(size)]
     random.Random(size).shuffle(ring)
     steps = []
     for place in range(size):
         way = kinds[place % 4] if kind == "mixed" else kind
-        steps.append(entangle(world, way, place, ring[(place + 1) % size]))
+        steps.append(entangle(env, way, place, ring[(place + 1) % size]))
     order = list(range(size))
     random.Random(kind).shuffle(order)
     for place in order[:-1]:
         assert isinstance(steps[place](ring[place]), Queued)
-    world.settle()
-    assert not world.victims(), "it is not closed yet"
+    env.settle()
+    assert not env.victims(), "it is not closed yet"
     steps[order[-1]](ring[order[-1]])
-    world.settle()
-    assert world.victims() == [max(ring)]
+    env.settle()
+    assert env.victims() == [max(ring)]
 
 
-def test_through_shared_holders(world: World) -> None:
-    one, two, three = (world.begin() for _ in range(3))
-    world.lock(one, "a", shared=True)
-    world.lock(two, "a", shared=True)
-    world.lock(three, "b")
-    world.lock(three, "a")
-    world.settle()
-    assert not world.victims(), "it waits for two that wait for nobody"
-    world.lock(two, "b")
-    world.settle()
-    assert world.victims() == [three]
-    assert world.has(two) == {"a": True, "b": True} and world.has(one) == {"a": True}
+def test_through_shared_holders(env: Harness) -> None:
+    one, two, three = (env.begin() for _ in range(3))
+    env.lock(one, "a", shared=True)
+    env.lock(two, "a", shared=True)
+    env.lock(three, "b")
+    env.lock(three, "a")
+    env.settle()
+    assert not env.victims(), "it waits for two that wait for nobody"
+    env.lock(two, "b")
+    env.settle()
+    assert env.victims() == [three]
+    assert env.has(two) == {"a": True, "b": True} and env.has(one) == {"a": True}
 
 
-def test_through_an_earlier_wait(world: World) -> None:
+def test_through_an_earlier_wait(env: Harness) -> None:
     """A reader waits for a writer that only waits itself; holders alone would show no cycle."""
-    reader, writer, late = (world.begin() for _ in range(3))
-    world.lock(reader, "a", shared=True)
-    world.lock(late, "b")
-    world.lock(writer, "a")
-    world.lock(late, "a", shared=True)
-    world.settle()
-    assert not world.victims()
-    world.lock(reader, "b")
-    world.settle()
-    assert world.victims() == [late]
-    assert world.has(reader) == {"a": True, "b": True} and world.has(writer) == {"a": False}
+    reader, writer, late = (env.begin() for _ in range(3))
+    env.lock(reader, "a", shared=True)
+    env.lock(late, "b")
+    env.lock(writer, "a")
+    env.lock(late, "a", shared=True)
+    env.settle()
+    assert not env.victims()
+    env.lock(reader, "b")
+    env.settle()
+    assert env.victims() == [late]
+    assert env.has(reader) == {"a": True, "b": True} and env.has(writer) == {"a": False}
 
 
-def test_through_the_wait_of_one_who_holds_nothing(world: World) -> None:
+def test_through_the_wait_of_an_owner_that_holds_nothing(env: Harness) -> None:
     """The youngest is the writer in between: without it the reader may share the lock."""
-    reader, late = world.begin(), world.begin()
-    writer = world.begin()
-    world.lock(reader, "a", shared=True)
-    world.lock(late, "b")
-    world.lock(writer, "a")
-    world.lock(late, "a", shared=True)
-    world.lock(reader, "b")
-    world.settle()
-    assert world.victims() == [writer]
-    assert world.has(late) == {"a": True, "b": True} and world.has(reader)["b"] is False
+    reader, late = env.begin(), env.begin()
+    writer = env.begin()
+    env.lock(reader, "a", shared=True)
+    env.lock(late, "b")
+    env.lock(writer, "a")
+    env.lock(late, "a", shared=True)
+    env.lock(reader, "b")
+    env.settle()
+    assert env.victims() == [writer]
+    assert env.has(late) == {"a": True, "b": True} and env.has(reader)["b"] is False
 
 
-def test_two_upgrades(world: World) -> None:
-    one, two = world.begin(), world.begin()
-    grants = {owner: world.lock(owner, "a", shared=True).grant for owner in (one, two)}
-    assert isinstance(world.ask(one, Upgrade("a", grants[one])), Queued)
-    world.ask(two, Upgrade("a", grants[two]))
-    world.settle()
-    assert world.victims() == [two]
-    (claim,) = world.table.index.holders["a"].values()
+def test_two_upgrades(env: Harness) -> None:
+    one, two = env.begin(), env.begin()
+    grants = {owner: env.lock(owner, "a", shared=True).grant for owner in (one, two)}
+    assert isinstance(env.ask(one, Upgrade("a", grants[one])), Queued)
+    env.ask(two, Upgrade("a", grants[two]))
+    env.settle()
+    assert env.victims() == [two]
+    (claim,) = env.table.index.holders["a"].values()
     assert claim.owner == one and not claim.shared
 
 
-def test_two_upgrades_of_grants_that_are_owners_by_themselves(world: World) -> None:
-    group = world.group
+def test_two_upgrades_of_grants_that_are_owners_by_themselves(env: Harness) -> None:
+    group = env.group
     sessions = [group.open(client) for client in (1, 2)]
     grants = [group.ask(session, Acquire("a", shared=True)).grant for session in sessions]
     first = group.ask(sessions[0], Upgrade("a", grants[0]))
     group.ask(sessions[1], Upgrade("a", grants[1]))
-    world.listen()
-    world.settle()
-    assert world.victims() == [grants[1]]
-    assert world.granted == {first.wait: world.table.index.holders["a"][grants[0]].token}
+    env.listen()
+    env.settle()
+    assert env.victims() == [grants[1]]
+    assert env.granted == {first.wait: env.table.index.holders["a"][grants[0]].token}
     moment = group.replica.moment
     assert group.locks.news(moment, sessions[0], first.wait).token > 0
-    assert group.ask(sessions[1], Abort(grants[1])) == Ended() and not world.victims()
+    assert group.ask(sessions[1], Abort(grants[1])) == Ended() and not env.victims()
 
 
-def test_through_an_upgrade(world: World) -> None:
-    one, two = world.begin(), world.begin()
-    grant = world.lock(one, "a", shared=True).grant
-    world.lock(two, "a", shared=True)
-    world.lock(one, "b")
-    world.ask(one, Upgrade("a", grant))
-    world.lock(two, "b")
-    world.settle()
-    assert world.victims() == [two]
-    assert [claim.shared for claim in world.table.index.holders["a"].values()] == [False]
+def test_through_an_upgrade(env: Harness) -> None:
+    one, two = env.begin(), env.begin()
+    grant = env.lock(one, "a", shared=True).grant
+    env.lock(two, "a", shared=True)
+    env.lock(one, "b")
+    env.ask(one, Upgrade("a", grant))
+    env.lock(two, "b")
+    env.settle()
+    assert env.victims() == [two]
+    assert [claim.shared for claim in env.table.index.holders["a"].values()] == [False]
 
 
-def test_an_upgrade_that_is_had_at_once_may_close_a_circle(world: World) -> None:
+def test_an_upgrade_that_is_granted_at_once_may_close_a_cycle(env: Harness) -> None:
     """Who waits to share the lock beside another one could have shared it till then."""
-    one, two, three = (world.begin() for _ in range(3))
-    world.lock(one, "a", shared=True)
-    world.lock(two, "c")
-    world.lock(three, "b")
-    world.ask(two, AcquireAll(("a", "b"), shared=True, owner=two))
-    world.lock(one, "c")
-    world.lock(one, "a")
-    world.settle()
-    assert world.victims() == [two]
+    one, two, three = (env.begin() for _ in range(3))
+    env.lock(one, "a", shared=True)
+    env.lock(two, "c")
+    env.lock(three, "b")
+    env.ask(two, AcquireAll(("a", "b"), shared=True, owner=two))
+    env.lock(one, "c")
+    env.lock(one, "a")
+    env.settle()
+    assert env.victims() == [two]
 
 
-def test_a_reader_behind_a_pending_upgrade_waits_for_it(world: World) -> None:
-    one, other, late = (world.begin() for _ in range(3))
-    grant = world.lock(one, "a", shared=True).grant
-    world.lock(other, "a", shared=True)
-    world.lock(late, "b")
-    world.ask(one, Upgrade("a", grant))
-    assert isinstance(world.lock(late, "a", shared=True), Queued), "nobody joins any more"
-    world.lock(other, "b")
-    world.settle()
-    assert world.victims() == [late]
+def test_a_reader_behind_a_pending_upgrade_waits_for_it(env: Harness) -> None:
+    one, other, late = (env.begin() for _ in range(3))
+    grant = env.lock(one, "a", shared=True).grant
+    env.lock(other, "a", shared=True)
+    env.lock(late, "b")
+    env.ask(one, Upgrade("a", grant))
+    assert isinstance(env.lock(late, "a", shared=True), Queued), "nobody joins any more"
+    env.lock(other, "b")
+    env.settle()
+    assert env.victims() == [late]
 
 
-def test_two_cycles_closed_at_once_share_their_oldest(world: World) -> None:
-    one, two, three = (world.begin() for _ in range(3))
-    world.lock(one, "a")
+def test_two_cycles_closed_at_once_share_their_oldest(env: Harness) -> None:
+    one, two, three = (env.begin() for _ in range(3))
+    env.lock(one, "a")
     for owner in (two, three):
-        world.lock(owner, "b", shared=True)
-        world.lock(owner, "a")
-    world.lock(one, "b")
-    world.settle()
-    assert world.victims() == [two, three]
-    assert world.has(one) == {"a": True, "b": True}
+        env.lock(owner, "b", shared=True)
+        env.lock(owner, "a")
+    env.lock(one, "b")
+    env.settle()
+    assert env.victims() == [two, three]
+    assert env.has(one) == {"a": True, "b": True}
 
 
-def test_two_cycles_closed_at_once_share_their_youngest(world: World) -> None:
-    one, two, three = (world.begin() for _ in range(3))
-    world.lock(three, "a")
+def test_two_cycles_closed_at_once_share_their_youngest(env: Harness) -> None:
+    one, two, three = (env.begin() for _ in range(3))
+    env.lock(three, "a")
     for owner in (one, two):
-        world.lock(owner, "b", shared=True)
-        world.lock(owner, "a")
-    world.lock(three, "b")
-    world.settle()
-    assert world.victims() == [three], "one is enough"
-    assert world.has(one)["a"] is True and world.has(two)["a"] is False
+        env.lock(owner, "b", shared=True)
+        env.lock(owner, "a")
+    env.lock(three, "b")
+    env.settle()
+    assert env.victims() == [three], "one is enough"
+    assert env.has(one)["a"] is True and env.has(two)["a"] is False
 
 
-def test_several_cycles_that_share_members_in_the_middle(world: World) -> None:
+def test_several_cycles_that_share_members_in_the_middle(env: Harness) -> None:
     """1 -> 2 -> 3 -> 1 and 2 -> 3 -> 4 -> 2: the youngest of each, and no more."""
-    one, two, three, four = (world.begin() for _ in range(4))
-    world.lock(one, "a")
-    world.lock(two, "b", shared=True)
-    world.lock(four, "d", shared=True)
-    world.lock(three, "c")
-    world.lock(one, "b", shared=True)
-    world.lock(four, "b", shared=True)
-    world.lock(one, "d", shared=True)
-    world.lock(two, "c")
-    world.lock(three, "d")
-    world.lock(one, "c")
-    world.settle()
-    victims = world.victims()
+    one, two, three, four = (env.begin() for _ in range(4))
+    env.lock(one, "a")
+    env.lock(two, "b", shared=True)
+    env.lock(four, "d", shared=True)
+    env.lock(three, "c")
+    env.lock(one, "b", shared=True)
+    env.lock(four, "b", shared=True)
+    env.lock(one, "d", shared=True)
+    env.lock(two, "c")
+    env.lock(three, "d")
+    env.lock(one, "c")
+    env.settle()
+    victims = env.victims()
     assert three in victims and set(victims) <= {three, four}
 
 
-def test_two_nests_of_threads_that_take_locks_one_within_the_other(world: World) -> None:
-    group = world.group
+def test_two_threads_with_nested_locks(env: Harness) -> None:
+    group = env.group
     one, two = group.open(1), group.open(2)
     a = group.ask(one, Acquire("a")).grant
     b = group.ask(two, Acquire("b")).grant
     wait = group.ask(one, Acquire("b", owner=a)).wait
     group.ask(two, Acquire("a", owner=b))
-    world.listen()
-    world.settle()
-    assert world.victims() == [b]
-    assert list(world.granted) == [wait] and list(group.locks.index.holders["b"]) == [wait]
+    env.listen()
+    env.settle()
+    assert env.victims() == [b]
+    assert list(env.granted) == [wait] and list(group.locks.index.holders["b"]) == [wait]
     assert code(group.ask(two, Acquire("c", owner=b))) is Code.DEADLOCK, "until it says it knows"
     assert group.ask(two, Abort(b)) == Ended()
     assert code(group.ask(two, Acquire("c", owner=b))) is Code.NOT_HELD, "that nest is over"
 
 
-def test_a_thread_that_asks_for_what_it_holds(world: World) -> None:
-    group = world.group
+def test_a_thread_that_asks_for_what_it_holds(env: Harness) -> None:
+    group = env.group
     one = group.open(1)
     grant = group.ask(one, Acquire("a")).grant
     group.ask(one, Acquire("a", owner=grant))
-    world.settle()
-    assert world.victims() == [grant] and not group.locks.index.holders
+    env.settle()
+    assert env.victims() == [grant] and not group.locks.index.holders
     other = group.ask(one, Acquire("b")).grant
     group.ask(one, Acquire("b"))
-    world.settle()
-    assert world.victims() == [grant] and other in group.locks.index.holders["b"], "two owners"
+    env.settle()
+    assert env.victims() == [grant] and other in group.locks.index.holders["b"], "two owners"
 
 
 def test_victims_whose_client_never_says_that_it_knows_are_bounded(
@@ -399,36 +399,36 @@ def test_victims_whose_client_never_says_that_it_knows_are_bounded(
     assert isinstance(group.ask(session, Acquire("b")), Granted)
 
 
-def test_who_asks_again_for_what_it_waits_for_is_no_victim(world: World) -> None:
+def test_an_owner_that_asks_again_for_what_it_waits_for_is_no_victim(env: Harness) -> None:
     """Its first wait was given up; the withdrawal is only late."""
-    group = world.group
+    group = env.group
     one, two = group.open(1), group.open(2)
     group.ask(two, Acquire("a"))
     nest = group.ask(one, Acquire("b")).grant
     waits = [group.ask(one, Acquire("a", owner=nest)).wait for _ in range(2)]
-    world.settle()
-    assert not world.victims() and list(group.locks.index.waits["a"]) == waits
+    env.settle()
+    assert not env.victims() and list(group.locks.index.waits["a"]) == waits
 
 
-def test_who_asks_again_waits_for_those_who_came_in_between(world: World) -> None:
+def test_an_owner_that_asks_again_waits_for_those_who_came_in_between(env: Harness) -> None:
     """And they wait for its first wait."""
-    group = world.group
+    group = env.group
     one, two, three = (group.open(client) for client in (1, 2, 3))
     group.ask(two, Acquire("a"))
     nest = group.ask(one, Acquire("b")).grant
     group.ask(one, Acquire("a", owner=nest))
     group.ask(two, AcquireAll(("a", "c"), shared=True))
     writer = group.ask(three, Acquire("a")).wait
-    world.settle()
-    assert not world.victims()
+    env.settle()
+    assert not env.victims()
     group.ask(one, Acquire("a", shared=True, owner=nest))
-    world.settle()
-    assert world.victims() == [writer]
+    env.settle()
+    assert env.victims() == [writer]
 
 
-def test_who_asked_again_and_is_granted_its_first_wait_is_found_by_the_sweep() -> None:
-    world = World("both")
-    group = world.group
+def test_an_owner_that_asked_again_and_is_granted_its_first_wait_is_found_by_the_sweep() -> None:
+    env = Harness("both")
+    group = env.group
     one, two = group.open(1), group.open(2)
     held = group.ask(two, Acquire("a")).grant
     nest = group.ask(one, Acquire("b")).grant
@@ -436,90 +436,90 @@ def test_who_asked_again_and_is_granted_its_first_wait_is_found_by_the_sweep() -
         group.ask(one, Acquire("a", owner=nest))
     group.ask(two, Release("a", held))
     other = group.ask(two, Acquire("a")).wait
-    assert not world.victims() and other not in group.locks.index.holders["a"]
-    world.sweep()
-    assert world.victims() == [nest] and other in group.locks.index.holders["a"]
+    assert not env.victims() and other not in group.locks.index.holders["a"]
+    env.sweep()
+    assert env.victims() == [nest] and other in group.locks.index.holders["a"]
 
 
-def test_through_several_locks_asked_for_at_once(world: World) -> None:
-    one, two = world.begin(), world.begin()
-    world.lock(one, "a")
-    world.lock(two, "b")
-    assert isinstance(world.ask(one, AcquireAll(("x", "b"), owner=one)), Queued)
-    assert "x" not in world.table.index.holders, "all or none"
-    world.ask(two, AcquireAll(("y", "a"), owner=two))
-    world.settle()
-    assert world.victims() == [two]
-    assert world.has(one) == {"a": True, "x": True, "b": True}
+def test_through_several_locks_asked_for_at_once(env: Harness) -> None:
+    one, two = env.begin(), env.begin()
+    env.lock(one, "a")
+    env.lock(two, "b")
+    assert isinstance(env.ask(one, AcquireAll(("x", "b"), owner=one)), Queued)
+    assert "x" not in env.table.index.holders, "all or none"
+    env.ask(two, AcquireAll(("y", "a"), owner=two))
+    env.settle()
+    assert env.victims() == [two]
+    assert env.has(one) == {"a": True, "x": True, "b": True}
 
 
-def test_behind_several_locks_asked_for_at_once(world: World) -> None:
+def test_behind_several_locks_asked_for_at_once(env: Harness) -> None:
     """Who waits only behind one that waits for another lock too."""
-    holder, asker, late = (world.begin() for _ in range(3))
-    world.lock(holder, "b")
-    world.ask(asker, AcquireAll(("a", "b"), owner=asker))
-    world.lock(late, "c")
-    assert isinstance(world.lock(late, "a"), Queued), "the lock is free, but not its turn"
-    world.lock(holder, "c")
-    world.settle()
-    assert world.victims() == [late]
+    holder, asker, late = (env.begin() for _ in range(3))
+    env.lock(holder, "b")
+    env.ask(asker, AcquireAll(("a", "b"), owner=asker))
+    env.lock(late, "c")
+    assert isinstance(env.lock(late, "a"), Queued), "the lock is free, but not its turn"
+    env.lock(holder, "c")
+    env.settle()
+    assert env.victims() == [late]
 
 
-def test_an_owner_with_two_waits_that_holds_nothing(world: World) -> None:
-    one, two, other = (world.begin() for _ in range(3))
-    world.lock(other, "a")
-    world.lock(one, "a")
-    world.lock(two, "b")
-    world.lock(two, "a")
-    world.lock(one, "b")
-    world.settle()
-    assert world.victims() == [two]
+def test_an_owner_with_two_waits_that_holds_nothing(env: Harness) -> None:
+    one, two, other = (env.begin() for _ in range(3))
+    env.lock(other, "a")
+    env.lock(one, "a")
+    env.lock(two, "b")
+    env.lock(two, "a")
+    env.lock(one, "b")
+    env.settle()
+    assert env.victims() == [two]
 
 
-def test_no_victim_for_an_edge_that_is_gone(world: World) -> None:
-    one, two = world.begin(), world.begin()
-    world.lock(one, "a")
-    world.lock(two, "b")
-    wait = world.lock(one, "b").wait
-    world.ask(one, Release("b", wait))
-    world.lock(two, "a")
-    world.settle()
-    assert not world.victims()
+def test_no_victim_for_an_edge_that_is_gone(env: Harness) -> None:
+    one, two = env.begin(), env.begin()
+    env.lock(one, "a")
+    env.lock(two, "b")
+    wait = env.lock(one, "b").wait
+    env.ask(one, Release("b", wait))
+    env.lock(two, "a")
+    env.settle()
+    assert not env.victims()
 
 
 def test_an_old_proposal_of_the_sweep_harms_nobody() -> None:
-    world = World("sweep")
-    one, two = world.begin(), world.begin()
-    world.lock(one, "a")
-    world.lock(two, "b")
-    wait = world.lock(one, "b").wait
-    world.lock(two, "a")
-    world.plugin.on_deadline()
-    ((command, _),) = world.port.proposals
+    env = Harness("sweep")
+    one, two = env.begin(), env.begin()
+    env.lock(one, "a")
+    env.lock(two, "b")
+    wait = env.lock(one, "b").wait
+    env.lock(two, "a")
+    env.plugin.on_deadline()
+    ((command, _),) = env.port.proposals
     (broken,) = command.operations
     assert isinstance(broken, BreakDeadlock) and len(broken.edges) == 2
-    world.ask(one, Release("b", wait))
-    world.port.commit()
-    assert not world.victims()
-    world.lock(one, "b")
-    world.group.one("lock", BreakDeadlock(broken.edges[:1]))
-    world.group.one("lock", broken)
-    assert not world.victims(), "the wait is another one"
-    world.sweep()
-    assert world.victims() == [two]
-    world.group.one("lock", broken)
-    assert world.victims() == [two], "nor a second time"
+    env.ask(one, Release("b", wait))
+    env.port.commit()
+    assert not env.victims()
+    env.lock(one, "b")
+    env.group.one("lock", BreakDeadlock(broken.edges[:1]))
+    env.group.one("lock", broken)
+    assert not env.victims(), "the wait is another one"
+    env.sweep()
+    assert env.victims() == [two]
+    env.group.one("lock", broken)
+    assert env.victims() == [two], "nor a second time"
 
 
 def test_a_proposal_is_believed_only_if_every_edge_stands_and_they_close() -> None:
-    world = World("sweep")
-    one, two, three = (world.begin() for _ in range(3))
-    a = world.lock(one, "a").grant
-    b = world.lock(two, "b").grant
-    shared = world.lock(three, "s", shared=True).grant
-    one_b = world.lock(one, "b").wait
-    two_s = world.lock(two, "s", shared=True).grant
-    three_a = world.lock(three, "a").wait
+    env = Harness("sweep")
+    one, two, three = (env.begin() for _ in range(3))
+    a = env.lock(one, "a").grant
+    b = env.lock(two, "b").grant
+    shared = env.lock(three, "s", shared=True).grant
+    one_b = env.lock(one, "b").wait
+    two_s = env.lock(two, "s", shared=True).grant
+    three_a = env.lock(three, "a").wait
     for edges in (
         (),
         (("b", one_b, b),),  # an open path
@@ -529,165 +529,165 @@ def test_a_proposal_is_believed_only_if_every_edge_stands_and_they_close() -> No
         (("a", three_a, three_a),),
         (("x", 1, 2),),
     ):
-        world.group.one("lock", BreakDeadlock(edges))
-        assert not world.victims(), edges
-    two_a = world.lock(two, "a").wait
+        env.group.one("lock", BreakDeadlock(edges))
+        assert not env.victims(), edges
+    two_a = env.lock(two, "a").wait
     closed = (("b", one_b, b), ("a", two_a, a))
     early = (("b", one_b, b), ("a", two_a, three_a), ("a", three_a, a))
-    reader = world.begin()
-    late = world.lock(reader, "a").wait
-    world.group.one("lock", BreakDeadlock((("a", three_a, late), ("a", late, three_a))))
-    assert not world.victims(), "nobody waits for who came later"
+    reader = env.begin()
+    late = env.lock(reader, "a").wait
+    env.group.one("lock", BreakDeadlock((("a", three_a, late), ("a", late, three_a))))
+    assert not env.victims(), "nobody waits for who came later"
     assert early != closed
-    world.group.one("lock", BreakDeadlock(closed))
-    assert world.victims() == [two]
+    env.group.one("lock", BreakDeadlock(closed))
+    assert env.victims() == [two]
 
 
-def test_the_owner_of_another_session_is_nobodys(world: World) -> None:
-    one, other = world.begin(), world.begin()
-    grant = world.group.ask(world.session_of[one], Acquire("a")).grant
-    world.group.ask(world.session_of[one], Acquire("b", owner=grant))
+def test_the_owner_of_another_session_is_nobodys(env: Harness) -> None:
+    one, other = env.begin(), env.begin()
+    grant = env.group.ask(env.session_of[one], Acquire("a")).grant
+    env.group.ask(env.session_of[one], Acquire("b", owner=grant))
     for owner in (one, grant):
         for operation in (Acquire("c", owner=owner), AcquireAll(("c",), owner=owner)):
-            assert code(world.ask(other, operation)) is Code.NOT_HELD
-        assert world.ask(other, Abort(owner)) == Ended()
-    assert code(world.ask(other, Commit(one))) is Code.NOT_HELD
-    assert sorted(world.table.index.holders) == ["a", "b"] and one in world.table.index.owners
+            assert code(env.ask(other, operation)) is Code.NOT_HELD
+        assert env.ask(other, Abort(owner)) == Ended()
+    assert code(env.ask(other, Commit(one))) is Code.NOT_HELD
+    assert sorted(env.table.index.holders) == ["a", "b"] and one in env.table.index.owners
 
 
 def test_a_proposal_that_is_refused_is_made_again() -> None:
-    world = World("sweep")
-    one, two = world.begin(), world.begin()
-    world.lock(one, "a")
-    world.lock(two, "b")
-    world.lock(one, "b")
-    world.lock(two, "a")
-    world.plugin.on_deadline()
-    world.port.fail(Failure(Code.BUSY))
-    began = world.port.clock
-    world.port.clock = world.plugin.deadline() or 0.0
-    assert world.port.clock <= began + 0.2
-    world.plugin.on_deadline()
-    world.port.commit()
-    assert world.victims() == [two]
+    env = Harness("sweep")
+    one, two = env.begin(), env.begin()
+    env.lock(one, "a")
+    env.lock(two, "b")
+    env.lock(one, "b")
+    env.lock(two, "a")
+    env.plugin.on_deadline()
+    env.port.fail(Failure(Code.BUSY))
+    began = env.port.clock
+    env.port.clock = env.plugin.deadline() or 0.0
+    assert env.port.clock <= began + 0.2
+    env.plugin.on_deadline()
+    env.port.commit()
+    assert env.victims() == [two]
 
 
-def test_only_a_leader_sweeps_and_not_when_told_otherwise() -> None:
+def test_only_a_leader_sweeps_and_not_when_disabled() -> None:
     for mode, leading in (("enqueue", True), ("sweep", False)):
-        world = World(mode)
-        one, two = world.begin(), world.begin()
-        world.lock(one, "a")
-        world.lock(two, "a")
-        world.port.leading = leading
-        assert world.plugin.deadline() is None
-        world.plugin.on_deadline()
-        assert world.plugin.status()["sweeps"] == 0
+        env = Harness(mode)
+        one, two = env.begin(), env.begin()
+        env.lock(one, "a")
+        env.lock(two, "a")
+        env.port.leading = leading
+        assert env.plugin.deadline() is None
+        env.plugin.on_deadline()
+        assert env.plugin.status()["sweeps"] == 0
 
 
-def test_the_victim_learns_it_whatever_is_lost(world: World) -> None:
-    one, two = world.begin(), world.begin()
-    world.lock(one, "a")
-    world.lock(two, "b")
-    wait = world.lock(two, "a").wait
-    world.lock(one, "b")
-    world.settle()
-    session, moment = world.session_of[two], world.group.replica.moment
-    found = world.table.news(moment, session, wait)
+def test_the_victim_learns_it_whatever_is_lost(env: Harness) -> None:
+    one, two = env.begin(), env.begin()
+    env.lock(one, "a")
+    env.lock(two, "b")
+    wait = env.lock(two, "a").wait
+    env.lock(one, "b")
+    env.settle()
+    session, moment = env.session_of[two], env.group.replica.moment
+    found = env.table.news(moment, session, wait)
     assert code(found) is Code.DEADLOCK and closes(found.detail) == [two, one]
-    assert world.table.news(moment, world.session_of[one], wait) is None
+    assert env.table.news(moment, env.session_of[one], wait) is None
     for operation in (
         Acquire("c", owner=two),
         AcquireAll(("d",), owner=two),
         Commit(two),
     ):
-        assert code(world.ask(two, operation)) is Code.DEADLOCK
-    assert not world.victims(), "to commit is to end it"
-    assert world.table.news(moment, session, wait) is None
-    assert code(world.ask(two, Commit(two))) is Code.NOT_HELD
+        assert code(env.ask(two, operation)) is Code.DEADLOCK
+    assert not env.victims(), "to commit is to end it"
+    assert env.table.news(moment, session, wait) is None
+    assert code(env.ask(two, Commit(two))) is Code.NOT_HELD
 
 
 @pytest.mark.parametrize("by_number", [False, True])
 def test_a_victim_that_gave_up_waiting_learns_it_all_the_same(
-    world: World, by_number: bool
+    env: Harness, by_number: bool
 ) -> None:
-    """It would go on with locks it no longer has, if only a hint told it."""
-    one, two = world.begin(), world.begin()
-    world.lock(one, "a")
-    world.lock(two, "b")
-    wait = world.lock(two, "a").wait
-    session = world.session_of[two]
-    sequence = world.group.sequences[session]
-    world.lock(one, "b")
-    world.settle()
+    """It would go on with locks it no longer has, if only a notification told it."""
+    one, two = env.begin(), env.begin()
+    env.lock(one, "a")
+    env.lock(two, "b")
+    wait = env.lock(two, "a").wait
+    session = env.session_of[two]
+    sequence = env.group.sequences[session]
+    env.lock(one, "b")
+    env.settle()
     for _ in range(2):
-        answer = world.ask(two, Withdraw(wait) if by_number else Cancel(sequence))
+        answer = env.ask(two, Withdraw(wait) if by_number else Cancel(sequence))
         failure = answer if by_number else answer.failure
         assert code(failure) is Code.DEADLOCK and closes(failure.detail) == [two, one]
 
 
-def test_a_victim_at_once_that_gave_up_asking_learns_it(world: World) -> None:
-    if world.table.resolver.detection == resolver.SWEEP:
+def test_a_victim_at_once_that_gave_up_asking_learns_it(env: Harness) -> None:
+    if env.table.resolver.detection == resolver.SWEEP:
         return
-    one, two = world.begin(), world.begin()
-    world.lock(one, "a")
-    world.lock(two, "b")
-    world.lock(one, "b")
-    assert code(world.lock(two, "a")) is Code.DEADLOCK
-    sequence = world.group.sequences[world.session_of[two]]
-    assert code(world.ask(two, Cancel(sequence)).failure) is Code.DEADLOCK
+    one, two = env.begin(), env.begin()
+    env.lock(one, "a")
+    env.lock(two, "b")
+    env.lock(one, "b")
+    assert code(env.lock(two, "a")) is Code.DEADLOCK
+    sequence = env.group.sequences[env.session_of[two]]
+    assert code(env.ask(two, Cancel(sequence)).failure) is Code.DEADLOCK
 
 
-def test_a_victim_repeats_with_its_first_id_and_ages(world: World) -> None:
-    one, two = world.begin(), world.begin()
-    session = world.session_of[two]
-    world.ask(two, Abort(two))
-    again = world.group.ask(session, BeginTransaction(two)).transaction
+def test_a_victim_repeats_with_its_first_id_and_ages(env: Harness) -> None:
+    one, two = env.begin(), env.begin()
+    session = env.session_of[two]
+    env.ask(two, Abort(two))
+    again = env.group.ask(session, BeginTransaction(two)).transaction
     assert again == two
-    other = world.group.ask(session, BeginTransaction(two)).transaction
+    other = env.group.ask(session, BeginTransaction(two)).transaction
     assert other > two, "it is in use"
-    young = world.begin()
-    world.lock(two, "a")
-    world.lock(young, "b")
-    world.lock(two, "b")
-    world.lock(young, "a")
-    world.settle()
-    assert world.victims() == [young] and one
+    young = env.begin()
+    env.lock(two, "a")
+    env.lock(young, "b")
+    env.lock(two, "b")
+    env.lock(young, "a")
+    env.settle()
+    assert env.victims() == [young] and one
 
 
-def test_a_transaction_never_gets_the_id_of_another_sessions_grant(world: World) -> None:
-    holder, reader, other = (world.begin() for _ in range(3))
-    session = world.session_of[holder]
-    grant = world.group.ask(session, Acquire("a", shared=True)).grant
-    read = world.group.ask(world.session_of[reader], Acquire("a", shared=True)).grant
-    begun = world.group.ask(world.session_of[other], BeginTransaction(grant)).transaction
+def test_a_transaction_never_gets_the_id_of_another_sessions_grant(env: Harness) -> None:
+    holder, reader, other = (env.begin() for _ in range(3))
+    session = env.session_of[holder]
+    grant = env.group.ask(session, Acquire("a", shared=True)).grant
+    read = env.group.ask(env.session_of[reader], Acquire("a", shared=True)).grant
+    begun = env.group.ask(env.session_of[other], BeginTransaction(grant)).transaction
     assert begun > read
-    world.group.ask(session, Upgrade("a", grant))  # by this the grant becomes an owner
-    world.group.ask(session, Release("a", grant))
-    assert world.group.ask(world.session_of[other], Commit(begun)) == Ended()
+    env.group.ask(session, Upgrade("a", grant))  # by this the grant becomes an owner
+    env.group.ask(session, Release("a", grant))
+    assert env.group.ask(env.session_of[other], Commit(begun)) == Ended()
 
 
-def test_the_same_victims_on_every_replica(world: World) -> None:
-    test_two_cycles_closed_at_once_share_their_oldest(world)
+def test_the_same_victims_on_every_replica(env: Harness) -> None:
+    test_two_cycles_closed_at_once_share_their_oldest(env)
     other = ControlGroup()
-    for entry in world.group.log:
+    for entry in env.group.log:
         other.feed(entry)
-    assert list(other.locks.snapshot()) == list(world.table.snapshot())
-    assert other.locks.resolver.victims == world.table.resolver.victims
+    assert list(other.locks.snapshot()) == list(env.table.snapshot())
+    assert other.locks.resolver.victims == env.table.resolver.victims
 
 
-def test_a_replica_made_from_a_snapshot_finds_the_same(world: World) -> None:
-    members = [world.begin() for _ in range(4)]
+def test_a_replica_made_from_a_snapshot_finds_the_same(env: Harness) -> None:
+    members = [env.begin() for _ in range(4)]
     one, two, three, four = members
-    grant = world.lock(one, "s", shared=True).grant
-    world.lock(two, "s", shared=True)
+    grant = env.lock(one, "s", shared=True).grant
+    env.lock(two, "s", shared=True)
     for owner, name in zip(members, "abcd", strict=True):
-        world.lock(owner, name)
-    world.ask(four, AcquireAll(("e", "c"), owner=four))
-    world.lock(three, "s")
-    world.ask(one, Upgrade("s", grant))
+        env.lock(owner, name)
+    env.ask(four, AcquireAll(("e", "c"), owner=four))
+    env.lock(three, "s")
+    env.ask(one, Upgrade("s", grant))
     table = LockTable()
-    table.attach(world.group.replica)
-    restore(table, world.table.snapshot())
+    table.attach(env.group.replica)
+    restore(table, env.table.snapshot())
     table.check()
     steps = [
         Acquire("e", owner=two),
@@ -695,16 +695,16 @@ def test_a_replica_made_from_a_snapshot_finds_the_same(world: World) -> None:
         Acquire("a", owner=two),
     ]
     for operation in steps:
-        moment = world.group.replica.moment
+        moment = env.group.replica.moment
         moment.number += 1
-        moment.session, moment.client = world.session_of[two], 2
+        moment.session, moment.client = env.session_of[two], 2
         number = moment.number
         results = []
-        for one_table in (world.table, table):
+        for one_table in (env.table, table):
             moment.number = number
             results.append(one_table.apply(moment, operation))
         assert results[0] == results[1]
-        assert list(table.snapshot()) == list(world.table.snapshot())
+        assert list(table.snapshot()) == list(env.table.snapshot())
 
 
 def test_a_replica_made_from_a_snapshot_gives_up_a_search_at_the_same_point(
@@ -741,84 +741,84 @@ def test_a_replica_made_from_a_snapshot_gives_up_a_search_at_the_same_point(
         assert list(twin.snapshot()) == list(group.locks.snapshot())
 
 
-def test_a_victim_is_told_of_in_the_log_and_in_the_status(world: World) -> None:
-    one, two = world.begin(), world.begin()
-    world.lock(one, "a")
-    world.lock(two, "b")
-    world.lock(one, "b")
-    world.lock(two, "a")
-    world.settle()
-    world.plugin.flush()
-    (note,) = world.port.notes
+def test_a_victim_is_reported_in_the_log_and_in_the_status(env: Harness) -> None:
+    one, two = env.begin(), env.begin()
+    env.lock(one, "a")
+    env.lock(two, "b")
+    env.lock(one, "b")
+    env.lock(two, "a")
+    env.settle()
+    env.plugin.flush()
+    (note,) = env.port.notes
     assert f"{two} waits for {one} by 'a'" in note
-    status = world.plugin.status()
+    status = env.plugin.status()
     assert status["deadlocks"] == 1 and status["victims"][0]["owner"] == two
-    world.plugin.flush()
-    assert len(world.port.notes) == 1
+    env.plugin.flush()
+    assert len(env.port.notes) == 1
 
 
 def test_the_mode_is_the_tables_and_follows_the_leader() -> None:
-    world = World("sweep")
-    world.group.one("lock", SetDetection(resolver.BOTH))
-    assert world.plugin.deadline() == world.port.clock
-    world.plugin.on_deadline()
-    assert [c.operations for c, _ in world.port.proposals] == [[SetDetection(resolver.SWEEP)]]
-    world.port.commit()
-    assert world.table.resolver.detection == resolver.SWEEP and world.plugin.deadline() is None
+    env = Harness("sweep")
+    env.group.one("lock", SetDetection(resolver.BOTH))
+    assert env.plugin.deadline() == env.port.clock
+    env.plugin.on_deadline()
+    assert [c.operations for c, _ in env.port.proposals] == [[SetDetection(resolver.SWEEP)]]
+    env.port.commit()
+    assert env.table.resolver.detection == resolver.SWEEP and env.plugin.deadline() is None
     other = LockTable()
-    other.attach(world.group.replica)
-    restore(other, world.table.snapshot())
+    other.attach(env.group.replica)
+    restore(other, env.table.snapshot())
     assert other.resolver.detection == resolver.SWEEP
 
 
 def test_a_search_that_is_cut_short_leaves_it_to_the_sweep(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resolver, "BACKWARDS_MAX", 1)
     monkeypatch.setattr(resolver, "FORWARDS_MAX", 3)
-    world = World("both")
-    one, two = world.begin(), world.begin()
-    world.lock(one, "a")
-    world.lock(two, "b")
-    world.lock(one, "b")
-    world.lock(two, "a")
-    assert not world.victims()
-    world.sweep()
-    assert world.victims() == [two]
+    env = Harness("both")
+    one, two = env.begin(), env.begin()
+    env.lock(one, "a")
+    env.lock(two, "b")
+    env.lock(one, "b")
+    env.lock(two, "a")
+    assert not env.victims()
+    env.sweep()
+    assert env.victims() == [two]
 
 
 def test_one_command_breaks_few_deadlocks_and_the_sweep_the_rest() -> None:
     """One asks for what twenty hold together, all of whom wait for it."""
-    world = World("both")
-    first, *others = (world.begin() for _ in range(21))
-    world.lock(first, "a")
+    env = Harness("both")
+    first, *others = (env.begin() for _ in range(21))
+    env.lock(first, "a")
     for owner in others:
-        world.lock(owner, "b", shared=True)
-        world.lock(owner, "a")
-    world.lock(first, "b")
-    assert len(world.victims()) == resolver.VICTIMS_MAX
-    world.sweep()
-    assert world.victims() == others
-    assert world.has(first) == {"a": True, "b": True}
+        env.lock(owner, "b", shared=True)
+        env.lock(owner, "a")
+    env.lock(first, "b")
+    assert len(env.victims()) == resolver.VICTIMS_MAX
+    env.sweep()
+    assert env.victims() == others
+    assert env.has(first) == {"a": True, "b": True}
 
 
-def test_an_ended_session_is_in_no_cycle(world: World) -> None:
+def test_an_ended_session_is_in_no_cycle(env: Harness) -> None:
     """What it has goes by itself, though not at once."""
-    one, two = world.begin(), world.begin()
-    world.lock(one, "a")
-    world.lock(two, "b")
-    world.lock(two, "a")
-    sessions = world.group.sessions
-    ended = sessions.sessions.pop(world.session_of[two])
-    world.table.apply(_moment(world, one), Acquire("b", owner=one))
-    search = Search(world.table.index, world.table.alive, world.table.index.owners)
+    one, two = env.begin(), env.begin()
+    env.lock(one, "a")
+    env.lock(two, "b")
+    env.lock(two, "a")
+    sessions = env.group.sessions
+    ended = sessions.sessions.pop(env.session_of[two])
+    env.table.apply(_moment(env, one), Acquire("b", owner=one))
+    search = Search(env.table.index, env.table.alive, env.table.index.owners)
     assert search.advance(1_000) is None and search.finished
-    assert not world.victims()
+    assert not env.victims()
     sessions.sessions[ended.number] = ended
 
 
-def _moment(world: World, owner: int) -> Any:
-    moment = world.group.replica.moment
+def _moment(env: Harness, owner: int) -> Any:
+    moment = env.group.replica.moment
     moment.number += 1
-    moment.session = world.session_of[owner]
+    moment.session = env.session_of[owner]
     return moment
 
 
@@ -851,23 +851,23 @@ def test_a_sweep_of_a_large_graph_goes_in_slices() -> None:
 
 @pytest.mark.parametrize("looks", range(1, 10))
 def test_a_sweep_goes_on_when_what_it_looks_at_goes_between_two_slices(looks: int) -> None:
-    world = World("sweep")
-    one, two, three = (world.begin() for _ in range(3))
-    world.lock(one, "a")
-    world.lock(three, "b")
-    world.lock(one, "b")
-    world.lock(two, "a", shared=True)
-    search = Search(world.table.index, world.table.alive, [two, one])
+    env = Harness("sweep")
+    one, two, three = (env.begin() for _ in range(3))
+    env.lock(one, "a")
+    env.lock(three, "b")
+    env.lock(one, "b")
+    env.lock(two, "a", shared=True)
+    search = Search(env.table.index, env.table.alive, [two, one])
     search.advance(looks)
-    world.ask(two, Abort(two))
+    env.ask(two, Abort(two))
     assert search.advance(100) is None and search.finished
 
 
 def test_a_look_at_a_lock_that_many_share_is_bounded_too() -> None:
     """2,000 share it and wait for nothing; the search looks at each of them."""
-    world = World("both")
-    asker = world.begin()
-    table, moment = world.table, _moment(world, asker)
+    env = Harness("both")
+    asker = env.begin()
+    table, moment = env.table, _moment(env, asker)
     for _ in range(2_000):
         moment.number += 1
         table.apply(moment, Acquire("crowded", shared=True))
@@ -880,40 +880,36 @@ def test_a_look_at_a_lock_that_many_share_is_bounded_too() -> None:
     assert search.finished and search.visited >= 2_000
 
 
-def test_converted_in_a_transaction(world: World) -> None:
+def test_converted_in_a_transaction(env: Harness) -> None:
     """A transaction that asks again has the lock already; it upgrades by asking for more."""
-    one = world.begin()
-    first = world.lock(one, "a", shared=True)
+    one = env.begin()
+    first = env.lock(one, "a", shared=True)
     assert isinstance(first, Granted)
-    again = world.lock(one, "a", shared=True)
+    again = env.lock(one, "a", shared=True)
     assert again == Converted(first.grant, first.token, True)
-    more = world.lock(one, "a")
+    more = env.lock(one, "a")
     assert isinstance(more, Converted) and (more.grant, more.shared) == (first.grant, False)
     assert more.token > first.token and more.upgrade == more.token
-    assert len(world.table.index.holders["a"]) == 1
+    assert len(env.table.index.holders["a"]) == 1
 
 
-def test_ten_random_owners_always_come_to_an_end(world: World) -> None:
+def test_ten_random_owners_always_come_to_an_end(env: Harness) -> None:
     """Random requests; in the end everybody has committed and nothing is left."""
     for seed in range(5):
         source = random.Random(seed)
-        members = [world.begin() for _ in range(10)]
+        members = [env.begin() for _ in range(10)]
         for owner, _ in itertools.product(members, range(4)):
-            if owner not in world.victims() and all(world.has(owner).values()):
-                world.lock(owner, source.choice("abcdef"), shared=source.random() < 0.4)
-        world.settle()
+            if owner not in env.victims() and all(env.has(owner).values()):
+                env.lock(owner, source.choice("abcdef"), shared=source.random() < 0.4)
+        env.settle()
         for _ in members:
-            ready = [
-                o for o in members if all(world.has(o).values()) and o in world.table.index.owners
-            ]
+            ready = [o for o in members if all(env.has(o).values()) and o in env.table.index.owners]
             assert ready, "somebody can always go on"
             for owner in ready:
-                world.ask(owner, Commit(owner))
-            members = [owner for owner in members if owner in world.table.index.owners]
+                env.ask(owner, Commit(owner))
+            members = [owner for owner in members if owner in env.table.index.owners]
             if not members:
                 break
         assert (
-            not world.table.index.holders
-            and not world.table.index.waits
-            and not world.table.index.owners
+            not env.table.index.holders and not env.table.index.waits and not env.table.index.owners
         )

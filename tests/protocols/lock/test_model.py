@@ -1,9 +1,7 @@
-"""Transactions, groups, nests, conversions and deadlocks against a naive model, in any order.
+"""Checks transactions, multi-lock requests, nesting, upgrades and deadlocks against a model.
 
-The model knows the law and nothing of how it is kept: one list of claims in order of arrival, all
-found by looking through it. Which of several cycles is broken first is the table's to choose, so
-the model follows it, and asks for every victim that it is the youngest of a cycle that stands, and
-that no cycle is left.
+The model is one list of claims in arrival order. The table chooses which cycle to break first; the
+model checks that each victim is the youngest of an existing cycle and that no cycle remains.
 """
 
 from __future__ import annotations
@@ -395,7 +393,7 @@ class LockFamilyMatchesTheModel(RuleBasedStateMachine):
         table: LockTable = self.group.locks
         chunks = list(table.snapshot())
         events = table.events.recent
-        table.clear()
+        self.group.reset_locks()
         restore(table, chunks)
         table.events.recent = events
         assert list(table.snapshot()) == chunks
@@ -434,7 +432,7 @@ class LockFamilyMatchesTheModel(RuleBasedStateMachine):
             assert not self.model.deadlocked()
 
     @invariant()
-    def tokens_belong_to_one_era(self) -> None:
+    def tokens_belong_to_one_epoch(self) -> None:
         """Whoever excludes another has a token of his own, and a later one is higher."""
         for claim in self.model.claims:
             if claim.token:

@@ -56,7 +56,7 @@ def group() -> ControlGroup:
 
 
 def hints(group: ControlGroup) -> list[tuple[int, int, int]]:
-    """(client, wait, token) of the hints since this was last asked."""
+    """(client, wait, token) of the notifications since this was last asked."""
     told = []
     for client, hint in group.replica.take_hints():
         assert isinstance(hint, GrantedLater)
@@ -122,7 +122,7 @@ def test_an_upgrade_has_a_token_of_its_own(group: ControlGroup) -> None:
     assert again.token == upgraded.token, "the table knows what was told"
 
 
-def test_an_upgrade_of_which_two_were_told_stays_when_one_gives_up(group: ControlGroup) -> None:
+def test_an_upgrade_reported_to_two_callers_stays_when_one_gives_up(group: ControlGroup) -> None:
     session, other = group.open(1), group.open(2)
     transaction = group.ask(session, BeginTransaction()).transaction
     group.ask(session, Acquire("x", shared=True, owner=transaction))
@@ -134,7 +134,7 @@ def test_an_upgrade_of_which_two_were_told_stays_when_one_gives_up(group: Contro
 
 
 @pytest.mark.parametrize("forced", ["a", "b", "c"])
-def test_of_several_locks_the_others_go_if_one_was_taken_before_it_was_heard(
+def test_of_several_locks_the_others_go_if_one_was_taken_before_the_client_saw_the_grant(
     group: ControlGroup, forced: str
 ) -> None:
     session, other = group.open(1), group.open(2)
@@ -162,7 +162,7 @@ def test_of_a_grant_that_is_watched_only_itself_counts(group: ControlGroup) -> N
     assert group.locks.news(moment, session, -granted.grant - 1) is not None
 
 
-def test_a_transaction_is_told_what_was_taken_from_it(group: ControlGroup) -> None:
+def test_a_transaction_learns_what_was_taken_from_it(group: ControlGroup) -> None:
     session, other = group.open(1), group.open(2)
     transaction = group.ask(session, BeginTransaction()).transaction
     for name in "xy":
@@ -270,7 +270,7 @@ def test_a_session_that_holds_and_waits_for_the_same_lock_ends(group: ControlGro
     assert group.locks.index.holders["a"][wait].token == token
 
 
-def test_one_end_lets_several_locks_go_with_an_era_each(group: ControlGroup) -> None:
+def test_one_end_lets_several_locks_go_with_an_epoch_each(group: ControlGroup) -> None:
     one, two = group.open(1), group.open(2)
     for name in "abc":
         group.ask(one, Acquire(name))
@@ -444,7 +444,9 @@ def test_a_snapshot_keeps_the_order_of_waits_of_many_sessions(
     locks: LockTable = group.locks
     other = restored(group)
     assert list(other.index.waits["a"].items()) == list(locks.index.waits["a"].items())
-    assert other.index.holders == locks.index.holders and list(other.index.claims) == list(locks.index.claims)
+    assert other.index.holders == locks.index.holders and list(other.index.claims) == list(
+        locks.index.claims
+    )
     assert list(other.snapshot()) == list(locks.snapshot())
 
 
@@ -507,7 +509,7 @@ def test_lists_come_in_pages_by_name(group: ControlGroup, monkeypatch: pytest.Mo
     assert len(page.locks) == 1 and page.more
 
 
-def test_a_crowded_lock_is_told_in_part(
+def test_a_crowded_lock_is_reported_in_part(
     group: ControlGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(inspection, "CLAIMS_MAX", 2)
@@ -564,7 +566,7 @@ class Request:
 
 
 class Model:
-    """The law, naively: one list in order of arrival, everything found by looking through it."""
+    """A naive model: one list in order of arrival, everything found by looking through it."""
 
     def __init__(self) -> None:
         self.requests: list[Request] = []

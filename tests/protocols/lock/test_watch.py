@@ -1,4 +1,4 @@
-"""Watching locks without missing anything, taking them by force, and the limits of the family."""
+"""Lock watches, forced release and lock limits."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def kinds(found: LockEvents) -> list[tuple[str, str, int]]:
     return [(kind, name, number) for kind, name, _, _, number, _ in found.events]
 
 
-def test_every_change_is_told_once_and_in_order(port: DirectPort) -> None:
+def test_every_change_is_reported_once_and_in_order(port: DirectPort) -> None:
     group = port.group
     one, two = group.open(1, name="host:1"), group.open(2)
     start = query(group, ListLocks()).revision
@@ -95,7 +95,7 @@ def test_pages_and_forgotten_events(port: DirectPort, monkeypatch: pytest.Monkey
         after = page.revision
     assert found == grants
     chunks = list(group.locks.snapshot())
-    group.locks.clear()
+    group.reset_locks()
     restore(group.locks, chunks)
     assert query(group, Watch("", after)).complete, "nothing was missed"
     behind = query(group, Watch("", after - 1))

@@ -71,7 +71,7 @@ def size(row: Row) -> int:
     return len(row.body) + sum(len(name) + len(value) for name, value in row.headers)
 
 
-class Naive:
+class NaiveQueue:
     """A queue as one would first write it: one list, looked through for everything."""
 
     def __init__(self, given: QueueSettings) -> None:
@@ -297,7 +297,7 @@ class Twins(RuleBasedStateMachine):
     @initialize(given=SETTINGS)
     def begin(self, given: QueueSettings) -> None:
         self.one = Partition()
-        self.naive = Naive(given)
+        self.naive = NaiveQueue(given)
         self.one.declare("q", **{f: getattr(given, f) for f in given.__struct_fields__})
         self.two = self.one.twin()
         self.leases: list[tuple[int, int]] = []
@@ -418,7 +418,7 @@ class Twins(RuleBasedStateMachine):
             return
         assert self.apply(DeleteQueue("q")) == Counted(len(self.naive.messages))
         given = self.naive.settings
-        self.naive = Naive(given)
+        self.naive = NaiveQueue(given)
         for partition in (self.one, self.two):
             partition.declare("q", **{f: getattr(given, f) for f in given.__struct_fields__})
 

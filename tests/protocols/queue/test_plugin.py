@@ -52,7 +52,7 @@ from support.control_group import ControlGroup, DirectPort
 SECOND = 1_000_000
 
 
-class World:
+class Harness:
     """One node that leads partition 1, turn by turn."""
 
     def __init__(self, **settings: Any) -> None:
@@ -123,11 +123,11 @@ class World:
 
 
 @pytest.fixture
-def world() -> World:
-    world = World()
-    assert world.ask(Declare("q", QueueSettings())) == [Declared(QueueSettings(), created=True)]
-    world.rest()
-    return world
+def env() -> Harness:
+    env = Harness()
+    assert env.ask(Declare("q", QueueSettings())) == [Declared(QueueSettings(), created=True)]
+    env.rest()
+    return env
 
 
 def code(result: Any) -> Code:
@@ -146,11 +146,11 @@ def attend(
     return Attend((Attending(queue, consumer, known, credit, hungry, begun, again),))
 
 
-def come(world: World, consumer: int = 1, *, client: int = 7, **of: Any) -> int:
+def come(env: Harness, consumer: int = 1, *, client: int = 7, **of: Any) -> int:
     """A consumer attends; what it was told of."""
-    (attended,) = world.ask(attend(consumer, **of), client=client)
+    (attended,) = env.ask(attend(consumer, **of), client=client)
     assert isinstance(attended, Attended), attended
-    world.rest()
+    env.rest()
     return attended.told[0]
 
 
@@ -188,10 +188,10 @@ def come(world: World, consumer: int = 1, *, client: int = 7, **of: Any) -> int:
         (Purge(".."), Code.BAD_NAME),
     ],
 )
-def test_what_has_no_meaning_is_refused(world: World, operation: Message, expected: Code) -> None:
-    before = len(world.group.log)
-    assert code(world.ask(operation)[0]) is expected
-    assert len(world.group.log) == before, "it costs no entry"
+def test_what_has_no_meaning_is_refused(env: Harness, operation: Message, expected: Code) -> None:
+    before = len(env.group.log)
+    assert code(env.ask(operation)[0]) is expected
+    assert len(env.group.log) == before, "it costs no entry"
 
 
 @pytest.mark.parametrize(
@@ -207,199 +207,197 @@ def test_what_has_no_meaning_is_refused(world: World, operation: Message, expect
         (Attend((Attending("q", 1, 0, 1, 1, True),) * 1_001), Code.MALFORMED),
     ],
 )
-def test_what_cannot_be_asked(world: World, query: Message, expected: Code) -> None:
-    assert code(world.ask(query)[0]) is expected
-    assert code(world.ask(query)[0]) is expected, "also when all is settled"
+def test_what_cannot_be_asked(env: Harness, query: Message, expected: Code) -> None:
+    assert code(env.ask(query)[0]) is expected
+    assert code(env.ask(query)[0]) is expected, "also when all is settled"
 
 
-def test_a_bad_one_among_good_ones(world: World) -> None:
-    stored, refused, settled = world.ask(
-        put(b"a"), Put("q", ()), Settle("q", (Settlement(1, 1, 0),))
-    )
+def test_a_bad_one_among_good_ones(env: Harness) -> None:
+    stored, refused, settled = env.ask(put(b"a"), Put("q", ()), Settle("q", (Settlement(1, 1, 0),)))
     assert len(stored.ids) == 1 and code(refused) is Code.MALFORMED
     assert isinstance(settled, Settled)
 
 
-def test_small_questions_with_large_answers_are_answered_in_parts(world: World) -> None:
+def test_small_questions_with_large_answers_are_answered_in_parts(env: Harness) -> None:
     """A node would have to hold the answers to a whole frame at once."""
-    world.ask(put(b"x" * (1 << 20)))
-    world.rest()
-    answers = world.ask(*[Peek("q")] * 9)
+    env.ask(put(b"x" * (1 << 20)))
+    env.rest()
+    answers = env.ask(*[Peek("q")] * 9)
     assert [type(answer) for answer in answers] == [Peeked] * 4 + [Failure] * 5
     assert {code(answer) for answer in answers[4:]} == {Code.BUSY}
 
 
-def test_queues_do_not_live_in_the_control_group(world: World) -> None:
-    world.port.request([put(b"a")], group=CONTROL)
-    assert code(world.port.answered()[0]) is Code.MALFORMED
+def test_queues_do_not_live_in_the_control_group(env: Harness) -> None:
+    env.port.request([put(b"a")], group=CONTROL)
+    assert code(env.port.answered()[0]) is Code.MALFORMED
 
 
-def test_who_does_not_lead_says_so(world: World) -> None:
-    world.plugin.on_leader(1, "node2", 8)
-    world.send(attend())
-    assert len(world.port.reads) == 1, "raft refuses the read"
-    world.port.confirm_reads()
-    assert code(world.port.answered()[0]) is Code.NOT_LEADER
+def test_a_follower_returns_not_leader(env: Harness) -> None:
+    env.plugin.on_leader(1, "node2", 8)
+    env.send(attend())
+    assert len(env.port.reads) == 1, "raft refuses the read"
+    env.port.confirm_reads()
+    assert code(env.port.answered()[0]) is Code.NOT_LEADER
 
 
 # Handing out
 
 
-def test_a_put_and_the_lease_of_who_waits_share_an_entry(world: World) -> None:
-    come(world)
-    assert len(world.ask(put(b"a"))[0].ids) == 1
-    assert world.kinds() == ["Put", "Lease"]
-    assert world.told() == [(7, 1, [b"a"])]
+def test_a_put_and_its_lease_share_an_entry(env: Harness) -> None:
+    come(env)
+    assert len(env.ask(put(b"a"))[0].ids) == 1
+    assert env.kinds() == ["Put", "Lease"]
+    assert env.told() == [(7, 1, [b"a"])]
 
 
-def test_a_message_that_was_there_is_leased_when_somebody_comes(world: World) -> None:
-    world.ask(put(b"a", b"b"))
-    come(world, credit=5)
-    assert world.told() == [(7, 1, [b"a", b"b"])]
-    (held, _) = world.table.queues["q"].store.leased.values()
+def test_a_message_that_was_there_is_leased_when_somebody_comes(env: Harness) -> None:
+    env.ask(put(b"a", b"b"))
+    come(env, credit=5)
+    assert env.told() == [(7, 1, [b"a", b"b"])]
+    (held, _) = env.table.queues["q"].store.leased.values()
     assert (held.client, held.consumer, held.begun, held.deliveries) == (7, 1, True, 1)
 
 
-def test_nothing_is_told_before_it_is_applied(world: World) -> None:
-    come(world)
-    world.send(put(b"a"))
-    world.turn(commit=False)
-    assert world.told() == [] and not world.port.answers
-    world.port.commit()
-    assert world.told() == [(7, 1, [b"a"])]
+def test_nothing_is_reported_before_it_is_applied(env: Harness) -> None:
+    come(env)
+    env.send(put(b"a"))
+    env.turn(commit=False)
+    assert env.told() == [] and not env.port.answers
+    env.port.commit()
+    assert env.told() == [(7, 1, [b"a"])]
 
 
-def test_nobody_is_given_more_than_its_credit(world: World) -> None:
-    world.ask(put(*[b"%d" % n for n in range(10)]))
-    come(world, credit=3)
-    assert world.told() == [(7, 1, [b"0", b"1", b"2"])]
-    world.pass_time(0.3)
-    assert come(world, credit=3) > 0
-    assert world.told() == [], "it has not said that it has them"
-    tokens = sorted(held.token for held in world.table.queues["q"].store.leased.values())
-    come(world, credit=3, known=tokens[1])
-    assert world.told() == [(7, 1, [b"3", b"4"])]
+def test_nobody_is_given_more_than_its_credit(env: Harness) -> None:
+    env.ask(put(*[b"%d" % n for n in range(10)]))
+    come(env, credit=3)
+    assert env.told() == [(7, 1, [b"0", b"1", b"2"])]
+    env.pass_time(0.3)
+    assert come(env, credit=3) > 0
+    assert env.told() == [], "it has not said that it has them"
+    tokens = sorted(held.token for held in env.table.queues["q"].store.leased.values())
+    come(env, credit=3, known=tokens[1])
+    assert env.told() == [(7, 1, [b"3", b"4"])]
 
 
-def test_what_is_on_its_way_counts_too(world: World) -> None:
-    world.ask(put(b"a", b"b", b"c"))
-    world.send(attend(credit=2, hungry=2))
-    world.turn()
-    world.send(attend(credit=2, hungry=2))
-    world.turn(commit=False)
-    world.send(attend(credit=2, hungry=2))
-    world.turn(commit=False)
-    world.port.commit()
-    world.rest()
-    assert world.told() == [(7, 1, [b"a", b"b"])]
+def test_what_is_on_its_way_counts_too(env: Harness) -> None:
+    env.ask(put(b"a", b"b", b"c"))
+    env.send(attend(credit=2, hungry=2))
+    env.turn()
+    env.send(attend(credit=2, hungry=2))
+    env.turn(commit=False)
+    env.send(attend(credit=2, hungry=2))
+    env.turn(commit=False)
+    env.port.commit()
+    env.rest()
+    assert env.told() == [(7, 1, [b"a", b"b"])]
 
 
-def test_idle_hands_before_reserves(world: World) -> None:
-    come(world, 1, credit=10, hungry=0, begun=False)
-    come(world, 2, client=8, credit=1, hungry=1)
-    world.ask(put(b"a"))
-    assert world.told() == [(8, 2, [b"a"])]
-    world.ask(put(b"b"))
-    assert world.told() == [(7, 1, [b"b"])]
+def test_waiting_receivers_come_before_prefetch(env: Harness) -> None:
+    come(env, 1, credit=10, hungry=0, begun=False)
+    come(env, 2, client=8, credit=1, hungry=1)
+    env.ask(put(b"a"))
+    assert env.told() == [(8, 2, [b"a"])]
+    env.ask(put(b"b"))
+    assert env.told() == [(7, 1, [b"b"])]
 
 
-def test_in_turn_and_evenly(world: World) -> None:
+def test_in_turn_and_evenly(env: Harness) -> None:
     for consumer in (1, 2, 3):
-        come(world, consumer, credit=10, hungry=10)
+        come(env, consumer, credit=10, hungry=10)
     served = []
     for _ in range(6):
-        world.ask(put(b"x"))
-        served += [consumer for _, consumer, _ in world.told()]
+        env.ask(put(b"x"))
+        served += [consumer for _, consumer, _ in env.told()]
     assert served == [1, 2, 3, 1, 2, 3]
-    world.ask(put(*[b"x"] * 7))
-    assert sorted(len(bodies) for _, _, bodies in world.told()) == [2, 2, 3]
+    env.ask(put(*[b"x"] * 7))
+    assert sorted(len(bodies) for _, _, bodies in env.told()) == [2, 2, 3]
 
 
-def test_all_leases_of_a_turn_are_one_command(world: World) -> None:
-    world.ask(Declare("p", QueueSettings()))
+def test_all_leases_of_a_turn_are_one_command(env: Harness) -> None:
+    env.ask(Declare("p", QueueSettings()))
     for consumer in (1, 2):
-        come(world, consumer)
-    come(world, 3, queue="p")
-    world.send(put(b"a", b"b"))
-    world.send(put(b"c", name="p"))
-    world.turn(commit=False)
-    puts, leases = world.port.proposals[:-1], world.port.proposals[-1]
+        come(env, consumer)
+    come(env, 3, queue="p")
+    env.send(put(b"a", b"b"))
+    env.send(put(b"c", name="p"))
+    env.turn(commit=False)
+    puts, leases = env.port.proposals[:-1], env.port.proposals[-1]
     assert len(puts) == 2 and all(type(one) is Lease for one in leases[0].operations)
     assert [one.count for one in leases[0].operations] == [1, 1, 1]
 
 
-def test_a_refused_put_leaves_no_promise_behind(world: World) -> None:
-    come(world, credit=2, hungry=2)
-    world.ask(put(b"late", delay_us=SECOND))
-    world.rest()
-    assert world.told() == []
-    world.ask(put(b"a", b"b"))
-    assert world.told() == [(7, 1, [b"a", b"b"])]
+def test_a_refused_put_leaves_no_promise_behind(env: Harness) -> None:
+    come(env, credit=2, hungry=2)
+    env.ask(put(b"late", delay_us=SECOND))
+    env.rest()
+    assert env.told() == []
+    env.ask(put(b"a", b"b"))
+    assert env.told() == [(7, 1, [b"a", b"b"])]
 
 
-def test_leases_that_came_to_nothing_are_proposed_again(world: World) -> None:
-    world.ask(put(b"a"))
-    world.send(attend())
-    world.turn()  # the read of the first attendance in a term
-    world.turn(commit=False)
-    world.port.fail(Failure(Code.BUSY))
-    world.turn()
-    assert world.told() == [], "not at once: the log is full"
-    world.pass_time(0.11)
-    world.rest()
-    assert world.told() == [(7, 1, [b"a"])]
+def test_leases_that_came_to_nothing_are_proposed_again(env: Harness) -> None:
+    env.ask(put(b"a"))
+    env.send(attend())
+    env.turn()  # the read of the first Attend in a term
+    env.turn(commit=False)
+    env.port.fail(Failure(Code.BUSY))
+    env.turn()
+    assert env.told() == [], "not at once: the log is full"
+    env.pass_time(0.11)
+    env.rest()
+    assert env.told() == [(7, 1, [b"a"])]
 
 
-def test_who_is_silent_is_given_nothing(world: World) -> None:
-    come(world)
-    world.pass_time(1.1)
-    world.ask(put(b"a"))
-    world.rest()
-    assert world.told() == []
-    come(world)
-    assert world.told() == [(7, 1, [b"a"])]
+def test_a_silent_consumer_is_given_nothing(env: Harness) -> None:
+    come(env)
+    env.pass_time(1.1)
+    env.ask(put(b"a"))
+    env.rest()
+    assert env.told() == []
+    come(env)
+    assert env.told() == [(7, 1, [b"a"])]
 
 
-def test_credit_0_is_a_farewell(world: World) -> None:
-    come(world, credit=5)
-    come(world, credit=0)
-    world.ask(put(b"a"))
-    world.rest()
-    assert world.told() == []
+def test_credit_0_is_a_farewell(env: Harness) -> None:
+    come(env, credit=5)
+    come(env, credit=0)
+    env.ask(put(b"a"))
+    env.rest()
+    assert env.told() == []
 
 
-def test_an_unknown_queue_is_told_by_minus_one(world: World) -> None:
-    assert come(world, queue="nowhere") == -1
-    come(world)
-    world.ask(DeleteQueue("q"))
-    assert come(world) == -1
+def test_an_unknown_queue_is_reported_by_minus_one(env: Harness) -> None:
+    assert come(env, queue="nowhere") == -1
+    come(env)
+    env.ask(DeleteQueue("q"))
+    assert come(env) == -1
 
 
-def test_while_paused_nobody_is_served(world: World) -> None:
-    come(world)
-    world.ask(Configure("q", paused=True))
-    world.ask(put(b"a"))
-    world.rest()
-    assert world.told() == []
-    world.ask(Configure("q", paused=False))
-    world.rest()
-    assert world.told() == [(7, 1, [b"a"])]
+def test_while_paused_nobody_is_served(env: Harness) -> None:
+    come(env)
+    env.ask(Configure("q", paused=True))
+    env.ask(put(b"a"))
+    env.rest()
+    assert env.told() == []
+    env.ask(Configure("q", paused=False))
+    env.rest()
+    assert env.told() == [(7, 1, [b"a"])]
 
 
-def test_too_many_consumers(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_many_consumers(env: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(consumers, "CONSUMERS_MAX", 2)
-    come(world, 1)
-    come(world, 2)
-    assert code(world.ask(attend(3))[0]) is Code.BUSY
+    come(env, 1)
+    come(env, 2)
+    assert code(env.ask(attend(3))[0]) is Code.BUSY
 
 
-def test_a_lot_is_told_in_pieces_that_follow_each_other(
-    world: World, monkeypatch: pytest.MonkeyPatch
+def test_large_deliveries_are_sent_in_consecutive_frames(
+    env: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dispatcher, "STEP", 2)
-    world.ask(put(*[b"%d" % n for n in range(5)]))
-    come(world, credit=5, hungry=0)
-    hints = [hint for _, hint in world.hints()]
+    env.ask(put(*[b"%d" % n for n in range(5)]))
+    come(env, credit=5, hungry=0)
+    hints = [hint for _, hint in env.hints()]
     assert [len(hint.deliveries) for hint in hints] == [2, 2, 1]
     last = 0
     for hint in hints:
@@ -407,83 +405,83 @@ def test_a_lot_is_told_in_pieces_that_follow_each_other(
         last = hint.deliveries[-1].token
 
 
-def test_a_turn_hands_out_only_so_much(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dispatch_per_turn_is_bounded(env: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dispatcher, "DISPATCH_MAX", 3)
-    world.ask(put(*[b"x"] * 10))
-    come(world, 1, credit=10, hungry=10)
-    assert [len(bodies) for _, _, bodies in world.told()] == [3, 3, 3, 1]
+    env.ask(put(*[b"x"] * 10))
+    come(env, 1, credit=10, hungry=10)
+    assert [len(bodies) for _, _, bodies in env.told()] == [3, 3, 3, 1]
 
 
 def test_no_more_is_proposed_than_may_be_leased(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    env: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(queue_module, "LEASED_MAX", 3)
-    world.ask(put(*[b"%d" % number for number in range(5)]))
-    come(world, credit=4, hungry=4)  # and the leader comes to rest
-    ((_, _, told),) = world.told()
+    env.ask(put(*[b"%d" % number for number in range(5)]))
+    come(env, credit=4, hungry=4)  # and the leader comes to rest
+    ((_, _, told),) = env.told()
     assert told == [b"0", b"1", b"2"]
-    first = next(iter(world.table.queues["q"].store.leased.values()))
-    world.ask(Settle("q", (Settlement(first.id, first.token, ACK),)))
-    world.rest()
-    assert [bodies for _, _, bodies in world.told()] == [[b"3"]]
+    first = next(iter(env.table.queues["q"].store.leased.values()))
+    env.ask(Settle("q", (Settlement(first.id, first.token, ACK),)))
+    env.rest()
+    assert [bodies for _, _, bodies in env.told()] == [[b"3"]]
 
 
 # What was lost
 
 
-def test_a_lost_hint_is_told_again(world: World) -> None:
-    world.ask(put(b"a", b"b", b"c"))
-    come(world, credit=2)
-    (first,) = world.hints()
+def test_a_lost_notification_is_resent(env: Harness) -> None:
+    env.ask(put(b"a", b"b", b"c"))
+    come(env, credit=2)
+    (first,) = env.hints()
     known = first[1].deliveries[0].token
-    told = come(world, credit=1, known=known)
+    told = come(env, credit=1, known=known)
     assert told == first[1].deliveries[-1].token, "the consumer sees that it lacks one"
-    world.hints()
-    come(world, credit=1, known=known, again=True)
-    (again,) = world.hints()
+    env.hints()
+    come(env, credit=1, known=known, again=True)
+    (again,) = env.hints()
     assert again[1].after == known
     assert [d.body for d in again[1].deliveries] == [b"b"]
 
 
-def test_who_goes_hears_of_what_never_came_to_it(world: World) -> None:
-    world.ask(put(b"a"))
-    come(world)
-    (lost,) = world.hints()
+def test_a_departing_consumer_learns_of_lost_deliveries(env: Harness) -> None:
+    env.ask(put(b"a"))
+    come(env)
+    (lost,) = env.hints()
     token = lost[1].deliveries[0].token
     for _ in range(2):  # also when it is here no more
-        assert come(world, credit=0) == token
-    assert world.told() == []
-    come(world, credit=0, again=True)
-    assert world.told() == [(7, 1, [b"a"])]
+        assert come(env, credit=0) == token
+    assert env.told() == []
+    come(env, credit=0, again=True)
+    assert env.told() == [(7, 1, [b"a"])]
 
 
-def test_a_new_leader_tells_what_it_finds_leased(world: World) -> None:
-    world.ask(put(b"a", b"b"))
-    come(world, credit=2)
-    tokens = [d.token for d in world.hints()[0][1].deliveries]
-    world.elect()
-    assert come(world, credit=1, known=tokens[0]) == tokens[1]
-    assert world.told() == [(7, 1, [b"b"])]
+def test_a_new_leader_tells_what_it_finds_leased(env: Harness) -> None:
+    env.ask(put(b"a", b"b"))
+    come(env, credit=2)
+    tokens = [d.token for d in env.hints()[0][1].deliveries]
+    env.elect()
+    assert come(env, credit=1, known=tokens[0]) == tokens[1]
+    assert env.told() == [(7, 1, [b"b"])]
 
 
-def test_a_new_leader_serves_consumers_after_a_confirmed_read(world: World) -> None:
+def test_a_new_leader_serves_consumers_after_a_confirmed_read(env: Harness) -> None:
     """Before that, leases of its predecessor may be in its log and not applied."""
-    world.elect()
-    world.send(attend())
-    assert world.port.reads and not world.port.answers
-    world.turn()
-    assert world.port.answered()
-    world.send(attend())
-    assert world.port.answered() and not world.port.reads, "from then on at once"
+    env.elect()
+    env.send(attend())
+    assert env.port.reads and not env.port.answers
+    env.turn()
+    assert env.port.answered()
+    env.send(attend())
+    assert env.port.answered() and not env.port.reads, "from then on at once"
 
 
-def test_the_time_left_is_told(world: World) -> None:
-    world.ask(put(b"a", headers=(("h", "v"),), wall_us=123))
-    come(world)
-    world.pass_time(5)
-    come(world, again=True)
-    (_, hint) = world.hints()[-1]
-    (held,) = world.table.queues["q"].store.leased.values()
+def test_the_time_left_is_reported(env: Harness) -> None:
+    env.ask(put(b"a", headers=(("h", "v"),), wall_us=123))
+    come(env)
+    env.pass_time(5)
+    come(env, again=True)
+    (_, hint) = env.hints()[-1]
+    (held,) = env.table.queues["q"].store.leased.values()
     assert hint.deliveries == (
         Delivery(held.id, held.token, 1, b"a", (("h", "v"),), 123, 25 * SECOND, True),
     )
@@ -492,216 +490,216 @@ def test_the_time_left_is_told(world: World) -> None:
 # Waits
 
 
-def test_who_waits_for_room_is_told(world: World) -> None:
-    world.ask(Declare("p", QueueSettings(max_length=2)))
-    world.ask(put(b"a", b"b", name="p"))
-    come(world, queue="p")
-    (_, hint) = world.hints()[0]
-    assert world.ask(Await("p", ROOM)) == [Awaited(True)]
-    assert world.ask(Await("p", ROOM, 2)) == [Awaited(False)]
-    come(world, queue="p", credit=2, known=hint.deliveries[0].token)
-    assert (7, Came("p", ROOM)) in world.hints()
-    world.ask(put(b"c", name="p"))
-    world.rest()
-    assert Came("p", ROOM) not in [hint for _, hint in world.hints()], "once"
+def test_a_wait_for_room_is_notified(env: Harness) -> None:
+    env.ask(Declare("p", QueueSettings(max_length=2)))
+    env.ask(put(b"a", b"b", name="p"))
+    come(env, queue="p")
+    (_, hint) = env.hints()[0]
+    assert env.ask(Await("p", ROOM)) == [Awaited(True)]
+    assert env.ask(Await("p", ROOM, 2)) == [Awaited(False)]
+    come(env, queue="p", credit=2, known=hint.deliveries[0].token)
+    assert (7, Came("p", ROOM)) in env.hints()
+    env.ask(put(b"c", name="p"))
+    env.rest()
+    assert Came("p", ROOM) not in [hint for _, hint in env.hints()], "once"
 
 
-def test_who_waits_until_it_is_drained_is_told(world: World) -> None:
-    world.ask(put(b"a"))
-    come(world)
-    assert world.ask(Await("q", DRAINED)) == [Awaited(False)]
-    (held,) = world.table.queues["q"].store.leased.values()
-    world.ask(Settle("q", (Settlement(held.id, held.token, ACK),)))
-    world.rest()
-    assert (7, Came("q", DRAINED)) in world.hints()
-    assert world.ask(Await("q", DRAINED)) == [Awaited(True)]
+def test_a_wait_for_drain_is_notified(env: Harness) -> None:
+    env.ask(put(b"a"))
+    come(env)
+    assert env.ask(Await("q", DRAINED)) == [Awaited(False)]
+    (held,) = env.table.queues["q"].store.leased.values()
+    env.ask(Settle("q", (Settlement(held.id, held.token, ACK),)))
+    env.rest()
+    assert (7, Came("q", DRAINED)) in env.hints()
+    assert env.ask(Await("q", DRAINED)) == [Awaited(True)]
 
 
-def test_a_wait_is_forgotten_after_a_second(world: World) -> None:
-    world.ask(put(b"a"))
-    world.ask(Await("q", DRAINED))
-    world.pass_time(1.1)
-    world.turn()
-    world.ask(Purge("q"))
-    world.rest()
-    assert world.hints() == []
+def test_a_wait_is_forgotten_after_a_second(env: Harness) -> None:
+    env.ask(put(b"a"))
+    env.ask(Await("q", DRAINED))
+    env.pass_time(1.1)
+    env.turn()
+    env.ask(Purge("q"))
+    env.rest()
+    assert env.hints() == []
 
 
 # Deadlines
 
 
-def test_the_leader_proposes_what_has_passed(world: World) -> None:
-    world.ask(put(b"a"))
-    come(world)
-    world.told()
-    deadline = world.plugin.deadline()
-    world.pass_time(29.9)
-    world.rest()
-    assert "Expire" not in world.kinds()
-    deadline = world.plugin.deadline()
-    assert deadline is not None and 0 < deadline - world.port.clock <= 0.2
-    world.pass_time(0.2)
-    world.turn()
-    assert world.kinds() == ["Expire"]
-    come(world)
-    assert world.told() == [(7, 1, [b"a"])]
+def test_the_leader_proposes_what_has_passed(env: Harness) -> None:
+    env.ask(put(b"a"))
+    come(env)
+    env.told()
+    deadline = env.plugin.deadline()
+    env.pass_time(29.9)
+    env.rest()
+    assert "Expire" not in env.kinds()
+    deadline = env.plugin.deadline()
+    assert deadline is not None and 0 < deadline - env.port.clock <= 0.2
+    env.pass_time(0.2)
+    env.turn()
+    assert env.kinds() == ["Expire"]
+    come(env)
+    assert env.told() == [(7, 1, [b"a"])]
 
 
 def test_expiries_are_proposed_one_batch_at_a_time(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    env: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(plugin, "EXPIRIES_MAX", 2)
-    world.ask(put(*[b"x"] * 3, ttl_us=SECOND))
-    world.pass_time(2)
-    world.turn(commit=False)
-    world.turn(commit=False)
-    ((command, _),) = world.port.proposals
+    env.ask(put(*[b"x"] * 3, ttl_us=SECOND))
+    env.pass_time(2)
+    env.turn(commit=False)
+    env.turn(commit=False)
+    ((command, _),) = env.port.proposals
     assert [len(one.rows) for one in command.operations if isinstance(one, Expire)] == [2]
-    world.port.fail(Failure(Code.BUSY))
-    world.turn(commit=False)
-    assert not world.port.proposals, "not at once again"
-    world.pass_time(0.2)
-    world.rest()
-    assert world.table.queues["q"].expired == 3
+    env.port.fail(Failure(Code.BUSY))
+    env.turn(commit=False)
+    assert not env.port.proposals, "not at once again"
+    env.pass_time(0.2)
+    env.rest()
+    assert env.table.queues["q"].expired == 3
 
 
-def test_a_follower_proposes_nothing(world: World) -> None:
-    world.ask(put(b"x", ttl_us=SECOND))
-    world.plugin.on_leader(1, "node2", 8)
-    world.port.leading = False
-    world.pass_time(2)
-    assert world.plugin.deadline() is None
-    world.plugin.on_deadline()
-    assert not world.port.proposals
+def test_a_follower_proposes_nothing(env: Harness) -> None:
+    env.ask(put(b"x", ttl_us=SECOND))
+    env.plugin.on_leader(1, "node2", 8)
+    env.port.leading = False
+    env.pass_time(2)
+    assert env.plugin.deadline() is None
+    env.plugin.on_deadline()
+    assert not env.port.proposals
 
 
-def test_what_a_gone_consumer_fetched_is_recalled(world: World) -> None:
-    world.ask(put(b"a", b"b", b"c"))
-    come(world, 1, credit=2, hungry=0, begun=False)
-    come(world, 2, credit=1)
-    world.told()
-    world.pass_time(1.1)
-    come(world, 2, credit=1)
-    world.pass_time(2.1)
-    world.rest()
-    assert world.kinds() == ["Recall"]
-    come(world, 3, credit=3)
-    assert world.told() == [(7, 3, [b"a", b"b"])]
-    assert world.table.queues["q"].store.waiting == {}
+def test_what_a_gone_consumer_fetched_is_recalled(env: Harness) -> None:
+    env.ask(put(b"a", b"b", b"c"))
+    come(env, 1, credit=2, hungry=0, begun=False)
+    come(env, 2, credit=1)
+    env.told()
+    env.pass_time(1.1)
+    come(env, 2, credit=1)
+    env.pass_time(2.1)
+    env.rest()
+    assert env.kinds() == ["Recall"]
+    come(env, 3, credit=3)
+    assert env.told() == [(7, 3, [b"a", b"b"])]
+    assert env.table.queues["q"].store.waiting == {}
 
 
-def test_who_comes_back_in_time_keeps_what_it_fetched(world: World) -> None:
-    world.ask(put(b"a"))
-    come(world, 1, hungry=0, begun=False)
-    world.pass_time(1.1)
-    world.turn()
-    world.pass_time(1.0)
-    come(world, 1, hungry=0, begun=False)
-    world.pass_time(0.9)
-    come(world, 1, hungry=0, begun=False)
-    world.pass_time(0.9)
-    world.rest()
-    assert len(world.table.queues["q"].store.leased) == 1
+def test_a_consumer_that_returns_in_time_keeps_what_it_fetched(env: Harness) -> None:
+    env.ask(put(b"a"))
+    come(env, 1, hungry=0, begun=False)
+    env.pass_time(1.1)
+    env.turn()
+    env.pass_time(1.0)
+    come(env, 1, hungry=0, begun=False)
+    env.pass_time(0.9)
+    come(env, 1, hungry=0, begun=False)
+    env.pass_time(0.9)
+    env.rest()
+    assert len(env.table.queues["q"].store.leased) == 1
 
 
-def test_a_new_leader_recalls_from_who_does_not_come(world: World) -> None:
-    world.ask(put(b"a", b"b"))
-    come(world, 1, hungry=0, begun=False)
-    come(world, 2, hungry=0, begun=False)
-    world.elect()
-    known = max(held.token for held in world.table.queues["q"].store.leased.values())
+def test_a_new_leader_recalls_from_absent_consumers(env: Harness) -> None:
+    env.ask(put(b"a", b"b"))
+    come(env, 1, hungry=0, begun=False)
+    come(env, 2, hungry=0, begun=False)
+    env.elect()
+    known = max(held.token for held in env.table.queues["q"].store.leased.values())
     for _ in range(6):
-        world.pass_time(0.7)
-        come(world, 2, hungry=0, begun=False, known=known, credit=1)
-    assert world.kinds(-2) == ["Recall"]
-    assert [held.consumer for held in world.table.queues["q"].store.leased.values()] == [2, 2]
+        env.pass_time(0.7)
+        come(env, 2, hungry=0, begun=False, known=known, credit=1)
+    assert env.kinds(-2) == ["Recall"]
+    assert [held.consumer for held in env.table.queues["q"].store.leased.values()] == [2, 2]
 
 
 # Memory
 
 
-def test_a_node_takes_only_so_much(world: World) -> None:
-    world = World(memory_bytes=2_000)
-    world.ask(Declare("q", QueueSettings()))
-    assert len(world.ask(put(*[b"x" * 100] * 4))[0].ids) == 4
-    world.send(put(*[b"x" * 100] * 3))
-    world.send(put(*[b"x" * 100] * 3))
-    world.turn()
-    (_, (second,)), (_, (first,)) = world.port.answers
-    world.port.answers = []
+def test_a_node_takes_only_so_much(env: Harness) -> None:
+    env = Harness(memory_bytes=2_000)
+    env.ask(Declare("q", QueueSettings()))
+    assert len(env.ask(put(*[b"x" * 100] * 4))[0].ids) == 4
+    env.send(put(*[b"x" * 100] * 3))
+    env.send(put(*[b"x" * 100] * 3))
+    env.turn()
+    (_, (second,)), (_, (first,)) = env.port.answers
+    env.port.answers = []
     assert len(first.ids) == 3
     assert code(second) is Code.FULL, "what is proposed counts"
     assert second.detail == (NOT_REMEMBERED,), "a copy of it may have been put"
-    assert world.ask(Await("q", ROOM)) == [Awaited(True)]
-    assert len(world.ask(put(b"x"))[0].ids) == 1
+    assert env.ask(Await("q", ROOM)) == [Awaited(True)]
+    assert len(env.ask(put(b"x"))[0].ids) == 1
 
 
 def test_room_in_memory_ends_a_wait_for_room() -> None:
-    world = World(memory_bytes=1_000)
-    world.ask(Declare("q", QueueSettings()))
-    world.ask(Declare("p", QueueSettings()))
-    world.ask(put(*[b"x" * 100] * 3))
-    assert code(world.ask(put(b"x" * 200, name="p"))[0]) is Code.FULL
-    assert world.ask(Await("p", ROOM)) == [Awaited(True)]
-    assert world.ask(Await("p", ROOM, bytes=200)) == [Awaited(False)]
-    world.ask(Purge("q"))
-    world.rest()
-    assert (7, Came("p", ROOM)) in world.hints()
+    env = Harness(memory_bytes=1_000)
+    env.ask(Declare("q", QueueSettings()))
+    env.ask(Declare("p", QueueSettings()))
+    env.ask(put(*[b"x" * 100] * 3))
+    assert code(env.ask(put(b"x" * 200, name="p"))[0]) is Code.FULL
+    assert env.ask(Await("p", ROOM)) == [Awaited(True)]
+    assert env.ask(Await("p", ROOM, bytes=200)) == [Awaited(False)]
+    env.ask(Purge("q"))
+    env.rest()
+    assert (7, Came("p", ROOM)) in env.hints()
 
 
-def test_who_does_not_lead_does_not_judge_memory() -> None:
-    world = World(memory_bytes=1)
-    world.plugin.on_leader(1, "node2", 8)
-    world.send(put(b"x"))
-    assert len(world.port.proposals) == 1, "raft refuses it"
-    world.port.fail(Failure(Code.NOT_LEADER))
-    assert code(world.port.answered()[0]) is Code.NOT_LEADER
-    assert world.plugin.memory() == 0
+def test_a_follower_does_not_check_memory() -> None:
+    env = Harness(memory_bytes=1)
+    env.plugin.on_leader(1, "node2", 8)
+    env.send(put(b"x"))
+    assert len(env.port.proposals) == 1, "raft refuses it"
+    env.port.fail(Failure(Code.NOT_LEADER))
+    assert code(env.port.answered()[0]) is Code.NOT_LEADER
+    assert env.plugin.memory() == 0
 
 
-def test_purged_memory_is_given_back_over_turns(world: World) -> None:
+def test_purged_memory_is_given_back_over_turns(env: Harness) -> None:
     for _ in range(4):
-        world.ask(put(*[b"x"] * 1_000))
-    before = world.plugin.memory()
-    world.ask(Purge("q"))
-    world.turn()
-    assert 0 < world.plugin.memory() < before
-    assert world.plugin.deadline() == world.port.clock
-    world.rest()
-    assert world.plugin.memory() == 0
+        env.ask(put(*[b"x"] * 1_000))
+    before = env.plugin.memory()
+    env.ask(Purge("q"))
+    env.turn()
+    assert 0 < env.plugin.memory() < before
+    assert env.plugin.deadline() == env.port.clock
+    env.rest()
+    assert env.plugin.memory() == 0
 
 
 # Looking
 
 
-def test_look_counts_consumers_and_knows_the_time(world: World) -> None:
-    world.ask(put(b"a"))
-    come(world, 1, credit=1)
-    come(world, 2, client=8)
-    world.ask(put(b"b", delay_us=SECOND), put(b"c"))
-    world.rest()
-    world.ask(put(b"d"))
-    world.pass_time(3)
-    come(world, 1, known=1 << 60, credit=0)
-    ((looked),) = world.ask(Look("q", exact=True))
+def test_look_counts_consumers_and_knows_the_time(env: Harness) -> None:
+    env.ask(put(b"a"))
+    come(env, 1, credit=1)
+    come(env, 2, client=8)
+    env.ask(put(b"b", delay_us=SECOND), put(b"c"))
+    env.rest()
+    env.ask(put(b"d"))
+    env.pass_time(3)
+    come(env, 1, known=1 << 60, credit=0)
+    ((looked),) = env.ask(Look("q", exact=True))
     (row,) = looked.queues
     assert (row.queue, row.ready, row.leased, row.consumers) == ("q", 2, 2, 0)
     assert row.oldest_us == 3 * SECOND
 
 
-def test_status_tells_of_queues(world: World) -> None:
-    world.ask(put(b"a", b"b"))
-    come(world)
-    status = world.plugin.status()
+def test_status_tells_of_queues(env: Harness) -> None:
+    env.ask(put(b"a", b"b"))
+    come(env)
+    status = env.plugin.status()
     assert (status["ready"], status["leased"], status["consumers"]) == (1, 1, 1)
     assert status["queues"]["q"]["put"] == 2
     assert 0 < status["memory_bytes"] < status["memory_bytes_max"]
 
 
-def test_a_recall_is_looked_at_again(world: World) -> None:
-    world.ask(put(b"a"))
-    come(world, 1, hungry=0, begun=False)
-    (held,) = world.table.queues["q"].store.leased.values()
-    world.ask(Settle("q", (Settlement(held.id, held.token, 5),)))
-    result = world.table.apply(world.group.replica.moment, Recall("q", 7, 1, held.token))
+def test_a_recall_is_looked_at_again(env: Harness) -> None:
+    env.ask(put(b"a"))
+    come(env, 1, hungry=0, begun=False)
+    (held,) = env.table.queues["q"].store.leased.values()
+    env.ask(Settle("q", (Settlement(held.id, held.token, 5),)))
+    result = env.table.apply(env.group.replica.moment, Recall("q", 7, 1, held.token))
     assert result.count == 0  # type: ignore[attr-defined]

@@ -1,4 +1,4 @@
-"""A partition's queues, by hand: order, leases, what settles them, limits."""
+"""Example-based tests of the queue table: ordering, leases, settlement and limits."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def test_the_first_settings_stay_until_they_are_configured(partition: Partition)
     assert code(partition.apply(Configure("b", other))) is Code.NO_QUEUE
 
 
-def test_who_asks_for_an_unknown_queue_is_told_so(partition: Partition) -> None:
+def test_requests_for_an_unknown_queue_fail(partition: Partition) -> None:
     assert code(partition.put(b"x", name="b")) is Code.NO_QUEUE
     assert code(partition.apply(Purge("b"))) is Code.NO_QUEUE
     assert code(partition.apply(Redrive("b"))) is Code.NO_QUEUE
