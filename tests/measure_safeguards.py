@@ -1,9 +1,9 @@
-"""Takes each safeguard out and counts how many seeds it takes until the simulator misses it.
+"""Removes each safeguard and counts the seeds until the simulator finds a violation.
 
     python tests/measure_safeguards.py [--catches 5] [--seeds 400] [--processes 2] [NAME …]
 
-prints the rows of the table in docs/proof.md: what was taken out, under which faults, the first
-seed that shows it, the mean number of seeds until one does, and what was seen.
+Each row has the safeguard, the faults, the first failing seed, the mean number of seeds per failure
+and the violation.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-from coterie.bench.verification.simulation.simulator import Failed, Options, simulate
+from coterie.bench.verification.simulation.scenario import Options
+from coterie.bench.verification.simulation.simulator import Failed, simulate
 
 from support.safeguards import SAFEGUARDS
 
@@ -32,7 +33,7 @@ class Measured(NamedTuple):
 
 
 def measure(name: str, catches: int, seeds: int) -> Measured:
-    """Worlds from seed 1 on without one safeguard, until it was missed so often."""
+    """Run seeds from 1 without one safeguard until enough of them have failed."""
     gc.set_threshold(50_000, 20, 100)
     remove, faults, _ = SAFEGUARDS[name]
     caught: list[int] = []

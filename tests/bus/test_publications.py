@@ -5,9 +5,10 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from coterie.bench.verification.simulation.simulator import Options, World
+from coterie.bench.verification.simulation.scenario import Options
+from coterie.bench.verification.simulation.simulator import Simulation
 from coterie.bus.publications import Gaps, Numbering
-from coterie.protocols.plugin import Message, Plugin, Replicated
+from coterie.protocols.plugin import Message, Replicated
 
 
 def test_each_topic_of_each_plugin_is_counted_by_itself() -> None:
@@ -71,29 +72,26 @@ class Crier(Replicated):
         self.port.publish(b"topic", Cry(self.said))
 
 
-class CryingWorld(World):
+class CryingSimulation(Simulation):
     def __init__(self, seed: int) -> None:
         self.heard: dict[str, list[tuple[str, int]]] = {}
-        super().__init__(seed, Options(seconds=4.0))
-        self.caches.deaf = 0.0  # nothing that is published is lost here, whatever the seed drew
-
-    def plugins(self) -> list[Plugin]:
-        return [*super().plugins(), Crier(self.heard)]
+        super().__init__(seed, Options(seconds=4.0), extra_plugins=lambda: [Crier(self.heard)])
+        self.scenario.caches.publication_loss = 0.0
 
 
 @pytest.mark.parametrize("encode", [False, True])
-def test_in_a_simulated_world_every_other_node_hears(encode: bool) -> None:
-    world = CryingWorld(7)
-    world.drawn = msgspec.structs.replace(world.drawn, encode=encode)
-    world.run()
-    assert len(world.heard) >= 3
-    for node, heard in world.heard.items():
-        assert {sender for sender, _ in heard} >= world.nodes.keys() - {node}
+def test_in_a_simulation_every_other_node_hears(encode: bool) -> None:
+    sim = CryingSimulation(7)
+    sim.scenario.drawn = msgspec.structs.replace(sim.scenario.drawn, encode=encode)
+    sim.run()
+    assert len(sim.heard) >= 3
+    for node, heard in sim.heard.items():
+        assert {sender for sender, _ in heard} >= sim.nodes.keys() - {node}
         assert node not in {sender for sender, _ in heard}
 
 
 def test_subscribers_get_their_topics() -> None:
-    world = CryingWorld(7)
-    world.subscriptions["client"] = (b"a/", b"b/")
-    assert world.subscribers("node1", b"b/1") == ["node2", "node3", "client"]
-    assert world.subscribers("node1", b"c/1") == ["node2", "node3"]
+    sim = CryingSimulation(7)
+    sim.network.subscriptions["client"] = (b"a/", b"b/")
+    assert sim.cluster.subscribers("node1", b"b/1") == ["node2", "node3", "client"]
+    assert sim.cluster.subscribers("node1", b"c/1") == ["node2", "node3"]

@@ -1,4 +1,4 @@
-"""`coterie chaos` as a user runs it, for seconds: it passes, it can fail, it leaves nothing."""
+"""Short runs of `coterie chaos`: it passes, it can fail, and it cleans up."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ DEADLINE_S = 120.0
 
 
 def chaos(cwd: Path, *options: object) -> tuple[int, dict[str, object], str]:
-    """The exit code, the report, and what was told meanwhile."""
+    """Return the exit code, the report and the progress output."""
     ran = coterie("chaos", "--json", *options, cwd=cwd, deadline_s=DEADLINE_S)
     assert ran.stdout, ran.stderr
     return ran.returncode, json.loads(ran.stdout), ran.stderr

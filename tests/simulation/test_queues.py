@@ -1,5 +1,4 @@
-"""Worlds with users of queues: every promise is kept, and each safeguard that is taken out is
-missed. (T1, T3, T9, T11 to T15 of docs/queue-tests.md; the faults are those of all worlds.)"""
+"""Simulations with queue workloads pass, and fail when a queue safeguard is removed."""
 
 from __future__ import annotations
 
@@ -8,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from coterie.bench.verification.simulation.simulator import Failed, Options, World
+from coterie.bench.verification.simulation.scenario import Options
+from coterie.bench.verification.simulation.simulator import Failed, Simulation
 from coterie.protocols.plugin import Command, Failure, Moment, Request
 from coterie.protocols.queue import plugin, snapshot
 from coterie.protocols.queue.messages import DONE
@@ -21,28 +21,28 @@ OPTIONS = Options(groups=3)
 SEEDS_MAX = 60
 
 
-def worlds(least: int, options: Options = OPTIONS) -> Iterator[World]:
-    """Worlds that have queues, by rising seeds."""
+def runs(least: int, options: Options = OPTIONS) -> Iterator[Simulation]:
+    """Runs that have queues, by rising seeds."""
     for seed in range(least, least + 1_000):
-        world = World(seed, options)
-        if world.queues.names:
-            yield world
+        sim = Simulation(seed, options)
+        if sim.checkers.queues.names:
+            yield sim
 
 
-def test_worlds_with_queues_keep_every_promise() -> None:
+def test_runs_with_queues_keep_every_promise() -> None:
     counts: dict[str, int] = {}
-    for _, world in zip(range(6), worlds(1), strict=False):
-        world.run()
-        for name, count in world.queues.counts.items():
+    for _, sim in zip(range(6), runs(1), strict=False):
+        sim.run()
+        for name, count in sim.checkers.queues.counts.items():
             counts[name] = counts.get(name, 0) + count
     assert all(counts.values()), f"else nothing was tested: {counts}"
 
 
 def test_a_primary_cut_off_from_the_others_takes_no_puts() -> None:
-    """T3: clients are on both sides; whatever was confirmed is there in the end."""
-    for _, world in zip(range(2), worlds(100, Options(groups=3, faults="isolate")), strict=False):
-        world.run()
-        assert world.faults.counts["isolate"] > 0
+    """Clients are on both sides of the partition. No confirmed put is lost."""
+    for _, sim in zip(range(2), runs(100, Options(groups=3, faults="isolate")), strict=False):
+        sim.run()
+        assert sim.faults.counts["isolate"] > 0
 
 
 SAFEGUARDS: list[Callable[[Patch], None]] = []
@@ -104,7 +104,7 @@ def a_snapshot_holds_what_is_leased(patch: Patch) -> None:
 
 @safeguard
 def a_refused_put_is_not_done(patch: Patch) -> None:
-    """A put that the leader refuses for want of memory is proposed all the same (T11)."""
+    """A put that the leader refuses for lack of memory is proposed anyway."""
     fault = plugin.QueuePlugin._fault
     turn = iter(range(1 << 30))
 
@@ -124,9 +124,9 @@ def a_refused_put_is_not_done(patch: Patch) -> None:
 @pytest.mark.parametrize("remove", SAFEGUARDS, ids=lambda remove: remove.__name__)
 def test_a_missing_safeguard_is_seen(remove: Callable[[Patch], None], monkeypatch: Patch) -> None:
     remove(monkeypatch)
-    for _, world in zip(range(SEEDS_MAX), worlds(1), strict=False):
+    for _, sim in zip(range(SEEDS_MAX), runs(1), strict=False):
         try:
-            world.run()
+            sim.run()
         except Failed:
             return
-    pytest.fail(f"{SEEDS_MAX} worlds went well without the rule: {remove.__doc__}")
+    pytest.fail(f"{SEEDS_MAX} runs went well without the rule: {remove.__doc__}")

@@ -1,8 +1,7 @@
-"""Each safeguard is taken out once, and something that runs here must miss it.
+"""Removing any safeguard must make a test fail.
 
-These are the tests of the tests: an invariant that nothing can break proves nothing. Most rules are
-missed by one of the first random worlds. What these meet too rarely is missed by a unit test that
-tells its story, run in a process of its own: `pytest --without SAFEGUARD tests/…`.
+The simulator catches most removals within a few seeds. The others name a unit test, which runs in a
+subprocess: `pytest --without SAFEGUARD tests/…`.
 """
 
 from __future__ import annotations
@@ -15,18 +14,19 @@ from pathlib import Path
 
 import pytest
 
-from coterie.bench.verification.simulation.simulator import Failed, Options, simulate
+from coterie.bench.verification.simulation.scenario import Options
+from coterie.bench.verification.simulation.simulator import Failed, simulate
 
 from support.safeguards import SAFEGUARDS
 
 SEEDS = range(1, 61)
-"""Of the rules left to random worlds the rarest is missed by every sixth of them."""
+"""The rarest removal left to the simulator fails about one seed in six."""
 
 ASSERTED = re.compile(r"^FAILED .* - (assert|AssertionError|Failed: DID NOT RAISE)", re.MULTILINE)
 
 
 @pytest.mark.parametrize("name", [name for name, of in SAFEGUARDS.items() if not of.test])
-def test_random_worlds_miss(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_random_runs_miss(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     remove, faults, _ = SAFEGUARDS[name]
     remove(monkeypatch)
     options = Options(faults=faults)
@@ -37,7 +37,7 @@ def test_random_worlds_miss(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
             assert f"coterie simulate --seed {seed}{options.arguments()}" in str(failed)
             assert isinstance(failed.__cause__, AssertionError), "a defect, not a broken promise"
             return
-    pytest.fail(f"{len(SEEDS)} worlds went well without the rule: {remove.__doc__}")
+    pytest.fail(f"{len(SEEDS)} runs went well without the rule: {remove.__doc__}")
 
 
 @pytest.mark.parametrize("name", [name for name, of in SAFEGUARDS.items() if of.test])

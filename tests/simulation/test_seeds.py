@@ -1,4 +1,4 @@
-"""Some worlds of every kind; `coterie simulate --seeds 1..1000` runs the many."""
+"""A few seeds of each kind. Use `coterie simulate --seeds 1..1000` for more."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ import zlib
 
 import pytest
 
-from coterie.bench.verification.simulation.simulator import KINDS, Options, Summary, simulate
+from coterie.bench.verification.simulation.scenario import Options
+from coterie.bench.verification.simulation.simulator import KINDS, Summary, simulate
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -27,7 +28,7 @@ def test_other_clusters(options: Options) -> None:
         simulate(seed, options)
 
 
-def test_worlds_keep_every_promise_and_are_worth_the_name() -> None:
+def test_runs_keep_every_promise_and_are_worth_the_name() -> None:
     """Leaders change, operations are answered, disks are torn and damaged, else nothing is
     tested."""
     summaries = [simulate(seed) for seed in range(1, 16)]
@@ -39,13 +40,14 @@ def test_worlds_keep_every_promise_and_are_worth_the_name() -> None:
     assert mean("elections") > 2
     assert mean("operations") > 50
     assert mean("entries") > 100
-    # Two of three worlds lose power in a write, or have a disk whose damage is noticed.
+    # Two of three runs lose power in a write, or have a disk whose damage is noticed.
     assert sum(summary.torn + summary.noticed > 0 for summary in summaries) >= 3
 
 
 TRACE = """
 import zlib
-from coterie.bench.verification.simulation.simulator import Options, simulate
+from coterie.bench.verification.simulation.scenario import Options
+from coterie.bench.verification.simulation.simulator import simulate
 lines = []
 summary = simulate(SEED, Options(seconds=5.0), tell=lines.append)
 print(len(lines), zlib.crc32("\\n".join(lines).encode()), summary)

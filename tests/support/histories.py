@@ -1,4 +1,4 @@
-"""Histories written by hand, or drawn from objects that are used by one at a time."""
+"""Builders for explicit and random histories, and a brute-force linearizability oracle."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The list of safeguards that can be taken out; see `safeguards.py`."""
+"""The registry of removable safeguards; see `safeguards.py`."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ Remove = Callable[[Patch], None]
 
 
 class Safeguard(NamedTuple):
-    """`remove` takes it out. `faults` are those under which random worlds miss it soonest ("": any
-    world). `test`, if random worlds may need hundreds of seeds, is a unit test that misses it."""
+    """`remove` disables the safeguard. `faults` expose its absence soonest ("" for any). `test`
+    names a unit test that catches it where the simulator would need hundreds of seeds."""
 
     remove: Remove
     faults: str
@@ -24,7 +24,7 @@ SAFEGUARDS: dict[str, Safeguard] = {}
 
 
 def safeguard(faults: str = "", test: str = "") -> Callable[[Remove], Remove]:
-    """List a function that takes out the safeguard it is named after."""
+    """Register a function that removes the safeguard it is named after."""
 
     def register(remove: Remove) -> Remove:
         SAFEGUARDS[remove.__name__] = Safeguard(remove, faults, test)

@@ -1,7 +1,6 @@
-"""Safeguards taken out one at a time, to see that the simulator would have missed none of them.
+"""Mutation tests for the simulator: each function patches one safeguard out of production code.
 
-Each function patches the code that ships, in the running test only, so that one rule no longer
-holds. The name of the function is the name of the safeguard; its docstring says what is gone.
+A function is named after its safeguard, and its docstring describes the resulting bug.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ from support import safeguards_disk, safeguards_raft
 from support.safeguard_registry import SAFEGUARDS, Patch, safeguard
 
 PARTS = (safeguards_disk, safeguards_raft)
-"""They list theirs when they are imported."""
+"""Importing them registers their safeguards."""
 
 
 def _hold_back_nothing(patch: Patch, *kinds: type) -> None:
@@ -80,7 +79,7 @@ def log_is_synced(patch: Patch) -> None:
     test="nodes/storage/test_log.py::test_what_a_killed_process_wrote_and_did_not_sync_is_not_lost_later",
 )
 def what_is_read_back_is_synced(patch: Patch) -> None:
-    """A log that is opened counts on what the page cache alone may have."""
+    """Recovery trusts data that may be only in the page cache."""
     original = node_log.Log.open
 
     def opened(self: Any) -> Any:
@@ -98,7 +97,7 @@ def what_is_read_back_is_synced(patch: Patch) -> None:
     test="protocols/raft/test_paper.py::test_each_server_votes_for_one_candidate_per_term_first_come_first_served",
 )
 def one_vote_per_term(patch: Patch) -> None:
-    """Who asks gets the vote, whoever had it in this term."""
+    """A node votes for every candidate of a term."""
     request = election.on_request_vote
 
     def generous(found: Any, sender: str, message: Any) -> None:
@@ -183,7 +182,7 @@ def reads_wait_for_the_first_commit_of_the_term(patch: Patch) -> None:
 
 @safeguard("replace_disk,isolate")
 def a_new_disk_is_a_new_incarnation(patch: Patch) -> None:
-    """A node that lost its disk comes back as who it was."""
+    """A node that lost its disk keeps its incarnation."""
     wipe = simulated_node.SimulatedNode.wipe
 
     def keep(self: Any) -> None:
@@ -213,7 +212,7 @@ def operations_are_remembered(patch: Patch) -> None:
     test="protocols/test_replica.py::test_answers_under_done_below_are_forgotten_and_late_copies_refused",
 )
 def done_operations_are_refused(patch: Patch) -> None:
-    """A late copy of what a client has done with is applied again."""
+    """A delayed duplicate of a completed request is applied again."""
 
     def forget(self: Any, done_below: int) -> None:
         forget_below(self, done_below)
@@ -258,7 +257,7 @@ def a_client_gives_up_in_time(patch: Patch) -> None:
 
 @safeguard("crash,isolate")
 def a_call_at_a_partition_keeps_its_number(patch: Patch) -> None:
-    """What is sent to a partition again is sent as if it were new."""
+    """A retry to a partition is sent as a new request."""
 
     def again(self: Any, found: Any, calls: Any, now: float) -> None:
         for call in list(calls):
@@ -272,7 +271,7 @@ def a_call_at_a_partition_keeps_its_number(patch: Patch) -> None:
 
 @safeguard("isolate,pause", test="clients/core/test_partitions.py::test_a_lower_term_does_not_win")
 def a_partition_is_led_by_the_highest_term(patch: Patch) -> None:
-    """A client believes whoever says last that it leads a partition."""
+    """A client believes the latest leadership claim, whatever its term."""
 
     def heard(self: Any, endpoint: str, led: Any, *rest: Any) -> None:
         for number, term, _ in led:
@@ -290,7 +289,7 @@ def a_partition_is_led_by_the_highest_term(patch: Patch) -> None:
     test="clients/core/test_partitions.py::test_too_late_and_perhaps_done_is_indeterminate",
 )
 def what_came_too_late_may_have_been_done(patch: Patch) -> None:
-    """What came too late is asked anew, though a copy of it may have been applied."""
+    """An expired request is resubmitted although a copy may have been applied."""
 
     def too_late(self: Any, found: Any, call: Any, now: float) -> None:
         call.copies = 0
@@ -372,7 +371,7 @@ def a_snapshot_is_synced_before_it_has_its_name(patch: Patch) -> None:
     test="protocols/raft/test_snapshots.py::test_what_conflicts_with_the_snapshot_goes_altogether",
 )
 def what_follows_a_snapshot_stays_only_if_it_fits(patch: Patch) -> None:
-    """The entries behind a snapshot's index stay, though the one at its index is another."""
+    """Entries after a snapshot are kept although the entry at its index conflicts."""
 
     def install(found: Any, snapshot: Any, made: Any) -> None:
         log, index = found.log, snapshot.index
@@ -388,7 +387,7 @@ def what_follows_a_snapshot_stays_only_if_it_fits(patch: Patch) -> None:
 
 @safeguard()
 def answers_are_in_the_snapshot(patch: Patch) -> None:
-    """A snapshot forgets what was answered."""
+    """A snapshot omits the deduplication records."""
 
     def encode_windows(self: Any, windows: Any) -> Any:
         forgetful = [
@@ -402,7 +401,7 @@ def answers_are_in_the_snapshot(patch: Patch) -> None:
 
 @safeguard()
 def number_and_time_are_in_the_snapshot(patch: Patch) -> None:
-    """A restored replica begins to count anew."""
+    """A restored replica restarts its operation numbers."""
 
     def finish(self: Any) -> Any:
         header = original(self)
@@ -440,7 +439,7 @@ def learners_do_not_count(patch: Patch) -> None:
     test="protocols/raft/test_thesis.py::test_a_leader_that_removes_itself_leads_until_that_is_committed",
 )
 def a_leader_that_is_no_voter_does_not_count_itself(patch: Patch) -> None:
-    """It counts its own log while it removes itself (thesis §4.2.2)."""
+    """A leader counts its own log while it removes itself (thesis §4.2.2)."""
 
     def quorum_value(self: Any, own: int, of: Any) -> Any:
         voting, self.voting = self.voting, True
@@ -455,7 +454,7 @@ def a_leader_that_is_no_voter_does_not_count_itself(patch: Patch) -> None:
 
 @safeguard("add_node,remove_node,isolate,crash")
 def a_copy_is_given_up_only_after_the_report(patch: Patch) -> None:
-    """A node gives its copy up as soon as it is not to hold the group any more."""
+    """A node drops its replica as soon as placement moves the group away."""
 
     def keep(self: Any, groups: Any, table: Any, row: Any) -> bool:
         us = self.port.node

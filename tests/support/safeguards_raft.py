@@ -14,7 +14,7 @@ from support.safeguard_registry import Patch, safeguard
 
 @safeguard("isolate,crash")
 def pre_votes_come_first(patch: Patch) -> None:
-    """Who hears no leader stands at once (thesis §9.6: PreVote)."""
+    """A node campaigns without pre-votes (thesis §9.6)."""
 
     def timeout(found: Any) -> None:
         if found.voting:
@@ -35,7 +35,7 @@ def a_leader_without_a_majority_steps_down(patch: Patch) -> None:
 
 @safeguard()
 def a_term_opens_with_a_noop(patch: Patch) -> None:
-    """A new leader waits for somebody's command to commit what came before (paper §8)."""
+    """A new leader appends no entry of its own term (paper §8)."""
     lead = group.Group.lead
 
     def without(self: Any, kind: int, payload: bytes) -> int:
@@ -52,7 +52,7 @@ def a_term_opens_with_a_noop(patch: Patch) -> None:
     test="protocols/raft/test_thesis.py::test_a_vote_of_another_incarnation_does_not_count",
 )
 def a_vote_counts_by_incarnation(patch: Patch) -> None:
-    """Who answers under a node's name is that node, whatever its disk."""
+    """A response is accepted from any incarnation of a node."""
 
     def counts(self: Any, node: str, incarnation: int) -> bool:
         member = self.members.get(node)
@@ -66,7 +66,7 @@ def a_vote_counts_by_incarnation(patch: Patch) -> None:
     test="protocols/raft/test_hosted_groups.py::test_a_copy_begun_anew_has_no_vote_before_it_is_given_one",
 )
 def a_copy_begun_anew_has_no_vote_yet(patch: Patch) -> None:
-    """A copy that is being filled votes by the configuration before it was given up."""
+    """A replica being refilled votes under the configuration from before it was dropped."""
     patch.setattr(group.Group, "may_vote", property(lambda self: True))
 
 
@@ -94,7 +94,7 @@ def log_time_is_no_machines_clock(patch: Patch) -> None:
     test="protocols/raft/test_log_time.py::test_a_leader_goes_on_from_the_time_its_log_was_counted_by",
 )
 def log_time_goes_on_from_the_log(patch: Patch) -> None:
-    """A new leader goes on from the latest time it heard of, whoever told it."""
+    """A new leader resumes log time from the heartbeat of any earlier leader."""
 
     def take_over(self: Any) -> None:
         self.time_term = self.term
@@ -154,7 +154,7 @@ def an_exclusive_grant_begins_an_era(patch: Patch) -> None:
 
 @safeguard(test="protocols/lock/test_table.py::test_an_upgrade_has_a_token_of_its_own")
 def an_upgrade_begins_an_era(patch: Patch) -> None:
-    """Who alone goes on with a shared lock keeps the token it shared."""
+    """An upgraded lock keeps its shared token."""
 
     def make_exclusive(self: Any, moment: Any, claim: Any, upgrade: int) -> Any:
         upgraded = granting.converted(claim, False, claim.token, upgrade, claim.token)

@@ -1,9 +1,7 @@
-"""A client process of a run: it works, and writes down what it asked and was told.
+"""A client process that runs one workload and records its history.
 
-Run as a program with one argument, a JSON object of `Orders`. It reads its standard input: a line
-tells it to begin nothing new and end, the end of the input (its owner is gone) to end at once.
-
-The law: it never outlives its owner, and tells apart what it was told from what it hopes.
+Its only argument is a `ClientConfig` as JSON. A line on standard input asks it to finish. End of
+input means that its parent is gone, and it exits at once.
 """
 
 from __future__ import annotations
@@ -21,13 +19,12 @@ from . import workloads
 from .log import Log
 
 END_S = 20.0
-"""How long what was begun may take to end; then it stays unknown."""
+"""How long operations in flight may take to finish. After that their outcome is unknown."""
 
 
 class Orders(msgspec.Struct, frozen=True):
-    """What a client process is told. `name` is unique in the round, `part` counts the clients of a
-    workload, `round` the rounds; `began` is when the round did, by `now`. `finish`: do what is left
-    to do at its end."""
+    """`name` is unique in the round and `part` numbers the clients of a workload. `began` is the
+    start of the round. With `finish` the client runs only the workload's final step."""
 
     name: str
     workload: str
@@ -43,8 +40,7 @@ class Orders(msgspec.Struct, frozen=True):
 
 
 class Work:
-    """What a task of a workload works with. `process` is its name in the history, `source` its own
-    chance; `ending` is set when nothing new is to be begun."""
+    """The context of one workload task. `process` is its name in the history."""
 
     def __init__(self, orders: Orders, client: AsyncClient, log: Log, task: int) -> None:
         self.process = f"{orders.name}.{task}"
@@ -63,7 +59,7 @@ class Work:
         return self.log.begin(self.process, key, action, **arguments)
 
     async def rest(self, mean_s: float) -> None:
-        """A pause, cut short at the end."""
+        """Sleep for a random time, or until the round ends."""
         pause_s = min(self.source.expovariate(1 / mean_s), 10 * mean_s)
         try:
             async with asyncio.timeout(pause_s):
@@ -84,7 +80,7 @@ async def run(orders: Orders) -> None:
         if await reader.readline():
             asked_to_end.set()
             await reader.read()
-        os._exit(0)  # nobody waits for what is left
+        os._exit(0)  # the parent is gone
 
     listening = asyncio.create_task(obey())
     async with AsyncClient(
@@ -97,7 +93,7 @@ async def run(orders: Orders) -> None:
             return
         tasks = [asyncio.create_task(workload.work(work)) for work in works]
         ended = asyncio.create_task(asked_to_end.wait())
-        # A task ends by itself only by a defect: then the process does, with its traceback.
+        # A task ends early only because of a bug. The process then exits with its traceback.
         await asyncio.wait([ended, *tasks], return_when=asyncio.FIRST_COMPLETED)
         for work in works:
             work.ending.set()

@@ -1,7 +1,6 @@
-"""The cluster of a run: node processes on hosts and disks of their own, where that can be had.
+"""A `LocalCluster` whose nodes get their own network namespace and file system where possible.
 
-The law: nodes are those a user runs (`LocalCluster`), but for the disk, which notes what is not
-synced, and the address. What cannot be had here is told by name, not passed over in silence.
+The nodes run production code, except that their disks track unsynced writes.
 """
 
 from __future__ import annotations
@@ -32,15 +31,17 @@ PORT, PEER_PORT, PUBLISH_PORT, HTTP_PORT = 7001, 7101, 7201, 8001
 ALL_DISKS_BYTES = 4 << 30
 DISK_BYTES = 160 << 20
 SEGMENT_BYTES = 1 << 20
-"""Small, so that the log is often shortened and snapshots are often taken."""
+"""Small, so that compaction and snapshots are frequent."""
 
 RUNNER = "runner"
 
 
 class Ground:
-    """What a run stands on: a network of its own, and disks in memory, if this process may have
-    them. `network` is None where all nodes share the loopback; `disks` False where they share the
-    disk of `directory`. No path `needed` is hidden. Made by the main thread before any other."""
+    """A private network and tmpfs disks, if this process has the privileges.
+
+    Otherwise `network` is None and nodes share the loopback; if `disks` is False they share
+    `directory`. No mount hides a path in `needed`. Create it before starting any thread.
+    """
 
     def __init__(self, directory: Path | None = None, needed: Sequence[Path] = ()) -> None:
         self.missing = missing()
@@ -87,7 +88,7 @@ class ChaosLaunch(Launcher):
 
 
 class ChaosCluster(LocalCluster):
-    """`LocalCluster`, and what may be done to its disks. `env` as there."""
+    """A `LocalCluster` with disk faults."""
 
     def __init__(self, ground: Ground, nodes: int, env: Mapping[str, str] | None = None) -> None:
         own = {"COTERIE_SEGMENT_BYTES": str(SEGMENT_BYTES)}
@@ -97,12 +98,12 @@ class ChaosCluster(LocalCluster):
 
     @property
     def indexes(self) -> list[int]:
-        """Of the nodes that were not removed."""
+        """The nodes that have not been removed."""
         return self._indexes(self._running)
 
     @property
     def crowded(self) -> bool:
-        """Two nodes more than it began with: all of them share this machine."""
+        """Whether the cluster has grown by two nodes, the limit for one machine."""
         return len(self.indexes) >= self._count + 2
 
     def name(self, index: int) -> str:
@@ -115,23 +116,22 @@ class ChaosCluster(LocalCluster):
         return self._running.exit_code(index)
 
     def last_words(self, index: int) -> str:
-        """The end of what a node said."""
         return self._running.last_lines(index)
 
     def said(self, index: int, words: str) -> int:
-        """How often a node has told that, as far back as its messages go."""
+        """Count the occurrences of a text in the node's log files."""
         paths = [self.home(index).with_suffix(suffix) for suffix in (".log.old", ".log")]
         return sum(path.read_text(errors="replace").count(words) for path in paths if path.exists())
 
     def leads(self) -> int | None:
-        """The node that leads group 0, if one does now."""
+        """The leader of group 0, if there is one."""
         with contextlib.suppress(CoterieError), Administration(self.endpoints) as cluster:
             found = cluster.leader(CONTROL)
             return next((index for index in self.indexes if self.name(index) == found), None)
         return None
 
     def power_off(self, index: int, source: Any, *, torn: bool = True) -> Lost:
-        """What a power loss takes from a node that was killed."""
+        """Drop unsynced writes of a killed node."""
         return power_off(self.home(index), source, torn=torn)
 
     def flip(self, index: int, source: Any) -> str:
@@ -141,7 +141,7 @@ class ChaosCluster(LocalCluster):
         return truncate(self.home(index), source)
 
     def wipe(self, index: int) -> None:
-        """A new, empty disk for a node that does not run."""
+        """Give a stopped node an empty disk."""
         home = self.home(index)
         for path in home.iterdir():
             shutil.rmtree(path) if path.is_dir() else path.unlink()
@@ -149,13 +149,13 @@ class ChaosCluster(LocalCluster):
             notes.unlink()
 
     def fill(self, index: int) -> None:
-        """The node's disk has no room left."""
+        """Shrink the node's disk until it is full."""
         home = self.home(index)
         usage = shutil.disk_usage(home)
         resize_memory(home, usage.used + 4096)
 
     def drain(self, index: int) -> None:
-        """The node's disk has room again."""
+        """Restore the size of the node's disk."""
         resize_memory(self.home(index), DISK_BYTES)
 
     def home(self, index: int) -> Path:
@@ -163,8 +163,8 @@ class ChaosCluster(LocalCluster):
         return self.data_dir / self.name(index)
 
     def unwell(self) -> str:
-        """What keeps the cluster from being whole; "" when every node runs, knows the leaders and
-        follows them, and the groups are where they belong."""
+        """Describe what has not converged. Return "" when every node is up and caught up, and no
+        group is moving."""
         plans = {self.name(index): index for index in self.indexes}
         down = [name for name, index in plans.items() if not self.running(index)]
         if down:
@@ -185,7 +185,7 @@ class ChaosCluster(LocalCluster):
             return str(error)
 
     def await_whole(self, timeout_s: float) -> str:
-        """Wait until nothing is wrong; else what still is."""
+        """Wait for convergence. Return "", or the remaining problem after the timeout."""
         deadline = time.monotonic() + timeout_s
         found = self.unwell()
         while found and time.monotonic() < deadline:
@@ -215,7 +215,7 @@ class ChaosCluster(LocalCluster):
 
 
 def _behind(described: Mapping[str, Mapping[str, Any]], incarnations: Mapping[str, int]) -> str:
-    """A group that lacks a leader or a member, or a member that does not follow."""
+    """Describe a group without a leader, a missing member or a lagging one, or return ""."""
     groups = {name: said["raft"]["groups"] for name, said in described.items()}
     for number in sorted({number for own in groups.values() for number in own}, key=int):
         leads = [own[number] for own in groups.values() if number in own]

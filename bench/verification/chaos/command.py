@@ -1,7 +1,7 @@
-"""`coterie chaos`: real nodes killed, stopped, cut off and without power, while clients work.
+"""The `coterie chaos` command.
 
-The law: it exits 0 only if everything every client saw can be explained and the cluster came right;
-1 with a picture of what cannot be explained; 70 if the cluster did what it never should.
+It exits 0 if all histories are valid and the cluster converged, 1 with a diagram if a history is
+invalid, and 70 if a process crashed or the cluster did not recover.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ EXIT_VIOLATED, EXIT_BROKEN = 1, 70
 def _some(
     known: tuple[str, ...],
 ) -> Callable[[click.Context, click.Parameter, str], tuple[str, ...]]:
-    """Names separated by commas; none given are all."""
+    """Make a parser for a comma-separated list of names. An empty list means all."""
 
     def parse(context: click.Context, parameter: click.Parameter, value: str) -> tuple[str, ...]:
         chosen = tuple(dict.fromkeys(part for part in value.split(",") if part))
@@ -83,10 +83,10 @@ def chaos(
     forget_syncs: int,
     as_json: bool,
 ) -> NoReturn:
-    """Run real nodes and clients under faults, and judge what the clients saw.
+    """Run real nodes and clients under faults and check the clients' histories.
 
-    As root on Linux each node and client has a network of its own; without, faults that need it are
-    left out, by name. Nothing stays behind, however the run ends, but histories that fail.
+    As root on Linux, each process gets its own network namespace. Otherwise the faults that need
+    one are skipped and listed. Only failing histories are left on disk.
     """
     if seed is None:
         seed = random.SystemRandom().randrange(1_000_000)
@@ -102,5 +102,5 @@ def chaos(
 
 
 def _interrupt(number: int, frame: FrameType | None) -> NoReturn:
-    """SIGTERM ends the run like Ctrl-C: through every `finally`."""
+    """Treat SIGTERM like Ctrl-C, so that cleanup runs."""
     raise KeyboardInterrupt

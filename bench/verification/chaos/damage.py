@@ -1,8 +1,4 @@
-"""What is done to the files of a node that does not run: power loss, flipped bits, cut files.
-
-The law: a power loss takes only what was not synced, each sector for itself; damage is done to what
-was, and never to more nodes than a cluster can lose.
-"""
+"""Damages the files of a stopped node: power loss, bit flips and truncation."""
 
 from __future__ import annotations
 
@@ -19,26 +15,25 @@ DIRECTORIES = ("log", "snapshots")
 
 
 class Lost(msgspec.Struct):
-    """What a power loss took: of `unsynced` bytes that were written, `lost` ones."""
+    """How many bytes were unsynced at a power loss, and how many of them were lost."""
 
     unsynced: int = 0
     lost: int = 0
 
 
 def power_off(node: Path, source: random.Random, *, torn: bool = True) -> Lost:
-    """Take from the directory of a node what was not synced; all of it unless `torn`, then each
-    sector is as it was or as it was to become."""
+    """Undo the node's unsynced writes: all of them, or with `torn` a random subset of sectors."""
     lost = Lost()
     for name in DIRECTORIES:
         directory = node / name
         path = notes_of(directory)
-        # In one of three losses the disk had not begun, in one it was nearly done.
+        # Vary how far the disk had got.
         chance = source.choice((1.0, 0.5, source.random())) if torn else 1.0
         for note in reversed(read_notes(path)):
             if (directory / note.name).exists():
                 _put_back(directory / note.name, note, source, chance, lost)
         path.unlink(missing_ok=True)
-    # Another boot of the machine: what was in memory only is gone.
+    # Make the next start look like a reboot.
     (node / "boot").unlink(missing_ok=True)
     return lost
 
@@ -66,7 +61,7 @@ def _put_back(path: Path, note: Note, source: random.Random, chance: float, lost
 
 
 def flip(node: Path, source: random.Random) -> str:
-    """Flip one to three bits within what a log or snapshot of the node holds; where."""
+    """Flip one to three bits in a WAL segment or snapshot, and describe where."""
     path = _victim(node, source)
     with open(path, "r+b") as file:
         content = file.read()
@@ -79,8 +74,7 @@ def flip(node: Path, source: random.Random) -> str:
 
 
 def truncate(node: Path, source: random.Random) -> str:
-    """Cut off the end of a log's segment or a snapshot, at least the last byte of what it holds;
-    where."""
+    """Cut at least one byte of data off a WAL segment or snapshot, and describe where."""
     path = _victim(node, source)
     content = path.read_bytes()
     end = len(content.rstrip(b"\0")) or len(content)
@@ -91,6 +85,6 @@ def truncate(node: Path, source: random.Random) -> str:
 
 def _victim(node: Path, source: random.Random) -> Path:
     files = [*(node / "log").glob("*.wal"), *(node / "snapshots").glob("*.snapshot")]
-    # A segment made ahead holds nothing yet, so damage there is damage to nothing.
+    # Skip preallocated segments, which hold no data.
     written = [path for path in sorted(files) if path.read_bytes().rstrip(b"\0")]
     return source.choice(written)

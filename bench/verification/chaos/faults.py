@@ -1,8 +1,7 @@
-"""What is done to a cluster and its clients, kind by kind.
+"""The faults of a chaos run.
 
-The law: a fault is a generator: it does its harm, yields how many seconds that is to last, and
-undoes it when it is resumed. Of the disks never more than a minority is damaged, and nothing else
-is until that is whole again.
+Each is a generator: it injects the fault, yields its duration in seconds, and undoes it when
+resumed. Data is destroyed on one node at a time, and the cluster recovers before the next.
 """
 
 from __future__ import annotations
@@ -25,35 +24,35 @@ from .roster import Roster
 from .switch import Link
 
 WHOLE_S = 120.0
-"""How long the cluster may take to be whole after a damage."""
+"""How long the cluster may take to converge after a fault."""
 
 DIARY = 2000
 FULL = "disk full"
-"""What a node tells then."""
+"""What a node logs when its disk is full."""
 
 
 class Broken(RuntimeError):
-    """A node or the cluster did what it never should, or did not come right."""
+    """A node failed unexpectedly, or the cluster did not recover."""
 
 
 class Stage:
-    """What the faults act on, and what came of them. Different threads act on different nodes."""
+    """What faults act on, and their statistics. Threads reserve nodes with `take`."""
 
     def __init__(
         self, cluster: ChaosCluster, network: Network | None, *, torn: bool = True
     ) -> None:
         self.cluster = cluster
         self.torn = torn
-        """A loss of power may take one sector of a write and leave another."""
+        """Whether a power loss may keep some sectors of a write and drop others."""
         self.network = network
         self.roster: Roster | None = None
         self.counts: Counter[str] = Counter()
         self.diary: deque[str] = deque(maxlen=DIARY)
-        """When each of the last faults began and ended, by the clock of the histories."""
+        """The latest fault events, timed by the same clock as the histories."""
         self.events: Counter[str] = Counter()
-        """What was seen on the way: damage noticed, bytes lost, …"""
+        """Observed effects, such as detected corruption and lost bytes."""
         self.members = threading.Lock()
-        """Held while the members change, or while what needs all of them happens."""
+        """Held during membership changes and during faults that involve all members."""
         self._mutex = threading.Lock()
         self._joined = set(cluster.indexes)
         self._taken: set[int] = set()
@@ -62,7 +61,7 @@ class Stage:
         self.diary.append(f"{now()} {what}")
 
     def take(self, source: random.Random) -> int | None:
-        """A node that runs and that nobody else acts on; often the leader."""
+        """Reserve a running node, often the leader. Return None if none is free."""
         with self._mutex:
             there = [i for i in self.cluster.indexes if i in self._joined]
             free = [i for i in there if i not in self._taken and self.cluster.running(i)]
@@ -79,7 +78,7 @@ class Stage:
             return chosen
 
     def joined(self, index: int) -> None:
-        """The node takes part, and what befalls the others may befall it."""
+        """Make a new node eligible for faults."""
         with self._mutex:
             self._joined.add(index)
 
@@ -88,8 +87,8 @@ class Stage:
             self._taken.discard(index)
 
     def bring_back(self, index: int, *expected: int) -> bool:
-        """Start a node again. False if it refused its own disk, which `expected` (exit codes) must
-        allow; then it begins anew with an empty one."""
+        """Restart a node. If it exits with an `expected` code, restart it on an empty disk and
+        return False."""
         self.note(f"start {self.cluster.name(index)}")
         try:
             self.cluster.restart(index)
@@ -103,7 +102,7 @@ class Stage:
         return True
 
     def bring_all_back(self) -> None:
-        """Start every node that does not run, at once."""
+        """Start all stopped nodes in parallel."""
         down = [i for i in self.cluster.indexes if not self.cluster.running(i)]
         with ThreadPoolExecutor(max(len(down), 1)) as pool:
             list(pool.map(self.bring_back, down))
@@ -201,7 +200,7 @@ def _damage(
     if not stage.members.acquire(timeout=20.0):
         return
     try:
-        # What one of them holds the others must hold too before it may be lost.
+        # The other nodes must have everything that this one is about to lose.
         stage.await_whole()
         index = stage.take(source)
         if index is None:
@@ -221,7 +220,7 @@ def _damage(
 
 
 def full(stage: Stage, source: random.Random) -> Iterator[float]:
-    """Of one node; it may end by that, and has to be started again to take part."""
+    """Fill one node's disk. The node may exit, and is restarted afterwards."""
     index = stage.take(source)
     if index is None:
         return
@@ -243,7 +242,7 @@ def full(stage: Stage, source: random.Random) -> Iterator[float]:
 
 
 def cut(stage: Stage, source: random.Random) -> Iterator[float]:
-    """One node, or some, from the others; sometimes from the clients too."""
+    """Partition a minority from the other nodes, and sometimes from the clients."""
     yield from _link(stage, source, Link(cut=True), both=True)
 
 
@@ -303,7 +302,7 @@ def _nodes(stage: Stage) -> list[str]:
 
 
 def _everybody(network: Network) -> list[str]:
-    """Nodes and clients; the run itself is no part of the world."""
+    """All node and client hosts. The runner is never cut off."""
     return [name for name in list(network.hosts) if name != RUNNER]
 
 
@@ -368,8 +367,8 @@ def _leave(stage: Stage, source: random.Random) -> None:
 
 
 class Kind(NamedTuple):
-    """A kind of fault. Those of one `lane` come one after the other, those of different lanes at
-    once; `needs` is what the ground must offer."""
+    """Faults of one `lane` run in sequence and lanes run concurrently. `needs` names the sandbox
+    feature that the fault requires."""
 
     fault: Fault
     lane: str

@@ -1,7 +1,7 @@
-"""What a client process writes down of its operations, and by which clock.
+"""The history file of a client process.
 
-The law: a record is on file before the request leaves, so that a client that is killed has told of
-everything that may have been done.
+A record is written before its request is sent, so even a killed client has recorded every operation
+that may have taken effect.
 """
 
 from __future__ import annotations
@@ -17,14 +17,12 @@ from ..histories.history import Record, Value, encode
 
 
 class Log:
-    """The records of one client process, appended to a file line by line."""
-
     def __init__(self, path: str) -> None:
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
         self._number = 0
 
     def begin(self, process: str, key: str, action: str, **arguments: Value) -> Record:
-        """An operation is about to be asked for."""
+        """Record an invocation."""
         self._number += 1
         return self.write(
             Record(
@@ -38,26 +36,25 @@ class Log:
         )
 
     def done(self, record: Record, result: Value = None) -> Record:
-        """It was answered."""
         return self.write(
             msgspec.structs.replace(record, returned=now(), outcome="done", result=result)
         )
 
     def failed(self, record: Record, error: CoterieError) -> Record:
-        """It raised: it surely was not done, or nobody knows."""
+        """Record an error as refused if it is definite, else as unknown."""
         outcome: Any = "refused" if is_definite(error) else "unknown"
         return self.write(msgspec.structs.replace(record, returned=now(), outcome=outcome))
 
     def refused(self, record: Record) -> Record:
-        """It surely was not done."""
+        """Record that the operation had no effect."""
         return self.write(msgspec.structs.replace(record, returned=now(), outcome="refused"))
 
     def write(self, record: Record) -> Record:
-        """Write a record, in place of what was written of it before."""
+        """Append a record, which supersedes earlier lines for the same operation."""
         os.write(self._file, encode(record))
         return record
 
 
 def now() -> int:
-    """Nanoseconds of the clock that all processes of this machine share."""
+    """Nanoseconds on the monotonic clock that all local processes share."""
     return time.monotonic_ns()

@@ -1,8 +1,6 @@
-"""Namespaces and mounts of this process alone, by the system calls Python 3.11 does not know.
+"""Private network and mount namespaces, through system calls that Python 3.11 does not wrap.
 
-The law: nothing made here has a name outside: a namespace lives as long as a process in it or a
-descriptor of it, a mount as long as its namespace. So whatever ends the run, SIGKILL included,
-takes all of it along.
+They are anonymous, so the kernel removes them however the run ends, even after SIGKILL.
 """
 
 from __future__ import annotations
@@ -32,7 +30,7 @@ def _call(name: str, *arguments: object) -> None:
 
 
 def missing() -> str:
-    """Why this process cannot have namespaces of its own; "" if it can."""
+    """Why namespaces are unavailable, or "" if they are available."""
     if sys.platform != "linux":
         return "network namespaces are Linux's"
     if os.geteuid() != 0:
@@ -49,8 +47,8 @@ def missing() -> str:
 
 
 def in_thread(function: Callable[[], T]) -> T:
-    """Call a function in a thread of its own and return what it returns. What it changes of the
-    thread's namespaces goes with the thread; processes it starts begin there."""
+    """Call a function in a new thread. Namespace changes affect only that thread and the processes
+    it starts."""
     results: list[T] = []
     errors: list[BaseException] = []
 
@@ -69,7 +67,7 @@ def in_thread(function: Callable[[], T]) -> T:
 
 
 def new_network(set_up: Callable[[], T]) -> tuple[int, T]:
-    """A network namespace (a descriptor of it), and what `set_up` returns when called there."""
+    """Create a network namespace. Return its descriptor and the result of `set_up` run in it."""
 
     def run() -> tuple[int, T]:
         _call("unshare", NEW_NETWORK)
@@ -80,12 +78,12 @@ def new_network(set_up: Callable[[], T]) -> tuple[int, T]:
 
 
 def enter(network: int) -> None:
-    """The calling thread, and what it starts from now on, is in that network."""
+    """Move the calling thread and its future children into a network namespace."""
     _call("setns", network, NEW_NETWORK)
 
 
 def inside(network: int, function: Callable[[], T]) -> T:
-    """Call a function in a network."""
+    """Call a function in a network namespace."""
 
     def run() -> T:
         enter(network)
@@ -95,17 +93,17 @@ def inside(network: int, function: Callable[[], T]) -> T:
 
 
 def own_mounts() -> None:
-    """From here on this process and its children have mounts of their own."""
+    """Give this process and its children a private mount namespace."""
     _call("unshare", NEW_MOUNTS)
     _call("mount", b"none", b"/", None, RECURSIVE | PRIVATE, None)
 
 
 def mount_memory(where: Path, size: int) -> None:
-    """A file system in memory of so many bytes."""
+    """Mount a tmpfs of `size` bytes."""
     options = f"size={size},mode=0700".encode()
     _call("mount", b"tmpfs", bytes(where), b"tmpfs", 0, options)
 
 
 def resize_memory(where: Path, size: int) -> None:
-    """Let it hold so many bytes, at least those it holds."""
+    """Resize a tmpfs. `size` must cover its contents."""
     _call("mount", b"tmpfs", bytes(where), b"tmpfs", REMOUNT, f"size={size}".encode())

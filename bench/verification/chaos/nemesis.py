@@ -1,9 +1,4 @@
-"""Faults by chance, for a while: one thread for each lane, all from one seed.
-
-The law: when it is over everything is undone and the cluster is whole, or `Broken` says what is
-not. The order of faults follows from the seed; at which instant they strike does not, for the
-processes are real.
-"""
+"""Injects random faults, with one thread per lane. The seed fixes their order, not their timing."""
 
 from __future__ import annotations
 
@@ -16,11 +11,11 @@ from .cluster import Ground
 from .faults import KINDS, Broken, Stage
 
 QUIET_S = (0.3, 2.5)
-"""Between two faults of a lane."""
+"""The range of the pause between two faults of a lane."""
 
 
 def available(ground: Ground, kinds: Sequence[str]) -> tuple[list[str], dict[str, str]]:
-    """Which of these kinds can be had here; and of the others why not."""
+    """Return the kinds that can run here, and a reason for each that cannot."""
     lacking: dict[str, str] = {}
     for kind in kinds:
         needs = KINDS[kind].needs
@@ -54,11 +49,11 @@ class Nemesis:
 
     @property
     def failed(self) -> bool:
-        """One lane has ended by an error; `end` raises it."""
+        """Whether a lane raised an error. `end` re-raises it."""
         return bool(self._errors)
 
     def end(self) -> None:
-        """Let every fault be undone, then see that the cluster is whole. Raises `Broken`."""
+        """Undo all faults and wait for convergence. Raises `Broken`."""
         self._enough.set()
         for thread in self._threads:
             thread.join()
@@ -89,7 +84,7 @@ class Nemesis:
             self._enough.set()
 
     def wait(self, seconds: float) -> None:
-        """Let it go on so long, less if it fails."""
+        """Wait for `seconds`, or until a lane fails."""
         deadline = time.monotonic() + seconds
         while not self._enough.wait(0.05) and time.monotonic() < deadline:
             pass

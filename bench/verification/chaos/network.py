@@ -1,8 +1,4 @@
-"""Hosts of the run's own and the links between them, as the run sees them.
-
-The law: a host is a network namespace with one TUN device whose other end the switch holds
-(`switch.py`). Links not named work; `heal` makes all of them work.
-"""
+"""Virtual hosts and links. A host is a network namespace with a TUN device held by the switch."""
 
 from __future__ import annotations
 
@@ -32,7 +28,7 @@ HOSTS_MAX = 60_000
 
 
 class Host(NamedTuple):
-    """A machine, as its processes see it. `namespace` is a descriptor."""
+    """`namespace` is a file descriptor."""
 
     number: int
     address: str
@@ -40,7 +36,7 @@ class Host(NamedTuple):
 
 
 class Network:
-    """The hosts and the switch. Its methods may be called by different threads."""
+    """Controls the hosts and the switch process. Thread-safe."""
 
     def __init__(self, environment: dict[str, str]) -> None:
         self.hosts: dict[str, Host] = {}
@@ -57,7 +53,7 @@ class Network:
             )
 
     def add(self, name: str) -> Host:
-        """A new host; the same name gives the same host."""
+        """Return the host with this name, creating it if needed."""
         with self._mutex:
             if name in self.hosts:
                 return self.hosts[name]
@@ -75,7 +71,7 @@ class Network:
             return host
 
     def remove(self, name: str) -> None:
-        """Of a host whose processes have ended."""
+        """Remove a host whose processes have exited."""
         with self._mutex:
             host = self.hosts.pop(name, None)
             if host is not None:
@@ -86,7 +82,7 @@ class Network:
                 os.close(host.namespace)
 
     def set(self, senders: Iterable[str], receivers: Iterable[str], link: Link) -> None:
-        """All links from one of these hosts to another of those are like that."""
+        """Configure every link from a sender to a receiver."""
         with self._mutex:
             to = [self.hosts[name].number for name in receivers if name in self.hosts]
             for name in senders:
@@ -96,7 +92,7 @@ class Network:
             self._tell_links()
 
     def heal(self) -> None:
-        """All links work."""
+        """Restore all links."""
         with self._mutex:
             self._links.clear()
             self._tell_links()
@@ -107,7 +103,7 @@ class Network:
             return self._tell({})
 
     def close(self) -> None:
-        """End the switch and let go of the namespaces. Idempotent."""
+        """Stop the switch and release the namespaces. Idempotent."""
         self._control.close()
         self._switch.wait()
         while self.hosts:
@@ -126,7 +122,7 @@ class Network:
 
 
 def _set_up(address: str) -> int:
-    """In a new network: its device, up and with this address."""
+    """Create and configure the TUN device of a new namespace."""
     device = os.open(TUN, os.O_RDWR | os.O_CLOEXEC)
     try:
         fcntl.ioctl(device, SET_INTERFACE, struct.pack("16sH22x", DEVICE, TUN_ONLY))
@@ -147,8 +143,7 @@ WORKPLACES = ("/media", "/srv", "/mnt", "/opt")
 
 
 def workplace(needed: Iterable[Path]) -> Path:
-    """A directory of every Linux system that a mount may hide from this process: nothing needed
-    lies in it."""
+    """Pick a standard directory that can be mounted over without hiding a needed path."""
     resolved = [path.resolve() for path in needed]
     for place in map(Path, WORKPLACES):
         if place.is_dir() and not any(path.is_relative_to(place) for path in resolved):

@@ -1,19 +1,13 @@
-"""A node as ever, on a disk that notes what was not synced yet.
+"""`coterie node` on a disk that keeps an undo log of unsynced writes.
 
-Run in place of `coterie node`, with the same flags. A process that is killed loses nothing that it
-wrote, for the system still has it; a machine that loses its power does. So before each write the
-disk notes, in a file beside the node's directory, what stood there, and forgets it when the sync
-has returned. When the power is to be lost, the node is killed and what was noted is put back
-(`damage.py`): sector by sector as it was or as it was to become.
+Killing a process loses no writes, since the kernel has them. To simulate a power loss, the node is
+killed and `damage.py` applies the undo log. An undo record is written before the write and removed
+after the sync, so acknowledged data is never undone.
 
-The law: the note is there before the write, and goes after the sync: what is put back was promised
-to nobody.
+Each sync is delayed by `SYNC_S`; on tmpfs a power loss would otherwise never find unsynced data.
 
-A sync takes `SYNC_S` longer than it does, as on a disk: in memory it would take no time, and a loss
-of power would never find anything that is not synced.
-
-`COTERIE_CHAOS_FORGETS=N` makes it a disk that lies: the last N syncs did not happen. Then what was
-promised is lost, and the check of the histories must see it.
+`COTERIE_CHAOS_FORGETS=N` also undoes the last N syncs. That loses acknowledged data, which the
+history checkers must detect.
 """
 
 from __future__ import annotations
@@ -39,8 +33,8 @@ _LENGTH = struct.Struct("<Q")
 
 
 class Note(NamedTuple):
-    """What stood in a file: `before` at `offset`, shortened by `zeros` at its end, or, before an
-    append, nothing beyond `offset`."""
+    """For a write, the old bytes at `offset`: `before` and then `zeros` zero bytes. For an append,
+    `offset` is the old file size."""
 
     kind: str
     name: str
@@ -50,13 +44,13 @@ class Note(NamedTuple):
 
 
 def notes_of(directory: Path) -> Path:
-    """The notes for a directory `…/node1/log` stand in `…/node1.log.unsynced`: beside the node's
-    own, which may be a file system of its own that is full."""
+    """The undo log of `node1/log` is `node1.log.unsynced`. It is outside the node's file system,
+    which may be full."""
     return directory.parent.parent / f"{directory.parent.name}.{directory.name}.unsynced"
 
 
 def read_notes(path: Path) -> list[Note]:
-    """The notes, in the order of the writes."""
+    """Read an undo log, oldest write first."""
     try:
         content = path.read_bytes()
     except FileNotFoundError:
@@ -69,7 +63,7 @@ def read_notes(path: Path) -> list[Note]:
 
 
 class NotedDisk(FileDisk):
-    """The real disk, noting what is not synced. Some threads may use it at once."""
+    """A `FileDisk` with an undo log. Thread-safe."""
 
     def __init__(
         self,
@@ -80,7 +74,7 @@ class NotedDisk(FileDisk):
     ) -> None:
         super().__init__(directory, reserve_bytes=reserve_bytes, hold=hold)
         path = notes_of(Path(directory).absolute())
-        # What an earlier process did not sync is not synced by its end.
+        # Writes that an earlier process did not sync are still unsynced.
         self._notes = read_notes(path)
         self._forgotten: deque[list[Note]] = deque(maxlen=int(os.environ.get(FORGETS, "0")))
         self._file_of_notes = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -128,7 +122,7 @@ class NotedDisk(FileDisk):
             self._keep()
 
     def _forget(self, name: str) -> None:
-        """The file is gone, or has another name and is synced."""
+        """Drop the records of a file that was removed, or synced and renamed."""
         with self._noting:
             self._notes = [note for note in self._notes if note.name != name]
             for notes in self._forgotten:
@@ -138,13 +132,12 @@ class NotedDisk(FileDisk):
     def _keep(self) -> None:
         forgotten = [note for notes in self._forgotten for note in notes]
         body = msgspec.msgpack.encode([*forgotten, *self._notes])
-        # In one call: the signal that kills a process finds it done or not begun.
+        # A single call, so that a kill cannot leave it half done.
         os.pwrite(self._file_of_notes, _LENGTH.pack(len(body)) + body, 0)
 
 
 def main() -> None:
-    """`coterie node …` on such a disk."""
-    # The one place at which a node takes its disk from; `FileDisk` has no other user there.
+    # This module is the only place where a node creates its disks.
     setattr(storage, FileDisk.__name__, NotedDisk)
     from ....nodes.cli.commands import node
 

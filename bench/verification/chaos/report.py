@@ -1,8 +1,4 @@
-"""What a run did and found, as text and as JSON.
-
-The law: it tells counts, not impressions; and what could not be done or decided stands beside what
-was.
-"""
+"""The report of a chaos run, as text and as JSON, including what was skipped or undecided."""
 
 from __future__ import annotations
 
@@ -15,8 +11,8 @@ from .workloads import Judged
 
 
 class Report(msgspec.Struct):
-    """The sums of all rounds. `result` is "linearizable", "violated" or "broken" (the cluster did
-    what it never should, or did not come right); `lacking` are faults that could not be had."""
+    """Totals of all rounds. `result` is "linearizable", "violated" or "broken" (a process failed or
+    the cluster did not recover). `lacking` lists the faults that could not run."""
 
     nodes: int
     seed: int
@@ -57,7 +53,7 @@ class Report(msgspec.Struct):
 
     @property
     def total(self) -> int:
-        """Operations of clients."""
+        """The number of client operations."""
         return sum(self.operations.values())
 
     def as_dict(self) -> dict[str, Any]:
@@ -65,7 +61,7 @@ class Report(msgspec.Struct):
         return found
 
     def progress(self) -> str:
-        """One line."""
+        """A one-line summary."""
         return (
             f"{self.seconds / 60:6.1f} min  round {self.rounds}: {self.total} operations, "
             f"{sum(self.faults.values())} faults, {self.keys} histories, {self.undecided} "

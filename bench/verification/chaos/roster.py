@@ -1,8 +1,4 @@
-"""The client processes of a round: started, stopped and killed like the nodes.
-
-The law: a client is a process of its own on a host of its own, and its history a file of its own,
-which outlives it.
-"""
+"""The client processes of a round. Each has its own host, and a history file that outlives it."""
 
 from __future__ import annotations
 
@@ -28,17 +24,17 @@ from .namespaces import inside
 
 SESSION_TTL_S = 2.0
 FINISHER = 99
-"""The part of the client that comes last."""
+"""The `part` of the client that runs a workload's final step."""
 
 DONE = b'"outcome":"done"'
 
 
 class ClientDied(RuntimeError):
-    """A client process ended by itself: a defect; the text has its last words."""
+    """A client process exited unexpectedly. The text has the end of its output."""
 
 
 class Client(NamedTuple):
-    """One client process, its orders, and the files of its history and of what it said."""
+    """A client process with its history and output files."""
 
     orders: Orders
     process: subprocess.Popen[bytes]
@@ -47,8 +43,8 @@ class Client(NamedTuple):
 
 
 class Roster:
-    """The clients of one round. `hosts` of clients are used again in later rounds. `endpoints`: of
-    the nodes there are now, for within a round all may be replaced."""
+    """Client hosts are reused between rounds. `endpoints` is a function because all nodes may be
+    replaced within a round."""
 
     def __init__(
         self,
@@ -68,10 +64,10 @@ class Roster:
         self._mutex = threading.Lock()
         self._killed: set[str] = set()
         self.all: list[Client] = []
-        """Also those that were killed."""
+        """Includes killed clients."""
 
     def start(self, workload: str, part: int, tasks: int, *, finish: bool = False) -> Client:
-        """Start one more client process; `finish`: to do what is left to do at the end."""
+        """Start a client process. With `finish` it runs only the workload's final step."""
         with self._mutex:
             name = f"{workload}{part}" if part < 100 else f"{workload}{part % 100}-{part // 100}"
             path = self._directory / f"{name}.jsonl"
@@ -105,7 +101,7 @@ class Roster:
             return [one for one in self.all if one.process.poll() is None]
 
     def kill(self, one: Client) -> None:
-        """SIGKILL, and another takes its place."""
+        """Kill a client and start a replacement."""
         with self._mutex:
             self._killed.add(one.orders.name)
         one.process.kill()
@@ -120,7 +116,7 @@ class Roster:
         one.process.send_signal(signal.SIGCONT)
 
     def check(self) -> None:
-        """Raises `ClientDied` if one ended that nobody killed."""
+        """Raise `ClientDied` if a client failed without being killed."""
         with self._mutex:
             for one in self.all:
                 code = one.process.poll()
@@ -129,7 +125,7 @@ class Roster:
                     raise ClientDied(f"client {one.orders.name} ended with {code}:\n{words}")
 
     def await_done(self, more: int, timeout_s: float) -> str:
-        """Wait until every living client has done some more operations; else who has not."""
+        """Wait until each live client completes `more` operations. Name those that did not."""
         before = {one.orders.name: _done(one) for one in self.living()}
         deadline = time.monotonic() + timeout_s
         while True:
@@ -144,7 +140,7 @@ class Roster:
             time.sleep(0.1)
 
     def end(self) -> None:
-        """Tell all to end, and wait until they have."""
+        """Ask all clients to finish and wait for them."""
         for one in self.living():
             self.resume(one)
             with contextlib.suppress(BrokenPipeError):
@@ -162,7 +158,7 @@ class Roster:
         self.check()
 
     def finish(self, workload: str, timeout_s: float) -> None:
-        """Let one more client do what is left to do, and wait for it."""
+        """Run a workload's final step in a new client and wait for it."""
         one = self.start(workload, FINISHER, 1, finish=True)
         with contextlib.suppress(subprocess.TimeoutExpired):
             one.process.wait(timeout_s)
@@ -172,7 +168,7 @@ class Roster:
         self.check()
 
     def close(self) -> None:
-        """Kill whatever lives."""
+        """Kill the remaining clients."""
         for one in self.all:
             one.process.kill()
             one.process.wait()
@@ -181,7 +177,7 @@ class Roster:
                     one.process.stdin.close()
 
     def records(self, workload: str) -> list[Record]:
-        """What all clients of a workload wrote down."""
+        """The combined history of a workload's clients."""
         found: list[Record] = []
         for one in self.all:
             if one.orders.workload == workload and one.history.exists():

@@ -1,8 +1,7 @@
-"""A run: a cluster, and rounds of clients under faults, each judged when it is over.
+"""A chaos run: one cluster, and rounds of clients under faults.
 
-The law: the disk and the memory used do not grow with the length of the run: a round's histories
-are judged and removed before the next one begins. Those that cannot be explained stay, with the
-pictures of why.
+Each round's histories are checked and deleted before the next, so disk and memory use stay bounded.
+Failing histories are kept with their diagrams.
 """
 
 from __future__ import annotations
@@ -26,19 +25,19 @@ from .roster import ClientDied, Roster
 
 START_S = 60.0
 GO_ON_S = 60.0
-"""Within so long after the last fault every client must have gone on."""
+"""Every client must make progress within this time after the last fault."""
 
 OPERATIONS_AFTER = 3
 COMPACTION_RETRY_S = 50.0
-"""How often it tells how it stands, at the end of a round."""
+"""The minimum interval between progress lines."""
 
 FINISH_S = 90.0
-"""Within so long what is left at the end of a round must have been done; else it is undecided."""
+"""Time limit for a workload's final step. After it the result is undecided."""
 
 
 class Options(msgspec.Struct, frozen=True):
-    """What is to be done. `directory`: of a real disk; None: in memory, where that can be had.
-    `forgets`: the disks lie about so many syncs. `failures`: where what fails is kept."""
+    """`directory` is on a real disk; None means tmpfs where available. `forgets` is the number of
+    syncs that disks lie about. Failing histories go to `failures`."""
 
     minutes: float
     nodes: int
@@ -54,8 +53,6 @@ class Options(msgspec.Struct, frozen=True):
 
 
 class Run:
-    """One run; `go` does it all."""
-
     def __init__(self, options: Options, tell: Callable[[str], None]) -> None:
         self._options = options
         self._tell = tell
@@ -69,12 +66,12 @@ class Run:
             tell(f"left out: {kind}: {why}")
 
     def go(self) -> Report:
-        """Rounds until the time is over or something fails."""
+        """Run rounds until the time is up or one fails."""
         options = self._options
         env = {FORGETS: str(options.forgets)} if options.forgets else {}
         try:
             with ChaosCluster(self._ground, options.nodes, env) as cluster:
-                # Of writes that lie apart in time a disk that lies takes the last ones whole.
+                # A lying disk drops its last writes whole, since they were not concurrent.
                 stage = Stage(cluster, self._ground.network, torn=not options.forgets)
                 began = told = time.monotonic()
                 left_s = 60 * options.minutes
@@ -163,7 +160,7 @@ class Run:
         self._tell(f"what the nodes said is in {self._keep(stage)}")
 
     def _keep(self, stage: Stage) -> Path:
-        """Keep what the nodes said and what was done to them; where."""
+        """Save the node logs and the fault timeline, and return the directory."""
         where = self._options.failures / f"seed{self.report.seed}-round{self.report.rounds}"
         where.mkdir(parents=True, exist_ok=True)
         for path in stage.cluster.data_dir.glob("*.log"):

@@ -1,12 +1,8 @@
-"""The network between the hosts of a run: a switch that loses, delays and cuts, link by link.
+"""A user-space switch that drops and delays packets per one-way link. Needs only TUN, not netem.
 
-Runs as a program whose argument is the descriptor of its end of a socket pair. Each
-host's TUN device is handed over that socket; packets are IPv4, and the last two bytes of an address
-are the host's number. A link goes one way, so that a cut can too.
-
-The kernel's netem would do as well, where it is built in; this needs nothing but TUN.
-
-The law: no queue grows without bound: what is delayed beyond `DELAYED_MAX` is lost, as on a wire.
+It runs as a process whose argument is the descriptor of a control socket, over which it receives
+each host's TUN device. The last two bytes of an IPv4 address are the host number. Packets beyond
+`DELAYED_MAX` are dropped.
 """
 
 from __future__ import annotations
@@ -27,7 +23,7 @@ PACKET_BYTES = 1 << 16
 MESSAGE_BYTES = 1 << 18
 DELAYED_MAX = 20_000
 AT_ONCE = 64
-"""Packets taken from one host before the next one has its turn."""
+"""Packets read from one host before serving the next."""
 
 
 class Link(NamedTuple):
@@ -40,8 +36,7 @@ class Link(NamedTuple):
 
 
 class Switch:
-    """Where packets go, and when. Knows no device: `take` is given a packet, `due` gives those
-    whose time has come as (host, packet)."""
+    """The forwarding logic, without I/O. `due` returns delayed packets as (host, packet)."""
 
     def __init__(self, source: random.Random) -> None:
         self.links: dict[tuple[int, int], Link] = {}
@@ -50,7 +45,7 @@ class Switch:
         self._delayed: list[tuple[float, int, int, bytes]] = []
 
     def take(self, packet: bytes, now: float) -> int | None:
-        """The host the packet goes to at once; None if it goes nowhere, or later."""
+        """Return the destination host, or None if the packet is dropped or delayed."""
         if len(packet) < 20 or packet[0] >> 4 != 4:
             return None
         sender = int.from_bytes(packet[14:16], "big")
@@ -84,7 +79,7 @@ class Switch:
         return found
 
     def wait_s(self, now: float) -> float | None:
-        """How long nothing becomes due; None for ever."""
+        """Seconds until the next delayed packet is due, or None."""
         return max(self._delayed[0][0] - now, 0.0) if self._delayed else None
 
 
@@ -112,7 +107,7 @@ def _pass_on(descriptor: int, switch: Switch, devices: dict[int, int]) -> None:
         try:
             packet = os.read(descriptor, PACKET_BYTES)
         except OSError:
-            return  # nothing more, or the host is going
+            return  # drained, or the host is being removed
         to = switch.take(packet, now)
         if to is not None:
             _write(devices.get(to), packet)
@@ -120,14 +115,14 @@ def _pass_on(descriptor: int, switch: Switch, devices: dict[int, int]) -> None:
 
 def _write(device: int | None, packet: bytes) -> None:
     if device is not None:
-        with contextlib.suppress(OSError):  # full, or going: it is lost
+        with contextlib.suppress(OSError):  # full or being removed: drop the packet
             os.write(device, packet)
 
 
 def _obey(
     control: socket.socket, switch: Switch, devices: dict[int, int], poll: select.epoll
 ) -> bool:
-    """Do what one message says and answer with the counts; False at the end."""
+    """Handle one control message and reply with the counts. Return False at end of input."""
     data, descriptors, _, _ = socket.recv_fds(control, MESSAGE_BYTES, 1)
     if not data:
         return False

@@ -1,7 +1,7 @@
-"""Bytes that nobody wrote, by the million: frames, requests, logs, snapshots.
+"""Fuzzing of the readers of frames, requests, WAL segments and snapshots.
 
     python -m coterie.bench.fuzz --inputs 1000000 --seed 1
 
-The law: whatever the bytes are, a reader raises its own typed refusal or reads exactly what was
-written; never another exception, never something else, never in much memory.
+For any input, a reader must raise its own typed error or return exactly what was written, in
+bounded memory.
 """

@@ -1,4 +1,4 @@
-"""Feed the targets; stop at the first input that breaks the law, and say how to see it again."""
+"""Runs the fuzz targets, stops at the first failure and prints how to reproduce it."""
 
 from __future__ import annotations
 
@@ -15,21 +15,20 @@ import click
 from .targets import TARGETS, Target
 
 SHARES = {"frame": 10, "request": 4, "log": 4, "snapshot": 2}
-"""Of twenty inputs."""
+"""Relative number of inputs per target."""
 
 MEMORY_BYTES_MAX = 512 << 20
 COMPACTION_RETRY_S = 30.0
 
 
 def inputs(name: str, seed: int) -> tuple[Target, random.Random]:
-    """A target, and the chance its inputs come from."""
+    """Create a target and the random stream for its inputs."""
     source = random.Random(f"{seed}/{name}")
     return TARGETS[name](source), source
 
 
 def feed(name: str, count: int, seed: int) -> Counter[str]:
-    """Feed a target with so many inputs; how many were refused and read. Exits 1 at what must not
-    happen."""
+    """Run `count` inputs and count those refused and read. Exits 1 on a failure."""
     target, source = inputs(name, seed)
     found: Counter[str] = Counter()
     told = time.monotonic()
@@ -51,7 +50,7 @@ def feed(name: str, count: int, seed: int) -> Counter[str]:
 
 
 def memory_bytes() -> int:
-    """The most this process ever had."""
+    """Peak resident memory."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
 
 
@@ -78,7 +77,7 @@ def drive(name: str, arguments: list[str]) -> NoReturn:
 @click.option("--atheris", "driven", type=click.Choice(list(TARGETS)), help="Driven by atheris.")
 @click.argument("arguments", nargs=-1)
 def main(count: int, seed: int, target: str | None, driven: str | None, **rest: Any) -> None:
-    """Feed readers with damaged bytes; exit 1 at an exception that must not be."""
+    """Feed corrupt input to the decoders. Exit 1 on an unexpected exception."""
     if driven:
         drive(driven, list(rest["arguments"]))
     shares = SHARES if target is None else {target: 1}

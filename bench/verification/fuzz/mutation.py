@@ -1,7 +1,4 @@
-"""Inputs for readers: bytes damaged a little, and something of every type of message.
-
-The law: the same source of chance gives the same input.
-"""
+"""Seeded input generators: byte mutations, and random values of any message type."""
 
 from __future__ import annotations
 
@@ -16,7 +13,7 @@ INPUT_BYTES_MAX = 1 << 16
 
 
 def mutate(data: bytes, source: random.Random, others: Sequence[bytes]) -> bytes:
-    """One to six small damages."""
+    """Apply one to six small mutations."""
     found = bytearray(data)
     for _ in range(source.choice((1, 1, 1, 2, 3, 6))):
         at = source.randrange(len(found) + 1)
@@ -45,11 +42,8 @@ def mutate(data: bytes, source: random.Random, others: Sequence[bytes]) -> bytes
     return bytes(found[:INPUT_BYTES_MAX])
 
 
-# Something of every type
-
-
 def sample(type_: Any, source: random.Random) -> Any:
-    """A value of a type of our messages, sometimes an extreme one."""
+    """A random value of a message type, sometimes an extreme one."""
     return _sample(msgspec.inspect.type_info(type_), source)
 
 
@@ -84,6 +78,6 @@ SIMPLE: dict[type, tuple[Sequence[Any], Sequence[Any]]] = {
     msgspec.inspect.FloatType: ((0.0, 1.5), (-1.0, float("inf"), float("nan"))),
     msgspec.inspect.NoneType: ((None,), (None,)),
 }
-"""Values of the types without parts: usual ones, and extreme ones."""
+"""Usual and extreme values of the scalar types."""
 
 EXTREME = 0.06

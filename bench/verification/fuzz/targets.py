@@ -1,9 +1,7 @@
-"""What is fed with damaged bytes, and what it may make of them.
+"""Fuzz targets. Each classifies an input as refused or read, and raises on any other outcome.
 
-The law: a target tells an input apart as refused or read, and raises for what must not happen: any
-exception of another kind, or content that was never written. Half of the damaged logs and
-snapshots get their checksums anew, so that the damage comes through to what is behind them; then
-the content may be another, but the refusal still has to be the typed one.
+Half of the mutated logs and snapshots get fresh checksums, so that the mutation reaches the parser.
+Their content may then differ, but any error must still be the typed one.
 """
 
 from __future__ import annotations
@@ -50,7 +48,7 @@ from .mutation import mutate, sample
 CLUSTER = 0x1122334455667788
 REFUSED, READ = "refused", "read"
 SAMPLES = 4
-"""Of each type of message in the corpus of frames."""
+"""Samples of each message type in the frame corpus."""
 
 ENGINE_INPUTS = 20_000
 """Inputs after which an engine is replaced by a fresh one."""
@@ -62,11 +60,11 @@ RECORDS = (EntryRecord, StateRecord, SnapshotRecord, DropRecord, wal.Released)
 
 
 class Served(AssertionError):
-    """A reader gave what was never written."""
+    """A reader returned data that was never written."""
 
 
 class Frames:
-    """The codec of a node, by every role of a receiver."""
+    """Fuzzes the codec with every kind of frame."""
 
     def __init__(self, source: random.Random) -> None:
         plugins = builtin()
@@ -100,13 +98,13 @@ class Frames:
 
     def make(self, source: random.Random) -> bytes:
         frame = source.choice(self.corpus)
-        if source.random() < 0.7:  # the header stays, so that the body is looked at
+        if source.random() < 0.7:  # keep the header, so that the body is decoded
             return frame[:HEADER_BYTES] + mutate(frame[HEADER_BYTES:], source, self.corpus)
         return mutate(frame, source, self.corpus)
 
 
 class Requests:
-    """An engine that leads, asked by clients whatever a frame can say."""
+    """Sends arbitrary well-formed requests to a leader's engine."""
 
     def __init__(self, source: random.Random) -> None:
         plugins = builtin()
@@ -133,7 +131,7 @@ class Requests:
         self._open()
 
     def _open(self) -> None:
-        """Another client with a session of its own: those before have ended theirs by now."""
+        """Open a session for a new client; random requests will have closed the earlier ones."""
         self._client += 1
         self._next = 1
         request = Request(
@@ -145,7 +143,7 @@ class Requests:
                 self._session = getattr(results[0], "session", 0)
 
     def turn(self, seconds: float) -> list[Any]:
-        """A turn of the engine on a disk that keeps everything; the answers."""
+        """Run one engine turn on a perfect disk and return the responses."""
         self.now += seconds
         engine = self.engine
         engine.begin(self.now)
@@ -210,7 +208,7 @@ class Requests:
 
 
 class Logs:
-    """The reader of a log's segments, and the state of each group by what it read."""
+    """Fuzzes WAL recovery."""
 
     SIZE = 2048
 
@@ -222,7 +220,7 @@ class Logs:
         self._groups = self._read(self._segments)
 
     def _write(self) -> None:
-        """Three segments, as a log writes them."""
+        """Build three valid segments."""
         crc, index = 0, 0
         for number in range(1, 4):
             header = wal.Header("node1", 7, number, self.SIZE, crc, False)
@@ -261,17 +259,17 @@ class Logs:
         return groups
 
     def make(self, source: random.Random) -> bytes:
-        """The number of a segment, whether its checksums are made anew, and its bytes."""
+        """An input is a segment number, a fresh-checksum flag and the segment's bytes."""
         place = source.randrange(len(self._segments))
         anew = source.random() < 0.5
         data = self._segments[place]
         data = self._reframed(place, source) if anew else mutate(data, source, self.corpus)
-        if source.random() < 0.5:  # the size is looked at first
+        if source.random() < 0.5:  # keep the size, which is checked first
             data = data[: self.SIZE].ljust(self.SIZE, b"\0")
         return bytes([place, anew]) + data
 
     def _reframed(self, place: int, source: random.Random) -> bytes:
-        """The segment with one batch of a damaged payload, framed as if that was written."""
+        """A segment with one correctly framed batch whose payload is corrupt."""
         header, crc = wal.decode_header(place + 1, self._segments[place][: wal.SECTOR])
         segment = wal.Segment(header, crc)
         data = bytearray(wal.encode_header(header).ljust(self.SIZE, b"\0"))
@@ -303,7 +301,7 @@ class Logs:
 
 
 class Snapshots:
-    """The stream of a replica, and the replica made of it."""
+    """Fuzzes restoring a replica from a snapshot stream."""
 
     def __init__(self, source: random.Random) -> None:
         registry = Registry(builtin())
@@ -332,7 +330,7 @@ class Snapshots:
         return Replica(CONTROL, Registry(builtin()).machines(CONTROL), self._codec)
 
     def make(self, source: random.Random) -> bytes:
-        """Whether the checksums are made anew, and the stream."""
+        """An input is a fresh-checksum flag and the stream."""
         if source.random() < 0.5:
             return b"\0" + mutate(self.stream, source, self.corpus)
         items = [list(item) for item in self._items]

@@ -1,1 +1,1 @@
-"""What clients saw, and whether it can be explained: histories and their checkers."""
+"""Histories of client operations, and their checkers."""

@@ -1,12 +1,11 @@
-"""What a client asked, when, and what it was told: the records of a history, and their file.
+"""History records and their file format.
 
-The law: a record is only what its process saw. `invoked` is read before the request is made and
-`returned` after its answer was had, both from one clock that all processes share; whoever was told
-nothing for sure says `unknown`.
+`invoked` is read before the request and `returned` after the response, from a clock that all
+processes share.
 
-A file holds one JSON object a line. A process writes a record when it asks (`unknown`) and again
-when it knows more: the later line of the same process and number takes the place of the earlier.
-So the file of a process that was killed is whole; only its last line may be cut.
+A file has one JSON object per line. A process writes a record as `unknown` at invocation and again
+when it knows more; the later line wins. The file of a killed process is therefore complete, except
+that its last line may be truncated.
 """
 
 from __future__ import annotations
@@ -17,21 +16,19 @@ from typing import Any, Literal, TypeAlias
 import msgspec
 
 Outcome: TypeAlias = Literal["done", "refused", "unknown"]
-"""`done`: it was carried out, and `result` is what came of it (also "no"). `refused`: it surely was
-not and will not be. `unknown`: it may have been, or may be yet."""
+"""`done`: executed, with a `result` that may be negative. `refused`: never takes effect. `unknown`:
+may have taken effect, or may yet."""
 
 Value: TypeAlias = bool | int | float | str | list[Any] | dict[str, Any] | None
 
 
 class UnreadableHistory(ValueError):
-    """A line is no record, or contradicts itself."""
+    """A line is malformed or inconsistent."""
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One operation. `number` counts the operations of a process; `key` is what it was done to.
-
-    Times are integers of any one unit (nanoseconds in files). `returned` None: it has not.
-    """
+    """One operation on `key`, numbered per process. Times are in any one unit (nanoseconds in
+    files). `returned` is None until the operation returns."""
 
     process: str
     number: int
@@ -45,12 +42,12 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def name(self) -> tuple[str, int]:
-        """By which it is told from all others."""
+        """The record's unique id."""
         return self.process, self.number
 
     @property
     def until(self) -> int | None:
-        """When it was over at the latest; None if nobody knows that it is."""
+        """The latest time at which it took effect, or None if that is unknown."""
         return self.returned if self.outcome == "done" else None
 
 
@@ -59,16 +56,15 @@ _decoder = msgspec.json.Decoder(Record)
 
 
 def encode(record: Record) -> bytes:
-    """The record as a line of a file."""
     return _encoder.encode(record) + b"\n"
 
 
 def decode(lines: Iterable[bytes]) -> list[Record]:
-    """The records of a file, in the order in which they began. Raises `UnreadableHistory`."""
+    """Parse a file into records in invocation order. Raises `UnreadableHistory`."""
     found: dict[tuple[str, int], Record] = {}
     for place, line in enumerate(lines, 1):
         if not line.endswith(b"\n"):
-            break  # its process was killed while it wrote
+            break  # the process was killed while writing
         try:
             record = _decoder.decode(line)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
@@ -82,8 +78,8 @@ def decode(lines: Iterable[bytes]) -> list[Record]:
 
 
 def by_key(records: Iterable[Record]) -> dict[str, list[Record]]:
-    """The records of each key: what is right for every key alone is right for all together
-    (Herlihy & Wing 1990, locality)."""
+    """Group records by key. Linearizability is local (Herlihy & Wing 1990), so keys can be checked
+    separately."""
     found: dict[str, list[Record]] = {}
     for record in records:
         found.setdefault(record.key, []).append(record)

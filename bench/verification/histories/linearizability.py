@@ -1,13 +1,12 @@
-"""Is there one order of all operations that explains what everybody saw?
+"""The linearizability checker.
 
-The law: an order explains a history if each operation takes effect at one moment between its
-invocation and its return, and the model, walked through in that order, gives every result that was
-seen. An operation without a known outcome may take effect at any later moment, or never.
+It searches for an order in which each operation takes effect between its invocation and return, and
+the model gives every observed result. An operation with an unknown outcome may take effect at any
+later time, or never.
 
-The search is Wing & Gong's (1993) with Lowe's memory of the configurations it has been in (2017),
-as in Porcupine: entries of calls and returns in a doubly linked list, the operations in effect as
-the bits of an integer. Its memory is bounded: beyond `configurations_max` the verdict is
-`Undecided`, never a guess.
+The algorithm is Wing & Gong's (1993) with Lowe's memoization (2017), as in Porcupine: calls and
+returns in a doubly linked list, and linearized operations in a bit set. Beyond `configurations_max`
+the verdict is `Undecided`.
 """
 
 from __future__ import annotations
@@ -20,33 +19,33 @@ import msgspec
 from .history import Record, by_key
 
 CONFIGURATIONS_MAX = 300_000
-"""About 100 MB at some hundred operations."""
+"""About 100 MB for a few hundred operations."""
 
 State: TypeAlias = Hashable
 
 
 class Model(Protocol):
-    """One object, as it behaves when it is used by one at a time."""
+    """The sequential specification of an object."""
 
     name: str
     reads: Container[str]
     """Actions that never change the object."""
 
     def initial(self) -> State:
-        """The state of an object nobody has used."""
+        """The state of a new object."""
         ...
 
     def anything(self) -> State:
-        """The state of one of which nothing is known."""
+        """A state about which nothing is known."""
         ...
 
     def counts(self, record: Record) -> bool:
-        """False if the record says nothing of the object."""
+        """Whether the record constrains the object."""
         ...
 
     def step(self, state: State, record: Record) -> State | None:
-        """The state after the operation, None if it cannot have had this result there. Of an
-        unknown outcome: after it took effect."""
+        """The state after the operation, or None if its result is impossible here. An operation
+        with an unknown outcome is assumed to take effect."""
         ...
 
     def describe(self, record: Record) -> str:
@@ -62,13 +61,13 @@ class Linearizable(msgspec.Struct, frozen=True):
 
 
 class NotLinearizable(msgspec.Struct, frozen=True):
-    """There is no order; `records` are those that count."""
+    """No order exists. `records` are the relevant ones."""
 
     records: list[Record]
 
 
 class Undecided(msgspec.Struct, frozen=True):
-    """The memory allowed was used up; `operations` had to be ordered."""
+    """The search reached its memory limit."""
 
     operations: int
     configurations: int
@@ -80,7 +79,7 @@ Verdict: TypeAlias = Linearizable | NotLinearizable | Undecided
 def check(
     records: Iterable[Record], model: Model, *, configurations_max: int = CONFIGURATIONS_MAX
 ) -> dict[str, Verdict]:
-    """The verdict of each key."""
+    """Check each key."""
     return {
         key: check_key(own, model, configurations_max=configurations_max)
         for key, own in by_key(records).items()
@@ -94,7 +93,7 @@ def check_key(
     initial: State | None = None,
     configurations_max: int = CONFIGURATIONS_MAX,
 ) -> Verdict:
-    """The verdict of the operations of one key; `initial`: another state than the model's."""
+    """Check one key. `initial` overrides the model's initial state."""
     counted = relevant(records, model)
     begin = model.initial() if initial is None else initial
     search = Search(counted, model, begin, configurations_max)
@@ -107,13 +106,13 @@ def check_key(
 
 
 def relevant(records: Iterable[Record], model: Model) -> list[Record]:
-    """What was or may have been done and says something, in the order in which it began."""
+    """The records that may have taken effect and constrain the model, in invocation order."""
     counted = [r for r in records if r.outcome != "refused" and model.counts(r)]
     return sorted(counted, key=lambda record: (record.invoked, record.name))
 
 
 class Search:
-    """One search. The entries of the list are numbered from 1; 0 is its head, `_end` its end."""
+    """List entries are numbered from 1. Entry 0 is the head and `_end` the tail."""
 
     def __init__(
         self, records: Sequence[Record], model: Model, initial: State, configurations_max: int
@@ -127,12 +126,12 @@ class Search:
 
     @property
     def configurations(self) -> int:
-        """How many were remembered."""
+        """The number of memoized configurations."""
         return len(self._seen)
 
     def _entries(self) -> None:
-        """Calls and returns in the order of time; at one instant the calls first, so that what
-        only touches counts as simultaneous."""
+        """Link calls and returns in time order. At equal times calls come first, so operations that
+        touch count as concurrent."""
         events = []
         for place, record in enumerate(self._records):
             events.append((record.invoked, 0, place))
@@ -150,7 +149,7 @@ class Search:
             self._places[place].append(entry)
 
     def run(self) -> bool | None:
-        """True if there is an order, False if there is none, None if the memory did not do."""
+        """Return whether an order exists, or None at the memory limit."""
         step, reads, seen = self._model.step, self._model.reads, self._seen
         following, state, mask = self._next, self._state, 0
         taken: list[tuple[int, State, bool]] = []
@@ -158,7 +157,7 @@ class Search:
         while entry != self._end:
             place = self._of[entry]
             if self._returns[entry]:
-                # It should have taken effect by now: take back the last choice there was.
+                # This operation had to take effect by now: backtrack to the last choice.
                 chosen = False
                 while not chosen:
                     if not taken:
@@ -177,7 +176,7 @@ class Search:
                     if len(seen) >= self._most:
                         return None
                     seen.add(configuration)
-                    # A read that is right now is best taken now: that bars no other order.
+                    # Taking a valid read now excludes no order, so it is not a choice point.
                     chosen = after != state or record.action not in reads
                     taken.append((entry, state, chosen))
                     mask, state = configuration

@@ -1,11 +1,10 @@
-"""How one object behaves when it is used by one process at a time: a cached key, a lock, a fence.
+"""Sequential models of a cache key, a lock and a fence.
 
-The law: a model refuses a result only if no correct object could have given it. What an answer
-leaves open (the version that a deletion made, the token of a grant nobody heard of) stays open in
-the state until another answer tells.
+A model rejects a result only if no correct object could return it. What a response does not reveal,
+such as the version of a deletion, stays open until a later response does.
 
-States are tuples. `Rising` is a number that only ever rises: (number, True) when it is known,
-(number, False) when all that is known is that it is greater.
+`Rising` is a monotonic number: (n, True) if it equals n, (n, False) if it is only known to exceed
+n.
 """
 
 from __future__ import annotations
@@ -21,17 +20,16 @@ NOTHING: Rising = (-1, False)
 
 
 def risen(before: Rising) -> Rising:
-    """It rose, nobody knows how far."""
+    """The number increased by an unknown amount."""
     return before[0], False
 
 
 def may_be(known: Rising, seen: int) -> bool:
-    """May it be this number?"""
     return seen == known[0] if known[1] else seen > known[0]
 
 
 def words(value: Value) -> str:
-    """A value, short enough for a picture."""
+    """Abbreviate a value for a diagram."""
     text = repr(value)
     return text if len(text) <= 24 else text[:23] + "…"
 
@@ -50,10 +48,10 @@ Key: TypeAlias = tuple[object, Rising]
 
 
 class Register:
-    """A key of a cache: get, set, add, cas, incr, delete, with versions that rise.
+    """A cache key with rising versions.
 
-    `get` is answered {"value", "version"} or None, `set` and `cas` a version (`cas` None if it was
-    another one), `add` and `delete` a bool, `incr` the new number. A version may be left out.
+    `get` returns {"value", "version"} or None. `set` and `cas` return a version (`cas` None on a
+    mismatch), `add` and `delete` a bool, and `incr` the new number. Versions are optional.
     """
 
     name = "register"
@@ -113,7 +111,7 @@ class Register:
             if record.outcome == "done" and record.result != total:
                 return None
         else:
-            return None  # it is no number
+            return None  # not a number
         return total, risen(version)
 
     def _delete(self, value: object, version: Rising, record: Record) -> Key | None:
@@ -133,7 +131,7 @@ class Register:
 
 
 class Fence:
-    """The highest fencing token seen: `check` lets one pass (True) unless a higher one was."""
+    """The highest fencing token seen. `check` returns True unless a higher token was seen."""
 
     name = "fence"
     reads: Container[str] = ()
@@ -164,8 +162,7 @@ class Fence:
 
 
 class Held(NamedTuple):
-    """A lock: its last token, whether it is or was last shared, who holds it. `open`: there may be
-    grants of which nothing is known."""
+    """A lock's last token, last mode and holders. With `open`, unknown grants may exist."""
 
     token: Rising
     shared: bool
@@ -174,14 +171,14 @@ class Held(NamedTuple):
 
 
 class Lock:
-    """A lock with fencing tokens. `acquire` {"shared"} is answered a token (None: not had);
-    `release` names its grant by the number of that acquire {"grant"}; so do `upgrade`, answered a
-    token, and `downgrade`.
+    """A lock with fencing tokens.
 
-    A release begins at the last moment at which its process knew that it held the lock. Whoever
-    lost the lock, or died, never confirms it: its release stays unknown, and takes effect at any
-    later time. So a grant that nobody gives back bars nobody; two that know at one time that they
-    hold the lock are what is refused, and a token that does not rise.
+    `acquire` {"shared"} returns a token or None. `release`, `downgrade` and `upgrade` (which
+    returns a token) name the record number of their acquire as {"grant"}.
+
+    A release is invoked at the last moment its process knew that it held the lock. If the holder
+    lost the lock or died, the release stays unknown and may take effect at any later time. The
+    model thus rejects only overlapping known holders and tokens that do not rise.
     """
 
     name = "lock"
@@ -194,7 +191,7 @@ class Lock:
         return Held(NOTHING, True, (), True)
 
     def counts(self, record: Record) -> bool:
-        # An acquire that nobody heard of may have held the lock, but nobody relied on that.
+        # An unacknowledged acquire may have held the lock, but no client relied on it.
         return record.action != "acquire" or (
             record.outcome == "done" and record.result is not None
         )
@@ -204,13 +201,13 @@ class Lock:
         if record.action == "acquire":
             return self._acquire(held, grant, record)
         if grant not in held.holders:
-            # A release of what was granted before the window that is looked at.
+            # The grant may precede the window being checked.
             return held if held.open and record.action == "release" else None
         others = tuple(other for other in held.holders if other != grant)
         if record.action == "release":
             return held._replace(holders=others)
         if others:
-            return None  # only who holds it alone converts it
+            return None  # only a sole holder can convert
         if record.action == "downgrade":
             return held._replace(shared=True)
         if record.outcome != "done":
@@ -221,7 +218,7 @@ class Lock:
         seen, wanted = cast(int, record.result), bool(record.arguments.get("shared"))
         holders = tuple(sorted((*held.holders, grant)))
         if held.shared and wanted and may_be(held.token, seen):
-            # An era goes on, perhaps by one nobody heard of.
+            # Joins a shared token, which an unacknowledged holder may have kept alive.
             return held._replace(token=(seen, True), holders=holders)
         return None if held.holders else self._era(held, seen, wanted, holders)
 
@@ -243,7 +240,7 @@ def _grant(record: Record) -> str:
 
 
 def ended(record: Record) -> str:
-    """How it ended, behind what was asked."""
+    """Format the outcome of an operation."""
     if record.outcome == "unknown":
         return " … nobody knows"
     if record.outcome == "refused":

@@ -1,8 +1,6 @@
-"""A history that goes wrong, as a small picture: who did what when.
+"""Draws a failing history as a timeline, in text or SVG, with the conflict marked.
 
-The law: it shows what the records say and nothing else. One row a process, time from left to right;
-what cannot be explained together is marked. Only what lies around the window is drawn, at most
-`RECORDS_MAX` operations of it; the rest is counted.
+At most `RECORDS_MAX` operations around the failing window are drawn. The rest are counted.
 """
 
 from __future__ import annotations
@@ -20,14 +18,13 @@ WIDTH = 72
 """Columns of the time line in text."""
 
 ROW, BAR, LEFT, TIME = 34, 20, 120, 880
-"""Sizes of the SVG in pixels: a row, a bar in it, the names, the time line."""
+"""SVG sizes in pixels: row height, bar height, label width, timeline width."""
 
 Describe = Callable[[Record], str]
 
 
 class Picture(NamedTuple):
-    """What is drawn: the records in the order in which they began, those that are `marked`, the
-    time from `start` to `end`, the window in it, and how many records were left out."""
+    """The contents of a diagram. `records` are in invocation order."""
 
     title: str
     records: list[Record]
@@ -40,7 +37,7 @@ class Picture(NamedTuple):
 
 
 def picture(records: Sequence[Record], window: Window, model: Model) -> Picture:
-    """Of the window that `explain` found, and what was going on around it."""
+    """Draw the window that `explain` found, with its surroundings."""
     marked = [*window.records]
     first = "the first operations contradict what a new object is" if window.from_initial else ""
     title = f"{window.culprit.key}: no order of a {model.name} explains what is marked"
@@ -51,7 +48,7 @@ def picture(records: Sequence[Record], window: Window, model: Model) -> Picture:
 
 
 def picture_of(title: str, records: Sequence[Record], describe: Describe) -> Picture:
-    """Of the records that show a violation."""
+    """Draw the records of a violation."""
     ends = [record.until for record in records if record.until is not None]
     start = min(record.invoked for record in records)
     end = max([*ends, *(record.invoked for record in records)])
@@ -86,13 +83,13 @@ def _around(
 
 
 def _gap(record: Record, start: int, end: int) -> int:
-    """How far the record lies outside."""
+    """The record's distance from the window."""
     until = record.until if record.until is not None else end
     return max(record.invoked - end, start - until, 0)
 
 
 def in_text(drawn: Picture) -> str:
-    """Rows of numbered spans, and below them what each number was."""
+    """Render numbered spans with a legend."""
     lines = [drawn.title, ""]
     numbers = {record.name: number for number, record in enumerate(drawn.records, 1)}
     processes = list(dict.fromkeys(sorted(record.process for record in drawn.records)))
@@ -118,7 +115,7 @@ def in_text(drawn: Picture) -> str:
 
 
 def _rows(records: Sequence[Record]) -> list[list[Record]]:
-    """The records of a process in as few rows as they fit in without overlap."""
+    """Pack a process's records into rows without overlap."""
     rows: list[list[Record]] = []
     for record in records:
         for row in rows:
@@ -150,12 +147,12 @@ def _column(drawn: Picture, time: int) -> int:
 
 
 def _ms(drawn: Picture, time: int | None) -> str:
-    """Milliseconds since the beginning of the picture, of times in nanoseconds."""
+    """Format a time in nanoseconds as milliseconds since the diagram's start."""
     return "?" if time is None else f"{(time - drawn.start) / 1e6:.3f} ms"
 
 
 def in_svg(drawn: Picture) -> str:
-    """The same as an SVG document; each bar tells its operation when pointed at."""
+    """Render an SVG document with a tooltip on each bar."""
     processes = list(dict.fromkeys(sorted(record.process for record in drawn.records)))
     rows: list[tuple[str, list[Record]]] = []
     for process in processes:

@@ -1,19 +1,17 @@
-"""Did a queue keep its promises? A checker that is fast, where a search would be exponential.
+"""A fast checker for queue histories, for which a linearizability search would be exponential.
 
-The law: every body is put under one name only, so each message can be followed on its own. What is
-counted here is what consumers saw; a message may come twice, for that is the promise, but
+Bodies are unique, so each message is traced separately. Redelivery is allowed. The violations are:
 
-* lost                  a confirmed put was taken by nobody and is not there at the end;
-* invented              something was delivered that nobody put;
-* refused, delivered    a put that surely failed was delivered after all;
-* stored twice          one put became two messages;
-* done, delivered       a message whose ack was confirmed was leased again;
-* order                 of two puts of a producer, one after the other, the second came first
-                        (`order`: in "groups" only, or in "all").
+- lost: a confirmed put was neither acknowledged nor present at the end.
+- invented: a delivered message was never put.
+- refused, delivered: a put that definitely failed was delivered.
+- stored twice: one put became two messages.
+- done, delivered: a message was leased again after a confirmed ack.
+- order: consecutive puts of a producer were reordered (in "groups" only, or in "all").
 
-The records: `put` {"body", "group"?} answered the message id; `get` answered {"body", "id"?,
-"token", "deliveries"} or None; `ack`, `nack`, `release`, `reject` {"body", "token"}; and at the end
-`remaining`, answered the list of bodies that are there still, dead letters too.
+Records: `put` {"body", "group"?} returns the message id. `get` returns {"body", "id"?, "token",
+"deliveries"} or None. `ack`, `nack`, `release` and `reject` take {"body", "token"}. A final
+`remaining` returns the bodies still present, including dead letters.
 """
 
 from __future__ import annotations
@@ -31,8 +29,6 @@ VIOLATIONS_MAX = 20
 
 
 class Delivery(NamedTuple):
-    """A message in the hands of a consumer."""
-
     record: Record
     body: str
     id: str | None
@@ -41,7 +37,7 @@ class Delivery(NamedTuple):
 
 
 class Violation(NamedTuple):
-    """A promise that was not kept, and the records that show it."""
+    """A broken guarantee and the records that show it."""
 
     kind: str
     text: str
@@ -59,7 +55,7 @@ class QueueVerdict(msgspec.Struct):
     acknowledged: int = 0
     remaining: int = 0
     out_of_order: int = 0
-    """Seen, whether that is a violation or not."""
+    """Counted even where reordering is allowed."""
     violations: list[Violation] = []
 
     def add(self, kind: str, text: str, *records: Record) -> None:
@@ -70,8 +66,8 @@ class QueueVerdict(msgspec.Struct):
 def check_queue(
     records: Iterable[Record], *, order: Order = "groups", drained: bool = True
 ) -> QueueVerdict:
-    """The verdict of one queue. `drained`: all that was there at the end is in the records; else
-    nothing can be said of what is lost."""
+    """Check one queue. Losses are checked only if `drained`, which means that the records include
+    everything present at the end."""
     history = sorted(records, key=lambda record: (record.invoked, record.name))
     verdict = QueueVerdict()
     puts: dict[str, Record] = {}
@@ -123,7 +119,7 @@ def _origins(
     deliveries: Sequence[Delivery],
     remaining: dict[str, Record],
 ) -> None:
-    """Whatever comes out was put in, once."""
+    """Check that each delivered message was put exactly once."""
     ids: dict[str, tuple[str, Record]] = {}
     for body, seen in [*((d.body, d.record) for d in deliveries), *remaining.items()]:
         put = puts.get(body)
@@ -151,9 +147,8 @@ def _settled(
     deliveries: Sequence[Delivery],
     remaining: dict[str, Record],
 ) -> None:
-    """An ack that was confirmed was of the last lease: tokens rise, so none is greater. What was
-    leased before may still come to a program that slept: by a lower token, of an earlier delivery
-    (seed 46)."""
+    """Check that no lease follows a confirmed ack. A paused consumer may still receive an earlier
+    delivery, which has a lower token."""
     done = {
         cast(str, record.arguments["body"]): record
         for record in history
@@ -184,7 +179,7 @@ def _losses(
     puts: dict[str, Record],
     remaining: dict[str, Record],
 ) -> None:
-    """What was put is there at the end, unless somebody may have acknowledged it."""
+    """Check that each confirmed put remains, unless it may have been acknowledged."""
     gone = {
         cast(str, record.arguments["body"])
         for record in history
@@ -201,10 +196,10 @@ def _orders(
     deliveries: Sequence[Delivery],
     order: Order,
 ) -> None:
-    """First deliveries of each producer and group, in the order of the puts.
+    """Check that first deliveries follow the put order, per producer and group.
 
-    A delivery that nobody saw, or that was given back uncounted, may come between, but not in a
-    group: there nothing is delivered while the one before is under way.
+    Unseen or released deliveries can reorder messages, except in a group, which has only one
+    message in flight.
     """
     first = {d.body: d for d in reversed(deliveries) if d.deliveries == 1}
     rows: dict[tuple[str, object, object], list[Record]] = {}
@@ -226,7 +221,7 @@ def _orders(
 def _reversed(
     puts: Sequence[Record], first: dict[str, Delivery]
 ) -> Iterator[tuple[Record, Record]]:
-    """Each put that was delivered before one that had returned when it began, and that one."""
+    """Yield pairs of non-overlapping puts that were delivered in reverse order."""
     returned = deque(sorted(puts, key=lambda put: cast(int, put.until)))
     latest: Record | None = None
 

@@ -1,12 +1,8 @@
-"""Where a history goes wrong: the smallest window of time that no order explains.
+"""Shrinks a failing history to the smallest time window that is contradictory by itself.
 
-The law: a window is a contradiction in itself. Whatever was the state before it, and whatever the
-operations that began before it and reached into it did or did not do, what was answered within it
-cannot be.
-
-Its end is the first answer with which the history cannot be explained any more: whether a history
-can be is monotone in its prefixes (Herlihy & Wing 1990, §3.3), so halving finds it. Its beginning
-is the latest from which that answer contradicts the others.
+The window fails for any prior state and any outcome of the operations that overlap its edges.
+Linearizability is prefix-closed (Herlihy & Wing 1990, §3.3), so bisection finds the first failing
+response. The window starts at the latest time from which that response still fails.
 """
 
 from __future__ import annotations
@@ -22,11 +18,8 @@ CONFIGURATIONS_MAX = 50_000
 
 
 class Window(msgspec.Struct, frozen=True):
-    """From `start` to `end`. `records` were asked or answered in between and are to be explained,
-    `culprit` the last of them; `reaching` began before, or have no known end.
-
-    `from_initial`: it starts with the history, and contradicts the state an object begins with.
-    """
+    """`records` lie within the window and `culprit` is the last of them. `reaching` overlap its
+    edges. With `from_initial` the window contradicts only the object's initial state."""
 
     start: int
     end: int
@@ -61,15 +54,14 @@ def explain(records: Sequence[Record], model: Model, initial: State | None = Non
 
 
 def _within(records: Sequence[Record], start: int | None, end: int) -> list[Record]:
-    """The part of a history that a window sees: what was over before it is left out; what reaches
-    into it or out of it may or may not take effect there."""
+    """Restrict a history to a window. Operations that overlap an edge become optional."""
     seen = []
     for record in records:
         if not _reaches(record, start, end):
             continue
         began = start is None or record.invoked >= start
         whole = record.until is not None and began and record.until <= end
-        # Not answered within the window: it need not take effect, but if so with this result.
+        # An optional operation keeps its result if it takes effect.
         seen.append(record if whole else msgspec.structs.replace(record, returned=None))
     return seen
 
@@ -80,7 +72,7 @@ def _reaches(record: Record, start: int | None, end: int) -> bool:
 
 
 def _first(count: int, holds: Callable[[int], bool]) -> int:
-    """The first place at which a condition holds that goes on to hold; `count` if it never does."""
+    """The first index at which a monotone condition holds, or `count`."""
     low, high = 0, count
     while low < high:
         middle = (low + high) // 2

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import random
 
-RATE_APART = 0.01
+DRIFT_MAX = 0.01
 """The largest drift of a healthy clock."""
 
 
@@ -18,21 +18,21 @@ class Clock:
 
     def __init__(self, source: random.Random) -> None:
         self._offset_s = source.uniform(1.0, 100_000.0)
-        self.rate = 1.0 + source.uniform(-RATE_APART, RATE_APART)
-        self._honest = self.rate
+        self.rate = 1.0 + source.uniform(-DRIFT_MAX, DRIFT_MAX)
+        self._normal_rate = self.rate
 
-    def at(self, world_s: float) -> float:
-        return self._offset_s + world_s * self.rate
+    def at(self, now: float) -> float:
+        return self._offset_s + now * self.rate
 
     def when(self, time: float) -> float:
         """The simulated time at which this clock shows `time`, or infinity while it is stopped.
         Adds a microsecond so that rounding never makes it early."""
         return (time - self._offset_s) / self.rate + 1e-6 if self.rate else math.inf
 
-    def run_at(self, rate: float, world_s: float) -> None:
+    def run_at(self, rate: float, now: float) -> None:
         """Change the rate without a jump."""
-        self._offset_s += world_s * (self.rate - rate)
+        self._offset_s += now * (self.rate - rate)
         self.rate = rate
 
-    def heal(self, world_s: float) -> None:
-        self.run_at(self._honest, world_s)
+    def heal(self, now: float) -> None:
+        self.run_at(self._normal_rate, now)

@@ -6,30 +6,88 @@ unless a fault damaged the disk. A full disk is cleared and its node restarted.
 
 from __future__ import annotations
 
-import random
-from typing import TYPE_CHECKING
-
 from ....nodes.storage.disk import DiskFull
 from ....nodes.storage.wal import CorruptLog
-from .checkers.shadow import Violation
+from ....protocols.errors import Code
+from ....protocols.plugin import Failure
+from ....protocols.records import Member
+from .checkers.raft import RaftChecker
+from .network import Network
+from .node import SimulatedNode
+from .scenario import Scenario
+from .scheduler import Scheduler
 from .storage import LogGone
-
-if TYPE_CHECKING:
-    from .node import SimulatedNode
-    from .simulator import World
+from .store import SimulatedStore
+from .trace import Trace
+from .violation import Violation
 
 FULL_MAX_S = 3.0
 """The operator frees a full disk within this time."""
 
 
-class Repair:
+class Cluster:
     """`wanted` are the nodes that should be members in the end. `noticed` counts the disk
     corruptions that nodes detected."""
 
-    def __init__(self, world: World) -> None:
-        self.world = world
-        self.random = random.Random(f"{world.seed}/repair")
+    def __init__(
+        self, scenario: Scenario, scheduler: Scheduler, network: Network, trace: Trace
+    ) -> None:
+        self.scenario = scenario
+        self.scheduler = scheduler
+        self.network = network
+        self.trace = trace
+        self.random = scenario.stream("repair")
         self.noticed = 0
+        self.nodes: dict[str, SimulatedNode] = {}
+        self.removed: dict[str, SimulatedNode] = {}
+        self.wanted: dict[str, None] = {}
+        self.checker = RaftChecker(self.nodes)
+        self.store: SimulatedStore | None = None
+        if scenario.caches.external:
+            self.store = SimulatedStore(scenario.stream("store"), scheduler, trace)
+        for name in scenario.names:
+            self.add(name)
+
+    def add(self, name: str) -> SimulatedNode:
+        """Provide a machine with empty disks. It is not started."""
+        node = self.removed.pop(name, None)
+        if node is not None:
+            node.wipe()
+        else:
+            node = SimulatedNode(
+                name, self.scenario, self.scheduler, self.network, self.trace, self, self.checker
+            )
+        self.nodes[name] = node
+        self.wanted[name] = None
+        self.network.join(name)
+        return node
+
+    def retire(self, node: SimulatedNode) -> None:
+        """Stop a node for good."""
+        if node.up:
+            node.crash()
+        self.removed[node.name] = self.nodes.pop(node.name)
+
+    def configured_for(self, node: SimulatedNode) -> list[Member]:
+        """The configured peers of a starting node. The operator keeps them current; otherwise an
+        empty node might know no surviving member."""
+        names = sorted({*self.scenario.names, *self.wanted, node.name})
+        return [Member(name, 0, True, name, name, name) for name in names]
+
+    def subscribers(self, publisher: str, topic: bytes) -> list[str]:
+        """The receivers of a publication: the other nodes and the subscribed clients."""
+        nodes = [name for name in self.nodes if name != publisher]
+        subscriptions = self.network.subscriptions.items()
+        clients = [name for name, topics in subscriptions if topic.startswith(topics)]
+        return [name for name in nodes + clients if self.scenario.caches.delivers()]
+
+    # Supervision
+
+    def on_stop(self, node: SimulatedNode, reason: Failure) -> None:
+        """The engine stopped itself, which only a removed node may do."""
+        if reason.code is not Code.REMOVED or node.name in self.wanted:
+            raise Violation(f"{node.name} stopped: {reason.text}")
+        self.retire(node)
 
     def down_s(self) -> float:
         return self.random.choice((0.02, 0.2, 1.0)) * (0.5 + self.random.random())
@@ -39,16 +97,16 @@ class Repair:
         life, seconds = node.life, self.down_s() if after_s is None else after_s
 
         def start() -> None:
-            if node.life != life or node.up or self.world.nodes.get(node.name) is not node:
+            if node.life != life or node.up or self.nodes.get(node.name) is not node:
                 return
-            if self.world.asleep:
-                self.world.at(self.world.awake_s, start)
+            if self.scheduler.asleep:
+                self.scheduler.at(self.scheduler.awake_s, start)
                 return
             node.start()
 
-        self.world.at(self.world.now + seconds, start)
+        self.scheduler.at(self.scheduler.now + seconds, start)
 
-    def refused(self, node: SimulatedNode, error: Exception) -> None:
+    def on_start_failed(self, node: SimulatedNode, error: Exception) -> None:
         """The node failed to start."""
         if isinstance(error, CorruptLog | LogGone):
             self._replace(node, error)
@@ -67,7 +125,7 @@ class Repair:
         if isinstance(error, LogGone):
             node.storage.disk.cluster = cluster
 
-    def fell(self, node: SimulatedNode, error: Exception) -> None:
+    def on_disk_error(self, node: SimulatedNode, error: Exception) -> None:
         """The process exited on an I/O error or on corrupt data."""
         if isinstance(error, CorruptLog):
             if not node.storage.suspect:
@@ -76,7 +134,7 @@ class Repair:
             self._clear(node)
         self.restart(node)
 
-    def full(self, node: SimulatedNode) -> None:
+    def on_full(self, node: SimulatedNode) -> None:
         """Free space after a while, then restart the node."""
         life = node.life
 
@@ -85,11 +143,7 @@ class Repair:
             if node.life == life and node.up:
                 node.leave()
 
-        self.world.at(self.world.now + self.random.random() * FULL_MAX_S, make_room)
-
-    def left(self, node: SimulatedNode) -> None:
-        """The node stopped gracefully."""
-        self.restart(node)
+        self.scheduler.at(self.scheduler.now + self.random.random() * FULL_MAX_S, make_room)
 
     def _clear(self, node: SimulatedNode) -> None:
         for disk in node.storage.disks:
@@ -97,12 +151,12 @@ class Repair:
 
     def heal(self) -> None:
         """End all node faults. Restart nodes with undetected damage so that they read it."""
-        for node in list(self.world.nodes.values()):
+        for node in list(self.nodes.values()):
             storage = node.storage
             storage.slow_until_s = 0.0
             self._clear(node)
             node.fail_in = ""
-            node.clock.heal(self.world.now)
+            node.clock.heal(self.scheduler.now)
             node.resume()
             if node.up and (storage.suspect or node.disk_full is not None):
                 node.crash()

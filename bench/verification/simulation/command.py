@@ -19,9 +19,10 @@ from rich.console import Console
 from rich.progress import track
 
 from ....nodes.system import processor_s
-from .simulator import KINDS, Failed, Options, Summary, World
+from .scenario import Options
+from .simulator import KINDS, Failed, Simulation, Summary
 
-GARBAGE = 50_000, 20, 100
+GC_THRESHOLDS = 50_000, 20, 100
 """Runs allocate many long-lived objects; collecting less often is about 20 % faster."""
 
 
@@ -42,14 +43,26 @@ def _faults(context: click.Context, parameter: click.Parameter, value: str) -> s
 
 
 @click.command("simulate")
-@click.option("--seed", type=click.IntRange(0), help="Run one world and tell what happened.")
-@click.option("--seeds", callback=_seeds, metavar="A..B", help="Run a world for each of these.")
-@click.option("--seconds", type=click.FloatRange(0.5), default=10.0, help="Simulated, with faults.")
-@click.option("--nodes", type=click.IntRange(1, 9), default=3, help="Nodes of the cluster.")
-@click.option("--groups", type=click.IntRange(0, 16), default=0, help="0: the seed chooses.")
-@click.option("--faults", callback=_faults, default="", help="Only these: crash,cut,… and often.")
-@click.option("--processes", type=click.IntRange(1), default=1, help="Share the seeds among these.")
-@click.option("--trace", is_flag=True, help="Print every event of the one world.")
+@click.option("--seed", type=click.IntRange(0), help="Run one seed and print its statistics.")
+@click.option("--seeds", callback=_seeds, metavar="A..B", help="Run every seed in this range.")
+@click.option(
+    "--seconds",
+    type=click.FloatRange(0.5),
+    default=10.0,
+    help="Simulated seconds of faults per run.",
+)
+@click.option("--nodes", type=click.IntRange(1, 9), default=3, help="Initial cluster size.")
+@click.option(
+    "--groups", type=click.IntRange(0, 16), default=0, help="Raft groups; 0 lets the seed choose."
+)
+@click.option(
+    "--faults",
+    callback=_faults,
+    default="",
+    help="Inject only these faults, at a high rate: crash,cut,…",
+)
+@click.option("--processes", type=click.IntRange(1), default=1, help="Worker processes.")
+@click.option("--trace", is_flag=True, help="Print every event (needs --seed).")
 def command(
     seed: int | None,
     seeds: range | None,
@@ -70,18 +83,18 @@ def command(
     if trace and seed is None:
         raise click.UsageError("--trace goes with --seed")
     options = Options(seconds, nodes, groups, faults)
-    gc.set_threshold(*GARBAGE)
+    gc.set_threshold(*GC_THRESHOLDS)
     if seed is not None:
-        _tell_one(seed, options, trace)
+        _run_one(seed, options, trace)
     elif seeds is not None:
-        _tell_many(seeds, options, processes)
+        _run_many(seeds, options, processes)
 
 
 class Totals:
     """Sums over the runs that passed."""
 
     def __init__(self) -> None:
-        self.worlds = self.events = self.elections = self.entries = 0
+        self.runs = self.events = self.elections = self.entries = 0
         self.operations = self.frames = self.torn = self.noticed = 0
         self.simulated_s = self.processor_s = self.settled_s = self.settled_max_s = 0.0
         self.faults: Counter[str] = Counter()
@@ -89,7 +102,7 @@ class Totals:
         self.counts: Counter[str] = Counter()
 
     def add(self, summary: Summary, processor: float) -> None:
-        self.worlds += 1
+        self.runs += 1
         self.events += summary.events
         self.elections += summary.elections
         self.entries += summary.entries
@@ -105,7 +118,7 @@ class Totals:
         self.network.update(summary.network)
         self.counts.update(summary.counts)
 
-    def tell(self) -> str:
+    def report(self) -> str:
         rate = self.events / max(self.processor_s, 1e-9)
         return "\n".join(
             (
@@ -113,47 +126,47 @@ class Totals:
                 f" {rate:,.0f} events/s per core",
                 f"{self.elections:,} elections, {self.entries:,} entries,"
                 f" {self.operations:,} operations, {self.frames:,} frames",
-                f"came right within {self.settled_s / max(1, self.worlds):.2f} s on average,"
+                f"converged within {self.settled_s / max(1, self.runs):.2f} s on average,"
                 f" {self.settled_max_s:.2f} s at most",
-                f"snapshots and states: {_told(self.counts)}",
-                f"frames: {_told(self.network)}",
-                f"faults: {_told(dict(self.faults.most_common()))}; {self.torn:,} writes torn,"
-                f" {self.noticed:,} damages noticed",
+                f"snapshots and states: {_format(self.counts)}",
+                f"frames: {_format(self.network)}",
+                f"faults: {_format(dict(self.faults.most_common()))}; {self.torn:,} writes torn,"
+                f" {self.noticed:,} corruptions detected",
             )
         )
 
 
-def _told(counts: Mapping[str, int]) -> str:
+def _format(counts: Mapping[str, int]) -> str:
     return ", ".join(f"{count:,} {name}" for name, count in counts.items()) or "none"
 
 
-def _tell_one(seed: int, options: Options, trace: bool) -> None:
+def _run_one(seed: int, options: Options, trace: bool) -> None:
     totals, began = Totals(), processor_s()
     try:
-        world = World(seed, options, click.echo if trace else None)
-        totals.add(world.run(), processor_s() - began)
+        run = Simulation(seed, options, click.echo if trace else None)
+        totals.add(run.run(), processor_s() - began)
     except Failed as failed:
         click.echo(str(failed), err=True)
         sys.exit(1)
-    click.echo(f"{world.describe()}\nseed {seed}: every promise kept\n{totals.tell()}")
+    click.echo(f"{run.describe()}\nseed {seed}: no violations\n{totals.report()}")
 
 
-def _tell_many(seeds: range, options: Options, processes: int) -> None:
+def _run_many(seeds: range, options: Options, processes: int) -> None:
     totals, began = Totals(), time.monotonic()
     console = Console(stderr=True)
     outcomes: Iterable[tuple[Summary, float] | str] = _outcomes(seeds, options, processes)
     if console.is_terminal:
-        outcomes = track(outcomes, "worlds", total=len(seeds), console=console, transient=True)
+        outcomes = track(outcomes, "runs", total=len(seeds), console=console, transient=True)
     for outcome in outcomes:
         if isinstance(outcome, str):
             click.echo(outcome, err=True)
             sys.exit(1)
         totals.add(*outcome)
     click.echo(
-        f"{totals.worlds} worlds (seeds {seeds[0]}..{seeds[-1]}, {options}), every promise kept,"
+        f"{totals.runs} runs (seeds {seeds[0]}..{seeds[-1]}, {options}), no violations,"
         f" in {time.monotonic() - began:.0f} s with {processes} processes"
     )
-    click.echo(totals.tell())
+    click.echo(totals.report())
 
 
 def _outcomes(
@@ -171,13 +184,13 @@ def _outcomes(
 
 def _begin_worker() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    gc.set_threshold(*GARBAGE)
+    gc.set_threshold(*GC_THRESHOLDS)
 
 
 def _run(options: Options, seed: int) -> tuple[Summary, float] | str:
     began = processor_s()
     try:
-        summary = World(seed, options).run()
+        summary = Simulation(seed, options).run()
     except Failed as failed:
         return str(failed)
     return summary, processor_s() - began

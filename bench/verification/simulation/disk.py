@@ -69,7 +69,7 @@ class SimulatedDisk:
         self._calls: list[Step] = []
         self._failing: dict[Call, str] = {}
         self._fate: Fate = ""
-        self._doubt: list[tuple[File, int]] = []
+        self._pending_loss: list[tuple[File, int]] = []
         self._lost: list[tuple[File, int]] = []
 
     # The `Disk` interface
@@ -115,7 +115,7 @@ class SimulatedDisk:
     def refresh(self, name: str) -> None:
         self.sync(name)
         self.settle()
-        self._be_honest()
+        self._cancel_loss()
         file = self._files[name]
         file.cache[:] = file.stored
 
@@ -188,7 +188,7 @@ class SimulatedDisk:
             _, file, name = interrupted
             sectors = self._random.randint(0, len(file.cache) // SECTOR)
             self._files[name] = File(sectors * SECTOR)
-        self._be_honest()
+        self._cancel_loss()
         self._fate = ""
         for file in self._files.values():
             self._lose_power(file)
@@ -254,12 +254,12 @@ class SimulatedDisk:
         """Apply the effects of a completed call below the page cache."""
         kind, file = step[0], step[1]
         if kind == "write":
-            self._soil(file, step[2], step[4], step[5])
+            self._mark_dirty(file, step[2], step[4], step[5])
         elif kind == "append":
-            self._soil(file, step[2], step[3], step[4])
+            self._mark_dirty(file, step[2], step[3], step[4])
         elif kind == "sync":
-            if self._doubt and file.dirty:
-                self._come_to_light()
+            if self._pending_loss and file.dirty:
+                self._commit_loss()
             file.sync()
         elif kind == "fail":
             # A failed sync stores an unknown subset, and the next sync does not retry the rest.
@@ -269,13 +269,13 @@ class SimulatedDisk:
             file.stored.extend(bytes(len(file.cache) - len(file.stored)))
             file.dirty.clear()
 
-    def _soil(self, file: File, offset: int, data: bytes, fate: Fate) -> None:
+    def _mark_dirty(self, file: File, offset: int, data: bytes, fate: Fate) -> None:
         sectors = range(offset // SECTOR, -(-(offset + len(data)) // SECTOR))
         if not fate:
             for sector in sectors:
                 file.dirty[sector] = None
             return
-        self._doubt = [(file, sector) for sector in sectors]
+        self._pending_loss = [(file, sector) for sector in sectors]
         if fate == "misdirected":
             victim = self._random.choice(list(self._files.values()))
             places = max(0, len(victim.stored) // SECTOR - len(sectors))
@@ -283,19 +283,19 @@ class SimulatedDisk:
             if victim is not file or not sectors or abs(place - sectors[0]) >= len(sectors):
                 size = min(len(data), len(victim.stored) - place * SECTOR)
                 victim.stored[place * SECTOR : place * SECTOR + size] = data[:size]
-                self._doubt += [(victim, place + at) for at in range(len(sectors))]
+                self._pending_loss += [(victim, place + at) for at in range(len(sectors))]
 
-    def _come_to_light(self) -> None:
+    def _commit_loss(self) -> None:
         """A later write is about to be stored, so the pending loss becomes real."""
-        self._lost, self._doubt = self._doubt, []
+        self._lost, self._pending_loss = self._pending_loss, []
         if self._is_lost():
             self.damaged = "a write was lost or went elsewhere"
 
-    def _be_honest(self) -> None:
+    def _cancel_loss(self) -> None:
         """Store the last write after all."""
-        for file, sector in self._doubt:
+        for file, sector in self._pending_loss:
             file.store(sector)
-        self._doubt = []
+        self._pending_loss = []
 
     def _is_lost(self) -> bool:
         return any(f.differs(sector) and sector not in f.dirty for f, sector in self._lost)
@@ -319,9 +319,9 @@ class SimulatedDisk:
     def suspect(self) -> bool:
         """Whether the disk is damaged or a pending call will damage it."""
         lying = any(step[0] in ("write", "append") and step[-1] for step in self._calls)
-        return bool(self.damaged or self._fate or self._doubt or lying)
+        return bool(self.damaged or self._fate or self._pending_loss or lying)
 
-    def found_whole(self) -> None:
+    def mark_verified(self) -> None:
         """Recovery read everything it needs, so damage not hidden by the cache is harmless."""
         if not self._is_lost():
             self.damaged = ""

@@ -7,67 +7,66 @@ node holds a replica, and the preferred node leads.
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Sequence
+from typing import Any
 
+from ....nodes.engine.engine import Engine
+from ....protocols.errors import Code
 from ....protocols.placement.machine import PlacementTable
-from ....protocols.plugin import CONTROL
-from ....protocols.records import VOTERS_MAX, Member
-from .checkers.locks import CountJudge
-from .node import SimulatedNode
-from .raw_client import Operator, Tallier
-
-if TYPE_CHECKING:
-    from ....nodes.engine.engine import Engine
-    from .simulator import World
+from ....protocols.placement.messages import AddMember, HandOver, RemoveMember
+from ....protocols.plugin import CONTROL, Failure, Result
+from ....protocols.records import VOTERS_MAX
+from .cluster import Cluster
+from .node import SimulatedNode, engines_of
+from .raw_client import RawClient
+from .violation import Violation
 
 NODES_MAX = 6
+
+
+ADD_US = 2_000_000
+"""Lifetime of an AddMember request in log time. After that the operator sends a new one."""
+
+
+class Operator(RawClient):
+    """Sends membership changes and leadership transfers, one at a time."""
+
+    def add(self, node: str) -> None:
+        def done(result: Result) -> None:
+            if isinstance(result, Failure):
+                if result.code is not Code.STALE_REQUEST:
+                    raise Violation(f"{node} may not join: {result.text}")
+                self.add(node)
+
+        not_after_us = self.log_time_us(CONTROL) + ADD_US
+        self.request("placement", CONTROL, AddMember(node, node, node, node), done, not_after_us)
+
+    def remove(self, node: str, added: int, refused: Callable[[], None]) -> None:
+        """Remove a node, or call `refused` if the cluster rejects that."""
+
+        def done(result: Result) -> None:
+            if isinstance(result, Failure):
+                refused()
+
+        self.request("placement", CONTROL, RemoveMember(node, added), done)
+
+    def hand_over(self, group: int, node: str) -> None:
+        """Request a leadership transfer. A refusal is ignored."""
+        self.request("placement", group, HandOver(node), lambda result: None)
 
 
 class Membership:
     """Adds and removes nodes as an operator would."""
 
-    def __init__(self, world: World, names: Sequence[str]) -> None:
-        self.world = world
-        self.random = random.Random(f"{world.seed}/membership")
-        self.wanted = dict.fromkeys(names)
-        self._first = tuple(names)
-        self._added = len(names)
+    def __init__(self, cluster: Cluster, operator: Operator, source: random.Random) -> None:
+        self.cluster = cluster
+        self.operator = operator
+        self.random = source
+        self.scheduler = cluster.scheduler
+        self.wanted = cluster.wanted
         self.unhealed = False
-        self._gone: dict[str, SimulatedNode] = {}
-        source = random.Random(f"{world.seed}/operator")
-        self.operator = Operator(world, "operator", source)
-        self.judges = {group: CountJudge(world) for group in range(1, world.drawn.groups)}
-        self._talliers: dict[str, Tallier] = {}
-        if self.judges:
-            for number in range(source.randint(1, 2)):
-                name = f"tallier{number + 1}"
-                seeded = random.Random(source.getrandbits(62))
-                self._talliers[name] = Tallier(world, name, seeded, self.judges)
-
-    def start(self) -> None:
-        for tallier in self._talliers.values():
-            tallier.work()
-
-    def finish(self) -> None:
-        for tallier in self._talliers.values():
-            tallier.finishing = True
-
-    @property
-    def completed(self) -> int:
-        return sum(tallier.completed for tallier in self._talliers.values())
-
-    def receive(self, to: str, frame: Any) -> bool:
-        asker = self.operator if to == self.operator.name else self._talliers.get(to)
-        if asker is not None:
-            asker.receive(frame)
-        return asker is not None
-
-    def configured_for(self, node: SimulatedNode) -> list[Member]:
-        """The configured peers of a starting node. The operator keeps them current; otherwise an
-        empty node might know no surviving member."""
-        names = sorted({*self._first, *self.wanted, node.name})
-        return [Member(name, 0, True, name, name, name) for name in names]
+        self._first = tuple(cluster.nodes)
+        self._added = len(cluster.nodes)
 
     # Used by faults
 
@@ -76,22 +75,18 @@ class Membership:
         if self.operator.busy or len(self.wanted) >= NODES_MAX:
             return ""
         known = self._tables()[0].nodes if self._tables() else {}
-        again = [name for name in self._gone if name not in known]
+        again = [name for name in self.cluster.removed if name not in known]
         if again and self.random.random() < 0.5:
-            node = self._gone.pop(self.random.choice(again))
-            node.wipe()
+            node = self.cluster.add(self.random.choice(again))
         else:
             self._added += 1
-            node = SimulatedNode(self.world, f"node{self._added}")
-        self.world.nodes[node.name] = node
-        self.world.network.join(node.name)
-        self.wanted[node.name] = None
+            node = self.cluster.add(f"node{self._added}")
         self.operator.add(node.name)
-        self.world.at(self.world.now + self.random.random() * 2.0, self._start, node)
+        self.scheduler.at(self.scheduler.now + self.random.random() * 2.0, self._start, node)
         return node.name
 
     def _start(self, node: SimulatedNode) -> None:
-        if not node.up and self.world.nodes.get(node.name) is node:
+        if not node.up and self.cluster.nodes.get(node.name) is node:
             node.start()
 
     def remove(self) -> str:
@@ -110,36 +105,30 @@ class Membership:
 
     def _lost_a_disk(self) -> bool:
         """Whether a lost disk is not yet refilled. A removal could then take the last copy."""
-        self.unhealed = self.unhealed and not self.whole()
+        self.unhealed = self.unhealed and not self.fully_replicated()
         return self.unhealed
 
     def transfer(self) -> str:
         """Transfer the leadership of a random group to a random node."""
         if self.operator.busy:
             return ""
-        group = self.random.randrange(self.world.drawn.groups)
+        group = self.random.randrange(self.cluster.scenario.drawn.groups)
         name = self.random.choice(list(self.wanted))
         self.operator.hand_over(group, name)
         return f"group {group} to {name}"
-
-    def end(self, node: SimulatedNode) -> None:
-        """Stop a node for good."""
-        if node.up:
-            node.crash()
-        self._gone[node.name] = self.world.nodes.pop(node.name)
 
     # Convergence
 
     def _tables(self) -> list[PlacementTable]:
         """The placement tables of the running nodes, most recent first."""
-        engines = [node.engine for node in self.world.nodes.values() if node.engine is not None]
+        engines = engines_of(self.cluster.nodes)
         engines.sort(key=lambda engine: -engine.replicas[CONTROL].applied)
         return [_table(engine) for engine in engines]
 
-    def whole(self) -> bool:
+    def fully_replicated(self) -> bool:
         """Whether a disk may be lost: all nodes are up, nothing is moving, and every group has a
         committed configuration of at least three voters with their current incarnations."""
-        nodes = self.world.nodes
+        nodes = self.cluster.nodes
         if self.operator.busy or sorted(nodes) != sorted(self.wanted):
             return False
         if any(n.engine is None or n.paused or n.storage.suspect for n in nodes.values()):
@@ -161,14 +150,10 @@ class Membership:
                     return False
         return True
 
-    def unsettled(self) -> str:
-        """Describe what has not converged, or return ""."""
-        waiting = [tallier.name for tallier in self._talliers.values() if tallier.busy]
-        return f"{waiting} wait" if waiting else self.unplaced() or self._unequal()
-
-    def _unequal(self) -> str:
-        for group in self.judges:
-            engines = [n.engine for n in self.world.nodes.values() if n.engine is not None]
+    def lagging(self) -> str:
+        """Name a partition whose replicas have applied different indexes, or return ""."""
+        for group in range(1, self.cluster.scenario.drawn.groups):
+            engines = engines_of(self.cluster.nodes)
             applied = [e.replicas[group].applied for e in engines if group in e.replicas]
             if min(applied) != max(applied):
                 return f"group {group}: applied {applied}"
@@ -176,10 +161,9 @@ class Membership:
 
     def unplaced(self) -> str:
         """Describe how placement differs from what the operator wants, or return ""."""
-        world = self.world
         if self.operator.busy:
             return "the operator waits"
-        engines = {name: world.nodes[name].engine for name in self.wanted}
+        engines = {name: self.cluster.nodes[name].engine for name in self.wanted}
         up = {name: engine for name, engine in engines.items() if engine is not None}
         if len(up) < len(engines):
             return "a node is down"
@@ -212,7 +196,7 @@ class Membership:
         if len(beliefs) > 1 or next(iter(beliefs))[0] != row.nodes[0]:
             return f"not all follow {row.nodes[0]}: {sorted(map(str, beliefs))}"
         expected = tuple(
-            (name, self.world.nodes[name].storage.disk.incarnation, True)
+            (name, self.cluster.nodes[name].storage.disk.incarnation, True)
             for name in sorted(row.nodes)
         )
         raft = _raft(engines[row.nodes[0]])
@@ -224,21 +208,12 @@ class Membership:
 
     def _left_over(self, removed: Sequence[tuple[str, int]]) -> str:
         """A removed node must stop by itself if its incarnation was ever recorded."""
-        for name, node in list(self.world.nodes.items()):
+        for name, node in list(self.cluster.nodes.items()):
             if name not in self.wanted:
                 if node.up and (name, node.storage.disk.incarnation) in removed:
                     return f"{name} was not told that it was removed"
-                self.end(node)
+                self.cluster.retire(node)
         return ""
-
-    def judge_totals(self) -> None:
-        for group, judge in self.judges.items():
-            for node in self.world.nodes.values():
-                assert node.engine is not None
-                replica = node.engine.replicas.get(group)
-                if replica is not None:
-                    machine: Any = replica.machines["tally"]
-                    judge.total(machine.total)
 
 
 def _raft(engine: Engine) -> Any:

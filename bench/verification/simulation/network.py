@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -17,7 +17,15 @@ LATE_S = 2.0
 """The minimum delay of a late frame."""
 
 
-class Weather(msgspec.Struct):
+class Frame(NamedTuple):
+    """An unencoded frame. Most runs skip encoding between nodes, for speed."""
+
+    plugin: str
+    cluster: int
+    envelope: Any
+
+
+class Conditions(msgspec.Struct):
     """Per-frame fault probabilities, and latency in seconds."""
 
     lose: float = 0.0
@@ -28,10 +36,10 @@ class Weather(msgspec.Struct):
     jitter_s: float = 0.0005
 
 
-def draw_weather(source: random.Random) -> Weather:
+def draw_conditions(source: random.Random) -> Conditions:
     """A third of the runs have a perfect network apart from injected faults."""
     bad = source.random() < 0.67
-    return Weather(
+    return Conditions(
         lose=source.choice((0.0, 0.01, 0.05, 0.1)) if bad else 0.0,
         double=source.choice((0.0, 0.02, 0.1)) if bad else 0.0,
         reorder=source.choice((0.0, 0.02, 0.2)) if bad else 0.0,
@@ -41,7 +49,7 @@ def draw_weather(source: random.Random) -> Weather:
     )
 
 
-STORM = Weather(lose=0.3, double=0.2, reorder=0.3, late=0.05, latency_s=0.005, jitter_s=0.05)
+STORM = Conditions(lose=0.3, double=0.2, reorder=0.3, late=0.05, latency_s=0.005, jitter_s=0.05)
 
 
 class Network:
@@ -51,15 +59,17 @@ class Network:
     def __init__(
         self,
         source: random.Random,
-        weather: Weather,
+        conditions: Conditions,
         at: Callable[..., None],
         deliver: Callable[[str, str, Any], None],
         end_s: float,
         nodes: Sequence[str],
     ) -> None:
-        self.weather = self.fair = weather
+        self.conditions = self._normal = conditions
         self.end_s = end_s
         self.sent = 0
+        self.subscriptions: dict[str, tuple[bytes, ...]] = {}
+        """The topic prefixes that each client subscribed to."""
         self.counts = dict.fromkeys(("lost", "cut_off", "doubled", "overtaken", "late"), 0)
         self._random = source.random
         self._at = at
@@ -78,24 +88,24 @@ class Network:
             self.counts["cut_off"] += 1
             return
         if self._storm_until and now >= self._storm_until:
-            self._storm_until, self.weather = 0.0, self.fair
-        weather, draw, counts = self.weather, self._random, self.counts
+            self._storm_until, self.conditions = 0.0, self._normal
+        conditions, draw, counts = self.conditions, self._random, self.counts
         between_nodes = sender in self._nodes and to in self._nodes
-        if weather.late and draw() < weather.late:
+        if conditions.late and draw() < conditions.late:
             counts["late"] += 1
             earliest = now + LATE_S
             at = earliest + draw() * max(0.0, self.end_s - earliest)
             self._at(at, self._deliver, sender, to, frame)
             if not between_nodes:
                 return
-        if weather.lose and draw() < weather.lose:
+        if conditions.lose and draw() < conditions.lose:
             counts["lost"] += 1
             return
-        if between_nodes and weather.double and draw() < weather.double:
+        if between_nodes and conditions.double and draw() < conditions.double:
             counts["doubled"] += 1
-            self._at(now + weather.latency_s + draw() * 0.1, self._deliver, sender, to, frame)
-        at = now + weather.latency_s + draw() * weather.jitter_s
-        if weather.reorder and draw() < weather.reorder:
+            self._at(now + conditions.latency_s + draw() * 0.1, self._deliver, sender, to, frame)
+        at = now + conditions.latency_s + draw() * conditions.jitter_s
+        if conditions.reorder and draw() < conditions.reorder:
             counts["overtaken"] += 1
             at += draw() * 0.1
         else:
@@ -119,10 +129,10 @@ class Network:
 
     def storm(self, until: float) -> None:
         """Apply the worst conditions until the given time."""
-        self.weather, self._storm_until = STORM, until
+        self.conditions, self._storm_until = STORM, until
 
     def heal(self) -> None:
         """End all faults. Frames in flight still arrive."""
         self._cut_until.clear()
         self._clogged_until.clear()
-        self.weather, self._storm_until = Weather(), 0.0
+        self.conditions, self._storm_until = Conditions(), 0.0

@@ -6,10 +6,10 @@ graceful stop transfers leaderships first.
 
 from __future__ import annotations
 
-import random
 from collections import deque
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any, Protocol
 
 from ....bus.codec import Ask, PeerFrame, Publish
 from ....bus.frame import Kind, Malformed
@@ -21,12 +21,14 @@ from ....nodes.storage.maintenance import DiskMaintenance
 from ....nodes.storage.wal import CorruptLog
 from ....protocols.errors import Code
 from ....protocols.plugin import CONTROL, Failure, Request
-from ....protocols.records import GroupId, Identity, StateRecord
+from ....protocols.records import GroupId, GroupState, Identity, Member, Record, StateRecord
 from .clock import Clock
+from .network import Frame, Network
+from .scenario import Scenario
+from .scheduler import Scheduler
 from .storage import LogGone, Storage
-
-if TYPE_CHECKING:
-    from .simulator import World
+from .store import SimulatedStore
+from .trace import Trace
 
 FRAMES_A_TURN = 256
 INBOX_FRAMES = 4_000
@@ -36,18 +38,35 @@ TURN_S, FRAME_S = 0.000_05, 0.000_02
 RAN_MAX_S = 0.1
 """A longer gap between turns counts as a pause, not as running time."""
 
-TRANSFER_WAIT_S, FAREWELL_S = 1.0, 0.1
+TRANSFER_WAIT_S, LINGER_S = 1.0, 0.1
 """The same values as in the server process."""
 
 KINDS = (Kind.PEER, Kind.PUBLISH, Kind.ASK)
 
 
-class Frame(NamedTuple):
-    """An unencoded frame. Most runs skip encoding between nodes, for speed."""
+class Observer(Protocol):
+    """Sees what a node stores and does. Implemented by `RaftChecker`."""
 
-    plugin: str
-    cluster: int
-    envelope: Any
+    def recovered(self, node: SimulatedNode, groups: Mapping[GroupId, GroupState]) -> None: ...
+    def durable(self, node: SimulatedNode, records: Sequence[Record]) -> None: ...
+    def turned(self, node: SimulatedNode, effects: Effects) -> None: ...
+    def stopping(self, engine: Engine) -> None: ...
+    def wiped(self, node: SimulatedNode) -> None: ...
+
+
+class Host(Protocol):
+    """A node's deployment: its peers, its store and its supervisor. Implemented by `Cluster`."""
+
+    nodes: dict[str, SimulatedNode]
+    store: SimulatedStore | None
+
+    def configured_for(self, node: SimulatedNode) -> list[Member]: ...
+    def subscribers(self, publisher: str, topic: bytes) -> list[str]: ...
+    def restart(self, node: SimulatedNode) -> None: ...
+    def on_start_failed(self, node: SimulatedNode, error: Exception) -> None: ...
+    def on_disk_error(self, node: SimulatedNode, error: Exception) -> None: ...
+    def on_full(self, node: SimulatedNode) -> None: ...
+    def on_stop(self, node: SimulatedNode, reason: Failure) -> None: ...
 
 
 class SimulatedNode:
@@ -57,10 +76,24 @@ class SimulatedNode:
     and `led_since_s` the start of each leadership.
     """
 
-    def __init__(self, world: World, name: str) -> None:
-        self.world = world
+    def __init__(
+        self,
+        name: str,
+        scenario: Scenario,
+        scheduler: Scheduler,
+        network: Network,
+        trace: Trace,
+        host: Host,
+        observer: Observer,
+    ) -> None:
+        self.scenario = scenario
+        self.scheduler = scheduler
+        self.network = network
+        self.trace = trace
+        self.host = host
+        self.observer = observer
         self.name = name
-        self.random = random.Random(f"{world.seed}/node/{name}")
+        self.random = scenario.stream(f"node/{name}")
         self.clock = Clock(self.random)
         self.life = 0
         self.paused_until_s = 0.0
@@ -69,7 +102,7 @@ class SimulatedNode:
         self.heard: dict[str, float] = {}
         self.led_since_s: dict[GroupId, float] = {}
         self.engine: Engine | None = None
-        self.storage = Storage(self)
+        self.storage = Storage(self, self.random, scenario, scheduler)
         self._clear()
 
     def _clear(self) -> None:
@@ -79,7 +112,7 @@ class SimulatedNode:
         self._wake_s = float("inf")
         self._busy_until_s = 0.0
         self._leaving_until_s: float | None = None
-        self._farewell_until_s = 0.0
+        self._linger_until_s = 0.0
         self.disk_full: Failure | None = None
 
     @property
@@ -88,7 +121,7 @@ class SimulatedNode:
 
     @property
     def paused(self) -> bool:
-        return self.world.now < self.paused_until_s
+        return self.scheduler.now < self.paused_until_s
 
     def leads(self, group: int = CONTROL) -> bool:
         """Whether the node believes that it leads the group."""
@@ -96,55 +129,54 @@ class SimulatedNode:
 
     def now(self) -> float:
         """The time on the node's own clock."""
-        return self.clock.at(self.world.now)
+        return self.clock.at(self.scheduler.now)
 
     # Lifecycle
 
     def start(self) -> None:
         """Recover from disk and start, or report the error to the supervisor."""
-        world, storage = self.world, self.storage
+        storage = self.storage
         self.life += 1
         self._clear()
         self.paused_until_s = 0.0
         disk = storage.disk
         try:
             recovered = storage.open()
-            world.invariants.recovered(self, recovered)
+            self.observer.recovered(self, recovered)
             storage.in_flight = []
             identity = Identity(disk.cluster, self.name, storage.disk.incarnation)
             assert storage.log is not None and storage.snapshots is not None
             engine = assemble(
                 identity,
-                world.plugins(),
-                world.settings,
-                world.membership.configured_for(self),
+                self.scenario.plugins(),
+                self.scenario.settings,
+                self.host.configured_for(self),
                 recovered,
                 self.random.getrandbits(62),
                 storage.snapshots.restore,
             )
         except (CorruptLog, LogGone, DiskError) as error:
             storage.stop()
-            world.note("refuse", self.name, error)
-            world.repair.refused(self, error)
+            self.trace.note("refuse", self.name, error)
+            self.host.on_start_failed(self, error)
             return
-        storage.found_whole()
+        storage.mark_verified()
         self.engine = engine
         self._maintenance = DiskMaintenance(
             storage.snapshots,
             storage.log,
             execute=storage.execute,
             clock=lambda: float("inf"),  # one chunk per turn
-            schedule=lambda: self._schedule(world.now),
+            schedule=lambda: self._schedule(self.scheduler.now),
             on_full=self.on_full,
-            on_failed=self.fell,
+            on_failed=self.on_disk_error,
         )
-        self.on_long = self._maintenance.on_long
-        world.note("start", self.name, f"incarnation {storage.disk.incarnation}")
+        self.trace.note("start", self.name, f"incarnation {storage.disk.incarnation}")
         self.heard, self.led_since_s = {}, {}
         effects = engine.start(self.now())
-        world.invariants.turned(self, effects)
+        self.observer.turned(self, effects)
         self._carry_out(effects)
-        self._schedule(world.now + TURN_S)
+        self._schedule(self.scheduler.now + TURN_S)
 
     def crash(self, *, power: bool = True) -> None:
         """Cut the power, or with `power=False` kill only the process."""
@@ -154,16 +186,16 @@ class SimulatedNode:
         else:
             self.storage.kill()
 
-    def fell(self, error: Exception) -> None:
+    def on_disk_error(self, error: Exception) -> None:
         """Exit at once after a disk error, sending nothing more."""
-        self._end("fell", str(error))
+        self._end("on_disk_error", str(error))
         self.storage.stop()
-        self.world.repair.fell(self, error)
+        self.host.on_disk_error(self, error)
 
     def _end(self, kind: str, why: str = "") -> None:
         assert self.engine is not None
-        self.world.note(kind, self.name, why)
-        self.world.tally(self.engine)
+        self.trace.note(kind, self.name, why)
+        self.observer.stopping(self.engine)
         self.engine = None
         self.life += 1
         self._clear()
@@ -171,58 +203,62 @@ class SimulatedNode:
     def wipe(self) -> None:
         """Give the stopped node empty disks and thus a new incarnation."""
         assert self.engine is None
-        self.world.note("wipe", self.name, "")
+        self.trace.note("wipe", self.name, "")
         self.storage.replace()
-        self.world.invariants.wiped(self)
+        self.observer.wiped(self)
 
     def pause(self, until: float) -> None:
         """Suspend the process. Frames queue up and writes in flight complete."""
-        self.world.note("pause", self.name, f"until {until:.6f}")
+        self.trace.note("pause", self.name, f"until {until:.6f}")
         self.paused_until_s = until
         self._schedule(until)
 
     def resume(self) -> None:
         if self.paused:
-            self.paused_until_s = self.world.now
-            self._schedule(self.world.now)
+            self.paused_until_s = self.scheduler.now
+            self._schedule(self.scheduler.now)
 
     def run_at(self, rate: float) -> None:
         """Change the clock rate."""
-        self.clock.run_at(rate, self.world.now)
-        self._schedule(self.world.now)
+        self.clock.run_at(rate, self.scheduler.now)
+        self._schedule(self.scheduler.now)
 
     def leave(self) -> None:
         """Start a graceful stop (SIGTERM)."""
         if self._leaving_until_s is None:
-            self._leaving_until_s = self.world.now + TRANSFER_WAIT_S
-            self._schedule(self.world.now)
+            self._leaving_until_s = self.scheduler.now + TRANSFER_WAIT_S
+            self._schedule(self.scheduler.now)
 
     def receive(self, sender: str, frame: Any) -> None:
         if self.engine is None or len(self._inbox) >= INBOX_FRAMES:
             return
         self._inbox.append((sender, frame))
-        self._schedule(self.world.now)
+        self._schedule(self.scheduler.now)
 
-    def store_answered(self, life: int, asked: tuple[str, int, Any, Any], outcome: Any) -> None:
+    def _on_stored(self, life: int, task: tuple[str, int, Any, Any], outcome: Any) -> None:
         """A task for the external store completed or timed out."""
         if life == self.life:
-            plugin, group, _, token = asked
+            plugin, group, _, token = task
             self._stored.append((plugin, group, token, outcome))
-            self._schedule(self.world.now)
+            self._schedule(self.scheduler.now)
 
     # The `StorageListener` interface
 
-    def durable(self, write_number: int) -> None:
+    def durable(self, write_number: int, records: Sequence[Record]) -> None:
+        self.observer.durable(self, records)
         self._durable = write_number
-        self._schedule(self.world.now)
+        self._schedule(self.scheduler.now)
+
+    def on_long(self, groups: list[GroupId]) -> None:
+        self._maintenance.on_long(groups)
 
     def on_full(self, error: DiskFull) -> None:
         """Release the reserve, which suffices to transfer leaderships and refuse requests."""
         assert self.engine is not None
         self.engine.refusing = self.disk_full = Failure(Code.DISK_FULL, str(error))
         self.storage.disk.release_reserve()
-        self.world.repair.full(self)
-        self._schedule(self.world.now)
+        self.host.on_full(self)
+        self._schedule(self.scheduler.now)
 
     # Turns
 
@@ -230,17 +266,17 @@ class SimulatedNode:
         at = max(at, self._busy_until_s, self.paused_until_s)
         if at < self._wake_s:
             self._wake_s = at
-            self.world.at(at, self._turn, self.life, at)
+            self.scheduler.at(at, self._turn, self.life, at)
 
     def _turn(self, life: int, at: float) -> None:
         if life != self.life or at != self._wake_s:
-            self.world.events -= 1  # a superseded timer is not an event
+            self.scheduler.events -= 1  # a superseded timer is not an event
             return
         self._wake_s = float("inf")
-        world, engine = self.world, self.engine
+        engine = self.engine
         if engine is None:
             return
-        if world.now < self.paused_until_s:
+        if self.scheduler.now < self.paused_until_s:
             self._schedule(self.paused_until_s)
             return
         before = engine.now
@@ -258,41 +294,41 @@ class SimulatedNode:
         for _ in range(frames):
             self._take(engine, *inbox.popleft())
         if self._leaving_until_s is not None:
-            self._give_away(engine)
+            self._transfer_leaderships(engine)
         if self.disk_full is not None:
             self._maintenance.hand_over(engine)
         effects = engine.end()
-        self._busy_until_s = world.now + TURN_S + frames * FRAME_S
-        world.invariants.turned(self, effects)
+        self._busy_until_s = self.scheduler.now + TURN_S + frames * FRAME_S
+        self.observer.turned(self, effects)
         self._carry_out(effects)
         if self.engine is None:
             return
         if self._leaving_until_s is not None and self._may_leave():
             self._end("stop")
             self.storage.close()
-            world.repair.left(self)
+            self.host.restart(self)
             return
-        self._maintenance.work(world.now)
+        self._maintenance.work(self.scheduler.now)
         if inbox or self._durable:
-            self._schedule(world.now)
+            self._schedule(self.scheduler.now)
         resume = self._maintenance.deadline()
         if resume is not None:
             self._schedule(resume)
         deadline = engine.deadline()
         if deadline is not None:
-            self._schedule(max(self.clock.when(deadline), world.now))
+            self._schedule(max(self.clock.when(deadline), self.scheduler.now))
 
-    def _give_away(self, engine: Engine) -> None:
+    def _transfer_leaderships(self, engine: Engine) -> None:
         if not engine.log.transfer():
-            self._farewell_until_s = self.world.now + FAREWELL_S
+            self._linger_until_s = self.scheduler.now + LINGER_S
 
     def _may_leave(self) -> bool:
         """Whether the transfers have finished or timed out, and all writes are complete."""
         assert self._leaving_until_s is not None
-        until_s = min(self._leaving_until_s, self._farewell_until_s)
-        if self.world.now >= until_s and self.storage.idle:
+        until_s = min(self._leaving_until_s, self._linger_until_s)
+        if self.scheduler.now >= until_s and self.storage.idle:
             return True
-        self._schedule(self.world.now + 0.01)
+        self._schedule(self.scheduler.now + 0.01)
         return False
 
     def _take(self, engine: Engine, sender: str, frame: Any) -> None:
@@ -303,7 +339,7 @@ class SimulatedNode:
                 return
         else:
             try:
-                plugin, theirs, envelope = self.world.codec.decode(
+                plugin, theirs, envelope = self.scenario.codec.decode(
                     frame, ours, KINDS, first_contact=True
                 )
             except Malformed as malformed:
@@ -342,13 +378,10 @@ class SimulatedNode:
     # Effects
 
     def _carry_out(self, effects: Effects) -> None:
-        world = self.world
         if effects.cluster is not None:
             self.storage.disk.cluster = effects.cluster
         if effects.stop is not None:
-            if effects.stop.code is not Code.REMOVED or self.name in world.membership.wanted:
-                world.fail(f"{self.name} stopped: {effects.stop.text}")
-            world.membership.end(self)
+            self.host.on_stop(self, effects.stop)
             return
         leaving = self._frames(effects) if effects.messages or effects.answers else []
         if effects.hints:
@@ -361,19 +394,21 @@ class SimulatedNode:
             leaving = leaving[: self.random.randint(0, len(leaving))]
             self._leave(leaving)
             self.crash()
-            world.repair.restart(self)
+            self.host.restart(self)
             return
         if effects.records:
             try:
                 self.storage.submit(effects.write_number, effects.records)
             except DiskError as error:
                 self._leave(leaving[: self.random.randint(0, len(leaving))])
-                self.fell(error)
+                self.on_disk_error(error)
                 return
         if effects.disk_tasks:
             self._maintenance.submit(effects.disk_tasks)
-        for asked in effects.store_tasks:
-            world.ask_store(self, asked)
+        for task in effects.store_tasks:
+            assert self.host.store is not None, "this run has no external store"
+            reply = partial(self._on_stored, self.life, task)
+            self.host.store.submit(self.name, task[1], task[2], reply)
         if leaving:
             self._leave(leaving)
 
@@ -385,7 +420,7 @@ class SimulatedNode:
         return any(isinstance(record, StateRecord) for record in effects.records)
 
     def _leave(self, leaving: list[tuple[str, Any]]) -> None:
-        send, at = self.world.network.send, self.world.now + TURN_S
+        send, at = self.network.send, self.scheduler.now + TURN_S
         for to, frame in leaving:
             send(at, self.name, to, frame)
 
@@ -393,10 +428,10 @@ class SimulatedNode:
         assert self.engine is not None
         identity, log = self.engine.identity, self.engine.log
         cluster = identity.cluster
-        codec, leaving = self.world.codec, []
+        codec, leaving = self.scenario.codec, []
         for (to, plugin), messages in effects.messages.items():
             heard = log.recorded_incarnation(to) or 0
-            if self.world.drawn.encode:
+            if self.scenario.drawn.encode:
                 frames: Sequence[Any] = codec.encode_peer(
                     plugin, cluster, self.name, identity.incarnation, heard, messages
                 )
@@ -413,7 +448,7 @@ class SimulatedNode:
 
     def _hints(self, effects: Effects) -> list[tuple[str, Any]]:
         assert self.engine is not None
-        cluster, encode = self.engine.identity.cluster, self.world.codec.encode_tell
+        cluster, encode = self.engine.identity.cluster, self.scenario.codec.encode_tell
         return [
             (route, frame)
             for (route, plugin), hints in effects.hints.items()
@@ -426,9 +461,14 @@ class SimulatedNode:
         identity, leaving = self.engine.identity, []
         for (plugin, topic), messages in by_topic(effects).items():
             said = (self.name, identity.incarnation, 0, messages)  # gaps are not tracked here
-            encoded = self.world.codec.encode_publish(plugin, identity.cluster, *said)
+            encoded = self.scenario.codec.encode_publish(plugin, identity.cluster, *said)
             plain = Frame(plugin, identity.cluster, Publish(*said))
-            for to in self.world.subscribers(self.name, topic):
-                decoded = to in self.world.nodes and not self.world.drawn.encode
+            for to in self.host.subscribers(self.name, topic):
+                decoded = to in self.host.nodes and not self.scenario.drawn.encode
                 leaving.append((to, plain if decoded else encoded))
         return leaving
+
+
+def engines_of(nodes: Mapping[str, SimulatedNode]) -> list[Engine]:
+    """The engines of the nodes that are up."""
+    return [node.engine for node in nodes.values() if node.engine is not None]

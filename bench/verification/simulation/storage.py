@@ -10,7 +10,7 @@ import contextlib
 import random
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from ....nodes.storage.disk import DiskError, DiskFull, disk_error
 from ....nodes.storage.log import Log
@@ -18,9 +18,8 @@ from ....nodes.storage.log_writer import COMPACTION_RETRY_S
 from ....nodes.storage.snapshots import SnapshotStore
 from ....protocols.records import Entry, GroupId, GroupState, Record
 from .disk import SimulatedDisk
-
-if TYPE_CHECKING:
-    from .node import SimulatedNode
+from .scenario import Scenario
+from .scheduler import Scheduler
 
 FIRST_SEGMENT_BYTES = 8 * 1024
 
@@ -39,20 +38,36 @@ class LogGone(Exception):
     """The directory has a cluster id but no WAL. A real node takes a new incarnation."""
 
 
+class StorageListener(Protocol):
+    """The process that uses the storage. `life` changes whenever it starts or stops."""
+
+    name: str
+    life: int
+
+    def durable(self, write_number: int, records: Sequence[Record]) -> None: ...
+    def on_full(self, error: DiskFull) -> None: ...
+    def on_long(self, groups: list[GroupId]) -> None: ...
+    def on_disk_error(self, error: Exception) -> None: ...
+
+
 class Storage:
     """One node's disks, with `log` and `snapshots` open while it runs. After a crash the records
     `in_flight` are either all there or all missing."""
 
-    def __init__(self, node: SimulatedNode) -> None:
+    def __init__(
+        self, node: StorageListener, source: random.Random, scenario: Scenario, scheduler: Scheduler
+    ) -> None:
         self.node = node
-        self.world = node.world
-        self.random = node.random
-        name, seed = node.name, node.world.seed
+        self.scenario = scenario
+        self.scheduler = scheduler
+        self.random = source
+        self.torn = 0
+        """Power losses that interrupted a write."""
         self.disk = SimulatedDisk(
-            random.Random(f"{seed}/disk/{name}"), self.random.getrandbits(62) + 1
+            scenario.stream(f"disk/{node.name}"), self.random.getrandbits(62) + 1
         )
-        self.snapshot_disk = SimulatedDisk(random.Random(f"{seed}/snapshots/{name}"), 0)
-        self.sync_s = self.world.drawn.sync_s
+        self.snapshot_disk = SimulatedDisk(scenario.stream(f"snapshots/{node.name}"), 0)
+        self.sync_s = self.scenario.drawn.sync_s
         self.slow_until_s = 0.0
         self.in_flight: list[Record] = []
         self._empty = True
@@ -65,7 +80,7 @@ class Storage:
         self._writes: list[tuple[int, Sequence[Record]]] = []
         self._writing = False
         self._jobs: deque[tuple[Callable[[], Any], Callable[[Any], None]]] = deque()
-        self._told: tuple[int, float] = (0, 0.0)
+        self._compaction: tuple[int, float] = (0, 0.0)
         self._full = False
 
     @property
@@ -77,10 +92,10 @@ class Storage:
         """Whether a disk has, or is about to have, undetected damage."""
         return any(disk.suspect for disk in self.disks)
 
-    def found_whole(self) -> None:
+    def mark_verified(self) -> None:
         """Recovery succeeded, so damage it did not need to read is harmless."""
         for disk in self.disks:
-            disk.found_whole()
+            disk.mark_verified()
 
     def replace(self) -> None:
         """Install empty disks with a new incarnation."""
@@ -95,11 +110,11 @@ class Storage:
         """Recover as a real node does, raising the same errors."""
         self._clear()
         try:
-            log = (ForgetfulLog if self.world.drawn.forgetful else Log)(
+            log = (ForgetfulLog if self.scenario.drawn.forgetful else Log)(
                 self.disk,
                 node=self.node.name,
                 incarnation=self.disk.incarnation,
-                segment_bytes=self.world.drawn.segment_bytes,
+                segment_bytes=self.scenario.drawn.segment_bytes,
                 first_segment_bytes=FIRST_SEGMENT_BYTES,
             )
             recovered = log.open()
@@ -133,7 +148,7 @@ class Storage:
         self._prepare_in_part()
         self._forget()
         for disk in self.disks:
-            self.world.torn += disk.crash()
+            self.torn += disk.crash()
 
     def kill(self) -> None:
         """Kill the process. The next one reads what this one wrote, synced or not."""
@@ -177,26 +192,27 @@ class Storage:
         self.log.write(self.log.encode(records))
         draw = self.random.random()
         seconds = self.sync_s * (0.5 + draw)
-        if draw < 0.01 or self.world.now < self.slow_until_s:
+        if draw < 0.01 or self.scheduler.now < self.slow_until_s:
             seconds += self.random.random() * 0.5
-        self.world.at(self.world.now + seconds, self._written, self.node.life, writes[-1][0])
+        self.scheduler.at(
+            self.scheduler.now + seconds, self._written, self.node.life, writes[-1][0]
+        )
 
     def _written(self, life: int, number: int) -> None:
         if life != self.node.life or self.log is None:
             return
         self.disk.settle()
-        self.world.invariants.durable(self.node, self.in_flight)
-        self.in_flight = []
+        records, self.in_flight = self.in_flight, []
         self._writing = False
-        self.node.durable(number)
+        self.node.durable(number, records)
         try:
-            self._tend()
+            self._maintain_segments()
             if self._writes:
                 self._write()
         except DiskError as error:
-            self.node.fell(error)
+            self.node.on_disk_error(error)
 
-    def _tend(self) -> None:
+    def _maintain_segments(self) -> None:
         """Allocate the next segment and remove released ones, as `LogWriter` does."""
         assert self.log is not None
         wants = self.log.wants_segment
@@ -209,11 +225,11 @@ class Storage:
                 self._full = True
                 self.node.on_full(error)
             self.disk.settle()
-        oldest, now = self.log.oldest, self.world.now
-        if oldest != self._told[0] or now >= self._told[1] + COMPACTION_RETRY_S:
+        oldest, now = self.log.oldest, self.scheduler.now
+        if oldest != self._compaction[0] or now >= self._compaction[1] + COMPACTION_RETRY_S:
             groups = self.log.pinning()
             if groups:
-                self._told = oldest, now
+                self._compaction = oldest, now
                 self.node.on_long(groups)
         if self.log.release():
             self.disk.settle()
@@ -231,9 +247,9 @@ class Storage:
         """Run the first job now and report its result after a simulated delay."""
         result = self._jobs[0][0]()
         seconds = self.sync_s * self.random.random()
-        if self.world.now < self.slow_until_s:
+        if self.scheduler.now < self.slow_until_s:
             seconds += self.random.random() * 0.5
-        self.world.at(self.world.now + seconds, self._end_job, self.node.life, result)
+        self.scheduler.at(self.scheduler.now + seconds, self._end_job, self.node.life, result)
 
     def _end_job(self, life: int, result: Any) -> None:
         if life != self.node.life:

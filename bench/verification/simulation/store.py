@@ -7,16 +7,15 @@ can be unreachable, restart with or without its data, or be flushed.
 from __future__ import annotations
 
 import random
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 from ....nodes.stores.memory import MemoryStore
 from ....protocols.errors import Code
 from ....protocols.mesi.store import Save, Wipe
 from ....protocols.plugin import Failure
-
-if TYPE_CHECKING:
-    from .node import SimulatedNode
-    from .simulator import World
+from .scheduler import Scheduler
+from .trace import Trace
 
 TIMEOUT_S = 0.5
 LATE_S = 4.0
@@ -29,60 +28,63 @@ UNSURE = Failure(Code.STORE_UNSURE, "the store did not answer")
 class SimulatedStore:
     """One server shared by all nodes."""
 
-    def __init__(self, world: World) -> None:
-        source = self._random = random.Random(f"{world.seed}/store")
-        self._world = world
+    def __init__(self, source: random.Random, scheduler: Scheduler, trace: Trace) -> None:
+        self._random = source
+        self.scheduler = scheduler
+        self.trace = trace
         self._lose = source.choice((0.0, 0.01, 0.05))
         self._away_until_s = self._stopped_until_s = 0.0
         self._healed = False
         self.restarts = self.flushes = 0
-        self.memory = MemoryStore(lambda: world.now, lambda: f"{source.getrandbits(32):08x}")
+        self.memory = MemoryStore(
+            lambda: self.scheduler.now, lambda: f"{source.getrandbits(32):08x}"
+        )
 
     def start(self) -> None:
         """Inject a fault every few seconds until `heal`."""
-        self._world.at(self._world.now + self._random.uniform(0.5, 3.0), self._strike)
+        self.scheduler.at(self.scheduler.now + self._random.uniform(0.5, 3.0), self._inject)
 
     def heal(self) -> None:
         self._healed = True
         self._lose = self._away_until_s = self._stopped_until_s = 0.0
 
-    def ask(self, node: SimulatedNode, asked: tuple[str, int, Any, Any]) -> None:
+    def submit(self, node: str, group: int, task: Any, reply: Callable[[Any], None]) -> None:
         """Run a task and call `reply` once with its outcome."""
-        world, draw = self._world, self._random.random
-        now, life = world.now, node.life
+        draw = self._random.random
+        now = self.scheduler.now
         arrives = now + 0.0002 + draw() * 0.002
         if now < self._away_until_s:
-            world.at(arrives, node.store_answered, life, asked, AWAY)
+            self.scheduler.at(arrives, reply, AWAY)
             return
         arrives = max(arrives, self._stopped_until_s)
-        unanswered = UNSURE if isinstance(asked[2], Save | Wipe) else AWAY
+        unanswered = UNSURE if isinstance(task, Save | Wipe) else AWAY
         if self._lose and draw() < self._lose:
             if draw() < 0.7:
-                world.at(now + draw() * LATE_S, self._land, asked)
-            world.at(now + TIMEOUT_S, node.store_answered, life, asked, unanswered)
+                self.scheduler.at(now + draw() * LATE_S, self._run_late, group, task)
+            self.scheduler.at(now + TIMEOUT_S, reply, unanswered)
         elif arrives > now + TIMEOUT_S:
-            world.at(arrives, self._land, asked)
-            world.at(now + TIMEOUT_S, node.store_answered, life, asked, unanswered)
+            self.scheduler.at(arrives, self._run_late, group, task)
+            self.scheduler.at(now + TIMEOUT_S, reply, unanswered)
         else:
-            world.at(arrives, self._answer, node, life, asked)
+            self.scheduler.at(arrives, self._answer, node, group, task, reply)
 
-    def _land(self, asked: tuple[str, int, Any, Any]) -> None:
+    def _run_late(self, group: int, task: Any) -> None:
         """Run a task whose caller has timed out."""
-        self._world.note("store", "late", asked[2])
-        self.memory.carry_out(asked[1], asked[2])
+        self.trace.note("store", "late", task)
+        self.memory.carry_out(group, task)
 
-    def _answer(self, node: SimulatedNode, life: int, asked: tuple[str, int, Any, Any]) -> None:
-        outcome = self.memory.carry_out(asked[1], asked[2])
-        self._world.note("store", node.name, (asked[1], asked[2], outcome))
-        later = self._world.now + 0.0002 + self._random.random() * 0.002
-        self._world.at(later, node.store_answered, life, asked, outcome)
+    def _answer(self, node: str, group: int, task: Any, reply: Callable[[Any], None]) -> None:
+        outcome = self.memory.carry_out(group, task)
+        self.trace.note("store", node, (group, task, outcome))
+        later = self.scheduler.now + 0.0002 + self._random.random() * 0.002
+        self.scheduler.at(later, reply, outcome)
 
-    def _strike(self) -> None:
+    def _inject(self) -> None:
         if self._healed:
             return
-        now, draw = self._world.now, self._random
+        now, draw = self.scheduler.now, self._random
         kind = draw.choice(("stop", "away", "restart", "lose", "flush"))
-        self._world.note("fault", "store", kind)
+        self.trace.note("fault", "store", kind)
         if kind == "stop":
             self._stopped_until_s = now + draw.random() * 2.0
         elif kind == "away":
@@ -96,4 +98,4 @@ class SimulatedStore:
             self.memory.restart()
             if kind == "lose":
                 self.memory.flush()
-        self._world.at(now + draw.uniform(0.5, 3.0), self._strike)
+        self.scheduler.at(now + draw.uniform(0.5, 3.0), self._inject)

@@ -1,5 +1,4 @@
-"""The parts of a chaos run that need no process: the switch, the disk that notes, the damage, and
-what is carried from round to round."""
+"""Chaos components that need no process: the switch, the undo log, damage and round checks."""
 
 from __future__ import annotations
 
@@ -161,7 +160,7 @@ def test_damage_is_done_to_what_is_held(home: Path, seed: int) -> None:
     assert len(cut.read_bytes()) < len(before[cut].rstrip(b"\0"))
 
 
-# What is judged, and what is carried over
+# Checking across rounds
 
 
 def test_tokens_rise_over_rounds() -> None:

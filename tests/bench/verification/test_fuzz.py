@@ -1,7 +1,4 @@
-"""Bytes nobody wrote: thousands of them here, millions with `python -m coterie.bench.fuzz`.
-
-And one flipped bit at every byte of what a node keeps.
-"""
+"""Short fuzz runs, and a bit flip at every byte of a WAL and a snapshot."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The checker of histories: what can be explained passes, what cannot is caught."""
+"""The linearizability checker accepts valid histories and rejects invalid ones."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The parts of the simulator: its disk, its network, its judge and its command."""
+"""The parts of the simulator: its disk, its network, its checker and its command."""
 
 from __future__ import annotations
 
@@ -9,22 +9,24 @@ import pytest
 from click.testing import CliRunner
 
 from coterie.__main__ import cli
-from coterie.bench.verification.simulation.checkers.locks import Belief, CountJudge, LockJudge
-from coterie.bench.verification.simulation.checkers.raft import Violation
+from coterie.bench.verification.simulation.checkers.counter import CounterChecker
+from coterie.bench.verification.simulation.checkers.locks import Belief, LockChecker
 from coterie.bench.verification.simulation.disk import SECTOR, SimulatedDisk
-from coterie.bench.verification.simulation.network import LATE_S, Network, Weather
-from coterie.bench.verification.simulation.simulator import Failed, Options, World
+from coterie.bench.verification.simulation.network import LATE_S, Conditions, Network
+from coterie.bench.verification.simulation.scenario import Options
+from coterie.bench.verification.simulation.simulator import Failed, Simulation
+from coterie.bench.verification.simulation.violation import Violation
 from coterie.protocols.commands import Window
 
 
 class Client:
-    """What the judge needs of one."""
+    """What the checker needs of one."""
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.alive = True
 
-    def counts_on(self, session: Any) -> bool:
+    def session_valid(self, session: Any) -> bool:
         return self.alive
 
 
@@ -107,14 +109,16 @@ def test_a_file_made_in_part_is_shorter_and_empty() -> None:
     assert len(sizes) == 5
 
 
-def deliveries(weather: Weather, cut: tuple[str, str] | None = None) -> list[tuple[float, Any]]:
+def deliveries(
+    conditions: Conditions, cut: tuple[str, str] | None = None
+) -> list[tuple[float, Any]]:
     """When 200 frames from "a" to "b", one each millisecond, come."""
     came: list[tuple[float, Any]] = []
 
     def at(time: float, action: Any, *arguments: Any) -> None:
         came.append((time, arguments[-1]))
 
-    network = Network(random.Random(1), weather, at, lambda *_: None, 10.0, ("a", "b"))
+    network = Network(random.Random(1), conditions, at, lambda *_: None, 10.0, ("a", "b"))
     if cut is not None:
         network.cut(*cut, until=0.1)
     for number in range(200):
@@ -123,34 +127,27 @@ def deliveries(weather: Weather, cut: tuple[str, str] | None = None) -> list[tup
 
 
 def test_a_good_network_loses_nothing_and_keeps_the_order() -> None:
-    came = sorted(deliveries(Weather(jitter_s=0.01)), key=lambda each: each[0])
+    came = sorted(deliveries(Conditions(jitter_s=0.01)), key=lambda each: each[0])
     assert [frame for _, frame in came] == list(range(200))
 
 
 def test_a_bad_network_loses_doubles_and_reorders() -> None:
-    came = [frame for _, frame in sorted(deliveries(Weather(lose=0.1, double=0.1, reorder=0.1)))]
+    came = [frame for _, frame in sorted(deliveries(Conditions(lose=0.1, double=0.1, reorder=0.1)))]
     assert set(came) < set(range(200))
     assert len(came) > len(set(came))
     assert came != sorted(came)
 
 
 def test_a_late_copy_comes_long_after() -> None:
-    came = deliveries(Weather(late=0.5))
+    came = deliveries(Conditions(late=0.5))
     late = [(time, frame) for time, frame in came if time > frame / 1000 + LATE_S]
     assert len(late) > 50
     assert len(came) == 200 + len(late)
 
 
 def test_a_cut_is_one_way_and_ends() -> None:
-    assert [frame for _, frame in deliveries(Weather(), ("a", "b"))] == list(range(100, 200))
-    assert len(deliveries(Weather(), ("b", "a"))) == 200
-
-
-class NoWorld:
-    """What a judge needs of one before its end."""
-
-
-WORLD: Any = NoWorld()
+    assert [frame for _, frame in deliveries(Conditions(), ("a", "b"))] == list(range(100, 200))
+    assert len(deliveries(Conditions(), ("b", "a"))) == 200
 
 
 def belief(client: Any, token: int, shared: bool = False) -> Belief:
@@ -158,58 +155,58 @@ def belief(client: Any, token: int, shared: bool = False) -> Belief:
 
 
 def test_two_holders_are_seen() -> None:
-    judge, one, two = LockJudge(WORLD), Client("one"), Client("two")
-    judge.granted(belief(one, 1))
+    checker, one, two = LockChecker(), Client("one"), Client("two")
+    checker.granted(belief(one, 1))
     with pytest.raises(Violation, match="both believe"):
-        judge.granted(belief(two, 2))
+        checker.granted(belief(two, 2))
     one.alive = False
-    judge.granted(belief(two, 2))
+    checker.granted(belief(two, 2))
 
 
 def test_readers_share_and_bar_a_writer() -> None:
-    judge = LockJudge(WORLD)
-    judge.granted(belief(Client("one"), 1, shared=True))
-    judge.granted(belief(Client("two"), 1, shared=True))
+    checker = LockChecker()
+    checker.granted(belief(Client("one"), 1, shared=True))
+    checker.granted(belief(Client("two"), 1, shared=True))
     with pytest.raises(Violation, match="both believe"):
-        judge.granted(belief(Client("three"), 2))
+        checker.granted(belief(Client("three"), 2))
 
 
 def test_a_token_that_does_not_rise_is_seen() -> None:
-    judge, one = LockJudge(WORLD), Client("one")
-    judge.granted(belief(one, 5))
+    checker, one = LockChecker(), Client("one")
+    checker.granted(belief(one, 5))
     one.alive = False
     for token in (4, 5):
         with pytest.raises(Violation, match=f"token {token} after 5"):
-            judge.granted(belief(Client("two"), token))
+            checker.granted(belief(Client("two"), token))
 
 
 def test_a_lost_or_doubled_addition_is_seen() -> None:
-    judge = CountJudge(WORLD)
-    judge.added("one", 2, 2, floor=0)
+    checker = CounterChecker({})
+    checker.added("one", 2, 2, floor=0)
     with pytest.raises(Violation, match="was told to one too"):
-        judge.added("two", 2, 3, floor=0)
+        checker.added("two", 2, 3, floor=0)
     with pytest.raises(Violation, match="was told before"):
-        judge.added("two", 1, 2, floor=2)
+        checker.added("two", 1, 2, floor=2)
     with pytest.raises(Violation, match="reads 1"):
-        judge.read("two", 1, floor=2)
+        checker.read("two", 1, floor=2)
     with pytest.raises(Violation, match="the counter is 1"):
-        judge.total(1)
+        checker.total(1)
 
 
 def test_a_total_may_hold_what_nobody_knows_of() -> None:
-    judge = CountJudge(WORLD)
-    judge.added("one", 2, 2, floor=0)
-    judge.indeterminate = 3
-    judge.total(2)
-    judge.total(5)
+    checker = CounterChecker({})
+    checker.added("one", 2, 2, floor=0)
+    checker.indeterminate = 3
+    checker.total(2)
+    checker.total(5)
     with pytest.raises(Violation):
-        judge.total(6)
+        checker.total(6)
 
 
 def test_a_session_that_ends_early_is_seen() -> None:
-    LockJudge(WORLD).lost("one", 7, -0.1)
+    LockChecker().lost("one", 7, -0.1)
     with pytest.raises(Violation, match="before its time"):
-        LockJudge(WORLD).lost("one", 7, 0.1)
+        LockChecker().lost("one", 7, 0.1)
 
 
 def test_options_are_told_as_arguments() -> None:
@@ -220,7 +217,7 @@ def test_options_are_told_as_arguments() -> None:
 def test_the_command_tells_what_happened() -> None:
     run = CliRunner().invoke(cli, ["simulate", "--seed", "1", "--seconds", "1"])
     assert run.exit_code == 0
-    assert "every promise kept" in run.output
+    assert "no violations" in run.output
 
 
 def test_the_command_prints_every_event() -> None:
@@ -232,7 +229,7 @@ def test_the_command_shares_seeds_among_processes() -> None:
     arguments = ["simulate", "--seeds", "1..4", "--seconds", "1", "--processes", "2"]
     run = CliRunner().invoke(cli, arguments)
     assert run.exit_code == 0, run.output
-    assert run.output.startswith("4 worlds")
+    assert run.output.startswith("4 runs")
 
 
 @pytest.mark.parametrize(
@@ -249,7 +246,7 @@ def test_wrong_usage_is_refused(arguments: list[str]) -> None:
     assert CliRunner().invoke(cli, ["simulate", *arguments]).exit_code == 2
 
 
-def test_a_failing_world_exits_1_and_names_its_replay(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failing_run_exits_1_and_names_its_replay(monkeypatch: pytest.MonkeyPatch) -> None:
     def forget(window: Window, done_below: int) -> None:
         raise Violation("on purpose")
 
@@ -259,4 +256,4 @@ def test_a_failing_world_exits_1_and_names_its_replay(monkeypatch: pytest.Monkey
     assert "replay: coterie simulate --seed" in run.output
     assert "--seconds 2.0" in run.output
     with pytest.raises(Failed, match="on purpose"):
-        World(1).run()
+        Simulation(1).run()

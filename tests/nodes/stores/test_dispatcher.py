@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from coterie.bench.verification.simulation.simulator import Options, World
+from coterie.bench.verification.simulation.scenario import Options
+from coterie.bench.verification.simulation.simulator import Simulation
 from coterie.bench.verification.simulation.store import SimulatedStore
 from coterie.nodes.engine.assembly import assemble
 from coterie.nodes.engine.engine import Engine
@@ -196,20 +197,21 @@ def test_closing_ends_what_is_under_way() -> None:
 
 
 ALONE = 99
-"""A group without a home: in some worlds the homes of caches raise the fences of theirs."""
+"""A group without a home: in some runs the homes of caches raise the fences of theirs."""
 
 
-class StoreWorld(World):
+class StoreSimulation(Simulation):
     """Every node saves to the store all the time, and keeps what it was told."""
 
     def __init__(self, seed: int) -> None:
         self.askers: list[Saver] = []
-        super().__init__(seed, Options(seconds=5.0, faults="pause"))
-        self.store = SimulatedStore(self)
+        super().__init__(seed, Options(seconds=5.0, faults="pause"), extra_plugins=self.plugins)
+        self.store = SimulatedStore(self.scenario.stream("store"), self.scheduler, self.trace)
+        self.cluster.store = self.store
 
     def plugins(self) -> list[Plugin]:
         self.askers.append(Saver())
-        return [*super().plugins(), self.askers[-1]]
+        return [self.askers[-1]]
 
 
 class Saver(Asker):
@@ -234,13 +236,13 @@ def keep(version: int) -> Keep:
     return Keep("c", "k", version, b"%d" % version)
 
 
-def test_in_a_simulated_world_a_store_fails_in_every_way() -> None:
+def test_in_a_simulation_a_store_fails_in_every_way() -> None:
     kinds: set[str] = set()
     for seed in range(1, 6):
-        world = StoreWorld(seed)
-        world.run()
-        assert world.store is not None
-        for saver in world.askers:
+        sim = StoreSimulation(seed)
+        sim.run()
+        assert sim.store is not None
+        for saver in sim.askers:
             tokens = [token for _, token, _ in saver.ended]
             assert len(tokens) == len(set(tokens)), "a task was answered twice"
             assert len(tokens) >= saver.asked - 40
@@ -254,17 +256,17 @@ def test_in_a_simulated_world_a_store_fails_in_every_way() -> None:
 
 def test_one_seed_gives_one_life_of_the_store() -> None:
     def story() -> list[Any]:
-        world = StoreWorld(3)
-        world.run()
-        return [saver.ended for saver in world.askers]
+        sim = StoreSimulation(3)
+        sim.run()
+        return [saver.ended for saver in sim.askers]
 
     assert story() == story()
 
 
 def test_what_lands_late_replaces_nothing_newer() -> None:
-    world = StoreWorld(1)
-    assert world.store is not None
-    memory = world.store.memory
+    sim = StoreSimulation(1)
+    assert sim.store is not None
+    memory = sim.store.memory
     assert type(memory.carry_out(1, RaiseFence(5))) is Fenced
     run = memory.run
     assert type(memory.carry_out(1, Save(5, (keep(9),)))) is Stored

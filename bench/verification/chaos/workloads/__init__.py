@@ -26,7 +26,7 @@ FINISHES = ("queue", "cache")
 
 
 class Judged(msgspec.Struct):
-    """The verdict on one round of a workload. `failures` are (what it is, text, SVG)."""
+    """The result of checking one round of a workload. `failures` are (title, text, SVG)."""
 
     keys: int = 0
     operations: int = 0
@@ -35,23 +35,23 @@ class Judged(msgspec.Struct):
     counts: dict[str, int] = {}
     """Operations by action and outcome."""
     messages: dict[str, int] = {}
-    """Of queues: what became of messages."""
+    """Queue messages by outcome."""
     failures: list[tuple[str, str, str]] = []
 
 
 class Workload(Protocol):
-    """One kind of work. `work` runs in the clients' processes, `judge` in that of the run."""
+    """`work` and `finish` run in client processes, `check` in the runner."""
 
     async def work(self, work: Work) -> None:
-        """Ask and write down until the work is ending."""
+        """Run and record operations until the round ends."""
         ...
 
     async def finish(self, work: Work) -> None:
-        """At the end of a round, when nobody else works any more; of `FINISHES` only."""
+        """The final step, after all other clients exited. Called for `FINISHES` only."""
         ...
 
     def judge(self, records: Sequence[Record]) -> Judged:
-        """Judge the records of a round, all its clients' together; rounds come in their order."""
+        """Check the combined history of a round. Rounds are checked in order."""
         ...
 
 

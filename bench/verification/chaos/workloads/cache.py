@@ -1,7 +1,7 @@
-"""Keys of a cache: read, written, swapped, counted and deleted, near and far.
+"""Cache workload: get, set, add, cas, incr and delete, with and without a near cache.
 
-A key is written for `EPOCH_S` only, so that its history stays short enough for the search, and
-read to the end of the round, so that what was acknowledged is looked for after the faults too.
+A key is written for only `EPOCH_S`, which keeps its history short enough to search. It is read
+until the round ends, so that a later loss is detected.
 """
 
 from __future__ import annotations
@@ -27,10 +27,8 @@ NEAR = 50
 
 
 class Caches:
-    """`Workload`."""
-
     def __init__(self) -> None:
-        # Of a round's keys nothing is carried over: the next round has others.
+        # Each round uses new keys, so no state carries over.
         self._judge = ByModel(Register(), lambda state, records: state, late=False)
 
     def judge(self, records: Sequence[Record]) -> Judged:
@@ -55,7 +53,7 @@ def make() -> Caches:
 
 
 class Task:
-    """The operations of one task. It remembers the version it last saw of each key, to swap."""
+    """One task's operations. It remembers the last version it saw of each key, for cas."""
 
     def __init__(self, work: Work) -> None:
         self._work = work

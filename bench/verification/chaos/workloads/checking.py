@@ -1,4 +1,4 @@
-"""Judging a round by a model, and remembering of each key what the next round begins with."""
+"""Checks a round against a model and carries each key's state into the next round."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from ...histories.window import explain
 from . import Judged
 
 FAILURES_MAX = 5
-"""Pictures of one round: more tell nothing new."""
+"""Diagrams per round."""
 
 
 class ByModel:
-    """`carry(state, records)` is what of a key must hold at the beginning of the next round.
-    `late`: what is unknown at the end of a round may be done in the next one."""
+    """`carry(state, records)` gives a key's initial state for the next round. With `late`,
+    operations with an unknown outcome may still take effect in that round."""
 
     def __init__(
         self, model: Model, carry: Callable[[State, Sequence[Record]], State], *, late: bool
@@ -50,5 +50,5 @@ class ByModel:
 
 
 def outcomes(records: Sequence[Record]) -> dict[str, int]:
-    """How many operations of each action ended how."""
+    """Count operations by action and outcome."""
     return dict(Counter(f"{record.action} {record.outcome}" for record in records))

@@ -1,8 +1,7 @@
-"""The fences of the cluster: registers that keep the greatest token they were shown.
+"""Fence workload. Once a fence accepted a token it must reject all lower ones, across rounds.
 
-What was acknowledged once must refuse all lower tokens for ever, also over rounds. Tokens come from
-the clock, some a little late. That alone would heal whatever a fault made the cluster forget; so
-there are many fences, and every other time one is shown the token just below the last that passed.
+Tokens come from the clock. Rising tokens alone would mask lost state, so there are many fences, and
+half of the checks use a token just below the last accepted one.
 """
 
 from __future__ import annotations
@@ -24,12 +23,10 @@ if TYPE_CHECKING:
 KEYS = 48
 LATE_MS = 40
 BELOW = 0.5
-"""How often a fence is shown what it must refuse."""
+"""The share of checks that must be rejected."""
 
 
 class Fences:
-    """`Workload`."""
-
     def __init__(self) -> None:
         self._judge = ByModel(Fence(), _carry, late=True)
         self._passed: dict[str, int] = {}
@@ -43,7 +40,7 @@ class Fences:
             await work.rest(0.02)
 
     async def _check(self, work: Work) -> None:
-        # The tasks of a process know of each other what has passed.
+        # The tasks of a process share the accepted tokens.
         source, key = work.source, f"chaos/fence{work.source.randrange(KEYS)}"
         token = now() // 1_000_000 - source.randrange(LATE_MS)
         if key in self._passed and source.random() < BELOW:
@@ -68,7 +65,7 @@ def make() -> Fences:
 
 
 def _carry(state: State, records: Sequence[Record]) -> State:
-    """It is at least what was acknowledged: greater than one less."""
+    """The next round starts at or above the highest acknowledged token."""
     highest, known = cast(Rising, state)
     passed = [cast(int, r.arguments["token"]) for r in records if r.result is True]
     least = max([highest if known else highest + 1, *passed])

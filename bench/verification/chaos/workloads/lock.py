@@ -1,6 +1,6 @@
-"""Locks with fencing tokens: alone and shared, upgraded, held long, given up, lost with a session.
+"""Lock workload: exclusive and shared locks, conversions, timeouts and session loss.
 
-Judged are exclusion as the holders knew it and the tokens, also over rounds.
+It checks mutual exclusion as the holders saw it, and that tokens rise, across rounds too.
 """
 
 from __future__ import annotations
@@ -25,12 +25,10 @@ if TYPE_CHECKING:
 KEYS = 6
 HOLDS_S = (0.0, 0.0, 0.002, 0.005, 0.005, 0.01, 0.02, 0.1, 0.1, 1.5)
 STEP_S = 0.004
-"""A holder looks so often whether it still holds what it took."""
+"""How often a holder checks that it still has the lock."""
 
 
 class Locks:
-    """`Workload`."""
-
     def __init__(self) -> None:
         self._judge = ByModel(Lock(), _carry, late=False)
 
@@ -65,7 +63,7 @@ async def _take(work: Work) -> None:
         work.log.done(asked)
         return
     taken = work.log.done(asked, lock.token)
-    # Whoever is killed from here on never tells that it let go.
+    # If the process is killed from here on, the outcome of its release stays unknown.
     held = Holding(work, taken, lock)
     await held.keep(source.choice(HOLDS_S))
     if shared and source.random() < 0.2:
@@ -78,8 +76,8 @@ async def _take(work: Work) -> None:
 
 
 class Holding:
-    """A grant in the hands of a task. The record of its release begins at the last moment at
-    which the task knew that it held the lock."""
+    """A held lock. Its release is recorded as invoked at the last moment it was known to be
+    held."""
 
     def __init__(self, work: Work, taken: Record, lock: Any) -> None:
         self._work = work
@@ -93,7 +91,7 @@ class Holding:
         return self._work.log.write(msgspec.structs.replace(release, invoked=held_at))
 
     def _holds(self) -> bool:
-        # The clock first: what was not lost after it was held at it.
+        # Read the clock first: a lock that is not lost afterwards was held at that time.
         moment = now()
         if self._lock.lost:
             return False
@@ -132,7 +130,7 @@ class Holding:
             try:
                 await self._lock.release()
             except CoterieError:
-                return  # the release stays unknown: nobody confirms it
+                return  # the outcome of the release stays unknown
             return
         try:
             await self._lock.release()
@@ -142,7 +140,7 @@ class Holding:
 
 
 def _carry(state: State, records: Sequence[Record]) -> State:
-    """Tokens go on rising; who shared the last era may be holding it still."""
+    """Tokens keep rising, but the last shared token may still be in use."""
     held = cast(Held, state)
     tokens = [cast(int, r.result) for r in records if r.outcome == "done" and r.result is not None]
     last = max([held.token[0], *tokens])

@@ -1,8 +1,7 @@
-"""A queue of each round: producers that put one or many, consumers that ack, give back, or forget.
+"""Queue workload: single and batch puts, and consumers that ack, return or abandon messages.
 
-Judged by the fast checker of queues; an extra client empties the queue at the end of the round, so
-that what is lost is seen. Groups are in order; without a group the order is only counted, since a
-delivery that was given back uncounted was seen by nobody.
+A final client drains the queue, which reveals losses. Order is enforced within message groups.
+Elsewhere reordering is only counted, because an unseen delivery may have been released.
 """
 
 from __future__ import annotations
@@ -31,12 +30,10 @@ COUNTED = (
     "put", "unknown", "delivered", "redelivered", "acknowledged", "remaining", "out_of_order",
 )  # fmt: skip
 PRODUCERS = 4
-"""One task of so many puts."""
+"""One task in this many is a producer."""
 
 
 class Queues:
-    """`Workload`."""
-
     async def work(self, work: Work) -> None:
         step = _put if work.task % PRODUCERS == 0 else _get
         number = 0
@@ -46,7 +43,7 @@ class Queues:
             await work.rest(0.03)
 
     async def finish(self, work: Work) -> None:
-        """Take what is left, until nothing is ready, delayed or leased."""
+        """Consume until nothing is ready, delayed or leased."""
         queue, key = _queue(work), _key(work)
         until = now() + int(EMPTY_WAIT_S * 1e9)
         number = 0
@@ -56,7 +53,7 @@ class Queues:
             if not any(stats[state] for state in ("ready", "delayed", "leased")):
                 break
             await _take(work, settle=True)
-        # What is still there then stays in the records: it is not lost, if somebody lists it.
+        # Record the remaining messages, so that they do not count as lost.
         asked = work.begin(key, "remaining")
         dead = await queue.dead_letters(10_000)
         waiting = await queue.peek(10_000)
@@ -115,7 +112,7 @@ async def _get(work: Work, number: int) -> None:
 
 
 async def _take(work: Work, *, settle: bool) -> None:
-    """Take a message and do something with it; `settle`: acknowledge it."""
+    """Receive one message and handle it at random. With `settle`, always ack it."""
     source, key = work.source, _key(work)
     asked = work.begin(key, "get")
     try:
@@ -138,7 +135,7 @@ async def _take(work: Work, *, settle: bool) -> None:
         await _act(work, message.nack, "nack", body, token)
     elif draw < 0.95:
         await _act(work, message.release, "release", body, token)
-    # else it is forgotten: another gets it when its time is over
+    # Otherwise abandon it, so that its lease expires.
 
 
 async def _act(work: Work, action: Any, name: str, body: str, token: int) -> None:

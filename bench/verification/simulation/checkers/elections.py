@@ -7,15 +7,13 @@ request (§3.10). A leader that loses contact with a majority steps down (§6.2)
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from .....protocols.plugin import Message
 from .....protocols.raft.messages import PreVoted, TimeoutNow, Voted
 from .....protocols.records import GroupId, StateRecord
-from .shadow import Violation
-
-if TYPE_CHECKING:
-    from ..node import SimulatedNode
+from ..node import SimulatedNode
+from ..violation import Violation
 
 CONFIGURATIONS = 3
 """Any of this many latest configurations may have decided what happened in a turn."""
@@ -34,11 +32,11 @@ def electorates(node: SimulatedNode, group: GroupId) -> list[list[str]]:
     ]
 
 
-class Elections:
+class ElectionChecker:
     def __init__(self) -> None:
         self._votes: dict[tuple[GroupId, int, str, int], str] = {}
-        self._encouraged: dict[tuple[GroupId, int, str], dict[str, None]] = {}
-        self._told: dict[tuple[GroupId, int, str], None] = {}
+        self._pre_votes: dict[tuple[GroupId, int, str], dict[str, None]] = {}
+        self._transfers: dict[tuple[GroupId, int, str], None] = {}
         self._configured: dict[tuple[str, GroupId], tuple[int, float]] = {}
         """The index of each node's latest configuration, and when it was first seen."""
 
@@ -50,9 +48,9 @@ class Elections:
                 self.voted(node, message.group, message.term, to)  # type: ignore[attr-defined]
             elif kind is PreVoted and message.granted:  # type: ignore[attr-defined]
                 key = message.group, message.term, to  # type: ignore[attr-defined]
-                self._encouraged.setdefault(key, {})[node.name] = None
+                self._pre_votes.setdefault(key, {})[node.name] = None
             elif kind is TimeoutNow:
-                self._told[message.group, message.term + 1, to] = None  # type: ignore[attr-defined]
+                self._transfers[message.group, message.term + 1, to] = None  # type: ignore[attr-defined]
 
     def voted(self, node: SimulatedNode, group: GroupId, term: int, candidate: str) -> None:
         """Check that an incarnation votes once per group and term, across crashes too."""
@@ -60,17 +58,17 @@ class Elections:
         if self._votes.setdefault(ballot, candidate) != candidate:
             raise Violation(f"two votes: {ballot}: {self._votes[ballot]} and {candidate}")
 
-    def stood(self, node: SimulatedNode, record: StateRecord) -> None:
+    def campaigned(self, node: SimulatedNode, record: StateRecord) -> None:
         """Check that a node that votes for itself was entitled to campaign."""
         key = record.group, record.term, node.name
-        if key in self._told:
+        if key in self._transfers:
             return
-        encouraged = {**self._encouraged.get(key, {}), node.name: None}
+        pre_votes = {**self._pre_votes.get(key, {}), node.name: None}
         of = electorates(node, record.group)
-        if not any(2 * sum(name in encouraged for name in voters) > len(voters) for voters in of):
+        if not any(2 * sum(name in pre_votes for name in voters) > len(voters) for voters in of):
             raise Violation(
                 f"{node.name} stands in term {record.term} of group {record.group}, but of {of[-1]}"
-                f" only {list(encouraged)} thought that it could win"
+                f" only {list(pre_votes)} thought that it could win"
             )
 
     def _configured_s(self, node: SimulatedNode, group: GroupId) -> float:
@@ -87,7 +85,7 @@ class Elections:
     def check_quorum(self, node: SimulatedNode) -> None:
         """Check that a leader heard from a majority recently. Pauses do not count."""
         assert node.engine is not None
-        settings, ran_s = node.world.settings, node.ran_s
+        settings, ran_s = node.scenario.settings, node.ran_s
         silent_s = settings.election_timeout_max_s + 3 * settings.heartbeat_s + SLACK_S
         for group in node.engine.replicas:
             since_s = max(node.led_since_s.get(group, ran_s), self._configured_s(node, group))

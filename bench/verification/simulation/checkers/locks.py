@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Container
 
 import msgspec
 
+from .....nodes.engine.engine import Engine
 from .....protocols.lock.messages import ListLocks, LockStates
 from .....protocols.plugin import CONTROL
 from .....protocols.session.messages import ListSessions, SessionList
-from ..workloads.base import Judgement
-from .shadow import Violation
-
-if TYPE_CHECKING:
-    from .....nodes.engine.engine import Engine
-    from ..client import SimulatedClient
-    from ..simulator import World
+from ..client import SimulatedClient
+from ..violation import Violation
+from .base import Checker
 
 
 class Belief(msgspec.Struct, eq=False):
@@ -25,22 +22,21 @@ class Belief(msgspec.Struct, eq=False):
     name: str
     shared: bool
     token: int
-    lost_at: object
+    session: object
     ended: bool = False
     suspended: bool = False
     """The transaction is waiting for a response and relies on no lock meanwhile."""
 
-    def may_stand(self) -> bool:
+    def may_be_active(self) -> bool:
         """Whether the client relies on the lock now or may do so later."""
-        return not self.ended and self.client.counts_on(self.lost_at)
+        return not self.ended and self.client.session_valid(self.session)
 
-    def stands(self) -> bool:
-        return not self.suspended and self.may_stand()
+    def active(self) -> bool:
+        return not self.suspended and self.may_be_active()
 
 
-class LockJudge(Judgement):
-    def __init__(self, world: World) -> None:
-        super().__init__(world)
+class LockChecker(Checker):
+    def __init__(self) -> None:
         self._beliefs: dict[str, list[Belief]] = {}
         self._last: dict[str, tuple[int, bool]] = {}
         self._holders: dict[tuple[str, int], list[str]] = {}
@@ -53,9 +49,9 @@ class LockJudge(Judgement):
         name, token = belief.name, belief.token
         self.grants += 1
         known = self._beliefs.get(name, ())
-        others = [other for other in known if other.may_stand() and other is not belief]
+        others = [other for other in known if other.may_be_active() and other is not belief]
         for other in others:
-            if other.stands() and not (belief.shared and other.shared):
+            if other.active() and not (belief.shared and other.shared):
                 raise Violation(
                     f"{belief.client.name} (token {token}) and {other.client.name} (token"
                     f" {other.token}) both believe that they hold {name!r}"
@@ -104,9 +100,8 @@ class LockJudge(Judgement):
         if left_s > 0:
             raise Violation(f"session {session} of {client} ended {left_s:.3f} s before its time")
 
-    def unfinished(self, engine: Engine) -> str:
+    def unfinished(self, engine: Engine, sessions: Container[int]) -> str:
         """Find claims of open sessions that were cancelled but not released."""
-        sessions = self.world.clients.sessions()
         for lock in _locks(engine).locks:
             for row in (*lock.holders, *lock.waiters):
                 if row[1] in sessions:
@@ -118,44 +113,6 @@ class LockJudge(Judgement):
         if locks.locks or sessions.sessions:
             return f"left over: {locks} {sessions}"
         return ""
-
-
-class CountJudge(Judgement):
-    def __init__(self, world: World) -> None:
-        super().__init__(world)
-        self._acknowledged: dict[int, str] = {}
-        self.high = 0
-        """The highest total any client has seen."""
-        self.indeterminate = 0
-        """The sum of the increments whose outcome is unknown."""
-
-    def added(self, client: str, amount: int, total: int, floor: int) -> None:
-        """Check an `Add` that returned `total`. `floor` is `high` when it was first sent."""
-        if total - amount < floor:
-            raise Violation(f"{client}: adding {amount} gave {total}, but {floor} was told before")
-        for point in range(total - amount + 1, total + 1):
-            if self._acknowledged.setdefault(point, client) is not client:
-                raise Violation(f"{client}: {total} was told to {self._acknowledged[point]} too")
-        self.high = max(self.high, total)
-
-    def read(self, client: str, total: int, floor: int) -> None:
-        """Check a `Get` that returned `total`. `floor` is `high` when it was first sent."""
-        if total < floor:
-            raise Violation(f"{client} reads {total}, but {floor} was told before")
-        self.high = max(self.high, total)
-
-    def total(self, total: int) -> None:
-        """Check the final value of the counter."""
-        least = len(self._acknowledged)
-        if not least <= total <= least + self.indeterminate:
-            raise Violation(
-                f"the counter is {total}: {least} were acknowledged, {self.indeterminate} may"
-                " have been added beside"
-            )
-
-    def judge(self, engine: Engine) -> None:
-        machine = engine.replicas[CONTROL].machines["counter"]
-        self.total(machine.total)  # type: ignore[attr-defined]
 
 
 def _locks(engine: Engine) -> LockStates:

@@ -18,7 +18,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Mapping, Sequence
 from copy import copy
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -32,11 +32,10 @@ from .....protocols.records import (
     SnapshotRecord,
     StateRecord,
 )
-from .elections import Elections, electorates
-from .shadow import Shadow, Slot, Violation, shadow_of
-
-if TYPE_CHECKING:
-    from ..node import SimulatedNode
+from ..node import SimulatedNode
+from ..violation import Violation
+from .elections import ElectionChecker, electorates
+from .shadow import Shadow, Slot, shadow_of
 
 CHECKPOINT = 16
 """States are compared when the applied index is a multiple of this."""
@@ -46,7 +45,7 @@ def _same(ours: Mapping[GroupId, Shadow], theirs: Mapping[GroupId, Shadow]) -> b
     return ours.keys() == theirs.keys() and all(ours[g].same(theirs[g]) for g in ours)
 
 
-class Life(msgspec.Struct):
+class NodeView(msgspec.Struct):
     """Observations of one node since it started. `written` covers all submitted records and `kept`
     only those reported durable."""
 
@@ -58,20 +57,22 @@ class Life(msgspec.Struct):
     damaged: dict[GroupId, int]
 
 
-class Invariants:
+class RaftChecker:
     """Observes all nodes and raises `Violation`."""
 
-    def __init__(self, check_every: int) -> None:
+    def __init__(self, nodes: Mapping[str, SimulatedNode]) -> None:
+        self._nodes = nodes
+        self.counts = dict.fromkeys(("taken", "installed", "resumed", "compared"), 0)
         self.leaders: dict[tuple[GroupId, int], str] = {}
         self.committed: dict[GroupId, list[tuple[Slot, int]]] = {}
         self.elections = 0
-        self._check_every = check_every
+        self.check_every = 16
         self._turns = 0
         self._before: dict[tuple[GroupId, int, int], bytes] = {}
-        self._elections = Elections()
+        self._elections = ElectionChecker()
         self._moments: dict[tuple[GroupId, int], tuple[int, int]] = {}
         self._states: dict[tuple[GroupId, int], bytes] = {}
-        self._lives: dict[str, Life] = {}
+        self._views: dict[str, NodeView] = {}
         self._replaced: list[tuple[str, dict[GroupId, Shadow]]] = []
 
     # The `Observer` interface
@@ -79,23 +80,30 @@ class Invariants:
     def recovered(self, node: SimulatedNode, groups: Mapping[GroupId, GroupState]) -> None:
         """A node starts with this recovered state."""
         found = {g: shadow_of(g, state, self.committed) for g, state in groups.items()}
-        life = self._lives.get(node.name)
-        if life is not None and not _same(found, life.kept):
+        view = self._views.get(node.name)
+        if view is not None and not _same(found, view.kept):
             # The batch in flight may have survived, but only as a whole.
             for record in node.storage.in_flight:
-                life.kept.setdefault(record.group, Shadow()).put(record, self.committed)
-            if not node.storage.in_flight or not _same(found, life.kept):
+                view.kept.setdefault(record.group, Shadow()).put(record, self.committed)
+            if not node.storage.in_flight or not _same(found, view.kept):
                 raise Violation(f"the disk of {node.name} gave back another log than it was given")
         kept = {g: shadow_of(g, state, self.committed) for g, state in groups.items()}
-        self._lives[node.name] = Life(found, kept, {}, {}, {}, {})
+        self._views[node.name] = NodeView(found, kept, {}, {}, {}, {})
+
+    def stopping(self, engine: Engine) -> None:
+        """Add up the counters of an engine that is about to stop."""
+        raft: Any = engine.log
+        for of in (raft.snapshots, raft.digests):
+            for name in self.counts:
+                self.counts[name] += getattr(of, name, 0)
 
     def wiped(self, node: SimulatedNode) -> None:
         # Its earlier acknowledgements still count towards commitment.
-        self._replaced.append((node.name, self._lives.pop(node.name).kept))
+        self._replaced.append((node.name, self._views.pop(node.name).kept))
 
     def durable(self, node: SimulatedNode, records: Sequence[Record]) -> None:
         """These records are about to be reported durable."""
-        kept = self._lives[node.name].kept
+        kept = self._views[node.name].kept
         for record in records:
             shadow = kept.get(record.group)
             if shadow is None:
@@ -111,52 +119,52 @@ class Invariants:
         """A turn has ended and its effects are not yet carried out."""
         engine = node.engine
         assert engine is not None
-        life = self._lives[node.name]
+        view = self._views[node.name]
         if effects.records:
             for record in effects.records:
-                self._write(node, life, record)
+                self._write(node, view, record)
         for (to, plugin), messages in effects.messages.items():
             if plugin == "raft":
                 self._elections.sent(node, to, messages)
         for group, leader, term in effects.led:
             if leader is not None:
-                self._lead(node, life, group, leader, term)
-        applied = life.applied
+                self._lead(node, view, group, leader, term)
+        applied = view.applied
         for group, replica in engine.replicas.items():
             if replica.applied != applied.get(group, 0):
-                self._apply(node, life, group, replica)
+                self._apply(node, view, group, replica)
         self._turns += 1
-        if self._turns % self._check_every == 0:
-            self._check(node, life, engine)
+        if self._turns % self.check_every == 0:
+            self._check(node, view, engine)
 
-    def _check(self, node: SimulatedNode, life: Life, engine: Engine) -> None:
+    def _check(self, node: SimulatedNode, view: NodeView, engine: Engine) -> None:
         """Run the components' own assertions, skipping replicas that have not changed."""
         engine.log.check()
         self._elections.check_quorum(node)
         for group, replica in engine.replicas.items():
-            if replica.applied != life.checked.get(group):
-                life.checked[group] = replica.applied
+            if replica.applied != view.checked.get(group):
+                view.checked[group] = replica.applied
                 replica.check()
             leader, term = engine.log.leader(group)
             if leader is not None:
-                self._lead(node, life, group, leader, term)
+                self._lead(node, view, group, leader, term)
         raft: Any = engine.log
-        if raft.snapshots.damaged != life.damaged:
-            life.damaged = dict(raft.snapshots.damaged)
-            if not any(each.storage.suspect for each in node.world.nodes.values()):
+        if raft.snapshots.damaged != view.damaged:
+            view.damaged = dict(raft.snapshots.damaged)
+            if not any(each.storage.suspect for each in self._nodes.values()):
                 raise Violation(f"{node.name}: a snapshot came damaged, or made another state")
 
     # The invariants
 
-    def _write(self, node: SimulatedNode, life: Life, record: Record) -> None:
+    def _write(self, node: SimulatedNode, view: NodeView, record: Record) -> None:
         group = record.group
-        shadow = life.written.get(group)
+        shadow = view.written.get(group)
         if shadow is None:
-            shadow = life.written[group] = Shadow()
+            shadow = view.written[group] = Shadow()
         if isinstance(record, EntryRecord):
             entry = record.entry
             shadow.append(record)
-            slot, applied = shadow.slots[-1], life.applied.get(group, 0)
+            slot, applied = shadow.slots[-1], view.applied.get(group, 0)
             # Rewriting the same entry is allowed: the WAL does so to free its oldest segment.
             if entry.index <= applied and slot != self.committed[group][entry.index - 1][0]:
                 raise Violation(f"{node.name} overwrites applied entry {entry.index} of {group}")
@@ -169,19 +177,19 @@ class Invariants:
             return
         if isinstance(record, DropRecord):
             shadow.put(record, self.committed)
-            life.applied.pop(group, None)
-            life.moments.pop(group, None)
+            view.applied.pop(group, None)
+            view.moments.pop(group, None)
             return
         if record.term < shadow.term:
             raise Violation(f"{node.name}: term {record.term} after {shadow.term} in {group}")
         if record.term == shadow.term and shadow.vote not in ("", record.vote):
             raise Violation(f"{node.name} changes its vote in term {record.term} of group {group}")
         if record.vote == node.name and record.term > shadow.term:
-            self._elections.stood(node, record)
+            self._elections.campaigned(node, record)
         shadow.put(record, self.committed)
 
     def _lead(
-        self, node: SimulatedNode, life: Life, group: GroupId, leader: str, term: int
+        self, node: SimulatedNode, view: NodeView, group: GroupId, leader: str, term: int
     ) -> None:
         known = self.leaders.get((group, term))
         if known is None:
@@ -189,11 +197,11 @@ class Invariants:
             if leader == node.name:
                 node.led_since_s[group] = node.ran_s
                 self.elections += 1
-                self._complete(node, life, group, term)
+                self._complete(node, view, group, term)
         elif known != leader:
             raise Violation(f"two leaders of group {group} in term {term}: {known} and {leader}")
 
-    def _complete(self, node: SimulatedNode, life: Life, group: GroupId, term: int) -> None:
+    def _complete(self, node: SimulatedNode, view: NodeView, group: GroupId, term: int) -> None:
         """Every entry committed in an earlier term is in the log of the new leader."""
         committed = self.committed.get(group, ())
         last = len(committed)
@@ -201,18 +209,18 @@ class Invariants:
             last -= 1
         if not last:
             return
-        if not life.written[group].holds(last, committed[last - 1][0]):
+        if not view.written[group].holds(last, committed[last - 1][0]):
             raise Violation(
                 f"{node.name} leads group {group} in term {term} without entry {last}, which was"
                 f" committed by term {committed[last - 1][1]}"
             )
 
-    def _apply(self, node: SimulatedNode, life: Life, group: GroupId, replica: Any) -> None:
-        applied, last = replica.applied, life.applied.get(group, 0)
+    def _apply(self, node: SimulatedNode, view: NodeView, group: GroupId, replica: Any) -> None:
+        applied, last = replica.applied, view.applied.get(group, 0)
         if applied < last:
             raise Violation(f"{node.name}: applied {applied} after {last} in group {group}")
         committed = self.committed.setdefault(group, [])
-        shadow = life.written[group]
+        shadow = view.written[group]
         if applied > shadow.last:
             raise Violation(f"{node.name} applied {applied} of {shadow.last} entries")
         new = applied > len(committed)
@@ -222,14 +230,14 @@ class Invariants:
                 committed.append((slot, max(shadow.term, slot.term)))
             elif committed[index][0] != slot:
                 raise Violation(f"{node.name} applies another entry {index + 1} in group {group}")
-        life.applied[group] = applied
+        view.applied[group] = applied
         if new and node.leads(group):
             self._committed(node, group, shadow)
         moment = (replica.number, replica.time_us)
-        before = life.moments.get(group, (0, 0))
+        before = view.moments.get(group, (0, 0))
         if moment[0] < before[0] or moment[1] < before[1]:
             raise Violation(f"{node.name}: number, time {moment} after {before} in group {group}")
-        life.moments[group] = moment
+        view.moments[group] = moment
         if self._moments.setdefault((group, applied), moment) != moment:
             raise Violation(f"{node.name}: number, time {moment} at entry {applied} of {group}")
         if applied % CHECKPOINT == 0:
@@ -238,7 +246,7 @@ class Invariants:
     def _committed(self, node: SimulatedNode, group: GroupId, shadow: Shadow) -> None:
         # An earlier configuration may have committed it.
         possible = electorates(node, group)
-        disks = [(name, life.kept) for name, life in self._lives.items()] + self._replaced
+        disks = [(name, view.kept) for name, view in self._views.items()] + self._replaced
         first = len(self.committed[group]) - 1
         for index in range(max(first, shadow.base), shadow.last):
             slot = shadow.slots[index - shadow.base]

@@ -20,10 +20,7 @@ from .....protocols.records import (
     SnapshotRecord,
     StateRecord,
 )
-
-
-class Violation(AssertionError):
-    """An invariant does not hold."""
+from ..violation import Violation
 
 
 class Slot(NamedTuple):

@@ -6,12 +6,9 @@ loss of a majority's data. I/O errors and full disks can hit any node at any tim
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from ..disk import Call, Fate, SimulatedDisk
-    from ..node import SimulatedNode
-    from .injector import Faults, Kinds
+from ..disk import Call, Fate, SimulatedDisk
+from ..node import SimulatedNode
+from .injector import Faults, Kinds
 
 SCRUB_S = 2.0
 """A node with a damaged disk is restarted within this time, so that it reads the damage."""
@@ -23,8 +20,8 @@ def slow_disk(faults: Faults, node: SimulatedNode) -> None:
     """Syncs take up to half a second, on one node or on all (shared storage)."""
     shared = faults.random.random() < 0.3
     faults.count("slow_disk", "all" if shared else node.name)
-    until = faults.world.now + faults.random.random() * 2.0
-    for each in faults.world.nodes.values() if shared else (node,):
+    until = faults.scheduler.now + faults.random.random() * 2.0
+    for each in faults.cluster.nodes.values() if shared else (node,):
         each.storage.slow_until_s = until
 
 
@@ -32,7 +29,7 @@ def disk_full(faults: Faults, node: SimulatedNode) -> None:
     """The disks of one node, or of all, are nearly full."""
     shared = faults.random.random() < 0.2
     faults.count("disk_full", "all" if shared else node.name)
-    for each in faults.world.nodes.values() if shared else (node,):
+    for each in faults.cluster.nodes.values() if shared else (node,):
         for disk in each.storage.disks:
             disk.room = faults.random.choice((0, 512, FULL_BYTES))
 
@@ -49,7 +46,7 @@ def read_error(faults: Faults, node: SimulatedNode) -> None:
     faults.count("read_error", node.name)
     if node.up and faults.random.random() < 0.5:
         node.crash()
-        faults.world.repair.restart(node)
+        faults.cluster.restart(node)
     _either(faults, node).fail("read")
 
 
@@ -59,7 +56,7 @@ def replace_disk(faults: Faults, node: SimulatedNode) -> None:
         faults.count("replace_disk", node.name)
         node.crash()
         node.wipe()
-        faults.world.repair.restart(node)
+        faults.cluster.restart(node)
 
 
 def bit_flip(faults: Faults, node: SimulatedNode) -> None:
@@ -69,7 +66,7 @@ def bit_flip(faults: Faults, node: SimulatedNode) -> None:
     disk, down = _either(faults, node), faults.random.random() < 0.5
     if down:
         node.crash()
-        faults.world.repair.restart(node)
+        faults.cluster.restart(node)
     name = disk.flip()
     if name:
         faults.count("bit_flip", f"{node.name}: {name}")
@@ -86,7 +83,7 @@ def truncate(faults: Faults, node: SimulatedNode) -> None:
     name = disk.truncate()
     if name:
         faults.count("truncate", f"{node.name}: {disk.damaged}")
-    faults.world.repair.restart(node)
+    faults.cluster.restart(node)
 
 
 def lose_file(faults: Faults, node: SimulatedNode) -> None:
@@ -98,7 +95,7 @@ def lose_file(faults: Faults, node: SimulatedNode) -> None:
     name = disk.lose_file()
     if name:
         faults.count("lose_file", f"{node.name}: {name}")
-    faults.world.repair.restart(node)
+    faults.cluster.restart(node)
 
 
 def lost_write(faults: Faults, node: SimulatedNode) -> None:
@@ -120,8 +117,8 @@ def _lie(faults: Faults, node: SimulatedNode, kind: str, fate: Fate) -> None:
 
 def _may_lose(faults: Faults, node: SimulatedNode) -> bool:
     """Whether the other nodes hold a majority of every group without this node's data."""
-    membership = faults.world.membership
-    if not node.up or not membership.whole():
+    membership = faults.membership
+    if not node.up or not membership.fully_replicated():
         return False
     membership.unhealed = True
     return True
@@ -137,7 +134,7 @@ def _scrub(faults: Faults, node: SimulatedNode) -> None:
     def lose_power() -> None:
         if node.up and node.storage.suspect:
             node.crash()
-            faults.world.repair.restart(node)
+            faults.cluster.restart(node)
 
     faults.later(faults.random.random() * SCRUB_S, lose_power)
 

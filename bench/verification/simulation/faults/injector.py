@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TypeAlias
 
-if TYPE_CHECKING:
-    from ..node import SimulatedNode
-    from ..simulator import World
+from ..cluster import Cluster
+from ..membership import Membership
+from ..node import SimulatedNode
+from ..scenario import Scenario
+from ..workloads.pool import ClientPool
 
 Fault: TypeAlias = "Callable[[Faults, SimulatedNode], None]"
 Kinds: TypeAlias = Mapping[str, tuple[Fault, float]]
@@ -18,9 +19,23 @@ Kinds: TypeAlias = Mapping[str, tuple[Fault, float]]
 class Faults:
     """Injects faults until `heal`. `counts` has the number of each kind."""
 
-    def __init__(self, world: World, kinds: Kinds) -> None:
-        self.world = world
-        self.random = random.Random(f"{world.seed}/faults")
+    def __init__(
+        self,
+        scenario: Scenario,
+        cluster: Cluster,
+        membership: Membership,
+        clients: ClientPool,
+        kinds: Kinds,
+    ) -> None:
+        self.scenario = scenario
+        self.cluster = cluster
+        self.membership = membership
+        self.clients = clients
+        self.scheduler = cluster.scheduler
+        self.network = cluster.network
+        self.end_s = scenario.options.seconds
+        """When the faults stop. Time spent suspended is added."""
+        self.random = scenario.stream("faults")
         self.counts: dict[str, int] = {}
         self.mean_s = self.random.choice((0.25, 0.5, 1.0, 2.0))
         self.healed = False
@@ -30,7 +45,7 @@ class Faults:
             kind: weight if self.random.random() < 0.5 else 0.0
             for kind, (_, weight) in kinds.items()
         }
-        asked = world.options.faults
+        asked = self.scenario.options.faults
         if asked:
             self.mean_s = 0.25
             self.weights = {kind: 1.0 * (kind in asked.split(",")) for kind in kinds}
@@ -40,27 +55,32 @@ class Faults:
     def start(self) -> None:
         self._next()
 
+    def describe(self) -> str:
+        weights = {kind: weight for kind, weight in self.weights.items() if weight}
+        return f"faults    one in {self.mean_s:g} s of {weights}"
+
     def heal(self) -> None:
         """Stop injecting faults and repair everything."""
         self.healed = True
-        self.world.network.heal()
-        self.world.repair.heal()
+        self.network.heal()
+        self.cluster.heal()
 
     def _next(self) -> None:
-        world = self.world
-        world.at(world.awake_s + self.random.expovariate(1 / self.mean_s), self._strike)
+        self.scheduler.at(
+            self.scheduler.awake_s + self.random.expovariate(1 / self.mean_s), self._inject
+        )
 
-    def _strike(self) -> None:
+    def _inject(self) -> None:
         if self.healed:
             return
-        if not self.world.asleep:
+        if not self.scheduler.asleep:
             kind = self.random.choices(list(self.weights), list(self.weights.values()))[0]
             self._kinds[kind][0](self, self._victim())
         self._next()
 
     def _victim(self) -> SimulatedNode:
         """Pick a node, preferring the leader half of the time."""
-        nodes = list(self.world.nodes.values())
+        nodes = list(self.cluster.nodes.values())
         leaders = [node for node in nodes if node.leads()]
         return self.random.choice(leaders if leaders and self.random.random() < 0.5 else nodes)
 
@@ -69,12 +89,12 @@ class Faults:
     def count(self, kind: str, text: str = "") -> None:
         """Record an injected fault."""
         self.counts[kind] = self.counts.get(kind, 0) + 1
-        self.world.note("fault", kind, text)
+        self.cluster.trace.note("fault", kind, text)
 
     def other(self, node: SimulatedNode) -> str:
         """Pick another node or a client."""
-        others = [name for name in self.world.nodes if name != node.name]
-        others += self.world.client_names()
+        others = [name for name in self.cluster.nodes if name != node.name]
+        others += self.clients.names()
         return self.random.choice(others)
 
     def later(self, after_s: float, action: Callable[[], None]) -> None:
@@ -84,4 +104,4 @@ class Faults:
             if not self.healed:
                 action()
 
-        self.world.at(self.world.now + after_s, act)
+        self.scheduler.at(self.scheduler.now + after_s, act)

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from ..node import SimulatedNode
-    from .injector import Faults, Kinds
+from ..node import SimulatedNode
+from .injector import Faults, Kinds
 
 CUTS_S = (0.1, 0.5, 2.0, 4.0)
 SWIZZLE_S = 3.0
@@ -19,36 +16,36 @@ def _cut_s(faults: Faults) -> float:
 def isolate(faults: Faults, node: SimulatedNode) -> None:
     """A node is cut off from all others."""
     faults.count("isolate", node.name)
-    _isolate(faults, node.name, faults.world.now + _cut_s(faults))
+    _isolate(faults, node.name, faults.scheduler.now + _cut_s(faults))
 
 
 def _isolate(faults: Faults, name: str, until: float) -> None:
-    for other in faults.world.nodes:
+    for other in faults.cluster.nodes:
         if other != name:
-            faults.world.network.cut(name, other, until)
-            faults.world.network.cut(other, name, until)
+            faults.network.cut(name, other, until)
+            faults.network.cut(other, name, until)
 
 
 def split(faults: Faults, node: SimulatedNode) -> None:
     """Nodes and clients are partitioned into two sides."""
-    names = [*faults.world.nodes, *faults.world.client_names()]
+    names = [*faults.cluster.nodes, *faults.clients.names()]
     faults.random.shuffle(names)
     half = faults.random.randint(1, max(1, len(names) - 1))
     faults.count("split", " ".join(names[:half]))
-    until = faults.world.now + _cut_s(faults)
+    until = faults.scheduler.now + _cut_s(faults)
     for one in names[:half]:
         for other in names[half:]:
-            faults.world.network.cut(one, other, until)
-            faults.world.network.cut(other, one, until)
+            faults.network.cut(one, other, until)
+            faults.network.cut(other, one, until)
 
 
 def cut(faults: Faults, node: SimulatedNode) -> None:
     """The link between a node and another node or a client is cut."""
     other = faults.other(node)
     faults.count("cut", f"{node.name} - {other}")
-    until = faults.world.now + _cut_s(faults)
-    faults.world.network.cut(node.name, other, until)
-    faults.world.network.cut(other, node.name, until)
+    until = faults.scheduler.now + _cut_s(faults)
+    faults.network.cut(node.name, other, until)
+    faults.network.cut(other, node.name, until)
 
 
 def cut_one_way(faults: Faults, node: SimulatedNode) -> None:
@@ -57,16 +54,16 @@ def cut_one_way(faults: Faults, node: SimulatedNode) -> None:
     if faults.random.random() < 0.5:
         sender, to = to, sender
     faults.count("cut_one_way", f"{sender} -> {to}")
-    faults.world.network.cut(sender, to, faults.world.now + _cut_s(faults))
+    faults.network.cut(sender, to, faults.scheduler.now + _cut_s(faults))
 
 
 def swizzle(faults: Faults, node: SimulatedNode) -> None:
     """Some nodes are cut off one after the other, and come back in another order."""
-    names = list(faults.world.nodes)
+    names = list(faults.cluster.nodes)
     faults.random.shuffle(names)
     names = names[: faults.random.randint(1, len(names))]
     faults.count("swizzle", " ".join(names))
-    span_s, now = faults.random.random() * SWIZZLE_S, faults.world.now
+    span_s, now = faults.random.random() * SWIZZLE_S, faults.scheduler.now
     begins = sorted(faults.random.random() * span_s for _ in names)
     for name, begin in zip(names, begins, strict=True):
         until = now + span_s * (1.0 + faults.random.random())
@@ -75,20 +72,20 @@ def swizzle(faults: Faults, node: SimulatedNode) -> None:
 
 def clog(faults: Faults, node: SimulatedNode) -> None:
     """A node's outgoing frames are held back and then arrive in a burst."""
-    others = [name for name in faults.world.nodes if name != node.name]
-    others += faults.world.client_names()
+    others = [name for name in faults.cluster.nodes if name != node.name]
+    others += faults.clients.names()
     if faults.random.random() < 0.5:
         others = [faults.random.choice(others)]
     faults.count("clog", f"{node.name} -> {' '.join(others)}")
-    until = faults.world.now + _cut_s(faults)
+    until = faults.scheduler.now + _cut_s(faults)
     for other in others:
-        faults.world.network.clog(node.name, other, until)
+        faults.network.clog(node.name, other, until)
 
 
 def storm(faults: Faults, node: SimulatedNode) -> None:
     """For a while most frames are dropped, duplicated, reordered or late."""
     faults.count("storm")
-    faults.world.network.storm(faults.world.now + _cut_s(faults))
+    faults.network.storm(faults.scheduler.now + _cut_s(faults))
 
 
 KINDS: Kinds = {

@@ -6,13 +6,9 @@ documented bound, but never goes backwards.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-from ..clock import RATE_APART
-
-if TYPE_CHECKING:
-    from ..node import SimulatedNode
-    from .injector import Faults, Kinds
+from ..clock import DRIFT_MAX
+from ..node import SimulatedNode
+from .injector import Faults, Kinds
 
 PAUSE_MIN_S, PAUSE_MAX_S = 0.001, 10.0
 SLEEP_MIN_S, SLEEP_MAX_S = 60.0, 5_400.0
@@ -24,7 +20,7 @@ def crash(faults: Faults, node: SimulatedNode) -> None:
     if node.up:
         faults.count("crash", node.name)
         node.crash()
-        faults.world.repair.restart(node)
+        faults.cluster.restart(node)
 
 
 def kill(faults: Faults, node: SimulatedNode) -> None:
@@ -34,14 +30,13 @@ def kill(faults: Faults, node: SimulatedNode) -> None:
         return
     faults.count("kill", node.name)
     node.crash(power=False)
-    repair = faults.world.repair
-    down_s = repair.down_s()
-    repair.restart(node, down_s)
+    down_s = faults.cluster.down_s()
+    faults.cluster.restart(node, down_s)
 
     def lose_power() -> None:
         if node.up:
             node.crash()
-            repair.restart(node)
+            faults.cluster.restart(node)
 
     if faults.random.random() < 0.5:
         faults.later(down_s + faults.random.random() * 0.02, lose_power)
@@ -58,10 +53,10 @@ def crash_in_turn(faults: Faults, node: SimulatedNode) -> None:
 def power_cut(faults: Faults, node: SimulatedNode) -> None:
     """All nodes lose power at once."""
     faults.count("power_cut")
-    for each in list(faults.world.nodes.values()):
+    for each in list(faults.cluster.nodes.values()):
         if each.up:
             each.crash()
-            faults.world.repair.restart(each)
+            faults.cluster.restart(each)
 
 
 def pause(faults: Faults, node: SimulatedNode) -> None:
@@ -69,14 +64,19 @@ def pause(faults: Faults, node: SimulatedNode) -> None:
     if node.up and not node.paused:
         faults.count("pause", node.name)
         seconds = PAUSE_MIN_S * (PAUSE_MAX_S / PAUSE_MIN_S) ** faults.random.random()
-        node.pause(faults.world.now + seconds)
+        node.pause(faults.scheduler.now + seconds)
 
 
 def sleep(faults: Faults, node: SimulatedNode) -> None:
     """All machines are suspended for up to 90 minutes."""
     seconds = SLEEP_MIN_S + faults.random.random() * (SLEEP_MAX_S - SLEEP_MIN_S)
     faults.count("sleep", f"{seconds:.0f} s")
-    faults.world.sleep(seconds)
+    faults.scheduler.sleep(seconds)
+    faults.end_s += seconds
+    faults.network.end_s += seconds
+    for each in faults.cluster.nodes.values():
+        each.pause(max(faults.scheduler.awake_s, each.paused_until_s))
+    faults.clients.sleep(faults.scheduler.awake_s)
 
 
 def restart(faults: Faults, node: SimulatedNode) -> None:
@@ -89,15 +89,15 @@ def restart(faults: Faults, node: SimulatedNode) -> None:
 def clock_rate(faults: Faults, node: SimulatedNode) -> None:
     """The clock runs slow, or as fast as allowed. Skipped in runs with a cache, whose leases assume
     bounded drift."""
-    if faults.world.caches.there:
+    if faults.scenario.caches.enabled:
         return
-    rate = faults.random.choice((0.1, 0.5, 0.9, 1.0 + 2 * RATE_APART))
+    rate = faults.random.choice((0.1, 0.5, 0.9, 1.0 + 2 * DRIFT_MAX))
     _change_rate(faults, node, "clock_rate", rate)
 
 
 def clock_stop(faults: Faults, node: SimulatedNode) -> None:
     """The clock stops. Skipped in runs with a cache."""
-    if faults.world.caches.there:
+    if faults.scenario.caches.enabled:
         return
     _change_rate(faults, node, "clock_stop", 0.0)
 
@@ -107,7 +107,7 @@ def _change_rate(faults: Faults, node: SimulatedNode, kind: str, rate: float) ->
     node.run_at(rate)
 
     def heal() -> None:
-        node.clock.heal(faults.world.now)
+        node.clock.heal(faults.scheduler.now)
         node.run_at(node.clock.rate)
 
     faults.later(faults.random.random() * CLOCK_S, heal)
@@ -115,28 +115,28 @@ def _change_rate(faults: Faults, node: SimulatedNode, kind: str, rate: float) ->
 
 def crash_client(faults: Faults, node: SimulatedNode) -> None:
     """A client crashes and a new one replaces it."""
-    faults.count("crash_client", faults.world.clients.crash(faults.random))
+    faults.count("crash_client", faults.clients.crash(faults.random))
 
 
 def pause_client(faults: Faults, node: SimulatedNode) -> None:
-    faults.count("pause_client", faults.world.clients.pause(faults.random))
+    faults.count("pause_client", faults.clients.pause(faults.random))
 
 
 def add_node(faults: Faults, node: SimulatedNode) -> None:
-    name = faults.world.membership.add()
+    name = faults.membership.add()
     if name:
         faults.count("add_node", name)
 
 
 def remove_node(faults: Faults, node: SimulatedNode) -> None:
-    name = faults.world.membership.remove()
+    name = faults.membership.remove()
     if name:
         faults.count("remove_node", name)
 
 
 def transfer(faults: Faults, node: SimulatedNode) -> None:
     """The operator transfers a leadership."""
-    what = faults.world.membership.transfer()
+    what = faults.membership.transfer()
     if what:
         faults.count("transfer", what)
 

@@ -3,27 +3,23 @@
 from __future__ import annotations
 
 import random
-from typing import TYPE_CHECKING
 
 from .....clients.core.core import Call
 from .....protocols.lock.messages import Acquire, Granted, Release
-from ..checkers.locks import Belief, LockJudge
-from .base import Program
-
-if TYPE_CHECKING:
-    from ..simulator import World
+from ..checkers.locks import Belief
+from ..scenario import Scenario
+from .base import Workload
 
 NAMES = ("a", "b", "c")
 LONG_S = 3.0
 """Some locks are held for about a session TTL."""
 
 
-class Locking(Program):
+class LockWorkload(Workload):
     plugin = "lock"
-    judged_by = LockJudge
 
     @classmethod
-    def draw(cls, world: World, source: random.Random) -> int:
+    def draw(cls, scenario: Scenario, source: random.Random) -> int:
         return source.choice((1, 1, 2, 0))
 
     def begin(self) -> None:
@@ -37,9 +33,9 @@ class Locking(Program):
         deadline = self.client.now() + draw() * 2.0 if wait and draw() < 0.4 else None
         call = self.client.submit("lock", operation, self._acquired, waits=wait, deadline=deadline)
         if draw() < 0.1:
-            self.client.later(self._give_up, call)
+            self.client.later(self._cancel, call)
 
-    def _give_up(self, call: Call) -> None:
+    def _cancel(self, call: Call) -> None:
         """Cancel the request, as a cancelled task would."""
         if not call.completed:
             call.future = None
@@ -48,13 +44,13 @@ class Locking(Program):
 
     def _acquired(self, call: Call) -> None:
         result, session = call.result, call.session
-        if type(result) is not Granted or session is None or not self.client.counts_on(session):
+        if type(result) is not Granted or session is None or not self.client.session_valid(session):
             self.client.later(self.begin)
             return
         operation = call.operation
         assert isinstance(operation, Acquire)
         belief = Belief(self.client, operation.name, operation.shared, result.token, session)
-        self.judge.granted(belief)
+        self.checkers.locks.granted(belief)
         if self.random.random() < 0.15:
             self.client.after(self.random.random() * LONG_S, self._release, call, belief)
         else:

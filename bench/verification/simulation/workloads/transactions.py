@@ -7,7 +7,7 @@ everything it was granted. A victim holds nothing.
 from __future__ import annotations
 
 import random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from .....protocols.errors import Code
 from .....protocols.lock.messages import (
@@ -24,22 +24,21 @@ from .....protocols.lock.messages import (
     Upgrade,
 )
 from .....protocols.plugin import Failure
-from ..checkers.locks import Belief, LockJudge
-from .base import Program
-
-if TYPE_CHECKING:
-    from ..client import SimulatedClient
-    from ..simulator import World
+from ..checkers.locks import Belief
+from ..checkers.suite import Checkers
+from ..client import SimulatedClient
+from ..scenario import Scenario
+from .base import Workload
 
 NAMES = ("x", "y", "z")
 
 
-class Transactions(Program):
+class TransactionWorkload(Workload):
     plugin = "lock"
-    judged_by = LockJudge
 
-    def __init__(self, client: SimulatedClient, source: random.Random, judgement: Any) -> None:
-        super().__init__(client, source, judgement)
+    def __init__(self, client: SimulatedClient, source: random.Random, checkers: Checkers) -> None:
+        super().__init__(client, source, checkers)
+        self.checker = checkers.locks
         self.first = 0
         """The id of the aborted transaction that this one retries."""
         self.owner = 0
@@ -49,8 +48,8 @@ class Transactions(Program):
         self.steps = 0
 
     @classmethod
-    def draw(cls, world: World, source: random.Random) -> int:
-        return 2 if world.drawn.detection else 0
+    def draw(cls, scenario: Scenario, source: random.Random) -> int:
+        return 2 if scenario.drawn.detection else 0
 
     def begin(self) -> None:
         client = self.client
@@ -65,7 +64,7 @@ class Transactions(Program):
         if type(result) is not Begun:
             self._over()
             return
-        self.judge.transactions += 1
+        self.checker.transactions += 1
         self.owner, self.session = result.transaction, call.session
         self.steps = self.random.randint(1, 5)
         self.client.later(self._step)
@@ -93,9 +92,9 @@ class Transactions(Program):
             session=self.session,
         )
         if self.random.random() < 0.1:
-            self.client.later(self._give_up, call)
+            self.client.later(self._cancel, call)
 
-    def _give_up(self, call: Any) -> None:
+    def _cancel(self, call: Any) -> None:
         """Cancel the request and continue. Held locks stay suspended until the next response, which
         the core delays until the cancellation is confirmed."""
         if not call.completed:
@@ -105,7 +104,7 @@ class Transactions(Program):
 
     def _is_lost(self) -> bool:
         """Whether the client knows that the session expired or the transaction was aborted."""
-        return not self.client.counts_on(self.session) or self.owner in self.session.aborted
+        return not self.client.session_valid(self.session) or self.owner in self.session.aborted
 
     def _draw(self) -> Any:
         draw = self.random.random
@@ -120,13 +119,13 @@ class Transactions(Program):
         if self.beliefs[name].shared:
             return Upgrade(name, self.grants[name])
         # Others may share the lock before the response arrives.
-        self.judge.shared(self.beliefs[name])
+        self.checker.shared(self.beliefs[name])
         return Downgrade(name, self.grants[name])
 
     def _answered(self, call: Any) -> None:
         result, operation = call.result, call.operation
         if type(result) is Failure and result.code is Code.DEADLOCK:
-            self.judge.victim(self.owner, result.detail)
+            self.checker.victim(self.owner, result.detail)
             self._over(self.owner)
             return
         if self._is_lost():
@@ -145,7 +144,7 @@ class Transactions(Program):
             belief = self.beliefs[operation.name]
             if result.token == belief.token:
                 # The preceding downgrade was cancelled before it took effect.
-                self.judge.alone(belief)
+                self.checker.alone(belief)
             else:
                 belief.ended = True
                 self._hold(operation.name, False, result.grant, result.token)
@@ -161,10 +160,10 @@ class Transactions(Program):
         for belief in self.beliefs.values():
             was, belief.suspended = belief.suspended, suspended
             if was and not suspended:
-                self.judge.granted(belief)
+                self.checker.granted(belief)
 
     def _end(self) -> None:
-        self._disbelieve()
+        self._drop_locks()
         ending = Commit(self.owner) if self.random.random() < 0.7 else Abort(self.owner)
         self.client.submit(
             "lock", ending, lambda call: self._over(), waits=True, session=self.session
@@ -172,11 +171,11 @@ class Transactions(Program):
 
     def _over(self, first: int = 0) -> None:
         """Start the next transaction, as a retry of the victim `first` if given."""
-        self._disbelieve()
+        self._drop_locks()
         self.first, self.owner = first, 0
         self.client.later(self.begin)
 
-    def _disbelieve(self) -> None:
+    def _drop_locks(self) -> None:
         for belief in self.beliefs.values():
             belief.ended = True
         self.grants, self.beliefs = {}, {}

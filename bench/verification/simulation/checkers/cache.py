@@ -1,0 +1,161 @@
+"""Checks cache reads online, using the fact that the versions of a key only rise.
+
+A linearizable read returns nothing older than what any client had seen before it started. A bounded
+read may be 250 ms behind that. An absence is checked where only a deletion can explain it.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+from typing import Any
+
+from .....nodes.engine.engine import Engine
+from .....protocols.mesi.messages import Entry, Name
+from .....protocols.mesi.plugin import MesiPlugin
+from .....protocols.placement.ring import partition_of
+from ..node import SimulatedNode, engines_of
+from ..scheduler import Scheduler
+from ..store import SimulatedStore
+from ..violation import Violation
+from .base import Checker
+
+CACHE = "users"
+
+KEYS = ("a", "b", "c", "d")
+
+EXPIRING = "t"
+"""The only key that is written with a TTL."""
+
+BOUNDED_S = 0.25
+
+SKEW = 1.03
+
+UNSURE_S = 5.0
+"""Reads are not checked for this long after the external store lost acknowledged data."""
+
+
+class CacheChecker(Checker):
+    def __init__(
+        self,
+        nodes: Mapping[str, SimulatedNode],
+        scheduler: Scheduler,
+        store: SimulatedStore | None,
+        partitions: int,
+    ) -> None:
+        self.nodes = nodes
+        self.scheduler = scheduler
+        self.store = store
+        self.partitions = partitions
+        self.known: dict[Name, float] = {}
+        """The highest version any client saw, plus 0.5 once the key was seen absent."""
+        self.history: dict[Name, deque[tuple[float, float]]] = {}
+        self.values: dict[tuple[Name, int], bytes] = {}
+        self.deleting: dict[Name, bool] = {}
+        """Keys that some client tried to delete."""
+        self.counts = dict.fromkeys(("reads", "hits", "near", "bounded", "absent", "writes"), 0)
+        self._lost = (0, 0.0)
+
+    def floor(self, name: Name) -> float:
+        """The oldest version that a read starting now may return."""
+        self._look_at_store()
+        return self.known.get(name, 0)
+
+    def _look_at_store(self) -> None:
+        """Forget what is known if the external store lost data: the cache is not to blame."""
+        store = self.store
+        losses = store.restarts + store.flushes if store is not None else 0
+        if losses != self._lost[0]:
+            self._lost = (losses, self.scheduler.now + UNSURE_S)
+        if self.scheduler.now < self._lost[1]:
+            self.known.clear()
+            self.history.clear()
+
+    def _know(self, name: Name, version: float) -> None:
+        if version > self.known.get(name, 0):
+            self.known[name] = version
+            history = self.history.setdefault(name, deque(maxlen=1_000))
+            history.append((self.scheduler.now, version))
+
+    def wrote(self, name: Name, floor: float, version: int, value: bytes | None) -> None:
+        """Check a completed write. Its version must exceed `floor`, taken when it started."""
+        self._look_at_store()
+        if version <= floor:
+            raise Violation(f"a write of {name} has version {version} after {floor}")
+        self.counts["writes"] += 1
+        if value is not None and self.values.setdefault((name, version), value) != value:
+            raise Violation(f"two values of {name} have the version {version}")
+        self._know(name, version)
+
+    def cleared(self, group: int, version: int) -> None:
+        """Record a completed clear of the group's keys."""
+        self._look_at_store()
+        self.counts["writes"] += 1
+        for key in (*KEYS, EXPIRING):
+            if partition_of(f"{CACHE}/{key}", self.partitions) == group:
+                self._know((CACHE, key), version)
+
+    def read(self, who: str, name: Name, floor: float, entry: Entry) -> None:
+        """Check a linearizable read against `floor`, taken when it started."""
+        self._look_at_store()
+        self.counts["reads"] += 1
+        if self.scheduler.now < self._lost[1]:
+            return
+        if not entry.version:
+            self._absent(who, name, floor)
+            return
+        if entry.version < floor:
+            raise Violation(f"{who} reads version {entry.version} of {name} after {floor}")
+        self._matches(who, name, entry)
+        self._know(name, entry.version)
+
+    def _absent(self, who: str, name: Name, floor: float) -> None:
+        self.counts["absent"] += 1
+        gone, expiring = floor != int(floor) or not floor, name[1] == EXPIRING
+        lossy = self.store is not None and self._lost[0]
+        if not (gone or expiring or lossy or name in self.deleting):
+            raise Violation(f"{who} finds nothing at {name} after version {floor}")
+        # Expiry is not a write: each cache expires the value by its own clock.
+        if floor == int(floor) and not expiring:
+            self._know(name, floor + 0.5)
+
+    def bounded(self, who: str, name: Name, began: float, entry: Entry) -> None:
+        """Check a bounded-staleness read that started at `began`."""
+        self._look_at_store()
+        self.counts["bounded"] += 1
+        if self.scheduler.now < self._lost[1] or not entry.version:
+            return
+        floor, limit = 0.0, began - BOUNDED_S * SKEW
+        for at, version in self.history.get(name, ()):
+            if at <= limit:
+                floor = version
+        if entry.version < floor:
+            raise Violation(f"{who} reads version {entry.version} of {name}, older than 250 ms")
+        self._matches(who, name, entry)
+
+    def _matches(self, who: str, name: Name, entry: Entry) -> None:
+        value = self.values.setdefault((name, entry.version), entry.value)
+        if value != entry.value:
+            raise Violation(
+                f"{who}: version {entry.version} of {name} is {entry.value!r}, {value!r}"
+            )
+
+    def left_over(self, engine: Engine) -> str:
+        for plugin in self._plugins():
+            busy = [home.busy for home in plugin.homes.values() if home.busy]
+            if busy or plugin.cacher.flights:
+                return f"the cache is busy: {busy} {list(plugin.cacher.flights)}"
+        return ""
+
+    def _plugins(self) -> list[MesiPlugin]:
+        engines = engines_of(self.nodes)
+        found: list[Any] = [engine._plugins["mesi"] for engine in engines]
+        return found
+
+    def verify(self) -> None:
+        for plugin in self._plugins():
+            stale = plugin.cacher.counts["stale"]
+            if stale:
+                raise Violation(
+                    f"{stale} hits at {plugin.port.node} were stale, by its own samples"
+                )

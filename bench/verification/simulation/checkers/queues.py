@@ -1,0 +1,124 @@
+"""Records queue histories and checks them with the same checker as chaos runs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from .....nodes.engine.engine import Engine
+from .....protocols.placement.ring import partition_of
+from .....protocols.queue.queue import Queue
+from ...histories.history import Outcome, Record, Value
+from ...histories.queues import check_queue
+from ..client import SimulatedClient
+from ..node import SimulatedNode, engines_of
+from ..scheduler import Scheduler
+from ..violation import Violation
+from .base import Checker
+from .shadow import Committed
+
+
+class PendingOperation:
+    """An operation in progress, which becomes a `Record`."""
+
+    def __init__(self, process: str, action: str, invoked: int, **arguments: Value) -> None:
+        self.process = process
+        self.action = action
+        self.invoked = invoked
+        self.arguments = arguments
+        self.returned: int | None = None
+        self.outcome: Outcome = "unknown"
+        self.result: Value = None
+
+    def end(self, returned: int, outcome: Outcome, result: Value | None = None) -> None:
+        self.returned, self.outcome, self.result = returned, outcome, result
+
+    def record(self, number: int, queue: str) -> Record:
+        return Record(
+            process=self.process, number=number, key=queue, action=self.action,
+            arguments=self.arguments, invoked=self.invoked, returned=self.returned,
+            outcome=self.outcome, result=self.result,
+        )  # fmt: skip
+
+
+class QueueChecker(Checker):
+    def __init__(
+        self,
+        nodes: Mapping[str, SimulatedNode],
+        scheduler: Scheduler,
+        committed: Committed,
+        names: Sequence[str],
+        partitions: int,
+    ) -> None:
+        self.nodes = nodes
+        self.scheduler = scheduler
+        self.committed = committed
+        self.names = names
+        self.partitions = partitions
+        self.notes: dict[str, list[PendingOperation]] = {name: [] for name in self.names}
+        self.counts = dict.fromkeys(("put", "delivered", "redelivered", "acknowledged"), 0)
+        self.puts_in_flight: dict[SimulatedClient, int] = {}
+        self.bodies = 0
+
+    @property
+    def now_us(self) -> int:
+        return round(self.scheduler.now * 1e6)
+
+    def body(self) -> str:
+        self.bodies += 1
+        return f"m{self.bodies}"
+
+    def note(self, queue: str, process: str, action: str, **arguments: Value) -> PendingOperation:
+        note = PendingOperation(process, action, self.now_us, **arguments)
+        self.notes[queue].append(note)
+        return note
+
+    def left(self) -> list[str]:
+        """The queues that hold anything other than dead letters."""
+        return [name for name in self.names if not self._is_drained(name)]
+
+    def coming(self) -> bool:
+        """Whether a put is in flight. Consumers must not stop before it completes."""
+        return any(count and not client.crashed for client, count in self.puts_in_flight.items())
+
+    def undone(self) -> str:
+        """Name the queues that are not drained, or return ""."""
+        left = self.left()
+        return f"queues are not drained: {', '.join(left)}" if left else ""
+
+    def _is_drained(self, name: str) -> bool:
+        """Consult only up-to-date replicas: a node that just restarted has applied little."""
+        group = self._group(name)
+        committed = len(self.committed.get(group, ()))
+        up_to_date = [
+            engine
+            for engine in engines_of(self.nodes)
+            if group in engine.replicas and engine.replicas[group].applied >= committed
+        ]
+        found = [queue for engine in up_to_date if (queue := self._queue(engine, name))]
+        return bool(up_to_date) and all(queue.drained() for queue in found)
+
+    def _group(self, name: str) -> int:
+        return partition_of(name, self.partitions)
+
+    def _queue(self, engine: Engine, name: str) -> Queue | None:
+        replica = engine.replicas.get(self._group(name))
+        table: Any = replica.machines["queue"] if replica is not None else None
+        return table.queues.get(name) if table is not None else None
+
+    def verify(self) -> None:
+        """Check the complete histories."""
+        for name in self.names:
+            dead: list[Any] = []
+            for engine in engines_of(self.nodes):
+                queue = self._queue(engine, name)
+                if queue is not None:
+                    dead = [held.row.body.decode() for held in queue.store.dead.values()]
+            end = self.note(name, "the end", "remaining")
+            end.end(self.now_us, "done", dead)
+            records = [note.record(number, name) for number, note in enumerate(self.notes[name])]
+            verdict = check_queue(records)
+            for violation in verdict.violations:
+                raise Violation(f"{name}: {violation.kind}: {violation.text}")
+            for count in self.counts:
+                self.counts[count] += getattr(verdict, count)

@@ -1,0 +1,36 @@
+"""The checkers that the workloads of one run share."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from ..node import SimulatedNode
+from ..scenario import Scenario
+from ..scheduler import Scheduler
+from ..store import SimulatedStore
+from .base import Checker
+from .cache import CacheChecker
+from .counter import CounterChecker
+from .locks import LockChecker
+from .queues import QueueChecker
+from .shadow import Committed
+
+
+class Checkers:
+    def __init__(
+        self,
+        scenario: Scenario,
+        scheduler: Scheduler,
+        nodes: Mapping[str, SimulatedNode],
+        store: SimulatedStore | None,
+        committed: Committed,
+    ) -> None:
+        count = scenario.drawn.groups - 1
+        self.locks = LockChecker()
+        self.counter = CounterChecker(nodes)
+        self.partitions = {group: CounterChecker(nodes, group) for group in range(1, count + 1)}
+        self.cache = CacheChecker(nodes, scheduler, store, count)
+        self.queues = QueueChecker(nodes, scheduler, committed, list(scenario.queues), count)
+
+    def __iter__(self) -> Iterator[Checker]:
+        return iter((self.locks, self.counter, self.cache, *self.partitions.values(), self.queues))

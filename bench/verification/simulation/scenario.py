@@ -1,0 +1,204 @@
+"""Everything that the options and the seed decide before a run starts.
+
+Each purpose has its own random stream, so extra draws for one purpose do not disturb another.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import msgspec
+
+from ....bus.codec import Codec
+from ....nodes.engine.assembly import bus_codec
+from ....protocols.mesi.eviction import Eviction
+from ....protocols.placement.plugin import PlacementPlugin
+from ....protocols.plugin import Plugin
+from ....protocols.queue.messages import QueueSettings
+from ....protocols.raft.settings import Settings
+from ....protocols.registry import builtin
+from .counter import Counter, Tally
+from .network import draw_conditions
+
+QUEUES = ("jobs", "mail", "logs")
+
+
+class Options(msgspec.Struct, frozen=True):
+    """With `groups` 0 or `faults` "" the seed chooses. Otherwise `faults` is a comma-separated list
+    of kinds, which are injected at a high rate."""
+
+    seconds: float = 10.0
+    nodes: int = 3
+    groups: int = 0
+    faults: str = ""
+
+    def arguments(self) -> str:
+        """The non-default options as arguments of `coterie simulate`."""
+        default = Options()
+        return "".join(
+            f" --{field} {value}"
+            for field in self.__struct_fields__
+            if (value := getattr(self, field)) != getattr(default, field)
+        )
+
+
+class Drawn(msgspec.Struct):
+    """Parameters chosen by the seed."""
+
+    groups: int
+    encode: bool
+    sync_s: float
+    segment_bytes: int
+    forgetful: bool
+    detection: str
+    """The deadlock detection mode; "" in runs without transactions."""
+
+
+class CacheSetup:
+    """A third of the partitioned runs use the cache. `lines` and `near` are the capacities of node
+    and near caches. `publication_loss` is the share of published frames that are dropped."""
+
+    def __init__(self, source: random.Random, groups: int) -> None:
+        self.enabled = groups > 1 and source.randrange(3) == 0
+        self.lines = source.choice((1, 3, 100))
+        self.near = source.choice((0, 1, 3, 100))
+        self.external = self.enabled and source.random() < 0.4
+        self.publication_loss = source.choice((0.0, 0.0, 0.2, 1.0))
+        self.eviction: Eviction = source.choice(("lru", "sieve"))
+        self._random = source
+
+    def delivers(self) -> bool:
+        """Draw whether the next subscriber receives a publication."""
+        return not self.publication_loss or self._random.random() >= self.publication_loss
+
+
+class Scenario:
+    """The parameters of one run. `extra_plugins` makes additional plugins for each node start."""
+
+    def __init__(
+        self, seed: int, options: Options, extra_plugins: Callable[[], list[Plugin]] = list
+    ) -> None:
+        self.seed = seed
+        self.options = options
+        self._extra_plugins = extra_plugins
+        self.names = [f"node{number + 1}" for number in range(options.nodes)]
+        source = self.stream("world")
+        self.drawn = Drawn(
+            groups=self.options.groups or source.choice((1, 1, 2, 4)),
+            encode=source.random() < 0.125,
+            sync_s=source.choice((0.0003, 0.002, 0.01)),
+            segment_bytes=source.choice((1_024, 2_048, 8_192, 65_536)),
+            forgetful=source.random() < 0.5,
+            detection=draw_detection(self.stream("detection")),
+        )
+        self.settings = draw_settings(source, self.drawn.groups)
+        self.conditions = draw_conditions(source)
+        self.caches = CacheSetup(self.stream("caches"), self.drawn.groups)
+        self.queues = draw_queues(self.stream("queues"), self.drawn.groups)
+        self.codec = shared_codec(self.plugins())
+
+    def stream(self, purpose: str) -> random.Random:
+        """A new random stream that depends only on the seed and the purpose."""
+        return random.Random(f"{self.seed}/{purpose}")
+
+    def plugins(self) -> list[Plugin]:
+        """Fresh plugin instances for one node: the built-in ones and the counters."""
+        detection, caches = self.drawn.detection or "both", self.caches
+        plugins = builtin(
+            detection,
+            cache_lines=caches.lines,
+            cache_eviction=caches.eviction,
+            external=caches.external,
+        )
+        for plugin in plugins:
+            if isinstance(plugin, PlacementPlugin):
+                plugin.is_endpoint = bool
+        return [*plugins, Counter(), Tally(), *self._extra_plugins()]
+
+    def describe(self) -> str:
+        """Everything that the options and the seed chose."""
+        ordinary = Settings()
+        settings = {
+            name: getattr(self.settings, name)
+            for name in self.settings.__struct_fields__
+            if getattr(self.settings, name) != getattr(ordinary, name)
+        }
+        return "\n".join(
+            (
+                f"options   {self.options}",
+                f"drawn     {self.drawn}",
+                f"network   {self.conditions}",
+                f"settings  {settings}",
+            )
+        )
+
+
+_CODECS: dict[tuple[type[Plugin], ...], Codec] = {}
+
+
+def shared_codec(plugins: Sequence[Plugin]) -> Codec:
+    """Codecs are stateless, and building one costs about 5 % of a run."""
+    kinds = tuple(type(plugin) for plugin in plugins)
+    if kinds not in _CODECS:
+        _CODECS[kinds] = bus_codec(plugins)
+    return _CODECS[kinds]
+
+
+def draw_detection(source: random.Random) -> str:
+    """A third of the runs have transactions, which eventually deadlock."""
+    return source.choice(("both", "enqueue", "sweep")) if source.random() < 0.33 else ""
+
+
+def draw_settings(source: random.Random, groups: int) -> Settings:
+    """A third of the runs have limits so small that they are hit constantly."""
+    snapshots = draw_snapshots(source)
+    if source.random() < 0.67:
+        return Settings(partitions=groups - 1, return_s=2.0, bootstrap_s=0.2, **snapshots)
+    return Settings(
+        partitions=groups - 1,
+        return_s=1.0,
+        bootstrap_s=0.2,
+        election_timeout_min_s=source.choice((0.1, 0.15)),
+        election_timeout_max_s=source.choice((0.3, 0.6)),
+        tick_s=0.5,
+        entry_bytes=source.choice((100, 1_000)),
+        append_bytes=source.choice((1, 300, 3_000)),
+        window_messages=source.choice((1, 2, 8)),
+        window_bytes=source.choice((300, 3_000)),
+        uncommitted_bytes=source.choice((500, 5_000)),
+        apply_operations=source.choice((1, 8)),
+        promotion_entries=4,
+        **snapshots,
+    )
+
+
+def draw_snapshots(source: random.Random) -> dict[str, Any]:
+    """Most runs compact logs, take snapshots and compare digests very often."""
+    if source.random() < 0.2:
+        return {}
+    return {
+        "tail_bytes": source.choice((0, 300, 5_000)),
+        "snapshot_bytes": source.choice((300, 2_000)),
+        "snapshot_operations": source.choice((5, 50, 250_000)),
+        "piece_bytes": source.choice((64, 500, 262_144)),
+        "piece_window": source.choice((1, 4)),
+        "incoming_snapshots": source.choice((1, 2)),
+        "incoming_idle_s": 1.0,
+        "fetches": source.choice((1, 8)),
+        "digest_operations": source.choice((20, 200)),
+    }
+
+
+def draw_queues(source: random.Random, groups: int) -> dict[str, QueueSettings]:
+    """A third of the partitioned runs use queues."""
+    if groups == 1 or source.randrange(3):
+        return {}
+    return {
+        name: QueueSettings(
+            visibility_us=source.choice((1_000_000, 3_000_000)),
+            max_deliveries=source.choice((2, 20)),
+        )
+        for name in QUEUES[: source.randint(1, len(QUEUES))]
+    }

@@ -1,0 +1,152 @@
+"""Creates the clients of a run, assigns their workloads and shuts them down."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+from .....nodes.engine.engine import Engine
+from ..checkers.suite import Checkers
+from ..client import SimulatedClient
+from ..cluster import Cluster
+from .base import Workload
+from .cache import CacheWorkload
+from .counter import CounterWorkload
+from .locks import LockWorkload
+from .partitions import PartitionWorkload, RawCounterClient
+from .queues import QueueWorkload
+from .transactions import TransactionWorkload
+
+WORKLOADS: tuple[type[Workload], ...] = (
+    LockWorkload,
+    CounterWorkload,
+    TransactionWorkload,
+    PartitionWorkload,
+    QueueWorkload,
+    CacheWorkload,
+)
+"""The order affects the random draws, so changing it changes what every seed does."""
+
+
+class ClientPool:
+    """All clients of a run. A crashed client is replaced by a new one."""
+
+    def __init__(
+        self, cluster: Cluster, checkers: Checkers, source: random.Random, raw_source: random.Random
+    ) -> None:
+        self.cluster = cluster
+        self.scheduler = cluster.scheduler
+        self.checkers = checkers
+        self.random = source
+        self._all: dict[str, SimulatedClient] = {}
+        self._raw: dict[str, RawCounterClient] = {}
+        self._closing = False
+        for number in range(raw_source.randint(1, 2) if checkers.partitions else 0):
+            name, seeded = f"raw{number + 1}", random.Random(raw_source.getrandbits(62))
+            self._raw[name] = RawCounterClient(cluster, name, seeded, checkers.partitions)
+
+    def start(self) -> None:
+        for _ in range(self.random.randint(2, 4)):
+            self._add()
+        for raw in self._raw.values():
+            raw.work()
+
+    def _add(self) -> None:
+        name, scenario = f"client{len(self._all) + 1}", self.cluster.scenario
+        source = random.Random(self.random.getrandbits(62))
+        client = self._all[name] = SimulatedClient(
+            name,
+            source,
+            scenario,
+            self.scheduler,
+            self.cluster.network,
+            endpoints=list(self.cluster.nodes),
+            plugins=list(dict.fromkeys(kind.plugin for kind in WORKLOADS)),
+            on_session_lost=self.checkers.locks.lost,
+        )
+        client.core.locate(client.now())
+        drawn = [kind for kind in WORKLOADS for _ in range(kind.draw(scenario, source))]
+        for kind in drawn or [LockWorkload]:
+            client.running += 1
+            workload = kind(client, random.Random(source.getrandbits(62)), self.checkers)
+            client.later(workload.begin)
+        client.turn()
+
+    @property
+    def completed(self) -> int:
+        return sum(client.completed for client in self._all.values())
+
+    @property
+    def raw_completed(self) -> int:
+        return sum(raw.completed for raw in self._raw.values())
+
+    def names(self) -> list[str]:
+        return [client.name for client in self._living()]
+
+    def _living(self) -> list[SimulatedClient]:
+        return [client for client in self._all.values() if not client.crashed]
+
+    def receive(self, sender: str, to: str, frame: Any) -> None:
+        client = self._all.get(to)
+        if client is not None:
+            client.receive(sender, frame)
+        elif to in self._raw:
+            self._raw[to].receive(frame)
+
+    def sessions(self) -> dict[int, None]:
+        """The ids of the open sessions."""
+        living = self._living()
+        return {c.core.session.number: None for c in living if c.core.session is not None}
+
+    def crash(self, source: random.Random) -> str:
+        """Crash a random client and return its name."""
+        client = source.choice(self._living())
+        client.crashed = True
+        self._add()
+        return client.name
+
+    def pause(self, source: random.Random) -> str:
+        """Pause a random client and return its name."""
+        client = source.choice(self._living())
+        client.pause(self.scheduler.now + source.random() * 3.0)
+        return client.name
+
+    def sleep(self, until: float) -> None:
+        """Pause all clients."""
+        for client in self._living():
+            client.pause(max(until, client.paused_until_s))
+
+    # Shutdown
+
+    def finish(self) -> None:
+        """Let the workloads complete what they started and start nothing new."""
+        for client in self._living():
+            client.finishing = True
+            client.pause(0.0)
+        for raw in self._raw.values():
+            raw.finishing = True
+
+    def raw_unfinished(self) -> str:
+        waiting = [raw.name for raw in self._raw.values() if raw.busy]
+        return f"{waiting} wait for responses" if waiting else ""
+
+    def unfinished(self, engine: Engine) -> str:
+        """Advance the shutdown and describe what is pending, or "". `engine` must be up to date."""
+        living = self._living()
+        busy = [client.name for client in living if client.running]
+        if busy:
+            return f"workloads still run: {', '.join(busy)}; {self.checkers.queues.undone()}"
+        sessions = self.sessions()
+        if not self._closing:
+            waiting: str = next(
+                (text for of in self.checkers if (text := of.unfinished(engine, sessions))), ""
+            )
+            if waiting:
+                return waiting
+            self._closing = True
+            for client in living:
+                client.close()
+        if not all(client.core.closed for client in living):
+            return "clients close"
+        left: list[str] = [text for of in self.checkers if (text := of.left_over(engine))]
+        return left[0] if left else ""
