@@ -12,7 +12,6 @@ import random
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -35,12 +34,10 @@ from ...protocols.mesi.messages import (
     topic,
 )
 from ...protocols.plugin import Failure, GroupId, Hint, Message, NodeId, Query, Result
-from ..core.reads import ReadRequest, Reads
+from ..core.core import Core
+from ..core.reads import NodeReads, ReadRequest
 from ..core.records import Call
 from ..errors import CLOSED, Busy, CoterieError, Unavailable
-
-if TYPE_CHECKING:
-    from ..core.core import Core
 
 PLUGIN = "mesi"
 SAID_LATER = (Code.NOT_LEADER, Code.LEADER_LOST, Code.UNKNOWN_GROUP, Code.BUSY)
@@ -75,7 +72,7 @@ class CacheClientPlugin:
         self._core = core
         self._clock = clock
         self._timeout_s = timeout_s
-        self._reads = Reads(core, PLUGIN, given, source, timeout_s)
+        self._reads = NodeReads(core, PLUGIN, given, source, timeout_s)
         self.cacher: Cacher | None = None
         """There is one as soon as something is to be kept near."""
         self._shelves: dict[str, Shelf] = {}
@@ -198,7 +195,7 @@ class CacheClientPlugin:
             return
         for group, wants in cacher.flush(now):
             if not wants.fetches and not wants.renew:
-                self._core.tell(group, PLUGIN, Attend(wants))
+                self._core.send_oneway(group, PLUGIN, Attend(wants))
                 continue
             attend = Call(PLUGIN, Attend(wants), group=group)
             attend.done = partial(self._attended, wants.number)

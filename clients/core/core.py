@@ -1,10 +1,8 @@
-"""The client's decisions, without I/O: numbering, batching, retries, sessions, waits, the pulse.
+"""`Core`: the interface between a driver (sockets or the simulator) and the client's logic.
 
-The law: the core is told what happened (`submit`, `cancel`, `receive`, `on_deadline`, `close`) and
-when, and gives back frames (`flush`) and completed calls (`take_completed`); it opens no socket,
-starts no thread, reads no clock. A request keeps its sequence however often it is sent, so the
-cluster applies it once. What is given up leaves nothing held: a `Cancel` follows it until the
-cluster has confirmed. After any of these, call `flush` and read `deadline` anew.
+The core does no I/O and reads no clock. The driver reports events with the current time (`submit`,
+`cancel`, `receive`, `on_deadline`, `close`). After each batch of events it sends the frames from
+`flush`, resolves the calls from `take_completed`, and sets its timer to `deadline`.
 """
 
 from __future__ import annotations
@@ -15,36 +13,40 @@ from typing import Any, TypeAlias
 
 from ...bus.codec import Answer, Codec, Tell
 from ...bus.frame import Kind, Malformed
-from ...protocols.coordination.messages import FailedLater, Waiting, WokenLater
-from ...protocols.errors import Code, definite
-from ...protocols.lock.messages import (
-    AbortedLater,
-    GrantedAllLater,
-    GrantedLater,
-    LostLater,
-    Queued,
-)
-from ...protocols.plugin import Cancelled, Failure, Message
-from ...protocols.session.messages import EndSession, Located, Pulsed, SessionOpened
-from ..errors import CLOSED, CoterieError, Indeterminate
+from ...protocols.plugin import GroupId, Message, Query
+from ..errors import CLOSED, Busy, CoterieError
+from .calls import AbandonedCalls, Completions, Deadlines
+from .control.calls import SESSION_ENDED, ControlCalls
+from .control.channel import ControlChannel
+from .control.retries import ControlRetries
+from .control.sessions import SessionManager
+from .discovery import Discovery
 from .nodes import Nodes
 from .outbox import Outbox
-from .partitions import RETRIED, ClientPlugin, Partitions
-from .records import CANCELLING, DONE, SENT, WAITING, Call, Session
-from .sessions import PULSE_S
-from .subscriptions import Listening
-from .waits import ACQUIRING, LETS_GO, Told
+from .partitions.calls import PartitionCalls
+from .partitions.channel import PartitionChannel
+from .partitions.plugins import ClientPlugin, PluginHost
+from .partitions.retries import PartitionRetries
+from .partitions.routing import PartitionMap
+from .policy import LONG_AGO, NEVER, NOT_AFTER_US
+from .records import DONE, UNSENT, Call, Session
+from .subscriptions import Subscriptions
+from .waits import ALWAYS_ADMITTED
 
-HearNode: TypeAlias = Callable[[str, Sequence[int], Sequence[Any], float], None]
-"""Called with the node's endpoint, the sequences answered, their results, and the time."""
+__all__ = ["Call", "ClientPlugin", "Core"]
+
+NodeHandler: TypeAlias = Callable[[str, Sequence[int], Sequence[Any], float], None]
+"""Called with a node's endpoint, the sequence numbers it answered, their results and the time."""
 
 KINDS = (Kind.ANSWER, Kind.TELL)
 CONTROL_PLUGINS = ("lock", "coordination")
-ABANDONED_MAX = 1_024
+
+CALLS_MAX = 65_536
+"""Pending calls beyond this number raise `Busy`."""
 
 
-class Core(Partitions):
-    """One client: its calls, its session, and what it knows of the cluster."""
+class Core:
+    """One client. Admits calls and passes each event to the control group or the partitions."""
 
     def __init__(
         self,
@@ -58,67 +60,164 @@ class Core(Partitions):
         timeout: float = 5.0,
     ) -> None:
         self.client = source.getrandbits(64) or 1
-        nodes = Nodes(endpoints)
-        outbox = Outbox(codec, self.client, nodes)
-        super().__init__(outbox, nodes, plugins, timeout, source, name, session_ttl)
-        self._begin_partitions()
+        self.nodes = nodes = Nodes(endpoints)
+        self.subscriptions = Subscriptions()
+        self.not_after_us = NOT_AFTER_US
+        self.closing = False
         self.dropped = 0
-        """Frames that made no sense."""
-        self.queued: list[Call] = []
-        """Calls with somebody to be told that they were queued, since this was last emptied."""
-        self.subscriptions = Listening()
-        self._hear_nodes: dict[str, HearNode] = {}
+        """The number of malformed frames received."""
         self._codec = codec
-        self._close_by: float | None = None
+        self._node_handlers: dict[str, NodeHandler] = {}
+        self._capacity = CALLS_MAX
+        """A lower bound on the free call slots, recounted when it reaches 0."""
+        self._close_by = NEVER
+        self._aborted = False
 
-    def close(self, now: float, grace_s: float) -> None:
-        """End the session and every call. `closed` is true once that is confirmed, and attendants'
-        last words are answered, or too late."""
-        if self.closing:
-            return
-        self._close_partitions(now)
-        self.closing = True
-        self._close_by = now + grace_s
-        error = CoterieError(CLOSED)
-        for call in self._everything():
-            if call is not self._opening and type(call.operation) is not EndSession:
-                self._finish(call, error)
-        for calls in self._unsent.values():
-            calls.clear()
-        self._doubts.clear()
-        self._free_unsent = [call for call in self._free_unsent if call.state != DONE]
-        session, self.session = self.session, None
-        if session is not None:
-            session.lost = True
-            self._end(session, now)
+        self._outbox = outbox = Outbox(codec, self.client, nodes)
+        self._discovery = discovery = Discovery(outbox.locate, source)
+        self._deadlines = Deadlines(prune_above=2 * CALLS_MAX)
+        self._completions = completions = Completions()
+        self._abandoned = abandoned = AbandonedCalls()
 
-    def set_codec(self, codec: Codec, plugins: Iterable[str]) -> None:
-        """Use another codec from now on, one that knows more plugins."""
-        self._codec = self._outbox.codec = codec
-        for plugin in plugins:
-            self._unsent.setdefault(plugin, [])
+        self._control_calls = ControlCalls(plugins, outbox, completions, abandoned)
+        self._sessions = SessionManager(self._control_calls, outbox, discovery, name, session_ttl)
+        self._control = ControlChannel(
+            self._control_calls,
+            self._sessions,
+            ControlRetries(self._control_calls, outbox, completions, source, timeout),
+            nodes,
+            discovery,
+            completions,
+            abandoned,
+            source,
+            self._on_leaders,
+        )
+
+        self._routes = routes = PartitionMap(nodes, discovery)
+        self._plugins = PluginHost(routes, outbox, discovery)
+        self._partition_calls = PartitionCalls(routes, completions, abandoned)
+        self._partitions = PartitionChannel(
+            self._partition_calls,
+            routes,
+            PartitionRetries(self._partition_calls, routes, outbox, source, timeout),
+            self._plugins,
+            outbox,
+            discovery,
+            completions,
+            abandoned,
+        )
+
+        # Methods of the parts that belong to the core's interface, bound to save a call layer.
+        self.undo = self._control_calls.undo
+        self.locate = discovery.locate
+        self.group_of = routes.group_of
+        self.primary = routes.primary
+        self.log_time_us = routes.log_time_us
+        self.add_plugin = self._plugins.add
+        self.keepalive_soon = self._plugins.keepalive_soon
+        self.new_sequence = outbox.new_sequence
+        self.query_node = outbox.query_node
 
     @property
-    def closed(self) -> bool:
-        """True once a closing client has nothing left to say."""
-        said = not self._free and not self._free_unsent
-        return self.closing and said and not self._calls_at_partitions()
+    def session(self) -> Session | None:
+        return self._control_calls.session
+
+    @property
+    def partitions(self) -> int:
+        """The number of partitions, or 0 while unknown."""
+        return self._routes.count
+
+    def set_codec(self, codec: Codec, plugins: Iterable[str]) -> None:
+        """Switch to a codec that also covers `plugins`."""
+        self._codec = self._outbox.codec = codec
+        self._control_calls.add_plugins(plugins)
+
+    # Calls
+
+    def submit(self, call: Call, now: float) -> None:
+        """Queue a call for the next `flush`.
+
+        Raises `Busy` at the limit, except for releases. Raises `CoterieError` after `close`, except
+        for client plugins' calls during the grace period.
+        """
+        if self.closing and (call.done is None or self._aborted):
+            raise CoterieError(CLOSED)
+        if self._capacity <= 0:
+            self._recount()
+            exempt = call.session is not None and type(call.operation) in ALWAYS_ADMITTED
+            if self._capacity <= 0 and not exempt:
+                raise Busy(f"{CALLS_MAX} operations are in flight; wait for some to complete")
+        self._capacity -= 1
+        call.submitted_at = now
+        if call.session is not None and call.session is not self._control_calls.session:
+            self._control_calls.finish(call, SESSION_ENDED)
+            return
+        if call.deadline is not None:
+            self._deadlines.set(call, call.deadline)
+        if call.group or call.key is not None:
+            self._partition_calls.unrouted.append(call)
+        else:
+            self._control_calls.add(call)
+
+    def _recount(self) -> None:
+        self._capacity = CALLS_MAX - self._control_calls.count() - self._partition_calls.count()
+
+    def cancel(self, call: Call, now: float) -> None:
+        """Abandon a call and release what it acquired. A call sent to a partition keeps running."""
+        if call.state == UNSENT:
+            self._abandoned.add(call)
+        elif not call.group:
+            self._control_calls.cancel(call, now)
+
+    def set_deadline(self, call: Call, deadline: float) -> None:
+        if not call.completed:
+            self._deadlines.set(call, deadline)
+
+    # For client plugins
+
+    def complete(self, call: Call, result: object) -> None:
+        """Complete a call that a client plugin handled without submitting it."""
+        call.state = DONE
+        self._completions.complete(call, result)
+
+    def send_oneway(self, group: GroupId, plugin: str, query: Query) -> None:
+        """Send a query once to a partition's leader, if known, and ignore the response."""
+        partition = self._routes.groups.get(group)
+        if partition is not None:
+            self._outbox.query_partition(partition, plugin, query)
+
+    def handle_node_responses(self, plugin: str, handler: NodeHandler) -> None:
+        """Pass responses to `query_node` to `handler`. The core does not retry such queries."""
+        self._node_handlers[plugin] = handler
+
+    # Output
 
     def flush(self, now: float) -> list[tuple[str, bytes]]:
-        """End of the turn: the (endpoint, frame) to send now."""
-        session = self.session
-        if session is not None and session.is_lost(now):
-            self._lose(session, now)
-        if self._attendants or self._unplaced or self._active:
-            self._flush_partitions(now)
-        if self._free_unsent or any(self._unsent.values()):
-            self._send_unsent(now)
-        if self._pulse_at is None and (self._free or self._free_unsent or self._waiting_to_leave()):
-            self._pulse_at = now + PULSE_S
+        """End the turn and return the (endpoint, frame) pairs to send."""
+        self._sessions.check_expiry(now)
+        self._partitions.flush(self.not_after_us, now)
+        self._control.flush(now)
         return self._outbox.take()
 
+    def take_completed(self) -> list[Call]:
+        """Return the newly completed calls. Each `result` is a response or an exception."""
+        calls, self._completions.ready = self._completions.ready, []
+        return calls
+
+    def take_queued(self) -> list[Call]:
+        """Return the calls with a `queued` future that have newly entered a wait queue."""
+        calls, self._control_calls.queued = self._control_calls.queued, []
+        return calls
+
+    def take_losses(self) -> list[Session]:
+        """Return the sessions that were lost, or lost a grant, since the last call."""
+        sessions, self._control_calls.losses = self._control_calls.losses, []
+        return sessions
+
+    # Input
+
     def receive(self, endpoint: str, frame: bytes, now: float) -> None:
-        """A frame came. Junk, late copies and answers to nothing are dropped."""
+        """Handle a frame. Malformed frames, duplicates and unknown responses are dropped."""
         cluster = self.nodes.cluster
         try:
             plugin, _, envelope = self._codec.decode(
@@ -128,243 +227,96 @@ class Core(Partitions):
             self.dropped += 1
             return
         self.nodes.answered_at[endpoint] = now
-        session = self.session
-        if session is not None and session.is_lost(now):
-            self._lose(session, now)
+        self._sessions.check_expiry(now)
         if type(envelope) is Answer:
-            self._hear(endpoint, plugin, envelope, now)
+            self._on_response(endpoint, plugin, envelope, now)
         elif type(envelope) is Tell:
-            attendant = self._attendants.get(plugin)
-            tell = self._told if attendant is None else attendant.on_notification
-            for hint in envelope.hints:
-                tell(hint, now)
-
-    def _hear(self, endpoint: str, plugin: str, answer: Answer[Message], now: float) -> None:
-        hear = self._hear_nodes.get(plugin)
-        if answer.group:
-            self._answered_at(endpoint, answer, now)
-        elif hear is not None:
-            hear(endpoint, answer.sequences, answer.results, now)
-        else:
-            self._answered(endpoint, answer.sequences, answer.results, now)
+            notify = self._plugins.by_name.get(plugin, self._control).on_notification
+            for notification in envelope.hints:
+                notify(notification, now)
 
     def receive_published(self, topic: bytes, frame: bytes, now: float) -> None:
-        """A frame came that a node published."""
         self.subscriptions.receive(self._codec, self.nodes.cluster, topic, frame, now)
 
-    def hear_nodes(self, plugin: str, hear: HearNode) -> None:
-        """Let `hear` be told what any node answers for this plugin in group 0."""
-        self._hear_nodes[plugin] = hear
-
-    def ask_node(
-        self, endpoint: str, plugin: str, sequences: Sequence[int], queries: Sequence[Message]
+    def _on_response(
+        self, endpoint: str, plugin: str, response: Answer[Message], now: float
     ) -> None:
-        """Ask this node, whoever leads. Nothing of it is kept here or repeated."""
-        self._outbox.ask_node(endpoint, plugin, sequences, queries)
+        if response.group:
+            self._partitions.on_response(endpoint, response, now)
+        elif plugin in self._node_handlers:
+            self._node_handlers[plugin](endpoint, response.sequences, response.results, now)
+        else:
+            self._control.on_response(endpoint, response, now)
 
-    def draw(self) -> int:
-        """A sequence that stands for nothing else."""
-        return self._outbox.draw()
+    def _on_leaders(
+        self, endpoint: str, led: Sequence[tuple[int, int, int]], count: int, now: float
+    ) -> None:
+        """Update the routes. Stop discovery if only partitions needed it and all are found."""
+        self._partitions.on_leaders(endpoint, led, count, now)
+        uses_partitions = self._partition_calls.active or self._plugins.by_name
+        if self._discovery.missing:
+            self._discovery.resume(now)
+        elif uses_partitions and not self._control_calls.needs_leader():
+            self._discovery.stop()
+
+    # Timers
 
     def deadline(self) -> float | None:
-        """When `on_deadline` is wanted next."""
-        if self._outbox.refused:
-            return float("-inf")
-        times = [self._pulse_at, self._locate_at, self._again_at, self._close_by]
-        if self._deadlines:
-            times.append(self._deadlines[0][0])
-        if self.session is not None:
-            times.append(self.session.lost_at)
-        if self._attendants or self._round_at is not None:
-            times.append(self._partition_deadline())
-        return min((time for time in times if time is not None), default=None)
+        """Return when `on_deadline` is next due."""
+        if self._outbox.rejected:
+            return LONG_AGO
+        earliest = min(
+            self._control.deadline(),
+            self._partitions.deadline(),
+            self._deadlines.earliest(),
+            self._discovery.next_at,
+            self._close_by,
+        )
+        return None if earliest == NEVER else earliest
 
     def on_deadline(self, now: float) -> None:
-        """Time has passed; harmless when called too early."""
-        session = self.session
-        if session is not None and session.is_lost(now):
-            self._lose(session, now)
-        refused, self._outbox.refused = self._outbox.refused, []
-        for plugin, answer in refused:
-            self._hear("", plugin, answer, now)
-        self._run_out(now)
-        if self._close_by is not None and now >= self._close_by:
-            self._close_by = self._pulse_at = self._locate_at = self._again_at = None
-            self._free.clear()
-            self._free_unsent.clear()
-            self._abandon_partitions()
-            return
-        if self._again_at is not None and now >= self._again_at:
-            self._again_at = None
-            if self.nodes.leader is not None:
-                calls, self._again = self._again, []
-                self._outbox.again((call for call in calls if call.sent_at < now), now)
-        if self._pulse_at is not None and now >= self._pulse_at:
-            self._tick(now)
-        if self._attendants or self._round_at is not None:
-            self._on_partition_deadlines(now)
-        if self._sought:
-            self._keep_searching(now)
-        if self._locate_at is not None and now >= self._locate_at:
-            self.locate(now)
-
-    def _waiting_to_leave(self) -> bool:
-        return self.session is not None or any(self._unsent.values())
-
-    def _send_unsent(self, now: float) -> None:
-        if self._abandoned > ABANDONED_MAX:
-            self._drop_abandoned()
-        if self.nodes.leader is None:
-            self._seek(now)
-            return
-        if self._abandoned and self.session is None:
-            self._drop_abandoned()  # nobody there: no reason to open a session
-        if self._free_unsent:
-            calls, self._free_unsent = self._free_unsent, []
-            self._outbox.first_free(calls, self._free, now)
-        session = self.session
-        for plugin, calls in self._unsent.items():
-            if not calls:
+        """Run the timers that are due. Calling this early is harmless."""
+        self._sessions.check_expiry(now)
+        rejected, self._outbox.rejected = self._outbox.rejected, []
+        for plugin, response in rejected:
+            self._on_response("", plugin, response, now)
+        for _, call in self._deadlines.pop_due(now):
+            if call.deadline is None or call.deadline > now:
                 continue
-            if session is None:
-                self._open_session(now)
-                return
-            self._unsent[plugin] = []
-            self._outbox.first(plugin, calls, session, now)
-
-    def _answered(
-        self, endpoint: str, sequences: list[int], results: list[Message], now: float
-    ) -> None:
-        """The hot path: a turn's answers in one frame."""
-        if results and type(results[0]) is not Failure and type(results[0]) is not Located:
-            self._heard_at = now
-            self._silent = False
-        table = self.session.open if self.session is not None else {}
-        completed = self._completed
-        for sequence, result in zip(sequences, results, strict=True):
-            call = table.get(sequence)
-            kind = type(result)
-            if call is None:
-                self._answered_free(endpoint, sequence, result, now)
-            elif kind is Failure:
-                self._refused(endpoint, call, result, now)  # type: ignore[arg-type]
-            elif call.state != SENT:
-                continue  # a late copy, or one whose Cancel decides
-            elif kind is Queued or kind is Waiting:
-                self._queued(call, result.wait, now)  # type: ignore[attr-defined]
-            elif call.target is not None:
-                failure = result.failure if kind is Cancelled else None  # type: ignore[attr-defined]
-                self._undone(call, call.target, failure)
+            if call.group or call.key is not None:
+                self._partition_calls.expire(call, self._deadlines, now)
             else:
-                del table[sequence]
-                call.state = DONE
-                if not call.completed:
-                    call.completed = True
-                    call.result = result
-                    completed.append(call)
-
-    def _answered_free(self, endpoint: str, sequence: int, result: Message, now: float) -> None:
-        """An answer to what no session remembers: a query, a pulse, a session's beginning or
-        end."""
-        if isinstance(result, Located):
-            if sequence in self._locating:
-                self._located(endpoint, result, now)
-                self._heard_led(endpoint, result.led, result.partitions, now)
+                self._control_calls.expire(call, self._deadlines, now)
+        if now >= self._close_by:
+            self._abort()
             return
-        beat = self._beats.pop(sequence, None)
-        call = self._free.get(sequence)
-        if beat is not None:
-            if isinstance(result, Pulsed):
-                self._pulsed(endpoint, beat, result, now)
-                self._heard_led(endpoint, result.led, result.partitions, now)
-            elif isinstance(result, Failure):
-                self._pulse_refused(endpoint, beat, result, now)
-        elif call is None:
+        self._control.on_deadline(now)
+        self._partitions.on_deadline(now)
+        self._discovery.on_deadline(now)
+
+    # Shutdown
+
+    def close(self, now: float, grace_s: float) -> None:
+        """Fail all calls, let plugins send their final requests and end the session."""
+        if self.closing:
             return
-        elif isinstance(result, Failure):
-            self._refused(endpoint, call, result, now)
-        else:
-            self._finish(call, result)
-            if call is self._opening and isinstance(result, SessionOpened):
-                self._opened(call, result, now)
+        self._partition_calls.close()
+        self._recount()
+        self._plugins.close(now)
+        self.closing = True
+        self._close_by = now + grace_s
+        self._sessions.close(now)
 
-    def _refused(self, endpoint: str, call: Call, failure: Failure, now: float) -> None:
-        code = failure.code
-        if code in RETRIED:
-            if definite(code):
-                call.copies -= 1
-            self._retry(endpoint, call, failure, now)
-        elif code is Code.SESSION_EXPIRED and call.session is not None:
-            self._lose(call.session, now)
-        elif call.state == CANCELLING or call.state == WAITING:
-            return
-        elif call is self._opening:
-            self._not_opened(failure)
-        elif call.target is not None:
-            self._undone(call, call.target, failure if failure.code is Code.DEADLOCK else None)
-        else:
-            self._finish(call, failure)
+    @property
+    def closed(self) -> bool:
+        """Whether the requests sent by `close` are confirmed or its grace period has ended."""
+        return self.closing and not (
+            self._control_calls.has_sessionless() or self._partition_calls.pending()
+        )
 
-    def _retry(self, endpoint: str, call: Call, failure: Failure, now: float) -> None:
-        """Not done here, or not yet: the same sequence is sent again after a short pause."""
-        busy = failure.code in (Code.BUSY, Code.DISK_FULL)
-        if failure.code is not Code.BUSY:
-            # A node whose disk is full hands over, to whoever has room.
-            self._led_elsewhere(endpoint, failure, now)
-        late = call.copies <= 0 and now - call.submitted_at >= self._timeout_s
-        if busy and late and not call.waits:
-            if type(call.operation) in LETS_GO:
-                text = f"the release is still under way: {failure.text or failure.code.name}"
-                self._complete(call, Indeterminate(text))
-            elif type(call.operation) in ACQUIRING:
-                # A copy the network made may still be applied: nothing must stay held by it.
-                self._complete(call, failure)
-                self.cancel(call, now)
-            else:
-                self._finish(call, failure)
-        if call.state == SENT:
-            self._again.append(call)
-            if self._again_at is None:
-                self._again_at = now + self._random.uniform(0.005, 0.1 if busy else 0.02)
-
-    def _told(self, hint: Message, now: float) -> None:
-        session = self.session
-        if session is None:
-            return
-        kind = type(hint)
-        if kind is GrantedLater or kind is WokenLater:
-            self._told_wait(session, hint.wait, hint.token, now)  # type: ignore[attr-defined]
-        elif type(hint) is GrantedAllLater:
-            self._told_wait(session, hint.wait, hint.tokens, now)
-        elif type(hint) is FailedLater:
-            self._told_wait(session, hint.wait, hint.failure, now)
-        elif type(hint) is AbortedLater:
-            # By its waits alone: a late hint of a victim says nothing of its next life, which has
-            # the same id.
-            for wait in hint.waits:
-                self._told_wait(session, wait, hint.failure, now)
-        elif type(hint) is LostLater:
-            session.take(hint.grant)
-            self.losses.append(session)
-
-    def _told_wait(self, session: Session, wait: int, told: Told, now: float) -> None:
-        call = session.waits.get(wait)
-        if call is None:
-            session.told_early(wait, told)
-        else:
-            self._ended(call, told, now)
-
-    def _queued(self, call: Call, wait: int, now: float) -> None:
-        session = call.session
-        assert session is not None
-        call.state = WAITING
-        call.wait = wait
-        session.waits[wait] = call
-        if call.queued is not None:
-            self.queued.append(call)
-        told = session.early.pop(wait, None)
-        if told is not None:
-            self._ended(call, told, now)
-
-
-__all__ = ["Call", "ClientPlugin", "Core"]
+    def _abort(self) -> None:
+        self._aborted = True
+        self._close_by = NEVER
+        self._discovery.stop()
+        self._control.abort()
+        self._partitions.abort()

@@ -1,7 +1,7 @@
-"""What the core keeps of its calls and of a session.
+"""The records that the parts of the client core share: calls, sessions and partitions.
 
-The law: a call is completed exactly once, and leaves the table of its session only when nothing
-more can come of it: so the lowest sequence of that table is what the cluster may forget up to.
+A call completes exactly once but stays in its `open` table until it can have no further effect. The
+cluster may therefore forget every response below that table's lowest sequence number.
 """
 
 from __future__ import annotations
@@ -13,23 +13,23 @@ from typing import Any, Protocol
 import msgspec
 
 from ...protocols.plugin import Message, Query
-from .waits import Told
+from .waits import WaitOutcome
 
 UNSENT, SENT, WAITING, CANCELLING, DONE = 0, 1, 2, 3, 4
-"""States of a call: not yet numbered; asked; queued by the cluster; a `Cancel` for it is under
-way; nothing more to come."""
+"""Call states: not yet numbered; awaiting a response; in a wait queue of the cluster; awaiting
+confirmation of its `Cancel`; finished."""
 
-NOT_UNDER_WAY = float("inf")
-"""`sent_at` of a call at a partition that was refused, and will be sent again."""
+NOT_IN_FLIGHT = float("inf")
+"""`sent_at` of a partition call that was rejected and awaits its retry."""
 
-FIRST_PAUSE_S = 0.05
-"""Half of the longest pause before a partition that had no room is asked again at first."""
+BACKOFF_MIN_S = 0.05
+"""Doubled before use, so the first retry at a busy partition waits at most twice this long."""
 
 EARLY_MAX = 4_096
-"""Ends of waits kept that were told before the answer that names the wait."""
+"""Bound on wait outcomes that arrived before the response naming their wait."""
 
-TAKEN_MAX = 100_000
-"""Grants taken away, and owners aborted, that are remembered: as many as a session may hold."""
+REVOKED_MAX = 100_000
+"""Bound on remembered revoked grants and aborted owners: as many as a session may hold."""
 
 
 class _Queries(dict[type[Any], bool]):
@@ -39,11 +39,11 @@ class _Queries(dict[type[Any], bool]):
 
 
 IS_QUERY = _Queries()
-"""Whether messages of a type are queries. (`isinstance` takes three times as long for them.)"""
+"""Whether a message type is a query. Three times as fast as `isinstance`."""
 
 
 class Watched(Protocol):
-    """A grant whose loss somebody wants to hear of."""
+    """A grant with a loss callback."""
 
     @property
     def plugin(self) -> str: ...
@@ -56,17 +56,18 @@ class Watched(Protocol):
 
 
 class Call(msgspec.Struct, eq=False):
-    """One operation or query under way.
+    """One request, from submission to result.
 
-    `future` is completed once, with a result or an exception as its value; None: nobody waits.
-    `waits`: it waits for its turn, so an outage does not end it. `deadline`: when it is cancelled
-    on the caller's behalf. `queued`: a future completed once the cluster has queued it, at the
-    latest with the call itself. `copies`: of those sent, how many may still be applied. `target`:
-    the call that this one (a `Cancel` or what takes back a result) undoes. `principal`: the client
-    for whose session it is done, 0 for this one's own.
-
-    At a partition: `key` decides which, once their count is known; or `group` names it. `done` is
-    called by the core, once and within its turn, instead of completing the future.
+    - `future`: resolved once with the result or exception as its value; None if nobody waits.
+    - `waits`: a blocking call, which an outage does not fail.
+    - `deadline`: when the core cancels it.
+    - `copies`: how many transmissions may still be applied.
+    - `wait`: its id in the cluster's wait queue.
+    - `queued`: a future resolved when the cluster queues it, or else when it completes.
+    - `target`: the call that this one undoes.
+    - `principal`: the client whose session it acts for; 0 for this client.
+    - `key`, `group`: either selects a partition. With neither, it goes to the control group.
+    - `done`: a callback that the core runs within the turn, in place of resolving `future`.
     """
 
     plugin: str
@@ -93,14 +94,15 @@ class Call(msgspec.Struct, eq=False):
 
 
 class Session(msgspec.Struct, eq=False):
-    """A session as its client sees it.
+    """The client's view of a session.
 
-    `lost_at`: 0.95 x ttl after the sending of the last keep-alive whose commit was confirmed.
-    `lost` is final: whoever reads the clock past `lost_at` sets it, on any thread. `early`: how
-    waits ended that are not known by number yet. `taken` and `aborted`: grants that were taken
-    away, and owners that lost all they held, while the session lives. `lives`: of transactions that
-    began again under their first id, the sequence by which they did. `watched`: by grant, what to
-    call when it is lost.
+    - `lost_at`: 0.95 x ttl after the last confirmed renewal was sent.
+    - `lost`: final. Any thread that reads the clock past `lost_at` sets it.
+    - `open`, `waits`: unfinished calls by sequence number, and queued calls by wait id.
+    - `early`: outcomes of waits whose ids are not known yet.
+    - `revoked`, `aborted`: grants and owners lost while the session is alive.
+    - `restarts`: for each restarted transaction, the sequence number of its restart.
+    - `watched`: loss callbacks by grant.
     """
 
     number: int
@@ -110,53 +112,51 @@ class Session(msgspec.Struct, eq=False):
     lost: bool = False
     open: dict[int, Call] = {}
     waits: dict[int, Call] = {}
-    early: dict[int, Told] = {}
+    early: dict[int, WaitOutcome] = {}
     revoked: dict[int, None] = {}
     aborted: dict[int, None] = {}
     restarts: dict[int, int] = {}
     watched: dict[tuple[str, int], tuple[Watched, list[Callable[[], object]]]] = {}
 
     def is_lost(self, now: float) -> bool:
-        """True once `lost_at` has passed, and for ever after."""
+        """Return True once `lost_at` has passed, and from then on."""
         if now >= self.lost_at:
             self.lost = True
         return self.lost
 
     def renew(self, sent_at: float, part: float) -> None:
-        """A keep-alive sent at `sent_at` was committed; it holds for `part` of the ttl."""
+        """Extend the session's lease to the fraction `part` of the ttl after `sent_at`."""
         if sent_at > self.confirmed_at:
             self.confirmed_at = sent_at
             self.lost_at = sent_at + part * self.ttl_s
 
     def unwatch(self, grant: Watched) -> list[Callable[[], object]]:
-        """Nobody is to hear of a grant's loss any more; who was."""
+        """Remove and return a grant's loss callbacks."""
         found = self.watched.pop((grant.plugin, grant.number), None)
         return [] if found is None else pop_all(found[1])
 
-    def everything(self) -> list[Call]:
-        """The calls that are not done: those open, then the parked waits."""
+    def calls(self) -> list[Call]:
+        """Return the open calls, then the parked waits."""
         calls = list(self.open.values())
         calls.extend(call for call in self.waits.values() if call.sequence not in self.open)
         return calls
 
-    def told_early(self, wait: int, told: Told) -> None:
-        """Remember how a wait ended that is not known yet; the oldest gives way."""
+    def store_early(self, wait: int, ended: WaitOutcome) -> None:
+        """Store the outcome of a wait that is not known yet, evicting the oldest if full."""
         early = self.early
         if len(early) >= EARLY_MAX:
             del early[next(iter(early))]
-        early[wait] = told
+        early[wait] = ended
 
     def take(self, number: int) -> None:
-        """A grant was taken away from this session."""
         _remember(self.revoked, number)
 
     def abort(self, owner: int) -> None:
-        """An owner lost all it held."""
         _remember(self.aborted, owner)
 
 
 def pop_all(callbacks: list[Callable[[], object]]) -> list[Callable[[], object]]:
-    """Take them out one by one: of two threads that do so, one gets each."""
+    """Pop callbacks one at a time, so that racing threads never get the same one."""
     found: list[Callable[[], object]] = []
     while callbacks:
         with contextlib.suppress(IndexError):
@@ -165,19 +165,20 @@ def pop_all(callbacks: list[Callable[[], object]]) -> list[Callable[[], object]]
 
 
 def _remember(numbers: dict[int, None], number: int) -> None:
-    if len(numbers) >= TAKEN_MAX:
+    if len(numbers) >= REVOKED_MAX:
         del numbers[next(iter(numbers))]
     numbers[number] = None
 
 
 class Partition(msgspec.Struct, eq=False):
-    """A partition as its client sees it: who leads it, and the calls there.
+    """The client's view of a partition: its leader and the calls sent to it.
 
-    `open`: operations by sequence, from the oldest on; `queries` the same. `again`: those of both
-    that were refused for a moment, sent again at `again_at`; `pause_s`: the pause before that.
-    `log_time_us` was told at `log_time_at`. `heard_at`: when its leader last answered; `beaten_at`:
-    when it was first told what it has not answered since; `taken_up_at`: when it was last asked
-    about everything.
+    - `log_time_us`: the log time reported at local time `log_time_at`.
+    - `open`, `queries`: operations and queries in flight by sequence number, oldest first.
+    - `retries`: rejected calls to resend at `retry_at`, after at most `backoff_s`.
+    - `heard_at`: when the leader last responded.
+    - `keepalive_at`: when the oldest unanswered keepalive was sent.
+    - `resent_at`: when all calls in flight were last resent.
     """
 
     number: int
@@ -188,38 +189,37 @@ class Partition(msgspec.Struct, eq=False):
     unsent: list[Call] = []
     open: dict[int, Call] = {}
     queries: dict[int, Call] = {}
-    again: dict[int, Call] = {}
-    again_at: float = 0.0
-    pause_s: float = FIRST_PAUSE_S
+    retries: dict[int, Call] = {}
+    retry_at: float = 0.0
+    backoff_s: float = BACKOFF_MIN_S
     heard_at: float = float("-inf")
-    beaten_at: float = float("-inf")
-    taken_up_at: float = float("-inf")
+    keepalive_at: float = float("-inf")
+    resent_at: float = float("-inf")
 
-    def passed(self, time_us: int, now: float) -> None:
-        """The log time was at least this."""
+    def observe_log_time(self, time_us: int, now: float) -> None:
+        """Record a lower bound on the partition's log time."""
         self.log_time_us, self.log_time_at = max(self.log_time_us, time_us), now
 
     def oldest(self) -> Call | None:
-        """Of what is asked and not answered, the oldest of a kind."""
+        """Return the oldest operation in flight, or else the oldest query."""
         for calls in (self.open, self.queries):
             for call in calls.values():
                 return call
         return None
 
-    def asked_before(self, limit: float) -> list[Call]:
-        """What was last asked then or earlier, and not answered."""
+    def sent_before(self, limit: float) -> list[Call]:
+        """Return the unanswered calls last sent at or before `limit`."""
         calls = [call for call in self.open.values() if call.sent_at <= limit]
         return calls + [call for call in self.queries.values() if call.sent_at <= limit]
 
-    def calls(self) -> int:
-        """How many calls are under way here."""
+    def pending(self) -> int:
+        """Return the number of unsent and unanswered calls."""
         return len(self.unsent) + len(self.open) + len(self.queries)
 
 
-class Beat(msgspec.Struct):
-    """A pulse under way: of which session, when it was sent, whether it renews, and about which
-    waits, and then which watched grants, it asked. `waits`: their numbers then; a call that began
-    anew since has another."""
+class Keepalive(msgspec.Struct):
+    """A session keepalive in flight, with the waiting calls and watched grants that it polls.
+    `waits` holds the wait ids at sending time, because a resubmitted call gets a new one."""
 
     session: Session
     sent_at: float

@@ -1,7 +1,7 @@
-"""What a client hears of the nodes' publications: invalidations, by topic.
+"""Dispatches the nodes' publications (cache invalidations) to plugins.
 
-The law: it is a hint. What is lost is counted and never asked for again; what must be known is
-told another way, and confirmed.
+Publications are best effort. Lost ones are counted but never requested again; correctness relies on
+acknowledged messages.
 """
 
 from __future__ import annotations
@@ -14,39 +14,38 @@ from ...bus.frame import Kind, Malformed
 from ...bus.publications import Gaps
 from ...protocols.plugin import Message, NodeId
 
-Hear: TypeAlias = Callable[[NodeId, Message, float], None]
-"""Called with who published, what, and when it came."""
+Handler: TypeAlias = Callable[[NodeId, Message, float], None]
+"""Called with the publisher, the message and the time of arrival."""
 
 KINDS = (Kind.PUBLISH,)
 
 
-class Listening:
-    """The topics a client subscribes to, and who hears what comes, by plugin."""
+class Subscriptions:
+    """The subscribed topics and each plugin's handler."""
 
     def __init__(self) -> None:
         self.topics: dict[bytes, None] = {}
-        """The beginnings of the topics that are wanted now; whoever owns the sockets follows."""
-        self._hear: dict[str, Hear] = {}
+        """Topic prefixes. The driver keeps its sockets subscribed to these."""
+        self._handlers: dict[str, Handler] = {}
         self._gaps = Gaps()
 
     @property
     def lost(self) -> int:
-        """Frames known to be lost, by the gaps in their numbers."""
+        """The number of lost frames, counted from gaps in their numbering."""
         return self._gaps.lost
 
-    def listen(self, plugin: str, hear: Hear) -> None:
-        """Let `hear` be told what this plugin publishes."""
-        self._hear[plugin] = hear
+    def listen(self, plugin: str, handler: Handler) -> None:
+        self._handlers[plugin] = handler
 
     def receive(self, codec: Codec, cluster: int, topic: bytes, frame: bytes, now: float) -> None:
-        """A published frame came. Nothing is heard before the cluster is known."""
+        """Dispatch a published frame. Frames are dropped until the cluster id is known."""
         try:
             plugin, _, envelope = codec.decode(frame, cluster, KINDS)
         except Malformed:
             return
         assert isinstance(envelope, Publish)
         self._gaps.record(envelope.sender, envelope.incarnation, plugin, topic, envelope.number)
-        hear = self._hear.get(plugin)
-        if hear is not None:
+        handler = self._handlers.get(plugin)
+        if handler is not None:
             for message in envelope.messages:
-                hear(envelope.sender, message, now)
+                handler(envelope.sender, message, now)

@@ -1,8 +1,7 @@
-"""What the core must know of the operations that wait or take something.
+"""What the core knows about each lock and coordination operation, as tables by type.
 
-The law: whatever an operation may leave in the cluster has an operation that takes it back, and it
-is looked up here, by type. A wait that came to its end is told in the same words as if it had
-never waited.
+Every operation that can leave state in the cluster has an operation that undoes it. An operation
+that waited gets the same result type as one that succeeded at once.
 """
 
 from __future__ import annotations
@@ -14,21 +13,21 @@ from ...protocols.coordination import messages as coordination
 from ...protocols.lock import messages as lock
 from ...protocols.plugin import Failure, Message
 
-Told: TypeAlias = "int | tuple[int, ...] | Failure"
-"""How a wait ended: its token, the tokens of an `AcquireAll`, or why it failed."""
+WaitOutcome: TypeAlias = "int | tuple[int, ...] | Failure"
+"""How a wait ended: its token, the tokens of an `AcquireAll`, or a failure."""
 
 _OUTCOMES: dict[type[Message], Callable[[Any, int, Any], Message]] = {
-    lock.Acquire: lambda asked, wait, token: lock.Granted(wait, token),
-    lock.AcquireAll: lambda asked, wait, tokens: lock.GrantedAll(wait, tokens),
-    lock.Upgrade: lambda asked, wait, token: lock.Converted(asked.grant, token, False, wait),
-    coordination.TakePermit: lambda asked, wait, token: coordination.Permitted(wait),
-    coordination.WaitEvent: lambda asked, wait, token: coordination.EventState(True),
-    coordination.WaitBarrier: lambda asked, wait, token: coordination.Passed(token - 1),
-    coordination.WaitCondition: lambda asked, wait, token: coordination.Notified(1),
-    coordination.Campaign: lambda asked, wait, token: coordination.Elected(wait, token),
+    lock.Acquire: lambda request, wait, token: lock.Granted(wait, token),
+    lock.AcquireAll: lambda request, wait, tokens: lock.GrantedAll(wait, tokens),
+    lock.Upgrade: lambda request, wait, token: lock.Converted(request.grant, token, False, wait),
+    coordination.TakePermit: lambda request, wait, token: coordination.Permitted(wait),
+    coordination.WaitEvent: lambda request, wait, token: coordination.EventState(True),
+    coordination.WaitBarrier: lambda request, wait, token: coordination.Passed(token - 1),
+    coordination.WaitCondition: lambda request, wait, token: coordination.Notified(1),
+    coordination.Campaign: lambda request, wait, token: coordination.Elected(wait, token),
 }
 
-_TAKEN_BACK: dict[type[Any], Callable[[Any], Message]] = {
+_UNDO: dict[type[Any], Callable[[Any], Message]] = {
     lock.Granted: lambda result: lock.Withdraw(result.grant),
     lock.GrantedAll: lambda result: lock.Withdraw(result.grant),
     lock.Converted: lambda result: lock.Withdraw(result.upgrade),
@@ -37,9 +36,9 @@ _TAKEN_BACK: dict[type[Any], Callable[[Any], Message]] = {
     coordination.Elected: lambda result: coordination.Leave(result.leadership),
 }
 
-_FORGOTTEN = (coordination.WaitEvent, coordination.WaitBarrier, coordination.WaitCondition)
+_NEEDS_CLEANUP = (coordination.WaitEvent, coordination.WaitBarrier, coordination.WaitCondition)
 
-_ANEW = (
+_RESTARTABLE = (
     lock.Acquire,
     lock.AcquireAll,
     lock.BeginTransaction,
@@ -62,57 +61,57 @@ ENDED_WITH_SESSION = frozenset(
         coordination.Resign,
     )
 )
-"""Operations on what went with the session: surely not done, or done by its end."""
+"""Operations on state that ends with the session, so losing it leaves no uncertainty."""
 
 ACQUIRING = frozenset((*_OUTCOMES, lock.BeginTransaction, lock.Downgrade))
-"""Operations that may leave something held, waiting or converted: never given up without a
-`Cancel`."""
+"""Operations that may leave a grant, wait or conversion behind. Abandoning one sends a `Cancel`."""
 
-LETS_GO = frozenset(
+RELEASING = frozenset(
     (lock.Release, lock.Commit, lock.Abort, coordination.GivePermits, coordination.Resign)
 )
-"""Operations by which a program lets go of what it holds. It could not repeat them: whatever it is
-told, they are sent until they are confirmed, or the session ends."""
+"""Operations that release something. The program cannot repeat them, so the core retries until they
+are confirmed or the session ends, even after the caller got an error."""
 
-GIVES_BACK = LETS_GO | {lock.Downgrade}
-"""Asked of a session, these are no more than what it holds, so they need no other bound."""
-
-
-def outcome(operation: Message, wait: int, told: Told) -> Message:
-    """The result of an operation that waited under the number `wait`."""
-    return told if isinstance(told, Failure) else _OUTCOMES[type(operation)](operation, wait, told)
+ALWAYS_ADMITTED = RELEASING | {lock.Downgrade}
+"""Exempt from the limit on calls in flight: what the session holds already bounds them."""
 
 
-def taken_back(operation: Message, result: object) -> Message | None:
-    """What undoes a result that came into nobody's hands; None if there is nothing to undo."""
+def wait_result(operation: Message, wait: int, ended: WaitOutcome) -> Message:
+    """Build the result of an operation that waited under the id `wait`."""
+    return (
+        ended if isinstance(ended, Failure) else _OUTCOMES[type(operation)](operation, wait, ended)
+    )
+
+
+def undo_operation(operation: Message, result: object) -> Message | None:
+    """Return the operation that undoes an unwanted result, or None if none is needed."""
     if type(operation) is coordination.WaitCondition and type(result) is coordination.Notified:
-        return coordination.NotifyCondition(operation.name)  # it goes to another
-    undo = _TAKEN_BACK.get(type(result))
+        return coordination.NotifyCondition(operation.name)  # wake another waiter
+    undo = _UNDO.get(type(result))
     if undo is None or (type(result) is lock.Converted and not result.upgrade):
         return None
     return undo(result)
 
 
-def withdrawn(plugin: str, wait: int, *, unheard: bool = False) -> Message:
-    """What ends a wait by its number; `unheard`: nothing was heard of an end of it."""
+def withdrawal(plugin: str, wait: int, *, unheard: bool = False) -> Message:
+    """Return the operation that ends a wait by id. `unheard`: no outcome was received for it."""
     return lock.Withdraw(wait) if plugin == "lock" else coordination.Leave(wait, unheard)
 
 
-def is_forgotten(operation: Message) -> bool:
-    """True if the cluster keeps the end of this wait until it is told to forget it."""
-    return type(operation) in _FORGOTTEN
+def needs_cleanup(operation: Message) -> bool:
+    """Return whether the cluster keeps this wait's outcome until the client withdraws it."""
+    return type(operation) in _NEEDS_CLEANUP
 
 
-def concerned(operation: Any) -> int:
-    """The owner in whose name this is asked, or the grant that it converts; 0 if there is none.
-    While it is unsure whether such a request was undone, so is what the owner or grant has."""
+def owner_or_grant(operation: Any) -> int:
+    """Return the operation's owner or the grant that it converts, or 0."""
     if isinstance(operation, (lock.Upgrade, lock.Downgrade)):
         return operation.grant
     owner: int = getattr(operation, "owner", 0) if type(operation) in ACQUIRING else 0
     return owner
 
 
-def begins_anew(operation: Message) -> bool:
-    """True if an operation that its session took with it is asked again in the next one: not what
-    belongs to an owner, which is gone with its session."""
-    return type(operation) in _ANEW and not getattr(operation, "owner", 0)
+def is_restartable(operation: Message) -> bool:
+    """Return whether to resubmit the operation in the next session after a session loss. Operations
+    with an owner are not resubmitted, because the owner ends with its session."""
+    return type(operation) in _RESTARTABLE and not getattr(operation, "owner", 0)

@@ -377,15 +377,11 @@ class Driver:
                     future.set_result(call.result)
             if call.queued is not None and not call.queued.done():
                 call.queued.set_result(None)
-        if core.queued:
-            calls, core.queued = core.queued, []
-            for call in calls:
-                if not call.queued.done():
-                    call.queued.set_result(None)
-        if core.losses:
-            sessions, core.losses = core.losses, []
-            for session in sessions:
-                self.tell_lost(session)
+        for call in core.take_queued():
+            if not call.queued.done():
+                call.queued.set_result(None)
+        for session in core.take_losses():
+            self.tell_lost(session)
         if not self._turned.is_set():
             self._turned.set()
 

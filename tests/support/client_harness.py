@@ -274,7 +274,7 @@ class FakeDriver:
         client.exchange()
         client.pass_time(seconds)
         ended, client.done = client.done, []
-        queued, client.core.queued = client.core.queued, []
+        queued = client.core.take_queued()
         for future, result in [(call.future, call.result) for call in ended] + [
             (call.queued, None) for call in ended + queued
         ]:

@@ -8,10 +8,10 @@ from __future__ import annotations
 from typing import Any
 
 from coterie.bench.verification.simulation import node as simulated_node
-from coterie.clients.core import leaders as core_leaders
 from coterie.clients.core import outbox as core_outbox
-from coterie.clients.core import partitions as core_partitions
 from coterie.clients.core import records as core_records
+from coterie.clients.core.partitions.retries import PartitionRetries
+from coterie.clients.core.partitions.routing import PartitionMap
 from coterie.nodes.storage import log as node_log
 from coterie.nodes.storage import snapshot_tasks
 from coterie.nodes.storage import snapshots as node_snapshots
@@ -266,22 +266,22 @@ def a_call_at_a_partition_keeps_its_number(patch: Patch) -> None:
                     call.state = core_records.UNSENT
                     found.unsent.append(call)
 
-    patch.setattr(core_outbox.Outbox, "again_at", again)
+    patch.setattr(core_outbox.Outbox, "resend_partition", again)
 
 
 @safeguard("isolate,pause", test="clients/core/test_partitions.py::test_a_lower_term_does_not_win")
 def a_partition_is_led_by_the_highest_term(patch: Patch) -> None:
     """A client believes the latest leadership claim, whatever its term."""
 
-    def heard(self: Any, endpoint: str, led: Any, *rest: Any) -> None:
+    def heard(self: Any, endpoint: str, led: Any, *rest: Any) -> Any:
         for number, term, _ in led:
-            known = self._groups.get(number)
+            known = self.groups.get(number)
             if known is not None and term < known.term:
                 known.leader, known.term = None, term
-        original(self, endpoint, led, *rest)
+        return original(self, endpoint, led, *rest)
 
-    original = core_leaders.Leaders._heard_led
-    patch.setattr(core_leaders.Leaders, "_heard_led", heard)
+    original = PartitionMap.update
+    patch.setattr(PartitionMap, "update", heard)
 
 
 @safeguard(
@@ -295,8 +295,8 @@ def what_came_too_late_may_have_been_done(patch: Patch) -> None:
         call.copies = 0
         original(self, found, call, now)
 
-    original = core_partitions.Partitions._too_late
-    patch.setattr(core_partitions.Partitions, "_too_late", too_late)
+    original = PartitionRetries._on_expired
+    patch.setattr(PartitionRetries, "_on_expired", too_late)
 
 
 @safeguard(

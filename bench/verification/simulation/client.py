@@ -112,7 +112,7 @@ class SimulatedClient:
                     self.completed += 1
                     call.future(call)
             completed = core.take_completed()
-        lost, core.losses = core.losses, []
+        lost = core.take_losses()
         for session in (session for session in lost if session.lost):
             self.on_session_lost(self.name, session.number, session.lost_at - now)
         send = self.network.send

@@ -7,7 +7,6 @@ through the core like any call. Nothing leaves before the end of the turn.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from ....protocols.plugin import GroupId, Hint, Query, Result
 from ....protocols.queue.messages import (
@@ -22,6 +21,7 @@ from ....protocols.queue.messages import (
     Settle,
     Settlement,
 )
+from ...core.core import Core
 from ...core.records import Call
 from ...errors import CLOSED, Busy, CoterieError
 from .puts import Puts
@@ -41,9 +41,6 @@ from .records import (
 from .settlements import Settlements
 from .streams import Streams
 from .waits import Awaits
-
-if TYPE_CHECKING:
-    from ...core.core import Core
 
 
 class QueueClientPlugin:

@@ -10,18 +10,16 @@ from __future__ import annotations
 import heapq
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
 from ....protocols.errors import Code
 from ....protocols.plugin import Failure, GroupId, Message
 from ....protocols.queue.messages import Declare, Declared, Delivery, QueueSettings, Row, Settlement
+from ...core.core import Core
 from ...core.records import Call
 from ...errors import CoterieError, Indeterminate
-
-if TYPE_CHECKING:
-    from ...core.core import Core
 
 PLUGIN = "queue"
 KNOWN_MAX = 10_000

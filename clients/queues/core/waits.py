@@ -13,8 +13,8 @@ import msgspec
 
 from ....protocols.plugin import GroupId
 from ....protocols.queue.messages import Await, Awaited, Came
+from ...core.policy import KEEPALIVE_S
 from ...core.records import Call
-from ...core.sessions import PULSE_S
 from .records import Errands, QueueState, is_missing
 
 AT_ONCE = float("-inf")
@@ -58,7 +58,7 @@ class Awaits:
         for waiting in list(self._waiting.values()):
             if not waiting.asking and waiting.at <= now:
                 waiting.asking = True
-                waiting.at = now + PULSE_S
+                waiting.at = now + KEEPALIVE_S
                 self._ask(waiting, now)
 
     def told(self, hint: Came) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from coterie.clients.core.calls import SPAN_MAX
+from coterie.clients.core.control.calls import SPAN_MAX
 from coterie.clients.core.core import Call
 from coterie.clients.errors import CoterieError, Indeterminate, Timeout, Unavailable
 from coterie.protocols.coordination.messages import (
@@ -238,7 +238,7 @@ def test_a_victims_next_life_begins_after_the_abort_of_the_last(cluster: Cluster
     cluster.refuse = lambda plugin, asked: (
         Failure(Code.BUSY, "the log is full") if type(asked) is Abort else None
     )
-    client.core._abort(client.core.session, first)
+    client.core._control_calls._abort(client.core.session, first)
     client.exchange()
     again = Call("lock", BeginTransaction(first), None, True)
     client.core.submit(again, client.now)
@@ -260,7 +260,7 @@ def test_a_parked_wait_of_a_transaction_that_ran_out_ends_with_its_session(
     client = Driven(cluster)
     waiting = within(client, begun(client), "a")
     for _ in range(SPAN_MAX + 1):
-        client.core.draw()
+        client.core.new_sequence()
     client.pass_time(1.0)
     assert waiting.session is not None and waiting.sequence not in waiting.session.open
     cluster.dead = list(ENDPOINTS)
@@ -366,7 +366,9 @@ def test_a_late_hint_takes_nothing_from_the_next_life_of_a_victim(cluster: Clust
     session.aborted.pop(victim, None)
     grant = asked_by(younger, Acquire("z", owner=victim), session)
     session.restarts[victim] = grant.sequence
-    younger.core._was_aborted(waiting, waiting.result)  # a late answer says no more than a hint
+    younger.core._control_calls._check_deadlock(
+        waiting, waiting.result
+    )  # a late answer says no more than a hint
     for frame in late:
         younger.core.receive(ENDPOINTS[0], frame, younger.now)
     younger.exchange()
@@ -377,7 +379,7 @@ def test_a_late_hint_takes_nothing_from_the_next_life_of_a_victim(cluster: Clust
 def test_a_notification_that_came_to_a_long_wait_just_given_up_goes_to_another(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coterie.clients.core.calls.SPAN_MAX", 10)
+    monkeypatch.setattr("coterie.clients.core.control.calls.SPAN_MAX", 10)
     clients = [Driven(cluster, number) for number in (1, 2, 3)]
     calls = [Call("coordination", WaitCondition("c"), waits=True) for _ in range(2)]
     for client, call in zip(clients, calls, strict=False):

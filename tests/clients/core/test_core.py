@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from coterie.bus.codec import Ask
-from coterie.clients.core.calls import CALLS_MAX, SPAN_MAX
-from coterie.clients.core.core import Call, Core
+from coterie.clients.core.control.calls import SPAN_MAX
+from coterie.clients.core.core import CALLS_MAX, Call, Core
 from coterie.clients.core.nodes import Nodes
 from coterie.clients.errors import (
     BadName,
@@ -253,8 +253,8 @@ def test_a_dead_leader_is_found_out_by_the_pulse(cluster: Cluster) -> None:
 
 def test_a_lower_term_does_not_win(cluster: Cluster) -> None:
     nodes = Nodes(ENDPOINTS)
-    assert nodes.heard(ENDPOINTS[0], Located(1, "n1", "n1", 5, 10, ()), 0.0)
-    assert not nodes.heard(ENDPOINTS[1], Located(1, "n2", "n2", 4, 10, ()), 0.0)
+    assert nodes.on_located(ENDPOINTS[0], Located(1, "n1", "n1", 5, 10, ()), 0.0)
+    assert not nodes.on_located(ENDPOINTS[1], Located(1, "n2", "n2", 4, 10, ()), 0.0)
     assert (nodes.leader, nodes.term) == (ENDPOINTS[0], 5)
 
 
@@ -539,7 +539,7 @@ def test_a_confirmation_read_after_the_deadline_is_too_late(cluster: Cluster) ->
     for endpoint, frame in late:
         client.core.receive(endpoint, frame, client.now)
     assert session is not None and session.lost
-    assert client.core.losses == [session]
+    assert client.core.take_losses() == [session]
 
 
 def test_a_grant_that_comes_after_the_cancel_is_not_taken(cluster: Cluster) -> None:
@@ -572,7 +572,7 @@ def test_the_end_of_the_deadline_is_final(cluster: Cluster) -> None:
         client.core.receive(endpoint, frame, client.now)
     client.exchange()
     client.pass_time(2.0)
-    assert session.is_lost(client.now) and client.core.losses == [session]
+    assert session.is_lost(client.now) and client.core.take_losses() == [session]
     for _, _, ask in cluster.asks:
         assert ask.session != session.number
         assert ask.operations[0] in (EndSession(session.number, lost=True), Locate())
@@ -592,7 +592,7 @@ def test_a_reader_of_the_clock_on_another_thread_decides_too(cluster: Cluster) -
     assert session.is_lost(client.now)
     client.exchange()
     assert client.core.session is None
-    assert client.core.losses == [session]
+    assert client.core.take_losses() == [session]
 
 
 def test_a_wait_goes_on_in_the_next_session(cluster: Cluster) -> None:
@@ -654,7 +654,7 @@ def test_a_session_the_cluster_ended_is_lost(cluster: Cluster) -> None:
     cluster.expire_everything()
     client.pass_time(0.4)
     assert session is not None and session.lost
-    assert client.core.losses == [session]
+    assert client.core.take_losses() == [session]
 
 
 def test_a_release_in_a_lost_session_says_so(cluster: Cluster) -> None:
@@ -908,7 +908,7 @@ def test_a_node_that_answers_at_two_endpoints_is_one_node() -> None:
         ("tcp://localhost:7001", "a"),
         ("tcp://10.0.0.2:7001", "b"),
     ):
-        nodes.heard(endpoint, Located(1, node, "b", 3, 0, members), 1.0)
+        nodes.on_located(endpoint, Located(1, node, "b", 3, 0, members), 1.0)
     assert len(nodes.endpoints) == 4
     assert nodes.distinct() == ["tcp://localhost:7001", "tcp://10.0.0.2:7001"]
     # An advertised address that leads nowhere never replaces one at which the node was met.

@@ -9,8 +9,7 @@ import pytest
 from coterie.bench.verification.simulation.counter import AddHere, GetHere, ValueHere
 from coterie.bus.codec import Ask
 from coterie.bus.frame import plugin_code
-from coterie.clients.core.calls import CALLS_MAX
-from coterie.clients.core.core import Call
+from coterie.clients.core.core import CALLS_MAX, Call
 from coterie.clients.errors import Busy, CoterieError, Indeterminate, Timeout, Unavailable
 from coterie.protocols.errors import Code
 from coterie.protocols.lock.messages import Inspect
@@ -42,7 +41,7 @@ def asked(cluster: Partitioned, kind: type[Any]) -> list[tuple[str, Ask[Any]]]:
 
 def held(client: Driven) -> int:
     """How many calls the client still keeps at partitions."""
-    return sum(group.calls() for group in client.core._groups.values())
+    return sum(group.pending() for group in client.core._routes.groups.values())
 
 
 # --- where a call goes ----------------------------------------------------------------------------
@@ -86,7 +85,7 @@ def test_a_cluster_without_partitions_is_told_from_silence(cluster: Partitioned)
     client.submit(call)
     client.exchange()
     client.pass_time(2.5)
-    assert isinstance(call.result, Unavailable) and "partitions" in str(call.result)
+    assert isinstance(call.result, Unavailable) and "partition map" in str(call.result)
     client.pass_time(1.0)
     assert client.core.deadline() is None
 
@@ -165,7 +164,7 @@ def test_a_partition_that_moved_is_found_by_the_hint(cluster: Partitioned) -> No
     client.pass_time(0.1)
     assert call.result == ValueHere(2)
     assert cluster.total(1) == 2
-    assert client.core._groups[1].term == cluster.terms[1]
+    assert client.core._routes.groups[1].term == cluster.terms[1]
 
 
 def test_a_hint_is_enough(cluster: Partitioned) -> None:
@@ -248,7 +247,7 @@ def test_what_moved_on_is_not_sent_a_third_time_for_a_late_refusal(cluster: Part
     client.exchange()
     cluster.stuck = [1]
     client.lose_answer = lambda endpoint, frame: False
-    client.core._heard_led(ENDPOINTS[2], ((1, cluster.terms[1], 0),), 0, client.now)
+    client.core._on_leaders(ENDPOINTS[2], ((1, cluster.terms[1], 0),), 0, client.now)
     client.exchange()
     assert [e for e, _ in asked(cluster, AddHere)][-2:] == [ENDPOINTS[1], ENDPOINTS[2]]
     for endpoint, frame in late:
@@ -294,9 +293,12 @@ def test_the_search_for_a_partition_slows_down(cluster: Partitioned) -> None:
 def test_a_lower_term_does_not_win(cluster: Partitioned) -> None:
     client = Counting(cluster)
     client.add(1)
-    client.core._heard_led(ENDPOINTS[2], ((1, 5, 0),), 0, client.now)
-    client.core._heard_led(ENDPOINTS[0], ((1, 4, 0),), 0, client.now)
-    assert (client.core._groups[1].leader, client.core._groups[1].term) == (ENDPOINTS[2], 5)
+    client.core._on_leaders(ENDPOINTS[2], ((1, 5, 0),), 0, client.now)
+    client.core._on_leaders(ENDPOINTS[0], ((1, 4, 0),), 0, client.now)
+    assert (client.core._routes.groups[1].leader, client.core._routes.groups[1].term) == (
+        ENDPOINTS[2],
+        5,
+    )
 
 
 def test_a_leader_met_at_two_endpoints_is_one(cluster: Partitioned) -> None:
@@ -305,10 +307,10 @@ def test_a_leader_met_at_two_endpoints_is_one(cluster: Partitioned) -> None:
     cluster.stuck = [1]
     client.add(1, waits=True)
     del client.sent[:]
-    client.core._heard_led("tcp://elsewhere", ((1, 1, 0),), 0, client.now)
+    client.core._on_leaders("tcp://elsewhere", ((1, 1, 0),), 0, client.now)
     client.exchange()
     assert client.sent == []
-    assert client.core._groups[1].leader == ENDPOINTS[1]
+    assert client.core._routes.groups[1].leader == ENDPOINTS[1]
 
 
 # --- exactly once ---------------------------------------------------------------------------------
@@ -530,7 +532,9 @@ def test_a_leader_that_never_answers_such_calls_may_not_know_them(cluster: Parti
     cluster.stuck = [1]
     call = client.add(1)
     client.pass_time(2.5)
-    assert isinstance(call.result, Indeterminate) and "does it know 'tally'?" in str(call.result)
+    assert isinstance(call.result, Indeterminate) and "check that it runs plugin 'tally'" in str(
+        call.result
+    )
 
 
 def test_a_deadline_ends_a_wait_and_tells_what_is_known(cluster: Partitioned) -> None:
@@ -632,7 +636,7 @@ def test_an_attendant_beats_where_it_wants_to(cluster: Partitioned) -> None:
     del cluster.asks[:]
     client.pass_time(60.0)
     assert cluster.asks == [] and client.core.deadline() is None
-    with pytest.raises(ValueError, match="attendant"):
+    with pytest.raises(ValueError, match="client plugin"):
         client.core.add_plugin(watching)
 
 
@@ -664,7 +668,7 @@ def test_a_leader_that_becomes_known_is_told_with_the_turn(cluster: Partitioned)
     client.pass_time(1.0)
     cluster.lead(1, ENDPOINTS[2])
     del cluster.told[:]
-    client.core._heard_led(ENDPOINTS[2], ((1, cluster.terms[1], 0),), 0, client.now)
+    client.core._on_leaders(ENDPOINTS[2], ((1, cluster.terms[1], 0),), 0, client.now)
     client.exchange()
     assert cluster.told == [(ENDPOINTS[2], 1, Attend(0))]
 
@@ -751,7 +755,7 @@ def test_last_words_are_waited_for(cluster: Partitioned) -> None:
     cluster.stuck = []
     client.pass_time(2.0)
     assert client.core.closed and own == [ValueHere(1)]
-    assert client.core.deadline() is None or client.core._close_by is not None
+    assert client.core.deadline() is None or client.core._close_by < float("inf")
 
 
 def test_a_client_whose_cluster_is_gone_closes_in_time(cluster: Partitioned) -> None:

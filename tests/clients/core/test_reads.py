@@ -22,8 +22,6 @@ from coterie.clients.cache.core import (
     partition_key,
 )
 from coterie.clients.cache.requests import AT_ONCE, BYTES_AT_ONCE, parts
-from coterie.clients.core import calls as core_calls
-from coterie.clients.core import reads as core_reads
 from coterie.clients.core.core import Call, Core
 from coterie.clients.errors import Busy, CoterieError, Unavailable
 from coterie.clients.runtime.wire_codec import codec_for
@@ -117,9 +115,9 @@ def test_what_leads_to_nothing_is_not_taken_for_a_sign_of_the_leader() -> None:
     reader = Reader()
     reader.read("a")
     [(node, sequences, _)] = reader.flush()
-    heard_at = reader.core._heard_at
+    heard_at = reader.core._control._heard_at
     reader.answer(node, sequences, Entry(0))
-    assert reader.core._heard_at == heard_at
+    assert reader.core._control._heard_at == heard_at
 
 
 def test_a_busy_node_is_asked_again_after_a_pause() -> None:
@@ -198,7 +196,7 @@ def test_what_nobody_waits_for_is_asked_no_more() -> None:
 
 
 def test_only_so_many_reads_are_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(core_reads, "READS_MAX", 2)
+    monkeypatch.setattr("coterie.clients.core.reads.READS_MAX", 2)
     reader = Reader()
     reader.read("a")
     reader.flush()
@@ -224,7 +222,7 @@ def test_a_write_near_that_is_answered_after_the_client_closed_reaches_its_calle
 ) -> None:
     """Also where so much is under way that the homes cannot be told that nothing is held."""
     client = Reader()
-    client.core._heard_led(NODES[0], [(1, 5, 1_000_000)], 1, client.now)
+    client.core._on_leaders(NODES[0], [(1, 5, 1_000_000)], 1, client.now)
     client.caches.shelf("c", 10)
     name = ("c", "key")
     write = WriteRequest(operation=Set(*name, b"v"), name=name, key=partition_key(name))
@@ -233,7 +231,7 @@ def test_a_write_near_that_is_answered_after_the_client_closed_reaches_its_calle
     codec = client.core._codec
     asks = [codec.decode(frame, CLUSTER, (Kind.ASK,))[2] for _, frame in client.core.flush(100.0)]
     [ask] = [ask for ask in asks if isinstance(ask, Ask) and type(ask.operations[0]) is Set]
-    monkeypatch.setattr(core_calls, "CALLS_MAX", 1)
+    monkeypatch.setattr("coterie.clients.core.core.CALLS_MAX", 1)
     client.core.close(client.now, 2.0)
     for frame in codec.encode_answer("mesi", CLUSTER, 1, ask.sequences, [Written(True, 7)]):
         client.core.receive(NODES[0], frame, client.now)

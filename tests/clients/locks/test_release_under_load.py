@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from coterie.clients.core import calls as core_calls
 from coterie.clients.core.core import Call
 from coterie.clients.errors import Busy
 from coterie.clients.locks.election import AsyncElection
@@ -44,7 +43,7 @@ async def hold(driver: Any, kind: str) -> Callable[[], Awaitable[object]]:
 def test_what_is_held_is_let_go_though_the_client_is_busy(
     kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(core_calls, "CALLS_MAX", 8)
+    monkeypatch.setattr("coterie.clients.core.core.CALLS_MAX", 8)
     cluster = Cluster()
     client, other = Driven(cluster), Driven(cluster, 2)
     client.now = other.now = now()

@@ -263,7 +263,7 @@ def test_nothing_is_kept_of_an_iteration_that_was_at_work_when_a_leader_changed(
     cluster.lead(partition_of("jobs", cluster.partitions), ENDPOINTS[2])
     user.settle(lease, ACK)
     user.pass_time(2.0)
-    assert user.core._groups[partition_of("jobs", cluster.partitions)].leader == ENDPOINTS[2]
+    assert user.core._routes.groups[partition_of("jobs", cluster.partitions)].leader == ENDPOINTS[2]
     user.end(subscription)
     user.pass_time(1.0)
     assert not user.queues._streams._streams

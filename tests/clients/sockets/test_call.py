@@ -83,7 +83,7 @@ def test_a_cluster_without_the_protocol_keeps_silent(
         def told() -> bool:
             with pytest.raises(coterie.Indeterminate) as raised:
                 client.call("ratelimit", ratelimit.Take("door", 1, 1.0, 1))
-            return "does it know 'ratelimit'" in str(raised.value)
+            return "check that it runs plugin 'ratelimit'" in str(raised.value)
 
         until(told, "it says so as soon as it knows who leads")
 

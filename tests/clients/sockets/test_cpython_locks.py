@@ -19,7 +19,6 @@ from typing import Any, ClassVar
 import pytest
 
 import coterie
-from coterie.clients.core import calls as core_calls
 
 from support.processes import DEADLINE_S, until
 
@@ -47,7 +46,7 @@ def client(cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
     """One client for all: its thread must run before CPython counts threads. What is free must be
     had in 5 ms: the client waits 100 ms for the first answer, here 2 s for a busy machine."""
     with pytest.MonkeyPatch.context() as patch, cluster.client(name="cpython") as client:
-        patch.setattr(core_calls, "RESPONSE_GRACE_S", 2.0)
+        patch.setattr("coterie.clients.core.calls.RESPONSE_GRACE_S", 2.0)
         client.locks()
         Ours.client = client
         yield client

@@ -487,7 +487,10 @@ def test_who_watches_ends_with_the_client(cluster: coterie.LocalCluster, name: s
     events = client.watch_locks(name)
     with ThreadPoolExecutor(1) as threads:
         watching = threads.submit(list, events)
-        until(lambda: client._driver.core and client._driver.core._free, "it watches")
+        until(
+            lambda: client._driver.core and client._driver.core._control_calls.sessionless,
+            "it watches",
+        )
         client.close()
         assert watching.result(DEADLINE_S) == []
     with pytest.raises(coterie.CoterieError, match="closed"):

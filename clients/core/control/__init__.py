@@ -1,0 +1,1 @@
+"""Calls to the control group (Raft group 0): sessions, locks and coordination."""

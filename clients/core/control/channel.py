@@ -1,0 +1,244 @@
+"""Dispatches the control group's responses and notifications, and follows its leader."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+from typing import TypeAlias
+
+from ....bus.codec import Answer
+from ....protocols.coordination.messages import FailedLater, Waiting, WokenLater
+from ....protocols.errors import Code
+from ....protocols.lock.messages import (
+    AbortedLater,
+    GrantedAllLater,
+    GrantedLater,
+    LostLater,
+    Queued,
+)
+from ....protocols.plugin import Cancelled, Failure, Message
+from ....protocols.session.messages import Located, Pulsed, SessionOpened
+from ..calls import AbandonedCalls, Completions
+from ..discovery import Discovery
+from ..nodes import Nodes
+from ..policy import KEEPALIVE_S, LONG_AGO, NEVER, RETRYABLE, SUSPECT_S
+from ..records import CANCELLING, DONE, SENT, WAITING, Call, Keepalive, Session
+from ..waits import WaitOutcome
+from .calls import ControlCalls
+from .retries import ControlRetries
+from .sessions import SessionManager
+
+OnLeaders: TypeAlias = Callable[[str, Sequence[tuple[int, int, int]], int, float], None]
+"""Called with a node's endpoint, the partitions it leads, the partition count and the time."""
+
+ABANDONED_MAX = 1_024
+
+
+class ControlChannel:
+    """Owns the keepalive timer and judges whether the leader is responsive."""
+
+    def __init__(
+        self,
+        calls: ControlCalls,
+        sessions: SessionManager,
+        retries: ControlRetries,
+        nodes: Nodes,
+        discovery: Discovery,
+        completions: Completions,
+        abandoned: AbandonedCalls,
+        source: random.Random,
+        on_leaders: OnLeaders,
+    ) -> None:
+        self._calls = calls
+        self._sessions = sessions
+        self._retries = retries
+        self._nodes = nodes
+        self._discovery = discovery
+        self._completions = completions
+        self._abandoned = abandoned
+        self._random = source
+        self._on_leaders = on_leaders
+        self._tick_at = NEVER
+        self._heard_at = LONG_AGO
+        self._suspected = False
+
+    def flush(self, now: float) -> None:
+        calls = self._calls
+        if calls.has_unsent():
+            if self._abandoned.count > ABANDONED_MAX:
+                self._abandoned.sweep()
+            if self._nodes.leader is None:
+                self._discovery.start(now)
+            elif not calls.send(now):
+                self._sessions.open(now)
+        if self._tick_at == NEVER and calls.needs_leader():
+            self._tick_at = now + KEEPALIVE_S
+
+    # Responses and notifications
+
+    def on_response(self, endpoint: str, response: Answer[Message], now: float) -> None:
+        calls, results = self._calls, response.results
+        if results and type(results[0]) is not Failure and type(results[0]) is not Located:
+            self._heard_at = now
+            self._suspected = False
+        table = calls.session.open if calls.session is not None else {}
+        ready = self._completions.ready
+        for sequence, result in zip(response.sequences, results, strict=True):
+            call = table.get(sequence)
+            kind = type(result)
+            if call is None:
+                self._on_sessionless(endpoint, sequence, result, now)
+            elif kind is Failure:
+                self._on_failure(endpoint, call, result, now)  # type: ignore[arg-type]
+            elif call.state != SENT:
+                continue  # a duplicate, or the response to its `Cancel` will decide
+            elif kind is Queued or kind is Waiting:
+                calls.begin_wait(call, result.wait, now)  # type: ignore[attr-defined]
+            elif call.target is not None:
+                failure = result.failure if kind is Cancelled else None  # type: ignore[attr-defined]
+                calls.confirm_undo(call, call.target, failure)
+            else:  # `calls.finish`, inlined on the hot path
+                del table[sequence]
+                call.state = DONE
+                if not call.completed:
+                    call.completed = True
+                    call.result = result
+                    ready.append(call)
+
+    def _on_sessionless(self, endpoint: str, sequence: int, result: Message, now: float) -> None:
+        if isinstance(result, Located):
+            if self._discovery.is_recent(sequence):
+                self._on_located(endpoint, result, now)
+                self._on_leaders(endpoint, result.led, result.partitions, now)
+        elif (keepalive := self._sessions.pop_keepalive(sequence)) is not None:
+            self._on_keepalive(endpoint, keepalive, result, now)
+        elif (call := self._calls.sessionless.get(sequence)) is None:
+            return
+        elif isinstance(result, Failure):
+            self._on_failure(endpoint, call, result, now)
+        else:
+            self._calls.finish(call, result)
+            if call is self._sessions.opening and isinstance(result, SessionOpened):
+                self._sessions.on_opened(call, result, now)
+
+    def _on_failure(self, endpoint: str, call: Call, failure: Failure, now: float) -> None:
+        code = failure.code
+        if code in RETRYABLE:
+            if code is not Code.BUSY:  # a leader with a full disk also steps down
+                self._redirect(endpoint, failure, now)
+            self._retries.on_failure(call, failure, now)
+        elif code is Code.SESSION_EXPIRED and call.session is not None:
+            self._sessions.lose(call.session, now)
+        elif call.state in (CANCELLING, WAITING):
+            return
+        elif call is self._sessions.opening:
+            self._sessions.on_open_failed(call, failure)
+        elif call.target is not None:
+            self._calls.confirm_undo(call, call.target, failure if code is Code.DEADLOCK else None)
+        else:
+            self._calls.finish(call, failure)
+
+    def _on_keepalive(self, endpoint: str, sent: Keepalive, result: Message, now: float) -> None:
+        if isinstance(result, Pulsed):
+            nodes = self._nodes
+            nodes.learn(result.members)
+            nodes.observe_log_time(result.log_time_us, now)
+            if self._sessions.on_keepalive(sent, result, now) and result.term > nodes.term:
+                nodes.leader, nodes.term = endpoint, result.term
+                self._discovery.stop()
+                self._resynchronize(now)
+            self._on_leaders(endpoint, result.led, result.partitions, now)
+        elif not isinstance(result, Failure):
+            return
+        elif result.code is Code.SESSION_EXPIRED:
+            self._sessions.lose(sent.session, now)
+        elif result.code in (Code.NOT_LEADER, Code.LEADER_LOST, Code.UNKNOWN_GROUP):
+            self._redirect(endpoint, result, now)
+            if self._tick_at != NEVER:  # do not delay the renewal by a whole interval
+                self._tick_at = min(self._tick_at, now + self._random.uniform(0.02, 0.06))
+
+    def on_notification(self, message: Message, now: float) -> None:
+        session = self._calls.session
+        if session is None:
+            return
+        if type(message) is GrantedLater or type(message) is WokenLater:
+            self._end_wait(session, message.wait, message.token, now)
+        elif type(message) is GrantedAllLater:
+            self._end_wait(session, message.wait, message.tokens, now)
+        elif type(message) is FailedLater:
+            self._end_wait(session, message.wait, message.failure, now)
+        elif type(message) is AbortedLater:
+            # Match by wait, not by owner: the victim may have restarted under the same id.
+            for wait in message.waits:
+                self._end_wait(session, wait, message.failure, now)
+        elif type(message) is LostLater:
+            self._calls.revoke(session, message.grant)
+
+    def _end_wait(self, session: Session, wait: int, outcome: WaitOutcome, now: float) -> None:
+        call = session.waits.get(wait)
+        if call is None:
+            session.store_early(wait, outcome)
+        else:
+            self._calls.end_wait(call, outcome, now)
+
+    # Leader changes
+
+    def _on_located(self, endpoint: str, located: Located, now: float) -> None:
+        nodes = self._nodes
+        previous = (nodes.leader, nodes.term)
+        if not nodes.on_located(endpoint, located, now):
+            return
+        if (nodes.leader, nodes.term) != previous:
+            self._suspected = False
+            self._discovery.stop()
+            self._resynchronize(now)
+        elif not self._suspected:
+            self._discovery.stop()
+        elif now - self._retries.resent_at >= KEEPALIVE_S:
+            self._resynchronize(now)
+
+    def _redirect(self, endpoint: str, failure: Failure, now: float) -> None:
+        hint = failure.detail[0] if failure.detail else None
+        if endpoint == self._nodes.leader and not self._nodes.redirect(hint):
+            self._discovery.start(now)
+
+    def _resynchronize(self, now: float) -> None:
+        self._sessions.send_keepalive(now)
+        self._retries.resend_all(now)
+
+    # Timers
+
+    def deadline(self) -> float:
+        session = self._calls.session
+        lost_at = NEVER if session is None else session.lost_at
+        return min(self._tick_at, self._retries.next_at, lost_at)
+
+    def on_deadline(self, now: float) -> None:
+        self._retries.on_deadline(now)
+        if now >= self._tick_at:
+            self._tick(now)
+
+    def _tick(self, now: float) -> None:
+        """Time out calls, check on the leader, send a keepalive and resend stalled calls."""
+        self._retries.fail_timed_out(self._heard_at, now)
+        self._abandoned.sweep()
+        if not self._calls.needs_leader():
+            self._tick_at = NEVER
+            self._discovery.stop()
+            return
+        self._tick_at = now + KEEPALIVE_S
+        in_flight, limit = self._calls.in_flight(), now - SUSPECT_S
+        stalled = self._heard_at <= limit and any(call.sent_at <= limit for call in in_flight)
+        if self._nodes.leader is None or stalled or self._sessions.keepalive_at > self._heard_at:
+            self._suspected = True
+            self._discovery.start(now)
+        self._calls.park_old_waits()
+        if self._nodes.leader is not None:
+            self._sessions.send_keepalive(now)
+            self._retries.resend_stalled(in_flight, now)
+
+    def abort(self) -> None:
+        """Stop waiting for the cluster to confirm the end of the session."""
+        self._tick_at = NEVER
+        self._retries.clear()
+        self._calls.discard()

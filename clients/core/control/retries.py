@@ -1,0 +1,108 @@
+"""Retries requests to the control group, and decides when to stop.
+
+A retry keeps its sequence number, so the cluster applies the request once. A request is resent
+after a retryable failure, after a leader change, and after `RESEND_S` without a response.
+"""
+
+from __future__ import annotations
+
+import random
+
+from ....protocols.errors import Code, definite
+from ....protocols.plugin import Failure, Query
+from ...errors import Indeterminate, Unavailable
+from ..calls import Completions
+from ..outbox import Outbox
+from ..policy import LONG_AGO, NEVER, RESEND_S
+from ..records import SENT, UNSENT, Call
+from ..waits import ACQUIRING, RELEASING
+from .calls import ControlCalls
+
+
+class ControlRetries:
+    """The rejected calls that await their retry, and its timer."""
+
+    def __init__(
+        self,
+        calls: ControlCalls,
+        outbox: Outbox,
+        completions: Completions,
+        source: random.Random,
+        timeout_s: float,
+    ) -> None:
+        self.next_at = NEVER
+        self.resent_at = LONG_AGO
+        """When `resend_all` last ran."""
+        self._calls = calls
+        self._outbox = outbox
+        self._complete = completions.complete
+        self._random = source
+        self._timeout_s = timeout_s
+        self._scheduled: list[Call] = []
+
+    def on_failure(self, call: Call, failure: Failure, now: float) -> None:
+        """Schedule a retry. A non-blocking call fails once the cluster has been busy too long."""
+        if definite(failure.code):
+            call.copies -= 1
+        busy = failure.code in (Code.BUSY, Code.DISK_FULL)
+        late = call.copies <= 0 and now - call.submitted_at >= self._timeout_s
+        if busy and late and not call.waits:
+            if type(call.operation) in RELEASING:
+                self._complete(call, _release_pending(failure.text or failure.code.name))
+            elif type(call.operation) in ACQUIRING:
+                self._complete(call, failure)
+                self._calls.cancel(call, now)  # a network duplicate may still be applied
+            else:
+                self._calls.finish(call, failure)
+        if call.state == SENT:
+            self._scheduled.append(call)
+            if self.next_at == NEVER:
+                self.next_at = now + self._random.uniform(0.005, 0.1 if busy else 0.02)
+
+    def on_deadline(self, now: float) -> None:
+        if now >= self.next_at:
+            self.next_at = NEVER
+            if self._outbox.nodes.leader is not None:
+                calls, self._scheduled = self._scheduled, []
+                self._outbox.resend((call for call in calls if call.sent_at < now), now)
+
+    def resend_all(self, now: float) -> None:
+        self.resent_at = now
+        self.clear()
+        self._outbox.resend(self._calls.in_flight(), now)
+
+    def resend_stalled(self, in_flight: list[Call], now: float) -> None:
+        self._outbox.resend([call for call in in_flight if call.sent_at <= now - RESEND_S], now)
+
+    def clear(self) -> None:
+        self._scheduled.clear()
+        self.next_at = NEVER
+
+    def fail_timed_out(self, heard_at: float, now: float) -> None:
+        """Fail non-blocking calls after the timeout, or twice that if the leader answers others."""
+        nodes = self._outbox.nodes
+        limit = now - self._timeout_s
+        oldest = limit if heard_at <= limit else limit - self._timeout_s
+        for call in self._calls.pending():
+            if call.waits or call.completed or call.submitted_at > oldest:
+                continue
+            if heard_at <= limit:
+                text = nodes.silence(now - max(call.submitted_at, heard_at), limit)
+            else:
+                text = (
+                    f"no response for {now - call.submitted_at:.1f} s, though the leader "
+                    f"({nodes.leader}) answers others; check that it runs plugin {call.plugin!r}"
+                )
+            if type(call.operation) in RELEASING:
+                self._complete(call, _release_pending(text))
+            elif type(call.operation) in ACQUIRING or call.state == UNSENT:
+                self._complete(call, Unavailable(text))
+                self._calls.cancel(call, now)
+            elif isinstance(call.operation, Query) or call.copies <= 0:
+                self._calls.finish(call, Unavailable(text))
+            else:
+                self._complete(call, Indeterminate(f"the request may have been applied: {text}"))
+
+
+def _release_pending(cause: str) -> Indeterminate:
+    return Indeterminate(f"the release is still being retried: {cause}")

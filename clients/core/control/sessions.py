@@ -1,0 +1,146 @@
+"""Opens and ends the client's session, and extends its lease with keepalives.
+
+A session is lost 0.95 x ttl after the last confirmed renewal was sent, so the client gives up its
+locks before the cluster reassigns them. Loss is final: the client then only retries `EndSession`.
+Keepalives also poll waits and watched grants, which makes up for lost notifications.
+"""
+
+from __future__ import annotations
+
+from ....protocols.errors import Code
+from ....protocols.plugin import Failure
+from ....protocols.session.messages import (
+    FAILED,
+    GONE,
+    GRANTED,
+    EndSession,
+    OpenSession,
+    Pulsed,
+    SessionOpened,
+)
+from ..discovery import Discovery
+from ..outbox import Outbox
+from ..policy import KEEPALIVES_MAX, LOG_TIME_AGE_S, LONG_AGO, NOT_AFTER_US
+from ..records import WAITING, Call, Keepalive, Session
+from .calls import ControlCalls
+
+LOST_AFTER = 0.95
+
+
+class SessionManager:
+    """The lifecycle of the client's sessions, of which at most one is current."""
+
+    def __init__(
+        self, calls: ControlCalls, outbox: Outbox, discovery: Discovery, name: str, ttl_s: float
+    ) -> None:
+        self.opening: Call | None = None
+        """The `OpenSession` in flight."""
+        self.keepalive_at = LONG_AGO
+        """When the last keepalive was sent."""
+        self._calls = calls
+        self._outbox = outbox
+        self._nodes = outbox.nodes
+        self._discovery = discovery
+        self._name = name
+        self._ttl_s = ttl_s
+        self._attempt = 0
+        self._keepalives: dict[int, Keepalive] = {}
+        self._closing = False
+
+    def open(self, now: float) -> None:
+        if self.opening is not None or self._closing:
+            return
+        known_at = self._nodes.log_time_at
+        if known_at is None or now - known_at > LOG_TIME_AGE_S:
+            self._discovery.start(now)
+            return
+        self._attempt += 1
+        operation = OpenSession(self._attempt, round(self._ttl_s * 1e6), self._name)
+        self.opening = call = Call("session", operation, waits=True, submitted_at=now)
+        call.not_after_us = self._nodes.log_time_us + NOT_AFTER_US
+        self._calls.send_sessionless(call, now)
+
+    def on_opened(self, call: Call, opened: SessionOpened, now: float) -> None:
+        self.opening = None
+        ttl_s = opened.ttl_us / 1e6
+        sent_at = call.submitted_at
+        session = Session(opened.session, ttl_s, sent_at, sent_at + LOST_AFTER * ttl_s)
+        if self._closing or session.is_lost(now):
+            self._end(session, now)
+        else:
+            self._calls.attach(session)
+
+    def on_open_failed(self, call: Call, failure: Failure) -> None:
+        self.opening = None
+        self._calls.finish(call, None)
+        if failure.code is Code.STALE_REQUEST:
+            self._nodes.log_time_at = None  # fetch the log time, then try again
+        else:
+            self._calls.fail_unsent(failure)
+
+    def check_expiry(self, now: float) -> None:
+        session = self._calls.session
+        if session is not None and (session.lost or now >= session.lost_at):
+            self.lose(session, now)
+
+    def lose(self, session: Session, now: float) -> None:
+        session.lost = True
+        if session is self._calls.session:
+            self._keepalives.clear()
+            self._calls.detach(session)
+            self._end(session, now, lost=True)
+
+    def close(self, now: float) -> None:
+        """Fail all calls and end the session, including one that is still opening."""
+        self._closing = True
+        session = self._calls.session
+        self._calls.close(lambda call: call is self.opening or type(call.operation) is EndSession)
+        if session is not None:
+            session.lost = True
+            self._end(session, now)
+
+    def _end(self, session: Session, now: float, *, lost: bool = False) -> None:
+        call = Call("session", EndSession(session.number, lost), waits=True, submitted_at=now)
+        self._calls.send_sessionless(call, now)
+
+    # Keepalives
+
+    def send_keepalive(self, now: float) -> None:
+        session = self._calls.session
+        if session is None or self._nodes.leader is None:
+            return
+        renews = now - session.confirmed_at > session.ttl_s / 6
+        self._keepalives.update(self._outbox.keepalive(session, renews, now))
+        self.keepalive_at = now
+        while len(self._keepalives) > KEEPALIVES_MAX:
+            del self._keepalives[next(iter(self._keepalives))]
+
+    def pop_keepalive(self, sequence: int) -> Keepalive | None:
+        return self._keepalives.pop(sequence, None)
+
+    def on_keepalive(self, keepalive: Keepalive, response: Pulsed, now: float) -> bool:
+        """Apply a keepalive response. Return whether its session is still the current one."""
+        session, calls = keepalive.session, self._calls
+        if session is not calls.session:
+            return False
+        if not response.alive:
+            self.lose(session, now)
+            return False
+        if response.kept_alive and keepalive.renews:
+            session.renew(keepalive.sent_at, LOST_AFTER)
+        failures, tokens = dict(response.failures), dict(response.tokens)
+        polled = zip(keepalive.calls, keepalive.waits, response.news, strict=False)
+        for position, (call, wait, (kind, token)) in enumerate(polled):
+            if call.state != WAITING or call.wait != wait or call.session is not session:
+                continue
+            if kind == GRANTED:
+                calls.end_wait(call, tokens.get(position, token), now)
+            elif kind == GONE:
+                calls.resubmit(call)
+            elif kind == FAILED and position in failures:
+                calls.end_wait(call, failures[position], now)
+        grant_news = response.news[len(keepalive.calls) :]
+        for grant, (kind, _) in zip(keepalive.grants, grant_news, strict=False):
+            if kind != GRANTED and (grant.plugin, grant.number) in session.watched:
+                calls.revoke(session, grant.number)
+        return True

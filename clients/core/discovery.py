@@ -1,0 +1,74 @@
+"""Leader discovery: decides when to broadcast `Locate`.
+
+Each node's response lists every group that it leads, so one broadcast serves the control group and
+all partitions. Broadcasts are rate limited and jittered.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Container
+
+from .policy import LONG_AGO, NEVER
+
+PARTITION_COUNT = 0
+"""Used in place of a partition number while the number of partitions is unknown."""
+
+
+class Discovery:
+    """`broadcast` sends `Locate` to all nodes and returns its sequence number."""
+
+    def __init__(self, broadcast: Callable[[], int], source: random.Random) -> None:
+        self.next_at = NEVER
+        self.missing: dict[int, None] = {}
+        """Partitions whose leader is unknown or unresponsive."""
+        self._broadcast = broadcast
+        self._random = source
+        self._recent = (0, 0)
+        self._sent_at = self._missing_since = LONG_AGO
+
+    def locate(self, now: float) -> None:
+        """Broadcast now, and repeat until `stop`."""
+        self._sent_at = now
+        self.next_at = now + self._random.uniform(0.05, 0.15)
+        self._recent = (self._broadcast(), self._recent[0])
+
+    def start(self, now: float) -> None:
+        """Broadcast now, or shortly if the last broadcast was very recent."""
+        if now - self._sent_at >= 0.05:
+            self.locate(now)
+        elif self.next_at == NEVER:
+            self.next_at = now + self._random.uniform(0.02, 0.06)
+
+    def stop(self) -> None:
+        self.next_at = NEVER
+
+    def is_recent(self, sequence: int) -> bool:
+        """Return whether a response belongs to one of the last two broadcasts."""
+        return sequence in self._recent
+
+    def search(self, partition: int, now: float) -> None:
+        """Keep broadcasting until this partition is `found`."""
+        if partition not in self.missing:
+            if not self.missing:
+                self._missing_since = now
+            self.missing[partition] = None
+            self.start(now)
+
+    def found(self, partition: int) -> None:
+        self.missing.pop(partition, None)
+
+    def retain(self, partitions: Container[int]) -> None:
+        """Stop searching for all other partitions."""
+        self.missing = {number: None for number in self.missing if number in partitions}
+
+    def resume(self, now: float) -> None:
+        """Continue after `stop` if partitions are missing, more slowly as the search goes on."""
+        if self.missing and self.next_at == NEVER:
+            backoff = min(10.0, 1.0 + now - self._missing_since)
+            self.next_at = now + backoff * self._random.uniform(0.05, 0.15)
+
+    def on_deadline(self, now: float) -> None:
+        self.resume(now)
+        if now >= self.next_at:
+            self.locate(now)

@@ -1,0 +1,106 @@
+"""Tracks calls to partitions from submission to completion."""
+
+from __future__ import annotations
+
+from ....protocols.errors import Code
+from ....protocols.placement.ring import partition_of
+from ....protocols.plugin import Failure, GroupId, Query
+from ...errors import CLOSED, CoterieError, Indeterminate, Timeout
+from ..calls import AbandonedCalls, Completions, Deadlines
+from ..records import DONE, UNSENT, Call, Partition
+from .routing import PartitionMap
+
+
+class PartitionCalls:
+    """The pending calls to all partitions."""
+
+    def __init__(
+        self, routes: PartitionMap, completions: Completions, abandoned: AbandonedCalls
+    ) -> None:
+        self.unrouted: list[Call] = []
+        """Calls wait here until the turn ends and the partition count is known."""
+        self.active: dict[GroupId, Partition] = {}
+        """Partitions that have pending calls, or recently had."""
+        self._routes = routes
+        self._completions = completions
+        self._abandoned = abandoned
+        abandoned.register(lambda: (self.unrouted, *(g.unsent for g in routes.groups.values())))
+
+    def count(self) -> int:
+        return len(self.unrouted) + sum([group.pending() for group in self.active.values()])
+
+    def pending(self) -> list[Call]:
+        calls = list(self.unrouted)
+        for group in self._routes.groups.values():
+            calls += [*group.open.values(), *group.queries.values(), *group.unsent]
+        return [call for call in calls if call.state != DONE]
+
+    def route(self) -> None:
+        """Move each unrouted call to its partition. The partition count must be known."""
+        calls, self.unrouted = self.unrouted, []
+        routes, active = self._routes, self.active
+        for call in calls:
+            number = call.group
+            if not number and call.key is not None:
+                number = call.group = partition_of(call.key, routes.count)
+            group = routes.groups.get(number) or routes.get(number)
+            if group is None:
+                text = f"no partition {number}; the cluster has partitions 1 to {routes.count}"
+                self.finish(call, Failure(Code.MALFORMED, text))
+            else:
+                group.unsent.append(call)
+                active[number] = group
+
+    def deactivate(self, group: Partition) -> None:
+        del self.active[group.number]
+
+    def finish(self, call: Call, result: object) -> None:
+        """Complete a call that can have no further effect, and stop tracking it."""
+        self._remove(call)
+        call.state = DONE
+        self._completions.complete(call, result)
+
+    def resubmit(self, group: Partition, call: Call) -> None:
+        """Start over with a new sequence number and expiry. No copy may have been applied."""
+        self._remove(call)
+        call.state = UNSENT
+        call.sequence = call.copies = 0
+        group.unsent.append(call)
+
+    def _remove(self, call: Call) -> None:
+        group = self._routes.groups.get(call.group)
+        if group is not None:
+            group.open.pop(call.sequence, None)
+            group.queries.pop(call.sequence, None)
+
+    def fail(self, call: Call, error: CoterieError) -> None:
+        """Fail a call with `error`, or with `Indeterminate` if it may have been applied. In that
+        case the request stays in flight."""
+        if call.state == UNSENT:
+            self._abandoned.add(call)
+            self._completions.complete(call, error)
+        elif isinstance(call.operation, Query) or call.copies <= 0:
+            self.finish(call, error)
+        else:
+            text = f"the request may have been applied: {error}"
+            self._completions.complete(call, Indeterminate(text))
+
+    def expire(self, call: Call, deadlines: Deadlines, now: float) -> None:
+        """Fail a call whose deadline has passed."""
+        if call.state == UNSENT or not deadlines.allow_grace(call, now):
+            self.fail(call, Timeout("no result arrived before the timeout"))
+
+    def close(self) -> None:
+        """Fail all calls except those that a client plugin is waiting for."""
+        error = CoterieError(CLOSED)
+        for call in self.pending():
+            if call.done is None or call.completed:
+                self.finish(call, error)
+
+    def discard(self) -> None:
+        """Fail the calls that `close` kept."""
+        error = CoterieError(CLOSED)
+        for call in self.pending():
+            self.finish(call, error)
+        self.unrouted.clear()
+        self.active.clear()

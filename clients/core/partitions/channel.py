@@ -1,0 +1,162 @@
+"""Sends calls to partition leaders, dispatches their responses and runs the periodic check."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from ....bus.codec import Answer
+from ....protocols.plugin import Failure, Message
+from ..calls import AbandonedCalls, Completions
+from ..discovery import PARTITION_COUNT, Discovery
+from ..outbox import Outbox
+from ..policy import KEEPALIVE_S, LOG_TIME_AGE_S, NEVER
+from ..records import BACKOFF_MIN_S, DONE, Partition
+from .calls import PartitionCalls
+from .plugins import PluginHost
+from .retries import PartitionRetries
+from .routing import PartitionMap, is_unresponsive
+
+REFRESH_S = 10.0
+"""How often the log time of a partition in use is refreshed."""
+
+
+class PartitionChannel:
+    """Drives the calls, retries and client plugins of all partitions."""
+
+    def __init__(
+        self,
+        calls: PartitionCalls,
+        routes: PartitionMap,
+        retries: PartitionRetries,
+        plugins: PluginHost,
+        outbox: Outbox,
+        discovery: Discovery,
+        completions: Completions,
+        abandoned: AbandonedCalls,
+    ) -> None:
+        self._calls = calls
+        self._routes = routes
+        self._retries = retries
+        self._plugins = plugins
+        self._outbox = outbox
+        self._discovery = discovery
+        self._completions = completions
+        self._abandoned = abandoned
+        self._tick_at = NEVER
+
+    def flush(self, not_after_us: int, now: float) -> None:
+        """Send the unsent calls, valid for `not_after_us` of log time."""
+        calls, plugins = self._calls, self._plugins
+        if not (plugins.by_name or calls.unrouted or calls.active):
+            return
+        for plugin in plugins.running:
+            plugin.flush(now)
+        if calls.unrouted:
+            if self._routes.count:
+                calls.route()
+            else:
+                self._discovery.search(PARTITION_COUNT, now)
+        for group in calls.active.values():
+            if not group.unsent:
+                continue
+            if group.leader is None or now - group.log_time_at > LOG_TIME_AGE_S:
+                self._discovery.search(group.number, now)
+            else:
+                self._outbox.send_partition(group, group.log_time_us + not_after_us, now)
+        plugins.send_requested(now)
+        if self._tick_at == NEVER and (
+            calls.active or calls.unrouted or plugins.needs_keepalives()
+        ):
+            self._tick_at = now + KEEPALIVE_S
+
+    def on_response(self, endpoint: str, response: Answer[Message], now: float) -> None:
+        group = self._routes.groups.get(response.group)
+        if group is None:
+            return
+        results = response.results
+        if results and type(results[0]) is not Failure:
+            group.heard_at = now
+            group.backoff_s = BACKOFF_MIN_S
+        operations, ready = group.open, self._completions.ready
+        for sequence, result in zip(response.sequences, results, strict=True):
+            table = operations if sequence in operations else group.queries
+            call = table.get(sequence)
+            if call is None:
+                self._plugins.on_response(endpoint, group, sequence, result, now)
+            elif type(result) is Failure:
+                self._retries.on_failure(endpoint, group, call, result, now)
+            else:  # `calls.finish`, inlined on the hot path
+                del table[sequence]
+                call.state = DONE
+                if not call.completed:
+                    call.completed = True
+                    call.result = result
+                    if call.done is None:
+                        ready.append(call)
+                    else:
+                        call.done(call)
+
+    def on_leaders(
+        self, endpoint: str, led: Sequence[tuple[int, int, int]], count: int, now: float
+    ) -> None:
+        """Handle a node's report of the partitions that it leads."""
+        for group, changed in self._routes.update(endpoint, led, count, now):
+            if changed:
+                self._retries.resend_all(group, now)
+                self._plugins.on_leader(group, now)
+            else:
+                self._retries.resend_lost(group, now)
+
+    def deadline(self) -> float:
+        if self._tick_at == NEVER and not self._plugins.by_name:
+            return NEVER
+        earliest = min(self._tick_at, self._retries.next_at)
+        for plugin in self._plugins.running:
+            deadline = plugin.deadline()
+            if deadline is not None and deadline < earliest:
+                earliest = deadline
+        return earliest
+
+    def on_deadline(self, now: float) -> None:
+        if self._tick_at == NEVER and not self._plugins.by_name:
+            return
+        self._retries.on_deadline(now)
+        if now >= self._tick_at:
+            self._tick(now)
+        for plugin in self._plugins.running:
+            deadline = plugin.deadline()
+            if deadline is not None and now >= deadline:
+                plugin.on_deadline(now)
+
+    def _tick(self, now: float) -> None:
+        """Check each active partition, send keepalives and stop searches that nothing needs."""
+        calls = self._calls
+        self._tick_at = NEVER
+        self._retries.fail_timed_out(calls.unrouted, None, now)
+        self._abandoned.sweep()
+        needed = [PARTITION_COUNT] if calls.unrouted else []
+        for group in list(calls.active.values()):
+            if group.pending():
+                needed.append(group.number)
+                self._check(group, now)
+            else:
+                calls.deactivate(group)
+        needed += self._plugins.send_periodic(now)
+        self._discovery.retain(needed)
+
+    def _check(self, group: Partition, now: float) -> None:
+        for calls in (group.unsent, group.open.values(), group.queries.values()):
+            self._retries.fail_timed_out(calls, group, now)
+        if group.leader is None or is_unresponsive(group, group.oldest(), now):
+            self._discovery.search(group.number, now)
+            return
+        if now - group.log_time_at > REFRESH_S:
+            self._discovery.start(now)
+        self._retries.resend_stalled(group, now)
+
+    def abort(self) -> None:
+        """Stop waiting for the plugins' final requests."""
+        self._calls.discard()
+        self._discovery.retain(())
+        self._retries.stop()
+        self._tick_at = NEVER

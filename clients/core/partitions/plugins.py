@@ -1,0 +1,141 @@
+"""The client plugin interface, and the keepalives that the core sends for plugins.
+
+A leader keeps a client's soft state (credit, waits) in memory for about a second, so a plugin
+restates it in every keepalive.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Protocol
+
+from ....protocols.errors import Code
+from ....protocols.plugin import Failure, GroupId, Hint, Message, Query, Result
+from ..discovery import PARTITION_COUNT, Discovery
+from ..outbox import Outbox
+from ..policy import KEEPALIVES_MAX, RETRYABLE
+from ..records import Partition
+from .routing import PartitionMap, is_unresponsive
+
+
+class ClientPlugin(Protocol):
+    """The sans-I/O client side of a partitioned plugin: batches requests, maintains soft state."""
+
+    @property
+    def plugin(self) -> str: ...
+
+    def flush(self, now: float) -> None:
+        """Submit the requests batched during this turn."""
+
+    def groups(self) -> Iterable[GroupId]:
+        """Return the partitions that currently need keepalives."""
+
+    def keepalive(self, group: GroupId, now: float) -> Query | None:
+        """Build a keepalive. Called periodically, on a leader change and after `keepalive_soon`."""
+
+    def on_keepalive(
+        self, group: GroupId, term: int, sent_at: float, result: Result, now: float
+    ) -> None:
+        """Handle the response of the leader of `term`. The core handles retryable failures."""
+
+    def on_notification(self, hint: Hint, now: float) -> None:
+        """Handle a message pushed by a leader. Notifications can be lost or duplicated."""
+
+    def on_leader(self, group: GroupId, term: int, now: float) -> None:
+        """Handle a partition's first known leader, or a change of leader or term."""
+
+    def deadline(self) -> float | None:
+        """Return when `on_deadline` is next due."""
+
+    def on_deadline(self, now: float) -> None: ...
+
+    def close(self, now: float) -> None:
+        """Submit final requests. The core waits for these, and for earlier calls with a `done`
+        callback, until the grace period ends."""
+
+
+class PluginHost:
+    """The registered client plugins and their keepalives in flight."""
+
+    def __init__(self, routes: PartitionMap, outbox: Outbox, discovery: Discovery) -> None:
+        self.by_name: dict[str, ClientPlugin] = {}
+        self.running: Iterable[ClientPlugin] = self.by_name.values()
+        """Empty after `close`, when plugins get only notifications and leader changes."""
+        self._routes = routes
+        self._outbox = outbox
+        self._discovery = discovery
+        self._requested: dict[GroupId, None] = {}
+        self._in_flight: dict[int, tuple[ClientPlugin, int, float]] = {}
+        """(plugin, leader's term, time sent) by sequence number."""
+
+    def add(self, plugin: ClientPlugin) -> None:
+        """Register a plugin. Raises ValueError if its name is taken."""
+        if plugin.plugin in self.by_name:
+            raise ValueError(f"{plugin.plugin!r} already has a client plugin")
+        self.by_name[plugin.plugin] = plugin
+
+    def needs_keepalives(self) -> bool:
+        return any(True for plugin in self.running for _ in plugin.groups())
+
+    def keepalive_soon(self, group: GroupId) -> None:
+        """Send keepalives to a partition at the end of this turn, or once it has a leader."""
+        self._requested[group] = None
+
+    def send_requested(self, now: float) -> None:
+        if self._requested:
+            numbers, self._requested = self._requested, {}
+            for number in numbers:
+                for plugin in self.running:
+                    self._send(plugin, number, now)
+
+    def send_periodic(self, now: float) -> list[GroupId]:
+        """Send all keepalives and return the partitions that need them."""
+        numbers = []
+        for plugin in self.running:
+            for number in list(plugin.groups()):
+                numbers.append(number)
+                self._send(plugin, number, now)
+        return numbers
+
+    def _send(self, plugin: ClientPlugin, number: GroupId, now: float) -> None:
+        group = self._routes.get(number)
+        if group is None or group.leader is None:
+            self._discovery.search(PARTITION_COUNT if group is None else number, now)
+            return
+        if is_unresponsive(group, None, now):
+            self._discovery.search(number, now)
+        query = plugin.keepalive(number, now)
+        if query is not None:
+            sequence = self._outbox.query_partition(group, plugin.plugin, query)
+            self._in_flight[sequence] = (plugin, group.term, now)
+            if group.keepalive_at <= group.heard_at:
+                group.keepalive_at = now
+            while len(self._in_flight) > KEEPALIVES_MAX:
+                del self._in_flight[next(iter(self._in_flight))]
+
+    def on_response(
+        self, endpoint: str, group: Partition, sequence: int, result: Message, now: float
+    ) -> None:
+        """Handle the response to a keepalive. Unknown sequence numbers are ignored."""
+        if sequence not in self._in_flight:
+            return
+        plugin, term, sent_at = self._in_flight.pop(sequence)
+        if type(result) is not Failure or result.code not in RETRYABLE:
+            plugin.on_keepalive(group.number, term, sent_at, result, now)  # type: ignore[arg-type]
+        elif result.code is Code.BUSY:
+            group.heard_at = now
+        else:
+            self._routes.redirect(endpoint, group, result, now)
+
+    def on_leader(self, group: Partition, now: float) -> None:
+        if any(group.number in plugin.groups() for plugin in self.by_name.values()):
+            self.keepalive_soon(group.number)
+        for plugin in self.by_name.values():
+            plugin.on_leader(group.number, group.term, now)
+
+    def close(self, now: float) -> None:
+        for plugin in self.running:
+            plugin.close(now)
+        self.running = ()
+        self._requested.clear()
+        self._in_flight.clear()

@@ -1,0 +1,158 @@
+"""Retries requests to partitions, and decides when to stop.
+
+Partitions have no sessions: they deduplicate a request until its `not_after_us`. A retry therefore
+keeps both its sequence number and that expiry. An expired request is submitted again only if no
+copy of it can have been applied.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable
+
+from ....protocols.errors import NOT_REMEMBERED, Code, definite
+from ....protocols.plugin import Failure
+from ...errors import Indeterminate, Unavailable
+from ..outbox import Outbox
+from ..policy import LONG_AGO, NEVER, RESEND_S, RETRYABLE, SUSPECT_S
+from ..records import BACKOFF_MIN_S, DONE, NOT_IN_FLIGHT, Call, Partition
+from .calls import PartitionCalls
+from .routing import PartitionMap
+
+BACKOFF_MAX_S = 0.8
+"""The backoff doubles up to this while a partition rejects everything as busy."""
+
+REDIRECT_S = 0.02
+"""The longest delay before a redirected request is resent."""
+
+
+class PartitionRetries:
+    """Schedules each partition's retries on one timer."""
+
+    def __init__(
+        self,
+        calls: PartitionCalls,
+        routes: PartitionMap,
+        outbox: Outbox,
+        source: random.Random,
+        timeout_s: float,
+    ) -> None:
+        self.next_at = NEVER
+        self._calls = calls
+        self._routes = routes
+        self._outbox = outbox
+        self._random = source
+        self._timeout_s = timeout_s
+
+    def on_failure(
+        self, endpoint: str, group: Partition, call: Call, failure: Failure, now: float
+    ) -> None:
+        """Retry a rejected call or report its failure."""
+        code = failure.code
+        if definite(code) or code is Code.STALE_REQUEST:
+            call.copies -= 1
+        if NOT_REMEMBERED in failure.detail and call.copies > 0:
+            code = Code.BUSY  # only the response to the other copy gives the outcome
+        if code is Code.STALE_REQUEST:
+            self._on_expired(group, call, now)
+        elif code not in RETRYABLE:
+            self._calls.finish(call, failure)
+        elif code is not Code.BUSY:
+            another = call.copies > (0 if definite(code) else 1)
+            if not another or endpoint == group.leader:  # otherwise the new leader has a copy
+                self._schedule(group, call, REDIRECT_S, now)
+            self._routes.redirect(endpoint, group, failure, now)
+        else:
+            group.heard_at = now
+            if call.copies <= 0 and self._is_timed_out(call, now):
+                self._calls.finish(call, failure)
+            elif call.copies > 0 and 0 < call.not_after_us < group.log_time_us:
+                self._on_expired(group, call, now)  # a busy leader may never report the expiry
+            else:
+                if not group.retries:
+                    group.backoff_s = min(BACKOFF_MAX_S, 2 * group.backoff_s)
+                self._schedule(group, call, group.backoff_s, now)
+
+    def _on_expired(self, group: Partition, call: Call, now: float) -> None:
+        """Handle a call past its `not_after_us`. An earlier copy may have been applied."""
+        group.log_time_at = LONG_AGO
+        if call.copies > 0:
+            text = "the request expired without a response; it may have been applied"
+            self._calls.finish(call, Indeterminate(text))
+        elif call.completed or self._is_timed_out(call, now):
+            text = "the request expired and was not applied; try again"
+            self._calls.finish(call, Unavailable(text))
+        else:
+            self._calls.resubmit(group, call)
+
+    def _is_timed_out(self, call: Call, now: float) -> bool:
+        return not call.waits and (call.completed or now - call.submitted_at >= self._timeout_s)
+
+    def _schedule(self, group: Partition, call: Call, max_delay_s: float, now: float) -> None:
+        if not group.retries:
+            group.retry_at = now + self._random.uniform(0.005, max_delay_s)
+            self.next_at = min(self.next_at, group.retry_at)
+        group.retries[call.sequence] = call
+        call.sent_at = NOT_IN_FLIGHT
+
+    def on_deadline(self, now: float) -> None:
+        if now < self.next_at:
+            return
+        self.next_at = NEVER
+        for group in self._calls.active.values():
+            if not group.retries or group.leader is None:
+                continue  # `resend_all` runs when a leader is found
+            if group.retry_at <= now:
+                calls, group.retries = group.retries, {}
+                self._outbox.resend_partition(group, calls.values(), now)
+            else:
+                self.next_at = min(self.next_at, group.retry_at)
+
+    def stop(self) -> None:
+        self.next_at = NEVER
+
+    def resend_all(self, group: Partition, now: float) -> None:
+        """Resend every unanswered call to a new leader."""
+        group.resent_at = now
+        group.retries.clear()
+        group.backoff_s = BACKOFF_MIN_S
+        self._outbox.resend_partition(group, group.sent_before(NOT_IN_FLIGHT), now)
+
+    def resend_lost(self, group: Partition, now: float) -> None:
+        """Resend to a suspected leader that turned out to be alive, so frames were lost."""
+        if now - group.resent_at >= RESEND_S:
+            group.resent_at = now
+            self._outbox.resend_partition(group, group.sent_before(now - SUSPECT_S), now)
+
+    def resend_stalled(self, group: Partition, now: float) -> None:
+        oldest = group.oldest()
+        if oldest is not None and oldest.submitted_at <= now - RESEND_S:
+            self._outbox.resend_partition(group, group.sent_before(now - RESEND_S), now)
+
+    def fail_timed_out(self, calls: Iterable[Call], group: Partition | None, now: float) -> None:
+        """Fail non-blocking calls after the timeout, or twice that if the leader answers others.
+        `calls` must be ordered oldest first."""
+        limit = now - self._timeout_s
+        oldest = limit if group is None or group.heard_at <= limit else limit - self._timeout_s
+        overdue: list[Call] = []
+        for call in calls:
+            if call.submitted_at > oldest:
+                break
+            if not call.waits and not call.completed and call.state != DONE:
+                overdue.append(call)
+        for call in overdue:
+            self._calls.fail(call, Unavailable(self._timeout_text(group, call, now, limit)))
+
+    def _timeout_text(self, group: Partition | None, call: Call, now: float, limit: float) -> str:
+        nodes = self._outbox.nodes
+        if group is None:
+            return nodes.silence(now - call.submitted_at, limit, "node sent the partition map")
+        responsive = group.leader and nodes.answered_at.get(group.leader, limit) > limit
+        if group.heard_at <= limit and not responsive:
+            waited = now - max(call.submitted_at, group.heard_at)
+            return nodes.silence(waited, limit, f"leader of partition {group.number}")
+        return (
+            f"no response for {now - call.submitted_at:.1f} s, though the leader of partition "
+            f"{group.number} ({group.leader}) answers others; "
+            f"check that it runs plugin {call.plugin!r}"
+        )
