@@ -118,7 +118,7 @@ def test_a_write_that_was_torn_is_no_damage(tmp_path: Path) -> None:
     path.write_bytes(content)
     found = verify_wal(tmp_path)
     assert found.exit_code == 0, found.output
-    assert "never got to the disk" in found.stdout
+    assert "were never acknowledged" in found.stdout
 
 
 def test_a_snapshot_that_is_missing_is_found(tmp_path: Path) -> None:
