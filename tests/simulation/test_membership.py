@@ -34,7 +34,7 @@ class ScriptedSimulation(Simulation):
         for node in self.nodes.values():
             node.start()
         self.clients.start()
-        self.until(lambda: not self.membership.unplaced(), "founded")
+        self.until(lambda: not self.membership.unplaced(), "bootstrapped")
 
     def until(self, condition: Callable[[], bool], what: str) -> None:
         end = self.scheduler.now + STEP_S
@@ -115,7 +115,7 @@ def test_a_node_that_never_came_does_not_keep_another_from_its_share() -> None:
         assert isinstance(table, PlacementTable)
         return len(table.staying()) == nodes and not table.remaining()
 
-    sim.until(lambda: placed(3), "founded")
+    sim.until(lambda: placed(3), "bootstrapped")
     sim.grow()
     sim.until(lambda: placed(4), "the newcomer has its share")
     late.start()
@@ -123,7 +123,7 @@ def test_a_node_that_never_came_does_not_keep_another_from_its_share() -> None:
     sim.end()
 
 
-def test_who_comes_late_leaves_no_partition_without_a_leader() -> None:
+def test_late_nodes_leave_no_partition_without_a_leader() -> None:
     """A majority bootstraps. The two absent nodes would be a majority of some partitions."""
     sim = ScriptedSimulation(1, Options(seconds=3 * STEP_S, nodes=5, groups=7))
     early, late = list(sim.nodes.values())[:3], list(sim.nodes.values())[3:]
@@ -131,13 +131,13 @@ def test_who_comes_late_leaves_no_partition_without_a_leader() -> None:
         node.start()
     sim.clients.start()
 
-    def founded() -> bool:
+    def bootstrapped() -> bool:
         return all(
             node.engine is not None and node.engine.replicas[0].machines["placement"].found
             for node in early
         )
 
-    sim.until(founded, "founded without them")
+    sim.until(bootstrapped, "bootstrapped without them")
     for node in late:
         node.start()
     sim.settle(5)
@@ -161,7 +161,7 @@ def unknown_voters(sim: ScriptedSimulation) -> list[tuple[int, str]]:
 
 
 @pytest.mark.parametrize("delay", [0.3, 0.6, 0.9])
-def test_who_votes_in_a_partition_is_known_to_group_0(delay: float) -> None:
+def test_partition_voters_are_known_to_group_0(delay: float) -> None:
     """Otherwise group 0 could remove a node that a partition needs for its quorum. Here two nodes
     are removed while their replicas are being filled."""
     sim = ScriptedSimulation(1, Options(seconds=4 * STEP_S, groups=13))
@@ -209,7 +209,7 @@ def calm_run(seed: int = 4, nodes: int = 3) -> ScriptedSimulation:
     return sim
 
 
-def test_members_and_ring_are_told() -> None:
+def test_members_and_ring_are_reported() -> None:
     sim = calm_run()
     listed = ask(sim, 0, ListMembers())
     assert isinstance(listed, MemberList)

@@ -29,7 +29,7 @@ def runs(least: int, options: Options = OPTIONS) -> Iterator[Simulation]:
             yield sim
 
 
-def test_runs_with_queues_keep_every_promise() -> None:
+def test_runs_with_queues_pass() -> None:
     counts: dict[str, int] = {}
     for _, sim in zip(range(6), runs(1), strict=False):
         sim.run()

@@ -26,7 +26,7 @@ ASSERTED = re.compile(r"^FAILED .* - (assert|AssertionError|Failed: DID NOT RAIS
 
 
 @pytest.mark.parametrize("name", [name for name, of in SAFEGUARDS.items() if not of.test])
-def test_random_runs_miss(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_simulator_catches_the_removal(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     remove, faults, _ = SAFEGUARDS[name]
     remove(monkeypatch)
     options = Options(faults=faults)
@@ -41,7 +41,7 @@ def test_random_runs_miss(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("name", [name for name, of in SAFEGUARDS.items() if of.test])
-def test_a_unit_test_misses(name: str, root: Path) -> None:
+def test_a_unit_test_catches_the_removal(name: str, root: Path) -> None:
     test = SAFEGUARDS[name].test
     run = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "--tb=no", "--without", name, f"tests/{test}"],

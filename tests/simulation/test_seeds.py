@@ -28,7 +28,7 @@ def test_other_clusters(options: Options) -> None:
         simulate(seed, options)
 
 
-def test_runs_keep_every_promise_and_are_worth_the_name() -> None:
+def test_runs_pass_and_exercise_elections_and_disk_faults() -> None:
     """Leaders change, operations are answered, disks are torn and damaged, else nothing is
     tested."""
     summaries = [simulate(seed) for seed in range(1, 16)]
@@ -83,7 +83,7 @@ def test_two_seeds_give_two_traces() -> None:
     assert trace(1) != trace(2)
 
 
-def test_telling_changes_nothing() -> None:
+def test_tracing_changes_nothing() -> None:
     def run(told: bool) -> Summary:
         return simulate(3, Options(seconds=3.0), (lambda line: None) if told else None)
 

@@ -8,86 +8,39 @@ from __future__ import annotations
 
 import asyncio
 import os
-import random
 import sys
 
 import msgspec
 
 from ....clients.aio import AsyncClient
-from ..histories.history import Record, Value
 from . import workloads
 from .log import Log
+from .workloads.base import ClientConfig, Work
 
 END_S = 20.0
 """How long operations in flight may take to finish. After that their outcome is unknown."""
 
 
-class Orders(msgspec.Struct, frozen=True):
-    """`name` is unique in the round and `part` numbers the clients of a workload. `began` is the
-    start of the round. With `finish` the client runs only the workload's final step."""
-
-    name: str
-    workload: str
-    part: int
-    round: int
-    began: int
-    finish: bool
-    seed: int
-    endpoints: list[str]
-    file: str
-    tasks: int
-    session_ttl_s: float
-
-
-class Work:
-    """The context of one workload task. `process` is its name in the history."""
-
-    def __init__(self, orders: Orders, client: AsyncClient, log: Log, task: int) -> None:
-        self.process = f"{orders.name}.{task}"
-        self.orders = orders
-        self.client = client
-        self.log = log
-        self.task = task
-        self.source = random.Random(f"{orders.seed}/{orders.name}/{task}")
-        self.ending = asyncio.Event()
-
-    @property
-    def goes_on(self) -> bool:
-        return not self.ending.is_set()
-
-    def begin(self, key: str, action: str, **arguments: Value) -> Record:
-        return self.log.begin(self.process, key, action, **arguments)
-
-    async def rest(self, mean_s: float) -> None:
-        """Sleep for a random time, or until the round ends."""
-        pause_s = min(self.source.expovariate(1 / mean_s), 10 * mean_s)
-        try:
-            async with asyncio.timeout(pause_s):
-                await self.ending.wait()
-        except TimeoutError:
-            pass
-
-
-async def run(orders: Orders) -> None:
-    workload = workloads.make(orders.workload)
-    log = Log(orders.file)
+async def run(config: ClientConfig) -> None:
+    workload = workloads.WORKLOADS[config.workload]()
+    log = Log(config.file)
     asked_to_end = asyncio.Event()
     reader = asyncio.StreamReader()
     loop = asyncio.get_running_loop()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
 
-    async def obey() -> None:
+    async def watch_stdin() -> None:
         if await reader.readline():
             asked_to_end.set()
             await reader.read()
         os._exit(0)  # the parent is gone
 
-    listening = asyncio.create_task(obey())
+    listening = asyncio.create_task(watch_stdin())
     async with AsyncClient(
-        orders.endpoints, name=orders.name, session_ttl=orders.session_ttl_s, timeout=5.0
+        config.endpoints, name=config.name, session_ttl=config.session_ttl_s, timeout=5.0
     ) as client:
-        works = [Work(orders, client, log, task) for task in range(orders.tasks)]
-        if orders.finish:
+        works = [Work(config, client, log, task) for task in range(config.tasks)]
+        if config.finish:
             await workload.finish(works[0])
             listening.cancel()
             return
@@ -111,4 +64,4 @@ async def run(orders: Orders) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(run(msgspec.json.decode(sys.argv[1], type=Orders)))
+    asyncio.run(run(msgspec.json.decode(sys.argv[1], type=ClientConfig)))

@@ -25,7 +25,7 @@ from ....protocols.plugin import CONTROL
 from . import node
 from .damage import Lost, flip, power_off, truncate
 from .namespaces import enter, inside, missing, mount_memory, own_mounts, resize_memory
-from .network import Host, Network, workplace
+from .network import Host, Network, mount_point
 
 PORT, PEER_PORT, PUBLISH_PORT, HTTP_PORT = 7001, 7101, 7201, 8001
 ALL_DISKS_BYTES = 4 << 30
@@ -36,7 +36,7 @@ SEGMENT_BYTES = 1 << 20
 RUNNER = "runner"
 
 
-class Ground:
+class Sandbox:
     """A private network and tmpfs disks, if this process has the privileges.
 
     Otherwise `network` is None and nodes share the loopback; if `disks` is False they share
@@ -52,7 +52,7 @@ class Ground:
             if directory is None:
                 self.disks = True
                 own = [Path(sys.prefix), Path(node.__file__), Path.cwd(), Path.home()]
-                directory = workplace([*own, *map(Path, sys.path), *needed])
+                directory = mount_point([*own, *map(Path, sys.path), *needed])
                 mount_memory(directory, ALL_DISKS_BYTES)
             self.network = Network(environment(None))
             enter(self.network.add(RUNNER).namespace)
@@ -69,18 +69,18 @@ class Ground:
 class ChaosLaunch(Launcher):
     """Starts each node on its own host and disk."""
 
-    def __init__(self, ground: Ground, *arguments: Any, **keywords: Any) -> None:
+    def __init__(self, sandbox: Sandbox, *arguments: Any, **keywords: Any) -> None:
         program = ("-m", node.__name__)
         super().__init__(*arguments, program=program, remove=True, **keywords)
-        self._ground = ground
+        self._sandbox = sandbox
 
     def start(self, index: int) -> None:
         name = self.plans[index].name
         home = self.directory / name
-        if self._ground.disks and not home.is_mount():
+        if self._sandbox.disks and not home.is_mount():
             home.mkdir()
             mount_memory(home, DISK_BYTES)
-        host = self._ground.host(name)
+        host = self._sandbox.host(name)
         if host is None:
             super().start(index)
         else:
@@ -90,10 +90,10 @@ class ChaosLaunch(Launcher):
 class ChaosCluster(LocalCluster):
     """A `LocalCluster` with disk faults."""
 
-    def __init__(self, ground: Ground, nodes: int, env: Mapping[str, str] | None = None) -> None:
+    def __init__(self, sandbox: Sandbox, nodes: int, env: Mapping[str, str] | None = None) -> None:
         own = {"COTERIE_SEGMENT_BYTES": str(SEGMENT_BYTES)}
         super().__init__(nodes, env={**own, **(env or {})})
-        self.ground = ground
+        self.sandbox = sandbox
         self._count = nodes
 
     @property
@@ -115,10 +115,10 @@ class ChaosCluster(LocalCluster):
     def exit_code(self, index: int) -> int | None:
         return self._running.exit_code(index)
 
-    def last_words(self, index: int) -> str:
+    def log_tail(self, index: int) -> str:
         return self._running.last_lines(index)
 
-    def said(self, index: int, words: str) -> int:
+    def count_in_log(self, index: int, words: str) -> int:
         """Count the occurrences of a text in the node's log files."""
         paths = [self.home(index).with_suffix(suffix) for suffix in (".log.old", ".log")]
         return sum(path.read_text(errors="replace").count(words) for path in paths if path.exists())
@@ -162,7 +162,7 @@ class ChaosCluster(LocalCluster):
         """The data directory of a node."""
         return self.data_dir / self.name(index)
 
-    def unwell(self) -> str:
+    def unconverged(self) -> str:
         """Describe what has not converged. Return "" when every node is up and caught up, and no
         group is moving."""
         plans = {self.name(index): index for index in self.indexes}
@@ -184,13 +184,13 @@ class ChaosCluster(LocalCluster):
         except CoterieError as error:
             return str(error)
 
-    def await_whole(self, timeout_s: float) -> str:
+    def await_converged(self, timeout_s: float) -> str:
         """Wait for convergence. Return "", or the remaining problem after the timeout."""
         deadline = time.monotonic() + timeout_s
-        found = self.unwell()
+        found = self.unconverged()
         while found and time.monotonic() < deadline:
             time.sleep(0.1)
-            found = self.unwell()
+            found = self.unconverged()
         return found
 
     def _incarnation(self, index: int) -> int:
@@ -202,21 +202,21 @@ class ChaosCluster(LocalCluster):
 
     def _next_plan(self, number: int) -> NodePlan:
         name = f"node{number}"
-        host = self.ground.host(name)
+        host = self.sandbox.host(name)
         if host is None:
             return super()._next_plan(number)
         return NodePlan(name, PORT, PEER_PORT, PUBLISH_PORT, HTTP_PORT, host=host.address)
 
     def _new_launch(self) -> Launcher:
-        directory = Path(tempfile.mkdtemp(prefix="coterie-chaos-", dir=self.ground.directory))
+        directory = Path(tempfile.mkdtemp(prefix="coterie-chaos-", dir=self.sandbox.directory))
         plans = [self._next_plan(number) for number in range(1, self._count + 1)]
-        options = [] if self.ground.network is None else ["--insecure"]
-        return ChaosLaunch(self.ground, plans, directory, options=options, env=self._env)
+        options = [] if self.sandbox.network is None else ["--insecure"]
+        return ChaosLaunch(self.sandbox, plans, directory, options=options, env=self._env)
 
 
 def _behind(described: Mapping[str, Mapping[str, Any]], incarnations: Mapping[str, int]) -> str:
     """Describe a group without a leader, a missing member or a lagging one, or return ""."""
-    groups = {name: said["raft"]["groups"] for name, said in described.items()}
+    groups = {name: status["raft"]["groups"] for name, status in described.items()}
     for number in sorted({number for own in groups.values() for number in own}, key=int):
         leads = [own[number] for own in groups.values() if number in own]
         leader = max(leads, key=lambda own: (own["term"], own["role"] == "leader"))

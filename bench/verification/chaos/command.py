@@ -42,33 +42,33 @@ def _some(
 @click.command("chaos")
 @click.option("--minutes", default=1.0, show_default=True, type=click.FloatRange(0.01))
 @click.option("--nodes", default=3, show_default=True, type=click.IntRange(1, 9))
-@click.option("--seed", type=click.IntRange(0), help="Of the order of faults [drawn].")
+@click.option("--seed", type=click.IntRange(0), help="Seed for the fault order [random].")
 @click.option(
     "--workload",
     "chosen",
     default="",
-    callback=_some(workloads.names()),
+    callback=_some(tuple(workloads.WORKLOADS)),
     metavar="NAME,…",
-    help="Only these [all].",
+    help="Workloads to run [all].",
 )
 @click.option(
     "--faults",
     default="",
     callback=_some(tuple(KINDS)),
     metavar="KIND,…",
-    help=f"Only these of {', '.join(KINDS)}.",
+    help=f"Faults to inject [all]: {', '.join(KINDS)}.",
 )
 @click.option("--round", "round_s", default=40.0, show_default=True, type=click.FloatRange(1.0),
-              help="Seconds of faults between two judgements.")  # fmt: skip
+              help="Seconds of faults between history checks.")  # fmt: skip
 @click.option("--clients", default=2, show_default=True, type=click.IntRange(1, 20),
               help="Client processes for each workload.")  # fmt: skip
 @click.option("--data", type=click.Path(file_okay=False, path_type=Path),
-              help="A directory on the disk to use [in memory].")  # fmt: skip
+              help="Directory for node data [tmpfs].")  # fmt: skip
 @click.option("--failures", default="chaos-failures", show_default=True,
               type=click.Path(file_okay=False, path_type=Path),
               help="Where histories that fail are kept.")  # fmt: skip
 @click.option("--forget-syncs", default=0, type=click.IntRange(0, 1000),
-              help="Let disks lie about the last so many syncs; then the run fails.")  # fmt: skip
+              help="Self-test: power losses also drop this many syncs.")  # fmt: skip
 @click.option("--json", "as_json", is_flag=True, help="Print the report as one JSON object.")
 def chaos(
     minutes: float,

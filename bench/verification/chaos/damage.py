@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from .node import APPEND, Note, notes_of, read_notes
+from .node import APPEND, UndoRecord, read_undo_log, undo_log_path
 
 SECTOR = 512
 DIRECTORIES = ("log", "snapshots")
@@ -26,10 +26,10 @@ def power_off(node: Path, source: random.Random, *, torn: bool = True) -> Lost:
     lost = Lost()
     for name in DIRECTORIES:
         directory = node / name
-        path = notes_of(directory)
+        path = undo_log_path(directory)
         # Vary how far the disk had got.
         chance = source.choice((1.0, 0.5, source.random())) if torn else 1.0
-        for note in reversed(read_notes(path)):
+        for note in reversed(read_undo_log(path)):
             if (directory / note.name).exists():
                 _put_back(directory / note.name, note, source, chance, lost)
         path.unlink(missing_ok=True)
@@ -38,7 +38,9 @@ def power_off(node: Path, source: random.Random, *, torn: bool = True) -> Lost:
     return lost
 
 
-def _put_back(path: Path, note: Note, source: random.Random, chance: float, lost: Lost) -> None:
+def _put_back(
+    path: Path, note: UndoRecord, source: random.Random, chance: float, lost: Lost
+) -> None:
     with open(path, "r+b") as file:
         if note.kind == APPEND:
             size = file.seek(0, os.SEEK_END)

@@ -17,16 +17,16 @@ from ....clients.errors import CoterieError
 from ....nodes.local.cluster import NodeNotRunning
 from ....nodes.server.main import EXIT_DATA
 from ....nodes.server.process import EXIT_DISK
+from .client_pool import ClientPool
 from .cluster import RUNNER, ChaosCluster
 from .log import now
 from .network import Network
-from .roster import Roster
 from .switch import Link
 
-WHOLE_S = 120.0
+CONVERGE_S = 120.0
 """How long the cluster may take to converge after a fault."""
 
-DIARY = 2000
+TIMELINE_MAX = 2000
 FULL = "disk full"
 """What a node logs when its disk is full."""
 
@@ -35,7 +35,7 @@ class Broken(RuntimeError):
     """A node failed unexpectedly, or the cluster did not recover."""
 
 
-class Stage:
+class Testbed:
     """What faults act on, and their statistics. Threads reserve nodes with `take`."""
 
     def __init__(
@@ -45,9 +45,9 @@ class Stage:
         self.torn = torn
         """Whether a power loss may keep some sectors of a write and drop others."""
         self.network = network
-        self.roster: Roster | None = None
+        self.clients: ClientPool | None = None
         self.counts: Counter[str] = Counter()
-        self.diary: deque[str] = deque(maxlen=DIARY)
+        self.timeline: deque[str] = deque(maxlen=TIMELINE_MAX)
         """The latest fault events, timed by the same clock as the histories."""
         self.events: Counter[str] = Counter()
         """Observed effects, such as detected corruption and lost bytes."""
@@ -58,7 +58,7 @@ class Stage:
         self._taken: set[int] = set()
 
     def note(self, what: str) -> None:
-        self.diary.append(f"{now()} {what}")
+        self.timeline.append(f"{now()} {what}")
 
     def take(self, source: random.Random) -> int | None:
         """Reserve a running node, often the leader. Return None if none is free."""
@@ -82,11 +82,11 @@ class Stage:
         with self._mutex:
             self._joined.add(index)
 
-    def let_go(self, index: int) -> None:
+    def release(self, index: int) -> None:
         with self._mutex:
             self._taken.discard(index)
 
-    def bring_back(self, index: int, *expected: int) -> bool:
+    def restart(self, index: int, *expected: int) -> bool:
         """Restart a node. If it exits with an `expected` code, restart it on an empty disk and
         return False."""
         self.note(f"start {self.cluster.name(index)}")
@@ -95,174 +95,174 @@ class Stage:
         except CoterieError as error:
             code = self.cluster.exit_code(index)
             if code not in expected:
-                raise Broken(f"{self.cluster.name(index)} does not come back: {error}") from None
+                raise Broken(f"{self.cluster.name(index)} failed to restart: {error}") from None
             self.cluster.wipe(index)
             self.cluster.restart(index)
             return False
         return True
 
-    def bring_all_back(self) -> None:
+    def restart_all(self) -> None:
         """Start all stopped nodes in parallel."""
         down = [i for i in self.cluster.indexes if not self.cluster.running(i)]
         with ThreadPoolExecutor(max(len(down), 1)) as pool:
-            list(pool.map(self.bring_back, down))
+            list(pool.map(self.restart, down))
 
-    def await_whole(self) -> None:
-        found = self.cluster.await_whole(WHOLE_S)
+    def await_converged(self) -> None:
+        found = self.cluster.await_converged(CONVERGE_S)
         if found:
-            raise Broken(f"not whole after {WHOLE_S:g} s: {found}")
+            raise Broken(f"no convergence after {CONVERGE_S:g} s: {found}")
 
 
-Fault: TypeAlias = Callable[[Stage, random.Random], Iterator[float]]
+Fault: TypeAlias = Callable[[Testbed, random.Random], Iterator[float]]
 
 
-def kill(stage: Stage, source: random.Random) -> Iterator[float]:
-    index = stage.take(source)
+def kill(testbed: Testbed, source: random.Random) -> Iterator[float]:
+    index = testbed.take(source)
     if index is None:
         return
     try:
-        stage.note(f"kill {stage.cluster.name(index)}")
-        stage.cluster.kill(index)
+        testbed.note(f"kill {testbed.cluster.name(index)}")
+        testbed.cluster.kill(index)
         yield source.choice((0.0, source.uniform(0.1, 4.0)))
-        stage.bring_back(index)
+        testbed.restart(index)
     finally:
-        stage.let_go(index)
+        testbed.release(index)
 
 
-def stop(stage: Stage, source: random.Random) -> Iterator[float]:
-    index = stage.take(source)
+def stop(testbed: Testbed, source: random.Random) -> Iterator[float]:
+    index = testbed.take(source)
     if index is None:
         return
     try:
-        stage.note(f"stop {stage.cluster.name(index)}")
-        stage.cluster.stop(index)
+        testbed.note(f"stop {testbed.cluster.name(index)}")
+        testbed.cluster.stop(index)
         yield source.uniform(0.0, 3.0)
-        stage.bring_back(index)
+        testbed.restart(index)
     finally:
-        stage.let_go(index)
+        testbed.release(index)
 
 
-def pause(stage: Stage, source: random.Random) -> Iterator[float]:
-    index = stage.take(source)
+def pause(testbed: Testbed, source: random.Random) -> Iterator[float]:
+    index = testbed.take(source)
     if index is None:
         return
     try:
-        stage.note(f"pause {stage.cluster.name(index)}")
-        stage.cluster.pause(index)
+        testbed.note(f"pause {testbed.cluster.name(index)}")
+        testbed.cluster.pause(index)
         yield source.choice((source.uniform(0.05, 0.4), source.uniform(0.5, 5.0)))
-        stage.note(f"resume {stage.cluster.name(index)}")
-        stage.cluster.resume(index)
+        testbed.note(f"resume {testbed.cluster.name(index)}")
+        testbed.cluster.resume(index)
     finally:
-        stage.let_go(index)
+        testbed.release(index)
 
 
-def kill_all(stage: Stage, source: random.Random) -> Iterator[float]:
-    yield from _all_down(stage, source, power=False)
+def kill_all(testbed: Testbed, source: random.Random) -> Iterator[float]:
+    yield from _all_down(testbed, source, power=False)
 
 
-def power_loss(stage: Stage, source: random.Random) -> Iterator[float]:
-    yield from _all_down(stage, source, power=True)
+def power_loss(testbed: Testbed, source: random.Random) -> Iterator[float]:
+    yield from _all_down(testbed, source, power=True)
 
 
-def _all_down(stage: Stage, source: random.Random, *, power: bool) -> Iterator[float]:
-    if not stage.members.acquire(timeout=20.0):
+def _all_down(testbed: Testbed, source: random.Random, *, power: bool) -> Iterator[float]:
+    if not testbed.members.acquire(timeout=20.0):
         return
     try:
-        cluster = stage.cluster
+        cluster = testbed.cluster
         running = [i for i in cluster.indexes if cluster.running(i)]
         with ThreadPoolExecutor(len(running)) as pool:
             list(pool.map(cluster.kill, running))
-        stage.note("power loss" if power else "kill all")
+        testbed.note("power loss" if power else "kill all")
         if power:
-            torn = stage.torn and source.random() < 0.7
+            torn = testbed.torn and source.random() < 0.7
             for index in cluster.indexes:
                 lost = cluster.power_off(index, source, torn=torn)
-                stage.events["unsynced bytes at a power loss"] += lost.unsynced
-                stage.events["bytes lost at a power loss"] += lost.lost
+                testbed.events["unsynced bytes at a power loss"] += lost.unsynced
+                testbed.events["bytes lost at a power loss"] += lost.lost
         yield source.uniform(0.0, 0.5)
-        stage.bring_all_back()
-        stage.await_whole()
+        testbed.restart_all()
+        testbed.await_converged()
     finally:
-        stage.members.release()
+        testbed.members.release()
 
 
-def flip(stage: Stage, source: random.Random) -> Iterator[float]:
-    yield from _damage(stage, source, ChaosCluster.flip)
+def flip(testbed: Testbed, source: random.Random) -> Iterator[float]:
+    yield from _damage(testbed, source, ChaosCluster.flip)
 
 
-def truncate(stage: Stage, source: random.Random) -> Iterator[float]:
-    yield from _damage(stage, source, ChaosCluster.truncate)
+def truncate(testbed: Testbed, source: random.Random) -> Iterator[float]:
+    yield from _damage(testbed, source, ChaosCluster.truncate)
 
 
 def _damage(
-    stage: Stage, source: random.Random, harm: Callable[[ChaosCluster, int, random.Random], str]
+    testbed: Testbed, source: random.Random, harm: Callable[[ChaosCluster, int, random.Random], str]
 ) -> Iterator[float]:
-    if not stage.members.acquire(timeout=20.0):
+    if not testbed.members.acquire(timeout=20.0):
         return
     try:
         # The other nodes must have everything that this one is about to lose.
-        stage.await_whole()
-        index = stage.take(source)
+        testbed.await_converged()
+        index = testbed.take(source)
         if index is None:
             return
         try:
-            stage.cluster.kill(index)
-            where = harm(stage.cluster, index, source)
-            stage.note(f"damage {stage.cluster.name(index)}: {where}")
+            testbed.cluster.kill(index)
+            where = harm(testbed.cluster, index, source)
+            testbed.note(f"damage {testbed.cluster.name(index)}: {where}")
             yield source.uniform(0.0, 1.0)
-            whole = stage.bring_back(index, EXIT_DATA)
-            stage.events["damage that mattered to nothing" if whole else "damage noticed"] += 1
-            stage.await_whole()
+            intact = testbed.restart(index, EXIT_DATA)
+            testbed.events["damage that mattered to nothing" if intact else "damage noticed"] += 1
+            testbed.await_converged()
         finally:
-            stage.let_go(index)
+            testbed.release(index)
     finally:
-        stage.members.release()
+        testbed.members.release()
 
 
-def full(stage: Stage, source: random.Random) -> Iterator[float]:
+def full(testbed: Testbed, source: random.Random) -> Iterator[float]:
     """Fill one node's disk. The node may exit, and is restarted afterwards."""
-    index = stage.take(source)
+    index = testbed.take(source)
     if index is None:
         return
     try:
-        stage.note(f"fill the disk of {stage.cluster.name(index)}")
-        before = stage.cluster.said(index, FULL)
-        stage.cluster.fill(index)
+        testbed.note(f"fill the disk of {testbed.cluster.name(index)}")
+        before = testbed.cluster.count_in_log(index, FULL)
+        testbed.cluster.fill(index)
         yield source.uniform(4.0, 10.0)
-        stage.cluster.drain(index)
-        said = stage.cluster.said(index, FULL) > before
-        if not stage.cluster.running(index):
-            if stage.cluster.exit_code(index) != EXIT_DISK:
-                raise Broken(f"on a full disk: {stage.cluster.last_words(index)}")
-            said = True
-        stage.events["full disk noticed" if said else "full disk not met"] += 1
-        stage.bring_back(index)
+        testbed.cluster.drain(index)
+        noticed = testbed.cluster.count_in_log(index, FULL) > before
+        if not testbed.cluster.running(index):
+            if testbed.cluster.exit_code(index) != EXIT_DISK:
+                raise Broken(f"on a full disk: {testbed.cluster.log_tail(index)}")
+            noticed = True
+        testbed.events["full disk noticed" if noticed else "full disk not met"] += 1
+        testbed.restart(index)
     finally:
-        stage.let_go(index)
+        testbed.release(index)
 
 
-def cut(stage: Stage, source: random.Random) -> Iterator[float]:
+def cut(testbed: Testbed, source: random.Random) -> Iterator[float]:
     """Partition a minority from the other nodes, and sometimes from the clients."""
-    yield from _link(stage, source, Link(cut=True), both=True)
+    yield from _link(testbed, source, Link(cut=True), both=True)
 
 
-def cut_one_way(stage: Stage, source: random.Random) -> Iterator[float]:
-    yield from _link(stage, source, Link(cut=True), both=False)
+def cut_one_way(testbed: Testbed, source: random.Random) -> Iterator[float]:
+    yield from _link(testbed, source, Link(cut=True), both=False)
 
 
-def delay(stage: Stage, source: random.Random) -> Iterator[float]:
+def delay(testbed: Testbed, source: random.Random) -> Iterator[float]:
     link = Link(delay_s=source.choice((0.01, 0.1, 0.4)), jitter_s=source.choice((0.0, 0.1)))
-    yield from _link(stage, source, link, both=True)
+    yield from _link(testbed, source, link, both=True)
 
 
-def lose(stage: Stage, source: random.Random) -> Iterator[float]:
+def lose(testbed: Testbed, source: random.Random) -> Iterator[float]:
     link = Link(loss=source.choice((0.02, 0.1, 0.3)))
-    yield from _link(stage, source, link, both=source.random() < 0.5)
+    yield from _link(testbed, source, link, both=source.random() < 0.5)
 
 
-def swizzle(stage: Stage, source: random.Random) -> Iterator[float]:
+def swizzle(testbed: Testbed, source: random.Random) -> Iterator[float]:
     """Cut nodes off one after the other, and bring them back in another order."""
-    network, names = stage.network, _nodes(stage)
+    network, names = testbed.network, _nodes(testbed)
     assert network is not None
     everybody = _everybody(network)
     try:
@@ -270,7 +270,7 @@ def swizzle(stage: Stage, source: random.Random) -> Iterator[float]:
             source.shuffle(names)
             for name in names:
                 link = Link(cut=not connected)
-                stage.note(f"{link} {name}")
+                testbed.note(f"{link} {name}")
                 network.set([name], everybody, link)
                 network.set(everybody, [name], link)
                 yield source.uniform(0.1, 0.8)
@@ -278,8 +278,8 @@ def swizzle(stage: Stage, source: random.Random) -> Iterator[float]:
         network.heal()
 
 
-def _link(stage: Stage, source: random.Random, link: Link, *, both: bool) -> Iterator[float]:
-    network, names = stage.network, _nodes(stage)
+def _link(testbed: Testbed, source: random.Random, link: Link, *, both: bool) -> Iterator[float]:
+    network, names = testbed.network, _nodes(testbed)
     assert network is not None
     source.shuffle(names)
     some = names[: source.randint(1, max(len(names) // 2, 1))]
@@ -287,18 +287,18 @@ def _link(stage: Stage, source: random.Random, link: Link, *, both: bool) -> Ite
     if source.random() < 0.4:
         others = [name for name in _everybody(network) if name not in some]
     try:
-        stage.note(f"{link} {some} → {others}, {both=}")
+        testbed.note(f"{link} {some} → {others}, {both=}")
         network.set(some, others, link)
         if both:
             network.set(others, some, link)
         yield source.choice((source.uniform(0.2, 1.0), source.uniform(1.0, 6.0)))
     finally:
-        stage.note("all links work")
+        testbed.note("all links work")
         network.heal()
 
 
-def _nodes(stage: Stage) -> list[str]:
-    return [stage.cluster.name(index) for index in stage.cluster.indexes]
+def _nodes(testbed: Testbed) -> list[str]:
+    return [testbed.cluster.name(index) for index in testbed.cluster.indexes]
 
 
 def _everybody(network: Network) -> list[str]:
@@ -306,64 +306,64 @@ def _everybody(network: Network) -> list[str]:
     return [name for name in list(network.hosts) if name != RUNNER]
 
 
-def kill_client(stage: Stage, source: random.Random) -> Iterator[float]:
-    assert stage.roster is not None
-    living = stage.roster.living()
+def kill_client(testbed: Testbed, source: random.Random) -> Iterator[float]:
+    assert testbed.clients is not None
+    living = testbed.clients.living()
     if living:
         yield 0.0
-        stage.roster.kill(source.choice(living))
+        testbed.clients.kill(source.choice(living))
 
 
-def pause_client(stage: Stage, source: random.Random) -> Iterator[float]:
-    assert stage.roster is not None
-    living = stage.roster.living()
+def pause_client(testbed: Testbed, source: random.Random) -> Iterator[float]:
+    assert testbed.clients is not None
+    living = testbed.clients.living()
     if living:
         one = source.choice(living)
-        stage.roster.pause(one)
+        testbed.clients.pause(one)
         try:
             yield source.choice((source.uniform(0.1, 1.0), source.uniform(1.0, 5.0)))
         finally:
-            stage.roster.resume(one)
+            testbed.clients.resume(one)
 
 
-def members(stage: Stage, source: random.Random) -> Iterator[float]:
+def members(testbed: Testbed, source: random.Random) -> Iterator[float]:
     """One node joins, then one leaves."""
     for change in (_join, _leave):
-        if not stage.members.acquire(timeout=20.0):
+        if not testbed.members.acquire(timeout=20.0):
             return
         try:
-            change(stage, source)
+            change(testbed, source)
         except (CoterieError, NodeNotRunning) as error:
-            stage.events[f"{change.__name__.strip('_')} not done"] += 1
-            stage.events[f"  {str(error).splitlines()[0][:100]}"] += 1
+            testbed.events[f"{change.__name__.strip('_')} not done"] += 1
+            testbed.events[f"  {str(error).splitlines()[0][:100]}"] += 1
         finally:
-            stage.members.release()
+            testbed.members.release()
         yield source.uniform(0.5, 3.0)
 
 
-def _join(stage: Stage, source: random.Random) -> None:
-    if stage.cluster.crowded:
+def _join(testbed: Testbed, source: random.Random) -> None:
+    if testbed.cluster.crowded:
         return
-    index = stage.cluster.add_node()
-    stage.note(f"{stage.cluster.name(index)} joined")
-    stage.joined(index)
-    stage.events["nodes joined"] += 1
+    index = testbed.cluster.add_node()
+    testbed.note(f"{testbed.cluster.name(index)} joined")
+    testbed.joined(index)
+    testbed.events["nodes joined"] += 1
 
 
-def _leave(stage: Stage, source: random.Random) -> None:
-    stage.await_whole()
-    index = stage.take(source)
+def _leave(testbed: Testbed, source: random.Random) -> None:
+    testbed.await_converged()
+    index = testbed.take(source)
     if index is None:
         return
-    name = stage.cluster.name(index)
+    name = testbed.cluster.name(index)
     try:
-        stage.note(f"{name} leaves")
-        stage.cluster.remove_node(index)
-        stage.events["nodes left"] += 1
-        if stage.network is not None:
-            stage.network.remove(name)
+        testbed.note(f"{name} leaves")
+        testbed.cluster.remove_node(index)
+        testbed.events["nodes left"] += 1
+        if testbed.network is not None:
+            testbed.network.remove(name)
     finally:
-        stage.let_go(index)
+        testbed.release(index)
 
 
 class Kind(NamedTuple):

@@ -139,13 +139,13 @@ def _set_up(address: str) -> int:
     return device
 
 
-WORKPLACES = ("/media", "/srv", "/mnt", "/opt")
+MOUNT_POINTS = ("/media", "/srv", "/mnt", "/opt")
 
 
-def workplace(needed: Iterable[Path]) -> Path:
+def mount_point(needed: Iterable[Path]) -> Path:
     """Pick a standard directory that can be mounted over without hiding a needed path."""
     resolved = [path.resolve() for path in needed]
-    for place in map(Path, WORKPLACES):
+    for place in map(Path, MOUNT_POINTS):
         if place.is_dir() and not any(path.is_relative_to(place) for path in resolved):
             return place
-    raise OSError(f"none of {', '.join(WORKPLACES)} is there and free to be hidden")
+    raise OSError(f"none of {', '.join(MOUNT_POINTS)} is there and free to be hidden")

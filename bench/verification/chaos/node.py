@@ -32,7 +32,7 @@ SYNC_S = 0.002
 _LENGTH = struct.Struct("<Q")
 
 
-class Note(NamedTuple):
+class UndoRecord(NamedTuple):
     """For a write, the old bytes at `offset`: `before` and then `zeros` zero bytes. For an append,
     `offset` is the old file size."""
 
@@ -43,13 +43,13 @@ class Note(NamedTuple):
     zeros: int = 0
 
 
-def notes_of(directory: Path) -> Path:
+def undo_log_path(directory: Path) -> Path:
     """The undo log of `node1/log` is `node1.log.unsynced`. It is outside the node's file system,
     which may be full."""
     return directory.parent.parent / f"{directory.parent.name}.{directory.name}.unsynced"
 
 
-def read_notes(path: Path) -> list[Note]:
+def read_undo_log(path: Path) -> list[UndoRecord]:
     """Read an undo log, oldest write first."""
     try:
         content = path.read_bytes()
@@ -59,10 +59,10 @@ def read_notes(path: Path) -> list[Note]:
         return []
     length = _LENGTH.unpack_from(content)[0]
     body = content[_LENGTH.size : _LENGTH.size + length]
-    return msgspec.msgpack.decode(body, type=list[Note]) if body else []
+    return msgspec.msgpack.decode(body, type=list[UndoRecord]) if body else []
 
 
-class NotedDisk(FileDisk):
+class UndoLogDisk(FileDisk):
     """A `FileDisk` with an undo log. Thread-safe."""
 
     def __init__(
@@ -73,22 +73,22 @@ class NotedDisk(FileDisk):
         hold: bool = True,
     ) -> None:
         super().__init__(directory, reserve_bytes=reserve_bytes, hold=hold)
-        path = notes_of(Path(directory).absolute())
+        path = undo_log_path(Path(directory).absolute())
         # Writes that an earlier process did not sync are still unsynced.
-        self._notes = read_notes(path)
-        self._forgotten: deque[list[Note]] = deque(maxlen=int(os.environ.get(FORGETS, "0")))
+        self._notes = read_undo_log(path)
+        self._forgotten: deque[list[UndoRecord]] = deque(maxlen=int(os.environ.get(FORGETS, "0")))
         self._file_of_notes = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         self._noting = threading.Lock()
 
     def write(self, name: str, offset: int, data: bytes) -> None:
         before = self.read_at(name, offset, len(data))
         kept = before.rstrip(b"\0")
-        self._note(Note(WRITE, name, offset, kept, len(before) - len(kept)))
+        self._note(UndoRecord(WRITE, name, offset, kept, len(before) - len(kept)))
         super().write(name, offset, data)
 
     def append(self, name: str, data: bytes) -> None:
         size = (self.directory / name).stat().st_size
-        self._note(Note(APPEND, name, size))
+        self._note(UndoRecord(APPEND, name, size))
         super().append(name, data)
 
     def sync(self, name: str) -> None:
@@ -116,7 +116,7 @@ class NotedDisk(FileDisk):
             os.close(self._file_of_notes)
             self._file_of_notes = -1
 
-    def _note(self, note: Note) -> None:
+    def _note(self, note: UndoRecord) -> None:
         with self._noting:
             self._notes.append(note)
             self._keep()
@@ -138,7 +138,7 @@ class NotedDisk(FileDisk):
 
 def main() -> None:
     # This module is the only place where a node creates its disks.
-    setattr(storage, FileDisk.__name__, NotedDisk)
+    setattr(storage, FileDisk.__name__, UndoLogDisk)
     from ....nodes.cli.commands import node
 
     node.main(args=sys.argv[1:], prog_name="coterie node")

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from .workloads import Judged
+from .workloads.base import CheckResult
 
 
 class Report(msgspec.Struct):
@@ -33,19 +33,19 @@ class Report(msgspec.Struct):
     lacking: dict[str, str] = {}
     on_disk: str = ""
 
-    def add(self, workload: str, judged: Judged) -> None:
-        self.keys += judged.keys
-        self.undecided += judged.undecided
-        self.configurations += judged.configurations
+    def add(self, workload: str, checked: CheckResult) -> None:
+        self.keys += checked.keys
+        self.undecided += checked.undecided
+        self.configurations += checked.configurations
         sums = Counter(self.operations)
-        sums.update({f"{workload}: {name}": count for name, count in judged.counts.items()})
+        sums.update({f"{workload}: {name}": count for name, count in checked.counts.items()})
         self.operations = dict(sorted(sums.items()))
         messages = Counter(self.messages)
-        messages.update(judged.messages)
+        messages.update(checked.messages)
         self.messages = dict(messages)
-        if judged.failures:
+        if checked.failures:
             self.result = "violated"
-            self.failures += [title for title, _, _ in judged.failures]
+            self.failures += [title for title, _, _ in checked.failures]
 
     @property
     def good(self) -> bool:
@@ -84,7 +84,7 @@ class Report(msgspec.Struct):
             *row("packets", self.packets),
             f"{'histories':<12}{self.keys} checked, {self.undecided} undecided, "
             f"{self.configurations} configurations",
-            f"{'went on':<12}after the faults every client within {self.went_on_s_max:.1f} s",
+            f"{'recovery':<12}all clients made progress within {self.went_on_s_max:.1f} s",
             *(f"{'left out':<12}{kind}: {why}" for kind, why in self.lacking.items()),
             *(f"{'VIOLATED':<12}{failure}" for failure in self.failures),
         ]

@@ -16,15 +16,15 @@ import msgspec
 
 from ....clients.errors import Unavailable
 from . import workloads
-from .cluster import ChaosCluster, Ground
-from .faults import Broken, Stage
+from .client_pool import ClientDied, ClientPool
+from .cluster import ChaosCluster, Sandbox
+from .faults import Broken, Testbed
 from .nemesis import Nemesis, available
 from .node import FORGETS
 from .report import Report
-from .roster import ClientDied, Roster
 
 START_S = 60.0
-GO_ON_S = 60.0
+RECOVERY_S = 60.0
 """Every client must make progress within this time after the last fault."""
 
 OPERATIONS_AFTER = 3
@@ -56,12 +56,12 @@ class Run:
     def __init__(self, options: Options, tell: Callable[[str], None]) -> None:
         self._options = options
         self._tell = tell
-        self._ground = Ground(options.directory, [options.failures])
-        kinds, lacking = available(self._ground, options.faults)
+        self._sandbox = Sandbox(options.directory, [options.failures])
+        kinds, lacking = available(self._sandbox, options.faults)
         self._kinds: Sequence[str] = kinds
-        where = "in memory" if self._ground.disks else str(self._ground.directory)
+        where = "in memory" if self._sandbox.disks else str(self._sandbox.directory)
         self.report = Report(options.nodes, options.seed, lacking=lacking, on_disk=where)
-        self._judges = {name: workloads.make(name) for name in options.workloads}
+        self._workloads = {name: workloads.WORKLOADS[name]() for name in options.workloads}
         for kind, why in lacking.items():
             tell(f"left out: {kind}: {why}")
 
@@ -70,16 +70,16 @@ class Run:
         options = self._options
         env = {FORGETS: str(options.forgets)} if options.forgets else {}
         try:
-            with ChaosCluster(self._ground, options.nodes, env) as cluster:
+            with ChaosCluster(self._sandbox, options.nodes, env) as cluster:
                 # A lying disk drops its last writes whole, since they were not concurrent.
-                stage = Stage(cluster, self._ground.network, torn=not options.forgets)
+                testbed = Testbed(cluster, self._sandbox.network, torn=not options.forgets)
                 began = told = time.monotonic()
                 left_s = 60 * options.minutes
                 while self.report.good and left_s > 0:
                     try:
-                        self._round(stage, min(options.round_s, max(left_s, 1.0)))
+                        self._round(testbed, min(options.round_s, max(left_s, 1.0)))
                     except (Broken, ClientDied, Unavailable) as error:
-                        self._broken(stage, str(error))
+                        self._broken(testbed, str(error))
                     now = time.monotonic()
                     self.report.seconds = now - began
                     left_s = 60 * options.minutes - self.report.seconds
@@ -89,81 +89,83 @@ class Run:
         except Unavailable as error:
             self.report.result, self.report.reason = "broken", str(error)
         finally:
-            self._ground.close()
+            self._sandbox.close()
         return self.report
 
-    def _round(self, stage: Stage, seconds: float) -> None:
+    def _round(self, testbed: Testbed, seconds: float) -> None:
         report, options = self.report, self._options
         report.rounds += 1
         seed = f"{options.seed}/{report.rounds}"
-        with tempfile.TemporaryDirectory(prefix="round-", dir=stage.cluster.data_dir) as directory:
-            roster = Roster(
-                self._ground,
+        with tempfile.TemporaryDirectory(
+            prefix="round-", dir=testbed.cluster.data_dir
+        ) as directory:
+            clients = ClientPool(
+                self._sandbox,
                 Path(directory),
-                lambda: stage.cluster.endpoints,
+                lambda: testbed.cluster.endpoints,
                 options.seed,
                 report.rounds,
             )
-            stage.roster = roster
+            testbed.clients = clients
             try:
                 for name in options.workloads:
                     for part in range(options.clients):
-                        roster.start(name, part, options.tasks)
-                self._await(roster, "before the faults", START_S)
-                nemesis = Nemesis(stage, self._kinds, seed)
+                        clients.start(name, part, options.tasks)
+                self._await(clients, "before the faults", START_S)
+                nemesis = Nemesis(testbed, self._kinds, seed)
                 nemesis.begin()
                 try:
                     nemesis.wait(seconds)
                 finally:
                     nemesis.end()
-                    self._count(stage)
+                    self._count(testbed)
                 healed = time.monotonic()
-                self._await(roster, "after the faults", GO_ON_S)
+                self._await(clients, "after the faults", RECOVERY_S)
                 waited_s = time.monotonic() - healed
                 report.went_on_s_max = max(report.went_on_s_max, waited_s)
-                roster.end()
+                clients.end()
                 for name in options.workloads:
                     if name in workloads.FINISHES:
-                        roster.finish(name, FINISH_S)
-                self._judge(roster, stage)
+                        clients.finish(name, FINISH_S)
+                self._check(clients, testbed)
             finally:
-                roster.close()
+                clients.close()
 
-    def _await(self, roster: Roster, when: str, timeout_s: float) -> None:
-        late = roster.await_done(OPERATIONS_AFTER, timeout_s)
+    def _await(self, clients: ClientPool, when: str, timeout_s: float) -> None:
+        late = clients.await_done(OPERATIONS_AFTER, timeout_s)
         if late:
             raise Broken(f"{when}: {late} within {timeout_s:g} s")
 
-    def _count(self, stage: Stage) -> None:
-        self.report.faults = dict(stage.counts)
-        self.report.events = dict(stage.events)
-        if self._ground.network is not None:
-            self.report.packets = self._ground.network.counts()
+    def _count(self, testbed: Testbed) -> None:
+        self.report.faults = dict(testbed.counts)
+        self.report.events = dict(testbed.events)
+        if self._sandbox.network is not None:
+            self.report.packets = self._sandbox.network.counts()
 
-    def _judge(self, roster: Roster, stage: Stage) -> None:
-        for name, workload in self._judges.items():
-            judged = workload.judge(roster.records(name))
-            self.report.add(name, judged)
-            if judged.failures:
-                where = self._keep(stage)
-                for one in roster.all:
-                    if one.orders.workload == name and one.history.exists():
+    def _check(self, clients: ClientPool, testbed: Testbed) -> None:
+        for name, workload in self._workloads.items():
+            checked = workload.check(clients.records(name))
+            self.report.add(name, checked)
+            if checked.failures:
+                where = self._keep(testbed)
+                for one in clients.all:
+                    if one.config.workload == name and one.history.exists():
                         shutil.copy(one.history, where)
-                for number, (_, text, svg) in enumerate(judged.failures, 1):
+                for number, (_, text, svg) in enumerate(checked.failures, 1):
                     (where / f"{name}-{number}.txt").write_text(text, encoding="utf-8")
                     (where / f"{name}-{number}.svg").write_text(svg, encoding="utf-8")
-                self._tell(judged.failures[0][1])
+                self._tell(checked.failures[0][1])
                 self._tell(f"histories and pictures are in {where}")
 
-    def _broken(self, stage: Stage, reason: str) -> None:
+    def _broken(self, testbed: Testbed, reason: str) -> None:
         self.report.result, self.report.reason = "broken", reason
-        self._tell(f"what the nodes said is in {self._keep(stage)}")
+        self._tell(f"node logs are in {self._keep(testbed)}")
 
-    def _keep(self, stage: Stage) -> Path:
+    def _keep(self, testbed: Testbed) -> Path:
         """Save the node logs and the fault timeline, and return the directory."""
         where = self._options.failures / f"seed{self.report.seed}-round{self.report.rounds}"
         where.mkdir(parents=True, exist_ok=True)
-        for path in stage.cluster.data_dir.glob("*.log"):
+        for path in testbed.cluster.data_dir.glob("*.log"):
             shutil.copy(path, where)
-        (where / "faults.txt").write_text("\n".join(stage.diary) + "\n", encoding="utf-8")
+        (where / "faults.txt").write_text("\n".join(testbed.timeline) + "\n", encoding="utf-8")
         return where

@@ -93,7 +93,7 @@ def serve(control: socket.socket) -> None:
         wait_s = switch.wait_s(time.monotonic())
         for descriptor, _ in poll.poll(wait_s):
             if descriptor == control.fileno():
-                if not _obey(control, switch, devices, poll):
+                if not _handle_control(control, switch, devices, poll):
                     return
             else:
                 _pass_on(descriptor, switch, devices)
@@ -119,7 +119,7 @@ def _write(device: int | None, packet: bytes) -> None:
             os.write(device, packet)
 
 
-def _obey(
+def _handle_control(
     control: socket.socket, switch: Switch, devices: dict[int, int], poll: select.epoll
 ) -> bool:
     """Handle one control message and reply with the counts. Return False at end of input."""

@@ -6,6 +6,7 @@ Their content may then differ, but any error must still be the typed one.
 
 from __future__ import annotations
 
+import io
 import random
 import zlib
 from collections.abc import Callable, Sequence
@@ -316,7 +317,7 @@ class Snapshots:
             replica.apply(Entry(index, 1, 1000 * index, COMMANDS, payload))
         self.stream = b"".join(replica.snapshot(1, 1, b"members"))
         self.corpus = [self.stream]
-        self._items = list(msgpack.Unpacker(_Stream(self.stream)))
+        self._items = list(msgpack.Unpacker(io.BytesIO(self.stream)))
 
     def _locks(self) -> list[Command]:
         found = []
@@ -354,17 +355,6 @@ class Snapshots:
         if not data[0] and b"".join(replica.snapshot(1, 1, b"members")) != self.stream:
             raise Served("the snapshot gave a state that was never there")
         return READ
-
-
-class _Stream:
-    """Bytes as a file, for the unpacker."""
-
-    def __init__(self, data: bytes) -> None:
-        self._data = data
-
-    def read(self, size: int) -> bytes:
-        taken, self._data = self._data[:size], self._data[size:]
-        return taken
 
 
 Target = Frames | Requests | Logs | Snapshots

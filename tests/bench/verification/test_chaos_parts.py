@@ -12,10 +12,10 @@ import pytest
 from coterie.bench.verification.chaos import faults, workloads
 from coterie.bench.verification.chaos.cluster import _behind
 from coterie.bench.verification.chaos.damage import flip, power_off, truncate
-from coterie.bench.verification.chaos.node import FORGETS, NotedDisk, notes_of, read_notes
+from coterie.bench.verification.chaos.node import FORGETS, UndoLogDisk, read_undo_log, undo_log_path
 from coterie.bench.verification.chaos.report import Report
 from coterie.bench.verification.chaos.switch import DELAYED_MAX, Link, Switch
-from coterie.bench.verification.chaos.workloads import Judged
+from coterie.bench.verification.chaos.workloads.base import CheckResult
 from coterie.bench.verification.histories.history import Record
 
 from support.histories import NEVER, op
@@ -75,8 +75,8 @@ def home(tmp_path: Path) -> Path:
     return tmp_path / "node1"
 
 
-def disk_of(home: Path) -> NotedDisk:
-    return NotedDisk(home / "log", reserve_bytes=0)
+def disk_of(home: Path) -> UndoLogDisk:
+    return UndoLogDisk(home / "log", reserve_bytes=0)
 
 
 def test_what_was_synced_stays_and_what_was_not_goes(home: Path) -> None:
@@ -85,11 +85,11 @@ def test_what_was_synced_stays_and_what_was_not_goes(home: Path) -> None:
     disk.write("a", 0, b"x" * 600)
     disk.sync("a")
     disk.write("a", 500, b"y" * 1000)
-    assert [note.offset for note in read_notes(notes_of(home / "log"))] == [500]
+    assert [note.offset for note in read_undo_log(undo_log_path(home / "log"))] == [500]
     lost = power_off(home, random.Random(1), torn=False)
     assert (home / "log" / "a").read_bytes() == b"x" * 600 + bytes(1448)
     assert (lost.unsynced, lost.lost) == (1000, 1000)
-    assert read_notes(notes_of(home / "log")) == []
+    assert read_undo_log(undo_log_path(home / "log")) == []
 
 
 def test_each_sector_is_lost_or_kept_by_itself(home: Path) -> None:
@@ -164,55 +164,55 @@ def test_damage_is_done_to_what_is_held(home: Path, seed: int) -> None:
 
 
 def test_tokens_rise_over_rounds() -> None:
-    locks = workloads.make("lock")
+    locks = workloads.WORKLOADS["lock"]()
     take = op("a", 0, 1, "acquire", 7, shared=False)
-    assert locks.judge([take, op("a", 2, 3, "release", number=9, grant=0)]).failures == []
-    assert locks.judge([op("b", 10, 11, "acquire", 7, shared=False)]).failures != []
-    locks = workloads.make("lock")
-    assert locks.judge([take]).failures == []
-    assert locks.judge([op("b", 10, 11, "acquire", 8, shared=False)]).failures == []
+    assert locks.check([take, op("a", 2, 3, "release", number=9, grant=0)]).failures == []
+    assert locks.check([op("b", 10, 11, "acquire", 7, shared=False)]).failures != []
+    locks = workloads.WORKLOADS["lock"]()
+    assert locks.check([take]).failures == []
+    assert locks.check([op("b", 10, 11, "acquire", 8, shared=False)]).failures == []
 
 
 def test_a_fence_forgets_nothing_over_rounds() -> None:
-    fences = workloads.make("fence")
+    fences = workloads.WORKLOADS["fence"]()
     first = [op("a", 0, 1, "check", True, token=7), op("a", 2, NEVER, "check", token=12)]
-    assert fences.judge(first).failures == []
+    assert fences.check(first).failures == []
     # Twelve may have passed in the first round, or pass in this one.
     second = [op("b", 10, 11, "check", True, token=9), op("b", 12, 13, "check", False, token=10)]
-    assert fences.judge(second).failures == []
-    (failure,) = fences.judge([op("b", 20, 21, "check", True, token=8)]).failures
+    assert fences.check(second).failures == []
+    (failure,) = fences.check([op("b", 20, 21, "check", True, token=8)]).failures
     assert "cannot be explained" in failure[1] and failure[2].startswith("<svg")
 
 
 def test_a_lost_message_is_drawn() -> None:
-    queues = workloads.make("queue")
+    queues = workloads.WORKLOADS["queue"]()
     records = [
         op("p", 0, 1, "put", "7", body="a", key="q"),
         op("p", 2, 3, "put", "8", body="b", key="q"),
         op("e", 9, 10, "remaining", ["b"], key="q"),
     ]
-    judged = queues.judge(records)
-    assert [title for title, _, _ in judged.failures] == ["q: lost: the put of 'a' was confirmed"]
-    assert judged.messages["put"] == 2
-    assert queues.judge(records[:1]).undecided == 1
+    checked = queues.check(records)
+    assert [title for title, _, _ in checked.failures] == ["q: lost: the put of 'a' was confirmed"]
+    assert checked.messages["put"] == 2
+    assert queues.check(records[:1]).undecided == 1
 
 
 def test_a_stale_read_of_a_cache_is_drawn() -> None:
-    caches = workloads.make("cache")
+    caches = workloads.WORKLOADS["cache"]()
     records = [
         op("a", 0, 1, "set", 3, value="x"),
         op("a", 2, 3, "set", 4, value="y"),
         op("b", 4, 5, "get", {"value": "x", "version": 3}),
     ]
-    assert len(caches.judge(records).failures) == 1
-    assert caches.judge(records[:2]).failures == []
+    assert len(caches.check(records).failures) == 1
+    assert caches.check(records[:2]).failures == []
 
 
 def test_a_report_tells_what_failed() -> None:
     report = Report(3, 7)
-    report.add("lock", Judged(1, 5, counts={"acquire done": 5}))
+    report.add("lock", CheckResult(1, 5, counts={"acquire done": 5}))
     assert report.good and "5 lock: acquire done" in report.text()
-    report.add("lock", Judged(1, 5, failures=[("two hold it", "", "")]))
+    report.add("lock", CheckResult(1, 5, failures=[("two hold it", "", "")]))
     assert report.result == "violated" and "two hold it" in report.text()
 
 

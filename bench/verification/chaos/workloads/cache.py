@@ -7,17 +7,14 @@ until the round ends, so that a later loss is detected.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from .....clients.errors import CoterieError
 from ...histories.history import Record, Value
 from ...histories.models import Register
 from ..log import now
-from . import Judged
-from .checking import ByModel
-
-if TYPE_CHECKING:
-    from ..client import Work
+from .base import CheckResult, Work
+from .checking import ModelChecker
 
 KEYS, NUMBERS = 5, 2
 """Keys of an epoch, and how many of them are counters."""
@@ -26,17 +23,17 @@ EPOCH_S = 3.0
 NEAR = 50
 
 
-class Caches:
+class CacheWorkload:
     def __init__(self) -> None:
         # Each round uses new keys, so no state carries over.
-        self._judge = ByModel(Register(), lambda state, records: state, late=False)
+        self._checker = ModelChecker(Register(), lambda state, records: state, late=False)
 
-    def judge(self, records: Sequence[Record]) -> Judged:
-        return self._judge.judge(records)
+    def check(self, records: Sequence[Record]) -> CheckResult:
+        return self._checker.check(records)
 
     async def work(self, work: Work) -> None:
         one = Task(work)
-        while work.goes_on:
+        while work.running:
             await one.step()
             await work.rest(0.02)
 
@@ -48,26 +45,22 @@ class Caches:
                 await one.get(epoch, number)
 
 
-def make() -> Caches:
-    return Caches()
-
-
 class Task:
     """One task's operations. It remembers the last version it saw of each key, for cas."""
 
     def __init__(self, work: Work) -> None:
         self._work = work
         client: Any = work.client
-        near = NEAR if work.orders.part % 2 else 0
+        near = NEAR if work.config.part % 2 else 0
         self._cache = client.cache("chaos", near=near)
         self._seen: dict[str, int] = {}
         self._number = 0
 
     def epoch(self) -> int:
-        return int((now() - self._work.orders.began) / 1e9 // EPOCH_S)
+        return int((now() - self._work.config.began) / 1e9 // EPOCH_S)
 
     def _key(self, epoch: int, number: int) -> str:
-        return f"{self._work.orders.round}/{epoch}/{number}"
+        return f"{self._work.config.round}/{epoch}/{number}"
 
     async def step(self) -> None:
         source, epoch = self._work.source, self.epoch()
@@ -104,7 +97,7 @@ class Task:
 
     async def _incr(self, key: str) -> None:
         by = self._work.source.randint(1, 3)
-        await self._ask(key, "incr", lambda: self._cache.incr(key, by), by=by)
+        await self._call(key, "incr", lambda: self._cache.incr(key, by), by=by)
 
     async def _write(self, key: str) -> None:
         self._number += 1
@@ -112,17 +105,17 @@ class Task:
         body, cache, draw = value.encode(), self._cache, self._work.source.random()
         version = self._seen.get(key)
         if draw < 0.15:
-            await self._ask(key, "delete", lambda: cache.delete(key))
+            await self._call(key, "delete", lambda: cache.delete(key))
         elif draw < 0.3:
-            await self._ask(key, "add", lambda: cache.add(key, body), value=value)
+            await self._call(key, "add", lambda: cache.add(key, body), value=value)
         elif draw < 0.6 and version is not None:
-            await self._ask(
+            await self._call(
                 key, "cas", lambda: cache.cas(key, body, version), value=value, version=version
             )
         else:
-            await self._ask(key, "set", lambda: cache.set(key, body), value=value)
+            await self._call(key, "set", lambda: cache.set(key, body), value=value)
 
-    async def _ask(self, key: str, action: str, call: Any, **arguments: Value) -> None:
+    async def _call(self, key: str, action: str, call: Any, **arguments: Value) -> None:
         asked = self._work.begin(key, action, **arguments)
         try:
             result = await call()

@@ -9,13 +9,13 @@ from ...histories.history import Record, by_key
 from ...histories.linearizability import Model, NotLinearizable, State, Undecided, check_key
 from ...histories.picture import in_svg, in_text, picture
 from ...histories.window import explain
-from . import Judged
+from .base import CheckResult
 
 FAILURES_MAX = 5
 """Diagrams per round."""
 
 
-class ByModel:
+class ModelChecker:
     """`carry(state, records)` gives a key's initial state for the next round. With `late`,
     operations with an unknown outcome may still take effect in that round."""
 
@@ -28,25 +28,25 @@ class ByModel:
         self._states: dict[str, State] = {}
         self._unknown: dict[str, list[Record]] = {}
 
-    def judge(self, records: Sequence[Record]) -> Judged:
-        judged = Judged(operations=len(records), counts=outcomes(records))
+    def check(self, records: Sequence[Record]) -> CheckResult:
+        checked = CheckResult(operations=len(records), counts=outcomes(records))
         for key, own in by_key(records).items():
             state = self._states.get(key, self._model.initial())
             unknown = self._unknown.get(key, [])
             verdict = check_key([*unknown, *own], self._model, initial=state)
-            judged.keys += 1
+            checked.keys += 1
             if isinstance(verdict, Undecided):
-                judged.undecided += 1
+                checked.undecided += 1
             elif not isinstance(verdict, NotLinearizable):
-                judged.configurations += verdict.configurations
-            elif len(judged.failures) < FAILURES_MAX:
+                checked.configurations += verdict.configurations
+            elif len(checked.failures) < FAILURES_MAX:
                 window = explain(verdict.records, self._model, state)
                 drawn = picture(verdict.records, window, self._model)
-                judged.failures.append((drawn.title, in_text(drawn), in_svg(drawn)))
+                checked.failures.append((drawn.title, in_text(drawn), in_svg(drawn)))
             self._states[key] = self._carry(state, own)
             if self._late:
                 self._unknown[key] = [r for r in own if r.outcome == "unknown"]
-        return judged
+        return checked
 
 
 def outcomes(records: Sequence[Record]) -> dict[str, int]:

@@ -7,18 +7,15 @@ half of the checks use a token just below the last accepted one.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from .....clients.errors import CoterieError, StaleToken
 from ...histories.history import Record
 from ...histories.linearizability import State
 from ...histories.models import Fence, Rising
 from ..log import now
-from . import Judged
-from .checking import ByModel
-
-if TYPE_CHECKING:
-    from ..client import Work
+from .base import CheckResult, Work
+from .checking import ModelChecker
 
 KEYS = 48
 LATE_MS = 40
@@ -26,16 +23,16 @@ BELOW = 0.5
 """The share of checks that must be rejected."""
 
 
-class Fences:
+class FenceWorkload:
     def __init__(self) -> None:
-        self._judge = ByModel(Fence(), _carry, late=True)
+        self._checker = ModelChecker(Fence(), _carry, late=True)
         self._passed: dict[str, int] = {}
 
-    def judge(self, records: Sequence[Record]) -> Judged:
-        return self._judge.judge(records)
+    def check(self, records: Sequence[Record]) -> CheckResult:
+        return self._checker.check(records)
 
     async def work(self, work: Work) -> None:
-        while work.goes_on:
+        while work.running:
             await self._check(work)
             await work.rest(0.02)
 
@@ -58,10 +55,6 @@ class Fences:
 
     async def finish(self, work: Work) -> None:
         """Nothing is left to do."""
-
-
-def make() -> Fences:
-    return Fences()
 
 
 def _carry(state: State, records: Sequence[Record]) -> State:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import msgspec
 
@@ -16,11 +16,8 @@ from ...histories.history import Record
 from ...histories.linearizability import State
 from ...histories.models import Held, Lock
 from ..log import now
-from . import Judged
-from .checking import ByModel
-
-if TYPE_CHECKING:
-    from ..client import Work
+from .base import CheckResult, Work
+from .checking import ModelChecker
 
 KEYS = 6
 HOLDS_S = (0.0, 0.0, 0.002, 0.005, 0.005, 0.01, 0.02, 0.1, 0.1, 1.5)
@@ -28,24 +25,20 @@ STEP_S = 0.004
 """How often a holder checks that it still has the lock."""
 
 
-class Locks:
+class LockWorkload:
     def __init__(self) -> None:
-        self._judge = ByModel(Lock(), _carry, late=False)
+        self._checker = ModelChecker(Lock(), _carry, late=False)
 
-    def judge(self, records: Sequence[Record]) -> Judged:
-        return self._judge.judge(records)
+    def check(self, records: Sequence[Record]) -> CheckResult:
+        return self._checker.check(records)
 
     async def work(self, work: Work) -> None:
-        while work.goes_on:
+        while work.running:
             await _take(work)
             await work.rest(0.01)
 
     async def finish(self, work: Work) -> None:
         """Nothing is left to do."""
-
-
-def make() -> Locks:
-    return Locks()
 
 
 async def _take(work: Work) -> None:
@@ -72,7 +65,7 @@ async def _take(work: Work) -> None:
     if source.random() < 0.1 and (not shared or held.upgraded):
         await held.convert("downgrade")
         await held.keep(0.005)
-    await held.let_go()
+    await held.release()
 
 
 class Holding:
@@ -125,7 +118,7 @@ class Holding:
         except CoterieError as error:
             log.failed(asked, error)
 
-    async def let_go(self) -> None:
+    async def release(self) -> None:
         if not self._holds():
             try:
                 await self._lock.release()

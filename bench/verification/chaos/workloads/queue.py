@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from .....clients.errors import CoterieError, Empty
 from ...histories.history import Record, by_key
@@ -16,11 +16,8 @@ from ...histories.models import ended, words
 from ...histories.picture import in_svg, in_text, picture_of
 from ...histories.queues import QueueVerdict, check_queue
 from ..log import now
-from . import Judged
+from .base import CheckResult, Work
 from .checking import FAILURES_MAX, outcomes
-
-if TYPE_CHECKING:
-    from ..client import Work
 
 VISIBILITY_S = 3.0
 MANY = 5
@@ -33,11 +30,11 @@ PRODUCERS = 4
 """One task in this many is a producer."""
 
 
-class Queues:
+class QueueWorkload:
     async def work(self, work: Work) -> None:
         step = _put if work.task % PRODUCERS == 0 else _get
         number = 0
-        while work.goes_on:
+        while work.running:
             number += 1
             await step(work, number)
             await work.rest(0.03)
@@ -60,26 +57,22 @@ class Queues:
         work.log.done(asked, [message.body.decode() for message in [*dead, *waiting]])
         await queue.delete()
 
-    def judge(self, records: Sequence[Record]) -> Judged:
-        judged = Judged(operations=len(records), counts=outcomes(records))
+    def check(self, records: Sequence[Record]) -> CheckResult:
+        checked = CheckResult(operations=len(records), counts=outcomes(records))
         for key, own in by_key(records).items():
             drained = any(r.action == "remaining" and r.outcome == "done" for r in own)
             verdict = check_queue(own, order="groups", drained=drained)
-            judged.keys += 1
-            judged.undecided += not drained
-            sums = Counter(judged.messages)
+            checked.keys += 1
+            checked.undecided += not drained
+            sums = Counter(checked.messages)
             sums.update({name: getattr(verdict, name) for name in COUNTED})
-            judged.messages = dict(sums)
-            judged.failures += _pictures(key, verdict)[:FAILURES_MAX]
-        return judged
-
-
-def make() -> Queues:
-    return Queues()
+            checked.messages = dict(sums)
+            checked.failures += _pictures(key, verdict)[:FAILURES_MAX]
+        return checked
 
 
 def _key(work: Work) -> str:
-    return f"chaos/queue{work.orders.round}"
+    return f"chaos/queue{work.config.round}"
 
 
 def _queue(work: Work) -> Any:

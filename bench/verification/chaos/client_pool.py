@@ -17,10 +17,11 @@ import msgspec
 from ....nodes.local.launcher import environment
 from ..histories.history import Record, decode
 from . import client
-from .client import END_S, Orders
-from .cluster import Ground
+from .client import END_S
+from .cluster import Sandbox
 from .log import now
 from .namespaces import inside
+from .workloads.base import ClientConfig
 
 SESSION_TTL_S = 2.0
 FINISHER = 99
@@ -36,25 +37,25 @@ class ClientDied(RuntimeError):
 class Client(NamedTuple):
     """A client process with its history and output files."""
 
-    orders: Orders
+    config: ClientConfig
     process: subprocess.Popen[bytes]
     history: Path
-    words: Path
+    output_path: Path
 
 
-class Roster:
+class ClientPool:
     """Client hosts are reused between rounds. `endpoints` is a function because all nodes may be
     replaced within a round."""
 
     def __init__(
         self,
-        ground: Ground,
+        sandbox: Sandbox,
         directory: Path,
         endpoints: Callable[[], list[str]],
         seed: int,
         round: int,
     ) -> None:
-        self._ground = ground
+        self._sandbox = sandbox
         self._round = round
         self._began = now()
         self._directory = directory
@@ -71,25 +72,25 @@ class Roster:
         with self._mutex:
             name = f"{workload}{part}" if part < 100 else f"{workload}{part % 100}-{part // 100}"
             path = self._directory / f"{name}.jsonl"
-            words = self._directory / f"{name}.txt"
-            orders = Orders(
+            output_path = self._directory / f"{name}.txt"
+            config = ClientConfig(
                 name, workload, part, self._round, self._began, finish, self._seed,
                 self._endpoints(), str(path), tasks, SESSION_TTL_S,
             )  # fmt: skip
-            host = self._ground.host(f"{workload}{part % 100}")
+            host = self._sandbox.host(f"{workload}{part % 100}")
             process = (
-                self._spawn(orders, words)
+                self._spawn(config, output_path)
                 if host is None
-                else inside(host.namespace, lambda: self._spawn(orders, words))
+                else inside(host.namespace, lambda: self._spawn(config, output_path))
             )
-            started = Client(orders, process, path, words)
+            started = Client(config, process, path, output_path)
             self.all.append(started)
             return started
 
-    def _spawn(self, orders: Orders, words: Path) -> subprocess.Popen[bytes]:
-        with open(words, "wb") as output:
+    def _spawn(self, config: ClientConfig, output_path: Path) -> subprocess.Popen[bytes]:
+        with open(output_path, "wb") as output:
             return subprocess.Popen(
-                [sys.executable, "-P", "-m", client.__name__, msgspec.json.encode(orders).decode()],
+                [sys.executable, "-P", "-m", client.__name__, msgspec.json.encode(config).decode()],
                 env=self._environment,
                 stdin=subprocess.PIPE,
                 stdout=output,
@@ -103,11 +104,11 @@ class Roster:
     def kill(self, one: Client) -> None:
         """Kill a client and start a replacement."""
         with self._mutex:
-            self._killed.add(one.orders.name)
+            self._killed.add(one.config.name)
         one.process.kill()
         one.process.wait()
-        orders = one.orders
-        self.start(orders.workload, orders.part + 100, orders.tasks)
+        config = one.config
+        self.start(config.workload, config.part + 100, config.tasks)
 
     def pause(self, one: Client) -> None:
         one.process.send_signal(signal.SIGSTOP)
@@ -120,23 +121,23 @@ class Roster:
         with self._mutex:
             for one in self.all:
                 code = one.process.poll()
-                if code and one.orders.name not in self._killed:
-                    words = one.words.read_text(errors="replace")[-2000:]
-                    raise ClientDied(f"client {one.orders.name} ended with {code}:\n{words}")
+                if code and one.config.name not in self._killed:
+                    tail = one.output_path.read_text(errors="replace")[-2000:]
+                    raise ClientDied(f"client {one.config.name} ended with {code}:\n{tail}")
 
     def await_done(self, more: int, timeout_s: float) -> str:
         """Wait until each live client completes `more` operations. Name those that did not."""
-        before = {one.orders.name: _done(one) for one in self.living()}
+        before = {one.config.name: _done(one) for one in self.living()}
         deadline = time.monotonic() + timeout_s
         while True:
             self.check()
             late = [
-                one.orders.name
+                one.config.name
                 for one in self.living()
-                if _done(one) < before.get(one.orders.name, 0) + more
+                if _done(one) < before.get(one.config.name, 0) + more
             ]
             if not late or time.monotonic() > deadline:
-                return f"{', '.join(late)} did not go on" if late else ""
+                return f"{', '.join(late)} made no progress" if late else ""
             time.sleep(0.1)
 
     def end(self) -> None:
@@ -152,7 +153,7 @@ class Roster:
             try:
                 one.process.wait(max(deadline - time.monotonic(), 0.1))
             except subprocess.TimeoutExpired:
-                self._killed.add(one.orders.name)
+                self._killed.add(one.config.name)
                 one.process.kill()
                 one.process.wait()
         self.check()
@@ -163,7 +164,7 @@ class Roster:
         with contextlib.suppress(subprocess.TimeoutExpired):
             one.process.wait(timeout_s)
         if one.process.poll() is None:
-            self._killed.add(one.orders.name)
+            self._killed.add(one.config.name)
             one.process.kill()
         self.check()
 
@@ -180,7 +181,7 @@ class Roster:
         """The combined history of a workload's clients."""
         found: list[Record] = []
         for one in self.all:
-            if one.orders.workload == workload and one.history.exists():
+            if one.config.workload == workload and one.history.exists():
                 with open(one.history, "rb") as file:
                     found += decode(file)
         return found
