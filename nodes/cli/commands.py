@@ -150,7 +150,7 @@ def _plans(
         )
     if port is not None and port != plans[0].client:
         raise PlanDiffers(
-            f"--port: {port}: the nodes of {data} use ports from {plans[0].client}; "
+            f"--port: {port}: the nodes of {data} start at port {plans[0].client}; "
             "leave --port out, or take another --data"
         )
     return serving_http(plans, http_port) if http_port is not None else plans
