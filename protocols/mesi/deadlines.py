@@ -1,7 +1,6 @@
-"""When values end, found without looking at each.
+"""An index of values by expiry time.
 
-The law: derived from the rows and no part of the state. A row stands in one bucket, that of its
-deadline, and leaves it when it goes: nothing is left behind for later.
+It is derived from the rows and is not replicated. Entries are removed eagerly with their rows.
 """
 
 from __future__ import annotations
@@ -10,20 +9,18 @@ import heapq
 from itertools import islice
 
 Timed = tuple[str, str, int]
-"""A row: (cache, key, version)."""
+"""(cache, key, version)"""
 
 BUCKET_US = 100_000
-"""A value ends with its bucket, up to so much late."""
+"""Values expire a bucket at a time, so up to this late."""
 
 SPARE = 1_000
 
 
 class Deadlines:
-    """Rows by the time at which they end."""
-
     def __init__(self) -> None:
         self.buckets: dict[int, dict[Timed, int]] = {}
-        # Each bucket's number, and those of some that have gone.
+        # Bucket numbers, including some of removed buckets.
         self._heap: list[int] = []
 
     def add(self, row: Timed, deadline_us: int) -> None:
@@ -38,7 +35,6 @@ class Deadlines:
         bucket[row] = deadline_us
 
     def remove(self, row: Timed, deadline_us: int) -> None:
-        """It goes, if it is there."""
         number = deadline_us // BUCKET_US
         bucket = self.buckets.get(number)
         if bucket is not None and bucket.pop(row, None) is not None and not bucket:
@@ -52,7 +48,7 @@ class Deadlines:
         return (heap[0] + 1) * BUCKET_US if heap else None
 
     def due(self, time_us: int, limit: int) -> list[tuple[Timed, int]]:
-        """At most `limit` rows with their deadlines, of a bucket that is due."""
+        """Return up to `limit` (row, deadline) pairs of the earliest bucket, if it is due."""
         next_us = self.next_us()
         if next_us is None or next_us > time_us:
             return []

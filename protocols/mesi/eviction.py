@@ -1,9 +1,8 @@
-"""The lines of a cacher: an LRU or a SIEVE of exact capacity, and the hit.
+"""Cache lines, the hit path, and the LRU and SIEVE eviction policies.
 
-The law: a hit reads the line first, then the clock. A line is good while its lease and its own
-time last; whoever wrote what replaces it waited for that, or for our word that the line is gone.
-Only `hit` and `hit_bounded` may be called by other threads than the cacher's; every step of theirs
-is one operation of the interpreter.
+A hit must read the line before the clock. A line is valid until its lease or TTL ends; a writer
+waits for that or for an acknowledgement. Only `hit` and `hit_bounded` may be called from other
+threads. Each of their steps is atomic in the interpreter.
 """
 
 from __future__ import annotations
@@ -18,22 +17,20 @@ from .messages import EXCLUSIVE, INVALID, MODIFIED, SHARED, Name
 FOREVER = float("inf")
 
 SAMPLE_EVERY = 100
-"""One hit of so many is compared with its home."""
+"""One hit in this many is verified against the home."""
 
 SAMPLES_MAX = 16
 
 Eviction: TypeAlias = Literal["lru", "sieve"]
-"""Which line makes room: the one used least recently, or the one that `Sieve` finds."""
 
 COLD, CAPACITY, COHERENCE, LEASE, TTL = CAUSES = ("cold", "capacity", "coherence", "lease", "ttl")
-"""Why a read missed: never here, pushed out, written by somebody, lease or life at an end."""
+"""Miss causes: never cached, evicted, invalidated, lease expired, value expired."""
 
 
 class Lease:
-    """What makes the lines of one group good: given by one home (`term`) in one `session`; another
-    of these makes another object. Term 0: none, of lines for bounded reads."""
+    """Covers one group's lines for one (term, session). Term 0 is for bounded reads only."""
 
-    __slots__ = ("asked_at", "group", "lines", "session", "term", "until")
+    __slots__ = ("group", "lines", "sent_at", "session", "term", "until")
 
     def __init__(self, group: int, term: int, session: int, until: float = -FOREVER) -> None:
         self.group = group
@@ -41,12 +38,14 @@ class Lease:
         self.session = session
         self.until = until
         self.lines = 0
-        self.asked_at = -FOREVER
+        self.sent_at = -FOREVER
 
 
 class Line:
-    """A value (None: there is none). `until`: its own end. `fresh_until`: good for bounded reads
-    till then, lease or not. `used`: there was a hit since a `Sieve` last looked."""
+    """A cached value, or None for an absent key. `until` is the end of its TTL.
+
+    Until `fresh_until` it serves bounded reads even without a lease. `used` is SIEVE's visited bit.
+    """
 
     __slots__ = ("as_of", "fresh_until", "lease", "state", "until", "used", "value", "version")
 
@@ -71,25 +70,25 @@ class Line:
 
 
 class Shelf:
-    """At most `capacity` lines; the one used least recently makes room."""
+    """Holds at most `capacity` lines and evicts the least recently used."""
 
     def __init__(self, capacity: int, clock: Callable[[], float]) -> None:
         self.capacity = capacity
         self.lines: OrderedDict[Name, Line] = OrderedDict()
         self.longest = 0
-        """Bytes of the longest value that was ever kept."""
-        self._hits = itertools.count(1)  # one step of the interpreter, so that none is lost
+        """Size of the largest value ever cached."""
+        self._hits = itertools.count(1)  # Increments atomically.
         self.evictions = 0
         self.samples: list[tuple[Name, Line]] = []
-        """Hits to be compared with the home."""
+        """Hits to verify against the home."""
         self.writing: dict[Name, int] = {}
-        """Names written here just now: how many writes are under way."""
+        """Number of own writes in flight, by name."""
         self._clock = clock
-        self._left: OrderedDict[Name, str] = OrderedDict()
-        """Why lines went, of as many as there is room for lines."""
+        self._miss_causes: OrderedDict[Name, str] = OrderedDict()
+        """Why lines were dropped, for up to `capacity` names."""
 
     def hit(self, name: Name) -> Line | None:
-        """The line, if a read that begins now may be answered by it."""
+        """Return the line if it may answer a linearizable read."""
         line = self.lines.get(name)
         if line is None:
             return None
@@ -99,7 +98,7 @@ class Shelf:
         return self._used(name, line)
 
     def hit_bounded(self, name: Name) -> Line | None:
-        """The same for a read that is content with what was true 250 ms ago."""
+        """Return the line if it may answer a read with up to 250 ms of staleness."""
         line = self.lines.get(name)
         if line is None:
             return None
@@ -112,7 +111,7 @@ class Shelf:
         try:  # noqa: SIM105  (`suppress` takes longer than all of the rest)
             self.lines.move_to_end(name)
         except KeyError:
-            pass  # gone meanwhile, by another thread: this read came before that
+            pass  # Another thread dropped it; this read is ordered before that.
         hits = next(self._hits)
         if hits % SAMPLE_EVERY == 0 and len(self.samples) < SAMPLES_MAX:
             self.samples.append((name, line))
@@ -120,11 +119,10 @@ class Shelf:
 
     @property
     def hits(self) -> int:
-        """How many there were, on all threads."""
-        return int(repr(self._hits)[6:-1]) - 1  # "count(7)": looked at, not drawn
+        return int(repr(self._hits)[6:-1]) - 1  # Parses "count(7)" to avoid advancing it.
 
     def state(self, name: Name) -> str:
-        """The MESI letter of a name here and now."""
+        """Return the line's MESI state."""
         if name in self.writing:
             return MODIFIED
         line = self.lines.get(name)
@@ -133,7 +131,7 @@ class Shelf:
         now = self._clock()
         return line.state if now < line.lease.until and now < line.until else INVALID
 
-    # By the cacher's own thread
+    # Only for the cacher's thread
 
     def put(self, name: Name, line: Line) -> None:
         """Keep a line, unless there is a newer one of the same session."""
@@ -148,44 +146,42 @@ class Shelf:
             return
         if before is None and len(lines) >= self.capacity:
             self.evictions += 1
-            self._let_go(*self._push_out(), CAPACITY)
+            self._on_removed(*self._evict(), CAPACITY)
         line.lease.lines += 1
         self.longest = max(self.longest, len(line.value or b""))
         self._place(name, line)
 
-    def _push_out(self) -> tuple[Name, Line]:
-        """Take out the line that makes room for another."""
-        return self.lines.popitem(last=False)  # in one step: hits move lines meanwhile
+    def _evict(self) -> tuple[Name, Line]:
+        return self.lines.popitem(last=False)  # Atomic: hits reorder lines concurrently.
 
     def _place(self, name: Name, line: Line) -> None:
-        """Put a line in, or in the place of an older one of its name."""
         self.lines[name] = line
         self.lines.move_to_end(name)
 
     def drop(self, name: Name, cause: str) -> None:
-        """A line goes; a later miss tells why."""
+        """Remove a line and remember the cause for the next miss."""
         line = self.lines.pop(name, None)
         if line is not None:
-            self._let_go(name, line, cause)
+            self._on_removed(name, line, cause)
 
-    def _let_go(self, name: Name, line: Line, cause: str) -> None:
+    def _on_removed(self, name: Name, line: Line, cause: str) -> None:
         line.lease.lines -= 1
-        left = self._left
+        left = self._miss_causes
         left[name] = cause
         left.move_to_end(name)
         if len(left) > self.capacity:
             left.popitem(last=False)
 
     def missed(self, name: Name) -> str:
-        """Why there was no hit; a line that is good no more goes."""
+        """Return the cause of a miss, dropping the line if it has expired."""
         line = self.lines.get(name)
         if line is not None:
             cause = TTL if self._clock() >= line.until else LEASE
             self.drop(name, cause)
-        return self._left.pop(name, COLD)
+        return self._miss_causes.pop(name, COLD)
 
     def by_state(self) -> dict[str, int]:
-        """How many lines are good now, by letter."""
+        """Count valid lines by MESI state."""
         now = self._clock()
         counts = {MODIFIED: len(self.writing), EXCLUSIVE: 0, SHARED: 0}
         for line in list(self.lines.values()):
@@ -199,25 +195,26 @@ class Shelf:
 
 
 class Sieve(Shelf):
-    """The same, but a hand goes from the oldest line to the newest, over and over: the first that
-    was not used since it last came by makes room (SIEVE: Zhang and others, NSDI 2024). What is read
-    once goes soon, and what many read stays."""
+    """SIEVE eviction (Zhang et al., NSDI 2024), which drops lines read only once early.
+
+    A hand sweeps from oldest to newest and evicts the first line not used since its last pass.
+    """
 
     def __init__(self, capacity: int, clock: Callable[[], float]) -> None:
         super().__init__(capacity, clock)
         self._ahead: OrderedDict[Name, None] = OrderedDict()
-        """Lines the hand has yet to come by, in order of age."""
+        """Lines ahead of the hand, oldest first."""
         self._behind: OrderedDict[Name, None] = OrderedDict()
-        """Those it has passed, which are older than all ahead of it."""
+        """Lines that the hand has passed; all are older than those ahead."""
 
     def _used(self, name: Name, line: Line) -> Line:
         line.used = True
         return super()._used(name, line)
 
-    def _push_out(self) -> tuple[Name, Line]:
-        left = len(self.lines)  # other threads use lines meanwhile: one round must do
+    def _evict(self) -> tuple[Name, Line]:
+        left = len(self.lines)  # At most one pass: other threads keep marking lines.
         while True:
-            self._turn_back()
+            self._wrap_hand()
             name, _ = self._ahead.popitem(last=False)
             line = self.lines[name]
             if not line.used or not left:
@@ -227,24 +224,23 @@ class Sieve(Shelf):
             self._behind[name] = None
             left -= 1
 
-    def _turn_back(self) -> None:
-        """At the newest line the hand turns to the oldest."""
+    def _wrap_hand(self) -> None:
         if not self._ahead:
             self._ahead, self._behind = self._behind, self._ahead
 
     def _place(self, name: Name, line: Line) -> None:
         before = self.lines.get(name)
         if before is None:
-            self._turn_back()
+            self._wrap_hand()
             self._ahead[name] = None
         else:
             line.used = before.used
         self.lines[name] = line
 
-    def _let_go(self, name: Name, line: Line, cause: str) -> None:
+    def _on_removed(self, name: Name, line: Line, cause: str) -> None:
         self._ahead.pop(name, None)
         self._behind.pop(name, None)
-        super()._let_go(name, line, cause)
+        super()._on_removed(name, line, cause)
 
     def check(self) -> None:
         super().check()

@@ -1,8 +1,9 @@
-"""The values of one partition, replicated: the embedded store, and the way to an external one.
+"""The replicated cache state of one partition: embedded values, or unsaved external writes.
 
-The law: a value's version is the operation number of its write, so that it never comes again, not
-even for a key that was deleted meanwhile; a deletion needs no stone. A value whose deadline has
-passed is there until an entry of the log expires it; only then it is not.
+A version is the operation number of its write. Versions never repeat, so deletions need no
+tombstone. A value past its deadline exists until a log entry expires it.
+
+Failure texts returned by `apply` enter snapshots and state digests; they must not change.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ from .messages import (
 from .store import Keep
 
 BYTES_MAX = 1 << 30
-"""What the values of one partition may take, each counted with `ROW_BYTES`."""
+"""Size limit of a partition, counting `ROW_BYTES` of overhead per value."""
 
 ROW_BYTES = 200
 STEP = 1_000
@@ -70,7 +71,7 @@ class Row(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Table(msgspec.Struct):
-    """The keys of one cache; `order` is theirs. `bytes`: of keys and values."""
+    """One cache's rows, their sorted keys, and the size of keys and values."""
 
     rows: dict[str, Row]
     order: SortedKeys[str]
@@ -78,7 +79,7 @@ class Table(msgspec.Struct):
 
 
 def parse_number(value: bytes) -> int | None:
-    """The number a value spells; None if it is none of 64 bits."""
+    """Parse a signed 64-bit decimal; None if the value is not one."""
     if _NUMBER.fullmatch(value) is None:
         return None
     number = int(value)
@@ -86,9 +87,11 @@ def parse_number(value: bytes) -> int | None:
 
 
 class CacheMachine:
-    """See `messages.py` for its operations. `unsaved`: what was resolved against an external store
-    and is not known to be saved there yet. `cleared`: of all such machines of a node, those with
-    rows to be freed."""
+    """Applies the operations of `messages.py`.
+
+    `unsaved` holds committed writes that the external store may not have yet. `cleared` is shared
+    by a node's machines and lists those that need calls to `free`.
+    """
 
     def __init__(self, cleared: list[CacheMachine] | None = None) -> None:
         self._cleared = [] if cleared is None else cleared
@@ -97,7 +100,7 @@ class CacheMachine:
         self.unsaved_bytes = 0
         self.deadlines = Deadlines()
         self.bytes = 0
-        # Rows of caches that were cleared: no state any more, freed a step at a time.
+        # Cleared tables. They are no longer state, and are freed incrementally.
         self._garbage: list[tuple[str, Table]] = []
         self._apply: dict[type[Any], Callable[[Moment, Any], Result]] = {
             Set: self._set,
@@ -113,7 +116,7 @@ class CacheMachine:
             Saved: self._saved,
         }
 
-    # What a home reads
+    # Reads
 
     def look(self, name: Name) -> Row | None:
         table = self.tables.get(name[0])
@@ -128,13 +131,13 @@ class CacheMachine:
         return Failure(Code.MALFORMED, "a home answers this query, not its state")
 
     def due(self, time_us: int, limit: int) -> list[tuple[str, str, int]]:
-        """At most `limit` (cache, key, deadline) that have passed."""
+        """Return up to `limit` expired rows as (cache, key, deadline)."""
         found = []
         for (cache, key, version), deadline_us in self.deadlines.due(time_us, limit):
             row = self.look((cache, key))
             if row is not None and (row.version, row.deadline_us) == (version, deadline_us):
                 found.append((cache, key, deadline_us))
-            else:  # of a cache that was cleared since
+            else:  # Its cache was cleared.
                 self.deadlines.remove((cache, key, version), deadline_us)
         return found
 
@@ -147,7 +150,7 @@ class CacheMachine:
         return 0
 
     def cancel(self, moment: Moment, answered: Result) -> None:
-        """What was written stays written."""
+        """Writes cannot be cancelled."""
 
     def news(self, moment: Moment, session: SessionId, number: int) -> Result | None:
         return None
@@ -170,10 +173,10 @@ class CacheMachine:
             for key, row in rows:
                 self._put((cache, key), row)
         for keep in _decode(chunk)[1]:
-            self._await_saving(Keep(*keep))
+            self._add_unsaved(Keep(*keep))
 
     def restored(self) -> None:
-        """Nothing is left to do: what is derived grew with the chunks."""
+        """`restore` has already built the indexes."""
 
     def size(self) -> int:
         return sum(len(table.rows) for table in self.tables.values()) + len(self.unsaved)
@@ -277,14 +280,14 @@ class CacheMachine:
     def _resolve(self, moment: Moment, operation: Resolve) -> Result:
         version = operation.version
         if operation.kind == CLEARED:
-            # It waited for the writes before it: they are saved. Once more, they would be back.
+            # Earlier writes are saved by now. Replaying them would undo the clear.
             for name in [name for name in self.unsaved if name[0] == operation.cache]:
-                self._await_no_more(name)
+                self._remove_unsaved(name)
         if operation.keep:
             version, ttl_us = moment.number, operation.ttl_us
             life_us = ttl_us if ttl_us >= 0 else operation.left_us
             deadline_us = moment.time_us + life_us if life_us else 0
-            self._await_saving(
+            self._add_unsaved(
                 Keep(operation.cache, operation.key, version, operation.value, ttl_us, deadline_us)
             )
         if operation.kind == CLEARED:
@@ -300,17 +303,17 @@ class CacheMachine:
         for cache, key, version in operation.rows:
             keep = self.unsaved.get((cache, key))
             if keep is not None and keep.version == version:
-                self._await_no_more((cache, key))
+                self._remove_unsaved((cache, key))
                 count += 1
         return Stepped(count)
 
-    def _await_saving(self, keep: Keep) -> None:
+    def _add_unsaved(self, keep: Keep) -> None:
         name = (keep.cache, keep.key)
-        self._await_no_more(name)
+        self._remove_unsaved(name)
         self.unsaved[name] = keep
         self.unsaved_bytes += ROW_BYTES + len(keep.value or b"")
 
-    def _await_no_more(self, name: Name) -> None:
+    def _remove_unsaved(self, name: Name) -> None:
         keep = self.unsaved.pop(name, None)
         if keep is not None:
             self.unsaved_bytes -= ROW_BYTES + len(keep.value or b"")
@@ -366,7 +369,7 @@ class CacheMachine:
         return row
 
     def free(self) -> bool:
-        """Give back a step of what was cleared; True once a cache is gone altogether."""
+        """Free part of a cleared table. True when that table is gone."""
         if not self._garbage:
             return True
         cache, table = self._garbage[-1]

@@ -1,12 +1,11 @@
-"""What clients, cachers and homes of the coherent cache say to each other.
+"""Wire messages of the cache. Positions in `MESSAGES` are wire codes: append only.
 
-The law: positions in `MESSAGES` are wire codes; append only. A version is the operation number of
-the write that made the value; 0 stands for "absent". A *floor* in an invalidation says: drop what
-is older; a line is as old as its `as_of`, the home's operation number when it was filled, whatever
-the version of its value. Durations are microseconds.
+A *version* is the operation number of a value's write; 0 means absent. A line's `as_of` is the
+home's operation number when it was filled. An invalidation drops lines whose `as_of` is below its
+*floor*. Durations are microseconds.
 
-A *cacher* numbers all that it sends to homes, over all groups, and never uses a number twice: so a
-home can tell an acknowledgement of before a fetch from one of after it.
+A cacher numbers its messages across all groups and never reuses a number, so a home can tell
+whether an acknowledgement was sent before or after a fetch.
 """
 
 from __future__ import annotations
@@ -19,9 +18,12 @@ Name: TypeAlias = tuple[str, str]
 """A line's name: (cache, key). Key "" stands for all keys of the cache."""
 
 LINEAR, GLANCE, SAMPLE = 0, 1, 2
-"""How a line is fetched. LINEAR: to be kept, its holder is recorded. GLANCE: only looked at, for a
-bounded read: no holder is recorded and no write waits. SAMPLE: looked at, to compare a hit with it;
-like LINEAR it waits for a write that is under way."""
+"""Fetch modes.
+
+- LINEAR: waits for writes in progress and records the holder.
+- GLANCE: for a bounded read; does not wait and records nothing.
+- SAMPLE: to verify a hit; waits but records nothing.
+"""
 
 MODIFIED, EXCLUSIVE, SHARED, INVALID = "M", "E", "S", "I"
 
@@ -30,7 +32,7 @@ READS_MAX = 1_000
 
 
 def topic(cache: str) -> bytes:
-    """What invalidations of this cache are published under."""
+    """Return the topic of a cache's invalidations."""
     return b"mesi/" + cache.encode() + b"\0"
 
 
@@ -43,8 +45,7 @@ class Read(Query, frozen=True, tag=0):
 
 
 class Entry(Result, frozen=True, tag=1):
-    """A value, or that there is none (version 0). `state`: the MESI letter of the line at the
-    cacher that answers; INVALID if it keeps none."""
+    """A value; version 0 if absent. `state` is the line's MESI state at the answering cacher."""
 
     version: int
     value: bytes = b""
@@ -60,16 +61,19 @@ class ReadMany(Query, frozen=True, tag=2):
 
 
 class Entries(Result, frozen=True, tag=3):
-    """In order of the keys. None: left out, for all would not fit a frame; read it by itself."""
+    """Entries in key order. None marks one that was left out and must be read separately."""
 
     entries: tuple[Entry | None, ...]
     failure: Failure | None = None
-    """Why some are left out, if it is not for want of room."""
+    """Why entries were left out, unless it was the frame size."""
 
 
 class Set(Operation, frozen=True, tag=4):
-    """Write a value. `ttl_us` 0: for ever. `number`: the writer's cacher has dropped its line and
-    keeps nothing it asked for up to this number, so it owes no ack (0: it has no near cache)."""
+    """Write a value; `ttl_us` 0 means no expiry.
+
+    A nonzero `number` acts as the acknowledgement of the writer's near cache: it has dropped the
+    line and will cache nothing requested up to that number.
+    """
 
     cache: str
     key: str
@@ -79,8 +83,8 @@ class Set(Operation, frozen=True, tag=4):
 
 
 class Add(Operation, frozen=True, tag=5):
-    """Write only where nothing is: `Written`, or with `tell` a `Taken` of what stands there now
-    (`found`: it stood there before)."""
+    """Write if absent. Returns `Written`, or with `tell` a `Taken` with the resulting value, where
+    `found` means that it already existed."""
 
     cache: str
     key: str
@@ -116,8 +120,7 @@ class Take(Operation, frozen=True, tag=8):
 
 
 class Increment(Operation, frozen=True, tag=9):
-    """Add `by` to the decimal number that the value spells (absent: 0); MALFORMED if it is none of
-    64 bits with its sign. The deadline stays."""
+    """Add `by` to a signed 64-bit decimal (0 if absent), keeping its expiry; else MALFORMED."""
 
     cache: str
     key: str
@@ -126,7 +129,7 @@ class Increment(Operation, frozen=True, tag=9):
 
 
 class Touch(Operation, frozen=True, tag=10):
-    """Give the value another time to live (0: for ever); its version stays."""
+    """Set the TTL (0 for none) without changing the version."""
 
     cache: str
     key: str
@@ -141,10 +144,12 @@ class Clear(Operation, frozen=True, tag=11):
 
 
 class Written(Result, frozen=True, tag=12):
-    """`done`: it was written (deleted, touched). `version`: the key's from now on, of a delete
-    that of the deletion; if not done, the one that stands. `term`, added by the home and not
-    remembered: the writer's near cache holds the new value from now on, under the lease of that
-    `session` and term that counts from the sending of the write."""
+    """`done` says whether the write took effect. `version` is the key's version afterwards, or that
+    of the deletion.
+
+    The home adds `term` and `session` outside the log. They grant the line to the writer's near
+    cache, under a lease that counts from when the write was sent.
+    """
 
     done: bool
     version: int
@@ -164,7 +169,7 @@ class Incremented(Result, frozen=True, tag=14):
 
 
 class Cleared(Result, frozen=True, tag=15):
-    """`version`: the operation number of the clearing."""
+    """`version` is the operation number of the clear."""
 
     count: int
     version: int
@@ -190,15 +195,15 @@ class ListKeys(Query, frozen=True, tag=18):
 
 
 class KeyList(Result, frozen=True, tag=19):
-    """`more`: ask again after the last of these."""
+    """If `more`, request the next page after the last key."""
 
     keys: tuple[str, ...]
     more: bool
 
 
 class Fill(Message, frozen=True):
-    """An answer to a fetch by the `Wants` of that number. `value` None: there is none. `ttl_us`:
-    what is left of its life, -1 if that has no end. `exclusive`: nobody else holds it."""
+    """Answers a fetch in the `Wants` with this `number`. `value` is None if absent. `ttl_us` is the
+    remaining TTL, or -1 for none."""
 
     cache: str
     key: str
@@ -213,10 +218,14 @@ class Fill(Message, frozen=True):
 
 
 class Wants(Message, frozen=True):
-    """All that a cacher has to say to the home of one group in one turn. `capacity`: of its LRU.
-    `renew`: it holds lines and wants its lease renewed. `fetches`: (cache, key, how).
-    `acks`: (cache, key, floor): it holds nothing older, and keeps nothing older of what it asked
-    for before this `number`. (They come first: what this fetches is asked for after them.)"""
+    """One turn's requests from a cacher to a home.
+
+    - `capacity`: how many lines it can hold.
+    - `renew`: it holds lines and wants its lease extended.
+    - `fetches`: (cache, key, mode), ordered after the acks.
+    - `acks`: (cache, key, floor). It holds nothing older, and will cache nothing older that it
+      requested before this `number`.
+    """
 
     number: int
     capacity: int
@@ -226,11 +235,13 @@ class Wants(Message, frozen=True):
 
 
 class Grants(Message, frozen=True):
-    """What a home gives a cacher. `session`: rises whenever the home forgets what the cacher held,
-    because its lease had run out; nothing of an earlier one counts. `leased`: the lease counts from
-    the sending of the `Wants` of this number (0: no lease is given, because acks are owed). `owed`:
-    (cache, key, floor) it must acknowledge. `shared`: lines it holds exclusively and others hold as
-    well from now on."""
+    """One turn's responses from a home to a cacher.
+
+    - `session`: rises when the lease has expired, which voids all earlier lines.
+    - `leased`: the number of the `Wants` that the lease counts from; 0 for no extension.
+    - `owed`: invalidations to acknowledge, as (cache, key, floor).
+    - `shared`: lines downgraded from E to S.
+    """
 
     term: int
     session: int = 0
@@ -241,9 +252,8 @@ class Grants(Message, frozen=True):
 
 
 class Attend(Query, frozen=True, tag=20):
-    """A client's near cacher to a home; answered if it fetches or renews, or says that nothing is
-    held any more (`capacity` 0): an acknowledgement that gets lost is asked for again. What must
-    wait comes later, as `Given`."""
+    """From a near cache to a home. Answered only if it fetches, renews or leaves (`capacity` 0); a
+    lost acknowledgement is requested again. Delayed fills follow as `Given`."""
 
     wants: Wants
 
@@ -253,14 +263,14 @@ class Attended(Result, frozen=True, tag=21):
 
 
 class Given(Hint, frozen=True, tag=22):
-    """A home to a client's near cacher: fills that had to wait, invalidations once more."""
+    """From a home to a near cache: delayed fills and direct invalidations."""
 
     group: int
     grants: Grants
 
 
 class Want(Message, frozen=True, tag=23):
-    """A node's cacher to a home; `cacher` names it, one start of one node."""
+    """From a node's cacher to a home. `cacher` is unique to one start of the node."""
 
     group: int
     cacher: str
@@ -276,7 +286,7 @@ class Give(Message, frozen=True, tag=24):
 
 
 class Redirect(Message, frozen=True, tag=25):
-    """To a node's cacher: this node is no home of the group; ask `home` ("": it knows none)."""
+    """The sender is not the group's home; try `home`, which is "" if unknown."""
 
     group: int
     cacher: str
@@ -295,15 +305,15 @@ class Invalidate(Message, frozen=True, tag=26):
 
 
 class Inspect(Query, frozen=True, tag=27):
-    """How does this line stand at this node? Answered by any node at once."""
+    """Ask any node for the state of a line."""
 
     cache: str
     key: str
 
 
 class Inspected(Result, frozen=True, tag=28):
-    """`state` and `version` at the node's own cacher. `term` > 0: the node is the line's home, and
-    knows these `holders`; `writing`: a write of it is under way."""
+    """The line at the node's cacher. If `term` > 0 the node is its home, and also reports its
+    `holders` and whether a write is in progress."""
 
     node: str
     state: str
@@ -314,28 +324,28 @@ class Inspected(Result, frozen=True, tag=28):
 
 
 class Expire(Internal, frozen=True, tag=29):
-    """Proposed by the leader: these deadlines have passed, as (cache, key, deadline), at most
-    256."""
+    """Proposed by the leader: up to 256 expired rows as (cache, key, deadline)."""
 
     rows: tuple[tuple[str, str, int], ...]
 
 
 class Stepped(Result, frozen=True, tag=30):
-    """An internal command did so much."""
+    """Number of rows that an internal command affected."""
 
     count: int
 
 
 WRITTEN, TAKEN, INCREMENTED, CLEARED = 0, 1, 2, 3
-"""How a `Resolve` is answered."""
+"""Result types of a `Resolve`."""
 
 
 class Resolve(Internal, frozen=True, tag=31):
-    """An operation of a client as its home resolved it against an external store: what is to be
-    kept there (`keep` false: nothing changes; `value` None: a deletion), and how it is answered: by
-    `kind` a `Written`, `Taken`, `Incremented` or `Cleared` of `done`, `told` and `amount`. Its
-    version is the operation number; `version` counts if nothing is kept. `left_us`: of the life of
-    a value that ends when the one before it does."""
+    """A client's operation, resolved against the external store.
+
+    If `keep`, `value` is saved (None deletes) under the operation number as its version; otherwise
+    nothing changes and `version` is reported. `kind` selects the result type, built from `done`,
+    `told` and `amount`. `left_us` is the remaining TTL when `ttl_us` is `SAME_END`.
+    """
 
     cache: str
     key: str
@@ -357,11 +367,11 @@ class Saved(Internal, frozen=True, tag=32):
 
 
 class Report(Query, frozen=True, tag=33):
-    """How does the cache do at this node? Answered by any node at once."""
+    """Ask any node for its cache statistics."""
 
 
 class Reported(Result, frozen=True, tag=34):
-    """`status` is JSON: what the plugin says of itself."""
+    """`status` is the plugin's status as JSON."""
 
     node: str
     status: bytes

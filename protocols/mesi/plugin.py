@@ -1,8 +1,7 @@
-"""The coherent cache on one node: its cacher, and the homes of the groups it leads.
+"""The cache plugin of a node: one cacher, and a home for each partition that the node leads.
 
-The law: reads go to the cacher of any node, writes to the home. A home lives as long as this node
-leads its group in one term. What this node's cacher and its own homes have to say to each other
-goes without a socket, in the same turn.
+Reads go to any node's cacher and writes to the home. A home lasts for one term. The cacher and
+local homes exchange messages by direct calls within the turn.
 """
 
 from __future__ import annotations
@@ -26,12 +25,12 @@ from ..plugin import (
     Result,
     answers,
 )
-from .busy import Proposal, Replies, part
 from .cacher import Cacher
-from .directory import Route
 from .eviction import Eviction
-from .external import ExternalHome
-from .home import Expiring, Home
+from .home.directory import Route
+from .home.embedded import EmbeddedBackend
+from .home.external import ExternalBackend
+from .home.home import Home, ReadRound
 from .machine import CacheMachine
 from .messages import (
     MESSAGES,
@@ -54,28 +53,28 @@ from .messages import (
     Wants,
     topic,
 )
-from .reading import Reading
+from .reads import NodeReads
+from .replies import Replies, part
 from .routes import Routes
 from .status import summary
-from .validity import fault_of
+from .validation import validate
 
-PATIENCE_S = 2.0
-"""A read of a client that no home answers for so long is refused; the client asks again."""
+READ_TIMEOUT_S = 2.0
+"""A read that no home answers in this time is refused, and the client retries."""
 
 ROUNDS_MAX = 8
-"""So often cacher and homes of one node may answer each other in one turn."""
+"""Exchanges between the cacher and local homes per turn."""
 
 EMBEDDED, EXTERNAL = 1, 2
-"""Versions of the plugin, as group 0 records them: where the values are."""
+"""Plugin versions. Group 0 records them, so they also identify the backend."""
 
 _QUERIES = (Attend, Size, ListKeys, Read, ReadMany)
 
-_ELSEWHERE = Failure(Code.MALFORMED, "read at group 0 of any node; write at the key's partition")
+_WRONG_GROUP = Failure(Code.MALFORMED, "read at group 0 of any node; write at the key's partition")
 
 
 class MesiPlugin:
-    """`lines`: of this node's cacher, and their `eviction`. `external`: the values are in a store
-    outside."""
+    """`lines` and `eviction` configure the cacher. `external` selects the external backend."""
 
     name = "mesi"
     version: int
@@ -85,7 +84,7 @@ class MesiPlugin:
     def __init__(
         self, lines: int = 100, external: bool = False, eviction: Eviction = "lru"
     ) -> None:
-        # A cluster keeps its values in one place: nodes of the other mind do not join it.
+        # The version keeps nodes with another backend from joining.
         self.version = EXTERNAL if external else EMBEDDED
         self._lines, self._eviction = lines, eviction
         self._external = external
@@ -96,11 +95,11 @@ class MesiPlugin:
 
     def start(self, port: Port) -> None:
         self.port = port
-        # Each start is another cacher: what was said to an earlier one is not for this one.
+        # A new name on every start, so that grants to an earlier process are ignored.
         name = f"{port.node}.{port.random.getrandbits(48):012x}"
-        self.cacher = Cacher(name, port.clock, self._group_of, PATIENCE_S)
+        self.cacher = Cacher(name, port.clock, self._group_of, READ_TIMEOUT_S)
         self.shelf = self.cacher.shelf("", self._lines, self._eviction)
-        self._reading = Reading(self.cacher, self.shelf, self._replies)
+        self._reads = NodeReads(self.cacher, self.shelf, self._replies)
         self._routes = Routes(port)
 
     def machine(self, group: GroupId) -> CacheMachine | None:
@@ -121,71 +120,71 @@ class MesiPlugin:
             failure = self._not_leader(request.group)
             self.port.reply(request, [failure] * len(request.operations))
             return
-        for position, asked in enumerate(request.operations):
-            self._on_asked(home, request, position, asked)
+        for position, operation in enumerate(request.operations):
+            self._on_operation(home, request, position, operation)
 
     def _on_reads(self, request: Request) -> None:
-        """The hot path: of all hits in one frame one answer."""
-        now, reading = self.port.now(), self._reading
+        """Hot path: answer all hits of a frame in one response."""
+        now, reading = self.port.now(), self._reads
         entries = len(request.operations)
         positions: list[int] = []
         results: list[Result] = []
-        for position, asked in enumerate(request.operations):
-            kind = type(asked)
+        for position, operation in enumerate(request.operations):
+            kind = type(operation)
             if kind is Read:
-                result = reading.read(request, position, asked, now)  # type: ignore[arg-type]
+                result = reading.read(request, position, operation, now)  # type: ignore[arg-type]
             elif kind is ReadMany:
-                result = reading.read_many(request, position, asked, now)  # type: ignore[arg-type]
-                entries += len(asked.keys)  # type: ignore[union-attr]
+                result = reading.read_many(request, position, operation, now)  # type: ignore[arg-type]
+                entries += len(operation.keys)  # type: ignore[union-attr]
             elif kind is Inspect:
-                result = self._inspect(asked)
+                result = self._inspect(operation)
             elif kind is Report:
                 result = Reported(self.port.node, msgspec.json.encode(self.status()))
             else:
-                result = _ELSEWHERE
+                result = _WRONG_GROUP
             if result is not None:
                 positions.append(position)
                 results.append(result)
-        if entries * self.shelf.longest > ANSWERS_BYTES:  # to measure them all takes as long again
+        if entries * self.shelf.longest > ANSWERS_BYTES:  # Always measuring would double the cost.
             results = answers(results, lambda result: result)
         if len(positions) == len(request.operations):
             self.port.reply(request, results)
         elif positions:
             self.port.reply(part(request, positions), results)
 
-    def _on_asked(self, home: Home, request: Request, position: int, asked: Any) -> None:
-        kind = type(asked)
+    def _on_operation(self, home: Home, request: Request, position: int, operation: Any) -> None:
+        kind = type(operation)
         if kind is Inspect:
-            self._replies.add(request, position, self._inspect(asked))
-        elif (failure := fault_of(asked)) is not None:
+            self._replies.add(request, position, self._inspect(operation))
+        elif (failure := validate(operation)) is not None:
             self._replies.add(request, position, failure)
         elif kind is Attend:
             client = request.client
-            home.want(str(client), client, asked.wants, (request, position))
+            home.want(str(client), client, operation.wants, (request, position))
         elif kind is Size or kind is ListKeys:
             home.query(request, position)
         elif kind in _QUERIES:
-            self._replies.add(request, position, _ELSEWHERE)
+            self._replies.add(request, position, _WRONG_GROUP)
         else:
             home.write(request, position)
 
     def _not_leader(self, group: GroupId) -> Failure:
         leader, _ = self.port.leader(group)
         if leader is None or leader == self.port.node:
-            return Failure(Code.NOT_LEADER, "no home is known here; ask again")
-        return Failure(Code.NOT_LEADER, f"ask {leader}, the home", (leader,))
+            return Failure(Code.NOT_LEADER, "the partition's leader is unknown; retry")
+        return Failure(Code.NOT_LEADER, f"retry at {leader}, the partition's leader", (leader,))
 
-    def _inspect(self, asked: Any) -> Inspected:
-        name = (asked.cache, asked.key)
+    def _inspect(self, operation: Any) -> Inspected:
+        name = (operation.cache, operation.key)
         line = self.shelf.lines.get(name)
         version = line.version if line is not None else 0
         state = self.shelf.state(name)
         home = self.homes.get(self._group_of(name))
         if home is None:
             return Inspected(self.port.node, state, version)
-        holders = home.directory.living(name, self.port.now())
+        holders = home.directory.live_holders(name, self.port.now())
         names = tuple(holder.name for holder in holders[:100])
-        return Inspected(self.port.node, state, version, home.term, names, name in home.busy)
+        return Inspected(self.port.node, state, version, home.term, names, home.is_writing(name))
 
     # Other nodes
 
@@ -217,41 +216,33 @@ class MesiPlugin:
 
     def on_applied(self, group: GroupId, token: Any, results: Sequence[Result]) -> None:
         if token.home.closed:
-            return  # it has told all who waited to ask the next home
-        if type(token) is Proposal:
-            token.home.applied(token.writes, results)
-        else:
-            token.home.expired(None)
+            return  # Its clients were already told to retry.
+        token.done(results)
         if self._external:
-            self._again = True  # what was applied in this turn is saved together
+            self._again = True  # Save all of this turn's writes in one batch.
         else:
             self._settle(token.home)
 
     def on_read(self, group: GroupId, token: Any) -> None:
-        home, asked, queries, since = token
+        home = token.home
         if home.closed:
-            home.refused(asked, queries, self._not_leader(group))
+            home.refused(token, self._not_leader(group))
         else:
-            home.led(since)
-            home.confirmed(asked, queries)
+            home.confirmed(token)
         self._settle(home)
 
     def on_failed(self, group: GroupId, token: Any, failure: Failure) -> None:
-        if type(token) is tuple:
-            home, asked, queries, _ = token
-            home.refused(asked, queries, failure)
+        if type(token) is ReadRound:
+            token.home.refused(token, failure)
         elif token.home.closed:
             return
-        elif type(token) is Expiring:
-            home = token.home
-            home.expired(failure)
         else:
-            home = token.home
-            home.applied(token.writes, [failure] * len(token.writes))
-        self._settle(home)
+            token.done(failure)
+        self._settle(token.home)
 
     def on_stored(self, group: GroupId, token: Any, outcome: Any) -> None:
-        token.home.stored(token, outcome)
+        if not token.home.closed:
+            token.done(outcome)
 
     def on_leader(self, group: GroupId, leader: NodeId | None, term: int) -> None:
         if group == CONTROL:
@@ -261,14 +252,14 @@ class MesiPlugin:
             home.close()
             del self.homes[group]
         if leader == self.port.node and group not in self.homes:
-            made = ExternalHome if self._external else Home
-            home = made(self.port, group, term, self._replies, self._grant, self._announce)
+            backend = ExternalBackend if self._external else EmbeddedBackend
+            home = Home(self.port, group, term, self._replies, self._grant, self._publish, backend)
             self.homes[group] = home
         if leader is not None:
             self.cacher.led(group)
         self._again = True
 
-    # What homes send
+    # Messages from homes
 
     def _grant(self, group: GroupId, route: Route, cacher: str, grants: Grants) -> None:
         if cacher == self.cacher.name:
@@ -278,36 +269,35 @@ class MesiPlugin:
         else:
             self.port.send(route, Give(group, cacher, grants))
 
-    def _announce(self, message: Invalidate) -> None:
+    def _publish(self, message: Invalidate) -> None:
         self.port.publish(topic(message.cache), message)
         self.cacher.invalidated(message)
 
     def _settle(self, home: Home) -> None:
-        """After the turn's flush: what has become of it leaves at once."""
+        """Send the results of an event that came after the turn's flush."""
         home.settle()
         self._exchange()
 
     def _exchange(self) -> None:
-        """The cacher speaks, and the homes of this node answer, until nobody has anything more to
-        say; then all answers leave."""
+        """Pass messages between the cacher and homes until none remain, then send responses."""
         cacher, now = self.cacher, self.port.now()
         for _ in range(ROUNDS_MAX):
             wanted = cacher.flush(now)
             if not wanted:
                 break
-            spoken: dict[GroupId, Home] = {}
+            addressed: dict[GroupId, Home] = {}
             for group, wants in wanted:
                 home = self.homes.get(group)
                 if home is not None:
                     home.want(cacher.name, self.port.node, wants)
-                    spoken[group] = home
+                    addressed[group] = home
                 else:
                     self._send_wants(group, wants)
-            for home in spoken.values():
+            for home in addressed.values():
                 home.flush()
         else:
             self._again = True
-        self._reading.answer()
+        self._reads.answer()
         self._replies.flush(self.port)
 
     def _send_wants(self, group: GroupId, wants: Wants) -> None:
@@ -343,7 +333,7 @@ class MesiPlugin:
             home.flush()
         self._exchange()
 
-    # For its people
+    # Diagnostics
 
     def check(self) -> None:
         self.cacher.check()

@@ -1,7 +1,6 @@
-"""Where this node's cacher finds the homes of groups, also of those it holds no copy of.
+"""Finds the home of a group, even one of which this node has no replica.
 
-The law: all this is a guess. Who is asked and is no home says so, and names another; where nothing
-is known the members are asked in turn.
+Routes are guesses that redirects correct. Without a guess, members are tried round-robin.
 """
 
 from __future__ import annotations
@@ -9,7 +8,7 @@ from __future__ import annotations
 from ..plugin import GroupId, NodeId, Port
 
 REDIRECT_S = 0.02
-"""A redirection is followed at once only so often: two nodes may send each other's way."""
+"""Minimum interval between immediate retries, since two nodes may redirect to each other."""
 
 
 class Routes:
@@ -22,7 +21,7 @@ class Routes:
         self._followed: dict[GroupId, float] = {}
 
     def home(self, group: GroupId) -> NodeId | None:
-        """Whom to ask; None if nobody can be guessed, or it would be this node."""
+        """Return the node to try; None if there is none but this one."""
         own = self._port.node
         leader, _ = self._port.leader(group)
         if leader is not None:
@@ -40,7 +39,7 @@ class Routes:
         self._known[group] = home
 
     def redirected(self, group: GroupId, sender: NodeId, home: NodeId, now: float) -> bool:
-        """Whoever was asked is no home. True if it is worth asking elsewhere at once."""
+        """Learn from a redirect. True if the caller should retry at once."""
         if home and home != self._port.node and home != sender:
             self._known[group] = home
         elif self._known.get(group) == sender:

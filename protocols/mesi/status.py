@@ -1,4 +1,4 @@
-"""What the cache says of itself, for `status`, metrics and `cache stats`."""
+"""Cache statistics for `status`, metrics and `cache stats`."""
 
 from __future__ import annotations
 
@@ -6,29 +6,26 @@ from collections.abc import Sequence
 from typing import Any
 
 from .cacher import Cacher
-from .home import Home
+from .home.home import Home
+
+_TOTALS = (
+    "busy", "holders", "held", "keys", "bytes", "fetches", "writes", "invalidated", "acknowledged",
+    "resent", "lease_waits",
+)  # fmt: skip
 
 
 def summary(cacher: Cacher, homes: Sequence[Home]) -> dict[str, Any]:
-    """This node's cacher, and all homes of the node together."""
+    """Report this node's cacher and the totals of its homes."""
     held = cacher.status()
     reads = held["hits"] + sum(held["misses"].values())
-    waits = sorted(wait for home in homes for wait in home.waits)
-    counts = {
-        name: sum(home.counts[name] for home in homes)
-        for name in ("fetches", "writes", "invalidated", "acknowledged", "resent", "lease_waits")
-    }
+    waits = sorted(wait for home in homes for wait in home.writes.latencies)
+    statuses = [home.status() for home in homes]
     return {
         "cacher": {**held, "hit_rate": round(held["hits"] / reads, 4) if reads else 0.0},
         "homes": {
             "groups": [home.group for home in homes if home.serving],
             "silent": [home.group for home in homes if not home.serving],
-            "busy": sum(len(home.busy) for home in homes),
-            "holders": sum(len(home.directory.holders) for home in homes),
-            "held": sum(len(home.directory.held) for home in homes),
-            "keys": sum(home.machine.size() for home in homes),
-            "bytes": sum(home.machine.bytes for home in homes),
-            **counts,
+            **{name: sum(status[name] for status in statuses) for name in _TOTALS},
             "write_wait_ms_p50": _percentile_ms(waits, 0.50),
             "write_wait_ms_p99": _percentile_ms(waits, 0.99),
         },

@@ -1,8 +1,8 @@
-"""What a home asks of a store outside the cluster, and what it is told.
+"""Tasks for an external store, and their outcomes.
 
-The law: a task carries a fencing `token`, which rises with the term of the home that asks and with
-each of its beginnings, and the store does nothing for a lower one than its fence. Every outcome
-tells the store's identity (`run`): another one has lost what the first acknowledged.
+A store refuses a task whose fencing `token` is below its fence. Tokens rise with each term and each
+recovery. Every outcome carries the store's identity (`run`); if it changes, acknowledged writes may
+be lost.
 """
 
 from __future__ import annotations
@@ -14,37 +14,37 @@ import msgspec
 from .messages import Name
 
 SAME_END = -1
-"""Of a `Keep`: the value ends when the one ends that stands there. If that has, nothing is kept."""
+"""A `Keep.ttl_us` that retains the stored value's expiry. If that has passed, nothing is saved."""
 
 WIPED_MAX = 1_000
-"""Keys that one `Wipe` looks at, about."""
+"""Approximate number of keys per `Wipe`."""
 
 LOADED_BYTES = 1024 * 1024
-"""After about so many one `Loaded` ends: while a store works at an answer, others wait."""
+"""Approximate size limit of a `Loaded`, since a large read blocks the store."""
 
 
 class RaiseFence(msgspec.Struct, frozen=True):
-    """Let nobody with a lower token in: → `Fenced`. The first task of every home."""
+    """Refuse lower tokens from now on. Every home's first task; returns `Fenced`."""
 
     token: int
 
 
 class Fenced(msgspec.Struct, frozen=True):
-    """`empty`: the store knew of no fence."""
+    """`empty` means that the store had no fence."""
 
     run: str
     empty: bool
 
 
 class Load(msgspec.Struct, frozen=True):
-    """→ `Loaded`."""
+    """Returns `Loaded`."""
 
     token: int
     names: tuple[Name, ...]
 
 
 class Kept(msgspec.Struct, frozen=True):
-    """`ttl_us`: what is left of its life, -1 if that has no end."""
+    """A stored value. `ttl_us` is the remaining TTL, or -1 for none."""
 
     version: int
     value: bytes
@@ -52,16 +52,18 @@ class Kept(msgspec.Struct, frozen=True):
 
 
 class Loaded(msgspec.Struct, frozen=True):
-    """In order of the names; None: absent. There may be fewer than names, and is one at least."""
+    """Rows for a non-empty prefix of the names; None for an absent key."""
 
     run: str
     rows: tuple[Kept | None, ...]
 
 
 class Keep(msgspec.Struct, frozen=True):
-    """`value` None: delete, and remember the version for a while; with key "" it stands for a
-    clearing, which is no row of a `Save`. `ttl_us` 0: for ever; or `SAME_END`. `deadline_us`: its
-    end in log time, 0 for none; no store looks at it."""
+    """A row to save. A `value` of None writes a tombstone.
+
+    An empty key stands for a clear and never appears in a `Save`. `ttl_us` may be 0 (no expiry) or
+    `SAME_END`. `deadline_us` is the expiry in log time, or 0; stores ignore it.
+    """
 
     cache: str
     key: str
@@ -72,7 +74,7 @@ class Keep(msgspec.Struct, frozen=True):
 
 
 class Save(msgspec.Struct, frozen=True):
-    """Each row where the stored version is lower: → `Stored`. May be repeated."""
+    """Write each row whose stored version is lower. Idempotent; returns `Stored`."""
 
     token: int
     rows: tuple[Keep, ...]
@@ -83,7 +85,7 @@ class Stored(msgspec.Struct, frozen=True):
 
 
 class Tally(msgspec.Struct, frozen=True):
-    """Keys and bytes of a cache in this partition: → `Tallied`."""
+    """Count a cache's keys and bytes in this partition. Returns `Tallied`."""
 
     cache: str
 
@@ -95,7 +97,7 @@ class Tallied(msgspec.Struct, frozen=True):
 
 
 class Scan(msgspec.Struct, frozen=True):
-    """Keys of a cache in this partition, in order, beyond `after`: → `Scanned`."""
+    """List a cache's keys in this partition, in order, after `after`. Returns `Scanned`."""
 
     cache: str
     after: str
@@ -109,8 +111,7 @@ class Scanned(msgspec.Struct, frozen=True):
 
 
 class Wipe(msgspec.Struct, frozen=True):
-    """Remove the keys of a cache in this partition whose version is at most `up_to`, beyond the key
-    `after`, a step of them: → `Wiped`."""
+    """Delete the next batch of keys after `after` with versions up to `up_to`. Returns `Wiped`."""
 
     token: int
     cache: str
@@ -119,7 +120,7 @@ class Wipe(msgspec.Struct, frozen=True):
 
 
 class Wiped(msgspec.Struct, frozen=True):
-    """`after`: there may be more, beyond this key; "": there is no more."""
+    """`after` is the cursor for the next step, or "" when done."""
 
     run: str
     count: int

@@ -10,12 +10,13 @@ from typing import Any
 
 import pytest
 
-from coterie.protocols.mesi.busy import Busy
-from coterie.protocols.mesi.directory import HOME_LEASE_S, Directory
+from coterie.protocols.mesi.cacher.fetches import Flight
+from coterie.protocols.mesi.cacher.invalidation import Invalidator
 from coterie.protocols.mesi.eviction import Shelf
-from coterie.protocols.mesi.flights import Flight
-from coterie.protocols.mesi.holding import Holding
-from coterie.protocols.mesi.writing import Writing
+from coterie.protocols.mesi.home.directory import Directory
+from coterie.protocols.mesi.home.home import Home
+from coterie.protocols.mesi.home.writes import WriteBatch
+from coterie.protocols.mesi.timing import HOME_LEASE_S
 
 search: Any = importlib.import_module("support.cache_search")
 
@@ -32,18 +33,20 @@ def test_the_bounded_space_is_covered(name: str) -> None:
 
 def no_seal(patch: pytest.MonkeyPatch) -> None:
     """Whoever waits is answered by whatever comes."""
-    part = Flight.part
-    patch.setattr(Flight, "part", lambda self, number, good: part(self, number, True))
+    part = Flight.take_answered
+    patch.setattr(Flight, "take_answered", lambda self, number, good: part(self, number, True))
 
 
 def no_floor(patch: pytest.MonkeyPatch) -> None:
     """A fill that an invalidation overtook is kept."""
-    patch.setattr(Holding, "_raise_floor", lambda self, name, floor: None)
+    patch.setattr(Invalidator, "_raise_floor", lambda self, name, floor: None)
 
 
 def no_wait(patch: pytest.MonkeyPatch) -> None:
     """A write is answered before the holders have acknowledged."""
-    patch.setattr(Busy, "finished", property(lambda self: self.started and not self.unapplied))
+    patch.setattr(
+        WriteBatch, "finished", property(lambda self: self.invalidation and not self.unapplied)
+    )
 
 
 def no_lease(patch: pytest.MonkeyPatch) -> None:
@@ -53,24 +56,24 @@ def no_lease(patch: pytest.MonkeyPatch) -> None:
 
 def no_silence(patch: pytest.MonkeyPatch) -> None:
     """A new home answers at once."""
-    patch.setattr("coterie.protocols.mesi.home.SILENCE_S", 0.0)
+    patch.setattr("coterie.protocols.mesi.home.home.TAKEOVER_S", 0.0)
 
 
 def no_withholding(patch: pytest.MonkeyPatch) -> None:
     """A lease is renewed whatever is owed."""
 
-    def prolong(self: Directory, holder: Any, now: float) -> bool:
+    def extend_lease(self: Directory, holder: Any, now: float) -> bool:
         holder.until = max(holder.until, now + HOME_LEASE_S)
         return True
 
-    patch.setattr(Directory, "prolong", prolong)
+    patch.setattr(Directory, "extend_lease", extend_lease)
 
 
 def any_acknowledgement(patch: pytest.MonkeyPatch) -> None:
     """An acknowledgement counts for what was asked for after it, too."""
 
     def acknowledged(self: Any, holder: Any, name: Any, floor: int, number: int) -> bool:
-        self.strike(holder, name)
+        self.remove(holder, name)
         return holder.owes.pop(name, None) is not None
 
     patch.setattr(Directory, "acknowledged", acknowledged)
@@ -78,16 +81,13 @@ def any_acknowledgement(patch: pytest.MonkeyPatch) -> None:
 
 def early_clearing(patch: pytest.MonkeyPatch) -> None:
     """A clearing asks who holds lines before the last writer is given its own."""
-    told = Writing._told
+    grant = Home._grant_to_writer
 
-    def tell(self: Any, write: Any, result: Any) -> Any:
-        cache = write.name[0]
-        wipe = self.busy.get((cache, ""))
-        if wipe is not None and not wipe.started and not self._busy_in.get(cache):
-            self._invalidate(wipe)
-        return told(self, write, result)
+    def clear_first(self: Any, write: Any, result: Any) -> Any:
+        self.writes._execute_waiting_clear(write.name[0])
+        return grant(self, write, result)
 
-    patch.setattr(Writing, "_told", tell)
+    patch.setattr(Home, "_grant_to_writer", clear_first)
 
 
 def last_answer(patch: pytest.MonkeyPatch) -> None:

@@ -15,11 +15,11 @@ import msgspec
 
 from coterie.nodes.stores.memory import MemoryStore
 from coterie.protocols.errors import Code
-from coterie.protocols.mesi.busy import Proposal, Replies
 from coterie.protocols.mesi.cacher import Cacher
-from coterie.protocols.mesi.directory import GRACE_S, HOME_LEASE_S, SILENCE_S
-from coterie.protocols.mesi.external import ExternalHome
-from coterie.protocols.mesi.home import Expiring, Home
+from coterie.protocols.mesi.home.directory import GRACE_S
+from coterie.protocols.mesi.home.embedded import EmbeddedBackend
+from coterie.protocols.mesi.home.external import ExternalBackend
+from coterie.protocols.mesi.home.home import Home
 from coterie.protocols.mesi.machine import CacheMachine
 from coterie.protocols.mesi.messages import (
     Attend,
@@ -37,7 +37,9 @@ from coterie.protocols.mesi.messages import (
     Wants,
     Written,
 )
+from coterie.protocols.mesi.replies import Replies
 from coterie.protocols.mesi.store import Load
+from coterie.protocols.mesi.timing import HOME_LEASE_S, TAKEOVER_S
 from coterie.protocols.plugin import Command, Failure, Moment, Operation, Query, Request, Result
 
 GROUP = 1
@@ -194,7 +196,7 @@ class World:
         for name in readers:
             self.readers[name] = Reader(self, name)
         if serving:
-            self.tick(SILENCE_S)
+            self.tick(TAKEOVER_S)
             self.run()
             assert self.home.serving
 
@@ -227,8 +229,8 @@ class World:
             before.proposals.clear()
         self.term += 1
         port = self.ports[self.term] = HomePort(self, self.term)
-        made = ExternalHome if self.store is not None else Home
-        home = made(port, GROUP, self.term, self.replies, self.grant, self.announce)  # type: ignore[arg-type]
+        backend = ExternalBackend if self.store is not None else EmbeddedBackend
+        home = Home(port, GROUP, self.term, self.replies, self.grant, self.announce, backend)  # type: ignore[arg-type]
         self.homes[self.term] = home
 
     def depose(self, term: int) -> None:
@@ -304,9 +306,8 @@ class World:
         assert term == self.term, "a deposed leader confirms nothing"
         home, port = self.homes[term], self.ports[term]
         reads, port.reads = port.reads, []
-        for _, asked, queries, since in reads:
-            home.led(since)
-            home.confirmed(asked, queries)
+        for read in reads:
+            home.confirmed(read)
         if self.store is not None:
             home.flush()  # it may be ready to serve now
         self.settle(home)
@@ -317,11 +318,7 @@ class World:
         proposals, port.proposals = port.proposals, []
         for command, token in proposals:
             results = self.log.apply(command, int(self.now * 1e6))
-            if isinstance(token, Proposal):
-                home.applied(token.writes, results)
-            else:
-                assert isinstance(token, Expiring)
-                home.expired(None)
+            token.done(results)
         self.settle(home)
 
     def carry_out(self, *, unsure: bool = False) -> None:
@@ -331,7 +328,7 @@ class World:
         task, token = port.tasks.pop(0)
         if unsure:
             self.late += [task] if not isinstance(task, Load) else []
-        home.stored(token, UNSURE if unsure else self.store.carry_out(GROUP, task))  # type: ignore[attr-defined]
+        token.done(UNSURE if unsure else self.store.carry_out(GROUP, task))
         home.flush()
         self.settle(home)
 
@@ -485,9 +482,10 @@ class World:
         """Of all that was looked at since the world was thawed."""
         for home in awake(self.homes):
             home.check()
-            for busy in home.busy.values():
-                if busy.owing and self.now > busy.began_at + HOME_LEASE_S + 2 * GRACE_S:
-                    late = min(holder.until for holder in busy.owing)
+            for busy in home.writes.batches.values():
+                owing = busy.invalidation.owing if busy.invalidation else ()
+                if owing and self.now > busy.began_at + HOME_LEASE_S + 2 * GRACE_S:
+                    late = min(holder.until for holder in owing)
                     if self.now < late:
                         raise Stale("a write waits for a lease that was renewed meanwhile")
         for one in awake(self.readers):
@@ -499,7 +497,7 @@ class World:
     def _check_stored(self, one: Reader) -> None:
         """What is read under the present home is what the store has, unless it is being written."""
         for name, line in one.shelf.lines.items():
-            busy = name in self.home.busy or (name[0], "") in self.home.busy
+            busy = name in self.home.writes.batches or (name[0], "") in self.home.writes.batches
             if busy or line.lease.term != self.term or self.now >= line.lease.until:
                 continue
             assert self.store is not None
@@ -514,7 +512,7 @@ class World:
             home = self.homes.get(line.lease.term)
             if home is None or self.now >= line.lease.until:
                 continue
-            if all(h.name != one.name for h in home.directory.living(name, self.now)):
+            if all(h.name != one.name for h in home.directory.live_holders(name, self.now)):
                 raise Stale(f"{one.name} may read {name}, and its home does not know")
 
 

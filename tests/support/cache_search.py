@@ -12,6 +12,7 @@ The law: a scenario's space is covered whole, or the search says that it was not
 from __future__ import annotations
 
 import argparse
+import io
 import pickle
 import sys
 import time
@@ -20,19 +21,19 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from hashlib import blake2b
 from pathlib import Path
+from types import MethodType
 from typing import Any, NamedTuple
 
 import msgspec
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from coterie.protocols.mesi.busy import Proposal
 from coterie.protocols.mesi.cacher import Cacher
-from coterie.protocols.mesi.directory import ROUND_S, SILENCE_S
-from coterie.protocols.mesi.external import TELL_S, Asking, ExternalHome
-from coterie.protocols.mesi.home import Expiring, Home
+from coterie.protocols.mesi.home.external import CHECKPOINT_S
 from coterie.protocols.mesi.machine import CacheMachine
 from coterie.protocols.mesi.messages import Set
+from coterie.protocols.mesi.replies import Replies
+from coterie.protocols.mesi.timing import ROUND_S, TAKEOVER_S
 
 from support import cache_harness as cache_world
 from support.cache_harness import Reader, Stale, World
@@ -74,7 +75,7 @@ ONE, TWO = ("1",), ("1", "2")
 
 STORES = Scenario(
     "stores", 2, 0, ticks=1, elections=1, silences=1, clears=1, readers=A, warm=(), external=True,
-    replaced=True, tick_s=SILENCE_S + 0.01,
+    replaced=True, tick_s=TAKEOVER_S + 0.01,
 )  # fmt: skip
 """What a home that was replaced asked of the store lands late. One tick outlasts the silence."""
 
@@ -130,7 +131,7 @@ def begin(scenario: Scenario) -> World:
         world.read(reader)
         world.run()
     if scenario.external:
-        world.tick(TELL_S)  # the log learns that the value is saved
+        world.tick(CHECKPOINT_S)  # the log learns that the value is saved
         world.run()
     world.left = list(scenario[1:10])  # type: ignore[attr-defined]
     world.reads.clear()
@@ -319,8 +320,17 @@ class Lazy(dict[Any, Any]):
 
 DIGESTS_MAX = 1_000_000
 
-WIRED = ("port", "machine", "_replies", "_grant", "_announce", "counts", "waits")
-"""What a home is connected to, or only counts."""
+
+def _machine() -> CacheMachine:
+    return cache_world.WORLD.log.machine
+
+
+def _replies() -> Replies:
+    return cache_world.WORLD.replies
+
+
+SHARED = {CacheMachine: lambda _: (_machine, ()), Replies: lambda _: (_replies, ())}
+"""Objects that all homes share are pickled by reference."""
 
 REST = (
     "now", "term", "known", "known_before", "results", "pending", "left", "believes", "wire",
@@ -333,7 +343,6 @@ class Space:
 
     def __init__(self, world: Any) -> None:
         self.world = cache_world.WORLD = world
-        self._replies = world.replies
         self._digests: dict[tuple[bytes, float], bytes] = {}
         world.homes = self._lazy(world.homes, self._thaw_home)
         world.readers = self._lazy(world.readers, self._thaw_reader)
@@ -368,20 +377,23 @@ class Space:
         return frozen, key.digest()
 
     def _freeze_home(self, home: Any) -> tuple[bytes, bytes]:
-        home._alarms = [alarm for alarm in home._alarms if alarm[2].owing]
-        state = {k: v for k, v in home.__dict__.items() if k not in WIRED}
-        port = home.port
-        oldest = self.world.now - ROUND_S  # a round that was started before that counts no more
-        reads = [(*read[1:3], max(read[3], oldest)) for read in port.reads]
-        proposals = [(command, getattr(token, "writes", None)) for command, token in port.proposals]
-        tasks = [(task, token.age, *_named(token.what)) for task, token in port.tasks]
-        return self._part(state, (reads, proposals, tasks))
+        tracker, port = home.invalidations, home.port
+        tracker._timers = [timer for timer in tracker._timers if timer[2].owing]
+        home.counts = home.writes.counts = tracker.counts = defaultdict(int)
+        home.writes.latencies.clear()
+        oldest = self.world.now - ROUND_S  # All rounds older than this are equivalent.
+        port.reads = [read._replace(began_at=max(read.began_at, oldest)) for read in port.reads]
+        return self._part({}, home)
 
     def _freeze_reader(self, one: Any) -> tuple[bytes, bytes]:
         return self._part({k: v for k, v in one.cacher.__dict__.items() if k != "counts"}, ())
 
     def _part(self, state: dict[str, Any], more: Any) -> tuple[bytes, bytes]:
-        blob, now = pickle.dumps((state, more), -1), self.world.now
+        buffer = io.BytesIO()
+        pickler = pickle.Pickler(buffer, -1)
+        pickler.dispatch_table = SHARED
+        pickler.dump((state, more))
+        blob, now = buffer.getvalue(), self.world.now
         digest = self._digests.get((blob, now))
         if digest is None:
             memo: dict[int, int] = {}
@@ -404,24 +416,7 @@ class Space:
         world.ports = Lazy(frozen.homes, lambda term, _: world.homes[term].port)
 
     def _thaw_home(self, term: int, part: tuple[bytes, bytes]) -> Any:
-        world = self.world
-        state, (reads, proposals, tasks) = pickle.loads(part[0])  # noqa: S301
-        port = cache_world.HomePort(world, term)
-        home: Any = Home.__new__(Home if world.store is None else ExternalHome)
-        home.__dict__.update(state, port=port, machine=world.log.machine, counts=defaultdict(int))
-        home.waits = deque(maxlen=1)
-        home._replies = self._replies
-        home._grant, home._announce = world.grant, world.announce
-        port.reads = [(home, *read) for read in reads]
-        port.proposals = [
-            (command, Expiring(home) if writes is None else Proposal(home, writes))
-            for command, writes in proposals
-        ]
-        for task, age, method, arguments in tasks:
-            token = Asking(home, partial(getattr(home, method), *arguments))
-            token.age = age
-            port.tasks.append((task, token))
-        return home
+        return pickle.loads(part[0])[1]  # noqa: S301
 
     def _thaw_reader(self, name: str, part: tuple[bytes, bytes]) -> Any:
         one = Reader.__new__(Reader)
@@ -430,11 +425,6 @@ class Space:
         one.cacher.__dict__.update(pickle.loads(part[0])[0], counts=defaultdict(int))  # noqa: S301
         one.shelf = one.cacher.shelf("")
         return one
-
-
-def _named(what: Any) -> tuple[str, tuple[Any, ...]]:
-    """A method of a home, and with what it is called."""
-    return (what.func.__name__, what.args) if isinstance(what, partial) else (what.__name__, ())
 
 
 def search(scenario: Scenario, states_max: int, seconds: float) -> Outcome:
@@ -487,8 +477,10 @@ def _events(path: Any) -> list[str]:
 
 _PLAIN = (int, float, str, bytes, bool, type(None))
 _LEFT_OUT = {
-    "counts", "hits", "evictions", "_left", "_clock", "_group_of", "began_at", "came_at", "tries",
-    "pause_s", "_alarm",
+    "counts", "hits", "evictions", "_miss_causes", "_clock", "_group_of", "began_at", "arrived_at",
+    "tries", "backoff_s", "_timer_id", "latencies", "world", "machine", "_machine", "_replies",
+    "_send", "_publish", "_respond", "_home", "_port", "_directory", "_outbox", "_backend",
+    "_invalidations", "_lines", "_fetches",
 }  # fmt: skip
 """Of these nothing follows: a tick is longer than any pause."""
 
@@ -506,6 +498,10 @@ def _freeze(thing: Any, memo: dict[int, int], now: float) -> Any:
         return [[_freeze(k, memo, now), _freeze(v, memo, now)] for k, v in thing.items()]
     if isinstance(thing, (list, tuple, deque)):
         return [_freeze(one, memo, now) for one in thing]
+    if kind is partial:
+        return _freeze((thing.func, thing.args), memo, now)
+    if kind is MethodType:
+        return thing.__qualname__
     known = memo.get(id(thing))
     if known is not None:
         return known
@@ -522,9 +518,9 @@ def _attributes(named: dict[str, Any], memo: dict[int, int], now: float) -> list
         if name not in _LEFT_OUT:
             if name in ("until", "serving_at"):
                 frozen.append(round(max(value - now, 0.0), 3))
-            elif name in ("_look_at", "_sweep_at", "_expire_at"):
+            elif name in ("_scan_at", "_probe_at", "_sweep_at", "_expire_at"):
                 frozen.append(value <= now)
-            elif name == "_alarms":
+            elif name == "_timers":
                 frozen.append(sorted((at <= now, busy.name) for at, _, busy in value))
             else:
                 frozen.append(_freeze(value, memo, now))

@@ -12,10 +12,10 @@ import pytest
 
 from coterie.nodes.stores.memory import MemoryStore
 from coterie.protocols.errors import NOT_REMEMBERED, Code
-from coterie.protocols.mesi.directory import SILENCE_S
-from coterie.protocols.mesi.external import TELL_S
+from coterie.protocols.mesi.home.external import CHECKPOINT_S
 from coterie.protocols.mesi.messages import LINEAR, Delete, Increment, Read, Set, Wants
 from coterie.protocols.mesi.store import Load, Loaded, RaiseFence, Save, Wipe
+from coterie.protocols.mesi.timing import TAKEOVER_S
 from coterie.protocols.plugin import Failure, Request, Result
 
 from support.cache_harness import CACHE, GROUP, UNSURE, World
@@ -80,7 +80,7 @@ def test_a_late_task_of_a_home_that_was_replaced_does_nothing() -> None:
     world.depose(1)
     world.learn("a")
     assert [type(task) for task in world.late] == [Wipe]
-    world.tick(SILENCE_S)
+    world.tick(TAKEOVER_S)
     world.run()
     world.read("a")
     world.run()
@@ -129,7 +129,7 @@ def test_what_is_saved_does_not_pile_up_in_the_log() -> None:
     world.run()
     assert len(world.results) == 2_000
     for _ in range(2):
-        world.tick(TELL_S)
+        world.tick(CHECKPOINT_S)
         world.run()
     assert not world.log.machine.unsaved
 
@@ -138,14 +138,14 @@ def test_what_has_ended_is_not_saved_again_by_the_next_home() -> None:
     world = World((), external=True)
     world.set(b"v", 0, key="other")
     world.run()
-    world.tick(TELL_S)  # the log is told what is saved, and then not for a while
+    world.tick(CHECKPOINT_S)  # the log is told what is saved, and then not for a while
     world.run()
     world.ask(Set(CACHE, "short", b"v", ttl_us=200_000), 1)
     world.ask(Set(CACHE, "long", b"v", ttl_us=60_000_000), 2)
     world.run()
     world.elect()
     world.depose(1)
-    world.tick(SILENCE_S)
+    world.tick(TAKEOVER_S)
     world.run()
     assert world.store is not None and len(world.log.machine.unsaved) == 2
     names = ((CACHE, "short"), (CACHE, "long"))
@@ -153,7 +153,7 @@ def test_what_has_ended_is_not_saved_again_by_the_next_home() -> None:
     assert isinstance(loaded, Loaded)
     short, long = loaded.rows
     assert short is None and long is not None
-    assert 0 < long.ttl_us <= 60_000_000 - SILENCE_S * 1e6
+    assert 0 < long.ttl_us <= 60_000_000 - TAKEOVER_S * 1e6
 
 
 def test_what_was_cleared_is_not_saved_again_by_the_next_home() -> None:
@@ -161,7 +161,7 @@ def test_what_was_cleared_is_not_saved_again_by_the_next_home() -> None:
     world = World(("a",), external=True)
     world.set(b"v", 0, key="other")
     world.run()
-    world.tick(TELL_S)  # the log is told what is saved, and then not for a while
+    world.tick(CHECKPOINT_S)  # the log is told what is saved, and then not for a while
     world.run()
     world.ask(Set(CACHE, "k", b"short", ttl_us=100_000), 1)
     world.run()
@@ -172,7 +172,7 @@ def test_what_was_cleared_is_not_saved_again_by_the_next_home() -> None:
     world.elect()
     world.depose(1)
     world.learn("a")
-    world.tick(SILENCE_S)
+    world.tick(TAKEOVER_S)
     world.run()
     world.read("a")
     world.run()
@@ -192,7 +192,7 @@ def replaced(world: World) -> None:
     term = world.term
     world.elect()
     world.depose(term)
-    world.tick(SILENCE_S)
+    world.tick(TAKEOVER_S)
 
 
 def test_a_clearing_that_was_committed_comes_before_what_the_next_home_does() -> None:
@@ -200,7 +200,7 @@ def test_a_clearing_that_was_committed_comes_before_what_the_next_home_does() ->
     world.ask(Increment(CACHE, "k", 5), 1)
     world.run()
     for _ in range(2):
-        world.tick(TELL_S)
+        world.tick(CHECKPOINT_S)
         world.run()
     world.clear(2)
     world.deliver()
@@ -244,7 +244,7 @@ def test_what_ended_does_not_come_back_by_an_operation_that_was_refused() -> Non
     world = World((), external=True)
     world.set(b"v", 0, key="other")
     world.run()
-    world.tick(TELL_S)  # the log is told what is saved, and then not for a while
+    world.tick(CHECKPOINT_S)  # the log is told what is saved, and then not for a while
     world.run()
     world.ask(Set(CACHE, "k", b"old", ttl_us=100_000), 1)
     world.run()
@@ -291,7 +291,7 @@ def test_a_clearing_begins_anew_with_a_store_that_lost_its_last_moment(
         world.set(b"v", number, key=f"k{number}")
     world.run()
     for _ in range(2):
-        world.tick(TELL_S)
+        world.tick(CHECKPOINT_S)
         world.run()
     before = rows_of(world)
     world.clear(100)
@@ -322,7 +322,7 @@ def test_a_counter_with_an_end_outlives_a_store_that_lost_its_last_moment() -> N
 
 
 def test_what_cannot_be_saved_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.protocols.mesi.external.UNSAVED_BYTES_MAX", 10_000)
+    monkeypatch.setattr("coterie.protocols.mesi.home.external.UNSAVED_BYTES_MAX", 10_000)
     world = World((), external=True)
     told: list[Result] = []
     monkeypatch.setattr(world, "answered", lambda client, sequence, result: told.append(result))
@@ -351,7 +351,7 @@ def test_who_waits_for_a_store_that_is_down_is_told_and_not_kept(
         world.now += 0.02
         home.flush()
         while port.tasks:
-            home.stored(port.tasks.pop(0)[1], UNSURE)
+            port.tasks.pop(0)[1].done(UNSURE)
         world.settle(home)
-    assert sum(len(asked.requests) for asked in home._asked.values()) < 100
+    assert sum(len(asked.requests) for asked in home._wants.values()) < 100
     assert told and all(type(one) is Failure and one.code is Code.NO_STORE for one in told)

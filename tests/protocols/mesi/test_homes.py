@@ -5,12 +5,13 @@ from __future__ import annotations
 import pytest
 
 from coterie.protocols.checking import BAD_NAME
-from coterie.protocols.mesi.cacher import SAMPLE_S
-from coterie.protocols.mesi.directory import ROUND_S
+from coterie.protocols.mesi.cacher.cacher import SAMPLE_S
 from coterie.protocols.mesi.eviction import SAMPLE_EVERY
+from coterie.protocols.mesi.home.home import ReadRound
+from coterie.protocols.mesi.home.invalidation import UNICAST_MAX
 from coterie.protocols.mesi.messages import LINEAR, Attend, Wants
-from coterie.protocols.mesi.validity import fault_of
-from coterie.protocols.mesi.writing import TOLD_MAX
+from coterie.protocols.mesi.timing import ROUND_S
+from coterie.protocols.mesi.validation import validate
 
 from support.cache_harness import CACHE, World
 
@@ -26,7 +27,9 @@ def sharing(count: int) -> World:
     return world
 
 
-@pytest.mark.parametrize(("count", "kind"), [(TOLD_MAX, "grants"), (TOLD_MAX + 1, "invalidate")])
+@pytest.mark.parametrize(
+    ("count", "kind"), [(UNICAST_MAX, "grants"), (UNICAST_MAX + 1, "invalidate")]
+)
 def test_few_holders_are_told_by_themselves(count: int, kind: str) -> None:
     world = sharing(count)
     world.set(b"2", 2)
@@ -68,7 +71,7 @@ def test_the_next_home_is_silent_until_the_last_lease_of_the_one_before_has_ende
     world = World(["a"])
     world.set(b"1", 1)
     world.run()
-    world.home.led(world.now)
+    world.home.confirmed(ReadRound(world.home, world.now, {}, []))
     world.elect()
     world.now += ROUND_S - 0.001
     world.read("a")
@@ -103,5 +106,5 @@ def test_hits_are_compared_with_the_home_only_so_often() -> None:
 def test_a_home_gives_a_near_cache_nothing_by_a_bad_name(name: tuple[str, str]) -> None:
     """It would keep the name, and tell it to others."""
     good = ("c", "k", LINEAR)
-    assert fault_of(Attend(Wants(1, 100, True, (good,)))) is None
-    assert fault_of(Attend(Wants(1, 100, True, (good, (*name, LINEAR))))) is BAD_NAME
+    assert validate(Attend(Wants(1, 100, True, (good,)))) is None
+    assert validate(Attend(Wants(1, 100, True, (good, (*name, LINEAR))))) is BAD_NAME

@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import pytest
 
-from coterie.protocols.mesi.busy import Busy
 from coterie.protocols.mesi.cacher import Cacher
-from coterie.protocols.mesi.directory import HOME_LEASE_S
-from coterie.protocols.mesi.holding import LEASE_S
+from coterie.protocols.mesi.home.writes import WriteBatch
 from coterie.protocols.mesi.messages import Cleared, Delete, Invalidate, Set, Touch
+from coterie.protocols.mesi.timing import HOME_LEASE_S, LEASE_S
 
 from support.cache_harness import CACHE, GROUP, Reader, World
 
@@ -22,7 +21,7 @@ K = (CACHE, "k")
 @pytest.fixture(autouse=True)
 def all_are_told_by_publishing(monkeypatch: pytest.MonkeyPatch) -> None:
     """What is published may overtake what is sent; few holders would be told by themselves."""
-    monkeypatch.setattr("coterie.protocols.mesi.writing.TOLD_MAX", 0)
+    monkeypatch.setattr("coterie.protocols.mesi.home.invalidation.UNICAST_MAX", 0)
 
 
 def warm(*readers: str, value: bytes = b"0") -> World:
@@ -112,7 +111,7 @@ def test_an_invalidation_of_what_was_never_here_leaves_nothing() -> None:
         message = Invalidate(GROUP, 1, "unheard of", ((key, 5, ("a",)),))
         reader.cacher.invalidated(message)
     after = len(reader.shelf.lines), len(reader.cacher.flights), len(reader.cacher.writes)
-    assert before == after == (0, 0, 0) and list(reader.cacher._shelves) == [""]
+    assert before == after == (0, 0, 0) and list(reader.cacher.lines.by_cache) == [""]
     ((_, wants),) = reader.cacher.flush(0.0)
     assert len(wants.acks) == 2, "it is acknowledged all the same"
 
@@ -248,9 +247,9 @@ def test_nothing_grows_beyond_the_capacity() -> None:
             world.set(b"v", number, key=f"k{number % 20}")
         world.run()
         world.now += 0.01
-        assert len(one.shelf.lines) <= 5 and len(one.shelf._left) <= 5
+        assert len(one.shelf.lines) <= 5 and len(one.shelf._miss_causes) <= 5
     cacher = one.cacher
-    assert not (cacher.flights or cacher._open or cacher._acks or cacher.writes)
+    assert not (cacher.flights or cacher.fetches.unsent or cacher.invalidator.acks or cacher.writes)
     oldest = next(iter(cacher._sent.values()))
     assert oldest > world.now - LEASE_S - 0.02, "what no lease counts from any more is forgotten"
 
@@ -258,9 +257,9 @@ def test_nothing_grows_beyond_the_capacity() -> None:
 def test_samples_see_what_is_stale(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing, unless a rule is taken out: here a write waits for no acknowledgement."""
     monkeypatch.setattr("coterie.protocols.mesi.eviction.SAMPLE_EVERY", 1)
-    for rule, stale in ((None, 0), (lambda self: self.started and not self.unapplied, 1)):
+    for rule, stale in ((None, 0), (lambda self: self.invalidation and not self.unapplied, 1)):
         if rule is not None:
-            monkeypatch.setattr(Busy, "finished", property(rule))
+            monkeypatch.setattr(WriteBatch, "finished", property(rule))
         world = warm("a")
         world.set(b"1", 1)
         if rule is not None:
@@ -343,7 +342,7 @@ def test_a_key_that_is_written_all_the_time_has_its_writes_answered() -> None:
         world.set(b"v", number)
         world.deliver()
         for command, token in under_way:
-            home.applied(token.writes, world.log.apply(command, int(world.now * 1e6)))
+            token.done(world.log.apply(command, int(world.now * 1e6)))
         world.settle(home)
         world.now += 0.002
     assert len(world.results) > 180
@@ -353,7 +352,7 @@ def test_what_was_given_in_no_session_is_not_kept_by_a_later_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The directory is full; a place in it becomes free between two lines of one answer."""
-    monkeypatch.setattr("coterie.protocols.mesi.directory.HOLDERS_MAX", 1)
+    monkeypatch.setattr("coterie.protocols.mesi.home.directory.HOLDERS_MAX", 1)
     world = World(("a", "b"))
     world.read("b", "other")
     world.run()
@@ -413,7 +412,7 @@ def test_a_home_counts_what_a_near_cache_has_written_too() -> None:
 
 
 def test_who_just_came_is_not_told_that_nobody_answers() -> None:
-    cacher = Cacher("a", lambda: 0.0, lambda name: GROUP, patience_s=2.0)
+    cacher = Cacher("a", lambda: 0.0, lambda name: GROUP, timeout_s=2.0)
     cacher.read(K, "early", 0.0)
     cacher.flush(0.0)
     cacher.read(K, "late", 1.9)

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from coterie.protocols.errors import Code
-from coterie.protocols.mesi.busy import Replies
 from coterie.protocols.mesi.cacher import Cacher
 from coterie.protocols.mesi.eviction import FOREVER, Lease, Line
 from coterie.protocols.mesi.messages import SHARED, Entries, Entry, Read, ReadMany
-from coterie.protocols.mesi.plugin import PATIENCE_S, MesiPlugin
+from coterie.protocols.mesi.plugin import READ_TIMEOUT_S, MesiPlugin
+from coterie.protocols.mesi.replies import Replies
 from coterie.protocols.plugin import ANSWERS_BYTES, CONTROL, Failure, Query, Request, Result
 
 MIB = 1 << 20
@@ -87,8 +87,8 @@ def test_a_read_before_the_partitions_are_known_is_refused_in_time() -> None:
     plugin.start(port)  # type: ignore[arg-type]
     plugin.on_request(request(Read("c", "k")))
     plugin.flush()
-    assert not port.answered and plugin.deadline() == port.seconds + PATIENCE_S
-    port.seconds += PATIENCE_S
+    assert not port.answered and plugin.deadline() == port.seconds + READ_TIMEOUT_S
+    port.seconds += READ_TIMEOUT_S
     plugin.on_deadline()
     plugin.flush()
     [refused] = port.answered.values()

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from coterie.protocols.mesi.home.resolve import resolve
 from coterie.protocols.mesi.machine import CacheMachine
 from coterie.protocols.mesi.messages import (
     Add,
@@ -18,7 +19,6 @@ from coterie.protocols.mesi.messages import (
     Touch,
     Written,
 )
-from coterie.protocols.mesi.resolving import resolve
 from coterie.protocols.mesi.store import Kept
 from coterie.protocols.plugin import Failure, Moment
 

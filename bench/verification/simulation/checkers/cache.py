@@ -142,7 +142,7 @@ class CacheChecker(Checker):
 
     def left_over(self, engine: Engine) -> str:
         for plugin in self._plugins():
-            busy = [home.busy for home in plugin.homes.values() if home.busy]
+            busy = [name for home in plugin.homes.values() for name in home.writes.batches]
             if busy or plugin.cacher.flights:
                 return f"the cache is busy: {busy} {list(plugin.cacher.flights)}"
         return ""

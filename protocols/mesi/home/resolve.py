@@ -1,16 +1,15 @@
-"""What an operation of a client does to a value that is in a store outside.
+"""Computes the effect of an operation on a value in an external store.
 
-The law: the same as `machine.py` does to a value that is replicated; only the version is not known
-before the log has given it one.
+It must match `machine.py`, except that the log assigns the version later.
 """
 
 from __future__ import annotations
 
 from typing import Any
 
-from ..plugin import Failure
-from .machine import INTEGER_MAX, NO_NUMBER, parse_number
-from .messages import (
+from ...plugin import Failure
+from ..machine import INTEGER_MAX, NO_NUMBER, parse_number
+from ..messages import (
     CLEARED,
     INCREMENTED,
     TAKEN,
@@ -24,16 +23,15 @@ from .messages import (
     Take,
     Touch,
 )
-from .store import SAME_END, Kept
+from ..store import SAME_END, Kept
 
 
 def cleared(cache: str) -> Resolve:
-    """All keys of a cache go; its home has the store wipe them."""
     return Resolve(cache, "", True, None, 0, CLEARED, True)
 
 
 def resolve(operation: Any, row: Kept | None) -> Resolve | Failure:
-    """`row`: what the store has; for a `Set` it does not matter."""
+    """`row` is the stored value; a `Set` ignores it."""
     kind, cache, key = type(operation), operation.cache, operation.key
     version = row.version if row is not None else 0
 

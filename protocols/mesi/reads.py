@@ -1,7 +1,7 @@
-"""Reads of clients at the cacher of this node.
+"""Serves clients' reads from this node's cacher.
 
-The law: a hit is answered at once, and never waits for a miss of the same frame. It is judged by
-the clock read after the frame came: a node that was stopped meanwhile must not trust an older time.
+A hit never waits for a miss in the same frame. Its lease is checked against a fresh clock reading,
+because the process may have been paused since the turn began.
 """
 
 from __future__ import annotations
@@ -10,18 +10,18 @@ from collections.abc import Callable
 from typing import Any
 
 from ..plugin import Failure, Request, Result
-from .busy import Replies
 from .cacher import Cacher
 from .eviction import Line, Shelf
 from .messages import Entries, Entry, Name, Read, ReadMany
-from .validity import fault_of
+from .replies import Replies
+from .validation import validate
 
 ENTRIES_BYTES = 4 << 20
-"""More of one `ReadMany` does not leave in one answer."""
+"""Limit on the values in one `ReadMany` response."""
 
 
-class Many:
-    """A `ReadMany` some of whose keys are on their way."""
+class PendingReadMany:
+    """A `ReadMany` that waits for some of its keys."""
 
     __slots__ = ("bytes", "entries", "failure", "missing", "position", "request")
 
@@ -39,9 +39,8 @@ class Many:
             self.entries[place] = entry
 
 
-class Reading:
-    """The reads that this node serves. A waiter of the cacher is a (request, position) or a
-    (`Many`, place)."""
+class NodeReads:
+    """Registers with the cacher as (request, position) or (`PendingReadMany`, index)."""
 
     def __init__(self, cacher: Cacher, shelf: Shelf, replies: Replies) -> None:
         self._cacher = cacher
@@ -49,12 +48,12 @@ class Reading:
         self._replies = replies
 
     def read(self, request: Request, position: int, read: Read, now: float) -> Result | None:
-        """The answer, if it is a hit; else it comes by `Replies`."""
+        """Return the result of a hit. A miss returns None and is answered later."""
         name = (read.cache, read.key)
         line = self._shelf.hit_bounded(name) if read.bounded else self._shelf.hit(name)
         if line is not None:
             return Entry(line.version, line.value or b"", line.state)
-        failure = fault_of(read)
+        failure = validate(read)
         if failure is not None:
             return failure
         self._cacher.read(name, (request, position), now, bounded=read.bounded)
@@ -63,12 +62,12 @@ class Reading:
     def read_many(
         self, request: Request, position: int, read: ReadMany, now: float
     ) -> Result | None:
-        failure = fault_of(read)
+        failure = validate(read)
         if failure is not None:
             return failure
         hit: Callable[[Name], Line | None]
         hit = self._shelf.hit_bounded if read.bounded else self._shelf.hit
-        cache, many = read.cache, Many(request, position, len(read.keys))
+        cache, many = read.cache, PendingReadMany(request, position, len(read.keys))
         for place, key in enumerate(read.keys):
             line = hit((cache, key))
             if line is not None:
@@ -79,18 +78,18 @@ class Reading:
         return Entries(tuple(many.entries)) if not many.missing else None
 
     def answer(self) -> None:
-        """Give out what the cacher was answered."""
+        """Answer the misses that the cacher has completed."""
         cacher = self._cacher
         if not cacher.answered:
             return
         answered, cacher.answered = cacher.answered, []
         for (asked, place), result in answered:
-            if type(asked) is Many:
+            if type(asked) is PendingReadMany:
                 self._answer_one(asked, place, result)
             else:
                 self._replies.add(asked, place, result)
 
-    def _answer_one(self, many: Many, place: int, result: Any) -> None:
+    def _answer_one(self, many: PendingReadMany, place: int, result: Any) -> None:
         many.missing -= 1
         if type(result) is Entry:
             many.put(place, result)

@@ -1,0 +1,383 @@
+"""Fetches lines from their homes and holds them under leases.
+
+A line is used only while the lease of the term and session that granted it is valid. A lease counts
+from when the request was sent. Lost messages are retried under a new number.
+
+There is no I/O here. The driver reports events (`read`, `granted`, `invalidated`), then collects
+messages from `flush` and results from `answered`. Hits bypass the cacher: see `Shelf.hit`.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from ...errors import Code
+from ...plugin import Failure, Result
+from ..eviction import CAUSES, FOREVER, Eviction, Lease, Line, Shelf
+from ..messages import (
+    EXCLUSIVE,
+    GLANCE,
+    INVALID,
+    LINEAR,
+    SAMPLE,
+    SHARED,
+    Entry,
+    Fill,
+    Grants,
+    Invalidate,
+    Name,
+    Wants,
+    Written,
+)
+from ..timing import BOUNDED_S, LEASE_S, TTL_SHARE
+from .fetches import WAITERS_MAX, FetchTable, Flight, Sample, Waiter
+from .invalidation import Invalidator
+from .lines import LineTable
+
+RENEW_S = LEASE_S / 3
+RETRY_S, RETRY_MAX_S = 0.1, 0.8
+"""First and longest delay before an unanswered fetch is resent."""
+
+SAMPLE_S = 0.1
+"""Minimum interval between verifications of sampled hits, which bounds their cost."""
+
+SCAN_FREELY_MAX, SCAN_PAUSE_S = 500, 20e-6
+"""A timeout scan costs about 1 µs per fetch. Above this many, wait this long per fetch between
+scans, so that scanning cannot take all the time."""
+
+ROWS_MAX = 1_000
+"""Fetches and acknowledgements in one `Wants`."""
+
+BUSY = Failure(Code.BUSY, "too many cache misses are pending; retry later")
+SILENT = Failure(Code.BUSY, "the leader of the key's partition does not answer; retry")
+
+
+class Cacher:
+    """`name` must never be reused by another cacher. `clock` is monotonic, includes suspended time
+    and is not cached. `group_of` returns 0 while a name's group is unknown. A read fails with BUSY
+    after `timeout_s`."""
+
+    def __init__(
+        self,
+        name: str,
+        clock: Callable[[], float],
+        group_of: Callable[[Name], int],
+        timeout_s: float = FOREVER,
+    ) -> None:
+        self.name = name
+        self.number = 0
+        """Of the last message sent."""
+        self.answered: list[tuple[Any, Result]] = []
+        """(reader, `Entry` or `Failure`), for the driver to take."""
+        self.leases: dict[int, Lease] = {}
+        self.lines = LineTable(clock)
+        self.fetches = FetchTable(group_of)
+        self.invalidator = Invalidator(self.lines, self.fetches, group_of)
+        self.flights = self.fetches.flights
+        self.writes = self.invalidator.writes
+        self.counts = dict.fromkeys(
+            (*CAUSES, "coalesced", "fills", "invalidations", "acked", "sampled", "stale"), 0
+        )
+        self._clock = clock
+        self._unleased = Lease(0, 0, 0)  # For lines that serve only bounded reads.
+        # Send times by message number, kept for as long as a lease could count from them.
+        self._sent: OrderedDict[int, float] = OrderedDict()
+        self._timeout_s = timeout_s
+        self._scan_at = FOREVER
+        self._sample_at = -FOREVER
+
+    def shelf(self, cache: str = "", capacity: int = 100, eviction: Eviction = "lru") -> Shelf:
+        """Open a cache's lines. The first eviction policy and the largest capacity win."""
+        return self.lines.open(cache, capacity, eviction)
+
+    def unshelve(self, cache: str) -> None:
+        """Drop all lines of a cache that has no fetch or write in flight."""
+        self.lines.remove(cache)
+
+    def under_way(self) -> set[str]:
+        """Return the caches with a fetch or write in flight."""
+        return {name[0] for name in self.writes} | {name[0] for name, _ in self.flights}
+
+    # Reads
+
+    def read(self, name: Name, waiter: Any, now: float, *, bounded: bool = False) -> None:
+        """Start or join a fetch for a missed line. The result appears in `answered`."""
+        self.counts[self.lines.of(name).missed(name)] += 1
+        flight = self.flights.get((name, LINEAR))
+        if flight is None and bounded:
+            flight = self.flights.get((name, GLANCE))
+        if flight is None:
+            flight = self.fetches.start(name, GLANCE if bounded else LINEAR)
+        else:
+            self.counts["coalesced"] += 1
+        if flight is None or len(flight.waiters) >= WAITERS_MAX:
+            self.answered.append((waiter, BUSY))
+        else:
+            flight.waiters.append(Waiter(waiter, self.number + 1, now))
+            self._scan_at = min(self._scan_at, now + self._timeout_s)
+
+    def cancel(self, name: Name, waiter: Any) -> None:
+        """Remove a reader. A fetch that was already sent continues."""
+        for how in (LINEAR, GLANCE):
+            flight = self.flights.get((name, how))
+            if flight is not None:
+                flight.waiters = [one for one in flight.waiters if one.who is not waiter]
+                if not flight.first:
+                    self.fetches.finish(flight)
+
+    # Writes by this cacher's own client
+
+    def begin_write(self, name: Name, now: float) -> int:
+        """Drop the line and return the number that the write operation must carry."""
+        number = self._next_number(now)
+        self.invalidator.begin_write(name, number)
+        return number
+
+    def end_write(
+        self, name: Name, number: int, group: int, result: object, value: bytes, ttl_us: int
+    ) -> None:
+        """End an answered or abandoned write. Cache the value if the home granted the line."""
+        writing, shelf = self.invalidator.end_write(name), self.lines.of(name)
+        if type(result) is not Written or not result.term or number != writing.number:
+            return
+        lease, sent = self._lease(group, result.term, result.session), self._sent.get(number)
+        if lease is None or sent is None or result.version < writing.floor:
+            return
+        lease.until = max(lease.until, sent + LEASE_S)
+        until = sent + ttl_us * TTL_SHARE / 1e6 if ttl_us else FOREVER
+        fresh_until = min(until, sent + BOUNDED_S)
+        version = result.version
+        shelf.put(name, Line(value, version, version, EXCLUSIVE, lease, until, fresh_until))
+
+    # Messages from homes
+
+    def granted(self, group: int, grants: Grants) -> None:
+        lease = self._lease(group, grants.term, grants.session)
+        sent = self._sent.get(grants.leased) if grants.leased else None
+        if lease is not None and sent is not None:
+            lease.until = max(lease.until, sent + LEASE_S)
+        for cache, key, floor in grants.owed:
+            self.counts["invalidations"] += 1
+            self.invalidator.invalidate(group, (cache, key), floor, True)
+        valid = lease is not None and self._clock() < lease.until
+        for fill in grants.fills:
+            flight = self.flights.get(((fill.cache, fill.key), fill.how))
+            # A response to a message from before this fetch may be stale.
+            if flight is not None and 0 < flight.first <= fill.number:
+                self.counts["fills"] += 1
+                self._fill(flight, fill, lease if valid else None)
+        if lease is not None:
+            self._share(grants.shared, lease)
+
+    def _fill(self, flight: Flight, fill: Fill, lease: Lease | None) -> None:
+        name, sent = flight.name, self._sent.get(fill.number)
+        if fill.failure is not None:
+            self._fail(flight, flight.take_answered(fill.number, good=False), fill.failure)
+            return
+        if flight.how == SAMPLE:
+            self._compare(flight, fill, lease)
+            return
+        if flight.how == GLANCE:
+            good = kept = sent is not None and self._clock() < sent + BOUNDED_S
+            lease, state = self._unleased, INVALID
+        else:
+            good = lease is not None and fill.as_of >= flight.floor and fill.number > flight.barrier
+            kept, state = good and sent is not None, EXCLUSIVE if fill.exclusive else SHARED
+        if kept and lease is not None and sent is not None:
+            life = fill.ttl_us * TTL_SHARE / 1e6 if fill.ttl_us >= 0 else FOREVER
+            until, fresh_until = sent + life, min(sent + life, sent + BOUNDED_S)
+            line = Line(fill.value, fill.version, fill.as_of, state, lease, until, fresh_until)
+            if self._clock() < until:
+                self.lines.of(name).put(name, line)
+        entry = Entry(fill.version, fill.value or b"", state if kept else INVALID)
+        for waiter in flight.take_answered(fill.number, good):
+            self.answered.append((waiter.who, entry))
+        self.fetches.finish(flight)
+
+    def _fail(self, flight: Flight, waiters: list[Waiter], failure: Failure) -> None:
+        if flight.how != SAMPLE:  # Samples have no reader.
+            self.answered += [(waiter.who, failure) for waiter in waiters]
+        self.fetches.finish(flight)
+
+    def invalidated(self, message: Invalidate) -> None:
+        group, cache = message.group, message.cache
+        self.counts["invalidations"] += len(message.rows)
+        for key, floor, holders in message.rows:
+            self.invalidator.invalidate(group, (cache, key), floor, self.name in holders)
+
+    def refused(self, number: int, failure: Failure) -> None:
+        """Fail the readers of a message that was refused for good."""
+        for flight in list(self.flights.values()):
+            if 0 < flight.first <= number:
+                self._fail(flight, flight.take_answered(number, good=False), failure)
+
+    def led(self, group: int) -> None:
+        """The group has a new leader: resend its fetches and renew its lease at once."""
+        for flight in self.flights.values():
+            if flight.group == group:
+                self.fetches.resend(flight)
+        lease = self.leases.get(group)
+        if lease is not None:
+            lease.sent_at = -FOREVER
+
+    # Leases
+
+    def _lease(self, group: int, term: int, session: int) -> Lease | None:
+        """Return the session's lease; None if a later session has replaced it."""
+        lease = self.leases.get(group)
+        if lease is None or (lease.term, lease.session) < (term, session):
+            sent_at = lease.sent_at if lease is not None else -FOREVER
+            lease = self.leases[group] = Lease(group, term, session)
+            lease.sent_at = sent_at
+        return lease if (lease.term, lease.session) == (term, session) else None
+
+    def _share(self, names: Iterable[Name], lease: Lease) -> None:
+        for name in names:
+            line = self.lines.of(name).lines.get(name)
+            if line is not None and line.lease is lease:
+                line.state = SHARED
+
+    def _next_number(self, now: float) -> int:
+        """Allocate a message number and remember its send time."""
+        self.number = number = self.number + 1
+        sent = self._sent
+        sent[number] = now
+        while sent and sent[next(iter(sent))] < now - LEASE_S:
+            sent.popitem(last=False)
+        return number
+
+    def groups(self) -> list[int]:
+        """Return the groups whose homes may list this cacher as a holder."""
+        now = self._clock()
+        held = {group: None for group, lease in self.leases.items() if lease.until > now}
+        held.update((flight.group, None) for flight in self.flights.values() if flight.group)
+        return sorted(held)
+
+    # Samples
+
+    def _take_samples(self, now: float) -> None:
+        for shelf in self.lines.by_cache.values():
+            if shelf.samples:
+                self._sample_at = now + SAMPLE_S
+                samples, shelf.samples = shelf.samples, []
+                for name, line in samples:
+                    held = shelf.lines.get(name) is line and line.lease.term
+                    if held and (name, SAMPLE) not in self.flights:
+                        flight = self.fetches.start(name, SAMPLE)
+                        if flight is not None:
+                            waiter = Waiter(Sample(line), self.number + 1, self._clock())
+                            flight.waiters.append(waiter)
+
+    def _compare(self, flight: Flight, fill: Fill, lease: Lease | None) -> None:
+        """Verify a hit: a line that stayed valid throughout must match the home's version."""
+        now = self._clock()
+        for waiter in flight.take_answered(fill.number, good=True):
+            sample = waiter.who
+            line = sample.line
+            if sample.void or line.lease is not lease or now >= line.until:
+                continue
+            self.counts["sampled"] += 1
+            if line.version != fill.version:
+                self.counts["stale"] += 1
+        self.fetches.finish(flight)
+
+    # The end of a turn
+
+    def flush(self, now: float) -> list[tuple[int, Wants]]:
+        """Return the messages to send now, as (group, message)."""
+        if now >= self._sample_at:
+            self._take_samples(now)
+        groups: dict[int, list[Flight]] = {group: [] for group in self.invalidator.acks}
+        if self.fetches.unsent:
+            self.fetches.take_unsent(groups)
+        for group, lease in self.leases.items():
+            if now >= lease.sent_at + RENEW_S and lease.lines > 0 and group not in groups:
+                groups[group] = []
+        wanted: list[tuple[int, Wants]] = []
+        for group, flights in groups.items():
+            wanted += self._wants(group, flights, now)
+        return wanted
+
+    def _wants(self, group: int, flights: list[Flight], now: float) -> list[tuple[int, Wants]]:
+        acks = self.invalidator.take_acks(group)
+        self.counts["acked"] += len(acks)
+        capacity = self.lines.capacity()
+        lease, wanted = self.leases.get(group), []
+        while True:
+            number = self._next_number(now)
+            # Acknowledgements go first, because a fetch may be for the same line.
+            acked, acks = acks[:ROWS_MAX], acks[ROWS_MAX:]
+            room = ROWS_MAX - len(acked)
+            part, flights = flights[:room], flights[room:]
+            for flight in part:
+                flight.first = flight.first or number
+                flight.sent_at = now
+                flight.tries += 1
+                self._scan_at = min(self._scan_at, now + _backoff(flight.tries))
+            renew = lease is not None and lease.lines > 0 and now >= lease.sent_at + RENEW_S
+            if lease is not None and (renew or part):
+                lease.sent_at = now
+            fetches = tuple((*flight.name, flight.how) for flight in part)
+            wanted.append((group, Wants(number, capacity, renew, fetches, tuple(acked))))
+            if not flights and not acks:
+                return wanted
+
+    # Time
+
+    def deadline(self) -> float | None:
+        """When `on_deadline` is due; it may be a little early."""
+        oldest = FOREVER
+        for lease in self.leases.values():
+            if lease.sent_at < oldest and lease.lines > 0:
+                oldest = lease.sent_at
+        found = min(self._scan_at, oldest + RENEW_S)
+        return found if found < FOREVER else None
+
+    def on_deadline(self, now: float) -> None:
+        """Retry unanswered fetches and time out readers. `flush` renews leases."""
+        if now < self._scan_at:
+            return
+        self._scan_at = FOREVER
+        for flight in list(self.flights.values()):
+            if flight.waiters and now >= flight.waiters[0].arrived_at + self._timeout_s:
+                late = flight.take_timed_out(now, self._timeout_s)
+                if not flight.waiters:
+                    self._fail(flight, late, SILENT)
+                    continue
+                self.answered += [(waiter.who, SILENT) for waiter in late]
+            retry_at = flight.sent_at + _backoff(flight.tries)
+            if flight.first and now >= retry_at:
+                self.fetches.resend(flight)
+            elif flight.first:
+                self._scan_at = min(self._scan_at, retry_at)
+            if flight.waiters:
+                self._scan_at = min(self._scan_at, flight.waiters[0].arrived_at + self._timeout_s)
+        if len(self.flights) > SCAN_FREELY_MAX:
+            self._scan_at = max(self._scan_at, now + SCAN_PAUSE_S * len(self.flights))
+
+    def drop(self) -> None:
+        """Forget all lines, leases and requests. Message numbers keep rising."""
+        self.leases.clear()
+        self.fetches.clear()
+        self.writes.clear()
+        self.lines.reset()
+
+    def status(self) -> dict[str, Any]:
+        return {
+            "hits": self.lines.hits(),
+            "misses": {cause: self.counts[cause] for cause in CAUSES},
+            **self.lines.status(),
+            "fetching": len(self.flights),
+            **{name: count for name, count in self.counts.items() if name not in CAUSES},
+        }
+
+    def check(self) -> None:
+        """Assert the invariants; the simulator calls it."""
+        self.lines.check(self.leases.values())
+        self.fetches.check()
+
+
+def _backoff(tries: int) -> float:
+    return float(min(RETRY_MAX_S, RETRY_S * 2 ** min(tries - 1, 10)))

@@ -1,0 +1,144 @@
+"""Fetches in flight. Concurrent misses of one name share a fetch (single flight).
+
+A fetch sent after a reader arrived may always answer it. An earlier fetch may only if the lease is
+valid and no invalidation or own write overtook it. These are the transient states IS_D and IS_DI.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from ..eviction import FOREVER, Line
+from ..messages import LINEAR, SAMPLE, Name
+
+FLIGHTS_MAX = 10_000
+WAITERS_MAX = 10_000
+"""Readers per fetch; more are refused."""
+
+
+class Waiter:
+    """A waiting reader. `joined` is the first message number sent after it arrived."""
+
+    __slots__ = ("arrived_at", "joined", "who")
+
+    def __init__(self, who: Any, joined: int, arrived_at: float) -> None:
+        self.who = who
+        self.joined = joined
+        self.arrived_at = arrived_at
+
+
+class Sample:
+    """A hit being verified against the home. An invalidation or own write makes it `void`."""
+
+    __slots__ = ("line", "void")
+
+    def __init__(self, line: Line) -> None:
+        self.line = line
+        self.void = False
+
+
+class Flight:
+    """One fetch. `first` is the number of the first message that carried it, 0 while unsent.
+
+    A fill must not be cached if it is older than `floor` or answers a number up to `barrier`.
+    """
+
+    __slots__ = (
+        "barrier",
+        "first",
+        "floor",
+        "group",
+        "how",
+        "name",
+        "sent_at",
+        "tries",
+        "waiters",
+    )
+
+    def __init__(self, name: Name, how: int, group: int) -> None:
+        self.name = name
+        self.how = how
+        self.group = group
+        self.waiters: list[Waiter] = []
+        self.first = 0
+        self.floor = 0
+        self.barrier = 0
+        self.sent_at = -FOREVER
+        self.tries = 0
+
+    def take_answered(self, number: int, good: bool) -> list[Waiter]:
+        """Remove the readers that arrived before message `number`, or all if the fill is `good`."""
+        waiters = self.waiters
+        if good:
+            self.waiters = []
+            return waiters
+        answered = [waiter for waiter in waiters if waiter.joined <= number]
+        self.waiters = [waiter for waiter in waiters if waiter.joined > number]
+        return answered
+
+    def take_timed_out(self, now: float, timeout_s: float) -> list[Waiter]:
+        waiters = self.waiters  # In arrival order.
+        self.waiters = [waiter for waiter in waiters if waiter.arrived_at + timeout_s > now]
+        return waiters[: len(waiters) - len(self.waiters)]
+
+
+class FetchTable:
+    """All fetches by (name, fetch mode), and those among them that are due to be sent."""
+
+    def __init__(self, group_of: Callable[[Name], int]) -> None:
+        self.flights: dict[tuple[Name, int], Flight] = {}
+        self.unsent: dict[tuple[Name, int], Flight] = {}
+        self._group_of = group_of
+
+    def start(self, name: Name, how: int) -> Flight | None:
+        """Add a fetch; None if there are too many."""
+        if len(self.flights) >= FLIGHTS_MAX:
+            return None
+        flight = Flight(name, how, self._group_of(name))
+        self.flights[name, how] = self.unsent[name, how] = flight
+        return flight
+
+    def resend(self, flight: Flight) -> None:
+        self.unsent[flight.name, flight.how] = flight
+
+    def finish(self, flight: Flight) -> None:
+        """Remove a fetch, or start it afresh for the readers it could not answer."""
+        key = (flight.name, flight.how)
+        if flight.waiters:
+            flight.first = flight.floor = flight.barrier = flight.tries = 0
+            flight.sent_at = -FOREVER
+            self.unsent[key] = flight
+        else:
+            del self.flights[key]
+            self.unsent.pop(key, None)
+
+    def overtake(self, name: Name, floor: int = 0, barrier: int = 0) -> None:
+        """Mark fetches already sent as overtaken by an invalidation or an own write."""
+        flight = self.flights.get((name, LINEAR))
+        if flight is not None and flight.first:
+            flight.floor = max(flight.floor, floor)
+            flight.barrier = barrier or flight.barrier
+        sampled = self.flights.get((name, SAMPLE))
+        if sampled is not None:
+            for waiter in sampled.waiters:
+                waiter.who.void = True
+
+    def take_unsent(self, groups: dict[int, list[Flight]]) -> None:
+        """Move unsent fetches into `groups`, except those whose group is still unknown."""
+        unsent, self.unsent = self.unsent, {}
+        for key, flight in unsent.items():
+            flight.group = flight.group or self._group_of(flight.name)
+            if flight.group:
+                groups.setdefault(flight.group, []).append(flight)
+            else:
+                self.unsent[key] = flight
+
+    def clear(self) -> None:
+        self.flights.clear()
+        self.unsent.clear()
+
+    def check(self) -> None:
+        for (name, how), flight in self.flights.items():
+            assert (flight.name, flight.how) == (name, how)
+            assert flight.waiters or flight.first, "an unsent fetch has no reader"

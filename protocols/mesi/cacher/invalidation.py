@@ -1,0 +1,94 @@
+"""Drops a cacher's lines when a home invalidates them or its own client writes them.
+
+A line is dropped before the invalidation is acknowledged. A fetch or write response that the
+invalidation overtook must not be cached, so those in flight are marked. The sending side is
+`home/invalidation.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from ..eviction import COHERENCE
+from ..messages import Name
+from .fetches import FetchTable
+from .lines import LineTable
+
+
+@dataclass(slots=True)
+class OwnWrites:
+    """This client's unanswered writes of one name (transient states IM_A and SM_A).
+
+    `number` is that of the latest. `floor` is the highest invalidation received meanwhile.
+    """
+
+    count: int = 0
+    number: int = 0
+    floor: int = 0
+
+
+class Invalidator:
+    def __init__(
+        self, lines: LineTable, fetches: FetchTable, group_of: Callable[[Name], int]
+    ) -> None:
+        self.writes: dict[Name, OwnWrites] = {}
+        self.acks: dict[int, dict[Name, int]] = {}
+        """Floors to acknowledge in the next message, by group."""
+        self._lines = lines
+        self._fetches = fetches
+        self._group_of = group_of
+
+    def invalidate(self, group: int, name: Name, floor: int, acknowledge: bool) -> None:
+        """Drop the line if it is older than `floor`. An empty key means the whole cache."""
+        if name[1]:
+            shelf = self._lines.find(name[0])
+            line = shelf.lines.get(name) if shelf is not None else None
+            if shelf is not None and line is not None and line.as_of < floor:
+                shelf.drop(name, COHERENCE)
+            self._raise_floor(name, floor)
+        else:
+            self._invalidate_cache(group, name[0], floor)
+        if acknowledge:
+            acks = self.acks.setdefault(group, {})
+            acks[name] = max(floor, acks.get(name, 0))
+
+    def take_acks(self, group: int) -> list[tuple[str, str, int]]:
+        return [(*name, floor) for name, floor in self.acks.pop(group, {}).items()]
+
+    def begin_write(self, name: Name, number: int) -> None:
+        shelf = self._lines.of(name)
+        own = self.writes.get(name)
+        if own is None:
+            own = self.writes[name] = OwnWrites()
+        shelf.drop(name, COHERENCE)
+        own.count += 1
+        own.number = number
+        shelf.writing[name] = own.count
+        self._fetches.overtake(name, barrier=number)
+
+    def end_write(self, name: Name) -> OwnWrites:
+        own, shelf = self.writes[name], self._lines.of(name)
+        own.count -= 1
+        if own.count:
+            shelf.writing[name] = own.count
+        else:
+            del self.writes[name]
+            shelf.writing.pop(name, None)  # The write may predate this LRU cache.
+        return own
+
+    def _raise_floor(self, name: Name, floor: int) -> None:
+        self._fetches.overtake(name, floor)
+        own = self.writes.get(name)
+        if own is not None:
+            own.floor = max(own.floor, floor)
+
+    def _invalidate_cache(self, group: int, cache: str, floor: int) -> None:
+        shelf = self._lines.find(cache)
+        if shelf is not None:
+            for name, line in list(shelf.lines.items()):  # An atomic copy: hits reorder it.
+                if name[0] == cache and line.as_of < floor and self._group_of(name) == group:
+                    shelf.drop(name, COHERENCE)
+        for name in [name for name, _ in self._fetches.flights] + list(self.writes):
+            if name[0] == cache and self._group_of(name) == group:
+                self._raise_floor(name, floor)

@@ -1,0 +1,1 @@
+"""The leader's side of the cache protocol. Start at `home.py`."""

@@ -1,0 +1,160 @@
+"""The interface between a home, which keeps cachers coherent, and the backend with its values."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol
+
+import msgspec
+
+from ...plugin import Command, Failure, GroupId, Operation, Port, Request, Result
+from ...replica import MEMORYLESS
+from ..machine import CacheMachine, Row
+from ..messages import Clear, Name
+from .directory import Route
+
+RETRY_S = 0.1
+
+FetchKey = tuple[str, Name, int]
+
+
+class Fetch(msgspec.Struct, frozen=True, gc=False):
+    """A cacher's request for one line, sent in its message `number`."""
+
+    cacher: str
+    route: Route
+    capacity: int
+    name: Name
+    how: int
+    number: int
+
+    @property
+    def key(self) -> FetchKey:
+        """Equal for a fetch and its retries."""
+        return self.cacher, self.name, self.how
+
+
+class Write:
+    """A client's write in progress. A retry replaces `request`, so the latest copy is answered."""
+
+    __slots__ = ("began_at", "name", "operation", "position", "request", "result")
+
+    def __init__(self, request: Request, position: int, began_at: float) -> None:
+        self.request = request
+        self.position = position
+        operation: Any = request.operations[position]
+        self.operation = operation
+        self.name: Name = (operation.cache, "" if type(operation) is Clear else operation.key)
+        self.began_at = began_at
+        self.result: Result | None = None
+
+    @property
+    def identity(self) -> tuple[int, int]:
+        return self.request.client, self.request.sequences[self.position]
+
+
+class Host(Protocol):
+    """What a backend may use of its home. `Home` documents the methods."""
+
+    port: Port
+    group: GroupId
+    term: int
+    machine: CacheMachine
+    serving: bool
+    serving_at: float
+
+    def fill(
+        self,
+        fetch: Fetch,
+        version: int = 0,
+        value: bytes | None = None,
+        ttl_us: int = -1,
+        failure: Failure | None = None,
+    ) -> None: ...
+    def written(self, writes: Sequence[Write], results: Sequence[Result]) -> None: ...
+    def reply(self, request: Request, position: int, result: Result) -> None: ...
+    def read_barrier(self, done: Callable[[bool], None]) -> None: ...
+    def refuse_waiting(self, failure: Failure) -> None: ...
+    def suspend(self) -> None: ...
+    def has_holders(self) -> bool: ...
+    def is_writing(self, name: Name) -> bool: ...
+
+
+class Callback:
+    """The token of a proposal or store task. `done` gets the results, outcome or `Failure`,
+    unless the home has closed."""
+
+    __slots__ = ("done", "home")
+
+    def __init__(self, home: Host, done: Callable[[Any], None]) -> None:
+        self.home = home
+        self.done = done
+
+
+class Backend(ABC):
+    """Reads and writes the values of one home. It knows nothing of holders or invalidations."""
+
+    ready = True
+    """While false, the home serves no reads and calls `prepare` every turn."""
+
+    remote = False
+    """Reads complete later. Writes of one name then run one at a time, since each may have to read
+    the result of the previous one."""
+
+    @abstractmethod
+    def read(self, fetch: Fetch) -> None:
+        """Look up a value and pass it to `Host.fill`, now or later."""
+
+    @abstractmethod
+    def query(self, queries: list[tuple[Request, int]], began_at: float) -> int:
+        """Answer `Size` and `ListKeys` through `Host.reply`. Return how many were taken."""
+
+    @abstractmethod
+    def write(self, write: Write) -> None:
+        """Store a write and pass its result to `Host.written`, now or later."""
+
+    @abstractmethod
+    def peek(self, name: Name) -> Row | None:
+        """Return the value of a name that was just written, if it is known without I/O."""
+
+    @abstractmethod
+    def deadline(self) -> float | None: ...
+
+    @abstractmethod
+    def on_deadline(self) -> None: ...
+
+    def propose_writes(self) -> None:  # noqa: B027
+        """Propose the writes that `write` has batched."""
+
+    # Only remote backends need the rest.
+
+    def prepare(self) -> None:  # noqa: B027
+        """Work towards `ready`."""
+
+    def send_tasks(self) -> None:  # noqa: B027
+        """Start the I/O that has been batched."""
+
+    def cancel_reads(self, name: Name) -> Sequence[Fetch]:
+        """Abandon and return the reads in progress that a write of `name` may overtake."""
+        return ()
+
+
+def client_command(
+    writes: Sequence[Write], request: Request, operations: list[Operation]
+) -> Command:
+    """Build a log entry under the client's sequence numbers, so that retries are deduplicated."""
+    sequences = [write.request.sequences[write.position] for write in writes]
+    return Command(
+        request.plugin,
+        request.client,
+        request.session,
+        request.done_below,
+        request.not_after_us,
+        sequences,
+        operations,
+    )
+
+
+def internal_command(operation: Operation) -> Command:
+    return Command("mesi", 0, 0, 0, 0, [MEMORYLESS], [operation])

@@ -1,0 +1,98 @@
+"""The default backend: values live in the replicated state machine."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from ...plugin import Failure, Request, Result
+from ..machine import Row
+from ..messages import Expire, Name
+from .backend import (
+    RETRY_S,
+    Backend,
+    Callback,
+    Fetch,
+    Host,
+    Write,
+    client_command,
+    internal_command,
+)
+
+EXPIRIES_MAX = 256
+"""Values expired by one log entry."""
+
+QUERIES_S = 0.01
+"""After this much of a turn, the remaining queries wait for the next."""
+
+
+class EmbeddedBackend(Backend):
+    def __init__(self, home: Host) -> None:
+        self._home = home
+        self._port = home.port
+        self._group = home.group
+        self._machine = home.machine
+        self._unproposed: dict[Request, list[Write]] = {}
+        self._expiring = False
+        self._expire_at = 0.0
+
+    def read(self, fetch: Fetch) -> None:
+        row = self._machine.look(fetch.name)
+        if row is None:
+            self._home.fill(fetch)
+            return
+        ttl_us = -1
+        if row.deadline_us:
+            ttl_us = max(0, row.deadline_us - self._port.log_time_us(self._group))
+        self._home.fill(fetch, row.version, row.value, ttl_us)
+
+    def query(self, queries: list[tuple[Request, int]], began_at: float) -> int:
+        moment = self._port.moment(self._group)
+        for index, (request, position) in enumerate(queries):
+            if index and self._port.clock() > began_at + QUERIES_S:
+                return index
+            result = self._machine.query(moment, request.operations[position])
+            self._home.reply(request, position, result)
+        return len(queries)
+
+    def peek(self, name: Name) -> Row | None:
+        return self._machine.look(name)
+
+    def write(self, write: Write) -> None:
+        self._unproposed.setdefault(write.request, []).append(write)
+
+    def propose_writes(self) -> None:
+        unproposed, self._unproposed = self._unproposed, {}
+        for request, writes in unproposed.items():
+            command = client_command(writes, request, [write.operation for write in writes])
+            token = Callback(self._home, partial(self._on_applied, writes))
+            self._port.propose(self._group, command, token)
+
+    def _on_applied(self, writes: list[Write], results: Sequence[Result] | Failure) -> None:
+        if isinstance(results, Failure):
+            results = [results] * len(writes)
+        self._home.written(writes, results)
+
+    # Expiry
+
+    def deadline(self) -> float | None:
+        next_us = self._machine.deadlines.next_us()
+        if next_us is None or self._expiring:
+            return None
+        # Log time may run slower than the clock, so this may be early.
+        left_us = max(0, next_us - self._port.log_time_us(self._group))
+        return max(self._expire_at, self._port.now() + left_us / 1e6)
+
+    def on_deadline(self) -> None:
+        if self._expiring or self._port.now() < self._expire_at:
+            return
+        rows = self._machine.due(self._port.log_time_us(self._group), EXPIRIES_MAX)
+        if rows:
+            self._expiring = True
+            token = Callback(self._home, self._on_expired)
+            self._port.propose(self._group, internal_command(Expire(tuple(rows))), token)
+
+    def _on_expired(self, results: Sequence[Result] | Failure) -> None:
+        self._expiring = False
+        if isinstance(results, Failure):
+            self._expire_at = self._port.now() + RETRY_S

@@ -1,0 +1,273 @@
+"""The backend for values in an external store such as Redis.
+
+The Raft log is the store's write-ahead log. A write is resolved against the stored value, committed
+once, saved under the version that the log gave it, and only then answered.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import islice
+from typing import Any
+
+import msgspec
+
+from ...errors import NOT_REMEMBERED, Code
+from ...plugin import Failure, Request, Result
+from ..machine import Row
+from ..messages import Clear, Cleared, KeyList, Name, Resolve, Saved, Set, Size, Sized
+from ..store import (
+    SAME_END,
+    Keep,
+    Kept,
+    Load,
+    Loaded,
+    Save,
+    Scan,
+    Scanned,
+    Stored,
+    Tallied,
+    Tally,
+    Wipe,
+    Wiped,
+)
+from .backend import (
+    Backend,
+    Callback,
+    Fetch,
+    FetchKey,
+    Host,
+    Write,
+    client_command,
+    internal_command,
+)
+from .resolve import cleared, resolve
+from .store_connection import ROWS_MAX, StoreConnection, first_batch, with_remaining_ttl
+
+CHECKPOINT_S = 0.5
+"""Interval between log entries that record which writes are saved."""
+
+UNSAVED_BYTES_MAX = 256 << 20
+"""Every replica holds unsaved writes in memory. Above this size, new writes are refused."""
+
+PROBE_S = 1.0
+"""While lines are cached, check this often that the store has not lost its data."""
+
+BACKLOG = Failure(Code.BUSY, "too many writes are waiting for the cache's store; retry later")
+
+
+@dataclass(slots=True)
+class PendingLoad:
+    """A name being loaded, either to resolve a `write` or to answer `fetches`."""
+
+    name: Name
+    write: Write | None = None
+    fetches: dict[FetchKey, Fetch] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class PendingClear:
+    """A clear that has removed `count` keys and reached the key `after` in the store `run`."""
+
+    write: Write
+    version: int
+    count: int = 0
+    run: str = ""
+    after: str = ""
+
+
+class ExternalBackend(Backend):
+    remote = True
+
+    def __init__(self, home: Host) -> None:
+        self._home = home
+        self._port = home.port
+        self._group = home.group
+        self._machine = home.machine
+        self._store = StoreConnection(home)
+        self._checkpoint_at = 0.0
+        self._probe_at = 0.0
+        self._loading: dict[Name, PendingLoad] = {}
+        self._to_load: list[PendingLoad] = []
+        self._to_save: dict[Name, tuple[Write, Result, Keep]] = {}
+        self._to_wipe: list[PendingClear] = []
+
+    @property
+    def ready(self) -> bool:  # type: ignore[override]  # a plain attribute is faster for the others
+        return self._store.ready
+
+    def prepare(self) -> None:
+        self._store.recover()
+
+    # Reads
+
+    def read(self, fetch: Fetch) -> None:
+        load = self._loading.get(fetch.name)
+        if load is None:
+            load = self._loading[fetch.name] = PendingLoad(fetch.name)
+            self._to_load.append(load)
+        load.fetches[fetch.key] = fetch
+
+    def cancel_reads(self, name: Name) -> list[Fetch]:
+        names = [name] if name[1] else [one for one in self._loading if one[0] == name[0]]
+        loads = [self._loading.pop(one) for one in names if one in self._loading]
+        return [fetch for load in loads for fetch in load.fetches.values()]
+
+    def _on_loaded(self, loads: list[PendingLoad], outcome: Any) -> None:
+        failure = None if type(outcome) is Loaded else outcome
+        rows: Sequence[Kept | None] = outcome.rows if failure is None else [None] * len(loads)
+        self._to_load[:0] = loads[len(rows) :]  # These did not fit the response.
+        for load, row in zip(loads, rows, strict=False):
+            if load.write is not None:
+                self._resolve(load.write, row, failure)
+            elif self._loading.get(load.name) is load:  # Not cancelled by a write.
+                del self._loading[load.name]
+                for fetch in load.fetches.values():
+                    if row is None:
+                        self._home.fill(fetch, failure=failure)
+                    else:
+                        self._home.fill(fetch, row.version, row.value, row.ttl_us)
+
+    def query(self, queries: list[tuple[Request, int]], began_at: float) -> int:
+        for request, position in queries:
+            query: Any = request.operations[position]
+            counts = type(query) is Size
+            task = Tally(query.cache) if counts else Scan(query.cache, query.after, query.count)
+            self._store.call(task, partial(self._on_queried, request, position))
+        return len(queries)
+
+    def _on_queried(self, request: Request, position: int, outcome: Any) -> None:
+        result: Result = outcome
+        if type(outcome) is Tallied:
+            result = Sized(outcome.count, outcome.bytes)
+        elif type(outcome) is Scanned:
+            result = KeyList(outcome.keys, outcome.more)
+        self._home.reply(request, position, result)
+
+    def peek(self, name: Name) -> Row | None:
+        keep = self._machine.unsaved.get(name)
+        if keep is None or keep.value is None:
+            return None
+        return Row(keep.version, keep.value)
+
+    # Writes: load, resolve, commit, save
+
+    def write(self, write: Write) -> None:
+        if type(write.operation) is Clear:
+            self._propose(write, cleared(write.name[0]))
+        elif type(write.operation) is Set:
+            self._resolve(write, None, None)
+        else:
+            self._to_load.append(PendingLoad(write.name, write))
+
+    def _resolve(self, write: Write, row: Kept | None, failure: Failure | None) -> None:
+        resolved = failure or resolve(write.operation, row)
+        if self._machine.unsaved_bytes > UNSAVED_BYTES_MAX:
+            resolved = BACKLOG
+        if isinstance(resolved, Failure):
+            # This bypasses deduplication, so an earlier copy of the request may have succeeded.
+            detail = (*resolved.detail, NOT_REMEMBERED)
+            self._home.written([write], [msgspec.structs.replace(resolved, detail=detail)])
+        else:
+            self._propose(write, resolved)
+
+    def _propose(self, write: Write, resolved: Resolve) -> None:
+        token = Callback(self._home, partial(self._on_applied, write))
+        self._port.propose(self._group, client_command([write], write.request, [resolved]), token)
+
+    def _on_applied(self, write: Write, results: Sequence[Result] | Failure) -> None:
+        result = results if isinstance(results, Failure) else results[0]
+        keep = self._machine.unsaved.get(write.name)
+        if isinstance(result, Cleared):
+            self._to_wipe.append(PendingClear(write, result.version))
+        elif isinstance(result, Failure) or keep is None:
+            self._home.written([write], [result])
+        else:
+            self._to_save[write.name] = (write, result, keep)
+
+    def _on_saved(self, saves: dict[Name, tuple[Write, Result, Keep]], outcome: Any) -> None:
+        if type(outcome) is Stored:
+            for name, (write, result, keep) in saves.items():
+                self._store.saved[name] = keep.version
+                self._home.written([write], [result])
+        else:  # The writes are committed, so retry until they are saved.
+            self._to_save.update(saves)
+            self._store.back_off()
+
+    def _on_wiped(self, clear: PendingClear, outcome: Any) -> None:
+        if type(outcome) is not Wiped:
+            self._store.back_off()
+        else:
+            clear.count += outcome.count
+            clear.after = outcome.after
+            if not outcome.after:
+                self._store.saved[clear.write.name] = clear.version
+                self._home.written([clear.write], [Cleared(clear.count, clear.version)])
+                return
+        self._to_wipe.append(clear)
+
+    # Batched I/O and timers
+
+    def send_tasks(self) -> None:
+        store = self._store
+        if not store.ready:
+            return
+        loads, self._to_load = self._to_load, []
+        for start in range(0, len(loads), ROWS_MAX):
+            part = loads[start : start + ROWS_MAX]
+            names = tuple(load.name for load in part)
+            store.call(Load(store.token, names), partial(self._on_loaded, part))
+        if self._port.now() < store.retry_at:
+            return
+        clears, self._to_wipe = self._to_wipe, []
+        for clear in clears:
+            if clear.run != store.run:  # A restarted store may have the removed keys again.
+                clear.run, clear.after = store.run, ""
+            task = Wipe(store.token, clear.write.name[0], clear.version, clear.after)
+            store.call(task, partial(self._on_wiped, clear))
+        now_us = self._port.log_time_us(self._group)
+        while self._to_save:
+            # A refused or repeated write finds an earlier value, which may have expired since.
+            keeps = [keep for _, _, keep in islice(self._to_save.values(), ROWS_MAX)]
+            rows = first_batch(
+                [k if k.ttl_us == SAME_END else with_remaining_ttl(k, now_us) for k in keeps]
+            )
+            sent = list(islice(self._to_save, len(rows)))
+            saves = {name: self._to_save.pop(name) for name in sent}
+            store.call(Save(store.token, tuple(rows)), partial(self._on_saved, saves))
+
+    def deadline(self) -> float | None:
+        if not self._store.ready:
+            return self._store.recover_at()
+        times = []
+        if self._machine.unsaved:
+            times.append(self._checkpoint_at)
+        if self._to_save or self._to_wipe:
+            times.append(self._store.retry_at)
+        if self._home.has_holders():
+            times.append(self._probe_at)
+        return min(times, default=None)
+
+    def on_deadline(self) -> None:
+        store, now = self._store, self._port.now()
+        if store.ready and self._home.has_holders() and now >= self._probe_at:
+            self._probe_at = now + PROBE_S
+            store.call(Load(store.token, ()), _ignore)  # Every call checks the store's identity.
+        if store.ready and now >= self._checkpoint_at:
+            self._checkpoint_at = now + CHECKPOINT_S
+            self._checkpoint()
+
+    def _checkpoint(self) -> None:
+        """Log all saved versions, so that replicas can free them."""
+        store, unsaved = self._store, self._machine.unsaved
+        rows = [(*n, k.version) for n, k in unsaved.items() if store.saved.get(n) == k.version]
+        for start in range(0, len(rows), ROWS_MAX):
+            command = internal_command(Saved(tuple(rows[start : start + ROWS_MAX])))
+            self._port.propose(self._group, command, Callback(self._home, _ignore))
+        store.saved = {name: version for name, version in store.saved.items() if name in unsaved}
+
+
+def _ignore(outcome: object) -> None:
+    pass

@@ -1,0 +1,346 @@
+"""The home of one partition in one Raft term: grants lines and leases to cachers.
+
+A home has a `Directory` of holders, a `WriteScheduler`, an `InvalidationTracker`, an `Outbox` and a
+`Backend` with the values.
+
+It serves nothing until the leases of earlier homes have expired. So for `ROUND_S` after the start
+of a confirmed read round no other home can have served, and it answers reads without a new round.
+It always records a holder before granting it a line.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from ...errors import Code
+from ...plugin import Failure, GroupId, Port, Request, Result
+from ..machine import CacheMachine
+from ..messages import LINEAR, Add, Attended, Cas, Fill, Grants, Name, Set, Wants, Written
+from ..replies import Replies
+from ..timing import HOME_LEASE_S, ROUND_S, TAKEOVER_S, TTL_SHARE
+from .backend import Backend, Fetch, Host, Write
+from .directory import Directory, Holder, Route
+from .invalidation import InvalidationTracker
+from .outbox import Outbox, Publish, Send
+from .writes import WriteScheduler
+
+FETCHES_MAX = 100_000
+"""Waiting fetches per home. More are dropped, and cachers retry them."""
+
+SWEEP_S = 0.5
+"""Interval between scans for expired leases."""
+
+LOST = Failure(Code.LEADER_LOST, "the partition's leader changed during the request; retry")
+
+
+class PendingWants:
+    """One cacher's `Wants` since the last read round, merged, and the `requests` they came in."""
+
+    __slots__ = ("capacity", "fetches", "number", "requests", "route")
+
+    def __init__(self, route: Route) -> None:
+        self.route = route
+        self.number = 0
+        self.capacity = 0
+        self.fetches: dict[tuple[Name, int], int] = {}
+        self.requests: list[tuple[Request, int]] = []
+
+
+class ReadRound(NamedTuple):
+    """The token of a Raft read round: what waits for it."""
+
+    home: Home
+    began_at: float
+    wants: dict[str, PendingWants]
+    queries: list[tuple[Request, int]]
+    done: Callable[[bool], None] | None = None
+
+
+class Home:
+    """The driver calls `flush` at the end of each turn, and `settle` after any later event."""
+
+    def __init__(
+        self,
+        port: Port,
+        group: GroupId,
+        term: int,
+        replies: Replies,
+        send: Send,
+        publish: Publish,
+        backend: Callable[[Host], Backend],
+    ) -> None:
+        machine = port.machine(group)
+        assert isinstance(machine, CacheMachine)
+        self.port = port
+        self.group = group
+        self.term = term
+        self.machine = machine
+        self.serving = False
+        self.serving_at = port.clock() + TAKEOVER_S
+        self.until = 0.0
+        """No other home can serve before this time."""
+        self.closed = False
+        self.counts = {"fetches": 0}
+        self._replies = replies
+        self._wants: dict[str, PendingWants] = {}
+        self._queries: list[tuple[Request, int]] = []
+        self._unconfirmed_fetches = 0
+        self._sweep_at = 0.0
+        self._settling = False
+
+        self.directory = Directory()
+        self.outbox = Outbox(group, term, self.directory, replies, send, publish)
+        self.invalidations = InvalidationTracker(self.directory, self.outbox)
+        self.backend = backend(self)
+        self.writes = WriteScheduler(port, group, self.backend, self.invalidations, self._respond)
+
+    # Requests
+
+    def write(self, request: Request, position: int) -> None:
+        self.writes.submit(request, position, not self.serving)
+
+    def query(self, request: Request, position: int) -> None:
+        """Accept a `Size` or `ListKeys`."""
+        self._queries.append((request, position))
+
+    def want(
+        self, cacher: str, route: Route, wants: Wants, reply_to: tuple[Request, int] | None = None
+    ) -> None:
+        """Accept a cacher's acknowledgements, fetches and lease renewal."""
+        if wants.acks or not wants.capacity:
+            self.writes.invalidated(self.invalidations.acknowledge(cacher, wants))
+        if not wants.fetches and not wants.renew:
+            if reply_to is not None and not wants.capacity:
+                self._replies.add(*reply_to, Attended(Grants(self.term)))
+            return
+        pending = self._wants.get(cacher)
+        if pending is None:
+            pending = self._wants[cacher] = PendingWants(route)
+        pending.route = route
+        pending.number = max(pending.number, wants.number)
+        pending.capacity = wants.capacity
+        waiting = self._unconfirmed_fetches + self.writes.blocked_fetches
+        if waiting + len(wants.fetches) <= FETCHES_MAX:
+            for cache, key, how in wants.fetches:
+                fetch = ((cache, key), how)
+                self._unconfirmed_fetches += fetch not in pending.fetches
+                pending.fetches[fetch] = max(pending.fetches.get(fetch, 0), wants.number)
+        if reply_to is not None:
+            pending.requests.append(reply_to)
+
+    # Read rounds
+
+    def confirmed(self, read: ReadRound) -> None:
+        """A majority has confirmed this node's leadership."""
+        self.until = max(self.until, read.began_at + ROUND_S)
+        if read.done is not None:
+            read.done(True)
+        else:
+            self._answer(read)
+
+    def refused(self, read: ReadRound, failure: Failure) -> None:
+        """Fail everything that waited for the round."""
+        requests = list(read.queries)
+        for pending in read.wants.values():
+            self._unconfirmed_fetches -= len(pending.fetches)
+            requests += pending.requests
+        for request, position in requests:
+            self._replies.add(request, position, failure)
+        if read.done is not None:
+            read.done(False)
+
+    def _take_waiting(self, now: float) -> ReadRound:
+        read = ReadRound(self, now, self._wants, self._queries)
+        self._wants, self._queries = {}, []
+        return read
+
+    def _answer(self, read: ReadRound) -> None:
+        now = self.port.clock()
+        for cacher, pending in read.wants.items():
+            route, capacity = pending.route, pending.capacity
+            self._unconfirmed_fetches -= len(pending.fetches)
+            self._renew(cacher, route, capacity, pending.number, now)
+            self.outbox.to_cacher(cacher, route).requests += pending.requests
+            for (name, how), number in pending.fetches.items():
+                self.writes.read_after_writes(Fetch(cacher, route, capacity, name, how, number))
+        if read.queries:
+            taken = self.backend.query(read.queries, now)
+            self._queries += read.queries[taken:]
+
+    # Granting leases and lines
+
+    def _renew(
+        self, cacher: str, route: Route, capacity: int, number: int, now: float
+    ) -> Holder | None:
+        """Extend the cacher's lease, or remind it of its overdue acknowledgements."""
+        holder = self.directory.holder(cacher, route, capacity, now)
+        if holder is None:
+            return None
+        grants = self.outbox.to_holder(holder)
+        if self.directory.extend_lease(holder, now):
+            grants.leased = max(grants.leased, number)
+        else:
+            grants.owed.update((name, floor) for name, (floor, _) in holder.owes.items())
+        return holder
+
+    def _record_reader(self, fetch: Fetch, as_of: int) -> bool:
+        """Record the cacher as a holder of the line. True if it is the only one."""
+        directory, now = self.directory, self.port.clock()
+        holder = directory.holders.get(fetch.cacher)
+        if holder is None or holder.until <= now:
+            holder = self._renew(fetch.cacher, fetch.route, fetch.capacity, fetch.number, now)
+            if holder is None:
+                return False
+        downgraded = directory.share(fetch.name, holder)
+        if downgraded is not None:
+            self.outbox.to_holder(downgraded).shared.append(fetch.name)
+        exclusive = directory.record(holder, fetch.name, fetch.number, as_of, now)
+        self.invalidations.trim(holder, as_of + 1, now)
+        return exclusive
+
+    def _respond(self, write: Write, result: Result) -> None:
+        operation = write.operation
+        near = type(operation) in (Set, Add, Cas) and operation.number
+        if near and type(result) is Written and result.done:
+            result = self._grant_to_writer(write, result)
+        self._replies.add(write.request, write.position, result)
+
+    def _grant_to_writer(self, write: Write, result: Written) -> Written:
+        """Let the writer's near cache keep the value, if it is still the current one."""
+        holder, now = self.directory.holders.get(str(write.request.client)), self.port.clock()
+        row = self.backend.peek(write.name)
+        if holder is None or holder.until <= now or row is None or row.version != result.version:
+            return result
+        if row.deadline_us:
+            # The writer goes by its own TTL, which another client may have shortened since.
+            left_us = row.deadline_us - self.port.log_time_us(self.group)
+            if not 0 < write.operation.ttl_us * TTL_SHARE <= left_us:
+                return result
+        # A commit in this term proves leadership as well as a read round does.
+        if not self.directory.extend_lease(holder, now):
+            return result
+        self.directory.record(holder, write.name, write.operation.number, result.version, now)
+        self.invalidations.trim(holder, self.port.moment(self.group).number + 1, now)
+        return Written(True, result.version, self.term, holder.session)
+
+    # Called by the backend
+
+    def fill(
+        self,
+        fetch: Fetch,
+        version: int = 0,
+        value: bytes | None = None,
+        ttl_us: int = -1,
+        failure: Failure | None = None,
+    ) -> None:
+        """Answer a fetch. The defaults mean that the key is absent."""
+        self.counts["fetches"] += 1
+        as_of, how = self.port.moment(self.group).number, fetch.how
+        exclusive = failure is None and how == LINEAR and self._record_reader(fetch, as_of)
+        self.outbox.to_cacher(fetch.cacher, fetch.route).fills.append(
+            Fill(*fetch.name, how, fetch.number, as_of, version, value, ttl_us, exclusive, failure)
+        )
+
+    def written(self, writes: Sequence[Write], results: Sequence[Result]) -> None:
+        """The writes were stored or refused."""
+        self.writes.applied(writes, results)
+
+    def reply(self, request: Request, position: int, result: Result) -> None:
+        self._replies.add(request, position, result)
+
+    def read_barrier(self, done: Callable[[bool], None]) -> None:
+        """Call `done(True)` once all committed entries are applied here, or `done(False)`."""
+        self.port.read(self.group, ReadRound(self, self.port.now(), {}, [], done))
+
+    def refuse_waiting(self, failure: Failure) -> None:
+        """Fail the reads that wait for the home to serve."""
+        self.refused(self._take_waiting(self.port.now()), failure)
+
+    def suspend(self) -> None:
+        """Stop serving until every lease granted so far has expired."""
+        self.serving = False
+        self.serving_at = self.port.clock() + HOME_LEASE_S
+
+    def has_holders(self) -> bool:
+        return bool(self.directory.holders)
+
+    def is_writing(self, name: Name) -> bool:
+        return name in self.writes.batches
+
+    # Called by the driver
+
+    def deadline(self) -> float | None:
+        due = self.backend.deadline()
+        if not self.backend.ready:
+            return self.invalidations.deadline() if due is None else due
+        own: float | None = self.serving_at
+        if self.serving:
+            own = self.port.now() if self._queries else self.invalidations.deadline()
+        return own if due is None or (own is not None and own < due) else due
+
+    def on_deadline(self) -> None:
+        self.writes.invalidated(self.invalidations.on_deadline(self.port.now()))
+        self.backend.on_deadline()
+
+    def flush(self) -> None:
+        """Start everything that arrived in this turn."""
+        now = self.port.now()
+        if not self.backend.ready:
+            self.backend.prepare()
+        elif self.serving or now >= self.serving_at:
+            if not self.serving:
+                self.serving = True
+                self.writes.start_deferred()
+            if now >= self._sweep_at:
+                self._sweep_at = now + SWEEP_S
+                self.directory.end_expired(now)
+            self.directory.sweep()
+            if self._wants or self._queries:
+                if self.port.clock() < self.until:
+                    self._answer(self._take_waiting(now))
+                else:
+                    self.port.read(self.group, self._take_waiting(now))
+            self.settle()
+        if self.backend.remote:
+            self.settle()  # Writes that just finished may have unblocked more I/O.
+
+    def settle(self) -> None:
+        """Finish completed writes and send what has been batched."""
+        if self.backend.remote:
+            self.backend.send_tasks()
+        if self._settling:
+            return  # Re-entered by a proposal that failed at once; `advance` handles it.
+        if self.writes.batches:
+            self._settling = True
+            self.writes.advance()
+            self._settling = False
+        self.outbox.flush()
+
+    def close(self) -> None:
+        """Leadership is lost: tell every waiting client to retry at the next home."""
+        self.closed = True
+        self.writes.fail_all(LOST)
+        requests = [one for pending in self._wants.values() for one in pending.requests]
+        for request, position in [*requests, *self._queries]:
+            self._replies.add(request, position, LOST)
+        self._wants.clear()
+        self._queries.clear()
+
+    def status(self) -> dict[str, Any]:
+        return {
+            "serving": self.serving,
+            "busy": len(self.writes.batches),
+            **self.directory.status(),
+            "keys": self.machine.size(),
+            "bytes": self.machine.bytes,
+            **self.counts,
+            **self.writes.counts,
+            **self.invalidations.counts,
+        }
+
+    def check(self) -> None:
+        """Assert the invariants; the simulator calls it."""
+        self.directory.check()
+        self.invalidations.check()
+        self.writes.check()

@@ -1,0 +1,148 @@
+"""Sends invalidations to the holders of a line and tracks their acknowledgements.
+
+An invalidation is complete when every holder has acknowledged it or lost its lease. Broadcasts are
+best effort, so a holder that stays silent is sent the invalidation directly, with backoff. The
+receiving side is `cacher/invalidation.py`.
+"""
+
+from __future__ import annotations
+
+import heapq
+
+from ..messages import Name, Wants
+from .directory import Directory, Holder
+from .outbox import Outbox
+
+RESEND_S, RESEND_MAX_S = 0.05, 0.2
+"""First and longest delay before an unacknowledged invalidation is resent."""
+
+UNICAST_MAX = 8
+"""Broadcast only above this many holders: a broadcast wakes every subscriber of the cache."""
+
+
+class Invalidation:
+    """Holders in `owing` have yet to confirm that they hold nothing older than `floor`."""
+
+    __slots__ = ("backoff_s", "floor", "name", "owing")
+
+    def __init__(self, name: Name, floor: int, holders: list[Holder]) -> None:
+        self.name = name
+        self.floor = floor
+        self.owing = dict.fromkeys(holders)
+        self.backoff_s = 0.0
+
+
+class InvalidationTracker:
+    """At most one invalidation per name. Event methods return the names they completed."""
+
+    def __init__(self, directory: Directory, outbox: Outbox) -> None:
+        self.counts = dict.fromkeys(("invalidated", "acknowledged", "resent", "lease_waits"), 0)
+        self._directory = directory
+        self._outbox = outbox
+        self._active: dict[Name, Invalidation] = {}
+        self._timers: list[tuple[float, int, Invalidation]] = []
+        self._timer_id = 0
+
+    def start(self, name: Name, floor: int, now: float) -> Invalidation:
+        """Invalidate a line, or a whole cache if the key is empty."""
+        directory = self._directory
+        cache, key = name
+        if key:
+            holders = directory.live_holders(name, now)
+        else:
+            holders = [h for h in directory.holders.values() if h.rows and h.until > now]
+        invalidation = self._active[name] = Invalidation(name, floor, holders)
+        if not holders:
+            return invalidation
+        many = len(holders) > UNICAST_MAX
+        for holder in holders:
+            if not key:
+                directory.record_wipe(holder, cache, floor - 1)
+            if not key or not many:
+                self._outbox.to_holder(holder).owed[name] = floor
+            directory.owe(holder, name, floor, now)
+        if not key or many:
+            self._outbox.broadcast(name, floor, holders)
+        self.counts["invalidated"] += len(holders)
+        self._schedule(invalidation, now)
+        return invalidation
+
+    def finish(self, name: Name) -> None:
+        """Forget a completed invalidation and the line's former holders."""
+        del self._active[name]
+        if name[1]:
+            self._directory.clear(name)
+
+    def trim(self, holder: Holder, floor: int, now: float) -> None:
+        """Invalidate a holder's surplus lines. Evictions are silent; this bounds the directory."""
+        for name in self._directory.surplus(holder):
+            self._directory.owe(holder, name, floor, now)
+            self._outbox.to_holder(holder).owed[name] = floor
+
+    def acknowledge(self, cacher: str, wants: Wants) -> list[Name]:
+        """Process a cacher's acknowledgements. Capacity 0 gives up all its lines for good."""
+        directory = self._directory
+        holder = directory.holders.get(cacher)
+        if holder is None:
+            return []
+        names = [
+            (cache, key)
+            for cache, key, floor in wants.acks
+            if directory.acknowledged(holder, (cache, key), floor, wants.number)
+        ]
+        self.counts["acknowledged"] += len(names)
+        if not wants.capacity and holder.newest < wants.number:
+            directory.end(holder)
+            names += holder.owes
+        return [n for n in names if self._release(holder, n) and not self._active[n].owing]
+
+    def excuse_writer(self, cacher: str, name: Name, floor: int, number: int) -> bool:
+        """Count a near cache's own write as its acknowledgement. True if one was awaited."""
+        holder = self._directory.holders.get(cacher)
+        if holder is None:
+            return False
+        self._directory.acknowledged(holder, name, floor, number)
+        return name not in holder.rows and self._release(holder, name)
+
+    def _release(self, holder: Holder, name: Name) -> bool:
+        invalidation = self._active.get(name)
+        if invalidation is None or holder not in invalidation.owing:
+            return False
+        del invalidation.owing[holder]
+        return True
+
+    def deadline(self) -> float | None:
+        return self._timers[0][0] if self._timers else None
+
+    def on_deadline(self, now: float) -> list[Name]:
+        """Resend overdue invalidations and stop waiting for holders whose lease has expired."""
+        completed = []
+        while self._timers and self._timers[0][0] <= now:
+            invalidation = heapq.heappop(self._timers)[2]
+            if not invalidation.owing:
+                continue
+            for holder in list(invalidation.owing):
+                if holder.until <= now:
+                    del invalidation.owing[holder]
+                    self._directory.end(holder)
+                    self.counts["lease_waits"] += 1
+                else:
+                    self.counts["resent"] += 1
+                    self._outbox.to_holder(holder).owed[invalidation.name] = invalidation.floor
+            if invalidation.owing:
+                self._schedule(invalidation, now)
+            else:
+                completed.append(invalidation.name)
+        return completed
+
+    def _schedule(self, invalidation: Invalidation, now: float) -> None:
+        invalidation.backoff_s = min(RESEND_MAX_S, 2 * invalidation.backoff_s) or RESEND_S
+        first_expiry = min(holder.until for holder in invalidation.owing)
+        self._timer_id += 1
+        at = min(now + invalidation.backoff_s, max(first_expiry, now))
+        heapq.heappush(self._timers, (at, self._timer_id, invalidation))
+
+    def check(self) -> None:
+        for name, invalidation in self._active.items():
+            for holder in invalidation.owing:
+                assert holder.gone or holder.owes[name][0] == invalidation.floor

@@ -1,0 +1,125 @@
+"""Batches what a home sends to cachers during one turn."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeAlias
+
+import msgspec
+
+from ...plugin import GroupId, Request
+from ..messages import Attended, Fill, Grants, Invalidate, Name
+from ..replies import Replies
+from .directory import Directory, Holder, Route
+
+FILLS_BYTES = 512 * 1024
+"""Approximate size at which fills are split into another message."""
+
+OWED_MAX = 1_000
+"""Invalidations per message."""
+
+Send: TypeAlias = Callable[[GroupId, Route, str, Grants], None]
+"""Sends to one cacher: (group, route, cacher name, grants)."""
+
+Publish: TypeAlias = Callable[[Invalidate], None]
+"""Broadcasts to all cachers, including this node's."""
+
+
+class PendingGrants:
+    """The `Grants` being built for one cacher, and the `requests` that they answer."""
+
+    __slots__ = ("fills", "leased", "owed", "requests", "route", "session", "shared")
+
+    def __init__(self, route: Route) -> None:
+        self.route = route
+        self.session = 0
+        self.leased = 0
+        self.fills: list[Fill] = []
+        self.owed: dict[Name, int] = {}
+        self.shared: list[Name] = []
+        self.requests: list[tuple[Request, int]] = []
+
+    def grants(self, term: int) -> list[Grants]:
+        """Split into one or more messages that each fit a frame."""
+        owed = [(*name, floor) for name, floor in self.owed.items()]
+        first = Grants(term, self.session, self.leased, (), tuple(owed[:OWED_MAX]))
+        pieces: list[Grants] = []
+        fills: list[Fill] = []
+        size = 0
+        for fill in self.fills:
+            fills.append(fill)
+            size += len(fill.value or b"") + len(fill.key) + len(fill.cache)
+            if size > FILLS_BYTES:
+                pieces.append(Grants(term, self.session, 0, tuple(fills)))
+                fills, size = [], 0
+        shared = tuple(self.shared)
+        pieces.insert(0, msgspec.structs.replace(first, fills=tuple(fills), shared=shared))
+        for start in range(OWED_MAX, len(owed), OWED_MAX):
+            more = tuple(owed[start : start + OWED_MAX])
+            pieces.append(Grants(term, self.session, 0, (), more))
+        return pieces
+
+
+class Outbox:
+    def __init__(
+        self,
+        group: GroupId,
+        term: int,
+        directory: Directory,
+        replies: Replies,
+        send: Send,
+        publish: Publish,
+    ) -> None:
+        self._group = group
+        self._term = term
+        self._directory = directory
+        self._replies = replies
+        self._send = send
+        self._publish = publish
+        self._grants: dict[str, PendingGrants] = {}
+        self._broadcasts: dict[str, list[tuple[str, int, tuple[str, ...]]]] = {}
+
+    def to_cacher(self, cacher: str, route: Route) -> PendingGrants:
+        """Return the pending grants of a cacher, which need not have a session."""
+        pending = self._grants.get(cacher)
+        if pending is None:
+            pending = self._grants[cacher] = PendingGrants(route)
+            holder = self._directory.holders.get(cacher)
+            if holder is not None:
+                pending.session = holder.session
+        return pending
+
+    def to_holder(self, holder: Holder) -> PendingGrants:
+        """Return the pending grants of the holder's session."""
+        pending = self.to_cacher(holder.name, holder.route)
+        if pending.session != holder.session:
+            if pending.fills:
+                # They are not recorded in this session, so they must not be cached under it.
+                del self._grants[holder.name]
+                self._deliver(holder.name, pending)
+                pending = self.to_cacher(holder.name, holder.route)
+            pending.session = holder.session
+        return pending
+
+    def broadcast(self, name: Name, floor: int, holders: list[Holder]) -> None:
+        """Publish an invalidation that `holders` must acknowledge."""
+        row = (name[1], floor, tuple(holder.name for holder in holders))
+        self._broadcasts.setdefault(name[0], []).append(row)
+
+    def flush(self) -> None:
+        if self._broadcasts:
+            broadcasts, self._broadcasts = self._broadcasts, {}
+            for cache, rows in broadcasts.items():
+                self._publish(Invalidate(self._group, self._term, cache, tuple(rows)))
+        if self._grants:
+            grants, self._grants = self._grants, {}
+            for cacher, pending in grants.items():
+                self._deliver(cacher, pending)
+
+    def _deliver(self, cacher: str, pending: PendingGrants) -> None:
+        pieces = pending.grants(self._term)
+        for index, (request, position) in enumerate(pending.requests):
+            grants = pieces.pop(0) if not index else Grants(self._term, pending.session)
+            self._replies.add(request, position, Attended(grants))
+        for piece in pieces:
+            self._send(self._group, pending.route, cacher, piece)

@@ -1,0 +1,218 @@
+"""Orders the writes of each name and holds back reads while one is in progress.
+
+A write completes when the backend has stored it and its invalidation is complete. Until then
+linearizable fetches of the name wait. Writes that arrive close together, with no fetch between
+them, form a batch and share one invalidation.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+
+from ...errors import Code
+from ...plugin import Failure, GroupId, Port, Request, Result
+from ..messages import GLANCE, Name
+from .backend import Backend, Fetch, FetchKey, Write
+from .invalidation import Invalidation, InvalidationTracker
+
+JOIN_S = 0.01
+"""Writes may join a batch for this long. Without a limit, a hot key's batch would never finish."""
+
+WRITES_MAX = 20_000
+"""Unfinished writes per home; more are refused."""
+
+LATENCIES_MAX = 1_000
+
+BUSY = Failure(Code.BUSY, "too many writes are pending in this partition; retry later")
+
+
+class WriteBatch:
+    """Unfinished writes of one name, or clears of one cache (empty key).
+
+    `fetches` and `queued` are the reads and later writes that wait for it. `invalidation` is None
+    while a clear waits for earlier writes to its cache.
+    """
+
+    __slots__ = ("began_at", "fetches", "invalidation", "name", "queued", "unapplied", "writes")
+
+    def __init__(self, name: Name, began_at: float) -> None:
+        self.name = name
+        self.began_at = began_at
+        self.invalidation: Invalidation | None = None
+        self.writes: list[Write] = []
+        self.unapplied = 0
+        self.fetches: dict[FetchKey, Fetch] = {}
+        self.queued: list[Write] = []
+
+    @property
+    def finished(self) -> bool:
+        return self.invalidation is not None and not self.unapplied and not self.invalidation.owing
+
+
+class WriteScheduler:
+    """Calls `respond` once for each write, with its result or failure."""
+
+    def __init__(
+        self,
+        port: Port,
+        group: GroupId,
+        backend: Backend,
+        invalidations: InvalidationTracker,
+        respond: Callable[[Write, Result], None],
+    ) -> None:
+        self.batches: dict[Name, WriteBatch] = {}
+        self.blocked_fetches = 0
+        self.latencies: deque[float] = deque(maxlen=LATENCIES_MAX)
+        self.counts = {"writes": 0}
+        self._port = port
+        self._group = group
+        self._backend = backend
+        self._invalidations = invalidations
+        self._respond = respond
+        self._busy_keys: dict[str, int] = {}  # by cache
+        self._unfinished: dict[tuple[int, int], Write] = {}
+        self._deferred: list[Write] = []
+        self._changed: list[WriteBatch] = []
+
+    def submit(self, request: Request, position: int, defer: bool) -> None:
+        """Accept a write or its retry. With `defer`, it waits for `start_deferred`."""
+        write = Write(request, position, self._port.now())
+        original = self._unfinished.get(write.identity)
+        if original is not None:
+            original.request, original.position = request, position
+        elif len(self._unfinished) >= WRITES_MAX:
+            self._respond(write, BUSY)
+        else:
+            self._unfinished[write.identity] = write
+            if defer:
+                self._deferred.append(write)
+            else:
+                self._start(write)
+
+    def start_deferred(self) -> None:
+        deferred, self._deferred = self._deferred, []
+        for write in deferred:
+            self._start(write)
+
+    def read_after_writes(self, fetch: Fetch) -> None:
+        """Pass a fetch to the backend once its name is idle. Bounded reads do not wait."""
+        batch = self.batches.get(fetch.name) or self.batches.get((fetch.name[0], ""))
+        if batch is None or fetch.how == GLANCE:
+            self._backend.read(fetch)
+        else:
+            key = fetch.key
+            self.blocked_fetches += key not in batch.fetches
+            batch.fetches[key] = fetch
+
+    def applied(self, writes: Sequence[Write], results: Sequence[Result]) -> None:
+        for write, result in zip(writes, results, strict=True):
+            write.result = result
+            batch = self.batches[write.name]
+            batch.unapplied -= 1
+            if not batch.unapplied:
+                self._changed.append(batch)
+
+    def invalidated(self, names: Iterable[Name]) -> None:
+        for name in names:
+            self._changed.append(self.batches[name])
+
+    def advance(self) -> None:
+        """Finish completed batches and propose new writes, until nothing changes."""
+        while True:
+            changed, self._changed = self._changed, []
+            for batch in changed:
+                if batch.finished and self.batches.get(batch.name) is batch:
+                    self._finish(batch)
+            self._backend.propose_writes()
+            if not self._changed:
+                break
+
+    def fail_all(self, failure: Failure) -> None:
+        for write in self._unfinished.values():
+            self._respond(write, failure)
+        self._unfinished.clear()
+        self._deferred.clear()
+        self.batches.clear()
+
+    def _start(self, write: Write) -> None:
+        cache, key = name = write.name
+        remote, now = self._backend.remote, self._port.now()
+        overtaken = self._backend.cancel_reads(name) if remote else ()
+        clear, batch = self.batches.get((cache, "")), self.batches.get(name)
+        if clear is not None:
+            clear.queued.append(write)
+        elif batch is None:
+            batch = self.batches[name] = WriteBatch(name, now)
+            if key:
+                self._busy_keys[cache] = self._busy_keys.get(cache, 0) + 1
+            self._join(batch, write)
+            if key or cache not in self._busy_keys:
+                self._execute(batch)
+        elif remote or batch.fetches or batch.queued or now >= batch.began_at + JOIN_S:
+            batch.queued.append(write)
+        else:
+            self._join(batch, write)
+        for fetch in overtaken:
+            self.read_after_writes(fetch)
+
+    def _join(self, batch: WriteBatch, write: Write) -> None:
+        batch.writes.append(write)
+        batch.unapplied += 1
+        self.counts["writes"] += 1
+        number = getattr(write.operation, "number", 0)
+        if number:
+            writer = str(write.request.client)
+            if self._invalidations.excuse_writer(writer, batch.name, self._floor(), number):
+                self._changed.append(batch)
+        if batch.invalidation is not None:
+            self._backend.write(write)
+
+    def _execute(self, batch: WriteBatch) -> None:
+        """Invalidate and store in parallel."""
+        batch.invalidation = self._invalidations.start(batch.name, self._floor(), self._port.now())
+        for write in batch.writes:
+            self._backend.write(write)
+
+    def _finish(self, batch: WriteBatch) -> None:
+        """Answer the writes, then run the waiting fetches, then the waiting writes."""
+        cache, key = name = batch.name
+        # A bounded read may predate the save. Later fetches must not share its result.
+        overtaken = self._backend.cancel_reads(name) if self._backend.remote else ()
+        del self.batches[name]
+        self._invalidations.finish(name)
+        if key:
+            self._busy_keys[cache] -= 1
+            if not self._busy_keys[cache]:
+                del self._busy_keys[cache]
+        now = self._port.now()
+        for write in batch.writes:
+            assert write.result is not None
+            del self._unfinished[write.identity]
+            self.latencies.append(now - write.began_at)
+            self._respond(write, write.result)
+        for fetch in batch.fetches.values():
+            self.blocked_fetches -= 1
+            self.read_after_writes(fetch)
+        for write in batch.queued:
+            self._start(write)
+        # Only now: the last writer may just have been granted its line, and must drop it too.
+        self._execute_waiting_clear(cache)
+        for fetch in overtaken:
+            self.read_after_writes(fetch)
+
+    def _execute_waiting_clear(self, cache: str) -> None:
+        clear = self.batches.get((cache, ""))
+        if clear is not None and clear.invalidation is None and cache not in self._busy_keys:
+            self._execute(clear)
+
+    def _floor(self) -> int:
+        return self._port.moment(self._group).number + 1
+
+    def check(self) -> None:
+        counted: dict[str, int] = {}
+        for (cache, key), batch in self.batches.items():
+            assert batch.name == (cache, key)
+            if key:
+                counted[cache] = counted.get(cache, 0) + 1
+        assert counted == self._busy_keys

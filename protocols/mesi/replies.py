@@ -1,0 +1,47 @@
+"""Batches the results of a request's operations, which complete independently."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from ..plugin import Port, Query, Request, Result, answers
+
+
+class Replies:
+    """Collects results until the end of the turn, then sends one response per request."""
+
+    def __init__(self) -> None:
+        self._gathered: dict[Request, tuple[list[int], list[Result]]] = {}
+
+    def add(self, request: Request, position: int, result: Result) -> None:
+        found = self._gathered.get(request)
+        if found is None:
+            found = self._gathered[request] = ([], [])
+        found[0].append(position)
+        found[1].append(result)
+
+    def flush(self, port: Port) -> None:
+        if self._gathered:
+            gathered, self._gathered = self._gathered, {}
+            for request, (positions, results) in gathered.items():
+                answered = part(request, positions)
+                if isinstance(answered.operations[0], Query):
+                    results = answers(results, lambda result: result)
+                port.reply(answered, results)
+
+
+def part(request: Request, positions: Sequence[int]) -> Request:
+    """Return a copy of the request with only the operations at `positions`."""
+    return Request(
+        request.plugin,
+        request.client,
+        request.session,
+        request.group,
+        request.done_below,
+        request.not_after_us,
+        [request.sequences[position] for position in positions],
+        [request.operations[position] for position in positions],
+        request.route,
+        [request.principals[position] for position in positions] if request.principals else (),
+        request.received_s,
+    )

@@ -1,0 +1,44 @@
+"""Stateless validation of cache requests, before they reach the log."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ..checking import BAD_NAME, name_is_good
+from ..errors import Code
+from ..plugin import Failure
+from .messages import READS_MAX, Attend, Clear, ListKeys, ReadMany, Size
+
+VALUE_BYTES_MAX = 1 << 20
+TTL_MAX_US = 10 * 365 * 86_400 * 1_000_000
+
+_TOO_LARGE = Failure(Code.TOO_LARGE, "cache value exceeds 1 MiB; split it or store it elsewhere")
+_UNSUPPORTED = Failure(Code.MALFORMED, "a cache partition does not support this request")
+_BAD_TTL = Failure(Code.MALFORMED, "ttl must be between 0 (no expiry) and 10 years")
+_TOO_MANY = Failure(Code.MALFORMED, f"ask for at most {READS_MAX} keys at once")
+
+
+def validate(operation: Any) -> Failure | None:
+    """Return why a request is invalid, or None."""
+    if type(operation) is Attend:
+        wanted = operation.wants.fetches
+        good = all(name_is_good(cache) and name_is_good(key) for cache, key, _ in wanted)
+        return None if good else BAD_NAME
+    if not hasattr(operation, "cache"):
+        return _UNSUPPORTED  # A cancellation, or a query meant for group 0.
+    if not name_is_good(operation.cache):
+        return BAD_NAME
+    kind = type(operation)
+    if kind in (Clear, Size, ListKeys):
+        return None
+    if kind is ReadMany:
+        if len(operation.keys) > READS_MAX:
+            return _TOO_MANY
+        return None if all(map(name_is_good, operation.keys)) else BAD_NAME
+    if not name_is_good(operation.key):
+        return BAD_NAME
+    if len(getattr(operation, "value", b"")) > VALUE_BYTES_MAX:
+        return _TOO_LARGE
+    if not 0 <= getattr(operation, "ttl_us", 0) <= TTL_MAX_US:
+        return _BAD_TTL
+    return None
