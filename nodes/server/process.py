@@ -37,7 +37,7 @@ from ..storage.disk import DiskFull, disk_error
 from ..storage.disk_thread import DiskThread
 from ..storage.log_writer import LogWriter
 from ..storage.maintenance import DiskMaintenance
-from ..stores.dispatcher import Store, Storing
+from ..stores.dispatcher import Store, StoreDispatcher
 from ..system import monotonic_s, processor_s, resident_bytes
 from .gc_policy import Collector
 from .peers import PeerLinks
@@ -132,7 +132,7 @@ class NodeProcess:
             on_full=self._on_disk_full,
             on_long=self._maintenance.on_long,
         )
-        self._storing = Storing(self._open_store(), loop, self._schedule)
+        self._storing = StoreDispatcher(self._open_store(), loop, self._schedule)
         self._changes = logs.ChangeLogger(
             loop,
             dropped=self._dropped,
@@ -273,7 +273,7 @@ class NodeProcess:
             self.engine.durable(self._durable)
             self._durable = 0
         self._maintenance.deliver(self.engine)
-        self._storing.tell(self.engine)
+        self._storing.deliver(self.engine)
         slow_disk = DISK_IS_SLOW if self._writer.backlog > BACKLOG_RECORDS else None
         self.engine.refusing = self._disk_full or slow_disk
         operations = self._receiver.receive(self.engine, began)

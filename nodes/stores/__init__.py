@@ -1,5 +1,5 @@
-"""Stores outside the cluster, behind `storing.Store`: Redis, and the same in memory.
+"""External stores for cache values: Redis, and an in-memory model of it.
 
-The law: a store does nothing for a token below its partition's fence, and never replaces a version
-by a lower one. So whatever lands late harms nobody.
+A store refuses tokens below the partition's fence and never lowers a version, so a write that
+arrives late is harmless.
 """

@@ -1,8 +1,7 @@
-"""Between the turns of an engine and the store outside the cluster, if there is one.
+"""Runs the engine's store tasks without blocking the event loop.
 
-The law: the loop never waits for the store. Every task begins within `TASK_S` or never, and ends
-within `TASK_S` of its begin, as an outcome or a typed failure; the engine hears of each once, in a
-later turn. So many run at once, so many wait; what is asked beyond that is refused at once.
+A task starts within `TASK_S` or never, and ends within another `TASK_S`. The engine receives its
+outcome or failure exactly once, in a later turn. Running and waiting tasks are both bounded.
 """
 
 from __future__ import annotations
@@ -20,33 +19,32 @@ from ..monitoring import logs
 TASK_S = 2.0
 RUNNING_MAX, WAITING_MAX = 64, 4_096
 
-Asked: TypeAlias = tuple[str, GroupId, Any, Any]
+Submission: TypeAlias = tuple[str, GroupId, Any, Any]
 """(plugin, group, task, token), as in `Effects.store_tasks`."""
 
 NONE = Failure(Code.NO_STORE, "no store is configured; start every node with --store URL")
 TOO_MANY = Failure(Code.NO_STORE, f"{WAITING_MAX} tasks wait for the store; retry later")
-NOT_BEGUN = Failure(Code.NO_STORE, "the store does not keep up; retry later")
+NOT_STARTED = Failure(Code.NO_STORE, "the store does not keep up; retry later")
 LATE = Failure(Code.STORE_UNSURE, f"the store did not answer within {TASK_S:g} s")
 
 
 class Store(Protocol):
-    """A store outside the cluster."""
-
     async def carry_out(self, group: GroupId, task: Any) -> Any:
-        """The outcome of a task, or a `Failure`: NO_STORE if it surely was not done and will not
-        be, STORE_UNSURE if it may be done yet. Raises nothing but what is a defect."""
+        """Return the task's outcome or a `Failure`; an exception is a bug.
+
+        NO_STORE means that the task will never take effect, STORE_UNSURE that it still may.
+        """
         ...
 
     async def close(self) -> None: ...
 
     def status(self) -> dict[str, Any]:
-        """What it says of itself; no secrets."""
+        """Must contain no secrets."""
         ...
 
 
-class Storing:
-    """Carries out the store tasks of an engine's effects; `schedule` asks for a turn, in which
-    `tell` is to be called."""
+class StoreDispatcher:
+    """`schedule` requests a turn, in which the owner must call `deliver`."""
 
     def __init__(
         self,
@@ -57,31 +55,30 @@ class Storing:
         self._store = store
         self._loop = loop
         self._schedule = schedule
-        self._waiting: deque[tuple[Asked, float]] = deque()
+        self._waiting: deque[tuple[Submission, float]] = deque()
         self._running: set[asyncio.Task[None]] = set()
-        self._ended: list[tuple[Asked, Any]] = []
+        self._ended: list[tuple[Submission, Any]] = []
         self._counts: Counter[str] = Counter()
 
-    def carry_out(self, tasks: Sequence[Asked]) -> None:
-        """Begin what a turn wants of the store."""
-        for asked in tasks:
+    def carry_out(self, tasks: Sequence[Submission]) -> None:
+        for submission in tasks:
             if self._store is None:
-                self._end(asked, NONE)
+                self._end(submission, NONE)
             elif len(self._waiting) >= WAITING_MAX:
-                self._end(asked, TOO_MANY)
+                self._end(submission, TOO_MANY)
             else:
-                self._waiting.append((asked, self._loop.time()))
+                self._waiting.append((submission, self._loop.time()))
         self._begin()
 
-    def tell(self, engine: Engine) -> None:
-        """Within a turn: hand over what ended since the last one."""
+    def deliver(self, engine: Engine) -> None:
+        """Pass the outcomes of finished tasks to the engine."""
         if self._ended:
             ended, self._ended = self._ended, []
             for (plugin, group, _, token), outcome in ended:
                 engine.stored(plugin, group, token, outcome)
 
     async def close(self) -> None:
-        """Give up what is under way, close the store. Nothing is told any more."""
+        """Cancel all tasks, without outcomes, and close the store."""
         self._waiting.clear()
         running = list(self._running)
         for task in running:
@@ -91,7 +88,7 @@ class Storing:
             await self._store.close()
 
     def status(self) -> dict[str, Any] | None:
-        """What the store says of itself, and how its tasks ended; None if there is none."""
+        """Return the store's status and task counters; None without a store."""
         if self._store is None:
             return None
         return {
@@ -103,11 +100,11 @@ class Storing:
 
     def _begin(self) -> None:
         while self._waiting and len(self._running) < RUNNING_MAX:
-            asked, since = self._waiting.popleft()
+            submission, since = self._waiting.popleft()
             if self._loop.time() - since > TASK_S:
-                self._end(asked, NOT_BEGUN)
+                self._end(submission, NOT_STARTED)
                 continue
-            task = self._loop.create_task(self._run(asked))
+            task = self._loop.create_task(self._run(submission))
             self._running.add(task)
             task.add_done_callback(self._ran)
 
@@ -115,22 +112,24 @@ class Storing:
         self._running.discard(task)
         self._begin()
 
-    async def _run(self, asked: Asked) -> None:
+    async def _run(self, submission: Submission) -> None:
         assert self._store is not None
-        _, group, task, _ = asked
+        _, group, task, _ = submission
         try:
             async with asyncio.timeout(TASK_S):
                 outcome = await self._store.carry_out(group, task)
         except TimeoutError:
             outcome = LATE
         except Exception as error:
-            # The node goes on: what came of the task is unknown, as after a time-out.
-            logs.log(logs.error, "a defect of the store", exception=True, reason=error)
+            # Keep the node running. As after a timeout, the outcome is unknown.
+            logs.log(
+                logs.error, "unexpected error in the store client", exception=True, reason=error
+            )
             outcome = Failure(Code.STORE_UNSURE, f"the store failed: {error!r}")
-        self._end(asked, outcome)
+        self._end(submission, outcome)
 
-    def _end(self, asked: Asked, outcome: Any) -> None:
+    def _end(self, submission: Submission, outcome: Any) -> None:
         failed = type(outcome) is Failure
         self._counts[str(outcome.code.name).lower() if failed else "done"] += 1
-        self._ended.append((asked, outcome))
+        self._ended.append((submission, outcome))
         self._schedule()

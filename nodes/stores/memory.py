@@ -1,7 +1,4 @@
-"""What a store does with a task, in memory: the model of Redis's scripts, for the simulator.
-
-The law: on any tasks in any order it and `redis_store.py` give the same outcomes; a test compares.
-"""
+"""An in-memory model of the Redis store for the simulator. A test checks that the two agree."""
 
 from __future__ import annotations
 
@@ -37,16 +34,16 @@ from ...protocols.mesi.store import (
 from ...protocols.plugin import Failure, GroupId
 from .scripts import VERSION_DIGITS
 
-STONE_S = 3600.0
-"""So long the version of a deleted key is remembered: against a write that lands late."""
+TOMBSTONE_S = 3600.0
+"""A deleted key's version is kept this long, to reject late writes."""
 
-FENCED_OUT = Failure(Code.NOT_LEADER, "the store has let a later home in; ask the leader")
+FENCED_OUT = Failure(Code.NOT_LEADER, "a newer leader has fenced the store; retry at that leader")
 
 Rows: TypeAlias = "dict[Name, Row]"
 
 
 class Row(msgspec.Struct, frozen=True):
-    """What is kept of a key; `value` None: it was deleted. It is gone from `until_s` on."""
+    """A value, or a tombstone (None), that expires at `until_s`."""
 
     version: int
     value: bytes | None
@@ -54,7 +51,7 @@ class Row(msgspec.Struct, frozen=True):
 
 
 class MemoryStore:
-    """`clock`: seconds, of the server. `draw`: a new random word."""
+    """`clock` is the server's, in seconds. `draw` returns a random identifier."""
 
     def __init__(self, clock: Callable[[], float], draw: Callable[[], str]) -> None:
         self._clock = clock
@@ -64,11 +61,11 @@ class MemoryStore:
         self._rows: dict[GroupId, Rows] = {}
 
     def restart(self) -> None:
-        """Another process of the server goes on with the same data."""
+        """Model a server restart that keeps the data."""
         self.run = self._draw()
 
     def flush(self) -> None:
-        """Everything is forgotten, the fences too."""
+        """Model FLUSHALL, which also removes the fences."""
         self._fences.clear()
         self._rows.clear()
 
@@ -78,10 +75,10 @@ class MemoryStore:
         fence = self._fences.get(group)
         if fence is None:
             return Fenced(self.run, True)
-        token, word = fence
+        token, nonce = fence
         if getattr(task, "token", token) < token:
             return FENCED_OUT
-        run, rows = f"{self.run}/{word}", self._rows.setdefault(group, {})
+        run, rows = f"{self.run}/{nonce}", self._rows.setdefault(group, {})
         now = self._clock()
         if type(task) is Load:
             return Loaded(run, tuple(_loaded(rows, task.names, now)))
@@ -107,9 +104,9 @@ class MemoryStore:
         fence = self._fences.get(group)
         if fence is not None and fence[0] > token:
             return FENCED_OUT
-        word = self._draw() if fence is None else fence[1]
-        self._fences[group] = token, word
-        return Fenced(f"{self.run}/{word}", fence is None)
+        nonce = self._draw() if fence is None else fence[1]
+        self._fences[group] = token, nonce
+        return Fenced(f"{self.run}/{nonce}", fence is None)
 
     def _save(self, rows: Rows, keep: Keep, now: float) -> None:
         name = (keep.cache, keep.key)
@@ -120,7 +117,7 @@ class MemoryStore:
             if found is not None:
                 rows[name] = Row(keep.version, keep.value, found.until_s)
             return
-        life_s = STONE_S if keep.value is None else keep.ttl_us / 1e6
+        life_s = TOMBSTONE_S if keep.value is None else keep.ttl_us / 1e6
         rows[name] = Row(keep.version, keep.value, now + life_s if life_s else float("inf"))
 
     def _wipe(self, run: str, rows: Rows, wipe: Wipe, now: float) -> Wiped:
@@ -133,7 +130,7 @@ class MemoryStore:
         count = 0
         for key in keys[: WIPED_MAX + 1]:
             if rows[cache, key].version <= wipe.up_to:
-                rows[cache, key] = Row(wipe.up_to, None, now + STONE_S)
+                rows[cache, key] = Row(wipe.up_to, None, now + TOMBSTONE_S)
                 count += 1
         return Wiped(run, count, keys[WIPED_MAX] if len(keys) > WIPED_MAX else "")
 

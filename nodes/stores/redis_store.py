@@ -1,8 +1,7 @@
-"""Redis, or a Redis Cluster, as the store outside the cluster.
+"""Redis or Redis Cluster as the external store.
 
-The law: every task is one script on one partition's slot (`scripts.py`), so it is carried out whole
-or not at all, and only under the fence. Nothing is repeated here: who asked knows better. What
-failed before Redis answered may be done yet, if it writes.
+Tasks run as Lua scripts on one partition's hash slot, so they are atomic and fenced. Retries are
+left to the caller. A write that fails without a response may still take effect.
 """
 
 from __future__ import annotations
@@ -49,13 +48,13 @@ from ...protocols.mesi.store import (
 from ...protocols.plugin import Failure, GroupId
 from ..monitoring import logs
 from . import scripts
-from .memory import FENCED_OUT, STONE_S
+from .memory import FENCED_OUT, TOMBSTONE_S
 
 SOCKET_S = 1.0
-"""How long Redis may take to accept a connection, and to answer."""
+"""Connect and read timeout."""
 
 CONNECTIONS_MAX = 64
-STONE_MS = round(STONE_S * 1000)
+TOMBSTONE_MS = round(TOMBSTONE_S * 1000)
 
 
 class _Refused(Exception):
@@ -67,8 +66,11 @@ class _Refused(Exception):
 
 
 class RedisStore:
-    """`urls`: of one Redis, or of nodes of a Redis Cluster, the first that answers is asked which.
-    `cluster` tells the id of our cluster, under which all keys stand. `draw`: a new random word."""
+    """`urls` name one Redis or some nodes of a Redis Cluster; the kind is detected.
+
+    `cluster` returns the coterie cluster id that prefixes all keys. `draw` returns a random
+    identifier.
+    """
 
     def __init__(
         self, urls: tuple[str, ...], cluster: Callable[[], int], draw: Callable[[], str]
@@ -120,7 +122,7 @@ class RedisStore:
         if type(task) is Load:
             keys = [at.fence, *(at.value(*name) for name in task.names)]
             run, *found = await self._run(_LOAD, keys, [number(task.token)])
-            return Loaded(run, tuple(map(kept, found[::2], found[1::2])))
+            return Loaded(run, tuple(map(decode_row, found[::2], found[1::2])))
         if type(task) is Save:
             return await self._save(at, task)
         if type(task) is Tally:
@@ -136,31 +138,31 @@ class RedisStore:
         keys, arguments = [at.fence], [number(save.token)]
         for row in save.rows:
             keys += [at.value(row.cache, row.key), *at.sets(row.cache)]
-            arguments += argued(row)
+            arguments += save_arguments(row)
         (run,) = await self._run(_SAVE, keys, arguments)
         return Stored(run)
 
     async def _scan(
         self, at: _Partition, token: str, cache: str, after: str, count: int
     ) -> tuple[str, list[str]]:
-        """At most one key more than asked for."""
+        """Return up to `count` + 1 keys."""
         begin = f"({after}" if after else "-"
         run, *keys = await self._run(_SCAN, [at.fence, *at.sets(cache)], [token, begin, str(count)])
         return run, [key.decode() for key in keys]
 
     async def _wipe(self, at: _Partition, wipe: Wipe) -> Outcome:
-        """A step: Redis serves others in between."""
+        """Delete one batch only, so that Redis is not blocked."""
         token = number(wipe.token)
         run, keys = await self._scan(at, token, wipe.cache, wipe.after, WIPED_MAX)
         values = [at.value(wipe.cache, key) for key in keys]
-        arguments = [token, number(wipe.up_to), str(STONE_MS), *keys]
+        arguments = [token, number(wipe.up_to), str(TOMBSTONE_MS), *keys]
         run, count = await self._run(_WIPE, [at.fence, *at.sets(wipe.cache), *values], arguments)
         return Wiped(run, count, keys[-1] if len(keys) > WIPED_MAX else "")
 
-    # Redis itself
+    # Connection
 
     async def _run(self, script: _Script, keys: list[Any], arguments: list[Any]) -> Any:
-        """What a script answers after "ok": the run, decoded, and the rest. Raises `_Refused`."""
+        """Run a script and return the store's identity and the results. Raises `_Refused`."""
         client = self._client or await self._connect()
         try:
             answer = await client.evalsha(script.sha, len(keys), *keys, *arguments)
@@ -182,7 +184,7 @@ class RedisStore:
     async def _first_that_answers(self) -> Redis | RedisCluster:
         failure: Exception = NotConnected("no URL")
         for url in self._urls:
-            # Who is given up for want of time goes on behind this one the next time.
+            # Rotate first, so that after a timeout the next attempt tries another URL.
             self._urls = (*self._urls[1:], self._urls[0])
             single = Redis.from_url(url, max_connections=CONNECTIONS_MAX, **_options())
             kept_open = False
@@ -223,7 +225,7 @@ class _Partition:
         return f"{self._prefix}:v:{cache}\0{key}"
 
     def sets(self, cache: str) -> tuple[str, str]:
-        """The keys of a cache, and when they end."""
+        """Return the names of a cache's key index and expiry index."""
         return f"{self._prefix}:k:{cache}", f"{self._prefix}:x:{cache}"
 
 
@@ -237,20 +239,19 @@ def _options() -> dict[str, Any]:
 
 
 def number(value: int) -> str:
-    """A token or version as the scripts compare it."""
+    """Zero-pad a token or version, because the scripts compare them as text."""
     return f"{value:0{scripts.VERSION_DIGITS}d}"
 
 
-def argued(row: Keep) -> list[Any]:
-    """A row as arguments of the script that saves it."""
+def save_arguments(row: Keep) -> list[Any]:
     if row.value is None:
-        return [row.key, number(row.version), "-", b"", STONE_MS]
+        return [row.key, number(row.version), "-", b"", TOMBSTONE_MS]
     life_ms = max(1, row.ttl_us // 1000) if row.ttl_us > 0 else row.ttl_us
     return [row.key, number(row.version), "=", row.value, life_ms]
 
 
-def kept(found: bytes | None, left_ms: int) -> Kept | None:
-    """What `GET` and `PTTL` told of a value."""
+def decode_row(found: bytes | None, left_ms: int) -> Kept | None:
+    """Decode the results of `GET` and `PTTL`."""
     end = scripts.VERSION_DIGITS
     if found is None or found[end : end + 1] != b"=":
         return None
@@ -258,7 +259,7 @@ def kept(found: bytes | None, left_ms: int) -> Kept | None:
 
 
 def warn_of_eviction(about: dict[str, Any]) -> None:
-    """A Redis that drops keys by itself breaks the cache's promise: it changes what is written."""
+    """Eviction in Redis breaks coherence: it changes a value without an invalidation."""
     policy = about.get("maxmemory_policy", "noeviction")
     if about.get("maxmemory") and policy != "noeviction":
         text = f"maxmemory-policy is {policy}: reads may miss what was written; set noeviction"
@@ -266,6 +267,6 @@ def warn_of_eviction(about: dict[str, Any]) -> None:
 
 
 def without_password(url: str) -> str:
-    """For eyes: the URL with its user and password left out."""
+    """Remove the user and password for display."""
     parts = urlsplit(url)
     return urlunsplit(parts._replace(netloc=parts.netloc.rpartition("@")[2]))

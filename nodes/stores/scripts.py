@@ -1,15 +1,13 @@
-"""What Redis carries out whole: Lua, one script for each task.
+"""The Redis key layout, and one Lua script for each store task.
 
-    …:{p}:fence           "number:word"; 20 digits, higher each time a home begins
-    …:{p}:v:CACHE\\0KEY    a value: its version (20 digits), "=" and the bytes; or the version a
-                          deletion left, and "-"
-    …:{p}:k:CACHE         sorted set of the keys, all of score 0: in order of their bytes
-    …:{p}:x:CACHE         sorted set of the keys that have an end, by when (the server's ms)
+    …:{p}:fence           "token:nonce"; the token has 20 digits
+    …:{p}:v:CACHE\\0KEY    a 20-digit version, then "=" and the value, or "-" for a tombstone
+    …:{p}:k:CACHE         sorted set of keys, all with score 0, so in byte order
+    …:{p}:x:CACHE         sorted set of expiring keys, scored by server time in ms
 
-The law: all keys of a partition carry its tag, so they are in one slot; the fence is looked at
-before anything is read or written, in the same script. Numbers are text of fixed width: Lua's own
-numbers end at 2^53. A script answers "ok" and the server's name, "empty" (no fence), or "fenced".
-(Redis, "Scripting with Lua"; "Redis cluster specification", hash tags.)
+The hash tag {p} puts a partition's keys in one slot. Every script checks the fence first. Numbers
+are fixed-width text, because Lua's are exact only up to 2^53. A script returns "ok" with the
+store's identity, "empty" (no fence) or "fenced".
 """
 
 from __future__ import annotations
@@ -19,7 +17,7 @@ from ...protocols.mesi.store import LOADED_BYTES
 VERSION_DIGITS = 20
 
 PRUNED = 100
-"""Keys that came to their end are taken off the sets by those who come by, so many at a time."""
+"""Expired keys that one pruning step removes from the indexes."""
 
 _RUN = """
 local function run(word)
@@ -49,7 +47,7 @@ local function prune(keys, ends)
 end
 """.replace("PRUNED", str(PRUNED))
 
-_THOUGH_FULL = """
+_ALLOW_WHEN_FULL = """
 -- Redis refuses a script that needs memory where there is none, unless it has written before. This
 -- changes nothing.
 redis.call('PERSIST', KEYS[1])
@@ -63,7 +61,7 @@ local fence = redis.call('GET', KEYS[1])
 if fence and string.sub(fence, 1, 20) > ARGV[1] then return {'fenced'} end
 local word = fence and string.sub(fence, 22) or ARGV[2]
 """
-    + _THOUGH_FULL
+    + _ALLOW_WHEN_FULL
     + """
 redis.call('SET', KEYS[1], ARGV[1] .. ':' .. word)
 return {'ok', run(word), fence and 0 or 1}
@@ -95,7 +93,7 @@ SAVE = (
 for i = 4, #ARGV, 5 do
     if ARGV[i] == '-' then
 """
-    + _THOUGH_FULL
+    + _ALLOW_WHEN_FULL
     + """
         break
     end
@@ -164,7 +162,7 @@ return answer
 
 WIPE = (
     _ENTER
-    + _THOUGH_FULL
+    + _ALLOW_WHEN_FULL
     + """
 -- KEYS: fence, keys, ends, values; ARGV: token, version, milliseconds, the key of each value
 local count = 0

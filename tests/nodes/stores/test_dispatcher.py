@@ -14,7 +14,7 @@ from coterie.bench.verification.simulation.store import SimulatedStore
 from coterie.nodes.engine.assembly import assemble
 from coterie.nodes.engine.engine import Engine
 from coterie.nodes.stores import dispatcher as storing
-from coterie.nodes.stores.dispatcher import Storing
+from coterie.nodes.stores.dispatcher import StoreDispatcher
 from coterie.protocols.errors import Code
 from coterie.protocols.mesi.store import Fenced, Keep, Kept, Load, Loaded, RaiseFence, Save, Stored
 from coterie.protocols.plugin import Failure, Plugin, Replicated
@@ -66,7 +66,7 @@ class Driver:
     def __init__(self, store: storing.Store | None) -> None:
         self.asker = Asker()
         self.loop = asyncio.get_running_loop()
-        self.storing = Storing(store, self.loop, self.schedule)
+        self.storing = StoreDispatcher(store, self.loop, self.schedule)
         self.engine = engine_of(self.asker)
         self.turns = 0
 
@@ -76,7 +76,7 @@ class Driver:
     def turn(self) -> None:
         self.turns += 1
         self.engine.begin(self.loop.time())
-        self.storing.tell(self.engine)
+        self.storing.deliver(self.engine)
         self.storing.carry_out(self.engine.end().store_tasks)
 
     def ask(self, *tasks: Any) -> None:
