@@ -1,7 +1,4 @@
-"""What the benches need of a cluster: how far its nodes are, and how to say that nobody leads.
-
-The law: it asks the nodes what they say of themselves, and changes nothing.
-"""
+"""Starts a cluster for a benchmark and reads its counters, progress and disk usage."""
 
 from __future__ import annotations
 
@@ -25,64 +22,72 @@ from ..protocols.session.messages import Describe, Described
 ANSWER_S = 1.0
 NODES = 3
 WAIT_S = 60.0
-"""How long a cluster may take to go on, or a node to catch up; then the bench fails."""
+"""A benchmark fails if recovery or catching up takes longer."""
 
 
 class NoQuorum(click.ClickException):
-    """Nobody leads; EX_UNAVAILABLE of BSD's sysexits."""
+    """There is no leader. The exit code is EX_UNAVAILABLE."""
 
     exit_code = 69
 
 
 @contextlib.contextmanager
-def served(endpoints: str | None, durability: str, store: str = "embedded") -> Iterator[list[str]]:
-    """The endpoints of a running cluster, or of one started for the run."""
+def cluster_endpoints(
+    endpoints: str | None, durability: str, store: str = "embedded"
+) -> Iterator[list[str]]:
+    """Yield the given endpoints, or those of a temporary cluster."""
     if endpoints:
         addresses = [endpoint.strip() for endpoint in endpoints.split(",")]
-        look(addresses)
+        read_counters(addresses)
         yield addresses
         return
-    cluster = LocalCluster(nodes=NODES, store=store, env={"COTERIE_DURABILITY": durability})
+    with temporary_cluster(durability, store=store) as cluster:
+        yield list(cluster.endpoints)
+
+
+@contextlib.contextmanager
+def temporary_cluster(durability: str, **settings: Any) -> Iterator[LocalCluster]:
     try:
-        cluster.start()
+        with LocalCluster(
+            nodes=NODES, env={"COTERIE_DURABILITY": durability}, **settings
+        ) as cluster:
+            yield cluster
     except Unavailable as error:
         raise NoQuorum(str(error)) from error
-    try:
-        yield list(cluster.endpoints)
-    finally:
-        cluster.close()
 
 
-class Sight(NamedTuple):
-    """What the nodes say of themselves at one moment. `cpu_s` since each began, by node;
-    `commits`: entries committed in the group of locks."""
+class Counters(NamedTuple):
+    """Cumulative counters: CPU seconds by node, and the term and commit index of group 0."""
 
     cpu_s: dict[str, float]
     durability: str
     term: int
     commits: int
 
+    def cpu_since(self, before: Counters) -> dict[str, float]:
+        return {node: cpu_s - before.cpu_s.get(node, 0.0) for node, cpu_s in self.cpu_s.items()}
 
-def look(addresses: list[str]) -> Sight:
-    """Ask every node how it is; the command ends with 69 when nobody leads."""
+
+def read_counters(addresses: list[str]) -> Counters:
+    """Query every node. Raises `NoQuorum` if there is no leader."""
     try:
         status = collect(addresses)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--endpoints") from error
     if not status.quorum:
-        raise NoQuorum("no leader answers; see what 'coterie status' says")
-    told = {name: said for name, _, said in status.nodes if said is not None}
-    modes = sorted({said["process"]["durability"] for said in told.values()})
-    return Sight(
-        {name: said["process"]["cpu_s"] for name, said in told.items()},
+        raise NoQuorum("no leader is reachable; run 'coterie status'")
+    statuses = {name: reported for name, _, reported in status.nodes if reported is not None}
+    modes = sorted({reported["process"]["durability"] for reported in statuses.values()})
+    return Counters(
+        {name: reported["process"]["cpu_s"] for name, reported in statuses.items()},
         "/".join(modes),
-        max(said["raft"]["groups"]["0"]["term"] for said in told.values()),
-        max(said["raft"]["groups"]["0"]["commit"] for said in told.values()),
+        max(reported["raft"]["groups"]["0"]["term"] for reported in statuses.values()),
+        max(reported["raft"]["groups"]["0"]["commit"] for reported in statuses.values()),
     )
 
 
-def described(asker: NodeProbe, endpoints: Sequence[str]) -> dict[str, dict[str, Any]]:
-    """What each node that answers says of itself, by endpoint."""
+def node_statuses(asker: NodeProbe, endpoints: Sequence[str]) -> dict[str, dict[str, Any]]:
+    """Return the status of each reachable node, by endpoint."""
     answers = asker.ask(endpoints, Describe(), timeout_s=ANSWER_S)
     return {
         endpoint: json.loads(answer.status)
@@ -92,19 +97,21 @@ def described(asker: NodeProbe, endpoints: Sequence[str]) -> dict[str, dict[str,
 
 
 def caught_up(endpoints: Sequence[str], index: int) -> None:
-    """Wait until a node has applied, in every group it holds, what the leader of group 0 had
-    committed there when this was called. Raises `Unavailable`."""
+    """Wait until a node has applied, in all its groups, what the leader of group 0 has committed
+    now. Raises `Unavailable`."""
     own, control = endpoints[index], str(CONTROL)
     goals: dict[str, int] = {}
     deadline = time.perf_counter() + WAIT_S
     with NodeProbe() as asker:
         while time.perf_counter() < deadline:
             asked = [own] if goals else endpoints
-            said = {e: node["raft"]["groups"] for e, node in described(asker, asked).items()}
-            for groups in said.values():
+            reported = {
+                e: node["raft"]["groups"] for e, node in node_statuses(asker, asked).items()
+            }
+            for groups in reported.values():
                 if not goals and groups.get(control, {}).get("role") == "leader":
                     goals = {group: state["commit"] for group, state in groups.items()}
-            held = said.get(own, {})
+            held = reported.get(own, {})
             behind = [g for g, state in held.items() if state["applied"] < goals.get(g, 0)]
             if goals and control in held and not behind:
                 return
@@ -113,7 +120,7 @@ def caught_up(endpoints: Sequence[str], index: int) -> None:
 
 
 class Disk(msgspec.Struct, frozen=True):
-    """What a node's data directory holds, in bytes and files."""
+    """Disk usage of a node, in bytes and files."""
 
     log_bytes: int
     segments: int
@@ -122,13 +129,12 @@ class Disk(msgspec.Struct, frozen=True):
 
 
 def disk_of(directory: Path) -> Disk:
-    """Looks at the data directory of a node; files may go while it looks."""
     segments, snapshots = sizes(directory / "log", ".wal"), sizes(directory / "snapshots", "")
     return Disk(sum(segments), len(segments), sum(snapshots), len(snapshots))
 
 
 def sizes(directory: Path, suffix: str) -> list[int]:
-    """The sizes of the files there are whose names end so."""
+    """Return the sizes of matching files, skipping any deleted meanwhile."""
     found = []
     for path in sorted(directory.glob(f"*{suffix}")):
         try:

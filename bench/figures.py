@@ -1,9 +1,7 @@
-"""Latencies, CPU seconds and the tables made of them.
+"""Records latencies and CPU time, and formats them.
 
-The law: a figure never flatters. Where a rate is fixed, an operation's latency counts from the
-moment it should have started, not from when the busy program got round to it (no coordinated
-omission); an operation that did not end within the run is not counted as done; and the durability
-stands beside every figure.
+At a fixed rate, latency counts from the scheduled start, which avoids coordinated omission.
+Operations that end after the run are not counted.
 """
 
 from __future__ import annotations
@@ -47,15 +45,18 @@ class Recorder:
     def __len__(self) -> int:
         return len(self.latencies_s)
 
+    def __bytes__(self) -> bytes:
+        return bytes(self.latencies_s)
+
     def record(self, latency_s: float) -> None:
         self.latencies_s.append(latency_s)
 
     def clear(self) -> None:
-        """Forget what was recorded while the run warmed up."""
+        """Discard the warm-up."""
         del self.latencies_s[:]
 
     def merge(self, latencies_s: bytes) -> None:
-        """Add what another process recorded, as `bytes(recorder.latencies_s)` gives it."""
+        """Add what another process recorded, as `bytes(recorder)` gives it."""
         self.latencies_s.frombytes(latencies_s)
 
     def figures(
@@ -78,7 +79,7 @@ class Recorder:
 
 
 def milliseconds(ordered_s: Sequence[float], share: float) -> float:
-    """The latency that `share` of the operations did not exceed (nearest rank); 0.0 of none."""
+    """Return a nearest-rank percentile, or 0.0 without samples."""
     if not ordered_s:
         return 0.0
     rank = max(0, -int(-share * len(ordered_s) // 1) - 1)
@@ -88,7 +89,7 @@ def milliseconds(ordered_s: Sequence[float], share: float) -> float:
 async def loop_closed(
     operation: Callable[[], Awaitable[object]], recorder: Recorder, until: float
 ) -> None:
-    """Call `operation` again and again until `until` (of `time.perf_counter`)."""
+    """Repeat `operation` back to back until the `time.perf_counter` value `until`."""
     clock = time.perf_counter
     started = clock()
     while started < until:
@@ -106,10 +107,7 @@ async def loop_paced(
     first: float,
     period_s: float,
 ) -> None:
-    """Call `operation` at `first`, `first + period_s`, … and measure from those moments.
-
-    One that is late because its predecessor was slow starts at once, its waiting counted.
-    """
+    """Call `operation` every `period_s` from `first`. A late start counts as latency."""
     clock = time.perf_counter
     due = first
     while due < until:
@@ -151,7 +149,7 @@ class CpuMeter:
 
 
 def middle(runs: Sequence[Figures]) -> Figures:
-    """The run with the median throughput: one that happened, not a mixture of several."""
+    """Return the actual run closest to the median throughput."""
     wanted = median(sorted(run.ops_per_s for run in runs))
     return min(runs, key=lambda run: abs(run.ops_per_s - wanted))
 

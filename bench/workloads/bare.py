@@ -1,11 +1,8 @@
-"""The bare path: what this machine could do if nothing had to be right.
+"""The bare path: replication with no protocol logic, as an upper bound for benchmarks.
 
-A client's batch goes to a leader, to two followers, to three disks and back, as in a cluster: the
-same sockets, the same coding, one frame per peer and turn, the log written and synced off the
-loop's thread. There is no term, no vote, no lock and no retry. It is the ceiling that `coterie
-bench` measures a cluster against, in the same run; nothing else may use it.
-
-The law: no node outlives the program that started it. Each ends when its standard input closes.
+A client's batch goes to a leader, two followers and three disks with the same sockets, encoding,
+batching and background fsync as in a cluster. There are no terms, votes, locks or retries. A node
+exits when its standard input closes, so none outlives the benchmark.
 """
 
 from __future__ import annotations
@@ -56,8 +53,8 @@ decode_answers = msgspec.msgpack.Decoder(list[tuple[int, int]]).decode
 
 
 class LoopSocket:
-    """A ZeroMQ socket on the loop. Its descriptor is edge-triggered: after every send and every
-    turn that left something, its events are looked at again."""
+    """A ZeroMQ socket on the event loop. Its descriptor is edge-triggered, so events are checked
+    again after every send and receive."""
 
     def __init__(self, socket: zmq.Socket[bytes], on_frames: Callable[[list[list[bytes]]], None]):
         self.socket = socket
@@ -91,10 +88,9 @@ class LoopSocket:
 
 
 class Disk:
-    """Appends and syncs on a thread; `on_durable(index)` comes on the loop.
+    """Group commit on a thread; `on_durable(index)` runs on the event loop.
 
-    What queues up during one sync is the next write. The file is written through beforehand and
-    used in a circle, so that a sync never has to note a new length.
+    The file is preallocated and used as a ring, so a sync never has to update its length.
     """
 
     def __init__(self, durability: str, on_durable: Callable[[int], None]) -> None:
@@ -144,8 +140,7 @@ class Disk:
 
 
 class Leader:
-    """Takes the clients' batches of a turn as one entry; answers each operation with its number
-    when two of three disks have it."""
+    """Replicates each turn's operations as one entry and responds once a majority has stored it."""
 
     def __init__(
         self, context: zmq.Context[zmq.Socket[bytes]], durability: str, peers: list[str]
@@ -194,7 +189,7 @@ class Leader:
 
 
 class Follower:
-    """Keeps the leader's entries and says up to which."""
+    """Stores and acknowledges the leader's entries."""
 
     def __init__(
         self, context: zmq.Context[zmq.Socket[bytes]], durability: str, _: list[str]
@@ -228,7 +223,7 @@ def connect(context: zmq.Context[zmq.Socket[bytes]], endpoint: str) -> zmq.Socke
 
 
 async def serve(role: str, durability: str, peers: list[str]) -> None:
-    """Be one node until standard input closes; the first line printed is the endpoint."""
+    """Print the node's endpoint and serve until standard input closes."""
     loop = asyncio.get_running_loop()
     ended = asyncio.Event()
     loop.add_reader(sys.stdin, ended.set)
@@ -238,7 +233,7 @@ async def serve(role: str, durability: str, peers: list[str]) -> None:
 
 
 class Client:
-    """Sends the operations of a turn of its loop in one frame; an answer ends each one's future."""
+    """Sends each turn's operations in one frame."""
 
     def __init__(self, socket: zmq.Socket[bytes]) -> None:
         self.loop = asyncio.get_running_loop()
@@ -269,8 +264,7 @@ class Client:
 
 @contextlib.contextmanager
 def bare_nodes(durability: str) -> Iterator[tuple[str, dict[str, int]]]:
-    """Three nodes: the leader's endpoint, and the process ids. Their logs have no names, so that
-    nothing is left behind whatever happens."""
+    """Run three nodes, with anonymous log files. Yield the leader's endpoint and the pids."""
     processes: list[subprocess.Popen[str]] = []
 
     def start(role: str, peers: list[str]) -> str:
@@ -279,7 +273,7 @@ def bare_nodes(durability: str) -> Iterator[tuple[str, dict[str, int]]]:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
-            process_group=0,  # Ctrl-C is the program's that started us; it ends us
+            process_group=0,  # The parent handles Ctrl-C.
         )
         processes.append(process)
         assert process.stdout is not None
@@ -301,7 +295,7 @@ def bare_nodes(durability: str) -> Iterator[tuple[str, dict[str, int]]]:
 def first_line(output: IO[str]) -> str:
     line = output.readline().strip()
     if not line:
-        raise RuntimeError("a node of the bare path ended before it served; see its message above")
+        raise RuntimeError("a node of the bare path exited early; see its message above")
     return line
 
 

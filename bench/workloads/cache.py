@@ -1,12 +1,10 @@
-"""`coterie bench cache`: what near lines, nodes and homes serve, and how often a line is there.
+"""`coterie bench cache`: throughput and hit rates.
 
-The law: no figure stands without its workload: keys, Zipf exponent, writes, caches, lines, batch;
-a hit rate stands beside that of an ideal MESI for the same, a near hit beside the bare dict.
+Hit rates are compared with an ideal MESI cache, and near hits with a plain dict.
 """
 
 from __future__ import annotations
 
-import contextlib
 import json
 import time
 from collections.abc import Iterator, Sequence
@@ -16,14 +14,18 @@ import click
 
 from ...clients.sync import Client
 from ...nodes.admin.probe import NodeProbe
-from ..clusters import described, served
+from .. import options
+from ..clusters import cluster_endpoints, node_statuses
+from ..processes import (
+    run_together,
+    started,
+)
 from .cache_load import CacheLoad
-from .load import LoadProcess
 from .zipf import ideal_hit_rate
 
 LINES = 100
 TASKS = 2
-"""Of each process of a mix: more of them wait for the same line when a write has taken it."""
+"""Per process in the mixed workload. More would only wait for the same invalidated line."""
 
 WORKLOADS = ("near", "reads", "get_many", "writes", "mix")
 
@@ -32,13 +34,13 @@ def workloads(
     endpoints: list[str], seconds: float, keys: int, zipf: float, writes: Sequence[float],
     caches: int, only: Sequence[str],
 ) -> Iterator[tuple[str, list[CacheLoad], int]]:  # fmt: skip
-    """(what it is, its processes, how many of them are counted)."""
+    """Yield (description, processes, how many of the first processes are counted)."""
     cache = f"bench/{time.time_ns()}"
 
     def load(role: Any, count: int, exponent: float = 0.0, **more: Any) -> CacheLoad:
         return CacheLoad(role, endpoints, cache, count, exponent, seconds, **more)
 
-    few = 80  # fit the lines of a node
+    few = 80  # Fits a node's cacher.
     wanted = only or WORKLOADS
     if "near" in wanted:
         yield "look-up in a plain dict, 1 thread", [load("dict", few)], 1
@@ -63,35 +65,27 @@ def workloads(
 
 
 def measured(name: str, loads: list[CacheLoad], counted: int) -> dict[str, Any]:
-    """Run the processes over the same seconds; what those that count did."""
-    with contextlib.ExitStack() as stack:
-        processes = []
-        for load in loads:
-            process = LoadProcess(load, f"{__package__}.cache_load")
-            stack.callback(process.end)
-            process.expect("ready")
-            processes.append(process)
+    """Run the processes together and summarize the first `counted`."""
+    with started(CacheLoad.__module__, loads, in_order=True) as processes:
         before = counted_by_nodes(loads[0].endpoints)
-        for process in processes:
-            process.go()
-        clients_s = sum([float(process.expect("done")) for process in processes])
+        clients_s = run_together(processes)
         after = counted_by_nodes(loads[0].endpoints)
-        told = [json.loads(process.latencies()) for process in processes][:counted]
+        reports = [json.loads(process.output()) for process in processes][:counted]
     load, seconds = loads[0], loads[0].seconds
-    operations = sum(one["operations"] for one in told)
+    operations = sum(one["operations"] for one in reports)
     found: dict[str, Any] = {
         "workload": name,
         "ops_per_s": round(operations / seconds),
         "cpu_s": {"clients": round(clients_s, 2), "nodes": round(after[0] - before[0], 2)},
     }
     if load.lines:
-        hits = sum(one["hits"] for one in told)
-        misses = {c: sum(one["misses"][c] for one in told) for c in told[0]["misses"]}
+        hits = sum(one["hits"] for one in reports)
+        misses = {c: sum(one["misses"][c] for one in reports) for c in reports[0]["misses"]}
         reads = hits + sum(misses.values())
         found["hit_rate"] = round(hits / reads, 4) if reads else 0.0
         found["misses"] = misses
-        found["stale"] = sum(one["stale"] for one in told)
-        found["sampled"] = sum(one["sampled"] for one in told)
+        found["stale"] = sum(one["stale"] for one in reports)
+        found["sampled"] = sum(one["sampled"] for one in reports)
     if load.role == "mix":
         found["ideal_hit_rate"] = round(
             ideal_hit_rate(load.keys, load.zipf, load.writes, counted, load.lines), 4
@@ -99,25 +93,24 @@ def measured(name: str, loads: list[CacheLoad], counted: int) -> dict[str, Any]:
     if load.writes:
         written = after[1] - before[1]
         found["holders_per_write"] = round((after[2] - before[2]) / written, 2) if written else 0.0
-        found["write_ms_p50"] = max(one["write_ms_p50"] for one in told)
-        found["write_ms_p99"] = max(one["write_ms_p99"] for one in told)
+        found["write_ms_p50"] = max(one["write_ms_p50"] for one in reports)
+        found["write_ms_p99"] = max(one["write_ms_p99"] for one in reports)
     return found
 
 
 def counted_by_nodes(endpoints: Sequence[str]) -> tuple[float, int, int]:
-    """CPU seconds that the nodes have used, writes at homes, holders that had to let go first."""
+    """Return the cluster's total CPU seconds, writes and invalidated holders."""
     with NodeProbe() as asker:
-        said = described(asker, endpoints).values()
-    homes = [node["mesi"]["homes"] for node in said]
+        statuses = node_statuses(asker, endpoints).values()
+    homes = [node["mesi"]["homes"] for node in statuses]
     return (
-        sum(float(node["process"]["cpu_s"]) for node in said),
+        sum(float(node["process"]["cpu_s"]) for node in statuses),
         sum(home["writes"] for home in homes),
         sum(home["invalidated"] for home in homes),
     )
 
 
 def line(found: dict[str, Any]) -> str:
-    """One measurement in words."""
     text = f"{found['workload']}: {found['ops_per_s']:,}/s"
     if "hit_rate" in found:
         text += f", {found['hit_rate']:.1%} hits"
@@ -132,7 +125,7 @@ def line(found: dict[str, Any]) -> str:
 
 
 def fill(endpoints: list[str], loads: Sequence[CacheLoad]) -> None:
-    """Let there be a value for each key."""
+    """Write every key once."""
     with Client(endpoints, name="bench") as client:
         cache = client.cache(loads[0].cache)
         cache.set_many({f"k{number}": b"v" * 64 for number in range(loads[0].keys)})
@@ -144,60 +137,29 @@ def empty(endpoints: list[str], name: str) -> None:
 
 
 @click.command()
-@click.option("--seconds", default=5.0, show_default=True, type=click.FloatRange(0.1, 3600))
-@click.option(
-    "--keys",
-    default=120,
-    show_default=True,
-    type=click.IntRange(1, 1_000_000),
-    help="Keys of the mixed workload.",
-)
-@click.option(
-    "--zipf", default=1.2, show_default=True, type=click.FloatRange(0, 5), help="Its Zipf exponent."
-)
-@click.option(
-    "--writes",
-    multiple=True,
-    default=(0.02, 0.05),
-    show_default=True,
-    type=click.FloatRange(0, 1),
-    help="The part of its operations that write.",
-)
-@click.option(
-    "--caches",
-    default=3,
-    show_default=True,
-    type=click.IntRange(1, 64),
-    help="Processes with a near cache each.",
-)
-@click.option("--only", multiple=True, type=click.Choice(WORKLOADS), help="May be repeated.")
-@click.option(
-    "--endpoints",
-    envvar="COTERIE_ENDPOINTS",
-    help="A running cluster; without it one is started for the run.",
-)
+@options.seconds
+@options.integer("--keys", 120, 1, 1_000_000, "Keys in the mixed workload.")
+@options.real("--zipf", 1.2, 0, 5, "Zipf exponent of the mixed workload.")
+@options.real("--writes", (0.02, 0.05), 0, 1, "Fraction of writes in the mix; may be repeated.")
+@options.integer("--caches", 3, 1, 64, "Processes with a near cache each.")
+@options.only(WORKLOADS)
+@options.endpoints
 @click.option(
     "--store",
     default="embedded",
     show_default=True,
-    help="Of the cluster that is started: embedded, or redis://…",
+    help="Store of the temporary cluster: embedded or redis://…",
 )
-@click.option(
-    "--durability",
-    default="fsync",
-    show_default=True,
-    type=click.Choice(["fsync", "relaxed"]),
-    help="Of that cluster.",
-)
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
+@options.durability
+@options.as_json
 def cache(
     seconds: float, keys: int, zipf: float, writes: tuple[float, ...], caches: int,
     only: tuple[str, ...], endpoints: str | None, store: str, durability: str, as_json: bool,
 ) -> None:  # fmt: skip
-    """Caches: near hits beside a plain dict, reads at a node, get_many, writes that two others
-    share, and a mix of reads and writes by several near caches."""
+    """Measure the cache: near hits, reads at a node, get_many, writes to shared lines, and a mix of
+    reads and writes from several near caches."""
     runs = []
-    with served(endpoints, durability, store) as addresses:
+    with cluster_endpoints(endpoints, durability, store) as addresses:
         for name, loads, counted in workloads(addresses, seconds, keys, zipf, writes, caches, only):
             fill(addresses, loads)
             found = measured(name, loads, counted)

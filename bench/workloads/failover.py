@@ -1,9 +1,7 @@
-"""`coterie bench failover`: how long clients wait when the leader dies, and what they wait for.
+"""`coterie bench failover`: how long clients stall when the leader dies.
 
-The law: a gap is what a client saw, the longest time between two completed operations from one kill
-until the killed node has caught up again; nothing that happens in between is left out. The time in
-which the others had a new leader stands beside it: the rest is the client's. All tasks ask the
-group whose leader dies, and no other.
+The gap is the longest time between two completed operations, from the kill until the killed node
+has caught up. Election time is shown separately. All tasks use the group whose leader is killed.
 """
 
 from __future__ import annotations
@@ -21,18 +19,17 @@ import msgspec
 
 from ...clients.aio import AsyncClient
 from ...clients.cache.core import partition_key
-from ...clients.errors import Unavailable
 from ...nodes.admin.administration import Administration
 from ...nodes.admin.probe import NodeProbe, located
 from ...nodes.local.cluster import LocalCluster
 from ...protocols.placement.ring import partition_of
 from ...protocols.plugin import CONTROL, GroupId
 from ...protocols.session.messages import Locate
-from ..clusters import WAIT_S, NoQuorum, caught_up
+from .. import options
+from ..clusters import NODES, WAIT_S, NoQuorum, caught_up, temporary_cluster
 
-NODES = 3
-LOOK_S = 0.002
-"""Between two looks at who leads."""
+POLL_S = 0.002
+"""Polling interval for the new leader."""
 
 Workload: TypeAlias = Literal["lock", "queue", "cache"]
 Step: TypeAlias = Callable[[], Awaitable[object]]
@@ -42,10 +39,13 @@ HEAD = ("kill", "node", "longest gap", "began after", "of one task", "new leader
 
 
 class Kill(msgspec.Struct, frozen=True):
-    """What one kill cost. `gap_ms`: the longest time in which no task completed an operation,
-    `gap_at_ms` after the signal; `task_gap_ms`: in which one task completed none; `leader_ms`:
-    from the signal until a survivor led; `caught_up_s`: from the restart of the node until it had
-    applied what the others had."""
+    """The cost of one kill.
+
+    - `gap_ms`: longest stall of all tasks, beginning `gap_at_ms` after the signal.
+    - `task_gap_ms`: longest stall of a single task.
+    - `leader_ms`: from the signal until there was a new leader.
+    - `caught_up_s`: from the node's restart until it had caught up.
+    """
 
     node: str
     gap_ms: float
@@ -67,7 +67,6 @@ class Gaps:
         """`began`: when the longest gap of all began."""
 
     def completed(self, task: int, now: float) -> None:
-        """Task number `task` completed an operation at `now`."""
         self._longest = max(self._longest, now - self._last[task])
         if now - self._last_of_all > self._longest_of_all:
             self._longest_of_all, self.began = now - self._last_of_all, self._last_of_all
@@ -75,7 +74,7 @@ class Gaps:
         self.done[task] += 1
 
     def take(self, now: float) -> tuple[float, float]:
-        """The longest gap of all and of one task since last asked, those under way included."""
+        """Return and reset the longest overall and per-task gaps, including ongoing ones."""
         found = (
             max(self._longest_of_all, now - self._last_of_all),
             max(self._longest, now - min(self._last)),
@@ -85,7 +84,7 @@ class Gaps:
 
 
 def steps(workload: Workload, client: AsyncClient, name: str) -> tuple[Step, Step]:
-    """What a task does in turn with a thing of its own."""
+    """Return the two operations that a task alternates."""
     if workload == "lock":
         lock = client.lock(name)
         return lock.acquire, lock.release
@@ -109,7 +108,7 @@ async def operate(both: tuple[Step, Step], task: int, gaps: Gaps) -> None:
 
 
 def named(workload: Workload, tasks: int, partitions: int) -> list[str]:
-    """Names for the things of so many tasks, all in the group whose leader is killed."""
+    """Pick one name per task in the group whose leader is killed."""
     names = (f"bench/{number}" for number in itertools.count())
     if workload != "lock":
         prefix = partition_key((CACHE, "")) if workload == "cache" else ""
@@ -118,7 +117,7 @@ def named(workload: Workload, tasks: int, partitions: int) -> list[str]:
 
 
 class Failover:
-    """Kills of the leader of one cluster, one after the other, under load."""
+    """Repeatedly kills the leader of a cluster under load."""
 
     def __init__(
         self,
@@ -135,16 +134,16 @@ class Failover:
         self._gaps = gaps
 
     async def kill(self) -> Kill:
-        """End the leader, and start it again once every task has gone on."""
+        """Kill the leader and restart it once every task has made progress."""
         cluster, gaps = self._cluster, self._gaps
         leader = await asyncio.to_thread(cluster.leader, self._group)
-        await self._all_go_on()
+        await self._await_progress()
         gaps.take(time.perf_counter())
         began = time.perf_counter()
-        watching = asyncio.create_task(asyncio.to_thread(self._led_again, leader))
+        watching = asyncio.create_task(asyncio.to_thread(self._await_leader, leader))
         await asyncio.to_thread(self._end, leader)
         leader_s = await watching - began
-        await self._all_go_on()
+        await self._await_progress()
         restarted = time.perf_counter()
         await asyncio.to_thread(cluster.restart, leader)
         await asyncio.to_thread(caught_up, cluster.endpoints, leader)
@@ -159,7 +158,7 @@ class Failover:
             round(caught_up_s, 3),
         )
 
-    async def _all_go_on(self) -> None:
+    async def _await_progress(self) -> None:
         """Wait until every task has completed an acquire and a release begun after now."""
         goals = [done + 3 for done in self._gaps.done]
         deadline = time.perf_counter() + WAIT_S
@@ -168,11 +167,11 @@ class Failover:
                 if task.done():
                     task.result()  # only an error ends it
             if time.perf_counter() > deadline:
-                raise NoQuorum(f"the clients do not go on for {WAIT_S:g} s after a kill")
+                raise NoQuorum(f"the clients made no progress for {WAIT_S:g} s after a kill")
             await asyncio.sleep(0.005)
 
-    def _led_again(self, killed: int) -> float:
-        """The moment (of `time.perf_counter`) at which a survivor said that it leads."""
+    def _await_leader(self, killed: int) -> float:
+        """Wait for a new leader and return the `time.perf_counter` value."""
         endpoints = list(self._cluster.endpoints)
         del endpoints[killed]
         deadline = time.perf_counter() + WAIT_S
@@ -181,7 +180,7 @@ class Failover:
                 answers = located(asker.ask(endpoints, Locate())).values()
                 if any(led[0] == self._group for answer in answers for led in answer.led):
                     return time.perf_counter()
-                time.sleep(LOOK_S)
+                time.sleep(POLL_S)
         raise NoQuorum(f"no node leads for {WAIT_S:g} s after a kill")
 
 
@@ -191,11 +190,11 @@ async def measure(
     tasks: int,
     kills: int,
     signal: str,
-    tell: Callable[[int, Kill], None],
+    progress: Callable[[int, Kill], None],
 ) -> list[Kill]:
-    """Load the cluster and end its leader again and again; `tell` is called after each."""
+    """Run all kills under load, calling `progress` after each."""
     group = CONTROL if workload == "lock" else 1
-    await asyncio.to_thread(cluster.leader, group)  # partitions are founded a moment later
+    await asyncio.to_thread(cluster.leader, group)  # Partitions bootstrap after group 0.
     with Administration(cluster.endpoints) as administration:
         names = named(workload, tasks, administration.ring().partitions)
     gaps = Gaps(tasks, time.perf_counter())
@@ -209,7 +208,7 @@ async def measure(
             failover = Failover(cluster, group, signal, gaps, load)
             for number in range(1, kills + 1):
                 found.append(await failover.kill())
-                tell(number, found[-1])
+                progress(number, found[-1])
         finally:
             for task in load:
                 task.cancel()
@@ -218,41 +217,24 @@ async def measure(
 
 
 @click.command()
-@click.option(
-    "--kills", default=20, show_default=True, type=click.IntRange(1, 10_000), help="How many."
-)
-@click.option(
-    "--signal",
-    default="KILL",
-    show_default=True,
-    type=click.Choice(["KILL", "TERM"]),
-    help="KILL: it dies at once. TERM: it hands its leadership over first.",
-)
-@click.option(
+@options.integer("--kills", 20, 1, 10_000, "Number of kills.")
+@options.choice("--signal", "KILL", ["KILL", "TERM"], "TERM lets the leader hand over first.")
+@options.choice(
     "--workload",
-    default="lock",
-    show_default=True,
-    type=click.Choice(["lock", "queue", "cache"]),
-    help="What each task does with one of its own: take and release, put and ack, write and read.",
+    "lock",
+    ["lock", "queue", "cache"],
+    "Tasks acquire and release, put and ack, or set and get.",
 )
-@click.option(
-    "--tasks", default=16, show_default=True, type=click.IntRange(1, 10_000), help="At once."
-)
-@click.option(
-    "--durability",
-    default="fsync",
-    show_default=True,
-    type=click.Choice(["fsync", "relaxed"]),
-    help="How the nodes write their log.",
-)
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
+@options.integer("--tasks", 16, 1, 10_000, "Concurrent tasks.")
+@options.durability
+@options.as_json
 def failover(
     kills: int, signal: str, workload: Workload, tasks: int, durability: str, as_json: bool
 ) -> None:
-    """Kill the leader (of the partition, for queues and caches) again and again; show the longest
-    gap a client saw each time."""
+    """Kill the leader repeatedly and show how long clients stall. For queues and caches, it is the
+    partition's leader."""
 
-    def tell(number: int, kill: Kill) -> None:
+    def progress(number: int, kill: Kill) -> None:
         if not as_json:
             cells = (
                 number, kill.node, f"{kill.gap_ms:,.0f} ms", f"{kill.gap_at_ms:,.0f} ms",
@@ -263,11 +245,8 @@ def failover(
 
     if not as_json:
         click.echo(row(HEAD))
-    try:
-        with LocalCluster(nodes=NODES, env={"COTERIE_DURABILITY": durability}) as cluster:
-            found = asyncio.run(measure(cluster, workload, tasks, kills, signal, tell))
-    except Unavailable as error:
-        raise NoQuorum(str(error)) from error
+    with temporary_cluster(durability) as cluster:
+        found = asyncio.run(measure(cluster, workload, tasks, kills, signal, progress))
     show(found, signal, workload, tasks, durability, as_json)
 
 
@@ -306,5 +285,4 @@ def show(
 
 
 def row(cells: Sequence[object]) -> str:
-    """One line of the table."""
     return "  ".join(str(cell).rjust(len(head)) for cell, head in zip(cells, HEAD, strict=True))

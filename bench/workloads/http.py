@@ -1,28 +1,35 @@
-"""Locks over HTTP: the load of `coterie bench http`, and what it does to clients over ZeroMQ.
+"""`coterie bench http`: lock throughput over HTTP, and its effect on ZeroMQ clients.
 
-The law: it is a load, not a client: requests are made once and sent as bytes, and of an answer
-only status and length are read, so that what is measured is the node.
+The HTTP client is minimal, so that the node is the bottleneck.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 from statistics import median
-from threading import Thread
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-from ...nodes.admin.status import collect
+import click
+
+from ...nodes.local.cluster import LocalCluster
+from .. import options
+from ..clusters import NODES, read_counters
 from ..figures import Figures, Recorder, table
-from .load import Load, LoadProcess, listen, main, measure
+from ..processes import (
+    child_main,
+    go_signal,
+    run_together,
+    started,
+)
+from .load import Load, measure
 
 PROBES = 8
 PROBE_RATE = 400.0
-"""ZeroMQ operations per second whose latency is watched, from this many clients."""
+"""Operations per second of the `PROBES` ZeroMQ tasks together."""
 
 
 class Connection(asyncio.Protocol):
@@ -60,7 +67,7 @@ class Connection(asyncio.Protocol):
             answer.set_exception(RuntimeError(f"the node answered {received!r}"))
 
     async def ask(self, request: bytes) -> bytes:
-        """Send a request; the body of its answer. Raises RuntimeError if that is no success."""
+        """Send a request and return the response body. Raises RuntimeError unless it is a 200."""
         assert self._transport is not None
         self._answer = asyncio.get_running_loop().create_future()
         self._transport.write(request)
@@ -68,7 +75,6 @@ class Connection(asyncio.Protocol):
 
 
 def request(method: str, path: str, body: object = None) -> bytes:
-    """A request as bytes."""
     content = b"" if body is None else json.dumps(body).encode()
     kind = "Content-Type: application/json\r\n" if content else ""
     head = f"{method} {path} HTTP/1.1\r\nHost: 127.0.0.1\r\n{kind}Content-Length: {len(content)}"
@@ -76,13 +82,13 @@ def request(method: str, path: str, body: object = None) -> bytes:
 
 
 async def lock_operation(url: str, number: int) -> Callable[[], Awaitable[object]]:
-    """Acquire and release, in turn, of a lock of one's own: one operation each."""
+    """Alternately acquire and release an uncontended lock."""
     parts = urlsplit(url)
     loop = asyncio.get_running_loop()
     host, port = parts.hostname or "", parts.port or 80
     _, connection = await loop.create_connection(Connection, host, port)
     session = json.loads(await connection.ask(request("POST", "/session", {"ttl": 600})))["session"]
-    path = f"/lock/bench/{session[:8]}/{number}"  # a run that was ended leaves locks behind
+    path = f"/lock/bench/{session[:8]}/{number}"  # A killed run leaves its locks held.
     acquire = request("POST", path, {"session": session})
     token = 0
 
@@ -100,8 +106,7 @@ async def lock_operation(url: str, number: int) -> Callable[[], Awaitable[object
 
 async def run(load: Load) -> Recorder:
     """The load of one process; see `load.run`. `load.endpoints` is one URL."""
-    recorder, go = Recorder(), asyncio.Event()
-    Thread(target=listen, args=(asyncio.get_running_loop(), go), daemon=True).start()
+    recorder, go = Recorder(), go_signal()
     numbers = range(load.first, load.first + load.tasks)
     operations = [await lock_operation(load.endpoints[0], number) for number in numbers]
     await measure(operations, load, recorder, go)
@@ -116,65 +121,69 @@ class Effect(NamedTuple):
 
 
 def throughput(url: str, connections: int, seconds: float, endpoints: Sequence[str]) -> Figures:
-    """As many lock operations over HTTP as go."""
-    with contextlib.ExitStack() as stack:
-        process = LoadProcess(Load([url], connections, seconds), __name__)
-        stack.callback(process.end)
-        process.expect("ready")
-        before = _cpu_s(endpoints)
-        process.go()
-        used = float(process.expect("done"))
-        after = _cpu_s(endpoints)
-        recorder = Recorder()
-        recorder.merge(process.latencies())
-    cpu_s = {name: after[name] - before.get(name, 0.0) for name in after}
+    recorder = Recorder()
+    with started(__name__, [Load([url], connections, seconds)]) as processes:
+        before = read_counters(list(endpoints))
+        used = run_together(processes)
+        cpu_s = read_counters(list(endpoints)).cpu_since(before)
+        recorder.merge(processes[0].output())
     return recorder.figures("http", connections, seconds, "fsync", {**cpu_s, "driver": used})
 
 
 def effect(
     url: str, connections: int, seconds: float, rate: float, endpoints: Sequence[str]
 ) -> Effect:
-    """The latency of a few ZeroMQ operations, alone and beside `rate` operations over HTTP."""
+    """Measure ZeroMQ latency without and with `rate` HTTP operations per second."""
     probe = Load(list(endpoints), PROBES, seconds, PROBE_RATE)
     idle = _p99(probe)
-    with contextlib.ExitStack() as stack:
-        process = LoadProcess(Load([url], connections, seconds + 4, rate), __name__)
-        stack.callback(process.end)
-        process.expect("ready")
+    with started(__name__, [Load([url], connections, seconds + 4, rate)]) as (process,):
         process.go()
         return Effect(idle, _p99(probe))
 
 
 def _p99(load: Load) -> float:
-    with contextlib.ExitStack() as stack:
-        process = LoadProcess(load)
-        stack.callback(process.end)
-        process.expect("ready")
-        process.go()
-        process.expect("done")
-        recorder = Recorder()
-        recorder.merge(process.latencies())
+    recorder = Recorder()
+    with started(Load.__module__, [load]) as processes:
+        run_together(processes)
+        recorder.merge(processes[0].output())
     return recorder.figures("probe", load.tasks, load.seconds, "", {}).p99_ms
 
 
-def _cpu_s(endpoints: Sequence[str]) -> dict[str, float]:
-    said = collect(endpoints).nodes
-    return {name: status["process"]["cpu_s"] for name, _, status in said if status is not None}
-
-
-def told(figures: Figures, pairs: Sequence[Effect], elections: int, *, as_json: bool) -> str:
-    """The figures as a table, or as JSON."""
+def format_results(
+    figures: Figures, pairs: Sequence[Effect], elections: int, *, as_json: bool
+) -> str:
     ratio = round(median(pair.loaded_ms / pair.idle_ms for pair in pairs if pair.idle_ms), 3)
     if as_json:
         found = {"http": figures.as_dict(), "elections": elections, "p99_ratio": ratio}
         return json.dumps({**found, "pairs": [pair._asdict() for pair in pairs]})
     lines = [table([figures])]
     for pair in pairs:
-        lines.append(f"ZeroMQ p99: {pair.idle_ms:.2f} ms alone, {pair.loaded_ms:.2f} ms beside")
-    lines.append(f"beside half of that load, ZeroMQ's p99 is {ratio:.2f} of what it is alone")
+        lines.append(f"ZeroMQ p99: {pair.idle_ms:.2f} ms alone, {pair.loaded_ms:.2f} ms with HTTP")
+    lines.append(f"at half of that HTTP load, ZeroMQ's p99 is {ratio:.2f} x its idle value")
     lines.append(f"elections during the run: {elections}")
     return "\n".join(lines)
 
 
+@click.command()
+@options.integer("--connections", 32, 1, 512, "Connections, each with its own session and lock.")
+@options.seconds
+@options.choice("--at", "follower", ["leader", "follower"], "Node that receives the HTTP requests.")
+@options.repeat
+@options.as_json
+def http(connections: int, seconds: float, at: str, repeat: int, as_json: bool) -> None:
+    """Measure locks over HTTP, and ZeroMQ latency under half of that load."""
+    with LocalCluster(nodes=NODES) as cluster:
+        leader = cluster.leader()
+        url = cluster.http[leader if at == "leader" else (leader + 1) % NODES]
+        before = read_counters(cluster.endpoints)
+        figures = throughput(url, connections, seconds, cluster.endpoints)
+        pairs = [
+            effect(url, connections, seconds, figures.ops_per_s / 2, cluster.endpoints)
+            for _ in range(repeat)
+        ]
+        elections = read_counters(cluster.endpoints).term - before.term
+    click.echo(format_results(figures, pairs, elections, as_json=as_json))
+
+
 if __name__ == "__main__":
-    main(run)
+    child_main(run, Load)

@@ -1,8 +1,7 @@
-"""One process of producers or consumers: the load of `coterie bench queue`.
+"""A producer or consumer process of `coterie bench queue`.
 
-The law: producers and consumers are processes of their own, as they are for users. A body carries
-the moment at which its put began, or should have begun where the rate is fixed; all processes of a
-machine share that clock. What a consumer counts is acked, and the ack is confirmed.
+A body carries the (scheduled) start time of its put, on a clock that all local processes share. A
+message counts once its ack is confirmed.
 """
 
 from __future__ import annotations
@@ -11,10 +10,8 @@ import asyncio
 import contextlib
 import itertools
 import struct
-import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from threading import Thread
 from typing import Literal
 
 import msgspec
@@ -23,19 +20,24 @@ from ...clients.aio import AsyncClient
 from ...clients.queues.message import AsyncMessage
 from ...clients.queues.queue import AsyncQueue
 from ..figures import Recorder
-from .load import listen, measure
+from ..processes import (
+    child_main,
+    go_signal,
+    report_done,
+    report_ready,
+)
+from .load import measure
 
 MOMENT = struct.Struct("d")
 WAITING_MAX = 20_000
-"""Messages that wait at most between producers and consumers; then a put waits for room."""
+"""Backlog at which puts block."""
 
 Role = Literal["put", "put_many", "put_paced", "consume"]
 
 
 class QueueLoad(msgspec.Struct, frozen=True):
-    """What one process is to do. `tasks` puts are under way at once, or so many messages handled.
-    `batch`: messages of a `put_many`, or at most so many of a consumer's `get_many`. `rate`:
-    messages per second of a `put_paced`."""
+    """`tasks` is the number of concurrent puts or handlers, `batch` the size of a `put_many` or
+    `get_many`, and `rate` the messages per second of `put_paced`."""
 
     role: Role
     endpoints: list[str]
@@ -49,7 +51,7 @@ class QueueLoad(msgspec.Struct, frozen=True):
 
 
 def open_queues(load: QueueLoad, client: AsyncClient) -> list[AsyncQueue]:
-    """The queues of a load; those with consumers let puts wait when these do not keep up."""
+    """Open the queues, with backpressure if they have consumers."""
     if not load.waits:
         return [client.queue(name) for name in load.queues]
     return [
@@ -59,7 +61,6 @@ def open_queues(load: QueueLoad, client: AsyncClient) -> list[AsyncQueue]:
 
 
 def operation_of(load: QueueLoad, queue: AsyncQueue) -> Callable[[], Awaitable[object]]:
-    """What one task repeats."""
     padding = bytes(load.body_bytes - MOMENT.size)
     pack, clock = MOMENT.pack, time.perf_counter
     if load.role == "put_many":
@@ -70,40 +71,38 @@ def operation_of(load: QueueLoad, queue: AsyncQueue) -> Callable[[], Awaitable[o
 async def put_paced(
     load: QueueLoad, queues: Sequence[AsyncQueue], recorder: Recorder, go: asyncio.Event
 ) -> None:
-    """Puts that begin at fixed moments, however long those before them take."""
+    """Start puts on a fixed schedule, however long earlier ones take."""
     padding = bytes(load.body_bytes - MOMENT.size)
-    clock, under_way = time.perf_counter, asyncio.Semaphore(load.tasks)
+    clock, in_flight = time.perf_counter, asyncio.Semaphore(load.tasks)
     next_queue = itertools.cycle(queues)
     puts: set[asyncio.Task[None]] = set()
 
     async def put(due: float) -> None:
         await next(next_queue).put(MOMENT.pack(due) + padding)
         recorder.record(clock() - due)
-        under_way.release()
+        in_flight.release()
 
-    # The first use of a client and of a queue is no part of a message's way.
+    # Keep connecting and creating queues out of the measurement.
     await asyncio.gather(*[queue.put(MOMENT.pack(clock()) + padding) for queue in queues])
-    print("ready", flush=True)
-    await go.wait()
-    start, used = clock(), time.process_time()
+    used = await report_ready(go)
+    start = clock()
     for number in range(int(load.rate * load.seconds)):
         due = start + number / load.rate
         early = due - clock()
         if early > 0:
             await asyncio.sleep(early)
-        await under_way.acquire()
+        await in_flight.acquire()
         task = asyncio.create_task(put(due))
         puts.add(task)
         task.add_done_callback(puts.discard)
     await asyncio.gather(*puts)
-    print(f"done {time.process_time() - used:.3f}", flush=True)
+    report_done(used)
 
 
 async def consume(
     load: QueueLoad, queues: Sequence[AsyncQueue], recorder: Recorder, go: asyncio.Event
 ) -> None:
-    """Take, ack, record from put to ack those that came after `go`, until the time is over. Then
-    go on taking until the next `go`."""
+    """Record put-to-ack latencies during the run, then keep consuming until a second `go`."""
     clock = time.perf_counter
     counted_from = until = float("inf")
 
@@ -133,23 +132,20 @@ async def consume(
         )
         for number in range(max(load.tasks, len(queues)))
     ]
-    print("ready", flush=True)
-    await go.wait()
-    counted_from, used = clock(), time.process_time()
+    used = await report_ready(go)
+    counted_from = clock()
     until = counted_from + load.seconds
     await asyncio.wait(workers, timeout=load.seconds)
-    print(f"done {time.process_time() - used:.3f}", flush=True)
+    report_done(used)
     go.clear()
-    await go.wait()  # producers may wait for room, and end only if somebody takes messages
+    await go.wait()  # Blocked producers can finish only while messages are consumed.
     for worker in workers:
         worker.cancel()
     await asyncio.wait(workers)
 
 
 async def run(load: QueueLoad) -> Recorder:
-    """Connect, wait for `go`, and do what the load says."""
-    recorder, go = Recorder(), asyncio.Event()
-    Thread(target=listen, args=(asyncio.get_running_loop(), go), daemon=True).start()
+    recorder, go = Recorder(), go_signal()
     async with AsyncClient(load.endpoints, name=f"bench {load.role}") as client:
         queues = open_queues(load, client)
         if load.role == "consume":
@@ -164,11 +160,5 @@ async def run(load: QueueLoad) -> Recorder:
     return recorder
 
 
-def main() -> None:
-    recorder = asyncio.run(run(msgspec.json.decode(sys.argv[1].encode(), type=QueueLoad)))
-    sys.stdout.buffer.write(bytes(recorder.latencies_s))
-    sys.stdout.flush()
-
-
 if __name__ == "__main__":
-    main()
+    child_main(run, QueueLoad)

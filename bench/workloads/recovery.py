@@ -1,8 +1,4 @@
-"""`coterie bench recovery`: what a long life costs a node: its disk, and how soon it serves again.
-
-The law: the nodes die by SIGKILL, so nothing is put in order before. A node serves when it has
-applied all that was committed when it was started; all of them, when a client has taken a lock.
-"""
+"""`coterie bench recovery`: disk usage and restart time after many operations and a SIGKILL."""
 
 from __future__ import annotations
 
@@ -17,12 +13,19 @@ import click
 import msgspec
 
 from ...clients.aio import AsyncClient
-from ...clients.errors import Unavailable
 from ...nodes.admin.probe import NodeProbe
 from ...nodes.local.cluster import LocalCluster
-from ..clusters import WAIT_S, Disk, NoQuorum, caught_up, described, disk_of
+from .. import options
+from ..clusters import (
+    NODES,
+    WAIT_S,
+    Disk,
+    caught_up,
+    disk_of,
+    node_statuses,
+    temporary_cluster,
+)
 
-NODES = 3
 TASKS = 1_024
 MEBIBYTE = 1024 * 1024
 
@@ -40,8 +43,8 @@ class Recovery(msgspec.Struct, frozen=True):
     all_s: float
 
 
-async def operate(client: AsyncClient, operations: int, tell: Callable[[int], None]) -> None:
-    """So many acquires and releases, by tasks with locks of their own."""
+async def operate(client: AsyncClient, operations: int, progress: Callable[[int], None]) -> None:
+    """Acquire and release uncontended locks."""
     left = operations
 
     async def one(task: int) -> None:
@@ -54,7 +57,7 @@ async def operate(client: AsyncClient, operations: int, tell: Callable[[int], No
 
     async def report() -> None:
         while True:
-            tell(operations - left)
+            progress(operations - left)
             await asyncio.sleep(1.0)
 
     reporting = asyncio.create_task(report())
@@ -64,21 +67,21 @@ async def operate(client: AsyncClient, operations: int, tell: Callable[[int], No
         reporting.cancel()
 
 
-async def load(cluster: LocalCluster, operations: int, tell: Callable[[int], None]) -> None:
+async def load(cluster: LocalCluster, operations: int, progress: Callable[[int], None]) -> None:
     async with cluster.async_client(name="bench", timeout=WAIT_S) as client:
-        await operate(client, operations, tell)
+        await operate(client, operations, progress)
 
 
 def measure(
-    cluster: LocalCluster, operations: int, durability: str, tell: Callable[[int], None]
+    cluster: LocalCluster, operations: int, durability: str, progress: Callable[[int], None]
 ) -> Recovery:
     """Load the cluster, then kill one node, then all of them."""
     began = time.perf_counter()
-    asyncio.run(load(cluster, operations, tell))
+    asyncio.run(load(cluster, operations, progress))
     rate = operations / (time.perf_counter() - began)
     with NodeProbe() as asker:
-        said = described(asker, cluster.endpoints)
-    memory = [said[endpoint]["process"]["memory_bytes"] for endpoint in cluster.endpoints]
+        statuses = node_statuses(asker, cluster.endpoints)
+    memory = [statuses[endpoint]["process"]["memory_bytes"] for endpoint in cluster.endpoints]
     disks = [disk_of(cluster.data_dir / f"node{n + 1}") for n in range(NODES)]
     follower = (cluster.leader() + 1) % NODES
     cluster.kill(follower)
@@ -97,7 +100,7 @@ def measure(
 
 
 def restart(cluster: LocalCluster, indexes: list[int], serve: Callable[[], None]) -> float:
-    """Start nodes together; how long until `serve` has returned."""
+    """Restart nodes in parallel and return the seconds until `serve` returns."""
     began = time.perf_counter()
     with ThreadPoolExecutor(len(indexes)) as pool:
         list(pool.map(cluster.restart, indexes))
@@ -106,37 +109,22 @@ def restart(cluster: LocalCluster, indexes: list[int], serve: Callable[[], None]
 
 
 @click.command()
-@click.option(
-    "--operations",
-    default=5_000_000,
-    show_default=True,
-    type=click.IntRange(1),
-    help="Acquires and releases before the nodes are killed.",
-)
-@click.option(
-    "--durability",
-    default="fsync",
-    show_default=True,
-    type=click.Choice(["fsync", "relaxed"]),
-    help="How the nodes write their log.",
-)
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
+@options.integer("--operations", 5_000_000, 1, None, "Lock operations before the nodes are killed.")
+@options.durability
+@options.as_json
 def recovery(operations: int, durability: str, as_json: bool) -> None:
-    """Kill nodes with many operations behind them; show how soon they serve again."""
+    """Run many operations, kill the nodes and show how soon they serve again."""
 
-    def tell(done: int) -> None:
+    def progress(done: int) -> None:
         if not as_json and sys.stderr.isatty():
             click.echo(f"\r{done:,} of {operations:,} operations ", nl=False, err=True)
 
-    try:
-        with LocalCluster(nodes=NODES, env={"COTERIE_DURABILITY": durability}) as cluster:
-            found = measure(cluster, operations, durability, tell)
-    except Unavailable as error:
-        raise NoQuorum(str(error)) from error
-    click.echo(json.dumps(msgspec.to_builtins(found)) if as_json else in_words(found))
+    with temporary_cluster(durability) as cluster:
+        found = measure(cluster, operations, durability, progress)
+    click.echo(json.dumps(msgspec.to_builtins(found)) if as_json else format_results(found))
 
 
-def in_words(found: Recovery) -> str:
+def format_results(found: Recovery) -> str:
     lines = [f"{found.operations:,} operations at {found.ops_per_s:,.0f}/s, {found.durability}"]
     for number, (disk, memory) in enumerate(zip(found.disks, found.memory_bytes, strict=True), 1):
         lines.append(

@@ -1,8 +1,7 @@
-"""`coterie bench snapshot`: what a large snapshot costs everybody else.
+"""`coterie bench snapshot`: the effect of a large snapshot on client latency.
 
-The law: the state is what clients hold; the snapshot comes when the log is long enough, as it would
-anywhere. Others take and release locks at a steady pace meanwhile, in a process of their own; a
-follower that lost everything is then filled under the same load.
+Held locks make up the state, and log growth triggers the snapshot. A probe process measures latency
+while it is written, and while it is sent to a wiped follower.
 """
 
 from __future__ import annotations
@@ -28,16 +27,19 @@ from ...nodes.admin.probe import NodeProbe
 from ...nodes.local.cluster import LocalCluster
 from ...nodes.monitoring.counters import BOUNDS_S
 from ...protocols.plugin import CONTROL
-from ..clusters import NoQuorum, caught_up, described, sizes
-from .probe import Pace, Probe, Seen
+from .. import options
+from ..clusters import NODES, caught_up, node_statuses, sizes, temporary_cluster
+from ..processes import (
+    started,
+)
+from .probe import Pace, Samples, stop_probe
 
-NODES = 3
 SESSION_LOCKS = 50_000
 """A session holds 100,000 locks at most."""
 
 TASKS_EACH = 128
 RECORD_BYTES = 20
-"""What a lock takes in a snapshot beside its name."""
+"""Snapshot bytes per lock, excluding its name."""
 
 MEBIBYTE = 1024 * 1024
 SESSION_TTL_S = 60.0
@@ -46,14 +48,14 @@ WAIT_S = 300.0
 CHURN_RATE, CHURN_TASKS = 5_000.0, 64
 """Operations per second, and tasks, that make the log long enough for the next snapshot."""
 
-LOOK_S = 0.01
+POLL_S = 0.01
 
 LONG = bisect_left(BOUNDS_S, 0.02) + 1
 """The first bucket of turns longer than 20 ms."""
 
 
 class Phase(msgspec.Struct, frozen=True):
-    """What the others saw in some time: operations, p99 and the longest one in milliseconds."""
+    """The probe's results during one phase."""
 
     seconds: float
     operations: int
@@ -62,9 +64,8 @@ class Phase(msgspec.Struct, frozen=True):
 
 
 class Cost(msgspec.Struct, frozen=True):
-    """`turn_ms_max`: the longest turn of each node since it was started, `turn_ms_before` before
-    the snapshot. `long_turns`: how many took more than 20 ms after that, of each node.
-    `leader_changes` from the beginning of the snapshot to the end."""
+    """Lists are per node. `turn_ms_before` is the longest turn before the snapshot, `turn_ms_max`
+    overall. `long_turns` (over 20 ms) and `leader_changes` count from the snapshot on."""
 
     durability: str
     locks: int
@@ -92,7 +93,7 @@ class Holders:
         return len(self._locks)
 
     async def take(self, count: int) -> None:
-        """Take locks until so many are held."""
+        """Acquire locks until `count` are held."""
 
         async def one(client: AsyncClient) -> None:
             while len(self._locks) < count:
@@ -103,7 +104,7 @@ class Holders:
         await asyncio.gather(*(one(client) for client in self._clients for _ in range(TASKS_EACH)))
 
     async def churn(self, until: Callable[[], bool]) -> None:
-        """Write to the log at a steady pace, with names as long, and hold nothing more."""
+        """Grow the log at a steady rate without growing the state."""
         done, began = 0, time.monotonic()
 
         async def one(client: AsyncClient, task: int) -> None:
@@ -124,7 +125,7 @@ class Holders:
 
 
 class Snapshots:
-    """When the nodes were writing a large snapshot of group 0, seen from their files."""
+    """Watches the nodes' files to time their large snapshots."""
 
     def __init__(self, cluster: LocalCluster, least_bytes: int) -> None:
         self._directories = [cluster.data_dir / f"node{n + 1}" / "snapshots" for n in range(NODES)]
@@ -133,20 +134,20 @@ class Snapshots:
         self.since = [0.0] * NODES
         """When each node last began one."""
         self.times: list[tuple[float, float]] = []
-        """From when to when."""
+        """(start, end) of each snapshot."""
         self.finished = [False] * NODES
         self.bytes = 0
 
     def watch(self) -> None:
-        """Look until `end`."""
-        while not self._ended.wait(LOOK_S):
+        """Poll until `end` is called."""
+        while not self._ended.wait(POLL_S):
             for node in range(NODES):
-                self._look(node, time.monotonic())
+                self._poll(node, time.monotonic())
 
     def end(self) -> None:
         self._ended.set()
 
-    def _look(self, node: int, now: float) -> None:
+    def _poll(self, node: int, now: float) -> None:
         writing = bool(sizes(self._directories[node], ".unfinished"))
         if writing and not self.since[node]:
             self.since[node] = now
@@ -171,8 +172,7 @@ def watching(snapshots: Snapshots) -> Iterator[None]:
 
 
 class Turns(NamedTuple):
-    """The longest turn of each node in ms, how many were longer than 20 ms, when it was started;
-    the term of group 0, and the memory of each node."""
+    """Per node: longest turn, turns over 20 ms, pid and memory. `term` is that of group 0."""
 
     longest_ms: list[float]
     long: list[int]
@@ -181,15 +181,15 @@ class Turns(NamedTuple):
     memory_bytes: list[int]
 
     def long_since(self, before: Turns) -> list[int]:
-        """Long turns after that; of a node that was started since, all."""
+        """Subtract an earlier reading, except for nodes that have restarted."""
         both = zip(self.long, before.long, self.pids, before.pids, strict=True)
         return [now - then * (pid == old) for now, then, pid, old in both]
 
 
 def turns(cluster: LocalCluster) -> Turns:
     with NodeProbe() as asker:
-        said = described(asker, cluster.endpoints)
-    present = [said[endpoint] for endpoint in cluster.endpoints if endpoint in said]
+        statuses = node_statuses(asker, cluster.endpoints)
+    present = [statuses[endpoint] for endpoint in cluster.endpoints if endpoint in statuses]
     processes = [node["process"] for node in present]
     return Turns(
         [process["turn"]["ms_max"] for process in processes],
@@ -206,9 +206,9 @@ async def measure(
     name_bytes: int,
     pace: Pace,
     durability: str,
-    tell: Callable[[str], None],
+    progress: Callable[[str], None],
 ) -> Cost:
-    """Fill, wait for the snapshot under load, then fill a follower that was wiped."""
+    """Build the state, wait for a snapshot under load, then wipe and restore a follower."""
     goal = state_bytes // (name_bytes + RECORD_BYTES) + 1
     async with AsyncExitStack() as stack:
         clients = [
@@ -218,29 +218,30 @@ async def measure(
             for _ in range(goal // SESSION_LOCKS + 1)
         ]
         holders = Holders(clients, name_bytes)
-        tell(f"{goal:,} locks of {name_bytes} bytes")
+        progress(f"{goal:,} locks of {name_bytes} bytes")
         await holders.take(goal)
         for node in range(NODES):
             await asyncio.to_thread(caught_up, cluster.endpoints, node)
-        probe = stack.enter_context(Probe(pace))
+        (probe,) = stack.enter_context(started(Pace.__module__, [pace]))
         snapshots = Snapshots(cluster, state_bytes)
         stack.enter_context(watching(snapshots))
-        tell("until the next snapshot")
+        progress("waiting for the next snapshot")
         began = time.monotonic()
         before = await asyncio.to_thread(turns, cluster)
         deadline = began + WAIT_S
         await holders.churn(lambda: all(snapshots.finished) or time.monotonic() > deadline)
         if not all(snapshots.finished):
             raise Unavailable(f"no snapshot of {state_bytes:,} bytes within {WAIT_S:g} s")
-        tell("a follower that was wiped")
+        progress("restoring a wiped follower")
         wiped_at, filled_at = await asyncio.to_thread(wipe, cluster)
         after = await asyncio.to_thread(turns, cluster)
-        seen = await asyncio.to_thread(probe.stop)
+        samples = await asyncio.to_thread(stop_probe, probe)
     first = min(start for start, _ in snapshots.times)
     last = max(end for _, end in snapshots.times)
     return Cost(
-        durability, len(holders), snapshots.bytes, phase(seen, began, first),
-        phase(seen, first, last), phase(seen, wiped_at, filled_at), round(filled_at - wiped_at, 2),
+        durability, len(holders), snapshots.bytes, phase(samples, began, first),
+        phase(samples, first, last), phase(samples, wiped_at, filled_at),
+        round(filled_at - wiped_at, 2),
         before.longest_ms, after.longest_ms, after.long_since(before), after.term - before.term,
         after.memory_bytes,
     )  # fmt: skip
@@ -257,65 +258,36 @@ def wipe(cluster: LocalCluster) -> tuple[float, float]:
     return began, time.monotonic()
 
 
-def phase(seen: Seen, start: float, end: float) -> Phase:
-    operations, p99_ms, max_ms = seen.between(start, end)
+def phase(samples: Samples, start: float, end: float) -> Phase:
+    operations, p99_ms, max_ms = samples.between(start, end)
     return Phase(round(end - start, 2), operations, p99_ms, max_ms)
 
 
 @click.command()
-@click.option(
-    "--state-mib", default=100, show_default=True, type=click.IntRange(1), help="Size of the state."
-)
-@click.option(
-    "--name-bytes",
-    default=240,
-    show_default=True,
-    type=click.IntRange(24, 255),
-    help="Length of the locks' names: with short ones there are more locks.",
-)
-@click.option(
-    "--tasks",
-    default=128,
-    show_default=True,
-    type=click.IntRange(1, 10_000),
-    help="Tasks of the others, each with a lock of its own.",
-)
-@click.option(
-    "--rate",
-    default=1_000.0,
-    show_default=True,
-    type=click.FloatRange(1),
-    help="Operations per second of the others, all together.",
-)
-@click.option(
-    "--durability",
-    default="fsync",
-    show_default=True,
-    type=click.Choice(["fsync", "relaxed"]),
-    help="How the nodes write their log.",
-)
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
+@options.integer("--state-mib", 100, 1, None, "Size of the state.")
+@options.integer("--name-bytes", 240, 24, 255, "Length of lock names; shorter means more locks.")
+@options.integer("--tasks", 128, 1, 10_000, "Concurrent tasks that measure latency.")
+@options.real("--rate", 1_000.0, 1, None, "Total operations per second of those tasks.")
+@options.durability
+@options.as_json
 def snapshot(
     state_mib: int, name_bytes: int, tasks: int, rate: float, durability: str, as_json: bool
 ) -> None:
-    """Make a large state; show what its snapshot and a follower's filling cost the others."""
+    """Show how writing and transferring a large snapshot affect client latency."""
 
-    def tell(text: str) -> None:
+    def progress(text: str) -> None:
         if not as_json and sys.stderr.isatty():
             click.echo(f"… {text}", err=True)
 
-    try:
-        with LocalCluster(nodes=NODES, env={"COTERIE_DURABILITY": durability}) as cluster:
-            pace = Pace(list(cluster.endpoints), tasks, rate)
-            state_bytes = state_mib * MEBIBYTE
-            found = asyncio.run(measure(cluster, state_bytes, name_bytes, pace, durability, tell))
-    except Unavailable as error:
-        raise NoQuorum(str(error)) from error
-    click.echo(json.dumps(msgspec.to_builtins(found)) if as_json else in_words(found))
+    with temporary_cluster(durability) as cluster:
+        pace = Pace(list(cluster.endpoints), tasks, rate)
+        state_bytes = state_mib * MEBIBYTE
+        found = asyncio.run(measure(cluster, state_bytes, name_bytes, pace, durability, progress))
+    click.echo(json.dumps(msgspec.to_builtins(found)) if as_json else format_results(found))
 
 
-def in_words(found: Cost) -> str:
-    def said(name: str, phase: Phase) -> str:
+def format_results(found: Cost) -> str:
+    def row(name: str, phase: Phase) -> str:
         return (
             f"  {name:<26}{phase.seconds:>8.2f} s {phase.operations:>9,} operations   "
             f"p99 {phase.p99_ms:>8.2f} ms   max {phase.max_ms:>8.2f} ms"
@@ -326,10 +298,10 @@ def in_words(found: Cost) -> str:
     return "\n".join(
         [
             f"a snapshot of {found.snapshot_bytes / MEBIBYTE:.1f} MiB, {found.locks:,} locks held, "
-            f"{found.durability}; the others:",
-            said("before", found.before),
-            said("while it was written", found.snapshot),
-            said("while a node was filled", found.filling),
+            f"{found.durability}; client latency:",
+            row("before", found.before),
+            row("while it was written", found.snapshot),
+            row("while it was transferred", found.filling),
             f"longest turn {longest:.1f} ms (before the snapshot {before:.1f} ms), after that "
             f"{sum(found.long_turns)} longer than 20 ms, {found.leader_changes} leader changes, "
             f"memory {memory} MiB",

@@ -1,7 +1,6 @@
-"""Which keys are asked for, and how often a cache could know them at best.
+"""Zipf-distributed keys, and the hit rate of an ideal MESI cache for them.
 
-The law: the bound is that of an ideal MESI: nothing takes time, no lease ends, an invalidation
-costs each holder but its next miss. What a real cache misses beyond that is its own doing.
+The ideal cache has no latency and no leases; an invalidation costs each holder one miss.
 """
 
 from __future__ import annotations
@@ -32,8 +31,7 @@ class Keys:
 def ideal_hit_rate(
     keys: int, exponent: float, writes: float, caches: int, lines: int, seed: int = 1
 ) -> float:
-    """The part of reads that caches of so many lines answer, if each is as likely to act next and
-    a writer holds what it wrote."""
+    """Simulate equally active LRU caches in which a writer keeps the line it wrote."""
     source = random.Random(seed)
     drawn = Keys(keys, exponent, source)
     held: list[OrderedDict[int, None]] = [OrderedDict() for _ in range(caches)]

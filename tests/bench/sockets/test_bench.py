@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 
 import coterie
-from coterie.bench.commands import split
 from coterie.bench.workloads.failover import Gaps
 from coterie.bench.workloads.load import Load
+from coterie.bench.workloads.lock import split
 
 from support.processes import DEADLINE_S, until
 

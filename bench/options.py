@@ -1,0 +1,48 @@
+"""Command-line options that the benchmarks share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, TypeAlias
+
+import click
+
+Option: TypeAlias = Callable[[Callable[..., None]], Callable[..., None]]
+
+
+def integer(flag: str, default: Any, low: int, high: int | None, text: str) -> Option:
+    return _option(flag, default, click.IntRange(low, high), text)
+
+
+def real(flag: str, default: Any, low: float, high: float | None, text: str) -> Option:
+    return _option(flag, default, click.FloatRange(low, high), text)
+
+
+def choice(flag: str, default: Any, choices: Sequence[str], text: str) -> Option:
+    return _option(flag, default, click.Choice(choices), text)
+
+
+def only(workloads: Sequence[str]) -> Option:
+    text = "Run only this workload; may be repeated."
+    return click.option("--only", multiple=True, type=click.Choice(workloads), help=text)
+
+
+def _option(flag: str, default: Any, kind: Any, text: str) -> Option:
+    """A tuple as the default makes the option repeatable."""
+    multiple = isinstance(default, tuple)
+    return click.option(
+        flag, default=default, show_default=bool(default), type=kind, multiple=multiple, help=text
+    )
+
+
+seconds = real("--seconds", 5.0, 0.1, 3600, "Duration of each measurement.")
+repeat = integer("--repeat", 1, 1, 100, "Number of paired runs; the median is shown.")
+durability = choice(
+    "--durability", "fsync", ["fsync", "relaxed"], "Log durability of the temporary cluster."
+)
+endpoints = click.option(
+    "--endpoints",
+    envvar="COTERIE_ENDPOINTS",
+    help="Use this running cluster instead of a temporary one.",
+)
+as_json = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
