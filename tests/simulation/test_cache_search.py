@@ -1,6 +1,6 @@
-"""Every order of events within the bounds keeps the cache's promises; without a rule one does not.
+"""The bounded state search finds no violation, and finds one for each removed safeguard.
 
-`python tests/support/cache_search.py --large` goes further, for hours.
+`python tests/support/cache_search.py --large` uses larger bounds and takes hours.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def test_the_bounded_space_is_covered(name: str) -> None:
 
 
 def no_seal(patch: pytest.MonkeyPatch) -> None:
-    """Whoever waits is answered by whatever comes."""
+    """Any fill answers all waiting readers."""
     part = Flight.take_answered
     patch.setattr(Flight, "take_answered", lambda self, number, good: part(self, number, True))
 

@@ -1,9 +1,8 @@
-"""Cachers and homes of one partition in a world without sockets, raft or real time.
+"""Runs one partition's cachers and homes without sockets, Raft or real time.
 
-Messages lie in `world.wire` until they are delivered, dropped or delivered twice; a round is
-confirmed and a proposal applied when the test says so, and only for the home of the present term.
-A home that was deposed goes on until it is told. All reads are judged as they end: none may return
-an older version than one that was returned, or whose write was, before it began.
+Messages stay in `wire` until the test delivers, drops or duplicates them. The test also confirms
+read rounds and commits proposals. A deposed home runs on until `depose`. Every read is checked: it
+must not return a version older than one observed before it began.
 """
 
 from __future__ import annotations
@@ -47,12 +46,11 @@ CACHE = "c"
 
 
 class Stale(AssertionError):
-    """A promise was broken."""
+    """A coherence guarantee was violated."""
 
 
 class Log:
-    """The replicated state of the partition, and what was answered to whom. `gone`: when a name
-    was deleted last, or a whole cache cleared."""
+    """Replicated state with deduplication. `gone` has each name's last deletion or clear."""
 
     def __init__(self) -> None:
         self.gone: dict[Name, int] = {}
@@ -81,17 +79,17 @@ UNSURE = Failure(Code.STORE_UNSURE, "the store did not answer")
 
 
 class Store(MemoryStore):
-    """One that tells its states apart."""
+    """Its repr identifies its state, for the search."""
 
     def __repr__(self) -> str:
         return repr((self.run, self._fences, self._rows))
 
 
 class HomePort:
-    """The port of one home. `tasks`: what it asked of a store outside, and is not answered."""
+    """Records a home's pending read rounds, proposals and store tasks."""
 
-    def __init__(self, world: World, term: int) -> None:
-        self.world = world
+    def __init__(self, harness: CacheHarness, term: int) -> None:
+        self.harness = harness
         self.term = term
         self.node = f"home{term}"
         self.reads: list[Any] = []
@@ -99,19 +97,19 @@ class HomePort:
         self.tasks: list[tuple[Any, Any]] = []
 
     def now(self) -> float:
-        return self.world.now
+        return self.harness.now
 
     def clock(self) -> float:
-        return self.world.now
+        return self.harness.now
 
     def machine(self, group: int) -> CacheMachine:
-        return self.world.log.machine
+        return self.harness.log.machine
 
     def moment(self, group: int) -> Moment:
-        return self.world.log.moment
+        return self.harness.log.moment
 
     def log_time_us(self, group: int) -> int:
-        return int(self.world.now * 1e6)
+        return int(self.harness.now * 1e6)
 
     def read(self, group: int, token: Any) -> None:
         self.reads.append(token)
@@ -128,35 +126,33 @@ class HomePort:
         ):
             if isinstance(operation, Attend):
                 assert isinstance(result, Attended)
-                self.world.send(str(request.client), ("grants", result.grants))
+                self.harness.send(str(request.client), ("grants", result.grants))
             else:
-                self.world.answered(request.client, sequence, result)
+                self.harness.answered(request.client, sequence, result)
 
 
 class Reader:
-    """A cacher and what is read at it."""
-
-    def __init__(self, world: World, name: str, capacity: int = 100) -> None:
-        self.world = world
-        self.cacher = Cacher(name, world.clock, world.group_of)
+    def __init__(self, harness: CacheHarness, name: str, capacity: int = 100) -> None:
+        self.harness = harness
+        self.cacher = Cacher(name, harness.clock, harness.group_of)
         self.shelf = self.cacher.shelf("", capacity)
-        world.believes[name] = world.term
+        harness.believes[name] = harness.term
 
     @property
     def name(self) -> str:
         return self.cacher.name
 
 
-def awake(things: dict[Any, Any]) -> list[Any]:
-    """The values; of a lazy dictionary those that were made."""
+def thawed(things: dict[Any, Any]) -> list[Any]:
+    """Return the values, skipping those that a lazy dict has not unpickled."""
     return list(getattr(things, "made", things).values())
 
 
-WORLD: Any = None
-"""The one world of a search; see `World.__reduce__`."""
+HARNESS: Any = None
+"""The harness of the running search; see `__reduce__`."""
 
 
-class World:
+class CacheHarness:
     """Homes by term, readers by name, and what is under way between them."""
 
     def __init__(
@@ -168,20 +164,20 @@ class World:
     ) -> None:
         self.now = 0.0
         self.store = Store(self.clock, self.word) if external else None
-        """Outside the cluster; None: values are in the log."""
+        """None for the embedded backend."""
         self.late: list[Any] = []
-        """Tasks for it that nobody waits for, and that may be carried out at any time."""
+        """Abandoned store tasks, which may still take effect."""
         self.single = False
-        """Of a message repeated while it is under way there is one copy."""
+        """Merge identical messages in flight."""
         self.cut_off: tuple[str, ...] = ()
-        """Whom nothing reaches any more."""
+        """Unreachable destinations."""
         self.log = Log()
         self.term = 0
         self.homes: dict[int, Home] = {}
         self.ports: dict[int, HomePort] = {}
         self.wire: list[tuple[str, Any]] = []
         self.known: dict[Name, int] = {}
-        """By name, the highest version that anybody was told."""
+        """The highest version observed, by name."""
         self.known_before: dict[tuple[int, int], int] = {}
         """The same when a write began: it must get a higher one."""
         self.reads: list[tuple[Any, int, str]] = []
@@ -201,8 +197,8 @@ class World:
             assert self.home.serving
 
     def __reduce__(self) -> str:
-        """In what is copied by pickling, the world is only named."""
-        return "WORLD"
+        """Pickle by reference."""
+        return "HARNESS"
 
     def clock(self) -> float:
         return self.now
@@ -220,7 +216,7 @@ class World:
     # What tests do
 
     def elect(self, *, keep: bool = False) -> None:
-        """Another home. What the last one had proposed is lost, or was in the new one's log."""
+        """Elect a new home. The old one's proposals are committed if `keep`, else lost."""
         before = self.ports.get(self.term)
         if before is not None and keep:
             for command, _ in before.proposals:
@@ -234,7 +230,7 @@ class World:
         self.homes[self.term] = home
 
     def depose(self, term: int) -> None:
-        """A home learns that it is none any more (or has died)."""
+        """Close the home of an earlier term."""
         port, home = self.ports.pop(term), self.homes.pop(term)
         self.late += [task for task, _ in port.tasks if not isinstance(task, Load)]
         home.close()
@@ -274,7 +270,7 @@ class World:
         self.reads.append((reader, entry.version, entry.state))
 
     def deleted(self, name: Name) -> int:
-        """What stands for the version of nothing."""
+        """Return the version that an absent key counts as."""
         gone = self.log.gone
         return max(gone.get(name, 0), gone.get((name[0], ""), 0))
 
@@ -340,7 +336,7 @@ class World:
             self._check_stored(one)
 
     def tick(self, seconds: float, *, wake: bool = True) -> None:
-        """Time passes for everybody; `wake`: and the readers notice."""
+        """Advance time; with `wake`, also run the readers' timers."""
         self.now += seconds
         for home in list(self.homes.values()):
             due = home.deadline()
@@ -423,7 +419,7 @@ class World:
         self.send(str(client), ("grants", hint.grants))
 
     def announce(self, message: Invalidate) -> None:
-        """To those it matters to; what others do not hear might as well have been lost."""
+        """Broadcast only to affected readers; for the others this equals message loss."""
         keys = [key for key, _, _ in message.rows]
         owing = {name for _, _, holders in message.rows for name in holders}
         for name, one in self.readers.items():
@@ -448,7 +444,7 @@ class World:
         home.write(request, 0)
 
     def answered(self, client: int, sequence: int, result: Result) -> None:
-        """At once: a write that returns later promises less."""
+        """Count the write as returned at once, which is the strictest case."""
         if isinstance(result, Failure):
             return
         operation: Any = self.pending[client, sequence]
@@ -476,11 +472,11 @@ class World:
             ttl_us = getattr(wrote, "ttl_us", 0)
             one.cacher.end_write(name, wrote.number, GROUP, result, value, ttl_us)
 
-    # What must hold
+    # Invariants
 
     def check(self) -> None:
-        """Of all that was looked at since the world was thawed."""
-        for home in awake(self.homes):
+        """Check the parts that were touched since the last thaw."""
+        for home in thawed(self.homes):
             home.check()
             for busy in home.writes.batches.values():
                 owing = busy.invalidation.owing if busy.invalidation else ()
@@ -488,7 +484,7 @@ class World:
                     late = min(holder.until for holder in owing)
                     if self.now < late:
                         raise Stale("a write waits for a lease that was renewed meanwhile")
-        for one in awake(self.readers):
+        for one in thawed(self.readers):
             one.cacher.check()
             self._check_recorded(one)
             if self.store is not None:
@@ -516,4 +512,4 @@ class World:
                 raise Stale(f"{one.name} may read {name}, and its home does not know")
 
 
-__all__ = ["CACHE", "GROUP", "Reader", "Stale", "Wants", "World"]
+__all__ = ["CACHE", "GROUP", "Reader", "Stale", "Wants", "CacheHarness"]

@@ -1,12 +1,8 @@
-"""Explicit-state search over the cachers and homes (`python tests/support/cache_search.py`).
+"""Explicit-state model checking of cachers and homes (`python tests/support/cache_search.py`).
 
-From a warm start (two of three cachers hold the one line) every order of events within the bounds
-is tried: reads at any cacher, writes, each message delivered at any time, never, or twice,
-rounds confirmed and proposals applied, time passing, a cacher restarted, a home replaced while the
-old one goes on. After each event the invariants are checked (`World.check`, and what reads return).
-A state met before is not gone into again.
-
-The law: a scenario's space is covered whole, or the search says that it was not.
+Tries every order of events within a scenario's bounds: reads, writes, delayed, lost and duplicated
+messages, read rounds, commits, ticks, restarts and elections. Invariants are checked after each
+event. The outcome says whether the whole space was covered.
 """
 
 from __future__ import annotations
@@ -35,20 +31,22 @@ from coterie.protocols.mesi.messages import Set
 from coterie.protocols.mesi.replies import Replies
 from coterie.protocols.mesi.timing import ROUND_S, TAKEOVER_S
 
-from support import cache_harness as cache_world
-from support.cache_harness import Reader, Stale, World
+from support import cache_harness
+from support.cache_harness import CacheHarness, Reader, Stale
 
 TICK_S = 0.52
 """Two of these outlive a cacher's lease, and three its home's."""
 
 
 class Scenario(NamedTuple):
-    """How much of each event may happen. An election loses what was proposed, or keeps
-    it: both are tried. `lingering`: a deposed home goes on, and readers believe in it, until they
-    are told; else all know at once. `clears` are on their way from the beginning. `near`: those who
-    read write, too (their names are numbers). `external`: values are in a store outside;
-    `silences`: of it, when a home waits for it. What it was asked then, and by a home that is gone,
-    it may do at any time. `replaced`: the first election comes at the beginning."""
+    """A budget for each kind of event. Elections are tried with and without pending proposals.
+
+    - `silences`: store timeouts. Such a task, like a deposed home's, may take effect at any time.
+    - `clears`: in flight from the start.
+    - `lingering`: a deposed home and its readers learn of the election later.
+    - `near`: readers also write; their names are client ids.
+    - `replaced`: the first election happens at the start.
+    """
 
     name: str
     reads: int = 0
@@ -77,7 +75,7 @@ STORES = Scenario(
     "stores", 2, 0, ticks=1, elections=1, silences=1, clears=1, readers=A, warm=(), external=True,
     replaced=True, tick_s=TAKEOVER_S + 0.01,
 )  # fmt: skip
-"""What a home that was replaced asked of the store lands late. One tick outlasts the silence."""
+"""A deposed home's store task arrives late. One tick outlasts the takeover wait."""
 
 SMALL = (
     Scenario("orders", reads=2, writes=1),
@@ -105,7 +103,7 @@ LARGE = (
 
 
 class Found(Exception):
-    """A promise was broken: after these events."""
+    """A violation, and the events that lead to it."""
 
     def __init__(self, events: list[str], cause: str) -> None:
         super().__init__(f"{cause}\nafter: " + "; ".join(events))
@@ -122,29 +120,29 @@ class Outcome(NamedTuple):
     seconds: float
 
 
-def begin(scenario: Scenario) -> World:
+def begin(scenario: Scenario) -> CacheHarness:
     """A serving home, a value, and the first cachers holding it."""
-    world = World(scenario.readers, external=scenario.external)
-    world.set(b"0", 1)
-    world.run()
+    harness = CacheHarness(scenario.readers, external=scenario.external)
+    harness.set(b"0", 1)
+    harness.run()
     for reader in scenario.warm:
-        world.read(reader)
-        world.run()
+        harness.read(reader)
+        harness.run()
     if scenario.external:
-        world.tick(CHECKPOINT_S)  # the log learns that the value is saved
-        world.run()
-    world.left = list(scenario[1:10])  # type: ignore[attr-defined]
-    world.reads.clear()
-    world.single, world.lingering = True, scenario.lingering  # type: ignore[attr-defined]
-    world.near, world.tick_s = scenario.near, scenario.tick_s  # type: ignore[attr-defined]
+        harness.tick(CHECKPOINT_S)  # the log learns that the value is saved
+        harness.run()
+    harness.left = list(scenario[1:10])  # type: ignore[attr-defined]
+    harness.reads.clear()
+    harness.single, harness.lingering = True, scenario.lingering  # type: ignore[attr-defined]
+    harness.near, harness.tick_s = scenario.near, scenario.tick_s  # type: ignore[attr-defined]
     for number in range(scenario.clears):
-        world.clear(20 + number)
+        harness.clear(20 + number)
         if scenario.external:
-            world.deliver()
-            world.commit()  # the store is asked to wipe
+            harness.deliver()
+            harness.commit()  # the store is asked to wipe
     if scenario.replaced:
-        happen(world, ("elect", False))
-    return world
+        happen(harness, ("elect", False))
+    return harness
 
 
 READS, WRITES, COPIES, TICKS, WAKES, RESTARTS, ELECTIONS, RETRIES, SILENCES = range(9)
@@ -152,10 +150,10 @@ READS, WRITES, COPIES, TICKS, WAKES, RESTARTS, ELECTIONS, RETRIES, SILENCES = ra
 Event = tuple[Any, ...]
 
 
-def events(world: Any) -> Iterator[Event]:
+def events(harness: Any) -> Iterator[Event]:
     """All that may happen next. Of equal messages one stands for all."""
-    left, seen = world.left, set()
-    for place, message in enumerate(world.wire):
+    left, seen = harness.left, set()
+    for place, message in enumerate(harness.wire):
         kind = repr(message)
         if kind in seen:
             continue
@@ -163,7 +161,7 @@ def events(world: Any) -> Iterator[Event]:
         yield ("deliver", place)
         if left[COPIES]:
             yield ("copy", place)
-    port = world.ports[world.term]
+    port = harness.ports[harness.term]
     if port.reads:
         yield ("confirm",)
     if port.proposals:
@@ -172,20 +170,20 @@ def events(world: Any) -> Iterator[Event]:
         yield ("store", False)
         if left[SILENCES]:
             yield ("store", True)
-    for place in range(len(world.late)):
+    for place in range(len(harness.late)):
         yield ("land", place)
     if left[READS]:
-        for reader in world.readers:
+        for reader in harness.readers:
             yield ("read", reader)
     if left[WRITES]:
-        for writer in world.readers if world.near else ("",):
+        for writer in harness.readers if harness.near else ("",):
             yield ("write", writer)
     if left[TICKS]:
         yield ("tick",)
     if left[WAKES]:
-        for name, one in world.readers.items():
+        for name, one in harness.readers.items():
             due = one.cacher.deadline()
-            if due is not None and due <= world.now:
+            if due is not None and due <= harness.now:
                 yield ("wake", name)
     if left[RESTARTS]:
         yield ("restart", "a")
@@ -194,68 +192,68 @@ def events(world: Any) -> Iterator[Event]:
         if port.proposals:
             yield ("elect", True)
     if left[RETRIES]:
-        for client, sequence in world.pending:
-            if (client, sequence) not in world.results:
+        for client, sequence in harness.pending:
+            if (client, sequence) not in harness.results:
                 yield ("retry", sequence, client)
-    for term in world.homes:
-        if term != world.term:
+    for term in harness.homes:
+        if term != harness.term:
             yield ("depose", term)
-    for name, term in world.believes.items():
-        if term != world.term:
+    for name, term in harness.believes.items():
+        if term != harness.term:
             yield ("learn", name)
 
 
-def happen(world: Any, event: Event) -> None:
-    left, kind = world.left, event[0]
+def happen(harness: Any, event: Event) -> None:
+    left, kind = harness.left, event[0]
     if kind == "deliver":
-        world.deliver(event[1])
+        harness.deliver(event[1])
     elif kind == "copy":
         left[COPIES] -= 1
-        world.deliver(event[1], keep=True)
+        harness.deliver(event[1], keep=True)
     elif kind == "confirm":
-        world.confirm()
+        harness.confirm()
     elif kind == "commit":
-        world.commit()
+        harness.commit()
     elif kind == "store":
         left[SILENCES] -= event[1]
-        world.carry_out(unsure=event[1])
+        harness.carry_out(unsure=event[1])
     elif kind == "land":
-        world.land(event[1])
+        harness.land(event[1])
     elif kind == "read":
         left[READS] -= 1
-        world.read(event[1])
+        harness.read(event[1])
     elif kind == "write":
         left[WRITES] -= 1
         value, sequence = b"%d" % left[WRITES], 10 + left[WRITES]
         if event[1]:
-            world.write_near(event[1], Set(cache_world.CACHE, "k", value), sequence)
+            harness.write_near(event[1], Set(cache_harness.CACHE, "k", value), sequence)
         else:
-            world.set(value, sequence)
+            harness.set(value, sequence)
     elif kind == "tick":
         left[TICKS] -= 1
-        world.tick(world.tick_s, wake=False)
-        world.readers.values()  # looked at: to them it is another state, though they do nothing
+        harness.tick(harness.tick_s, wake=False)
+        harness.readers.values()  # Thaw them: their digests depend on the time.
     elif kind == "wake":
         left[WAKES] -= 1
-        world.wake(event[1])
+        harness.wake(event[1])
     elif kind == "restart":
         left[RESTARTS] -= 1
-        world.restart(event[1])
+        harness.restart(event[1])
     elif kind == "elect":
         left[ELECTIONS] -= 1
-        world.elect(keep=event[1])
-        if not world.lingering:
-            world.depose(world.term - 1)
-            for name in list(world.readers):
-                world.learn(name)
+        harness.elect(keep=event[1])
+        if not harness.lingering:
+            harness.depose(harness.term - 1)
+            for name in list(harness.readers):
+                harness.learn(name)
     elif kind == "retry":
         left[RETRIES] -= 1
-        world.retry(*event[1:])
+        harness.retry(*event[1:])
     elif kind == "depose":
-        world.depose(event[1])
+        harness.depose(event[1])
     else:
-        world.learn(event[1])
-    world.check()
+        harness.learn(event[1])
+    harness.check()
 
 
 def vars_of(machine: CacheMachine) -> dict[str, Any]:
@@ -266,8 +264,7 @@ def vars_of(machine: CacheMachine) -> dict[str, Any]:
 
 
 class Frozen(NamedTuple):
-    """A state: pickled parts with what tells them from others, and what is small. Parts that did
-    not change are the same objects."""
+    """A state as (pickle, digest) parts. Unchanged parts are shared between states."""
 
     homes: dict[int, tuple[bytes, bytes]]
     readers: dict[str, tuple[bytes, bytes]]
@@ -276,7 +273,7 @@ class Frozen(NamedTuple):
 
 
 class Lazy(dict[Any, Any]):
-    """Made of pickled parts when they are looked at."""
+    """Unpickles values on first access."""
 
     def __init__(self, parts: dict[Any, Any], make: Callable[[Any, Any], Any]) -> None:
         super().__init__(parts)
@@ -322,11 +319,11 @@ DIGESTS_MAX = 1_000_000
 
 
 def _machine() -> CacheMachine:
-    return cache_world.WORLD.log.machine
+    return cache_harness.HARNESS.log.machine
 
 
 def _replies() -> Replies:
-    return cache_world.WORLD.replies
+    return cache_harness.HARNESS.replies
 
 
 SHARED = {CacheMachine: lambda _: (_machine, ()), Replies: lambda _: (_replies, ())}
@@ -339,13 +336,13 @@ REST = (
 
 
 class Space:
-    """Freezes and thaws the one world of a search, part by part."""
+    """Freezes and thaws the one harness of a search, part by part."""
 
-    def __init__(self, world: Any) -> None:
-        self.world = cache_world.WORLD = world
+    def __init__(self, harness: Any) -> None:
+        self.harness = cache_harness.HARNESS = harness
         self._digests: dict[tuple[bytes, float], bytes] = {}
-        world.homes = self._lazy(world.homes, self._thaw_home)
-        world.readers = self._lazy(world.readers, self._thaw_reader)
+        harness.homes = self._lazy(harness.homes, self._thaw_home)
+        harness.readers = self._lazy(harness.readers, self._thaw_reader)
         self._log: Any = None
 
     def _lazy(self, things: dict[Any, Any], make: Any) -> Lazy:
@@ -355,12 +352,12 @@ class Space:
         return lazy
 
     def freeze(self) -> tuple[Frozen, bytes]:
-        """The state, and what tells it from others."""
-        world = self.world
-        log, rest = world.log, {name: getattr(world, name) for name in REST}
+        """Return the state and its digest."""
+        harness = self.harness
+        log, rest = harness.log, {name: getattr(harness, name) for name in REST}
         frozen = Frozen(
-            world.homes.frozen(self._freeze_home),
-            world.readers.frozen(self._freeze_reader),
+            harness.homes.frozen(self._freeze_home),
+            harness.readers.frozen(self._freeze_reader),
             self._part(
                 {},
                 (log.moment.number, log.answers, log.gone, vars_of(log.machine)),
@@ -381,7 +378,7 @@ class Space:
         tracker._timers = [timer for timer in tracker._timers if timer[2].owing]
         home.counts = home.writes.counts = tracker.counts = defaultdict(int)
         home.writes.latencies.clear()
-        oldest = self.world.now - ROUND_S  # All rounds older than this are equivalent.
+        oldest = self.harness.now - ROUND_S  # All rounds older than this are equivalent.
         port.reads = [read._replace(began_at=max(read.began_at, oldest)) for read in port.reads]
         return self._part({}, home)
 
@@ -393,7 +390,7 @@ class Space:
         pickler = pickle.Pickler(buffer, -1)
         pickler.dispatch_table = SHARED
         pickler.dump((state, more))
-        blob, now = buffer.getvalue(), self.world.now
+        blob, now = buffer.getvalue(), self.harness.now
         digest = self._digests.get((blob, now))
         if digest is None:
             memo: dict[int, int] = {}
@@ -405,22 +402,22 @@ class Space:
         return blob, digest
 
     def thaw(self, frozen: Frozen) -> None:
-        world = self.world
-        world.__dict__.update(pickle.loads(frozen.rest))  # noqa: S301  (our own)
-        world.homes = Lazy(frozen.homes, self._thaw_home)
-        world.readers = Lazy(frozen.readers, self._thaw_reader)
-        log = world.log = cache_world.Log()
+        harness = self.harness
+        harness.__dict__.update(pickle.loads(frozen.rest))  # noqa: S301  (our own)
+        harness.homes = Lazy(frozen.homes, self._thaw_home)
+        harness.readers = Lazy(frozen.readers, self._thaw_reader)
+        log = harness.log = cache_harness.Log()
         _, state = pickle.loads(frozen.log[0])  # noqa: S301
         log.moment.number, log.answers, log.gone, machine = state
         vars(log.machine).update(machine)
-        world.ports = Lazy(frozen.homes, lambda term, _: world.homes[term].port)
+        harness.ports = Lazy(frozen.homes, lambda term, _: harness.homes[term].port)
 
     def _thaw_home(self, term: int, part: tuple[bytes, bytes]) -> Any:
         return pickle.loads(part[0])[1]  # noqa: S301
 
     def _thaw_reader(self, name: str, part: tuple[bytes, bytes]) -> Any:
         one = Reader.__new__(Reader)
-        one.world = self.world
+        one.harness = self.harness
         one.cacher = Cacher.__new__(Cacher)
         one.cacher.__dict__.update(pickle.loads(part[0])[0], counts=defaultdict(int))  # noqa: S301
         one.shelf = one.cacher.shelf("")
@@ -431,7 +428,7 @@ def search(scenario: Scenario, states_max: int, seconds: float) -> Outcome:
     """Breadth first, so that what is found is short. Raises `Found`."""
     began = time.process_time()
     space = Space(begin(scenario))
-    world = space.world
+    harness = space.harness
     first, key = space.freeze()
     met = {key: None}
     queue: deque[tuple[Frozen, Any]] = deque([(first, None)])
@@ -442,12 +439,12 @@ def search(scenario: Scenario, states_max: int, seconds: float) -> Outcome:
             return Outcome(len(met), steps, deepest, False, spent)
         frozen, path = queue.popleft()
         space.thaw(frozen)
-        for event in list(events(world)):
+        for event in list(events(harness)):
             space.thaw(frozen)
             steps += 1
-            told = (_told(world, event), path)
+            told = (_told(harness, event), path)
             try:
-                happen(world, event)
+                happen(harness, event)
             except (Stale, AssertionError) as broken:
                 raise Found(_events(told), str(broken) or repr(broken)) from broken
             reached, key = space.freeze()
@@ -458,9 +455,9 @@ def search(scenario: Scenario, states_max: int, seconds: float) -> Outcome:
     return Outcome(len(met), steps, deepest, True, time.process_time() - began)
 
 
-def _told(world: Any, event: Event) -> str:
+def _told(harness: Any, event: Event) -> str:
     if event[0] in ("deliver", "copy"):
-        to, message = world.wire[event[1]]
+        to, message = harness.wire[event[1]]
         return f"{event[0]} to {to}: {message}"
     return " ".join(map(str, event))
 
@@ -478,15 +475,15 @@ def _events(path: Any) -> list[str]:
 _PLAIN = (int, float, str, bytes, bool, type(None))
 _LEFT_OUT = {
     "counts", "hits", "evictions", "_miss_causes", "_clock", "_group_of", "began_at", "arrived_at",
-    "tries", "backoff_s", "_timer_id", "latencies", "world", "machine", "_machine", "_replies",
+    "tries", "backoff_s", "_timer_id", "latencies", "harness", "machine", "_machine", "_replies",
     "_send", "_publish", "_respond", "_home", "_port", "_directory", "_outbox", "_backend",
     "_invalidations", "_lines", "_fetches",
 }  # fmt: skip
-"""Of these nothing follows: a tick is longer than any pause."""
+"""Statistics, references to parts digested elsewhere, and delays shorter than a tick."""
 
 
 def _freeze(thing: Any, memo: dict[int, int], now: float) -> Any:
-    """As lists of plain values; times by how they stand to now."""
+    """Convert to plain lists, with times relative to now."""
     kind = type(thing)
     if kind is float:
         return round(max(thing - now, -1.1), 3)

@@ -46,13 +46,13 @@ def test_it_measures_a_cluster_beside_the_bare_path() -> None:
     assert found["ratio"] == pytest.approx(cluster["ops_per_s"] / bare["ops_per_s"], abs=0.001)
 
 
-def test_it_says_when_nobody_leads() -> None:
+def test_it_reports_a_missing_leader() -> None:
     run = bench("--endpoints", "tcp://127.0.0.1:1", "--no-bare")
     assert run.returncode == 69
     assert "coterie status" in run.stderr and "Traceback" not in run.stderr
 
 
-def test_what_is_no_endpoint_is_wrong_usage() -> None:
+def test_an_invalid_endpoint_is_a_usage_error() -> None:
     run = bench("--endpoints", "nonsense")
     assert run.returncode == 64
     assert "--endpoints" in run.stderr and "Traceback" not in run.stderr

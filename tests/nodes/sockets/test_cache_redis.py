@@ -176,6 +176,6 @@ def test_a_cluster_keeps_its_values_in_one_place(redis: RedisServer, tmp_path: P
         assert client.cache("c")["k"] == b"embedded"
 
 
-def test_what_is_no_store_is_refused_at_once() -> None:
+def test_an_invalid_store_is_refused_at_once() -> None:
     with pytest.raises(ValueError, match="embedded nor redis://"):
         coterie.LocalCluster(3, store="http://user:secret@host")

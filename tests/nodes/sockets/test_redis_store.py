@@ -166,7 +166,7 @@ def test_a_redis_cluster_does_what_the_model_does() -> None:
 # --- the law ----------------------------------------------------------------------------------
 
 
-def test_nobody_comes_in_below_the_fence() -> None:
+def test_tokens_below_the_fence_are_refused() -> None:
     async def test(server: RedisServer) -> None:
         async with store_at(server.url) as old, store_at(server.url) as new:
             assert (await raised(old, 4)).empty
@@ -196,7 +196,7 @@ def test_what_comes_late_replaces_nothing_newer() -> None:
     on_server(test)
 
 
-def test_what_has_come_to_its_end_is_not_there() -> None:
+def test_expired_values_are_absent() -> None:
     async def test(server: RedisServer) -> None:
         async with store_at(server.url) as store:
             await raised(store)
@@ -254,7 +254,7 @@ def test_a_large_cache_is_scanned_and_wiped_in_steps() -> None:
 # --- what befalls a server --------------------------------------------------------------------
 
 
-def test_a_value_that_keeps_its_end_has_one() -> None:
+def test_a_save_can_retain_the_expiry() -> None:
     async def test(server: RedisServer) -> None:
         async with store_at(server.url) as store:
             await raised(store)
@@ -290,7 +290,7 @@ def test_a_flushed_redis_says_so() -> None:
 
 
 @pytest.mark.parametrize("append", [False, True])
-def test_a_redis_begun_anew_is_another_run(append: bool) -> None:
+def test_a_restarted_redis_has_a_new_identity(append: bool) -> None:
     async def test(server: RedisServer) -> None:
         async with store_at(server.url) as store:
             before = await raised(store)
@@ -309,7 +309,7 @@ def test_a_redis_begun_anew_is_another_run(append: bool) -> None:
     on_server(test, append=append)
 
 
-def test_a_stopped_redis_makes_no_answer_of_another_question() -> None:
+def test_responses_are_not_mixed_up_after_a_pause() -> None:
     async def test(server: RedisServer) -> None:
         async with store_at(server.url) as store:
             await raised(store)
@@ -392,7 +392,7 @@ def test_a_redis_behind_some_that_hang_is_found(monkeypatch: pytest.MonkeyPatch)
     on_server(test)
 
 
-def test_scripts_are_sent_again_where_they_were_forgotten() -> None:
+def test_scripts_are_reloaded_after_a_script_flush() -> None:
     async def test(server: RedisServer) -> None:
         async with store_at(server.url) as store:
             await raised(store)
@@ -448,7 +448,7 @@ def test_a_redis_that_evicts_is_warned_of(caplog: pytest.LogCaptureFixture) -> N
     on_server(test)
 
 
-def test_passwords_are_used_and_never_told() -> None:
+def test_passwords_are_used_and_never_shown() -> None:
     async def test(server: RedisServer) -> None:
         async with store_at(server.url) as store:
             assert (await raised(store)).empty

@@ -131,7 +131,7 @@ def test_without_a_store_a_task_is_refused() -> None:
     run(test)
 
 
-def test_a_store_that_is_silent_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_silent_store_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test() -> None:
         monkeypatch.setattr(storing, "TASK_S", 0.05)
         driver = Driver(Gate())
@@ -142,7 +142,7 @@ def test_a_store_that_is_silent_is_given_up(monkeypatch: pytest.MonkeyPatch) -> 
     run(test)
 
 
-def test_what_waited_too_long_is_never_begun(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_overdue_task_never_starts(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test() -> None:
         monkeypatch.setattr(storing, "TASK_S", 0.05)
         monkeypatch.setattr(storing, "RUNNING_MAX", 1)
@@ -156,7 +156,7 @@ def test_what_waited_too_long_is_never_begun(monkeypatch: pytest.MonkeyPatch) ->
     run(test)
 
 
-def test_only_so_many_run_and_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_running_and_waiting_tasks_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test() -> None:
         monkeypatch.setattr(storing, "RUNNING_MAX", 2)
         monkeypatch.setattr(storing, "WAITING_MAX", 3)
@@ -172,7 +172,7 @@ def test_only_so_many_run_and_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     run(test)
 
 
-def test_a_defect_of_the_store_is_told_and_typed(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_store_exception_becomes_a_typed_failure(caplog: pytest.LogCaptureFixture) -> None:
     async def test() -> None:
         driver = Driver(Gate())
         driver.ask("defect")
@@ -183,7 +183,7 @@ def test_a_defect_of_the_store_is_told_and_typed(caplog: pytest.LogCaptureFixtur
     run(test)
 
 
-def test_closing_ends_what_is_under_way() -> None:
+def test_close_cancels_running_tasks() -> None:
     async def test() -> None:
         gate = Gate()
         driver = Driver(gate)
@@ -254,7 +254,7 @@ def test_in_a_simulation_a_store_fails_in_every_way() -> None:
     assert kinds == {"NO_STORE", "STORE_UNSURE", "Fenced", "Stored", "empty"}
 
 
-def test_one_seed_gives_one_life_of_the_store() -> None:
+def test_the_simulated_store_is_deterministic() -> None:
     def story() -> list[Any]:
         sim = StoreSimulation(3)
         sim.run()

@@ -1,8 +1,4 @@
-"""Races between cachers and the home, one by one, on the controllers themselves.
-
-`simulation/test_cache_search.py` tries all orders of events within bounds; here the known ones have
-their names (docs/cache-tests.md). `World` judges every read as it ends.
-"""
+"""Known races between cachers and homes. The harness checks every read for staleness."""
 
 from __future__ import annotations
 
@@ -13,99 +9,99 @@ from coterie.protocols.mesi.home.writes import WriteBatch
 from coterie.protocols.mesi.messages import Cleared, Delete, Invalidate, Set, Touch
 from coterie.protocols.mesi.timing import HOME_LEASE_S, LEASE_S
 
-from support.cache_harness import CACHE, GROUP, Reader, World
+from support.cache_harness import CACHE, GROUP, CacheHarness, Reader
 
 K = (CACHE, "k")
 
 
 @pytest.fixture(autouse=True)
-def all_are_told_by_publishing(monkeypatch: pytest.MonkeyPatch) -> None:
+def always_broadcast(monkeypatch: pytest.MonkeyPatch) -> None:
     """What is published may overtake what is sent; few holders would be told by themselves."""
     monkeypatch.setattr("coterie.protocols.mesi.home.invalidation.UNICAST_MAX", 0)
 
 
-def warm(*readers: str, value: bytes = b"0") -> World:
+def warm(*readers: str, value: bytes = b"0") -> CacheHarness:
     """All of them hold the line."""
-    world = World(readers)
-    world.set(value, 0)
-    world.run()
+    harness = CacheHarness(readers)
+    harness.set(value, 0)
+    harness.run()
     for reader in readers:
-        world.read(reader)
-        world.run()
-    world.reads.clear()
-    return world
+        harness.read(reader)
+        harness.run()
+    harness.reads.clear()
+    return harness
 
 
-def deliver(world: World, to: str, kind: str) -> None:
+def deliver(harness: CacheHarness, to: str, kind: str) -> None:
     """The first message of that kind to somebody arrives before all others."""
-    places = [n for n, (who, message) in enumerate(world.wire) if (who, message[0]) == (to, kind)]
-    world.deliver(places[0])
+    places = [n for n, (who, message) in enumerate(harness.wire) if (who, message[0]) == (to, kind)]
+    harness.deliver(places[0])
 
 
-def overtaken() -> World:
+def overtaken() -> CacheHarness:
     """What "a" asked for is on its way when a write is announced."""
-    world = World(("a",))
-    world.set(b"0", 0)
-    world.run()
-    world.read("a")
-    world.deliver()
-    world.confirm()  # the fill is on its way
-    world.set(b"1", 1)
-    deliver(world, "home1", "ask")
-    deliver(world, "a", "invalidate")
-    deliver(world, "home1", "want")  # the acknowledgement
-    world.commit()
-    assert (99, 1) in world.results
-    return world
+    harness = CacheHarness(("a",))
+    harness.set(b"0", 0)
+    harness.run()
+    harness.read("a")
+    harness.deliver()
+    harness.confirm()  # the fill is on its way
+    harness.set(b"1", 1)
+    deliver(harness, "home1", "ask")
+    deliver(harness, "a", "invalidate")
+    deliver(harness, "home1", "want")  # the acknowledgement
+    harness.commit()
+    assert (99, 1) in harness.results
+    return harness
 
 
 def test_a_fill_that_an_invalidation_overtook_is_not_kept() -> None:
-    world = overtaken()
-    world.run()
-    assert [version for _, version, _ in world.reads] == [1], "who came before it is answered"
-    assert world.read("a") is None, "no hit"
-    world.run()
-    assert world.reads[-1][1] == 2
+    harness = overtaken()
+    harness.run()
+    assert [version for _, version, _ in harness.reads] == [1], "who came before it is answered"
+    assert harness.read("a") is None, "no hit"
+    harness.run()
+    assert harness.reads[-1][1] == 2
 
 
-def test_who_comes_after_an_acknowledgement_shares_no_earlier_flight() -> None:
-    world = overtaken()
-    world.read("a")  # begins after the write returned
-    world.run()
-    assert [version for _, version, _ in world.reads] == [1, 2]
+def test_a_read_after_an_ack_does_not_share_an_earlier_fetch() -> None:
+    harness = overtaken()
+    harness.read("a")  # begins after the write returned
+    harness.run()
+    assert [version for _, version, _ in harness.reads] == [1, 2]
 
 
 def test_a_deletion_is_not_undone_by_a_fill_on_its_way() -> None:
-    world = World(("a",))
-    world.set(b"0", 0)
-    world.run()
-    world.read("a")
-    world.deliver()
-    world.confirm()
-    world.ask(Delete(CACHE, "k"), 1)
-    deliver(world, "home1", "ask")
-    deliver(world, "a", "invalidate")
-    world.run()
-    assert world.read("a") is None
-    world.run()
-    assert world.reads[-1][1] == 0, "it is gone"
+    harness = CacheHarness(("a",))
+    harness.set(b"0", 0)
+    harness.run()
+    harness.read("a")
+    harness.deliver()
+    harness.confirm()
+    harness.ask(Delete(CACHE, "k"), 1)
+    deliver(harness, "home1", "ask")
+    deliver(harness, "a", "invalidate")
+    harness.run()
+    assert harness.read("a") is None
+    harness.run()
+    assert harness.reads[-1][1] == 0, "it is gone"
 
 
 def test_a_late_invalidation_spares_a_line_fetched_since() -> None:
-    world = warm("a")
-    world.set(b"1", 1)
-    world.deliver()
-    late = next(message for _, message in world.wire if message[0] == "invalidate")
-    world.run()
-    world.read("a")
-    world.run()
-    world.wire.append(("a", late))
-    world.run()
-    assert world.read("a") is not None, "a hit"
+    harness = warm("a")
+    harness.set(b"1", 1)
+    harness.deliver()
+    late = next(message for _, message in harness.wire if message[0] == "invalidate")
+    harness.run()
+    harness.read("a")
+    harness.run()
+    harness.wire.append(("a", late))
+    harness.run()
+    assert harness.read("a") is not None, "a hit"
 
 
-def test_an_invalidation_of_what_was_never_here_leaves_nothing() -> None:
-    reader = Reader(World(()), "a")
+def test_invalidating_an_uncached_line_leaves_no_state() -> None:
+    reader = Reader(CacheHarness(()), "a")
     before = len(reader.shelf.lines), len(reader.cacher.flights), len(reader.cacher.writes)
     for key in ("x", ""):
         message = Invalidate(GROUP, 1, "unheard of", ((key, 5, ("a",)),))
@@ -116,142 +112,144 @@ def test_an_invalidation_of_what_was_never_here_leaves_nothing() -> None:
     assert len(wants.acks) == 2, "it is acknowledged all the same"
 
 
-def test_what_was_pushed_out_leaves_the_directory() -> None:
+def test_evicted_lines_leave_the_directory() -> None:
     """The LRU tells nobody; the home keeps at most twice as many rows as there is room for."""
-    world = World(("a",))
-    world.readers["a"] = Reader(world, "a", capacity=3)
+    harness = CacheHarness(("a",))
+    harness.readers["a"] = Reader(harness, "a", capacity=3)
     for number in range(50):
-        world.read("a", f"k{number}")
-        world.run()
-    holder = world.home.directory.holders["a"]
-    assert len(world.readers["a"].shelf.lines) == 3 and len(holder.rows) <= 6
-    world.set(b"1", 1, key="k46")
-    world.run()
-    assert (99, 1) in world.results and (CACHE, "k46") not in holder.rows
+        harness.read("a", f"k{number}")
+        harness.run()
+    holder = harness.home.directory.holders["a"]
+    assert len(harness.readers["a"].shelf.lines) == 3 and len(holder.rows) <= 6
+    harness.set(b"1", 1, key="k46")
+    harness.run()
+    assert (99, 1) in harness.results and (CACHE, "k46") not in holder.rows
 
 
-def test_the_lines_of_the_dead_are_forgotten() -> None:
-    world = warm("a", "b")
-    world.restart("a")
-    world.run(lose="grants")
-    world.tick(HOME_LEASE_S + 0.5)
-    world.tick(0.5)
-    directory = world.home.directory
+def test_dead_holders_leave_the_directory() -> None:
+    harness = warm("a", "b")
+    harness.restart("a")
+    harness.run(lose="grants")
+    harness.tick(HOME_LEASE_S + 0.5)
+    harness.tick(0.5)
+    directory = harness.home.directory
     assert "a" not in directory.holders
     assert all(holder.name != "a" for held in directory.held.values() for holder in held)
 
 
 def test_a_write_waits_for_a_dead_holder_no_longer_than_its_lease() -> None:
-    world = warm("a", "b")
-    world.restart("a")
-    began = world.now
-    world.set(b"1", 1)
-    world.run()
-    assert (99, 1) not in world.results, "it may be reading still"
-    while (99, 1) not in world.results:
-        world.tick(0.01)
-        world.run()
-    assert LEASE_S <= world.now - began <= LEASE_S + 0.3
+    harness = warm("a", "b")
+    harness.restart("a")
+    began = harness.now
+    harness.set(b"1", 1)
+    harness.run()
+    assert (99, 1) not in harness.results, "it may be reading still"
+    while (99, 1) not in harness.results:
+        harness.tick(0.01)
+        harness.run()
+    assert LEASE_S <= harness.now - began <= LEASE_S + 0.3
 
 
 def test_without_published_frames_a_write_finds_its_holders() -> None:
-    world = warm("a", "b")
-    world.set(b"1", 1)
-    world.run(lose="invalidate")
-    began = world.now
-    while (99, 1) not in world.results:
-        world.tick(0.01)
-        world.run(lose="invalidate")
-    assert world.now - began < 0.1, "by itself, and not by the end of a lease"
-    assert world.read("a") is None and world.read("b") is None
+    harness = warm("a", "b")
+    harness.set(b"1", 1)
+    harness.run(lose="invalidate")
+    began = harness.now
+    while (99, 1) not in harness.results:
+        harness.tick(0.01)
+        harness.run(lose="invalidate")
+    assert harness.now - began < 0.1, "by itself, and not by the end of a lease"
+    assert harness.read("a") is None and harness.read("b") is None
 
 
 def test_a_home_that_is_cut_off_renews_no_lease() -> None:
-    world = warm("a")
+    harness = warm("a")
     for _ in range(10):  # the home hears the reader, and no majority confirms the home
-        world.tick(0.2)
-        while world.wire:
-            world.deliver()
-    assert world.home.port.reads, "it was asked"  # type: ignore[attr-defined]
-    assert world.read("a") is None, "no hit"
+        harness.tick(0.2)
+        while harness.wire:
+            harness.deliver()
+    assert harness.home.port.reads, "it was asked"  # type: ignore[attr-defined]
+    assert harness.read("a") is None, "no hit"
 
 
-def test_what_a_new_home_told_an_old_sharer_does_not_take_back() -> None:
+def test_an_old_sharer_is_not_stale_after_failover() -> None:
     """The sharer is cut off, and knows of no other home."""
-    world = World(("a", "b"))
-    world.set(b"0", 0)
-    world.run()
-    world.read("a")
-    world.run()
-    world.elect()
-    world.cut_off = ("a", "home1")
-    world.learn("b")
-    world.set(b"1", 1)
-    world.read("b")
-    world.run()
-    assert world.read("a") is not None, "nobody was told more yet"
-    world.reads.clear()
+    harness = CacheHarness(("a", "b"))
+    harness.set(b"0", 0)
+    harness.run()
+    harness.read("a")
+    harness.run()
+    harness.elect()
+    harness.cut_off = ("a", "home1")
+    harness.learn("b")
+    harness.set(b"1", 1)
+    harness.read("b")
+    harness.run()
+    assert harness.read("a") is not None, "nobody was told more yet"
+    harness.reads.clear()
     for _ in range(25):
-        if not world.reads:
-            world.tick(0.05, wake=False)
-            world.run()
-    assert [read[:2] for read in world.reads] == [("b", 2)]
-    assert world.read("a") is None, "no hit"
+        if not harness.reads:
+            harness.tick(0.05, wake=False)
+            harness.run()
+    assert [read[:2] for read in harness.reads] == [("b", 2)]
+    assert harness.read("a") is None, "no hit"
 
 
 def test_a_write_retried_over_a_failover_returns_after_the_old_leases() -> None:
-    world = warm("a")
-    world.set(b"1", 1)
-    world.deliver()
-    world.commit()  # applied; "a" has not heard of it
-    assert (99, 1) not in world.results
-    world.elect()
-    world.depose(1)
-    world.wire.clear()
-    world.retry(1)
-    world.run()
-    assert (99, 1) not in world.results, "the log remembers the answer, and 'a' reads the old value"
-    assert world.read("a") is not None
-    while (99, 1) not in world.results:
-        world.tick(0.05, wake=False)
-        world.run()
-    assert world.read("a") is None
+    harness = warm("a")
+    harness.set(b"1", 1)
+    harness.deliver()
+    harness.commit()  # applied; "a" has not heard of it
+    assert (99, 1) not in harness.results
+    harness.elect()
+    harness.depose(1)
+    harness.wire.clear()
+    harness.retry(1)
+    harness.run()
+    assert (99, 1) not in harness.results, (
+        "the log remembers the answer, and 'a' reads the old value"
+    )
+    assert harness.read("a") is not None
+    while (99, 1) not in harness.results:
+        harness.tick(0.05, wake=False)
+        harness.run()
+    assert harness.read("a") is None
 
 
 def test_a_dead_writer_leaves_its_value_behind() -> None:
-    world = warm("1", "2")
-    world.write_near("1", Set(CACHE, "k", b"last words"), 1)
-    world.run()
-    assert world.readers["1"].shelf.state(K) == "E"
-    world.restart("1")
-    world.read("2")
-    world.run()
-    assert world.reads[-1][1] == 2 and world.readers["2"].shelf.lines[K].value == b"last words"
+    harness = warm("1", "2")
+    harness.write_near("1", Set(CACHE, "k", b"last words"), 1)
+    harness.run()
+    assert harness.readers["1"].shelf.state(K) == "E"
+    harness.restart("1")
+    harness.read("2")
+    harness.run()
+    assert harness.reads[-1][1] == 2 and harness.readers["2"].shelf.lines[K].value == b"last words"
 
 
-def test_many_who_miss_at_once_ask_once() -> None:
-    world = World(("a", "b", "c", "d"))
+def test_concurrent_misses_share_one_fetch() -> None:
+    harness = CacheHarness(("a", "b", "c", "d"))
     for number in range(1000):
-        world.read("abcd"[number % 4])
-    assert len(world.wire) == 4
-    world.run()
-    assert len(world.reads) == 1000 and world.home.counts["fetches"] == 4
+        harness.read("abcd"[number % 4])
+    assert len(harness.wire) == 4
+    harness.run()
+    assert len(harness.reads) == 1000 and harness.home.counts["fetches"] == 4
 
 
 def test_nothing_grows_beyond_the_capacity() -> None:
-    world = World(("a",))
-    one = world.readers["a"] = Reader(world, "a", capacity=5)
+    harness = CacheHarness(("a",))
+    one = harness.readers["a"] = Reader(harness, "a", capacity=5)
     for number in range(500):
-        world.read("a", f"k{number % 40}")
+        harness.read("a", f"k{number % 40}")
         if number % 3 == 0:
-            world.set(b"v", number, key=f"k{number % 20}")
-        world.run()
-        world.now += 0.01
+            harness.set(b"v", number, key=f"k{number % 20}")
+        harness.run()
+        harness.now += 0.01
         assert len(one.shelf.lines) <= 5 and len(one.shelf._miss_causes) <= 5
     cacher = one.cacher
     assert not (cacher.flights or cacher.fetches.unsent or cacher.invalidator.acks or cacher.writes)
     oldest = next(iter(cacher._sent.values()))
-    assert oldest > world.now - LEASE_S - 0.02, "what no lease counts from any more is forgotten"
+    assert oldest > harness.now - LEASE_S - 0.02, "what no lease counts from any more is forgotten"
 
 
 def test_samples_see_what_is_stale(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -260,158 +258,158 @@ def test_samples_see_what_is_stale(monkeypatch: pytest.MonkeyPatch) -> None:
     for rule, stale in ((None, 0), (lambda self: self.invalidation and not self.unapplied, 1)):
         if rule is not None:
             monkeypatch.setattr(WriteBatch, "finished", property(rule))
-        world = warm("a")
-        world.set(b"1", 1)
+        harness = warm("a")
+        harness.set(b"1", 1)
         if rule is not None:
-            world.deliver()
-            world.commit()
-            world.wire.clear()  # the invalidation is lost
-        world.run()
-        one = world.readers["a"]
+            harness.deliver()
+            harness.commit()
+            harness.wire.clear()  # the invalidation is lost
+        harness.run()
+        one = harness.readers["a"]
         one.shelf.hit(K)
-        world.turn_of(one)
-        world.run()
+        harness.turn_of(one)
+        harness.run()
         assert one.cacher.counts["stale"] == stale
 
 
 def test_a_clearing_reaches_the_last_writer_too() -> None:
     """It waits for the write before it, whose writer is given the line; then that must go."""
-    world = World(("1", "2"))
-    world.read("1")
-    world.run()  # it has a lease
-    world.reads.clear()
-    world.write_near("1", Set(CACHE, "k", b"1"), 1)
-    world.deliver()  # the home has the write
-    world.clear(2)
-    world.deliver()  # and the clearing, which waits for it
-    world.run()
-    assert isinstance(world.results[99, 2], Cleared)
-    assert world.read("1") is None, "no hit"
-    world.run()
-    assert world.reads == [("1", 0, "E")]
+    harness = CacheHarness(("1", "2"))
+    harness.read("1")
+    harness.run()  # it has a lease
+    harness.reads.clear()
+    harness.write_near("1", Set(CACHE, "k", b"1"), 1)
+    harness.deliver()  # the home has the write
+    harness.clear(2)
+    harness.deliver()  # and the clearing, which waits for it
+    harness.run()
+    assert isinstance(harness.results[99, 2], Cleared)
+    assert harness.read("1") is None, "no hit"
+    harness.run()
+    assert harness.reads == [("1", 0, "E")]
 
 
-def test_a_late_write_does_not_speak_for_the_line_of_a_later_one() -> None:
+def test_a_late_write_does_not_acknowledge_a_later_line() -> None:
     """A client writes twice, and the first arrives last: what it said when it sent that one says
     nothing of the line that the other brought it."""
-    world = World(("1",))
-    world.read("1")
-    world.write_near("1", Set(CACHE, "k", b"late"), 1)
-    world.write_near("1", Set(CACHE, "k", b"early"), 2)
-    world.deliver()  # the read waits for a round
-    world.deliver(1)  # the second write
-    world.confirm()  # the read waits for the write
-    world.deliver()  # the first write waits for the reader
-    world.commit()
-    world.run()
-    assert [world.results[1, sequence].version for sequence in (1, 2)] == [2, 1]  # type: ignore[attr-defined]
-    assert world.read("1") is None, "no hit"
-    world.run()
-    assert world.reads[-1][1] == 2
+    harness = CacheHarness(("1",))
+    harness.read("1")
+    harness.write_near("1", Set(CACHE, "k", b"late"), 1)
+    harness.write_near("1", Set(CACHE, "k", b"early"), 2)
+    harness.deliver()  # the read waits for a round
+    harness.deliver(1)  # the second write
+    harness.confirm()  # the read waits for the write
+    harness.deliver()  # the first write waits for the reader
+    harness.commit()
+    harness.run()
+    assert [harness.results[1, sequence].version for sequence in (1, 2)] == [2, 1]  # type: ignore[attr-defined]
+    assert harness.read("1") is None, "no hit"
+    harness.run()
+    assert harness.reads[-1][1] == 2
 
 
 def test_a_writer_keeps_no_line_whose_value_was_given_less_time_meanwhile() -> None:
-    world = World(("7", "8"))
-    world.read("7", "other")
-    world.run()
-    world.write_near("7", Set(CACHE, "k", b"v"), 1)
-    world.ask(Touch(CACHE, "k", 1_000_000), 2)
-    world.run()
+    harness = CacheHarness(("7", "8"))
+    harness.read("7", "other")
+    harness.run()
+    harness.write_near("7", Set(CACHE, "k", b"v"), 1)
+    harness.ask(Touch(CACHE, "k", 1_000_000), 2)
+    harness.run()
     for _ in range(15):
-        world.tick(0.1)
-        world.run()
-    assert world.log.machine.look(K) is None, "it has ended"
-    assert world.read("7") is None, "nothing of it is left here"
+        harness.tick(0.1)
+        harness.run()
+    assert harness.log.machine.look(K) is None, "it has ended"
+    assert harness.read("7") is None, "nothing of it is left here"
 
 
 def test_a_writer_keeps_a_line_with_a_ttl_of_its_own() -> None:
-    world = World(("7",))
-    world.read("7", "other")
-    world.run()
-    world.write_near("7", Set(CACHE, "k", b"v", 1_000_000), 1)
-    world.run()
-    assert world.read("7") is not None
+    harness = CacheHarness(("7",))
+    harness.read("7", "other")
+    harness.run()
+    harness.write_near("7", Set(CACHE, "k", b"v", 1_000_000), 1)
+    harness.run()
+    assert harness.read("7") is not None
 
 
 def test_a_key_that_is_written_all_the_time_has_its_writes_answered() -> None:
     """Each write comes while the last one is on its way through the log."""
-    world = World(())
-    home, port = world.home, world.ports[1]
+    harness = CacheHarness(())
+    home, port = harness.home, harness.ports[1]
     for number in range(200):
         under_way, port.proposals = port.proposals, []
-        world.set(b"v", number)
-        world.deliver()
+        harness.set(b"v", number)
+        harness.deliver()
         for command, token in under_way:
-            token.done(world.log.apply(command, int(world.now * 1e6)))
-        world.settle(home)
-        world.now += 0.002
-    assert len(world.results) > 180
+            token.done(harness.log.apply(command, int(harness.now * 1e6)))
+        harness.settle(home)
+        harness.now += 0.002
+    assert len(harness.results) > 180
 
 
-def test_what_was_given_in_no_session_is_not_kept_by_a_later_one(
+def test_fills_without_a_session_are_not_cached_under_a_later_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The directory is full; a place in it becomes free between two lines of one answer."""
     monkeypatch.setattr("coterie.protocols.mesi.home.directory.HOLDERS_MAX", 1)
-    world = World(("a", "b"))
-    world.read("b", "other")
-    world.run()
-    home, port, reader = world.home, world.ports[1], world.readers["a"]
+    harness = CacheHarness(("a", "b"))
+    harness.read("b", "other")
+    harness.run()
+    home, port, reader = harness.home, harness.ports[1], harness.readers["a"]
     home.until = 0.0  # it needs a round, so that both are answered together
     ends = home.directory.holders["b"].until
-    world.now = ends - 0.01
+    harness.now = ends - 0.01
     for key in ("k1", "k2"):
-        reader.cacher.read((CACHE, key), ((CACHE, key), "a", 0, False), world.now)
-    world.turn_of(reader)
-    world.deliver()
+        reader.cacher.read((CACHE, key), ((CACHE, key), "a", 0, False), harness.now)
+    harness.turn_of(reader)
+    harness.deliver()
     looked = iter([ends - 0.01] * 2)
     monkeypatch.setattr(port, "clock", lambda: next(looked, ends + 0.01))
-    world.confirm()
-    world.now = ends + 0.02
+    harness.confirm()
+    harness.now = ends + 0.02
     monkeypatch.undo()
-    world.run()
+    harness.run()
     assert set(reader.shelf.lines) <= set(home.directory.held)
 
 
-def test_what_is_let_go_is_told_before_what_is_asked_for() -> None:
+def test_acks_are_sent_before_fetches() -> None:
     """The line that is owed is asked for again in the same turn, with a thousand others."""
-    world = World(("a",))
-    reader = world.readers["a"] = Reader(world, "a", capacity=10)
+    harness = CacheHarness(("a",))
+    reader = harness.readers["a"] = Reader(harness, "a", capacity=10)
     for number in range(21):
-        world.read("a", f"k{number}")
+        harness.read("a", f"k{number}")
         if number < 20:
-            world.run()
-    while not any(message[0] == "grants" for _, message in world.wire):
-        if world.wire:
-            world.deliver()
+            harness.run()
+    while not any(message[0] == "grants" for _, message in harness.wire):
+        if harness.wire:
+            harness.deliver()
         else:
-            world.confirm()
-    grants = world.wire.pop()[1][1]
+            harness.confirm()
+    grants = harness.wire.pop()[1][1]
     [(_, owed, _)] = grants.owed
     reader.cacher.granted(GROUP, grants)
     for key in [*(f"x{number}" for number in range(999)), owed]:
-        reader.cacher.read((CACHE, key), ((CACHE, key), "a", 0, False), world.now)
-    world.turn_of(reader)
-    world.run()
-    world.set(b"new", 1, key=owed)
-    world.run()
-    world.read("a", owed)
-    world.run()
-    assert world.reads[-1] is not None
+        reader.cacher.read((CACHE, key), ((CACHE, key), "a", 0, False), harness.now)
+    harness.turn_of(reader)
+    harness.run()
+    harness.set(b"new", 1, key=owed)
+    harness.run()
+    harness.read("a", owed)
+    harness.run()
+    assert harness.reads[-1] is not None
 
 
 def test_a_home_counts_what_a_near_cache_has_written_too() -> None:
-    world = World(("5",))
-    world.readers["5"] = Reader(world, "5", capacity=3)
-    world.read("5")
-    world.run()
+    harness = CacheHarness(("5",))
+    harness.readers["5"] = Reader(harness, "5", capacity=3)
+    harness.read("5")
+    harness.run()
     for number in range(100):
-        world.write_near("5", Set(CACHE, f"w{number}", b"x"), number + 1)
-        world.run()
-    assert len(world.home.directory.holders["5"].rows) <= 10
+        harness.write_near("5", Set(CACHE, f"w{number}", b"x"), number + 1)
+        harness.run()
+    assert len(harness.home.directory.holders["5"].rows) <= 10
 
 
-def test_who_just_came_is_not_told_that_nobody_answers() -> None:
+def test_readers_time_out_individually() -> None:
     cacher = Cacher("a", lambda: 0.0, lambda name: GROUP, timeout_s=2.0)
     cacher.read(K, "early", 0.0)
     cacher.flush(0.0)
@@ -422,14 +420,14 @@ def test_who_just_came_is_not_told_that_nobody_answers() -> None:
 
 
 def test_misses_are_counted_by_their_cause() -> None:
-    world = World(("a",))
-    one = world.readers["a"] = Reader(world, "a", capacity=2)
+    harness = CacheHarness(("a",))
+    one = harness.readers["a"] = Reader(harness, "a", capacity=2)
 
     def missed(*keys: str) -> dict[str, int]:
         before = one.cacher.status()["misses"]
         for key in keys:
-            world.read("a", key)
-            world.run()
+            harness.read("a", key)
+            harness.run()
         after = one.cacher.status()["misses"]
         return {
             cause: after[cause] - before[cause] for cause in after if after[cause] > before[cause]
@@ -437,29 +435,29 @@ def test_misses_are_counted_by_their_cause() -> None:
 
     assert missed("x", "y", "x") == {"cold": 2}
     assert missed("z", "y") == {"cold": 1, "capacity": 1}
-    world.set(b"1", 1, key="y")
-    world.run()
+    harness.set(b"1", 1, key="y")
+    harness.run()
     assert missed("y") == {"coherence": 1}
-    world.now += LEASE_S
+    harness.now += LEASE_S
     assert missed("y") == {"lease": 1}
-    world.ask(Set(CACHE, "y", b"2", 1_000), 2)
-    world.run()
+    harness.ask(Set(CACHE, "y", b"2", 1_000), 2)
+    harness.run()
     assert missed("y") == {"coherence": 1}
-    world.now += 0.001
+    harness.now += 0.001
     assert missed("y") == {"ttl": 1}
     assert one.cacher.status()["evictions"] == 2
 
 
 def test_shared_fetches_and_writes_that_waited_for_a_lease_are_counted() -> None:
-    world = warm("a", "b")
-    world.restart("a")
-    world.set(b"1", 1)
-    world.run()
+    harness = warm("a", "b")
+    harness.restart("a")
+    harness.set(b"1", 1)
+    harness.run()
     for _ in range(3):
-        world.read("b")
-    while (99, 1) not in world.results:
-        world.tick(0.01)
-        world.run()
-    told = world.home.status()
+        harness.read("b")
+    while (99, 1) not in harness.results:
+        harness.tick(0.01)
+        harness.run()
+    told = harness.home.status()
     assert (told["invalidated"], told["acknowledged"], told["lease_waits"]) == (2, 1, 1)
-    assert world.readers["b"].cacher.status()["coalesced"] == 2
+    assert harness.readers["b"].cacher.status()["coalesced"] == 2

@@ -1,4 +1,4 @@
-"""Reads at a node: the answers to one frame are bounded, whether its lines are there or come."""
+"""Reads at a node are bounded in response size and waiting time."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_hits_of_one_frame_are_answered_as_far_as_they_fit(query: Query) -> None
     assert isinstance(port.answered[0], Entry | Entries)
 
 
-def test_what_came_later_for_one_frame_is_answered_as_far_as_it_fits() -> None:
+def test_delayed_responses_are_bounded_per_frame() -> None:
     replies, port, asked = Replies(), Port(), request(*[Read("c", "k")] * READS)
     for position in range(READS):
         replies.add(asked, position, Entry(1, bytes(MIB)))
@@ -96,7 +96,7 @@ def test_a_read_before_the_partitions_are_known_is_refused_in_time() -> None:
     assert plugin.deadline() is None
 
 
-def test_many_who_wait_do_not_keep_a_cacher_busy_with_looking() -> None:
+def test_timeout_scans_slow_down_with_many_fetches() -> None:
     cacher, now = Cacher("x", lambda: 0.0, lambda name: 1, 2.0), 0.0
     for number in range(5_000):
         cacher.read(("c", str(number)), number, now)

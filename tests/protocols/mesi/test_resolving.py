@@ -1,4 +1,4 @@
-"""An operation does to a value in a store outside what it does to a replicated one."""
+"""Operations have the same effect on external and embedded values."""
 
 from __future__ import annotations
 

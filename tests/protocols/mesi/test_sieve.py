@@ -1,4 +1,4 @@
-"""Which line a `Sieve` lets go: what the paper says, and that this is better than an LRU."""
+"""SIEVE evicts as in the paper and has a higher hit rate than LRU."""
 
 from __future__ import annotations
 

@@ -1,0 +1,31 @@
+"""The invalidation tracker on its own."""
+
+from coterie.protocols.mesi.home.directory import Directory
+from coterie.protocols.mesi.home.invalidation import InvalidationTracker
+from coterie.protocols.mesi.home.outbox import Outbox
+from coterie.protocols.mesi.messages import Wants
+from coterie.protocols.mesi.replies import Replies
+from coterie.protocols.mesi.timing import HOME_LEASE_S
+
+NAME = ("c", "k")
+
+
+def test_it_resends_to_a_silent_holder_until_the_lease_expires():
+    directory, sent = Directory(), []
+    outbox = Outbox(1, 1, directory, Replies(), lambda _, to, *rest: sent.append(to), sent.append)
+    tracker = InvalidationTracker(directory, outbox)
+    for cacher in "ab":
+        holder = directory.holder(cacher, cacher, 10, 0.0)
+        directory.extend_lease(holder, 0.0)
+        directory.record(holder, NAME, 1, 4, 0.0)
+
+    tracker.start(NAME, 5, 0.0)
+    outbox.flush()
+    assert sent == ["a", "b"]
+    assert tracker.acknowledge("a", Wants(2, 10, acks=((*NAME, 5),))) == []
+
+    while not tracker.on_deadline(now := tracker.deadline()):
+        outbox.flush()
+    assert now == HOME_LEASE_S
+    assert set(sent[2:]) == {"b"}
+    assert list(directory.holders) == ["a"]
