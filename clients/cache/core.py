@@ -1,8 +1,8 @@
-"""The pure client side of caches: reads at a node, writes at homes, and the near cacher.
+"""The sans-I/O client plugin for caches: reads at a node, writes at homes, and the near cache.
 
-The law: a near cache is the same cacher that nodes have; what it must tell a home leaves with the
-turn in which it came to know it. A write by this client lets go of its own line before it leaves,
-so that no read here that begins after it returned is answered by what it replaced.
+The near cache is the same `Cacher` that nodes use; its messages to a home are sent in the turn that
+produces them. A write drops this client's own copy of the line before it is sent, so a later read
+here never returns the old value.
 """
 
 from __future__ import annotations
@@ -40,24 +40,22 @@ from ..core.records import Call
 from ..errors import CLOSED, Busy, CoterieError, Unavailable
 
 PLUGIN = "mesi"
-SAID_LATER = (Code.NOT_LEADER, Code.LEADER_LOST, Code.UNKNOWN_GROUP, Code.BUSY)
-"""A home that was not asked well is asked again by the cacher itself."""
+RETRIED_BY_CACHER = (Code.NOT_LEADER, Code.LEADER_LOST, Code.UNKNOWN_GROUP, Code.BUSY)
+"""The cacher itself retries after these failures."""
 
 SHELVES_MAX = 1_000
-"""A client has near lines of so many caches, of those opened last: there are programs with a cache
-for each of their users."""
+"""Only this many recently opened caches keep a near cache. Some programs open one per user."""
 
 
 class WriteRequest(Call, eq=False, kw_only=True):
-    """A write of the line `name` by a client that has a near cache of it; `key` decides its
-    partition. (Without one, a plain `Call` goes to the home.)"""
+    """A write to the line `name` through a near cache. Without one, a write is a plain `Call`."""
 
     plugin: str = PLUGIN
     name: Name
 
 
 class CacheClientPlugin:
-    """The attendant of the plugin "mesi"."""
+    """Implements `ClientPlugin` for caches."""
 
     plugin = PLUGIN
 
@@ -65,22 +63,22 @@ class CacheClientPlugin:
         self,
         core: Core,
         clock: Callable[[], float],
-        given: Sequence[str],
+        endpoints: Sequence[str],
         source: random.Random,
         timeout_s: float,
     ) -> None:
         self._core = core
         self._clock = clock
         self._timeout_s = timeout_s
-        self._reads = NodeReads(core, PLUGIN, given, source, timeout_s)
+        self._reads = NodeReads(core, PLUGIN, endpoints, source, timeout_s)
         self.cacher: Cacher | None = None
-        """There is one as soon as something is to be kept near."""
+        """Created with the first near cache."""
         self._shelves: dict[str, Shelf] = {}
-        core.subscriptions.listen(PLUGIN, self._heard)
+        core.subscriptions.listen(PLUGIN, self._on_published)
 
     def shelf(self, cache: str, lines: int) -> Shelf:
-        """The near lines of a cache, at least so many. They are there as long as they have a
-        capacity."""
+        """Return a cache's near cache, with space for at least `lines`. Its capacity drops to 0 if
+        it is evicted."""
         if self.cacher is None:
             name = str(self._core.client)
             self.cacher = Cacher(name, self._clock, self._group_of, self._timeout_s)
@@ -101,7 +99,7 @@ class CacheClientPlugin:
     # Calls
 
     def submit(self, call: Call, now: float) -> None:
-        """Take on a read or a write. Raises `Busy`, or `CoterieError` once closed."""
+        """Accept a read or write. Raises `Busy`, or `CoterieError` after `close`."""
         if self._core.closing:
             raise CoterieError(CLOSED)
         if isinstance(call, WriteRequest):
@@ -113,28 +111,28 @@ class CacheClientPlugin:
         else:
             assert self.cacher is not None
             self.cacher.read(call.name, call, now, bounded=call.bounded)
-            self._answer()
+            self._complete_reads()
 
     def _write(self, call: WriteRequest, now: float) -> None:
         cacher = self.cacher
         assert cacher is not None
         number = cacher.begin_write(call.name, now)
         operation = msgspec.structs.replace(call.operation, number=number)
-        sent = Call(PLUGIN, operation, key=call.key, done=partial(self._written, call, number))
+        sent = Call(PLUGIN, operation, key=call.key, done=partial(self._on_written, call, number))
         try:
             self._core.submit(sent, now)
         except CoterieError:
             self._end_write(call, number, sent)
             raise
 
-    def _written(self, call: WriteRequest, number: int, sent: Call) -> None:
+    def _on_written(self, call: WriteRequest, number: int, sent: Call) -> None:
         self._end_write(call, number, sent)
         self._core.complete(call, sent.result)
 
     def _end_write(self, call: WriteRequest, number: int, sent: Call) -> None:
-        """Of what these operations wrote the value is known here, and may be kept."""
+        """Report a write to the cacher, with the written value if it is known here."""
         if self._core.closing:
-            return  # all was let go
+            return  # all lines were dropped
         assert self.cacher is not None
         wrote = sent.operation
         if isinstance(wrote, Set | Add | Cas):
@@ -144,21 +142,21 @@ class CacheClientPlugin:
         self.cacher.end_write(call.name, number, sent.group, result, value, ttl_us)
 
     def cancel(self, call: Call, now: float) -> None:
-        """Nobody waits for it any more. A write goes on."""
+        """Abandon a read. A write keeps running."""
         if type(call) is ReadRequest:
             if call.name is None:
                 self._reads.cancel(call)
             elif self.cacher is not None:
                 self.cacher.cancel(call.name, call)
 
-    # What comes
+    # Responses and notifications
 
     def on_notification(self, hint: Hint, now: float) -> None:
         if type(hint) is Given and self.cacher is not None:
             self.cacher.granted(hint.group, hint.grants)
-            self._answer()
+            self._complete_reads()
 
-    def _heard(self, publisher: NodeId, message: Message, now: float) -> None:
+    def _on_published(self, publisher: NodeId, message: Message, now: float) -> None:
         if type(message) is Invalidate and self.cacher is not None:
             self.cacher.invalidated(message)
 
@@ -166,27 +164,27 @@ class CacheClientPlugin:
         if self.cacher is not None:
             self.cacher.led(group)
 
-    def _attended(self, number: int, sent: Call) -> None:
-        """A home answered. What got lost the cacher asks for again by itself."""
+    def _on_home_response(self, number: int, sent: Call) -> None:
+        """Handle a home's response. The cacher itself retries lost requests."""
         cacher, result = self.cacher, sent.result
         assert cacher is not None
         if type(result) is Attended:
             cacher.granted(sent.group, result.grants)
-        elif type(result) is Failure and result.code not in SAID_LATER:
+        elif type(result) is Failure and result.code not in RETRIED_BY_CACHER:
             cacher.refused(number, result)
-        self._answer()
+        self._complete_reads()
 
-    def _answer(self) -> None:
+    def _complete_reads(self) -> None:
         assert self.cacher is not None
         answered, self.cacher.answered = self.cacher.answered, []
         for call, result in answered:
-            self._core.complete(call, self._silence() if result is SILENT else result)
+            self._core.complete(call, self._timeout_error() if result is SILENT else result)
 
-    def _silence(self) -> Unavailable:
+    def _timeout_error(self) -> Unavailable:
         since = self._clock() - self._timeout_s
         return Unavailable(self._core.nodes.silence(self._timeout_s, since, "answer"))
 
-    # Turns and time
+    # Flushing and timers
 
     def flush(self, now: float) -> None:
         self._reads.flush(now)
@@ -198,16 +196,16 @@ class CacheClientPlugin:
                 self._core.send_oneway(group, PLUGIN, Attend(wants))
                 continue
             attend = Call(PLUGIN, Attend(wants), group=group)
-            attend.done = partial(self._attended, wants.number)
+            attend.done = partial(self._on_home_response, wants.number)
             try:
                 self._core.submit(attend, now)
             except Busy:
-                continue  # the same as lost on the way: it is asked again
+                continue  # retried like a lost request
         if cacher.flights and not self._core.partitions:
-            self._core.keepalive_soon(1)  # lets the core find out how many there are
+            self._core.keepalive_soon(1)  # makes the core discover the partition count
 
     def groups(self) -> Iterable[GroupId]:
-        """None: leases are renewed in the cacher's own time."""
+        """Request no keepalives: the cacher renews its leases on its own schedule."""
         return ()
 
     def keepalive(self, group: GroupId, now: float) -> Query | None:
@@ -216,7 +214,7 @@ class CacheClientPlugin:
     def on_keepalive(
         self, group: GroupId, term: int, sent_at: float, result: Result, now: float
     ) -> None:
-        """There are no beats to answer."""
+        """Never called, because this plugin sends no keepalives."""
 
     def deadline(self) -> float | None:
         times = [self._reads.deadline()]
@@ -228,12 +226,12 @@ class CacheClientPlugin:
         self._reads.on_deadline(now)
         if self.cacher is not None:
             self.cacher.on_deadline(now)
-            self._answer()
+            self._complete_reads()
 
-    # The end
+    # Shutdown
 
     def close(self, now: float) -> None:
-        """Tell the homes that nothing is held here any more, so that no write waits for us."""
+        """Release all leases, so that no writer waits for this client."""
         self._reads.close()
         cacher = self.cacher
         if cacher is None:
@@ -246,11 +244,11 @@ class CacheClientPlugin:
         self.forget()
         for group in groups:
             cacher.number += 1
-            with contextlib.suppress(Busy):  # then the lease runs out
+            with contextlib.suppress(Busy):  # the lease then expires
                 self._core.submit(Call(PLUGIN, Attend(Wants(cacher.number, 0)), group=group), now)
 
     def forget(self) -> None:
-        """Let go of everything, in this process: no thread may find a line any more."""
+        """Drop all lines locally, so that no thread can read them."""
         if self.cacher is not None:
             for shelf in self._shelves.values():
                 shelf.lines.clear()
@@ -258,21 +256,19 @@ class CacheClientPlugin:
 
 
 def partition_key(name: Name) -> str:
-    """What decides the partition of a line."""
+    """Return the string that is hashed to select a line's partition."""
     return f"{name[0]}/{name[1]}"
 
 
 def node_read(cache: str, key: str, bounded: bool) -> ReadRequest:
-    """A read at a node."""
     return ReadRequest(operation=Read(cache, key, bounded))
 
 
 def node_read_many(cache: str, keys: Sequence[str], bounded: bool) -> list[ReadRequest]:
-    """The same of many keys, in their order."""
+    """Build batched reads of `keys` at a node, in order."""
     parts = [keys[start : start + READS_MAX] for start in range(0, len(keys), READS_MAX)]
     return [ReadRequest(operation=ReadMany(cache, tuple(part), bounded)) for part in parts]
 
 
 def near_read(name: Name, bounded: bool) -> ReadRequest:
-    """A read by the near cache."""
     return ReadRequest(operation=Read(*name), name=name, bounded=bounded)

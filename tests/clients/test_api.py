@@ -15,7 +15,6 @@ import zmq
 import coterie
 from coterie.clients import errors
 from coterie.clients.cache.requests import all_written, first_failure
-from coterie.clients.queues.core import receivers as core_hands
 from coterie.protocols.errors import KINDS, Code, definite
 from coterie.protocols.plugin import Failure
 
@@ -224,7 +223,7 @@ def test_the_value_of_an_election_is_measured_where_it_is_given() -> None:
 
 
 def test_a_consumer_that_cannot_go_on_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(core_hands, "STREAMS_MAX", 0)
+    monkeypatch.setattr("coterie.clients.queues.core.streams.STREAMS_MAX", 0)
     heard: list[object] = []
 
     async def consume() -> None:

@@ -284,13 +284,13 @@ class User(Driven):
             super().pass_time(min(step, end - self.now))
             self.exchange()
 
-    def submit(self, errand: Any) -> Any:
-        self.queues.submit(errand, self.now)
+    def submit(self, request: Any) -> Any:
+        self.queues.submit(request, self.now)
         self.exchange()
-        return errand
+        return request
 
-    def cancel(self, errand: Call) -> None:
-        self.queues.cancel(errand, self.now)
+    def cancel(self, request: Call) -> None:
+        self.queues.cancel(request, self.now)
         self.exchange()
 
     def close(self, grace_s: float = 2.0) -> None:
@@ -299,16 +299,16 @@ class User(Driven):
 
     # Short forms of what most tests do
 
-    def putting(self, name: str, *bodies: bytes, **more: Any) -> PutRequest:
+    def put_request(self, name: str, *bodies: bytes, **more: Any) -> PutRequest:
         rows = tuple(queue.Row(body) for body in bodies)
         more = {"defaults": PLAIN, "whole": len(rows) > 1, **more}
         return PutRequest(key=name, rows=rows, future=object(), **more)
 
     def put(self, name: str, *bodies: bytes, **more: Any) -> PutRequest:
-        putting: PutRequest = self.submit(self.putting(name, *bodies, **more))
-        return putting
+        put_request: PutRequest = self.submit(self.put_request(name, *bodies, **more))
+        return put_request
 
-    def hand(
+    def receiver(
         self, name: str, max_messages: int = 1, timeout: float | None = None, **more: Any
     ) -> Receiver:
         deadline = self.now + timeout if timeout else None
@@ -320,8 +320,8 @@ class User(Driven):
     def get(
         self, name: str, max_messages: int = 1, timeout: float | None = None, **more: Any
     ) -> Receiver:
-        hand: Receiver = self.submit(self.hand(name, max_messages, timeout, **more))
-        return hand
+        receiver: Receiver = self.submit(self.receiver(name, max_messages, timeout, **more))
+        return receiver
 
     def take(self, subscription: Subscription) -> Receiver:
         """The next message of an iteration."""
@@ -330,20 +330,20 @@ class User(Driven):
     def end(self, subscription: Subscription) -> None:
         self.submit(Unsubscribe(key=subscription.name, subscription=subscription))
 
-    def settling(self, lease: Lease, verb: int, **more: Any) -> SettleRequest:
+    def settle_request(self, lease: Lease, verb: int, **more: Any) -> SettleRequest:
         row = queue.Settlement(lease.delivery.id, lease.delivery.token, verb, **more)
         return SettleRequest(key=lease.queue.name, row=row, lease=lease, future=object())
 
     def settle(self, lease: Lease, verb: int, **more: Any) -> SettleRequest:
-        settling: SettleRequest = self.submit(self.settling(lease, verb, **more))
-        return settling
+        settle_request: SettleRequest = self.submit(self.settle_request(lease, verb, **more))
+        return settle_request
 
     def join(self, name: str) -> JoinRequest:
-        draining: JoinRequest = self.submit(JoinRequest(key=name, future=object(), waits=True))
-        return draining
+        join_request: JoinRequest = self.submit(JoinRequest(key=name, future=object(), waits=True))
+        return join_request
 
 
-def bodies(hand: Receiver) -> list[bytes]:
+def bodies(receiver: Receiver) -> list[bytes]:
     """What a hand was given."""
-    assert isinstance(hand.result, list), hand.result
-    return [lease.delivery.body for lease in hand.result]
+    assert isinstance(receiver.result, list), receiver.result
+    return [lease.delivery.body for lease in receiver.result]

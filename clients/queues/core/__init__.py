@@ -1,1 +1,1 @@
-"""The sans-I/O client-side plugin for queues."""
+"""The sans-I/O client plugin for queues. Start reading at `plugin.py`."""

@@ -1,7 +1,7 @@
-"""The queues of a client: the attendant of the plugin "queue", of which each room is a part.
+"""The client plugin for queues: passes requests and core events to the part that handles them.
 
-The law: what callers want is taken on here (`submit`), given up here (`cancel`), and completed
-through the core like any call. Nothing leaves before the end of the turn.
+Nothing is sent before the end of the turn. Response callbacks run in mid-turn, so they only record
+what to do; `flush` does it.
 """
 
 from __future__ import annotations
@@ -24,11 +24,13 @@ from ....protocols.queue.messages import (
 from ...core.core import Core
 from ...core.records import Call
 from ...errors import CLOSED, Busy, CoterieError
+from .flow_control import FlowControl
+from .leases import LeaseExtender
 from .puts import Puts
+from .receivers import Receivers
 from .records import (
     NO_STREAM,
     PLUGIN,
-    Errands,
     JoinRequest,
     PutRequest,
     QueueRequest,
@@ -38,172 +40,179 @@ from .records import (
     Stream,
     Unsubscribe,
 )
+from .registry import QueueRegistry
 from .settlements import Settlements
 from .streams import Streams
-from .waits import Awaits
+from .waits import QueueWaits
 
 
 class QueueClientPlugin:
-    """The pure client side of queues."""
+    """Implements `ClientPlugin` for queues."""
 
     plugin = PLUGIN
 
     def __init__(self, core: Core) -> None:
-        self._errands = errands = Errands(core)
-        self._awaits = Awaits(errands)
-        self._puts = Puts(errands, self._awaits)
-        self._settlements = Settlements(errands)
-        self._streams = Streams(errands, self._settlements)
+        self._registry = registry = QueueRegistry(core)
+        self._waits = QueueWaits(registry)
+        self._puts = Puts(registry, self._waits)
+        self._settlements = Settlements(registry)
+        self._leases = LeaseExtender(self._settlements)
+        self._streams = Streams()
+        self._receivers = Receivers(registry, self._streams, self._settlements, self._leases)
+        self._flow = FlowControl(registry, self._streams, self._receivers, self._settlements)
         self._closing = False
 
-    # --- what objects ask -----------------------------------------------------------------------
+    # Called by the driver
 
-    def submit(self, errand: Call, now: float) -> None:
-        """Take on an errand; it leaves at the end of the turn. Raises `Busy`, or `CoterieError`
-        once closed."""
+    def submit(self, request: Call, now: float) -> None:
+        """Accept a request. Raises `Busy`, or `CoterieError` after `close`."""
         if self._closing:
             raise CoterieError(CLOSED)
-        assert isinstance(errand, QueueRequest) and errand.key is not None
-        if type(errand) is Unsubscribe:
-            self._end(errand)
+        assert isinstance(request, QueueRequest) and request.key is not None
+        if type(request) is Unsubscribe:
+            self._unsubscribe(request)
             return
-        errand.queue = self._errands.queue(errand.key)
+        request.queue = self._registry.queue(request.key)
         try:
-            self._take_on(errand, errand.queue, now)
+            self._dispatch(request, request.queue, now)
         except Busy:
-            # A thread cancels it all the same, and it was counted nowhere. A settlement may go on.
-            errand.completed = type(errand) is not SettleRequest
+            # The sync API still cancels a rejected request, which must not change any counter. A
+            # settlement may be submitted again.
+            request.completed = type(request) is not SettleRequest
             raise
 
-    def _take_on(self, errand: QueueRequest, queue: QueueState, now: float) -> None:
-        if type(errand) is PutRequest:
-            self._puts.submit(errand)
-        elif type(errand) is SettleRequest:
-            self._settlements.submit(errand)
-        elif type(errand) is Receiver:
-            errand.stream = self._stream_of(errand, queue)
-            self._streams.submit(errand, now)
-        elif type(errand) is JoinRequest:
-            queue.draining.append(errand)
-            self._awaits.wait(queue, DRAINED, 1, 0, lambda: self._drained(queue))
+    def _dispatch(self, request: QueueRequest, queue: QueueState, now: float) -> None:
+        if type(request) is PutRequest:
+            self._puts.submit(request)
+        elif type(request) is SettleRequest:
+            self._settlements.submit(request)
+        elif type(request) is Receiver:
+            request.stream = self._stream_of(request, queue)
+            self._receivers.submit(request, now)
+        elif type(request) is JoinRequest:
+            queue.joins.append(request)
+            self._waits.wait(queue, DRAINED, 1, 0, lambda: self._drained(queue))
 
-    def _stream_of(self, hand: Receiver, queue: QueueState) -> Stream:
-        subscription = hand.subscription
+    def _stream_of(self, receiver: Receiver, queue: QueueState) -> Stream:
+        subscription = receiver.subscription
         if subscription is None:
-            if queue.hands is None:
-                queue.hands = self._streams.open(queue, begun=True)
-            return queue.hands
+            if queue.get_stream is None:
+                queue.get_stream = self._streams.open(queue, begun=True)
+            return queue.get_stream
         if subscription.stream is None and not subscription.ended:
             subscription.stream = self._streams.open(
                 queue, begun=False, auto_extend=subscription.auto_extend
             )
         return subscription.stream or NO_STREAM
 
-    def _end(self, ending: Unsubscribe) -> None:
-        subscription = ending.subscription
+    def _unsubscribe(self, request: Unsubscribe) -> None:
+        subscription = request.subscription
         subscription.ended = True
         if subscription.stream is not None:
-            self._streams.end(subscription.stream)
-        self._errands.finish(ending, None)
+            self._receivers.end(subscription.stream)
+        self._registry.finish(request, None)
 
     def configured(self, name: str, settings: QueueSettings) -> None:
-        """These are its settings from now on."""
-        self._errands.queue(name).settings = settings
+        """Record a queue's new settings."""
+        self._registry.queue(name).settings = settings
 
-    def cancel(self, errand: Call, now: float) -> None:
-        """Nobody waits for an errand any more. What was put or settled already stays so."""
-        if type(errand) is PutRequest:
-            self._puts.cancel(errand)
-        elif type(errand) is Receiver:
-            self._streams.cancel(errand)
-        elif type(errand) is JoinRequest and errand in errand.queue.draining:
-            errand.queue.draining.remove(errand)
-            self._errands.finish(errand, None)
-            if not errand.queue.draining:
-                self._awaits.drop(errand.queue, DRAINED)
+    def cancel(self, request: Call, now: float) -> None:
+        """Abandon a request. Puts and settlements that were sent are not undone."""
+        if type(request) is PutRequest:
+            self._puts.cancel(request)
+        elif type(request) is Receiver:
+            self._receivers.cancel(request)
+        elif type(request) is JoinRequest and request in request.queue.joins:
+            request.queue.joins.remove(request)
+            self._registry.finish(request, None)
+            if not request.queue.joins:
+                self._waits.drop(request.queue, DRAINED)
 
     def _drained(self, queue: QueueState) -> None:
-        draining, queue.draining = queue.draining, []
-        for errand in draining:
-            self._errands.finish(errand, None)
+        joins, queue.joins = queue.joins, []
+        for request in joins:
+            self._registry.finish(request, None)
 
-    # --- what the core asks ---------------------------------------------------------------------
+    # Called by the core
 
     def flush(self, now: float) -> None:
-        """A turn ends: submit what was gathered in it."""
-        self._streams.flush(now)
+        self._receivers.flush(now)
+        self._flow.flush(now)
         self._settlements.flush(now)
         self._puts.flush(now)
-        self._awaits.flush(now)
+        self._waits.flush(now)
 
     def groups(self) -> Iterable[GroupId]:
-        return self._streams.groups()
+        return self._flow.groups()
 
     def keepalive(self, group: GroupId, now: float) -> Query | None:
-        return self._streams.beat(group, now)
+        return self._flow.keepalive(group, now)
 
     def on_keepalive(
         self, group: GroupId, term: int, sent_at: float, result: Result, now: float
     ) -> None:
-        """A leader has taken in a beat."""
         if type(result) is Attended:
-            self._streams.answered(group, sent_at, result, now)
+            self._flow.on_keepalive(group, sent_at, result, now)
 
     def on_notification(self, hint: Hint, now: float) -> None:
-        """A hint came."""
         if type(hint) is Delivered:
-            self._streams.told(hint, now)
+            self._flow.on_notification(hint, now)
             if self._closing:
                 self._settlements.flush(now)
         elif type(hint) is Came:
-            self._awaits.told(hint)
+            self._waits.on_notification(hint)
 
     def on_leader(self, group: GroupId, term: int, now: float) -> None:
-        """Another leader: it knows nothing of what the old one kept in memory."""
-        self._streams.led(group)
-        self._awaits.led(group)
+        self._flow.on_leader(group)
+        self._waits.on_leader(group)
 
     def deadline(self) -> float | None:
-        rooms = (self._errands, self._settlements, self._awaits, self._puts)
-        times = [room.deadline() for room in rooms]
+        times = (
+            self._registry.deadlines.earliest_pending(),
+            self._leases.deadline(),
+            self._waits.deadline(),
+            self._puts.deadline(),
+        )
         return min((time for time in times if time is not None), default=None)
 
     def on_deadline(self, now: float) -> None:
-        """Time has passed; what follows from it leaves at the end of the turn."""
-        for errand in self._errands.run_out(now):
-            if type(errand) is PutRequest:
-                self._puts.run_out(errand)
-            elif type(errand) is Receiver:
-                self._streams.run_out(errand, now)
-        self._settlements.on_deadline(now)
+        due = self._registry.deadlines.pop_due(now)
+        for request in [request for at, request in due if request.deadline == at]:
+            if type(request) is PutRequest:
+                self._puts.expire(request)
+            elif type(request) is Receiver:
+                self._receivers.expire(request, now)
+        self._leases.on_deadline(now)
 
-    # --- the end --------------------------------------------------------------------------------
+    # Shutdown
 
     def close(self, now: float) -> None:
-        """End every errand, give back what was fetched, and find out what else was leased."""
+        """Fail all requests and release prefetched messages, including those still in transit."""
         error = CoterieError(CLOSED)
         self._closing = True
         self._puts.close(error)
-        self._awaits.close()
-        leased = self._streams.close(error)
-        for queue in self._errands.queues.values():
-            for errand in queue.draining:
-                self._errands.finish(errand, error)
-            queue.draining.clear()
+        self._waits.close()
+        leased = self._receivers.close(error)
+        for queue in self._registry.queues.values():
+            for request in queue.joins:
+                self._registry.finish(request, error)
+            queue.joins.clear()
         self._settlements.flush(now)
         for stream in leased:
-            self._leave(stream, now)
+            self._withdraw_credit(stream, now)
 
-    def _leave(self, stream: Stream, now: float) -> None:
-        """Take back our credit: nothing more is leased to us then, but what may have been before.
-        That stands in the log before a settlement that we make now (of no message there is), so it
-        is told before an answer to what we ask after that."""
+    def _withdraw_credit(self, stream: Stream, now: float) -> None:
+        """Withdraw a stream's credit and collect the deliveries made before that.
+
+        A no-op settlement serves as a log barrier. Earlier leases precede it, so they are delivered
+        before the response to the query that follows it.
+        """
         name, number, queue = stream.queue.name, stream.number, stream.known_token
         attend = Attend((Attending(name, number, queue, 0, 0, stream.begun),))
         settle = Settle(name, (Settlement(0, 0, ACK),))
-        ask = self._errands.ask
-        ask(stream.queue, attend, lambda call: None, now)
-        ask(stream.queue, settle, lambda call: self._last_word(stream, attend, now), now)
+        send = self._registry.send
+        send(stream.queue, attend, lambda call: None, now)
+        send(stream.queue, settle, lambda call: self._after_barrier(stream, attend, now), now)
 
-    def _last_word(self, stream: Stream, attend: Attend, now: float) -> None:
-        self._errands.ask(stream.queue, attend, lambda call: None, now)
+    def _after_barrier(self, stream: Stream, attend: Attend, now: float) -> None:
+        self._registry.send(stream.queue, attend, lambda call: None, now)

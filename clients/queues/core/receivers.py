@@ -1,9 +1,8 @@
-"""Hands: those who wait for messages, and how these are handed over.
+"""Waiting receivers: hands prefetched messages to callers of `get` and to consumers.
 
-The law: a message is handed over once, with its lease still good, and the cluster is told before
-the program sees it, unless it counts as begun already. What came and cannot be handed over goes
-back uncounted: when a hand has gone, when a program takes nothing for a second, when a stream ends.
-So no message waits here while another consumer is idle, and nothing stays leased to nobody.
+A message is handed over once, and only while its lease is valid. Its attempt is reported as begun
+unless the leader already counted it. A message that cannot be handed over is released without
+counting an attempt, so it does not sit here while another consumer is idle.
 """
 
 from __future__ import annotations
@@ -12,296 +11,229 @@ from typing import Any
 
 from ....protocols.errors import Code
 from ....protocols.plugin import Failure
-from ....protocols.queue.messages import BEGIN, EXTEND, RELEASE, Look, Looked
+from ....protocols.queue.messages import BEGIN, EXTEND, Look, Looked
 from ...core.records import Call
 from ...errors import Busy, CoterieError
-from .records import Errands, Lease, QueueState, Receiver, Stream
+from .leases import LeaseExtender
+from .prefetch import resize_prefetch
+from .records import Lease, Receiver, Stream
+from .registry import QueueRegistry
 from .settlements import Settlements
+from .streams import Streams
 
-RESERVE_MAX = 1_000
-RESERVE_BYTES = 4 * 1024 * 1024
-"""Messages, and bytes of them, that a stream has fetched ahead at most."""
-
-RESERVE_S = 0.05
-"""What a program takes in so long is fetched ahead, beyond what its hands take at once: slow work
-leaves no message parked here."""
-
-MISSING_PART = 4
-"""The leader is told of idle hands at once when it knows of this part of them too few."""
-
-MEASURED_S = 0.1
-PROMPT = 0.9
-"""A message that counts as begun keeps its lease as it is if so much of it is left."""
+FRESH_FRACTION = 0.9
+"""An already begun message is extended at handover if less than this fraction of its lease is
+left."""
 
 PROBE_S = 0.25
-LOOK_AGAIN_S = 0.03
-"""Who does not wait is answered after looking whether there is anything; who then loses the race
-for it looks again, and has its answer after PROBE_S at the latest."""
+REPROBE_S = 0.03
+"""A non-blocking receiver first probes whether the queue has messages. If it then loses the race
+for one, it probes again, for at most `PROBE_S` in total."""
 
-HANDS_MAX = 65_536
-STREAMS_MAX = 10_000
-EMPTY = Failure(Code.WOULD_BLOCK, "the queue has nothing to give")
+RECEIVERS_MAX = 65_536
+EMPTY = Failure(Code.WOULD_BLOCK, "the queue has no message ready")
 
 
-class Hands:
-    """The streams of a client, and those who wait at them."""
+class Receivers:
+    """The callers that are waiting for messages, on all streams."""
 
-    def __init__(self, errands: Errands, settlements: Settlements) -> None:
-        self._errands = errands
+    def __init__(
+        self,
+        registry: QueueRegistry,
+        streams: Streams,
+        settlements: Settlements,
+        leases: LeaseExtender,
+    ) -> None:
+        self._streams = streams
+        self._leases = leases
+        self._registry = registry
         self._settlements = settlements
-        self._streams: dict[int, Stream] = {}
-        self._next = 1
-        self._changed: list[Stream] = []
-        self._looked: list[tuple[Receiver, object]] = []
-        self._looking: list[Receiver] = []
-        self._hands = 0
+        self._probed: list[tuple[Receiver, object]] = []
+        self._to_probe: list[Receiver] = []
+        self._count = 0
         self._closed: CoterieError | None = None
 
-    # --- what programs do -----------------------------------------------------------------------
-
-    def open(self, queue: QueueState, begun: bool, auto_extend: bool = False) -> Stream:
-        """A new stream of a queue. Raises `Busy`."""
-        if len(self._streams) >= STREAMS_MAX:
-            self._drop_idle()
-        stream = Stream(queue, self._next, begun, auto_extend)
-        self._next += 1
-        self._streams[stream.number] = queue.streams[stream.number] = stream
-        return stream
-
-    def submit(self, hand: Receiver, now: float) -> None:
-        """Somebody waits for messages. Raises `Busy`."""
-        if self._hands >= HANDS_MAX:
-            raise Busy("too many wait for messages at this client; let some of them end")
-        stream = hand.stream
-        hand.submitted_at = now
-        self._hands += 1
+    def submit(self, receiver: Receiver, now: float) -> None:
+        """Add a receiver to its stream. Raises `Busy`."""
+        if self._count >= RECEIVERS_MAX:
+            raise Busy("too many receivers are waiting in this client; let some of them finish")
+        stream = receiver.stream
+        receiver.submitted_at = now
+        self._count += 1
         if not stream.open:
-            self._finish(hand, EMPTY)
+            self._finish(receiver, EMPTY)
             return
         if not stream.taken_since:
             stream.taken_since = stream.taken_at = now
-        if hand.deadline is not None:
-            self._errands.set_deadline(hand, hand.deadline)
-        if hand.nonblocking and not stream.fetched:
-            self._look(hand)
+        if receiver.deadline is not None:
+            self._registry.deadlines.set(receiver, receiver.deadline)
+        if receiver.nonblocking and not stream.buffer:
+            self._probe(receiver)
         else:
-            self._join(hand)
-            if hand.nonblocking:  # others in line may take what came
-                self._errands.set_deadline(hand, now + LOOK_AGAIN_S)
+            self._enqueue(receiver)
+            if receiver.nonblocking:  # earlier receivers may empty the buffer
+                self._registry.deadlines.set(receiver, now + REPROBE_S)
 
-    def cancel(self, hand: Receiver) -> None:
-        """Nobody waits there any more: what had just been handed over goes back."""
-        if not hand.completed:
-            self._leave(hand)
-            self._finish(hand, EMPTY)
-        elif isinstance(hand.result, list):
-            for lease in hand.result:
-                self._release(lease)
-            hand.result = []
+    def cancel(self, receiver: Receiver) -> None:
+        """Remove a receiver and release any messages that it had just been given."""
+        if not receiver.completed:
+            self._resolve(receiver, EMPTY)
+        elif isinstance(receiver.result, list):
+            for lease in receiver.result:
+                self._settlements.release(lease)
+            receiver.result = []
 
-    def run_out(self, hand: Receiver, now: float) -> None:
-        """A hand's time is up. If it has waited only briefly, it first sees whether there is
-        anything: what is free is had, however short a time one would wait."""
-        end = hand.submitted_at + PROBE_S
+    def expire(self, receiver: Receiver, now: float) -> None:
+        """Time out a receiver. After a very short wait, first probe for an available message."""
+        end = receiver.submitted_at + PROBE_S
         if now < end:
-            self._look(hand)
-            self._errands.set_deadline(hand, end)
+            self._probe(receiver)
+            self._registry.deadlines.set(receiver, end)
         else:
-            self._leave(hand)
-            self._finish(hand, EMPTY)
+            self._resolve(receiver, EMPTY)
 
     def end(self, stream: Stream) -> None:
-        """Nobody will take from this stream any more."""
+        """Close a stream. Its prefetched messages are released at the end of the turn."""
         if stream.open:
             stream.open = False
-            stream.reserve = 0
-            for hand in list(stream.hands):
-                self._leave(hand)
-                self._finish(hand, EMPTY)
-            self._change(stream)
-
-    # --- a turn ends ----------------------------------------------------------------------------
+            stream.prefetch = 0
+            for receiver in list(stream.receivers):
+                self._resolve(receiver, EMPTY)
+            self._streams.mark_changed(stream)
 
     def flush(self, now: float) -> None:
-        """Hand over what came, and tell leaders what is wanted now."""
-        looked, self._looked = self._looked, []
-        for hand, result in looked:
-            self._has_looked(hand, result, now)
-        looking, self._looking = self._looking, []
-        for hand in looking:
-            self._ask_whether(hand, now)
-        declared, self._errands.declared = self._errands.declared, []
-        for queue in declared:
+        """Send probes, and handle the results of probes and queue declarations."""
+        probed, self._probed = self._probed, []
+        for receiver, result in probed:
+            self._on_probe(receiver, result, now)
+        probing, self._to_probe = self._to_probe, []
+        for receiver in probing:
+            self._send_probe(receiver, now)
+        for queue in self._registry.take_declared():
             for stream in queue.streams.values():
-                self._change(stream)
-                for hand in list(stream.hands) if queue.refused is not None else ():
-                    self._leave(hand)
-                    self._finish(hand, queue.refused)
-        changed, self._changed = self._changed, []
-        for stream in changed:
-            self._hand_over(stream, now)
-            self._wish(stream, now)
-            stream.changed = False
+                self._streams.mark_changed(stream)
+                for receiver in list(stream.receivers) if queue.declare_error is not None else ():
+                    self._resolve(receiver, queue.declare_error)
 
-    def _hand_over(self, stream: Stream, now: float) -> None:
-        fetched, hands = stream.fetched, stream.hands
-        stream.idle_most = max(stream.idle_most, stream.wanted)
-        while fetched and hands:
-            hand = hands[0]
+    def dispatch(self, stream: Stream, now: float) -> None:
+        buffer, receivers = stream.buffer, stream.receivers
+        stream.peak_wanted = max(stream.peak_wanted, stream.wanted)
+        while buffer and receivers:
+            receiver = receivers[0]
             given: list[Lease] = []
-            while fetched and len(given) < hand.max_messages:
-                lease = fetched.popleft()
+            while buffer and len(given) < receiver.max_messages:
+                lease = buffer.popleft()
                 if lease.expires_at > now:
                     given.append(lease)
                     self._begin(stream, lease, now)
                 else:
-                    self._release(lease)
+                    self._settlements.release(lease)
             if given:
-                self._leave(hand)
-                self._finish(hand, given)
+                self._resolve(receiver, given)
                 stream.taken += len(given)
                 stream.taken_at = now
-        if fetched and not (stream.open and stream.reserve):
-            while fetched:
-                self._release(fetched.pop())
-        self._measure(stream, now)
+        if buffer and not (stream.open and stream.prefetch):
+            while buffer:
+                self._settlements.release(buffer.pop())
+        resize_prefetch(stream, now)
+
+    def on_caught_up(self, stream: Stream, sent_at: float) -> None:
+        """End the receivers that found the queue empty before `sent_at`: nothing is in transit."""
+        if stream.leaving:
+            stream.leaving = False
+            for receiver in list(stream.receivers):
+                if receiver.empty_at is not None:
+                    stream.leaving = True
+                    if receiver.empty_at <= sent_at:
+                        self._resolve(receiver, EMPTY)
+
+    def close(self, error: CoterieError) -> list[Stream]:
+        """Fail all receivers and release prefetched messages. Return the streams that may have
+        deliveries in transit."""
+        self._closed = error
+        leased: list[Stream] = []
+        for stream in self._streams:
+            for receiver in list(stream.receivers):
+                self._resolve(receiver, error)
+            for lease in stream.buffer:
+                self._settlements.release(lease)
+            stream.buffer.clear()
+            stream.open = False
+            stream.prefetch = 0
+            if stream.allowance or stream.lingers or stream.missing_token or stream.resend:
+                leased.append(stream)
+        for receiver in (*self._to_probe, *(receiver for receiver, _ in self._probed)):
+            self._finish(receiver, error)
+        return leased
 
     def _begin(self, stream: Stream, lease: Lease, now: float) -> None:
         settings = lease.queue.settings
         visibility_us = 0 if settings is None else settings.visibility_us
         if not lease.delivery.begun:
-            self._settlements.say(lease, BEGIN)
+            self._settlements.automatic(lease, BEGIN)
             lease.expires_at = max(lease.expires_at, now + visibility_us / 1e6)
-        elif (
-            lease.expires_at - now < PROMPT * visibility_us / 1e6
-        ):  # begun for a hand that had gone
-            self._settlements.say(lease, EXTEND, visibility_us)
+        elif lease.expires_at - now < FRESH_FRACTION * visibility_us / 1e6:
+            self._settlements.automatic(lease, EXTEND, visibility_us)
             lease.expires_at = now + visibility_us / 1e6
         if stream.auto_extend:
-            self._settlements.extend(lease, now)
+            self._leases.add(lease, now)
 
-    def _measure(self, stream: Stream, now: float) -> None:
-        """How much to fetch ahead."""
-        passed = now - stream.taken_since
-        if stream.begun or not stream.open or passed < MEASURED_S:
-            return
-        rate = stream.taken / passed
-        reserve = min(RESERVE_MAX, max(0, int(rate * RESERVE_S) - stream.idle_most))
-        if stream.average_bytes:
-            reserve = min(reserve, int(RESERVE_BYTES / stream.average_bytes))
-        # It rises at once and falls by halves: a short pause shall not empty it.
-        stream.reserve = max(reserve, stream.reserve // 2)
-        stream.taken, stream.taken_since, stream.idle_most = 0, now, 0
+    def _enqueue(self, receiver: Receiver) -> None:
+        stream = receiver.stream
+        stream.receivers.append(receiver)
+        stream.wanted += receiver.max_messages
+        self._streams.mark_changed(stream)
 
-    def _wish(self, stream: Stream, now: float) -> None:
-        """Have the leader told if it would lease too little, or too much."""
-        if stream.open and stream.hands:
-            self._errands.declare(stream.hands[0], now)
-        hungry, wanted, allowance = hunger(stream), credit(stream), stream.allowance
-        missing = hungry - allowance > hungry // MISSING_PART
-        running_low = 2 * (allowance + len(stream.fetched)) < stream.wanted + stream.reserve
-        if (stream.again and not stream.idle) or missing or running_low:
-            self._beat_soon(stream)
-        elif not wanted and allowance:
-            stream.lingers = 1
-            self._beat_soon(stream)
-        elif not wanted and not stream.lingers and not stream.open and not stream.fetched:
-            self._drop(stream)
-
-    def _beat_soon(self, stream: Stream) -> None:
-        group = self._errands.group_of(stream.queue)
-        if group and not stream.queue.declaring:
-            self._errands.core.keepalive_soon(group)
-
-    # --- details --------------------------------------------------------------------------------
-
-    def _drop_idle(self) -> None:
-        """Make room for another stream. An open iteration may be at work on a message, and will
-        want the next."""
-        streams = self._streams.values()
-        idle = [stream for stream in streams if stream.idle and (stream.begun or not stream.open)]
-        if not idle:
-            raise Busy(f"{STREAMS_MAX} consumers are open in this client; close some of them")
-        for stream in idle:
-            self._drop(stream)
-
-    def _drop(self, stream: Stream) -> None:
-        self._streams.pop(stream.number, None)
-        stream.queue.streams.pop(stream.number, None)
-        if stream.queue.hands is stream:
-            stream.queue.hands = None
-
-    def _change(self, stream: Stream) -> None:
-        if not stream.changed:
-            stream.changed = True
-            self._changed.append(stream)
-
-    def _join(self, hand: Receiver) -> None:
-        stream = hand.stream
-        stream.hands.append(hand)
-        stream.wanted += hand.max_messages
-        self._change(stream)
-
-    def _leave(self, hand: Receiver) -> None:
-        stream = hand.stream
-        if stream.hands and stream.hands[0] is hand:
-            stream.hands.popleft()
+    def _dequeue(self, receiver: Receiver) -> None:
+        stream = receiver.stream
+        if stream.receivers and stream.receivers[0] is receiver:
+            stream.receivers.popleft()
         else:
             try:
-                stream.hands.remove(hand)
+                stream.receivers.remove(receiver)
             except ValueError:
                 return
-        stream.wanted -= hand.max_messages
-        self._change(stream)
+        stream.wanted -= receiver.max_messages
+        self._streams.mark_changed(stream)
 
-    def _finish(self, hand: Receiver, result: object) -> None:
-        if not hand.completed:
-            self._hands -= 1
-            self._errands.finish(hand, result)
+    def _finish(self, receiver: Receiver, result: object) -> None:
+        if not receiver.completed:
+            self._count -= 1
+            self._registry.finish(receiver, result)
 
-    def _release(self, lease: Lease) -> None:
-        self._settlements.say(lease, RELEASE)
+    def _probe(self, receiver: Receiver) -> None:
+        if not receiver.probing:
+            receiver.probing = True
+            self._to_probe.append(receiver)
 
-    def _look(self, hand: Receiver) -> None:
-        if not hand.looking:
-            hand.looking = True
-            self._looking.append(hand)
+    def _send_probe(self, receiver: Receiver, now: float) -> None:
+        def on_response(call: Call) -> None:
+            self._probed.append((receiver, call.result))
+            if self._closed is not None:  # `flush` no longer runs
+                self._finish(receiver, self._closed)
 
-    def _ask_whether(self, hand: Receiver, now: float) -> None:
-        def answered(call: Call) -> None:
-            self._looked.append((hand, call.result))
-            if self._closed is not None:  # no turn will end that sees to it
-                self._finish(hand, self._closed)
+        look = Look(receiver.stream.queue.name, exact=True)
+        self._registry.send(receiver.stream.queue, look, on_response, now)
 
-        look = Look(hand.stream.queue.name, exact=True)
-        self._errands.ask(hand.stream.queue, look, answered, now)
-
-    def _has_looked(self, hand: Receiver, result: Any, now: float) -> None:
-        """There is something, or there is not; a hand that waits already may have it coming."""
-        hand.looking = False
-        if hand.completed:
+    def _on_probe(self, receiver: Receiver, result: Any, now: float) -> None:
+        """Act on a probe. Even if the queue is empty, a delivery may already be in transit."""
+        receiver.probing = False
+        if receiver.completed:
             return
-        waits = hand in hand.stream.hands
+        waits = receiver in receiver.stream.receivers
         if type(result) is not Looked:
-            self._leave(hand)
-            self._finish(hand, result)
+            self._resolve(receiver, result)
         elif any(queue.ready and not queue.paused for queue in result.queues):
             if not waits:
-                self._join(hand)
-            self._errands.set_deadline(hand, now + LOOK_AGAIN_S)
+                self._enqueue(receiver)
+            self._registry.deadlines.set(receiver, now + REPROBE_S)
         elif waits:
-            hand.leaves_at = now
-            hand.stream.leaving = True
-            self._beat_soon(hand.stream)
+            receiver.empty_at = now
+            receiver.stream.leaving = True
+            self._registry.keepalive_soon(receiver.stream.queue)
         else:
-            self._finish(hand, EMPTY)
+            self._finish(receiver, EMPTY)
 
-
-def hunger(stream: Stream) -> int:
-    """How many messages hands wait for."""
-    return max(0, stream.wanted - len(stream.fetched))
-
-
-def credit(stream: Stream) -> int:
-    """How many messages the leader may lease to a stream beyond what came."""
-    return max(0, stream.wanted + stream.reserve - len(stream.fetched))
+    def _resolve(self, receiver: Receiver, result: object) -> None:
+        self._dequeue(receiver)
+        self._finish(receiver, result)

@@ -11,11 +11,9 @@ import pytest
 from coterie.bus.codec import Ask
 from coterie.clients.core.core import Call
 from coterie.clients.errors import Busy, CoterieError, Indeterminate, StaleLease, Unavailable
-from coterie.clients.queues.core import puts as core_puts
-from coterie.clients.queues.core import receivers as core_hands
-from coterie.clients.queues.core import records as core_errands
-from coterie.clients.queues.core import settlements as core_settlements
+from coterie.clients.queues.core.puts import BATCHES_IN_FLIGHT, LINGER_S, WINDOW_BYTES
 from coterie.clients.queues.core.records import Lease
+from coterie.clients.queues.core.registry import DEADLINES_MIN
 from coterie.clients.queues.core.settlements import STALE
 from coterie.clients.queues.message import settled
 from coterie.clients.queues.queue import AsyncQueue, Queue
@@ -61,9 +59,9 @@ def frames(cluster: QueueCluster, kind: type[Any]) -> list[Ask[Any]]:
     return [ask for _, _, ask in cluster.asks if any(isinstance(op, kind) for op in ask.operations)]
 
 
-def code(errand: Any) -> Code | None:
-    assert errand.completed
-    return errand.result.code if isinstance(errand.result, Failure) else None
+def code(request: Any) -> Code | None:
+    assert request.completed
+    return request.result.code if isinstance(request.result, Failure) else None
 
 
 def leader_of(cluster: QueueCluster, name: str) -> str:
@@ -89,7 +87,7 @@ def test_the_puts_of_a_turn_leave_as_one_operation_and_each_is_told_its_id(
     user = User(cluster)
     user.put("jobs", b"first")
     del cluster.asks[:]
-    puts = [user.putting("jobs", b"%d" % number) for number in range(2_500)]
+    puts = [user.put_request("jobs", b"%d" % number) for number in range(2_500)]
     for put in puts:
         user.queues.submit(put, user.now)
     user.exchange()
@@ -104,7 +102,7 @@ def test_the_puts_of_a_turn_leave_as_one_operation_and_each_is_told_its_id(
 
 def test_puts_are_cut_by_bytes_too(cluster: QueueCluster) -> None:
     user = User(cluster)
-    puts = [user.putting("jobs", bytes(300_000)) for _ in range(4)]
+    puts = [user.put_request("jobs", bytes(300_000)) for _ in range(4)]
     for put in puts:
         user.queues.submit(put, user.now)
     user.exchange()
@@ -138,7 +136,7 @@ def test_a_queue_is_made_as_who_needs_it_wishes(cluster: QueueCluster) -> None:
 def test_puts_stay_in_order_whole_or_not(cluster: QueueCluster) -> None:
     user = User(cluster)
     for bodies_put in ([b"a"], [b"b", b"c"], [b"d"]):
-        user.queues.submit(user.putting("jobs", *bodies_put), user.now)
+        user.queues.submit(user.put_request("jobs", *bodies_put), user.now)
     user.exchange()
     assert [message.body for message in cluster.peek("jobs")] == [b"a", b"b", b"c", b"d"]
 
@@ -149,7 +147,7 @@ def test_puts_stay_in_order_when_they_are_tried_anew(cluster: QueueCluster) -> N
     moment = cluster.replicas[1].moment
     cluster.table("jobs").apply(moment, DeleteQueue("jobs"))
     for bodies_put in ([b"a"], [b"b", b"c"], [b"d"]):
-        user.queues.submit(user.putting("jobs", *bodies_put), user.now)
+        user.queues.submit(user.put_request("jobs", *bodies_put), user.now)
     user.exchange()
     assert [message.body for message in cluster.peek("jobs")] == [b"a", b"b", b"c", b"d"]
 
@@ -166,7 +164,7 @@ def test_many_at_once_are_put_whole_or_not_at_all(cluster: QueueCluster) -> None
 
 def test_what_has_no_room_is_refused_row_by_row(cluster: QueueCluster) -> None:
     user = User(cluster)
-    puts = [user.putting("jobs", b"%d" % number, defaults=SMALL) for number in range(5)]
+    puts = [user.put_request("jobs", b"%d" % number, defaults=SMALL) for number in range(5)]
     for put in puts:
         user.queues.submit(put, user.now)
     user.exchange()
@@ -280,10 +278,10 @@ def test_puts_that_come_while_others_are_under_way_leave_together(
     del cluster.asks[:]
     late: list[tuple[str, bytes]] = []
     user.lose_answer = lambda endpoint, frame: late.append((endpoint, frame)) is None
-    for number in range(core_puts.PUTS_UNDER_WAY):
+    for number in range(BATCHES_IN_FLIGHT):
         user.put("jobs", b"%d" % number)
     lease = [user.put(queue, b"held"), user.put(queue, b"back")]
-    assert [len(put.rows) for put in asked(cluster, Put)] == [1] * core_puts.PUTS_UNDER_WAY
+    assert [len(put.rows) for put in asked(cluster, Put)] == [1] * BATCHES_IN_FLIGHT
     user.lose_answer = lambda endpoint, frame: False
     user.core.receive(*late[0], user.now)
     user.exchange()
@@ -304,11 +302,11 @@ def unanswered(cluster: QueueCluster) -> User:
 def test_silence_holds_no_put_back_for_long(cluster: QueueCluster, queue: str) -> None:
     """Also where one partition is silent, and the put is for another."""
     user = unanswered(cluster)
-    for number in range(core_puts.PUTS_UNDER_WAY):
+    for number in range(BATCHES_IN_FLIGHT):
         user.put("jobs", b"%d" % number)
-    lease = user.put(queue, b"held", deadline=user.now + core_puts.HELD_BACK_S / 2, waits=True)
+    lease = user.put(queue, b"held", deadline=user.now + LINGER_S / 2, waits=True)
     count = cluster.counts(queue)[0]
-    user.pass_time(core_puts.HELD_BACK_S * 1.1, step=core_puts.HELD_BACK_S / 5)
+    user.pass_time(LINGER_S * 1.1, step=LINGER_S / 5)
     assert cluster.counts(queue)[0] == count + 1
     user.lose_answer = lambda endpoint, frame: False
     user.pass_time(2.0)
@@ -318,7 +316,7 @@ def test_silence_holds_no_put_back_for_long(cluster: QueueCluster, queue: str) -
 def test_who_puts_many_holds_back_nobody(cluster: QueueCluster) -> None:
     """However many they are, and however long they go on."""
     user = unanswered(cluster)
-    for _ in range(2 * core_puts.PUTS_UNDER_WAY):
+    for _ in range(2 * BATCHES_IN_FLIGHT):
         user.put("jobs", b"a", b"b")
     count = cluster.counts("mail")[0]
     user.put("mail", b"alone")
@@ -328,13 +326,13 @@ def test_who_puts_many_holds_back_nobody(cluster: QueueCluster) -> None:
 def test_a_put_is_held_back_for_a_moment_only(cluster: QueueCluster) -> None:
     """Though others leave all the time, and are answered late."""
     user = unanswered(cluster)
-    for _ in range(core_puts.PUTS_UNDER_WAY):
+    for _ in range(BATCHES_IN_FLIGHT):
         user.put("jobs", b"a")
     count = cluster.counts("mail")[0]
     user.put("mail", b"held")
     for _ in range(3):
         assert cluster.counts("mail")[0] == count
-        user.pass_time(core_puts.HELD_BACK_S * 0.4)
+        user.pass_time(LINGER_S * 0.4)
         user.put("jobs", b"another")
     assert cluster.counts("mail")[0] == count + 1
 
@@ -346,16 +344,16 @@ def test_so_many_bytes_are_under_way_for_a_queue(cluster: QueueCluster) -> None:
     user.put("mail", b"first")
     late: list[tuple[str, bytes]] = []
     user.lose_answer = lambda endpoint, frame: late.append((endpoint, frame)) is None
-    size = core_puts.WINDOW_BYTES // 8
-    puts = [user.putting("jobs", bytes([number]) * size) for number in range(20)]
+    size = WINDOW_BYTES // 8
+    puts = [user.put_request("jobs", bytes([number]) * size) for number in range(20)]
     for put in puts:
         user.queues.submit(put, user.now)
     user.exchange()
     assert cluster.counts("jobs")[0] == 1 + 8
-    user.pass_time(2 * core_puts.HELD_BACK_S)
+    user.pass_time(2 * LINGER_S)
     assert cluster.counts("jobs")[0] == 1 + 8
     user.put("mail", b"small")
-    user.pass_time(2 * core_puts.HELD_BACK_S)
+    user.pass_time(2 * LINGER_S)
     assert cluster.counts("mail")[0] == 2
     user.lose_answer = lambda endpoint, frame: False
     for endpoint, frame in late:
@@ -370,7 +368,7 @@ def test_what_waits_behind_a_silent_partition_is_not_put(cluster: QueueCluster) 
     user = User(cluster, timeout=2.0)
     user.put("jobs", b"first")
     user.lose = lambda endpoint, frame: True
-    puts = [user.putting("jobs", bytes(core_puts.WINDOW_BYTES // 2)) for _ in range(10)]
+    puts = [user.put_request("jobs", bytes(WINDOW_BYTES // 2)) for _ in range(10)]
     for put in puts:
         user.queues.submit(put, user.now)
     user.pass_time(8.0)
@@ -384,18 +382,18 @@ def test_an_old_silence_wakes_nobody(cluster: QueueCluster) -> None:
     """Puts are held back on account of one queue, while another has been silent for long."""
     user = unanswered(cluster)
     user.put("jobs", b"silent")
-    user.pass_time(2 * core_puts.HELD_BACK_S)
-    for number in range(core_puts.PUTS_UNDER_WAY):
+    user.pass_time(2 * LINGER_S)
+    for number in range(BATCHES_IN_FLIGHT):
         user.put("mail", b"%d" % number)
     user.put("mail", b"held")
     deadline = user.queues.deadline()
-    assert deadline is not None and user.now < deadline <= user.now + core_puts.HELD_BACK_S
+    assert deadline is not None and user.now < deadline <= user.now + LINGER_S
 
 
 def test_a_put_given_up_before_the_turn_ends_is_not_put(cluster: QueueCluster) -> None:
     user = User(cluster)
     user.put("jobs", b"a")
-    never, sent = user.putting("jobs", b"never"), user.putting("jobs", b"sent")
+    never, sent = user.put_request("jobs", b"never"), user.put_request("jobs", b"sent")
     user.queues.submit(never, user.now)
     user.queues.submit(sent, user.now)
     user.queues.cancel(never, user.now)
@@ -406,14 +404,14 @@ def test_a_put_given_up_before_the_turn_ends_is_not_put(cluster: QueueCluster) -
 
 def test_puts_under_way_are_bounded(cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     user = User(cluster)
-    monkeypatch.setattr(core_puts, "PUTS_MAX", 3)
+    monkeypatch.setattr("coterie.clients.queues.core.puts.PUTS_MAX", 3)
     for number in range(3):
-        user.queues.submit(user.putting("jobs", b"%d" % number), user.now)
+        user.queues.submit(user.put_request("jobs", b"%d" % number), user.now)
     with pytest.raises(Busy):
-        user.queues.submit(user.putting("jobs", b"3"), user.now)
+        user.queues.submit(user.put_request("jobs", b"3"), user.now)
     user.exchange()
     assert type(user.put("jobs", b"4").result) is tuple
-    monkeypatch.setattr(core_puts, "BYTES_MAX", 1_000)
+    monkeypatch.setattr("coterie.clients.queues.core.puts.BYTES_MAX", 1_000)
     with pytest.raises(Busy):
         user.put("jobs", bytes(1_000))
 
@@ -422,24 +420,24 @@ def test_what_was_refused_and_is_then_cancelled_counts_for_nothing(
     cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     user = User(cluster)
-    monkeypatch.setattr(core_puts, "PUTS_MAX", 1)
-    monkeypatch.setattr(core_hands, "HANDS_MAX", 1)
-    user.queues.submit(user.putting("jobs", b"a"), user.now)
-    user.queues.submit(user.hand("other"), user.now)
+    monkeypatch.setattr("coterie.clients.queues.core.puts.PUTS_MAX", 1)
+    monkeypatch.setattr("coterie.clients.queues.core.receivers.RECEIVERS_MAX", 1)
+    user.queues.submit(user.put_request("jobs", b"a"), user.now)
+    user.queues.submit(user.receiver("other"), user.now)
     for _ in range(3):
-        errand: Any
-        for errand in (user.putting("jobs", b"b"), user.hand("other")):
+        request: Any
+        for request in (user.put_request("jobs", b"b"), user.receiver("other")):
             with pytest.raises(Busy):
-                user.queues.submit(errand, user.now)
-            user.queues.cancel(errand, user.now)  # as threads do
+                user.queues.submit(request, user.now)
+            user.queues.cancel(request, user.now)  # as threads do
 
 
 def test_deadlines_keep_nothing_of_what_is_done(cluster: QueueCluster) -> None:
     user = User(cluster)
     for number in range(100):
         user.put("jobs", b"%d" % number, deadline=user.now + 3600.0, waits=True)
-    kept = user.queues._errands._deadlines
-    assert len(kept) <= core_errands.DEADLINES_MIN
+    kept = user.queues._registry.deadlines
+    assert len(kept) <= DEADLINES_MIN
 
 
 # --- waiting for room -----------------------------------------------------------------------------
@@ -447,7 +445,7 @@ def test_deadlines_keep_nothing_of_what_is_done(cluster: QueueCluster) -> None:
 
 def test_who_may_wait_for_room_waits_in_line(cluster: QueueCluster) -> None:
     user = User(cluster)
-    puts = [user.putting("jobs", b"%d" % n, defaults=BLOCKING, waits=True) for n in range(6)]
+    puts = [user.put_request("jobs", b"%d" % n, defaults=BLOCKING, waits=True) for n in range(6)]
     for put in puts:
         user.queues.submit(put, user.now)
     user.exchange()
@@ -500,9 +498,9 @@ def test_waiting_for_room_outlives_a_leader(cluster: QueueCluster) -> None:
     user.pass_time(1.0)
     assert not waiting.completed
     other.pass_time(0.0)
-    hand = other.get("jobs")
+    receiver = other.get("jobs")
     other.pass_time(1.0)
-    other.settle(hand.result[0], ACK)
+    other.settle(receiver.result[0], ACK)
     user.pass_time(1.0)
     assert type(waiting.result) is tuple
 
@@ -548,7 +546,7 @@ def test_who_waits_for_room_no_longer_is_not_kept(cluster: QueueCluster) -> None
     user.put("jobs", b"d", waits=True, deadline=user.now + 1.0)
     user.cancel(user.put("jobs", b"e", waits=True))
     user.pass_time(1.1)
-    assert list(user.queues._errands.queues["jobs"].blocked) == [first]
+    assert list(user.queues._registry.queues["jobs"].blocked) == [first]
     user.cancel(first)
     user.pass_time(1.5)
     del cluster.asks[:]
@@ -566,7 +564,7 @@ def test_one_that_can_never_fit_is_refused_alone(cluster: QueueCluster) -> None:
     user = User(cluster)
     defaults = QueueSettings(max_bytes=10)
     sent = (b"a", bytes(11), b"b", bytes(12), b"c")
-    puts = [user.putting("jobs", body, defaults=defaults) for body in sent]
+    puts = [user.put_request("jobs", body, defaults=defaults) for body in sent]
     for put in puts:
         user.queues.submit(put, user.now)
     user.exchange()
@@ -637,9 +635,9 @@ def test_the_settlements_of_a_turn_leave_as_one_operation(cluster: QueueCluster)
     lease = [*got(user, "jobs", 1_000), *got(user, "jobs", 500)]
     settlings = []
     for each in lease:
-        settling = user.settling(each, ACK)
-        user.queues.submit(settling, user.now)
-        settlings.append(settling)
+        settle_request = user.settle_request(each, ACK)
+        user.queues.submit(settle_request, user.now)
+        settlings.append(settle_request)
     user.exchange()
     assert [len(settle.rows) for settle in asked(cluster, Settle)] == [1_000, 500]
     assert all(s.completed and s.result is None for s in settlings)
@@ -662,8 +660,8 @@ def test_what_is_said_of_a_message_is_done(
     user = User(cluster)
     user.put("jobs", b"a")
     (lease,) = got(user, "jobs", 1)
-    settling = user.settle(lease, verb, argument_us=5_000_000 if verb == EXTEND else 0)
-    assert settling.completed and settling.result is None
+    settle_request = user.settle(lease, verb, argument_us=5_000_000 if verb == EXTEND else 0)
+    assert settle_request.completed and settle_request.result is None
     assert cluster.counts("jobs") == after
 
 
@@ -700,14 +698,14 @@ def test_task_done_names_no_message_of_a_thread_that_has_ended(cluster: QueueClu
     user.put("jobs", b"a", b"b")
     nowhere: Any = None
     jobs = Queue(nowhere, AsyncQueue(nowhere, "jobs", PLAIN))
-    fetched = got(user, "jobs", 2)
+    buffer = got(user, "jobs", 2)
     oldest: list[Any] = []
 
     def work(lease: Lease) -> None:
         jobs._got([lease])
         oldest.append(jobs._oldest())
 
-    for lease in fetched:
+    for lease in buffer:
         thread = threading.Thread(target=work, args=(lease,))
         thread.start()
         thread.join()
@@ -728,10 +726,10 @@ def test_settlements_under_way_are_bounded(
     user = User(cluster)
     user.put("jobs", b"a", b"b")
     first, second = got(user, "jobs", 2)
-    monkeypatch.setattr(core_settlements, "SETTLING_MAX", 1)
-    user.queues.submit(user.settling(first, ACK), user.now)
+    monkeypatch.setattr("coterie.clients.queues.core.settlements.SETTLING_MAX", 1)
+    user.queues.submit(user.settle_request(first, ACK), user.now)
     with pytest.raises(Busy):
-        user.queues.submit(user.settling(second, ACK), user.now)
+        user.queues.submit(user.settle_request(second, ACK), user.now)
     user.exchange()
     assert user.settle(second, ACK).result is None
 
@@ -783,10 +781,10 @@ def test_closing_ends_every_errand(cluster: QueueCluster) -> None:
         user.get("other", timeout=5.0),
     ]
     user.close()
-    assert all(type(errand.result) is CoterieError for errand in errands)
+    assert all(type(request.result) is CoterieError for request in errands)
     assert user.core.closed
     with pytest.raises(CoterieError, match="closed"):
-        user.queues.submit(user.putting("jobs", b"d"), user.now)
+        user.queues.submit(user.put_request("jobs", b"d"), user.now)
     cluster.check()
 
 
@@ -801,19 +799,19 @@ def test_closing_ends_what_is_being_asked(cluster: QueueCluster) -> None:
     other.core.submit(Call("queue", DeleteQueue(gone), key=gone), other.now)
     other.exchange()
     errands: list[Any] = [
-        user.putting(full, b"c", waits=True),
-        user.putting(gone, b"b"),
-        user.hand(seen, timeout=0),
+        user.put_request(full, b"c", waits=True),
+        user.put_request(gone, b"b"),
+        user.receiver(seen, timeout=0),
     ]
-    for errand in errands:
-        user.queues.submit(errand, user.now)
+    for request in errands:
+        user.queues.submit(request, user.now)
     frames = user.core.flush(user.now)
     user.core.close(user.now, 2.0)
     for endpoint, frame in frames:
         user.arrive(endpoint, frame)
     user.exchange()
     assert user.core.closed
-    assert [type(errand.result) for errand in errands] == [CoterieError] * 3
+    assert [type(request.result) for request in errands] == [CoterieError] * 3
     cluster.check()
 
 
@@ -821,12 +819,12 @@ def test_queues_without_errands_are_forgotten(
     cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     user = User(cluster)
-    monkeypatch.setattr(core_errands, "KNOWN_MAX", 20)
+    monkeypatch.setattr("coterie.clients.queues.core.registry.QUEUES_MAX", 20)
     waiting = user.get("waits")
     for number in range(50):
         user.put(f"jobs/{number}", b"a")
         user.get(f"jobs/{number}")
-    assert len(user.queues._errands.queues) <= 20
+    assert len(user.queues._registry.queues) <= 20
     user.put("waits", b"b")
     assert bodies(waiting) == [b"b"]
 

@@ -11,12 +11,10 @@ import pytest
 from coterie.bus.codec import Ask
 from coterie.clients.core.core import Call
 from coterie.clients.errors import Busy, CoterieError, Unavailable
-from coterie.clients.queues.core import receivers as core_hands
-from coterie.clients.queues.core import settlements as core_settlements
-from coterie.clients.queues.core import streams as core_streams
-from coterie.clients.queues.core.receivers import PROBE_S, RESERVE_MAX
+from coterie.clients.queues.core.flow_control import HOLD_S
+from coterie.clients.queues.core.prefetch import PREFETCH_MAX
+from coterie.clients.queues.core.receivers import PROBE_S
 from coterie.clients.queues.core.records import Lease, Subscription
-from coterie.clients.queues.core.streams import HOLD_S
 from coterie.protocols.errors import Code
 from coterie.protocols.placement.ring import partition_of
 from coterie.protocols.plugin import Failure
@@ -68,8 +66,8 @@ def attended(cluster: QueueCluster) -> list[Any]:
     ]
 
 
-def is_empty(hand: Any) -> bool:
-    return isinstance(hand.result, Failure) and hand.result.code is Code.WOULD_BLOCK
+def is_empty(receiver: Any) -> bool:
+    return isinstance(receiver.result, Failure) and receiver.result.code is Code.WOULD_BLOCK
 
 
 def iteration(name: str, **more: Any) -> Subscription:
@@ -93,13 +91,13 @@ def move(cluster: QueueCluster, name: str) -> None:
 
 def test_who_waits_is_given_the_next_message_in_turn(cluster: QueueCluster) -> None:
     user, other = User(cluster), User(cluster, seed=2)
-    hands = [user.get("jobs") for _ in range(3)]
+    receivers = [user.get("jobs") for _ in range(3)]
     fill(other, "jobs", 2)
     user.exchange()
-    assert [bodies(hand) for hand in hands[:2]] == [[b"0"], [b"1"]]
-    assert not hands[2].completed
+    assert [bodies(receiver) for receiver in receivers[:2]] == [[b"0"], [b"1"]]
+    assert not receivers[2].completed
     assert cluster.counts("jobs") == (0, 0, 2, 0)
-    lease = hands[0].result[0]
+    lease = receivers[0].result[0]
     assert lease.delivery.deliveries == 1 and lease.delivery.left_us == 30_000_000
     assert verbs(cluster, BEGIN) == [], "what comes for a hand counts as begun"
 
@@ -117,29 +115,29 @@ def test_a_hand_may_take_many(cluster: QueueCluster) -> None:
 
 def test_the_first_get_makes_the_queue(cluster: QueueCluster) -> None:
     user = User(cluster)
-    hand = user.get("jobs", defaults=SHORT)
+    receiver = user.get("jobs", defaults=SHORT)
     user.pass_time(0.1)
     assert cluster.standing("jobs").settings == SHORT
-    assert not hand.completed
+    assert not receiver.completed
 
 
 def test_a_queue_deleted_under_a_waiting_hand_is_made_again(cluster: QueueCluster) -> None:
     user = User(cluster)
-    hand = user.get("jobs")
+    receiver = user.get("jobs")
     cluster.table("jobs").apply(cluster.replicas[1].moment, DeleteQueue("jobs"))
     user.pass_time(0.5)
     fill(user, "jobs", 1)
     user.pass_time(0.5)
-    assert bodies(hand) == [b"0"]
+    assert bodies(receiver) == [b"0"]
 
 
 def test_a_queue_that_cannot_be_made_is_told(cluster: QueueCluster) -> None:
     user = User(cluster)
     refusal = Failure(Code.NO_ROOM, "too many queues")
     cluster.refuse = lambda plugin, op: refusal if type(op) is Declare else None
-    hand = user.get("jobs")
+    receiver = user.get("jobs")
     user.pass_time(0.5)
-    assert hand.result == refusal
+    assert receiver.result == refusal
 
 
 def test_who_does_not_wait_sees_whether_there_is_anything(cluster: QueueCluster) -> None:
@@ -157,12 +155,12 @@ def test_who_waits_outlives_a_silence_of_minutes(cluster: QueueCluster) -> None:
     user, other = User(cluster), User(cluster, seed=2)
     user.put("another", b"a")
     user.lose = lambda endpoint, frame: True
-    hand = user.get("jobs")
+    receiver = user.get("jobs")
     user.pass_time(70.0, step=0.5)
     user.lose = lambda endpoint, frame: False
     other.put("jobs", b"b")
     user.pass_time(2.0)
-    assert bodies(hand) == [b"b"]
+    assert bodies(receiver) == [b"b"]
 
 
 def test_who_does_not_wait_is_not_held_up_by_who_was_there_before(cluster: QueueCluster) -> None:
@@ -171,11 +169,11 @@ def test_who_does_not_wait_is_not_held_up_by_who_was_there_before(cluster: Queue
     before = user.get("jobs")
     other.put("jobs", b"a")
     user._hear()
-    hand = user.hand("jobs", timeout=0)
-    user.submit(hand)
+    receiver = user.receiver("jobs", timeout=0)
+    user.submit(receiver)
     assert bodies(before) == [b"a"]
     user.pass_time(2 * PROBE_S)
-    assert is_empty(hand)
+    assert is_empty(receiver)
 
 
 def test_who_does_not_wait_is_not_held_up_by_a_paused_queue(cluster: QueueCluster) -> None:
@@ -189,23 +187,23 @@ def test_who_loses_the_race_is_told_soon(cluster: QueueCluster) -> None:
     user = User(cluster)
     fill(user, "jobs", 1)
     cluster.holds_back = True
-    hand = user.get("jobs", timeout=0)
+    receiver = user.get("jobs", timeout=0)
     user.pass_time(0.02)
-    assert not hand.completed
+    assert not receiver.completed
     cluster.lease_to_another("jobs")
     cluster.holds_back = False
     user.pass_time(PROBE_S, step=0.01)
-    assert is_empty(hand)
+    assert is_empty(receiver)
     assert cluster.counts("jobs") == (0, 0, 1, 0)
 
 
 def test_a_hand_waits_for_its_time(cluster: QueueCluster) -> None:
     user = User(cluster)
-    hand = user.get("jobs", timeout=1.0)
+    receiver = user.get("jobs", timeout=1.0)
     user.pass_time(0.98)
-    assert not hand.completed
+    assert not receiver.completed
     user.pass_time(0.1)
-    assert is_empty(hand)
+    assert is_empty(receiver)
     user.pass_time(0.1)
     fill(user, "jobs", 1)
     user.pass_time(0.1)
@@ -217,12 +215,12 @@ def test_what_is_free_is_had_however_short_the_time(cluster: QueueCluster) -> No
     user = User(cluster)
     fill(user, "jobs", 1)
     cluster.holds_back = True
-    hand = user.get("jobs", timeout=0.001)
+    receiver = user.get("jobs", timeout=0.001)
     user.pass_time(0.01, step=0.002)
-    assert not hand.completed
+    assert not receiver.completed
     cluster.holds_back = False
     user.pass_time(0.05)
-    assert bodies(hand) == [b"0"]
+    assert bodies(receiver) == [b"0"]
     empty = user.get("jobs", timeout=0.001)
     user.pass_time(0.02, step=0.002)
     assert is_empty(empty)
@@ -244,7 +242,7 @@ def test_silence_is_told_who_does_not_wait_and_no_other(cluster: QueueCluster) -
 
 def test_hands_are_bounded(cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     user = User(cluster)
-    monkeypatch.setattr(core_hands, "HANDS_MAX", 2)
+    monkeypatch.setattr("coterie.clients.queues.core.receivers.RECEIVERS_MAX", 2)
     user.get("jobs"), user.get("jobs")
     with pytest.raises(Busy):
         user.get("jobs")
@@ -274,7 +272,7 @@ def test_what_never_came_to_one_who_has_gone_goes_back(
     cluster: QueueCluster, elected: bool
 ) -> None:
     user, other = User(cluster), User(cluster, seed=2)
-    hand = user.get("jobs", timeout=1.0)
+    receiver = user.get("jobs", timeout=1.0)
     user.pass_time(0.9)
     cluster.lose_hint = lambda hint: type(hint) is Delivered
     other.put("jobs", b"a")
@@ -286,7 +284,7 @@ def test_what_never_came_to_one_who_has_gone_goes_back(
         user.pass_time(0.5)
         cluster.lead(group, next(endpoint for endpoint in ENDPOINTS if endpoint != old))
     user.pass_time(3.0)
-    assert is_empty(hand)
+    assert is_empty(receiver)
     assert cluster.counts("jobs") == (1, 0, 0, 0)
     assert cluster.deliveries("jobs") == [0]
 
@@ -295,7 +293,7 @@ def test_what_never_came_goes_back_though_who_waited_went_as_the_leader_changed(
     cluster: QueueCluster,
 ) -> None:
     user, other = User(cluster), User(cluster, seed=2)
-    hand = user.get("jobs")
+    receiver = user.get("jobs")
     user.pass_time(0.5)
     cluster.lose_hint = lambda hint: type(hint) is Delivered
     other.put("jobs", b"a")
@@ -303,21 +301,21 @@ def test_what_never_came_goes_back_though_who_waited_went_as_the_leader_changed(
     group = partition_of("jobs", cluster.partitions)
     cluster.lead(group, cluster.leaders[group])  # it knows nothing of what the last one told
     user.queues.on_leader(group, 9, user.now)
-    user.cancel(hand)  # in the same turn
+    user.cancel(receiver)  # in the same turn
     user.pass_time(3.0)
     assert cluster.counts("jobs") == (1, 0, 0, 0)
 
 
 def test_a_lost_hint_is_told_again(cluster: QueueCluster) -> None:
     user = User(cluster)
-    hand = user.get("jobs")
+    receiver = user.get("jobs")
     cluster.lose_hint = lambda hint: type(hint) is Delivered
     fill(user, "jobs", 1)
     user.pass_time(0.1)
-    assert not hand.completed
+    assert not receiver.completed
     cluster.lose_hint = lambda hint: False
     user.pass_time(1.2)
-    assert bodies(hand) == [b"0"]
+    assert bodies(receiver) == [b"0"]
     assert cluster.counts("jobs") == (0, 0, 1, 0)
 
 
@@ -357,20 +355,20 @@ def test_a_hint_that_comes_twice_or_late_is_dropped(cluster: QueueCluster) -> No
 
 def test_a_new_leader_tells_what_the_old_one_leased(cluster: QueueCluster) -> None:
     user = User(cluster)
-    hand = user.get("jobs")
+    receiver = user.get("jobs")
     cluster.lose_hint = lambda hint: True
     fill(user, "jobs", 2)
     assert cluster.counts("jobs") == (1, 0, 1, 0)
     move(cluster, "jobs")
     cluster.lose_hint = lambda hint: False
     user.pass_time(1.0)
-    assert bodies(hand) == [b"0"]
+    assert bodies(receiver) == [b"0"]
     assert bodies(user.get("jobs")) == [b"1"]
 
 
 def test_a_hand_outlives_leaders(cluster: QueueCluster) -> None:
     user = User(cluster)
-    hand = user.get("jobs")
+    receiver = user.get("jobs")
     group = partition_of("jobs", cluster.partitions)
     for endpoint in (ENDPOINTS[0], None, ENDPOINTS[1], None):
         cluster.lead(group, endpoint)
@@ -378,18 +376,18 @@ def test_a_hand_outlives_leaders(cluster: QueueCluster) -> None:
     cluster.lead(group, ENDPOINTS[2])
     user.pass_time(0.5)
     fill(user, "jobs", 1)
-    assert bodies(hand) == [b"0"]
+    assert bodies(receiver) == [b"0"]
 
 
 def test_a_waiting_hand_is_kept_up_and_nothing_is_when_nobody_waits(
     cluster: QueueCluster,
 ) -> None:
     user = User(cluster)
-    hand = user.get("jobs")
+    receiver = user.get("jobs")
     user.pass_time(3.0)
     assert 7 <= len(attended(cluster)) <= 14
     fill(user, "jobs", 1)
-    user.settle(hand.result[0], ACK)
+    user.settle(receiver.result[0], ACK)
     user.pass_time(2.0)
     del cluster.asks[:]
     user.pass_time(60.0)
@@ -398,11 +396,11 @@ def test_a_waiting_hand_is_kept_up_and_nothing_is_when_nobody_waits(
 
 def test_many_idle_hands_do_not_tell_the_leader_of_each(cluster: QueueCluster) -> None:
     user = User(cluster)
-    hands = [user.get("jobs") for _ in range(64)]
+    receivers = [user.get("jobs") for _ in range(64)]
     told = len(attended(cluster))
     for number in range(8):
         fill(user, "jobs", 1)
-        user.settle(hands[number].result[0], ACK)
+        user.settle(receivers[number].result[0], ACK)
         user.get("jobs")
     assert len(attended(cluster)) <= told + 1
     fill(user, "jobs", 64)
@@ -469,11 +467,11 @@ def test_who_goes_at_any_moment_leaves_nothing_leased(
     if known:
         user.get("elsewhere", timeout=0)
     steps = Steps(user)
-    hand = user.hand("jobs")
-    user.queues.submit(hand, user.now)
+    receiver = user.receiver("jobs")
+    user.queues.submit(receiver, user.now)
     for _ in range(after):
         steps.step()
-    user.queues.cancel(hand, user.now)
+    user.queues.cancel(receiver, user.now)
     steps.run()
     user.pass_time(1.5)
     other.pass_time(0.0)
@@ -493,14 +491,14 @@ def test_an_iteration_left_at_any_moment_gives_back_what_it_fetched(
     for _ in range(20):  # fast enough for a reserve
         user.settle(user.take(subscription).result[0], ACK)
         user.pass_time(0.01, step=0.01)
-    assert subscription.stream is not None and subscription.stream.reserve > 3
+    assert subscription.stream is not None and subscription.stream.prefetch > 3
     steps = Steps(user)
-    hand = user.hand("jobs", subscription=subscription)
-    user.queues.submit(hand, user.now)
+    receiver = user.receiver("jobs", subscription=subscription)
+    user.queues.submit(receiver, user.now)
     for _ in range(after):
         steps.step()
-    taken = hand.result if hand.completed else []
-    user.queues.cancel(hand, user.now)
+    taken = receiver.result if receiver.completed else []
+    user.queues.cancel(receiver, user.now)
     user.queues.submit(_ending(subscription), user.now)
     steps.run()
     user.pass_time(1.5)
@@ -520,24 +518,24 @@ def test_a_client_closed_at_any_moment_gives_back_what_it_fetched(
         user.settle(user.take(subscription).result[0], ACK)
         user.pass_time(0.01, step=0.01)
     steps = Steps(user)
-    hands = [user.hand("jobs", subscription=subscription), user.hand("jobs")]
-    for hand in hands:
-        user.queues.submit(hand, user.now)
+    receivers = [user.receiver("jobs", subscription=subscription), user.receiver("jobs")]
+    for receiver in receivers:
+        user.queues.submit(receiver, user.now)
     for _ in range(after):
         steps.step()
-    in_hand = sum(len(hand.result) for hand in hands if hand.completed)
+    in_hand = sum(len(receiver.result) for receiver in receivers if receiver.completed)
     user.core.close(user.now, 2.0)
     steps.run()
     user.exchange()
     assert user.core.closed
     assert cluster.counts("jobs") == (15 - in_hand, 0, in_hand, 0)
-    assert all(hand.completed for hand in hands)
+    assert all(receiver.completed for receiver in receivers)
     cluster.check()
 
 
 def test_a_lease_under_way_when_the_client_closes_goes_back(cluster: QueueCluster) -> None:
     other, user = User(cluster), User(cluster, seed=2)
-    hand = user.get("jobs")
+    receiver = user.get("jobs")
     cluster.holds_back = True
     fill(other, "jobs", 1)
     asked: list[Any] = []
@@ -556,7 +554,7 @@ def test_a_lease_under_way_when_the_client_closes_goes_back(cluster: QueueCluste
     kept = dict(cluster.consumers[partition_of("jobs", 4)])
     cluster.refuse = refuse
     user.close()
-    assert type(hand.result) is CoterieError and user.core.closed
+    assert type(receiver.result) is CoterieError and user.core.closed
     assert asked and cluster.counts("jobs") == (1, 0, 0, 0)
 
 
@@ -564,12 +562,12 @@ def test_hands_that_go_one_after_the_other_take_their_credit_with_them(
     cluster: QueueCluster,
 ) -> None:
     other, user = User(cluster), User(cluster, seed=2)
-    hands = [user.get("jobs") for _ in range(5)]
-    for hand in hands[:4]:
-        user.cancel(hand)
+    receivers = [user.get("jobs") for _ in range(5)]
+    for receiver in receivers[:4]:
+        user.cancel(receiver)
     fill(other, "jobs", 5)
     user.exchange()
-    assert bodies(hands[4]) == [b"0"]
+    assert bodies(receivers[4]) == [b"0"]
     assert cluster.counts("jobs") == (4, 0, 1, 0)
 
 
@@ -586,10 +584,10 @@ def drive(user: User, subscription: Subscription, count: int, pause_s: float) ->
     """Take and ack `count` messages, `pause_s` apart."""
     found: list[bytes] = []
     for _ in range(count):
-        hand = user.take(subscription)
-        if not hand.completed:
+        receiver = user.take(subscription)
+        if not receiver.completed:
             user.pass_time(0.05)
-        (lease,) = hand.result
+        (lease,) = receiver.result
         found.append(lease.delivery.body)
         user.settle(lease, ACK)
         user.pass_time(pause_s, step=pause_s)
@@ -609,7 +607,7 @@ def test_a_fast_program_has_messages_at_hand(cluster: QueueCluster) -> None:
     fill(user, "jobs", 1_000)
     subscription = iteration("jobs")
     assert drive(user, subscription, 300, 0.002) == [b"%d" % n for n in range(300)]
-    assert subscription.stream is not None and 20 <= subscription.stream.reserve <= 60
+    assert subscription.stream is not None and 20 <= subscription.stream.prefetch <= 60
     del cluster.asks[:]
     drive(user, subscription, 20, 0.002)
     assert len(attended(cluster)) < 6, "credit is renewed by the handful"
@@ -629,11 +627,11 @@ def test_the_reserve_is_bounded_by_count_and_bytes(cluster: QueueCluster) -> Non
     assert stream is not None
     stream.taken, stream.taken_since = 1_000_000, user.now - 0.2
     user.take(subscription)
-    assert stream.reserve <= 5
+    assert stream.prefetch <= 5
     stream.average_bytes = 10.0
     stream.taken, stream.taken_since = 1_000_000, user.now - 0.2
     user.pass_time(0.5)
-    assert stream.reserve <= RESERVE_MAX
+    assert stream.prefetch <= PREFETCH_MAX
 
 
 def test_a_message_is_begun_before_the_program_sees_it(cluster: QueueCluster) -> None:
@@ -641,9 +639,9 @@ def test_a_message_is_begun_before_the_program_sees_it(cluster: QueueCluster) ->
     fill(user, "jobs", 60)
     subscription = iteration("jobs")
     drive(user, subscription, 50, 0.005)
-    assert subscription.stream is not None and subscription.stream.fetched
-    hand = user.hand("jobs", subscription=subscription)
-    user.queues.submit(hand, user.now)
+    assert subscription.stream is not None and subscription.stream.buffer
+    receiver = user.receiver("jobs", subscription=subscription)
+    user.queues.submit(receiver, user.now)
     begun_first: list[bool] = []
     lose = user.lose
 
@@ -652,12 +650,12 @@ def test_a_message_is_begun_before_the_program_sees_it(cluster: QueueCluster) ->
         assert isinstance(ask, Ask)
         for operation in ask.operations:
             if type(operation) is Settle and operation.rows[0].verb == BEGIN:
-                begun_first.append(hand not in user.done)
+                begun_first.append(receiver not in user.done)
         return lose(endpoint, frame)
 
     user.lose = watch
     user.exchange()
-    (lease,) = hand.result
+    (lease,) = receiver.result
     assert begun_first == [True]
     leased = cluster.table("jobs").queues["jobs"].store.leased[lease.delivery.id]
     assert leased.begun and leased.deliveries == 1
@@ -681,10 +679,10 @@ def test_what_was_begun_for_a_hand_that_went_has_all_its_time_in_another(
     subscription = iteration("jobs")
     drive(user, subscription, 50, 0.005)
     assert subscription.stream is not None
-    subscription.stream.fetched[0] = Lease(
+    subscription.stream.buffer[0] = Lease(
         subscription.stream.queue,
-        msgspec.structs.replace(subscription.stream.fetched[0].delivery, begun=True),
-        subscription.stream.fetched[0].expires_at,
+        msgspec.structs.replace(subscription.stream.buffer[0].delivery, begun=True),
+        subscription.stream.buffer[0].expires_at,
     )
     user.pass_time(0.5)
     user.take(subscription)
@@ -696,7 +694,7 @@ def test_visibility_begins_when_a_message_is_handed_over(cluster: QueueCluster) 
     fill(user, "jobs", 60, defaults=SHORT)
     subscription = iteration("jobs")
     drive(user, subscription, 50, 0.005)
-    assert subscription.stream is not None and len(subscription.stream.fetched) >= 3
+    assert subscription.stream is not None and len(subscription.stream.buffer) >= 3
     user.pass_time(0.9)
     (lease,) = user.take(subscription).result
     user.pass_time(1.5)
@@ -707,20 +705,20 @@ def test_visibility_begins_when_a_message_is_handed_over(cluster: QueueCluster) 
 def test_a_message_whose_lease_ran_out_is_not_handed_over(
     cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(core_streams, "HOLD_S", 100.0)
+    monkeypatch.setattr("coterie.clients.queues.core.flow_control.HOLD_S", 100.0)
     user, other = User(cluster), User(cluster, seed=2)
     fill(user, "jobs", 80, defaults=SHORT)
     subscription = iteration("jobs")
     drive(user, subscription, 50, 0.005)
-    stale = [lease.delivery.body for lease in subscription.stream.fetched]  # type: ignore[union-attr]
+    stale = [lease.delivery.body for lease in subscription.stream.buffer]  # type: ignore[union-attr]
     assert stale
     user.pass_time(2.5)
     other.pass_time(0.0)
     elsewhere = bodies(other.get("jobs", max_messages=10))
-    hand = user.take(subscription)
+    receiver = user.take(subscription)
     user.pass_time(0.2)
-    assert hand.completed
-    assert bodies(hand)[0] not in elsewhere
+    assert receiver.completed
+    assert bodies(receiver)[0] not in elsewhere
     assert cluster.standing("jobs").redelivered == 0, "nothing of it counts"
     cluster.check()
 
@@ -737,7 +735,9 @@ def test_what_a_program_does_not_take_goes_to_others(cluster: QueueCluster) -> N
     other.pass_time(1.0)
     assert rest[0].completed
     taken = [
-        body for hand in {id(h): h for h in (waiting, *rest)}.values() for body in bodies(hand)
+        body
+        for receiver in {id(h): h for h in (waiting, *rest)}.values()
+        for body in bodies(receiver)
     ]
     assert sorted(taken) == sorted(b"%d" % n for n in range(50, 60))
     assert cluster.deliveries("jobs") == []
@@ -749,11 +749,11 @@ def test_the_idle_are_served_before_anybodys_reserve(cluster: QueueCluster) -> N
     fill(busy, "jobs", 50)
     subscription = iteration("jobs")
     drive(busy, subscription, 50, 0.005)
-    assert subscription.stream is not None and subscription.stream.reserve > 3
-    hand = idle.get("jobs")
+    assert subscription.stream is not None and subscription.stream.prefetch > 3
+    receiver = idle.get("jobs")
     busy.put("jobs", b"next")
     idle.exchange()
-    assert bodies(hand) == [b"next"]
+    assert bodies(receiver) == [b"next"]
 
 
 def test_one_poisonous_message_does_not_count_for_its_neighbours(cluster: QueueCluster) -> None:
@@ -787,7 +787,7 @@ def test_an_ended_iteration_gives_nothing_more(cluster: QueueCluster) -> None:
 
 
 def test_streams_are_bounded(cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(core_hands, "STREAMS_MAX", 5)
+    monkeypatch.setattr("coterie.clients.queues.core.streams.STREAMS_MAX", 5)
     user = User(cluster)
     for number in range(20):
         user.get(f"jobs/{number}", timeout=0)
@@ -801,7 +801,7 @@ def test_streams_are_bounded(cluster: QueueCluster, monkeypatch: pytest.MonkeyPa
 def test_an_iteration_at_work_is_not_forgotten_for_others(
     cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(core_hands, "STREAMS_MAX", 5)
+    monkeypatch.setattr("coterie.clients.queues.core.streams.STREAMS_MAX", 5)
     user = User(cluster)
     fill(user, "jobs", 2)
     subscription = iteration("jobs")
@@ -810,24 +810,24 @@ def test_an_iteration_at_work_is_not_forgotten_for_others(
         user.get(f"jobs/{number}", timeout=0)
         fill(user, f"jobs/{number}", 1)
         user.get(f"jobs/{number}")
-    hand = user.take(subscription)
+    receiver = user.take(subscription)
     user.pass_time(1.0)
-    assert bodies(hand) == [b"1"]
+    assert bodies(receiver) == [b"1"]
 
 
 def test_more_streams_than_a_beat_tells_of_are_told_in_turn(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(core_streams, "ROWS_MAX", 3)
+    monkeypatch.setattr("coterie.clients.queues.core.flow_control.ROWS_MAX", 3)
     cluster = QueueCluster(partitions=1)
     user, other = User(cluster), User(cluster, seed=2)
-    hands = [user.hand(f"jobs/{number}") for number in range(8)]
-    for hand in hands:
-        user.queues.submit(hand, user.now)
+    receivers = [user.receiver(f"jobs/{number}") for number in range(8)]
+    for receiver in receivers:
+        user.queues.submit(receiver, user.now)
     user.exchange()
     fill(other, "jobs/7", 1)
     user.pass_time(2.0)
-    assert bodies(hands[7]) == [b"0"]
+    assert bodies(receivers[7]) == [b"0"]
 
 
 # --- leases kept up -------------------------------------------------------------------------------
@@ -860,7 +860,7 @@ def test_what_is_being_handled_stays_leased_though_leases_became_shorter(
     other.exchange()
     fill(other, "jobs", 1)
     user.exchange()
-    assert subscription.stream is not None and subscription.stream.fetched, "ahead of any hand"
+    assert subscription.stream is not None and subscription.stream.buffer, "ahead of any hand"
     (lease,) = user.take(subscription).result
     assert not lease.delivery.begun
     for _ in range(10):
@@ -894,11 +894,11 @@ def test_what_could_not_be_acked_is_not_kept_for_ever(
     first, second = user.take(subscription).result[0], user.take(subscription).result[0]
     group = partition_of("jobs", cluster.partitions)
     cluster.lead(group, None)
-    settling = user.settle(first, ACK)
+    settle_request = user.settle(first, ACK)
     user.pass_time(8.0)
-    assert type(settling.result) is Unavailable
+    assert type(settle_request.result) is Unavailable
     cluster.lead(group, ENDPOINTS[0])
-    monkeypatch.setattr(core_settlements, "SETTLING_MAX", 0)
+    monkeypatch.setattr("coterie.clients.queues.core.settlements.SETTLING_MAX", 0)
     with pytest.raises(Busy):
         user.settle(second, NACK)
     user.pass_time(4.0)

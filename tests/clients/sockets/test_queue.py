@@ -15,7 +15,6 @@ import pytest
 
 import coterie
 from coterie.clients.queues import message as message_module
-from coterie.clients.queues.core import settlements as core_settlements
 
 from support.processes import DEADLINE_S, eventually, until
 
@@ -175,7 +174,7 @@ def test_messages_are_acked_together(
     q.put_many([b"a", b"b", b"c", b"d"])
     first, *others = messages = q.get_many(4)
     first.reject()
-    monkeypatch.setattr(core_settlements, "SETTLING_MAX", 2)
+    monkeypatch.setattr("coterie.clients.queues.core.settlements.SETTLING_MAX", 2)
     with pytest.raises((coterie.Busy, coterie.StaleLease)) as raised:
         q.ack_many(messages)
     assert "of 4 messages 2 were not acked" in raised.value.__notes__[0]

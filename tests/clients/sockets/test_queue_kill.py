@@ -9,13 +9,13 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import coterie
-from coterie.clients.queues.core.receivers import RESERVE_MAX
+from coterie.clients.queues.core.prefetch import PREFETCH_MAX
 from coterie.nodes.admin.administration import Administration
 
 from support.processes import until
 from support.queue_traffic import CONSUMERS, HANDS, Traffic, under_traffic
 
-IN_LEASE = CONSUMERS * (HANDS + RESERVE_MAX)
+IN_LEASE = CONSUMERS * (HANDS + PREFETCH_MAX)
 
 
 @pytest.fixture

@@ -1,0 +1,190 @@
+"""Credit-based flow control: tells leaders how much to deliver and takes in the deliveries.
+
+A leader remembers a stream's credit for one second and one term, so every keepalive restates it.
+Lost deliveries are requested again, duplicates are dropped, and unwanted ones are released.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from ....protocols.plugin import GroupId
+from ....protocols.queue.messages import Attend, Attended, Attending, Delivered
+from .prefetch import credit, demand, resize_prefetch
+from .receivers import Receivers
+from .records import Lease, Stream
+from .registry import QueueRegistry
+from .settlements import Settlements
+from .streams import Streams
+
+SHORTFALL_DIVISOR = 4
+"""Send credit at once when the leader lacks more than 1/n of what receivers are waiting for."""
+
+HOLD_S = 1.0
+"""Prefetched messages are released if the consumer takes none for this long."""
+
+LOST_S = 0.1
+"""A delivery that has not arrived after this long is considered lost."""
+
+ROWS_MAX = 1_000
+KEEPALIVES_MAX = 256
+
+
+class FlowControl:
+    """Keeps each stream's credit and deliveries in step with its leader."""
+
+    def __init__(
+        self,
+        registry: QueueRegistry,
+        streams: Streams,
+        receivers: Receivers,
+        settlements: Settlements,
+    ) -> None:
+        self._registry = registry
+        self._streams = streams
+        self._receivers = receivers
+        self._settlements = settlements
+        self._keepalives: dict[tuple[GroupId, float], list[Stream]] = {}
+
+    def flush(self, now: float) -> None:
+        """Serve the receivers of each changed stream, then update its credit."""
+        for stream in self._streams.take_changed():
+            self._receivers.dispatch(stream, now)
+            self._update_credit(stream, now)
+            stream.changed = False
+
+    def _update_credit(self, stream: Stream, now: float) -> None:
+        """Request a keepalive if the leader has too little or too much credit."""
+        if stream.open and stream.receivers:
+            self._registry.declare(stream.receivers[0], now)
+        needed, wanted, allowance = demand(stream), credit(stream), stream.allowance
+        missing = needed - allowance > needed // SHORTFALL_DIVISOR
+        running_low = 2 * (allowance + len(stream.buffer)) < stream.wanted + stream.prefetch
+        if (stream.resend and not stream.idle) or missing or running_low:
+            self._registry.keepalive_soon(stream.queue)
+        elif not wanted and allowance:
+            stream.lingers = 1
+            self._registry.keepalive_soon(stream.queue)
+        elif not wanted and not stream.lingers and not stream.open and not stream.buffer:
+            self._streams.drop(stream)
+
+    def groups(self) -> Iterable[GroupId]:
+        """Return the partitions that have active streams."""
+        groups: dict[GroupId, None] = {}
+        for stream in self._streams:
+            if not stream.idle:
+                groups[self._registry.group_of(stream.queue)] = None
+        groups.pop(0, None)
+        return groups
+
+    def keepalive(self, group: GroupId, now: float) -> Attend | None:
+        """Build the credit update for a partition's streams."""
+        group_of = self._registry.group_of
+        rows: list[Attending] = []
+        streams: list[Stream] = []
+        for stream in self._streams:
+            if group_of(stream.queue) != group or not self._needs_keepalive(stream, now):
+                continue
+            wanted = credit(stream)
+            streams.append(stream)
+            rows.append(
+                Attending(
+                    stream.queue.name,
+                    stream.number,
+                    stream.known_token,
+                    wanted,
+                    min(wanted, demand(stream)),
+                    stream.begun,
+                    stream.resend,
+                )
+            )
+            stream.allowance = wanted
+            stream.resend = False
+            if len(rows) == ROWS_MAX:
+                break
+        if not rows:
+            return None
+        if len(rows) == ROWS_MAX:  # rotate, so the next keepalive covers the others
+            for stream in streams:
+                self._streams.move_to_end(stream)
+        self._keepalives[group, now] = streams
+        while len(self._keepalives) > KEEPALIVES_MAX:
+            del self._keepalives[next(iter(self._keepalives))]
+        return Attend(tuple(rows))
+
+    def _needs_keepalive(self, stream: Stream, now: float) -> bool:
+        if stream.buffer and not stream.receivers and now - stream.taken_at > HOLD_S:
+            stream.prefetch = 0  # the next flush releases them
+            self._streams.mark_changed(stream)
+        elif stream.prefetch and not stream.receivers:
+            resize_prefetch(stream, now)
+        return bool(stream.receivers or stream.prefetch or stream.lingers or stream.allowance)
+
+    def on_keepalive(self, group: GroupId, sent_at: float, result: Attended, now: float) -> None:
+        """Compare the last token that the leader sent on each stream with the last received."""
+        streams = self._keepalives.pop((group, sent_at), [])
+        for stream, last_sent in zip(streams, result.told, strict=False):
+            if last_sent < 0:
+                stream.queue.declared = False
+                stream.allowance = 0
+                stream.lingers = 0
+                self._streams.mark_changed(stream)
+            elif last_sent > stream.known_token:
+                self._on_missing(stream, last_sent, now)
+            else:
+                self._on_caught_up(stream, sent_at)
+
+    def _on_missing(self, stream: Stream, last_sent: int, now: float) -> None:
+        """Request a resend if a delivery has been missing for `LOST_S`."""
+        if stream.missing_token <= stream.known_token:
+            stream.missing_token, stream.missing_since = last_sent, now
+        elif now - stream.missing_since >= LOST_S:
+            stream.missing_token, stream.missing_since = last_sent, now
+            stream.resend = True
+            self._streams.mark_changed(stream)
+
+    def _on_caught_up(self, stream: Stream, sent_at: float) -> None:
+        stream.missing_token = 0
+        if stream.lingers and not stream.receivers and not stream.prefetch:
+            stream.lingers -= 1
+            self._streams.mark_changed(stream)
+        self._receivers.on_caught_up(stream, sent_at)
+
+    def on_leader(self, group: GroupId) -> None:
+        """Ask a new leader, which has no delivery state, to resend this client's leases."""
+        for stream in self._streams:
+            if self._registry.group_of(stream.queue) == group:
+                stream.resend = True
+                if stream.allowance:  # the old leader may have leased without notifying us
+                    stream.lingers = max(1, stream.lingers)
+                stream.allowance = 0
+                self._streams.mark_changed(stream)
+
+    def on_notification(self, hint: Delivered, now: float) -> None:
+        """Add delivered messages to their stream's buffer, or release them if it is closed."""
+        stream = self._streams.get(hint.consumer)
+        if stream is None or stream.queue.name != hint.queue or not stream.open:
+            queue = self._registry.queue(hint.queue)
+            for delivery in hint.deliveries:
+                if stream is None or delivery.token > stream.known_token:
+                    self._settlements.release(Lease(queue, delivery, now))
+            return
+        if hint.after > stream.known_token:
+            stream.resend = True  # an earlier delivery was lost
+            self._streams.mark_changed(stream)
+            return
+        size = 0
+        count = 0
+        for delivery in hint.deliveries:
+            if delivery.token > stream.known_token:
+                stream.known_token = delivery.token
+                expires_at = now + delivery.left_us / 1e6
+                stream.buffer.append(Lease(stream.queue, delivery, expires_at))
+                size += len(delivery.body)
+                count += 1
+        if count:
+            # If the leader exceeded the credit we know of, 1 forces another credit update.
+            stream.allowance = stream.allowance - count if count <= stream.allowance else 1
+            average = stream.average_bytes or size / count
+            stream.average_bytes = average + (size / count - average) / 8
+            self._streams.mark_changed(stream)
