@@ -1,1 +1,1 @@
-"""The HTTP face of a node: a client of the cluster like any other, on the node's loop."""
+"""A node's HTTP gateway: an ordinary client of the cluster that runs on the node's event loop."""

@@ -1,7 +1,6 @@
-"""The rooms about the node itself: /health, /live, /metrics, /openapi.json and the page at /.
+"""Routes about the node itself: /health, /live, /metrics, /openapi.json and the page at /.
 
-The law: they answer from what the node knows at the moment, without asking the cluster; so they
-answer when the cluster does not.
+They use the node's local state, so they work without a quorum.
 """
 
 from __future__ import annotations
@@ -13,16 +12,16 @@ from typing import Any
 import msgspec
 
 from ..monitoring import metrics
-from .errors import Refusal
-from .openapi import answers, parameter
+from .errors import HttpError
+from .openapi import parameter, responses
 from .page import PAGE, POLICY
-from .routing import Answered, Asked, Route
+from .routing import Request, Response, Route
 
 
 class Health(msgspec.Struct):
-    """`status`: "healthy" while the node knows a leader with a majority, else "no quorum"; or "disk
-    full": its own log takes no more, though it still answers for the cluster.
-    `answering`: members that answered just now, of `members`."""
+    """`status` is "healthy" if the node knows a leader with a majority, "no quorum" if not, or
+    "disk full" if it cannot append to its log but still serves requests. `answering` is how many of
+    the `members` responded just now."""
 
     status: str
     role: str
@@ -39,7 +38,7 @@ class Health(msgspec.Struct):
 
 
 class Live(msgspec.Struct):
-    """The node's loop turns."""
+    """The node's event loop is running."""
 
     status: str = "live"
 
@@ -54,34 +53,34 @@ class About:
         self._answering = answering
         self.document: Callable[[], dict[str, Any]] = dict
         self.figures: Callable[[], dict[str, Any]] = dict
-        """The gateway's own (`Gateway.figures`)."""
+        """The gateway's own metrics (`Gateway.figures`)."""
 
     def routes(self) -> Sequence[Route]:
         kind = parameter("format", "prometheus or json", place="query", enum=["json", "prometheus"])
         return [
             Route("GET", "/health", self.health, {
-                "summary": "How the node stands; 503 without a quorum",
-                **answers({200: Health, 503: Health}, 400),
+                "summary": "Node health; 503 without a quorum",
+                **responses({200: Health, 503: Health}, 400),
             }, open=True),
             Route("GET", "/live", self.live, {
-                "summary": "Whether the node lives", **answers({200: Live}, 400),
+                "summary": "Liveness check", **responses({200: Live}, 400),
             }, open=True),
             Route("GET", "/metrics", self.metrics, {
-                "summary": "Metrics: JSON, or Prometheus's text where Accept or format asks for it",
+                "summary": "Metrics as JSON or Prometheus text, selected by Accept or format",
                 "parameters": [kind],
-                **answers({200: "application/json text/plain"}, 400),
+                **responses({200: "application/json text/plain"}, 400),
             }),
             Route("GET", "/openapi.json", self.openapi, {
-                "summary": "This document", **answers({200: "application/json"}, 400),
+                "summary": "This document", **responses({200: "application/json"}, 400),
             }),
             Route("GET", "/", self.page, {
-                "summary": "A page that shows how the cluster stands",
-                **answers({200: "text/html"}, 400),
+                "summary": "Cluster status page",
+                **responses({200: "text/html"}, 400),
             }, open=True),
         ]  # fmt: skip
 
-    async def health(self, asked: Asked) -> Answered:
-        asked.parameters()
+    async def health(self, request: Request) -> Response:
+        request.parameters()
         status = self._status()
         process, group = status["process"], _control(status)
         leader = group.get("leader") or None
@@ -100,36 +99,36 @@ class About:
             process["insecure"],
             version("coterie"),
         )
-        return Answered(health, 200 if leader else 503)
+        return Response(health, 200 if leader else 503)
 
-    async def live(self, asked: Asked) -> Answered:
-        asked.parameters()
-        return Answered(Live())
+    async def live(self, request: Request) -> Response:
+        request.parameters()
+        return Response(Live())
 
-    async def metrics(self, asked: Asked) -> Answered:
-        wanted = asked.parameters("format").get("format")
+    async def metrics(self, request: Request) -> Response:
+        wanted = request.parameters("format").get("format")
         if wanted not in (None, "json", "prometheus"):
-            raise Refusal(400, "BadRequest", "the formats are json and prometheus")
-        if wanted is None and _prefers_text(asked.headers.get("Accept", "")):
+            raise HttpError(400, "BadRequest", "format must be json or prometheus")
+        if wanted is None and _prefers_text(request.headers.get("Accept", "")):
             wanted = "prometheus"
         status = self._status()
         if wanted == "prometheus":
             text = metrics.prometheus(status) + _prometheus(self.figures())
-            return Answered(text, headers={"Content-Type": metrics.CONTENT_TYPE})
-        return Answered({**metrics.document(status), "http": self.figures()})
+            return Response(text, headers={"Content-Type": metrics.CONTENT_TYPE})
+        return Response({**metrics.document(status), "http": self.figures()})
 
-    async def openapi(self, asked: Asked) -> Answered:
-        asked.parameters()
-        return Answered(self.document())
+    async def openapi(self, request: Request) -> Response:
+        request.parameters()
+        return Response(self.document())
 
-    async def page(self, asked: Asked) -> Answered:
-        asked.parameters()
+    async def page(self, request: Request) -> Response:
+        request.parameters()
         headers = {
             "Content-Type": "text/html; charset=utf-8",
             "Content-Security-Policy": POLICY,
             "Referrer-Policy": "no-referrer",
         }
-        return Answered(PAGE, headers=headers)
+        return Response(PAGE, headers=headers)
 
 
 def _control(status: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -153,7 +152,7 @@ def _prometheus(figures: Mapping[str, Any]) -> bytes:
 
 
 def _prefers_text(accept: str) -> bool:
-    """Prometheus names its text or OpenMetrics; everybody else, `*/*` too, gets JSON."""
+    """Return whether `Accept` asks for Prometheus text or OpenMetrics. `*/*` gets JSON."""
     kinds = [part.partition(";")[0].strip().lower() for part in accept.split(",")]
     text = [k for k in kinds if k in ("text/plain", "application/openmetrics-text")]
     return bool(text) and "application/json" not in kinds

@@ -1,8 +1,7 @@
-"""The room /cache: values of the cluster's caches, over HTTP.
+"""The /cache routes.
 
-The law: what is read here is as fresh as what any program reads: this node's own cache serves it,
-and is told before a write returns. An ETag is a version; a write under If-Match is done only if
-nothing was written since.
+Reads are linearizable: this node's cache serves them and is invalidated before a write returns. The
+ETag is the key's version, so If-Match is a compare-and-set.
 """
 
 from __future__ import annotations
@@ -18,30 +17,30 @@ from ...protocols.mesi.messages import Add, Cas, Set, Written
 from ...protocols.plugin import Operation
 from . import paths
 from .cluster import Cluster
-from .errors import Refusal
+from .errors import HttpError
 from .locks import NAME
-from .openapi import answers, parameter, reads_anything
-from .routing import Answered, Asked, Route
+from .openapi import binary_body, parameter, responses
+from .routing import Request, Response, Route
 
 VALUE_BYTES_MAX = 1024 * 1024
 _ETAG = re.compile(r'"([1-9][0-9]{0,18})"')
 
-NOT_MET = "it was written since, or is there already; read it anew"
+NOT_MET = "the key has changed or already exists; read it again and retry"
 
 
 class KeyWritten(msgspec.Struct):
-    """The version that the key has from now on."""
+    """The key's new version."""
 
     version: int
 
 
 class KeyDeleted(msgspec.Struct):
-    """False: there was no such key."""
+    """`deleted` is false if the key did not exist."""
 
     deleted: bool
 
 
-class Caches:
+class CacheRoutes:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
@@ -49,44 +48,44 @@ class Caches:
         named = [
             parameter("name", "the name of the cache", minLength=1, maxLength=255, pattern=NAME),
             parameter(
-                "key", "the key: all the rest of the path, decoded once",
+                "key", "the key: the rest of the path, percent-decoded once",
                 minLength=1, maxLength=255, pattern=NAME,
             ),
         ]  # fmt: skip
-        match = parameter("If-Match", "write only if it still has this ETag", place="header")
+        match = parameter("If-Match", "write only if the key has this ETag", place="header")
         none = parameter(
-            "If-None-Match", "*: write only if there is nothing yet", place="header", enum=["*"]
+            "If-None-Match", "*: write only if the key is absent", place="header", enum=["*"]
         )
-        ttl = parameter("ttl", "seconds until it is gone by itself", place="query", type="number")
+        ttl = parameter("ttl", "seconds until the key expires", place="query", type="number")
         binary = "application/octet-stream"
         return [
             Route("GET", "/cache/{name}/{key}", self.get, {
-                "summary": "A value; its version is the ETag, X-Coterie-State the MESI letter of "
-                "its line at this node (I: it keeps none)",
+                "summary": "Read a value. ETag is its version, X-Coterie-State the MESI state of "
+                "its line at this node (I: not cached)",
                 "parameters": named,
-                **answers({200: binary}, 400, 404),
+                **responses({200: binary}, 400, 404),
             }),
             Route("PUT", "/cache/{name}/{key}", self.put, {
-                "summary": "Write a value: the body",
+                "summary": "Store the request body as the key's value",
                 "parameters": [*named, match, none, ttl],
-                **reads_anything("The value"),
-                **answers({200: KeyWritten}, 400, 408, 412, 413, 415, 417),
+                **binary_body("The value"),
+                **responses({200: KeyWritten}, 400, 408, 412, 413, 415, 417),
             }, raw=True, body_bytes=VALUE_BYTES_MAX),
             Route("DELETE", "/cache/{name}/{key}", self.delete, {
                 "summary": "Remove a key",
                 "parameters": named,
-                **answers({200: KeyDeleted}, 400),
+                **responses({200: KeyDeleted}, 400),
             }),
         ]  # fmt: skip
 
-    async def get(self, asked: Asked) -> Answered:
-        asked.parameters()
-        cache, key = self._line(asked)
+    async def get(self, request: Request) -> Response:
+        request.parameters()
+        cache, key = self._line(request)
         try:
             entry = await cache.get_with_meta(key)
         except KeyError:
-            raise Refusal(404, "NotFound", f"{key!r} is not in this cache") from None
-        return Answered(
+            raise HttpError(404, "NotFound", f"{key!r} is not in this cache") from None
+        return Response(
             entry.value,
             headers={
                 "Content-Type": "application/octet-stream",
@@ -95,49 +94,50 @@ class Caches:
             },
         )
 
-    async def put(self, asked: Asked) -> Answered:
-        given = asked.parameters("ttl")
-        cache, key = self._line(asked)
+    async def put(self, request: Request) -> Response:
+        given = request.parameters("ttl")
+        cache, key = self._line(request)
         life_us = _ttl_us(given.get("ttl"))
-        match, none = asked.headers.get("If-Match"), asked.headers.get("If-None-Match")
+        match, none = request.headers.get("If-Match"), request.headers.get("If-None-Match")
         if match is not None and none is not None:
-            raise Refusal(400, "BadRequest", "give If-Match or If-None-Match, not both")
-        operation: Operation = Set(cache.name, key, asked.body, life_us)
+            raise HttpError(400, "BadRequest", "give If-Match or If-None-Match, not both")
+        operation: Operation = Set(cache.name, key, request.body, life_us)
         if match is not None:
-            operation = Cas(cache.name, key, asked.body, _version(match), life_us)
+            operation = Cas(cache.name, key, request.body, _version(match), life_us)
         elif none is not None:
             if none.strip() != "*":
-                raise Refusal(400, "BadRequest", "If-None-Match can only be *")
-            operation = Add(cache.name, key, asked.body, life_us)
+                raise HttpError(400, "BadRequest", "If-None-Match can only be *")
+            operation = Add(cache.name, key, request.body, life_us)
         written = expected(await cache.ask(cache.writing(operation)), Written)
         if not written.done:
-            raise Refusal(412, "PreconditionFailed", NOT_MET)
-        return Answered(KeyWritten(written.version), headers={"ETag": f'"{written.version}"'})
+            raise HttpError(412, "PreconditionFailed", NOT_MET)
+        return Response(KeyWritten(written.version), headers={"ETag": f'"{written.version}"'})
 
-    async def delete(self, asked: Asked) -> Answered:
-        asked.parameters()
-        if "If-Match" in asked.headers:
-            raise Refusal(400, "BadRequest", "a deletion has no If-Match; write an empty value")
-        cache, key = self._line(asked)
-        return Answered(KeyDeleted(await cache.delete(key)))
+    async def delete(self, request: Request) -> Response:
+        request.parameters()
+        if "If-Match" in request.headers:
+            raise HttpError(
+                400, "BadRequest", "DELETE does not support If-Match; PUT an empty value"
+            )
+        cache, key = self._line(request)
+        return Response(KeyDeleted(await cache.delete(key)))
 
-    def _line(self, asked: Asked) -> tuple[AsyncCache, str]:
-        return self._cluster.cache(asked.name), paths.name(asked.message)
+    def _line(self, request: Request) -> tuple[AsyncCache, str]:
+        return self._cluster.cache(request.name), paths.name(request.message)
 
 
 def _version(etag: str) -> int:
-    """Raises `Refusal`: a weak one, a list, or * says too little."""
+    """Parse one strong ETag. Raises `HttpError` for a weak ETag, a list or `*`."""
     found = _ETAG.fullmatch(etag.strip())
     if found is None:
-        raise Refusal(400, "BadRequest", 'If-Match is one ETag as it was given: "42"')
+        raise HttpError(400, "BadRequest", 'If-Match must be one strong ETag, such as "42"')
     return int(found[1])
 
 
 def _ttl_us(text: str | None) -> int:
-    """Raises `Refusal`."""
     if text is None:
         return 0
     try:
         return ttl_us(float(text))
     except ValueError:
-        raise Refusal(400, "BadRequest", "ttl is a number of seconds above 0") from None
+        raise HttpError(400, "BadRequest", "ttl must be a number of seconds above 0") from None

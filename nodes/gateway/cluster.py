@@ -1,9 +1,9 @@
-"""The cluster as the gateway sees it: a client that acts for its HTTP sessions.
+"""The gateway's cluster client, which acts on behalf of HTTP sessions.
 
-The law: numbering and repetition are the gateway's own (its client, its session), what is opened
-or taken belongs to the session it acts for. Of one lock a session has one claim, however often and
-at however many nodes it asks; the cluster counts who counts on it, so a caller that hangs up
-withdraws its own asking and nothing else.
+Sequence numbers and retries belong to the gateway's own session. Locks and transactions belong to
+the HTTP session (the principal). A session has one claim per lock, however many requests it sends
+to however many nodes. The cluster counts those requests, so a caller that disconnects withdraws
+only its own.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Sequence
-from typing import TypeAlias, TypeVar
+from typing import NamedTuple, TypeVar
 
 from ...clients.cache.cache import AsyncCache
 from ...clients.core.calls import RESPONSE_GRACE_S
@@ -56,102 +56,105 @@ from ...protocols.session.messages import (
 )
 
 ATTEMPTS = 3
-"""How often what may be repeated is, when our own session ended under it."""
+"""Attempts at a request whose outcome is unknown, as when the gateway's own session expired."""
 
 CANCEL_S = 0.25
-"""How long a caller that got no lock waits until that is confirmed."""
+"""How long a timed-out acquire waits for its cancellation to be confirmed."""
 
 RENEW_FIRST_S = 0.3
 RENEWALS_PER_TTL = 3
 CLOSE_S = 0.2
-ANSWER_S = 0.1
-"""How long members are waited for that may be down."""
+PROBE_S = 0.1
+"""How long a health check waits for members to respond."""
 
 M = TypeVar("M", bound=Message)
 
-Key: TypeAlias = tuple[int, str, bool, int]
-"""What is asked for: principal, name, whether shared, transaction."""
+
+class _AcquireKey(NamedTuple):
+    principal: int
+    name: str
+    shared: bool
+    transaction: int
 
 
 class Cluster:
-    """What the rooms ask of the cluster. The first endpoint is the node's own. Every method raises
-    `CoterieError`."""
+    """The cluster operations that routes use. The first endpoint is the local node. Every method
+    can raise `CoterieError`."""
 
     def __init__(self, endpoints: Sequence[str], name: str) -> None:
         self._driver = Driver(settings(list(endpoints), name, 10.0, 5.0, None))
         self._driver.read_at = tuple(endpoints[:1])
-        self._asking: dict[Key, _Shared] = {}
+        self._acquiring: dict[_AcquireKey, _SharedAcquire] = {}
 
     async def close(self) -> None:
         await self._driver.close(CLOSE_S)
 
     async def answering(self) -> int:
-        """How many members answer now."""
+        """Return how many members respond right now."""
         driver = self._driver
         driver.attach()
-        asked_at = now()
+        sent_at = now()
         driver.locate()
         core = driver.core
         assert core is not None
         nodes = core.nodes
 
         def count() -> int:
-            return sum(nodes.answered_at.get(e, -1.0) >= asked_at for e in nodes.distinct())
+            return sum(nodes.answered_at.get(e, -1.0) >= sent_at for e in nodes.distinct())
 
-        await driver.until(lambda: count() == len(nodes.distinct()), ANSWER_S)
+        await driver.until(lambda: count() == len(nodes.distinct()), PROBE_S)
         return count()
 
     # Sessions
 
     async def open_session(self, principal: int, ttl_s: float, name: str) -> float:
-        """Open the session of a client, or find it open; its ttl in seconds."""
+        """Open a principal's session unless it is open. Return its ttl in seconds."""
         operation = OpenSession(1, round(ttl_s * 1e6), name)
-        opened = await self._repeated("session", operation, principal, SessionOpened)
+        opened = await self._retry("session", operation, principal, SessionOpened)
         return opened.ttl_us / 1e6
 
     async def keep_alive(self, principal: int) -> float:
-        """Renew a session; its ttl in seconds."""
-        kept = await self._repeated("session", KeepAlive(), principal, KeptAlive)
+        """Renew a session and return its ttl in seconds."""
+        kept = await self._retry("session", KeepAlive(), principal, KeptAlive)
         return kept.ttl_us / 1e6
 
     async def end_session(self, principal: int) -> None:
-        """End a session; an unknown one is ended already."""
-        await self._repeated("session", EndSession(0), principal, Message)
+        """End a session. An unknown session counts as ended."""
+        await self._retry("session", EndSession(0), principal, Message)
 
     def forget_session(self, principal: int) -> None:
-        """End a session nobody was told of, without waiting."""
+        """End, in the background, a session whose id no caller received."""
         self._submit(Call("session", EndSession(0), principal=principal))
 
     # Locks
 
     async def lock(self, name: str) -> LockStates:
-        return await self._asked("lock", Inspect(name), 0, LockStates)
+        return await self._request("lock", Inspect(name), 0, LockStates)
 
     async def locks(self, prefix: str, after: str) -> LockStates:
-        return await self._asked("lock", ListLocks(prefix, after), 0, LockStates)
+        return await self._request("lock", ListLocks(prefix, after), 0, LockStates)
 
     async def release(self, principal: int, name: str, token: int) -> None:
         """Release the lock a session holds under this token."""
-        await self._let_go(Release(name, 0, token), principal, Message)
+        await self._retry_release(Release(name, 0, token), principal, Message)
 
-    def ask_once(self, principal: int, name: str, shared: bool, transaction: int) -> Asking:
-        """Ask for a lock that is had at once or not at all (`Timeout`)."""
-        key = (principal, name, shared, transaction)
-        return Asking(self, _Shared(key, self._acquire(*key, wait=False)))
+    def try_acquire(self, principal: int, name: str, shared: bool, transaction: int) -> Acquisition:
+        """Start an acquire that fails with `Timeout` if the lock is not free."""
+        key = _AcquireKey(principal, name, shared, transaction)
+        return Acquisition(self, _SharedAcquire(key, self._acquire(*key, wait=False)))
 
-    def ask(self, principal: int, name: str, shared: bool, transaction: int) -> Asking:
-        """Begin to ask for a lock, of a transaction if that is not 0. Callers that ask for the same
-        at this node share one call."""
-        key = (principal, name, shared, transaction)
-        found = self._asking.get(key)
+    def acquire(self, principal: int, name: str, shared: bool, transaction: int) -> Acquisition:
+        """Start a blocking acquire. Identical requests at this node share one call."""
+        key = _AcquireKey(principal, name, shared, transaction)
+        found = self._acquiring.get(key)
         if found is None:
-            found = self._asking[key] = _Shared(key, self._acquire(*key, wait=True))
-            found.call.future.add_done_callback(lambda _: self._answered(found))
-        return Asking(self, found)
+            found = self._acquiring[key] = _SharedAcquire(key, self._acquire(*key, wait=True))
+            found.call.future.add_done_callback(lambda _: self._unshare(found))
+        return Acquisition(self, found)
 
-    def _answered(self, shared: _Shared) -> None:
-        if self._asking.get(shared.key) is shared:
-            del self._asking[shared.key]
+    def _unshare(self, shared: _SharedAcquire) -> None:
+        if self._acquiring.get(shared.key) is shared:
+            del self._acquiring[shared.key]
 
     def _acquire(
         self, principal: int, name: str, shared: bool, transaction: int, *, wait: bool
@@ -161,37 +164,37 @@ class Cluster:
         self._submit(call)
         return call
 
-    def ask_anew(self, shared: _Shared, deadlock: Deadlock) -> _Shared:
-        """Who waits for one lock and holds none only stood in the way of others that were
-        deadlocked, and lost nothing but its place: ask again on its caller's account."""
-        self._answered(shared)
-        self.forget_transaction(shared.key[0], max(waiter for waiter, _, _ in deadlock.cycle))
-        anew = self.ask(*shared.key)
+    def reacquire(self, shared: _SharedAcquire, deadlock: Deadlock) -> _SharedAcquire:
+        """Retry a plain acquire that was a deadlock victim. It lost only its place in the queue."""
+        self._unshare(shared)
+        self.forget_transaction(
+            shared.key.principal, max(waiter for waiter, _, _ in deadlock.cycle)
+        )
+        retried = self.acquire(*shared.key)
         self.leave(shared)
-        return anew._shared
+        return retried._shared
 
-    def leave(self, shared: _Shared) -> None:
-        """A caller is gone without the lock; the last one withdraws the asking."""
+    def leave(self, shared: _SharedAcquire) -> None:
+        """Remove a caller. The last one cancels the acquire unless a caller received the lock."""
         shared.callers -= 1
         if not shared.callers and not shared.kept:
-            self._answered(shared)  # who comes now asks anew
+            self._unshare(shared)  # later callers start a new acquire
             self._driver.cancel(shared.call)
 
-    async def withdraw(self, shared: _Shared) -> None:
-        """A caller's time is up: if it is the last one, see that nobody waits on its account."""
+    async def withdraw(self, shared: _SharedAcquire) -> None:
+        """Cancel the acquire if its only caller timed out, and wait for confirmation."""
         if shared.callers == 1 and not shared.kept:
-            self._answered(shared)  # who comes now asks anew
+            self._unshare(shared)
             self._driver.cancel(shared.call)
-            if shared.call.state != DONE:  # it had left
-                # Of a transaction nobody is told before this is surely undone: who goes on at
-                # another node would count on a grant that the cancel takes away. It is, or our
-                # session is over, in seconds.
-                limit = None if shared.key[3] else CANCEL_S
+            if shared.call.state != DONE:  # it was already sent
+                # A transaction must wait for the confirmation, or it could continue at another node
+                # with a grant that the cancellation removes. Our session's ttl bounds the wait.
+                limit = None if shared.key.transaction else CANCEL_S
                 await asyncio.wait([shared.call.future], timeout=limit)
 
-    def renew(self, shared: _Shared) -> None:
-        """Keep the session of a waiting caller alive; if it is gone, the call itself tells."""
-        call = Call("session", KeepAlive(), self._driver.future(), principal=shared.key[0])
+    def renew(self, shared: _SharedAcquire) -> None:
+        """Renew a waiting caller's session. If it has expired, the acquire itself fails."""
+        call = Call("session", KeepAlive(), self._driver.future(), principal=shared.key.principal)
 
         def renewed(future: asyncio.Future[object]) -> None:
             if not future.cancelled() and isinstance(kept := future.result(), KeptAlive):
@@ -203,48 +206,47 @@ class Cluster:
     # Queues
 
     def queue(self, name: str) -> AsyncQueue:
-        """A queue by its name."""
         self._driver.attach()
         return AsyncQueue(self._driver, name, QueueSettings())
 
     # Caches
 
     def cache(self, name: str) -> AsyncCache:
-        """A cache by its name, read at this node."""
+        """Return a cache that reads from the local node."""
         self._driver.attach()
         return AsyncCache(self._driver, name, 0, "linearizable", None)
 
     # Transactions
 
     async def begin(self, principal: int) -> int:
-        """Begin a transaction; its id. Should its caller not hear of it, it holds nothing."""
-        begun = await self._repeated("lock", BeginTransaction(), principal, Begun)
+        """Begin a transaction and return its id. A duplicate from a retry holds nothing."""
+        begun = await self._retry("lock", BeginTransaction(), principal, Begun)
         return begun.transaction
 
     async def commit(self, principal: int, transaction: int) -> None:
-        """End a transaction. Raises `Deadlock` if it was a victim, `LockLost` if it lost a lock: it
-        is ended all the same."""
-        ended = await self._let_go(Commit(transaction), principal, Ended)
+        """End a transaction. Then raise `Deadlock` if it was a victim, or `LockLost` if it had lost
+        a lock."""
+        ended = await self._retry_release(Commit(transaction), principal, Ended)
         if ended.taken:
             raise forced_error(ended.taken)
 
     async def abort(self, principal: int, transaction: int) -> None:
-        """End a transaction; an unknown one is ended already."""
-        await self._repeated("lock", Abort(transaction), principal, Message)
+        """Abort a transaction. An unknown transaction counts as aborted."""
+        await self._retry("lock", Abort(transaction), principal, Message)
 
     def forget_transaction(self, principal: int, transaction: int) -> None:
-        """End a transaction nobody was told of, without waiting."""
+        """Abort, in the background, a transaction whose id no caller received."""
         self._submit(Call("lock", Abort(transaction), principal=principal))
 
     # Calls
 
-    async def _let_go(self, operation: Operation, principal: int, kind: type[M]) -> M:
-        """Ask for what can be done once. Raises `Indeterminate` if the first asking was not
-        answered and a later one finds nothing: by the first, or by force before it."""
+    async def _retry_release(self, operation: Operation, principal: int, kind: type[M]) -> M:
+        """Retry a release or commit. If a retry finds the lock gone, raise the earlier error:
+        either the unanswered attempt released it, or it was revoked before that."""
         unanswered: CoterieError | None = None
         for _ in range(ATTEMPTS):
             try:
-                return await self._asked("lock", operation, principal, kind)
+                return await self._request("lock", operation, principal, kind)
             except (Indeterminate, SessionExpired) as error:
                 unanswered = error
             except LockLost:
@@ -254,16 +256,16 @@ class Cluster:
         assert unanswered is not None
         raise unanswered
 
-    async def _repeated(self, plugin: str, operation: Message, principal: int, kind: type[M]) -> M:
-        """Ask for what is harmless when done twice, until it is known to be done."""
+    async def _retry(self, plugin: str, operation: Message, principal: int, kind: type[M]) -> M:
+        """Retry an idempotent request while its outcome is unknown."""
         for _ in range(ATTEMPTS - 1):
             try:
-                return await self._asked(plugin, operation, principal, kind)
+                return await self._request(plugin, operation, principal, kind)
             except (Indeterminate, SessionExpired):
                 continue
-        return await self._asked(plugin, operation, principal, kind)
+        return await self._request(plugin, operation, principal, kind)
 
-    async def _asked(
+    async def _request(
         self,
         plugin: str,
         request: Message,
@@ -271,58 +273,57 @@ class Cluster:
         kind: type[M],
         key: str | None = None,
     ) -> M:
-        """`key`: of what lives in partitions, which one it is about. (Those know no principals.)"""
+        """Send one request. `key` selects a partition; partitions have no principals."""
         call = Call(plugin, request, self._driver.future(), principal=principal, key=key)
         self._submit(call)
-        answer = result_of(await call.future)
-        assert isinstance(answer, kind), answer
-        return answer
+        result = result_of(await call.future)
+        assert isinstance(result, kind), result
+        return result
 
     def _submit(self, call: Call) -> None:
         self._driver.attach()
         self._driver.submit(call)
 
 
-class _Shared:
-    """One call for a lock, and the callers at this node that count on it."""
+class _SharedAcquire:
+    """One acquire and the number of local callers waiting for it."""
 
-    def __init__(self, key: Key, call: Call) -> None:
+    def __init__(self, key: _AcquireKey, call: Call) -> None:
         self.key = key
         self.call = call
         self.callers = 0
         self.kept = False
-        """True once a caller was told that it has the lock."""
+        """True once a caller has received the grant."""
         self.renew_s = RENEW_FIRST_S
 
 
-class Asking:
-    """One caller's part in the asking for a lock, from its making to `leave`. Unless `keep` was
-    called before, the caller got nothing, and nothing stays held or waited for on its account."""
+class Acquisition:
+    """One caller's share of an acquire. It must end with `leave`. Unless `keep` was called first,
+    no grant or wait remains for this caller."""
 
-    def __init__(self, cluster: Cluster, shared: _Shared) -> None:
+    def __init__(self, cluster: Cluster, shared: _SharedAcquire) -> None:
         self._cluster = cluster
         self._shared = shared
         shared.callers += 1
 
     def leave(self) -> None:
-        """The caller is served, or gone."""
         self._cluster.leave(self._shared)
 
     def keep(self) -> None:
-        """The caller was told that the lock is its."""
+        """Record that the caller received the grant."""
         self._shared.kept = True
 
     async def granted(self, timeout_s: float) -> int:
-        """The token, once the lock is had. Meanwhile the session is kept alive: whoever waits here
-        is there. Raises `Timeout`, and `Deadlock` if a transaction was the victim."""
+        """Wait for the lock, renewing the session meanwhile, and return the fencing token. Raises
+        `Timeout`, or `Deadlock` if the transaction was a victim."""
         deadline = asyncio.get_running_loop().time() + timeout_s
         while True:
             try:
                 return await self._granted(timeout_s, deadline)
             except Deadlock as error:
-                if self._shared.key[3]:
+                if self._shared.key.transaction:
                     raise
-                self._shared = self._cluster.ask_anew(self._shared, error)
+                self._shared = self._cluster.reacquire(self._shared, error)
 
     async def _granted(self, timeout_s: float, deadline: float) -> int:
         shared, cluster = self._shared, self._cluster
@@ -330,15 +331,15 @@ class Asking:
         while not future.done():
             left_s = deadline - loop.time()
             if -RESPONSE_GRACE_S < left_s <= 0 and shared.call.state in (UNSENT, SENT):
-                left_s += RESPONSE_GRACE_S  # what is free is had, however short the time
+                left_s += RESPONSE_GRACE_S  # a tiny timeout can still acquire a free lock
             if left_s <= 0:
                 await cluster.withdraw(shared)
-                if shared.key[3] and future.done():
+                if shared.key.transaction and future.done():
                     with contextlib.suppress(Timeout):
-                        result_of(future.result())  # a victim meanwhile, or not surely undone
+                        result_of(future.result())  # raises on a deadlock or an unconfirmed cancel
                 raise Timeout(
-                    f"the lock {shared.key[1]!r} was not had in {timeout_s:g} s; "
-                    "GET /lock tells who holds it"
+                    f"the lock {shared.key.name!r} was not acquired within {timeout_s:g} s; "
+                    "GET /lock shows who holds it"
                 )
             done, _ = await asyncio.wait([future], timeout=min(left_s, shared.renew_s))
             if not done:

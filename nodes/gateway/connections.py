@@ -1,8 +1,4 @@
-"""The connections of the gateway: how many there are, and which one goes when there are too many.
-
-The law: a connection that waits for its caller's next request costs next to nothing, and is the
-first to go: so any number of idle ones does no harm to those that work.
-"""
+"""Limits the gateway's connections. Idle ones are evicted first and cannot starve active ones."""
 
 from __future__ import annotations
 
@@ -15,10 +11,10 @@ from aiohttp import web
 
 CONNECTIONS_MAX = 1_024
 IDLE_S = 75.0
-"""How long a connection waits for a request to come in full."""
+"""How long a connection waits for a complete request."""
 
 LINGER_S = 2.0
-"""How long the rest of a body nobody wants is read, before the connection is closed."""
+"""How long an unwanted body is drained before the connection closes."""
 
 LINE_BYTES_MAX = 4_096
 FIELD_BYTES_MAX = 8_190
@@ -35,7 +31,7 @@ Failed = Callable[[int, str], web.StreamResponse]
 
 
 class Connection(web.RequestHandler):
-    """One connection. What cannot be read as HTTP is answered like everything else."""
+    """A connection that reports HTTP parse errors in the gateway's JSON error format."""
 
     __slots__ = ("_failed",)
 
@@ -56,16 +52,16 @@ class Connection(web.RequestHandler):
 
 
 class Listener(web.Server):
-    """Makes a `Connection` of each that comes, and keeps their number down."""
+    """Accepts connections up to a limit."""
 
     def __init__(
-        self, handler: Handler, failed: Failed, loop: asyncio.AbstractEventLoop, most: int
+        self, handler: Handler, failed: Failed, loop: asyncio.AbstractEventLoop, limit: int
     ) -> None:
         super().__init__(self._handle, handler_cancellation=True, loop=loop)
         self._handler = handler
         self._failed = failed
         self._running_loop = loop
-        self._most = most
+        self._limit = limit
         self._all: set[web.RequestHandler] = set()
         self._idle: OrderedDict[web.RequestHandler, None] = OrderedDict()
         self.evicted = self.refused = 0
@@ -86,12 +82,12 @@ class Listener(web.Server):
 
     @property
     def count(self) -> int:
-        """Connections now."""
+        """The number of open connections."""
         return len(self._all)
 
     def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
         super().connection_made(handler, transport)
-        if len(self._all) >= self._most and not self._evict():
+        if len(self._all) >= self._limit and not self._evict():
             self.refused += 1
             transport.write(FULL)
             transport.close()

@@ -1,7 +1,6 @@
-"""What goes wrong over HTTP: a status, the name of an error, and what to do next.
+"""Maps errors to HTTP responses.
 
-The law: every answer that is no success has the body {"error", "message"}, the error named as its
-class is in Python; so whoever knows the one face knows the other.
+Every error response has the body {"error", "message"}, where "error" is the Python class name.
 """
 
 from __future__ import annotations
@@ -43,8 +42,8 @@ STATUSES: dict[type[CoterieError], int] = {
 }
 
 
-class Refusal(Exception):
-    """An answer that is no success. `headers` go with it; `more` beside error and message."""
+class HttpError(Exception):
+    """An error response. `more` adds fields to its body."""
 
     def __init__(
         self,
@@ -60,15 +59,14 @@ class Refusal(Exception):
         self.body = {"error": error, "message": message, **more}
 
 
-def refusal_of(error: CoterieError) -> Refusal:
-    """The answer for what the cluster, or the client in this node, raised."""
+def to_http_error(error: CoterieError) -> HttpError:
     if isinstance(error, PermissionDenied):
-        # what the cluster says of a session it does not know (`NO_PRINCIPAL`)
-        return Refusal(404, "SessionExpired", str(error))
+        # The cluster's response for an unknown HTTP session (`NO_PRINCIPAL`).
+        return HttpError(404, "SessionExpired", str(error))
     if isinstance(error, SessionExpired):
-        # not the caller's session: that by which this node numbers what it asks
-        error = Indeterminate("this node lost touch with the cluster while it asked; ask again")
+        # The gateway's own session expired, not the caller's.
+        error = Indeterminate("this node lost contact with the cluster during the request; retry")
     status = STATUSES.get(type(error), 500 if type(error) is not CoterieError else 503)
     headers = {"Retry-After": RETRY_AFTER_S} if status in (429, 503) else {}
     more = {"cycle": error.cycle} if isinstance(error, Deadlock) else {}
-    return Refusal(status, type(error).__name__, str(error), headers, **more)
+    return HttpError(status, type(error).__name__, str(error), headers, **more)

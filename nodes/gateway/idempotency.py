@@ -1,7 +1,6 @@
-"""Requests that are repeated under an Idempotency-Key at the node that answered them before.
+"""Replays the response when a request is repeated with the same Idempotency-Key.
 
-The law: what was answered is answered again for a while, and nothing is done a second time. Another
-node does not know of it.
+The cache is local to this node.
 """
 
 from __future__ import annotations
@@ -13,116 +12,113 @@ from functools import partial
 
 from ...clients.runtime.clock import now
 from . import paths
-from .routing import Answered, Asked
+from .routing import Request, Response
 
-REMEMBERED_MAX, REMEMBERED_BYTES = 1_000, 16 * 1024 * 1024
-REMEMBERED_S = 60.0
-"""Answers to requests with an Idempotency-Key that a node gives again, and for how long."""
+CACHE_MAX, CACHE_BYTES = 1_000, 16 * 1024 * 1024
+CACHE_S = 60.0
+"""Bounds on the number, size and age of cached responses."""
 
 
-class Remembered:
-    """An answer that is given again: when it was first given, its bytes, about, and how it went:
-    to how many callers, and whether it came to one of them."""
+class CachedResponse:
+    """A cached response, with how often it was sent and whether any caller received it."""
 
-    def __init__(self, answered: Answered) -> None:
+    def __init__(self, response: Response) -> None:
         self.at = now()
-        self.content = answered.content
-        self.size = _size(answered.content)
-        self.confirm = answered.confirm
-        self.given = self.failed = 0
+        self.content = response.content
+        self.size = _size(response.content)
+        self.confirm = response.confirm
+        self.sent = self.failed = 0
         self.written = False
 
 
-class Repetitions:
-    """The answers of one room that are given again."""
+class IdempotencyCache:
+    """The cached responses of one resource."""
 
     def __init__(self) -> None:
-        self._remembered: dict[bytes, Remembered] = {}
-        self._remembered_bytes = 0
-        self._under_way: dict[bytes, asyncio.Task[Answered]] = {}
+        self._cache: dict[bytes, CachedResponse] = {}
+        self._cache_bytes = 0
+        self._running: dict[bytes, asyncio.Task[Response]] = {}
 
-    async def to_its_end(
-        self, asked: Asked, what: str, answer: Callable[[], Awaitable[Answered]]
-    ) -> Answered:
-        """As `once`, for what cannot be taken back: under a key it goes on though its caller hangs
-        up, and who repeats it meanwhile waits for the same answer."""
-        key = asked.idempotency_key()
+    async def once_shielded(
+        self, request: Request, operation: str, handler: Callable[[], Awaitable[Response]]
+    ) -> Response:
+        """Like `once`, for operations that cannot be undone. With a key, the operation continues if
+        its caller disconnects, and concurrent repeats share its response."""
+        key = request.idempotency_key()
         if not key:
-            return await answer()
-        place = place_of(asked, what, key)
-        task = self._under_way.get(place)
+            return await handler()
+        digest = fingerprint(request, operation, key)
+        task = self._running.get(digest)
         if task is None:
-            task = asyncio.ensure_future(self.once(asked, what, answer))
-            self._under_way[place] = task
-            task.add_done_callback(partial(self._ended, place))
+            task = asyncio.ensure_future(self.once(request, operation, handler))
+            self._running[digest] = task
+            task.add_done_callback(partial(self._ended, digest))
         return await asyncio.shield(task)
 
-    def _ended(self, place: bytes, task: asyncio.Future[Answered]) -> None:
-        del self._under_way[place]
+    def _ended(self, digest: bytes, task: asyncio.Future[Response]) -> None:
+        del self._running[digest]
         if not task.cancelled():
-            task.exception()  # told to the caller, if there still is one
+            task.exception()  # mark it as retrieved, in case the caller has left
 
     async def once(
-        self, asked: Asked, what: str, answer: Callable[[], Awaitable[Answered]]
-    ) -> Answered:
-        """Answer, or say again what was answered to the same key."""
-        key = asked.idempotency_key()
+        self, request: Request, operation: str, handler: Callable[[], Awaitable[Response]]
+    ) -> Response:
+        """Run the handler, or replay its earlier response to the same key."""
+        key = request.idempotency_key()
         if not key:
-            return await answer()
-        place = place_of(asked, what, key)
-        found = self._found(place)
+            return await handler()
+        digest = fingerprint(request, operation, key)
+        found = self._lookup(digest)
         if found is None:
-            answered = await answer()
-            found = self._found(place)
-            # Of two that came at once under one key, one may have been left with nothing.
-            if found is None or getattr(answered.content, "messages", True):
-                found = Remembered(answered)
-                self._remember(place, found)
-        return self._given(place, found)
+            response = await handler()
+            found = self._lookup(digest)
+            # With two concurrent receives, an empty result must not replace the other one.
+            if found is None or getattr(response.content, "messages", True):
+                found = CachedResponse(response)
+                self._store(digest, found)
+        return self._replay(digest, found)
 
-    def _found(self, place: bytes) -> Remembered | None:
-        found = self._remembered.get(place)
-        return found if found is not None and now() - found.at < REMEMBERED_S else None
+    def _lookup(self, digest: bytes) -> CachedResponse | None:
+        found = self._cache.get(digest)
+        return found if found is not None and now() - found.at < CACHE_S else None
 
-    def _given(self, place: bytes, remembered: Remembered) -> Answered:
-        """The answer for one more caller. It is taken back if it came to none of them."""
-        remembered.given += 1
+    def _replay(self, digest: bytes, cached: CachedResponse) -> Response:
+        """Build the response for one more caller. It is undone only if no caller receives it."""
+        cached.sent += 1
 
         def confirm(written: bool) -> None:
-            remembered.failed += not written
-            if remembered.written:
+            cached.failed += not written
+            if cached.written:
                 return
-            remembered.written = written
-            if remembered.confirm is not None and (
-                written or remembered.failed == remembered.given
-            ):
-                remembered.confirm(written)
-                if not written and self._remembered.get(place) is remembered:
-                    self._forget(place)
+            cached.written = written
+            if cached.confirm is not None and (written or cached.failed == cached.sent):
+                cached.confirm(written)
+                if not written and self._cache.get(digest) is cached:
+                    self._forget(digest)
 
-        return Answered(remembered.content, confirm=confirm)
+        return Response(cached.content, confirm=confirm)
 
-    def _remember(self, place: bytes, remembered: Remembered) -> None:
-        self._forget(place)
-        self._remembered[place] = remembered
-        self._remembered_bytes += remembered.size
-        while len(self._remembered) > REMEMBERED_MAX or self._remembered_bytes > REMEMBERED_BYTES:
-            self._forget(next(iter(self._remembered)))
+    def _store(self, digest: bytes, cached: CachedResponse) -> None:
+        self._forget(digest)
+        self._cache[digest] = cached
+        self._cache_bytes += cached.size
+        while len(self._cache) > CACHE_MAX or self._cache_bytes > CACHE_BYTES:
+            self._forget(next(iter(self._cache)))
 
-    def _forget(self, place: bytes) -> None:
-        found = self._remembered.pop(place, None)
+    def _forget(self, digest: bytes) -> None:
+        found = self._cache.pop(digest, None)
         if found is not None:
-            self._remembered_bytes -= found.size
+            self._cache_bytes -= found.size
 
 
-def place_of(asked: Asked, what: str, key: str) -> bytes:
-    """Where the answer to a request is remembered: another body is another request."""
-    path = paths.decode(asked.target.rest or "")
-    known_by = f"{path}\n{what}\n{key}\n".encode("utf-8", "surrogateescape")
-    return hashlib.blake2b(known_by + asked.body, digest_size=16).digest()
+def fingerprint(request: Request, operation: str, key: str) -> bytes:
+    """Hash the path, operation, key and body. A different body makes a different request."""
+    path = paths.decode(request.target.rest or "")
+    known_by = f"{path}\n{operation}\n{key}\n".encode("utf-8", "surrogateescape")
+    return hashlib.blake2b(known_by + request.body, digest_size=16).digest()
 
 
 def _size(content: object) -> int:
-    """Only what was received from a queue has much to say."""
+    """Estimate a response's size. Only received messages are large."""
     messages = getattr(content, "messages", ())
     return 256 + sum(256 + len(m.body or m.body_base64 or "") for m in messages)

@@ -1,7 +1,7 @@
-"""The room /lock: locks of the whole cluster, over HTTP.
+"""The /lock routes.
 
-The law: asking for a lock is idempotent per session, so a caller that is not sure asks again, at
-any node. A caller that hangs up leaves no wait behind, and no lock it was not told of.
+Acquiring is idempotent per session, so a caller can retry at any node. A caller that disconnects
+leaves behind neither a wait nor a lock that it did not receive.
 """
 
 from __future__ import annotations
@@ -14,23 +14,23 @@ import msgspec
 from ...protocols.lock.messages import LockState
 from . import principals
 from .cluster import Cluster
-from .errors import Refusal
-from .openapi import answers, parameter, reads
-from .routing import Answered, Asked, Route
-from .sessions import TTL_S, Sessions, Ttl
+from .errors import HttpError
+from .openapi import json_body, parameter, responses
+from .routing import Request, Response, Route
+from .sessions import TTL_S, SessionRoutes, Ttl
 
 TIMEOUT_S = 30.0
 TIMEOUT_MAX_S = 3600.0
 ONCE_S = 3600.0
 TOKEN_MAX = 2**63 - 1
 NAME = r"^[^\x00-\x1f\x7f-\x9f]+$"
-"""No control characters, as OpenAPI says it; and at most 255 bytes, no segment `.` or `..`."""
+"""The OpenAPI pattern for names. `paths.name` also checks the length and dot segments."""
 
 
 class LockBody(msgspec.Struct, forbid_unknown_fields=True):
-    """`timeout`: seconds to wait for the lock, 0 to have it at once or not at all. Without
-    `session` one of `ttl` seconds is opened; its id is in the answer. `transaction`: of that
-    session; the lock is then held until the transaction ends."""
+    """`timeout` is the seconds to wait; 0 does not wait. Without `session`, a session of `ttl`
+    seconds is opened and returned. With `transaction`, which must belong to the session, the lock
+    is held until the transaction ends."""
 
     session: str | None = None
     shared: bool = False
@@ -40,14 +40,14 @@ class LockBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class LockTaken(msgspec.Struct):
-    """`token` fences the resource: it rises from each exclusive holder to the next."""
+    """`token` is the fencing token. It increases with each exclusive holder."""
 
     token: int
     session: str
 
 
 class Claim(msgspec.Struct):
-    """Who holds a lock or waits for it. `session` and `number` are the cluster's own numbers."""
+    """A holder or waiter. `session` and `number` are the cluster's internal ids."""
 
     client: str
     session: int
@@ -56,7 +56,7 @@ class Claim(msgspec.Struct):
 
 
 class Lock(msgspec.Struct):
-    """A lock as it stands; `token` is 0 and `mode` null while nobody holds it."""
+    """A lock's state. While it is free, `token` is 0 and `mode` is null."""
 
     name: str
     mode: str | None
@@ -66,7 +66,7 @@ class Lock(msgspec.Struct):
 
 
 class LockList(msgspec.Struct):
-    """`more`: ask again with `after` = the last name."""
+    """If `more` is true, request the next page with `after` set to the last name."""
 
     locks: list[Lock]
     more: bool
@@ -76,110 +76,110 @@ class LockReleased(msgspec.Struct):
     released: bool = True
 
 
-class Locks:
-    def __init__(self, cluster: Cluster, sessions: Sessions) -> None:
+class LockRoutes:
+    def __init__(self, cluster: Cluster, sessions: SessionRoutes) -> None:
         self._cluster = cluster
         self._sessions = sessions
 
     def routes(self) -> Sequence[Route]:
         named = parameter(
-            "name", "the name of the lock: all the rest of the path, decoded once",
+            "name", "the name of the lock: the rest of the path, percent-decoded once",
             minLength=1, maxLength=255, pattern=NAME,
         )  # fmt: skip
         prefix = parameter("prefix", "only names that begin with this", place="query")
         after = parameter("after", "only names after this one", place="query")
-        session = parameter("session", "whose lock it is", place="query", required=True)
-        token = parameter("token", "as it was given", place="query", required=True, type="integer")
+        session = parameter("session", "the holder's session id", place="query", required=True)
+        token = parameter("token", "fencing token", place="query", required=True, type="integer")
         return [
             Route("GET", "/lock", self.list, {
-                "summary": "The locks held or waited for, in order of name, at most 1,000",
+                "summary": "List up to 1,000 held or awaited locks, ordered by name",
                 "parameters": [prefix, after],
-                **answers({200: LockList}, 400),
+                **responses({200: LockList}, 400),
             }),
-            Route("GET", "/lock/{name}", self.look, {
-                "summary": "One lock",
+            Route("GET", "/lock/{name}", self.get, {
+                "summary": "Get a lock's holders and waiters",
                 "parameters": [named],
-                **answers({200: Lock}, 400),
+                **responses({200: Lock}, 400),
             }),
-            Route("POST", "/lock/{name}", self.take, {
-                "summary": "Take a lock; a session that has it is given the same token",
+            Route("POST", "/lock/{name}", self.acquire, {
+                "summary": "Acquire a lock; a session that already holds it gets the same token",
                 "parameters": [named],
-                **reads(LockBody),
-                **answers({200: LockTaken}, 400, 404, 408, 409, 413, 415, 417),
+                **json_body(LockBody),
+                **responses({200: LockTaken}, 400, 404, 408, 409, 413, 415, 417),
             }),
             Route("DELETE", "/lock/{name}", self.release, {
                 "summary": "Release a lock",
                 "parameters": [named, session, token],
-                **answers({200: LockReleased}, 400, 404, 409),
+                **responses({200: LockReleased}, 400, 404, 409),
             }),
         ]  # fmt: skip
 
-    async def list(self, asked: Asked) -> Answered:
-        given = asked.parameters("prefix", "after")
+    async def list(self, request: Request) -> Response:
+        given = request.parameters("prefix", "after")
         states = await self._cluster.locks(given.get("prefix", ""), given.get("after", ""))
-        return Answered(LockList([_lock(state) for state in states.locks], states.more))
+        return Response(LockList([_lock(state) for state in states.locks], states.more))
 
-    async def look(self, asked: Asked) -> Answered:
-        asked.parameters()
-        states = await self._cluster.lock(asked.name)
-        found = states.locks[0] if states.locks else LockState(asked.name, False, 0, (), ())
-        return Answered(_lock(found))
+    async def get(self, request: Request) -> Response:
+        request.parameters()
+        states = await self._cluster.lock(request.name)
+        found = states.locks[0] if states.locks else LockState(request.name, False, 0, (), ())
+        return Response(_lock(found))
 
-    async def take(self, asked: Asked) -> Answered:
-        asked.parameters()
-        name, body = asked.name, asked.json(LockBody)
+    async def acquire(self, request: Request) -> Response:
+        request.parameters()
+        name, body = request.name, request.json(LockBody)
         if body.session is not None:
-            asked.idempotency_key()
-            return await self._take(name, body, body.session)
+            request.idempotency_key()
+            return await self._acquire(name, body, body.session)
         if body.transaction is not None:
-            text = 'say whose transaction it is: "session" as POST /transaction told it'
-            raise Refusal(400, "BadRequest", text)
-        session, alone = self._sessions.draw(asked)
-        await self._sessions.open_for(session, body.ttl, "", alone=alone)
+            text = '"transaction" requires the "session" that POST /transaction returned'
+            raise HttpError(400, "BadRequest", text)
+        session, private = self._sessions.new_id(request)
+        await self._sessions.open_for(session, body.ttl, "", private=private)
         try:
-            return await self._take(name, body, session, alone=alone)
+            return await self._acquire(name, body, session, private=private)
         except BaseException:
-            if alone:
+            if private:
                 self._cluster.forget_session(principals.client_of(session))
             raise
 
-    async def _take(
-        self, name: str, body: LockBody, session: str, *, alone: bool = False
-    ) -> Answered:
-        """`alone`: nobody but this request knows of the session."""
+    async def _acquire(
+        self, name: str, body: LockBody, session: str, *, private: bool = False
+    ) -> Response:
+        """`private`: only this request knows the session id."""
         principal = self._sessions.principal(session)
-        begin = self._cluster.ask if body.timeout else self._cluster.ask_once
-        asking = begin(principal, name, body.shared, body.transaction or 0)
+        begin = self._cluster.acquire if body.timeout else self._cluster.try_acquire
+        acquisition = begin(principal, name, body.shared, body.transaction or 0)
         try:
-            token = await asking.granted(body.timeout or ONCE_S)
+            token = await acquisition.granted(body.timeout or ONCE_S)
         except BaseException:
-            asking.leave()
+            acquisition.leave()
             raise
 
         def confirm(written: bool) -> None:
             if written:
-                asking.keep()
-            asking.leave()
-            if alone and not written:
+                acquisition.keep()
+            acquisition.leave()
+            if private and not written:
                 self._cluster.forget_session(principal)
 
-        return Answered(LockTaken(token, session), confirm=confirm)
+        return Response(LockTaken(token, session), confirm=confirm)
 
-    async def release(self, asked: Asked) -> Answered:
-        given = asked.parameters("session", "token")
-        name = asked.name
+    async def release(self, request: Request) -> Response:
+        given = request.parameters("session", "token")
+        name = request.name
         if "session" not in given or "token" not in given:
-            text = "say whose lock it is: DELETE /lock/NAME?session=…&token=…"
-            raise Refusal(400, "BadRequest", text)
+            text = "session and token are required: DELETE /lock/NAME?session=…&token=…"
+            raise HttpError(400, "BadRequest", text)
         number = operation_number(given["token"], "token")
         await self._cluster.release(self._sessions.principal(given["session"]), name, number)
-        return Answered(LockReleased())
+        return Response(LockReleased())
 
 
 def operation_number(text: str, what: str) -> int:
-    """A positive number from a path or query. Raises `Refusal`."""
+    """Parse a token or id. Raises `HttpError`."""
     if not (text.isascii() and text.isdigit() and len(text) < 20 and 0 < int(text) <= TOKEN_MAX):
-        raise Refusal(400, "BadRequest", f"{text[:40]!r} is no {what}")
+        raise HttpError(400, "BadRequest", f"{text[:40]!r} is not a valid {what}")
     return int(text)
 
 

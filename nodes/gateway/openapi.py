@@ -1,7 +1,4 @@
-"""OpenAPI from the types that requests and answers are decoded and encoded by.
-
-The law: the document is made of the code that serves; nothing is said twice. (OpenAPI 3.1.)
-"""
+"""Generates the OpenAPI 3.1 document from the routes and their request and response types."""
 
 from __future__ import annotations
 
@@ -13,27 +10,27 @@ import msgspec
 REF = "#/components/schemas/{name}"
 JSON = "application/json"
 FAILURES: dict[int, str] = {
-    400: "It has no meaning; the message says what would",
+    400: "The request is invalid; see the message",
     401: "The token is missing or wrong",
-    403: "The Host or the Origin is foreign",
-    404: "There is no such thing, or the session has ended",
-    405: "The path has other methods",
-    408: "Not had in time",
-    409: "It cannot be as things stand (LockLost, Deadlock, SettingsDiffer, StaleLease)",
-    412: "It was written since, or is there already",
+    403: "The Host or Origin is not allowed",
+    404: "Not found, or the session has ended",
+    405: "Method not allowed",
+    408: "Timed out",
+    409: "Conflict with the current state (LockLost, Deadlock, SettingsDiffer, StaleLease)",
+    412: "The key has changed or already exists",
     413: "Too large",
-    415: "The body is no application/json",
-    417: "That expectation is not met here",
+    415: "Unsupported Content-Type or Content-Encoding",
+    417: "Unsupported Expect header",
     429: "A limit was reached (Busy, Full); retry later",
     431: "The header fields are too large",
-    503: "No quorum, or its answer did not come; retry later",
+    503: "No quorum, or the cluster did not respond; retry later",
 }
 EVERYWHERE = (401, 403, 429, 503)
 
 
 class Error(msgspec.Struct, omit_defaults=True):
-    """What went wrong, by the name of its class in Python, and what to do next. `cycle`: of a
-    deadlock, (waiter, holder, name) each."""
+    """`error` is the Python exception name; `message` gives the cause and the next step. For a
+    deadlock, `cycle` lists (waiter, holder, lock name)."""
 
     error: str
     message: str
@@ -41,7 +38,7 @@ class Error(msgspec.Struct, omit_defaults=True):
 
 
 def parameter(name: str, text: str, *, place: str = "path", **schema: Any) -> dict[str, Any]:
-    """A parameter of an operation; one in the path is required."""
+    """Describe a parameter. Path parameters are required."""
     required = schema.pop("required", place == "path")
     return {
         "name": name,
@@ -52,8 +49,8 @@ def parameter(name: str, text: str, *, place: str = "path", **schema: Any) -> di
     }
 
 
-def reads(kind: type[Any]) -> dict[str, Any]:
-    """The body an operation reads; it may be left out."""
+def json_body(kind: type[Any]) -> dict[str, Any]:
+    """Describe an optional JSON request body."""
     return {
         "requestBody": {"required": False, "content": {JSON: {"schema": _reference(kind)}}},
         "x-idempotency": idempotency(),
@@ -61,15 +58,15 @@ def reads(kind: type[Any]) -> dict[str, Any]:
 
 
 def idempotency() -> dict[str, Any]:
-    """The header field that every POST may have."""
+    """Describe the Idempotency-Key header, which every POST accepts."""
     return parameter(
-        "Idempotency-Key", "makes a repetition one with the first", place="header",
+        "Idempotency-Key", "deduplicates retries of this request", place="header",
         pattern=r"^[!-~]{1,255}$",
     )  # fmt: skip
 
 
-def reads_anything(text: str) -> dict[str, Any]:
-    """The body an operation takes as it is."""
+def binary_body(text: str) -> dict[str, Any]:
+    """Describe a binary request body."""
     return {
         "requestBody": {
             "required": True,
@@ -79,24 +76,24 @@ def reads_anything(text: str) -> dict[str, Any]:
     }
 
 
-def answers(good: Mapping[int, type[Any] | str], *failures: int) -> dict[str, Any]:
-    """The answers of an operation: the good ones by status, and which others may come. A good one
-    is a type (JSON) or content types, separated by spaces."""
-    responses: dict[str, Any] = {}
+def responses(good: Mapping[int, type[Any] | str], *failures: int) -> dict[str, Any]:
+    """Describe an operation's responses. `good` maps a status to a JSON type or to space-separated
+    content types; `failures` lists the error statuses."""
+    described: dict[str, Any] = {}
     for status, kind in good.items():
         if isinstance(kind, str):
             content: dict[str, Any] = {text: {} for text in kind.split()}
         else:
             content = {JSON: {"schema": _reference(kind)}}
-        responses[str(status)] = {"description": "Done", "content": content}
+        described[str(status)] = {"description": "Success", "content": content}
     error = {JSON: {"schema": _reference(Error)}}
     for status in sorted({*failures, *EVERYWHERE} - set(good)):
-        responses[str(status)] = {"description": FAILURES[status], "content": error}
-    return {"responses": responses}
+        described[str(status)] = {"description": FAILURES[status], "content": error}
+    return {"responses": described}
 
 
 def document(routes: Iterable[Any], version: str, token: bool) -> dict[str, Any]:
-    """The OpenAPI document of these routes (`rooms.Route`)."""
+    """Build the document for a list of `routing.Route`."""
     found = list(routes)
     described: dict[str, dict[str, Any]] = {}
     for route in found:

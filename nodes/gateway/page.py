@@ -1,7 +1,7 @@
-"""The page at `/`: how the cluster stands, as a browser shows it.
+"""The status page at `/`.
 
-The law: it loads nothing from anywhere and runs only the one script below, which the policy names
-by its hash; what it shows is set as text, never as markup.
+It loads no external resources, and its content security policy allows only the script below. Data
+is inserted as text, never as markup.
 """
 
 from __future__ import annotations

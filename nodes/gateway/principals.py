@@ -1,11 +1,10 @@
-"""From the secret id of an HTTP session to the client that the cluster knows it as. Pure.
+"""Derives the cluster's client id (the principal) from an HTTP session's secret id.
 
-The law: the id is derived from, never looked up: so any node answers for any session, without a
-table that could be lost with a node. An id has 128 bits. The cluster's `client` is 64 bits of its
-hash: whoever reads the cluster's frames or disks learns the client, and not the id.
+The principal is a 64-bit hash of the 128-bit secret. Any node can therefore serve any session
+without a lookup table, and the cluster's frames and disks do not reveal the secret.
 
-With an Idempotency-Key the id is derived from the key (and the node's token), so that the same
-request gives the same session, at whichever node it is repeated.
+With an Idempotency-Key, the secret is derived from the key and the bearer token, so a retry at any
+node gets the same session.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ ID = re.compile(r"[0-9a-f]{32}")
 
 
 def client_of(session: str) -> int:
-    """The client behind a session id; 0 for what is no such id."""
+    """Return the principal of a session id, or 0 if the id is malformed."""
     if not ID.fullmatch(session):
         return 0
     digest = blake2b(bytes.fromhex(session), digest_size=8, person=b"coterie-client").digest()
@@ -26,7 +25,7 @@ def client_of(session: str) -> int:
 
 
 def from_key(key: str, path: str, secret: str) -> str:
-    """The session id for an Idempotency-Key sent to a path. `secret`: the nodes' token, or ""."""
+    """Derive a session id from an Idempotency-Key. `secret` is the bearer token, if any."""
     secret_key = blake2b(secret.encode(), digest_size=32).digest()
     text = f"{path}\0{key}".encode("utf-8", "surrogateescape")
     return blake2b(

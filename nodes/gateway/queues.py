@@ -1,8 +1,8 @@
-"""The room /queue: messages over HTTP.
+"""The /queue routes.
 
-The law: what was put is told by its ids once it is kept; what is received is leased, and given back
-uncounted if its caller was not there to get it. A repetition under an Idempotency-Key puts nothing
-twice, at whichever node; what this node answered to it is answered again.
+A put returns ids once the messages are stored. Received messages are leased; if the response cannot
+be delivered, they are released without counting an attempt. An Idempotency-Key deduplicates puts at
+any node, and other requests at the same node.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from ...clients.errors import Empty, StaleLease
 from ...clients.queues.message import AsyncMessage
 from ...protocols.queue.messages import ACK, EXTEND, NACK, REJECTED, Row
 from .cluster import Cluster
-from .errors import Refusal
-from .idempotency import Repetitions, place_of
+from .errors import HttpError
+from .idempotency import IdempotencyCache, fingerprint
 from .locks import NAME, TOKEN_MAX, operation_number
-from .openapi import answers, idempotency, parameter, reads, reads_anything
-from .routing import Answered, Asked, Route
+from .openapi import binary_body, idempotency, json_body, parameter, responses
+from .routing import Request, Response, Route
 
 PUT_BYTES_MAX = 1024 * 1024
 MANY_MAX = 1_000
@@ -36,21 +36,21 @@ Seconds = Annotated[float, msgspec.Meta(ge=0, le=DAYS_S)]
 
 
 class Put(msgspec.Struct):
-    """The ids of the messages, in their order."""
+    """The message ids, in request order."""
 
     ids: list[str]
 
 
 class ReceiveBody(msgspec.Struct, forbid_unknown_fields=True):
-    """`max`: at most so many messages; `timeout`: seconds to wait for the first."""
+    """Receive up to `max` messages, waiting up to `timeout` seconds for the first."""
 
     max: Annotated[int, msgspec.Meta(ge=1, le=RECEIVED_MAX)] = 1
     timeout: Annotated[float, msgspec.Meta(ge=0, le=WAIT_MAX_S)] = 0.0
 
 
 class Received(msgspec.Struct, omit_defaults=True):
-    """A message that is yours until its visibility is over. `token` goes with what you say of it.
-    A body that is no text comes in `body_base64`."""
+    """A message leased for the queue's visibility timeout. Pass `token` to ack, nack, extend or
+    reject it. A body that is not UTF-8 is returned in `body_base64`."""
 
     id: str
     token: int
@@ -62,31 +62,31 @@ class Received(msgspec.Struct, omit_defaults=True):
 
 
 class ReceivedList(msgspec.Struct):
-    """None if nothing came in time."""
+    """`messages` is empty if none arrived before the timeout."""
 
     messages: list[Received]
 
 
 class TokenBody(msgspec.Struct, forbid_unknown_fields=True):
-    """`token`: as it was received."""
+    """`token` is the lease token returned with the message."""
 
     token: Annotated[int, msgspec.Meta(ge=1, le=TOKEN_MAX)]
 
 
 class NackBody(TokenBody, forbid_unknown_fields=True):
-    """`delay`: seconds until it may be received again."""
+    """`delay` is the seconds until the message can be received again."""
 
     delay: Seconds = 0.0
 
 
 class ExtendBody(TokenBody, forbid_unknown_fields=True):
-    """`seconds`: how long it is yours from now on."""
+    """`seconds` is the new lease duration, counted from now."""
 
     seconds: Annotated[float, msgspec.Meta(ge=LEASE_MIN_S, le=LEASE_MAX_S)]
 
 
 class RejectBody(TokenBody, forbid_unknown_fields=True):
-    """`reason`: kept with the dead letter."""
+    """`reason` is stored with the dead letter."""
 
     reason: Annotated[str, msgspec.Meta(max_length=250)] = ""
 
@@ -104,8 +104,8 @@ class QueueSettings(msgspec.Struct):
 
 
 class QueueStats(msgspec.Struct):
-    """How a queue stands; `oldest`: seconds the oldest ready message has been in it. The counts
-    from `put` on are since it was made."""
+    """`oldest` is the age of the oldest ready message in seconds. The counters from `put` to
+    `duplicates` are totals since the queue was created."""
 
     name: str
     ready: int
@@ -128,10 +128,10 @@ class QueueStats(msgspec.Struct):
     primary: str | None
 
 
-class Queues:
+class QueueRoutes:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._repetitions = Repetitions()
+        self._idempotency = IdempotencyCache()
 
     def routes(self) -> Sequence[Route]:
         named = parameter(
@@ -144,87 +144,92 @@ class Queues:
 
         seconds = {"type": "number", "minimum": 0, "maximum": DAYS_S}
         options = [
-            query("delay", "seconds until they may be received", **seconds),
+            query("delay", "seconds until the messages can be received", **seconds),
             query(
                 "ttl",
-                "seconds after which they are dropped",
+                "seconds until the messages expire",
                 type="number",
                 exclusiveMinimum=0,
                 maximum=DAYS_S,
             ),
-            query("priority", "higher first", type="integer", minimum=-128, maximum=127),
-            query("group", "received in order, one at a time", minLength=1, maxLength=255),
+            query("priority", "highest first", type="integer", minimum=-128, maximum=127),
+            query(
+                "group",
+                "FIFO group: its messages are delivered one at a time",
+                minLength=1,
+                maxLength=255,
+            ),
         ]
         settling: list[tuple[str, Any, type[Any], str]] = [
-            ("ack", self.ack, TokenBody, "The message is done with"),
-            ("nack", self.nack, NackBody, "It is to be received again"),
-            ("extend", self.extend, ExtendBody, "Keep it for longer"),
-            ("reject", self.reject, RejectBody, "It goes to the dead letters"),
+            ("ack", self.ack, TokenBody, "Acknowledge a message and remove it"),
+            ("nack", self.nack, NackBody, "Return a message for redelivery"),
+            ("extend", self.extend, ExtendBody, "Extend a message's lease"),
+            ("reject", self.reject, RejectBody, "Move a message to the dead letters"),
         ]
         return [
-            Route("GET", "/queue/{name}", self.look, {
-                "summary": "How a queue stands",
+            Route("GET", "/queue/{name}", self.stats, {
+                "summary": "Get a queue's statistics and settings",
                 "parameters": [named],
-                **answers({200: QueueStats}, 400, 404),
+                **responses({200: QueueStats}, 400, 404),
             }),
             Route("POST", "/queue/{name}", self.put, {
-                "summary": "Put a message: the body; or several, all or none: a list, if it is "
-                "JSON, of texts (each as it is) or other values (each as JSON)",
+                "summary": "Enqueue the body as one message, or a JSON array as an atomic batch. "
+                "Strings in the array are stored as text, other values as JSON",
                 "parameters": [named, *options],
-                **reads_anything("The message, or a JSON list of them"),
+                **binary_body("The message, or a JSON list of them"),
                 "x-idempotency": idempotency(),
-                **answers({200: Put}, 400, 408, 413, 415, 417),
+                **responses({200: Put}, 400, 408, 413, 415, 417),
             }, raw=True, body_bytes=PUT_BYTES_MAX),
             Route("POST", "/queue/{name}/receive", self.receive, {
-                "summary": "Receive messages; they are leased to you",
+                "summary": "Receive and lease messages",
                 "parameters": [named],
-                **reads(ReceiveBody),
-                **answers({200: ReceivedList}, 400, 408, 413, 415, 417),
+                **json_body(ReceiveBody),
+                **responses({200: ReceivedList}, 400, 408, 413, 415, 417),
             }),
             *[
                 Route("POST", "/queue/{name}/{message}/" + verb, handler, {
                     "summary": text,
                     "parameters": [named, message],
-                    **reads(kind),
-                    **answers({200: MessageSettled}, 400, 408, 409, 413, 415, 417),
+                    **json_body(kind),
+                    **responses({200: MessageSettled}, 400, 408, 409, 413, 415, 417),
                 })
                 for verb, handler, kind, text in settling
             ],
         ]  # fmt: skip
 
-    async def look(self, asked: Asked) -> Answered:
-        asked.parameters()
-        queue = self._cluster.queue(asked.name)
+    async def stats(self, request: Request) -> Response:
+        request.parameters()
+        queue = self._cluster.queue(request.name)
         if await queue._standing() is None:
-            text = f"there is no queue {asked.name!r}; the first message put makes it"
-            raise Refusal(404, "NotFound", text)
-        return Answered(msgspec.convert(await queue.stats(), QueueStats))
+            text = f"there is no queue {request.name!r}; putting a message creates it"
+            raise HttpError(404, "NotFound", text)
+        return Response(msgspec.convert(await queue.stats(), QueueStats))
 
-    async def put(self, asked: Asked) -> Answered:
-        given = asked.parameters("delay", "ttl", "priority", "group")
-        queue, key = self._cluster.queue(asked.name), asked.idempotency_key()
+    async def put(self, request: Request) -> Response:
+        given = request.parameters("delay", "ttl", "priority", "group")
+        queue, key = self._cluster.queue(request.name), request.idempotency_key()
         delay, ttl = _number(given, "delay") or 0.0, _number(given, "ttl")
         priority = _number(given, "priority") or 0.0
         if priority % 1:
-            raise Refusal(400, "BadRequest", f"priority is an integer, not {priority:g}")
+            raise HttpError(400, "BadRequest", f"priority must be an integer, not {priority:g}")
         rows: list[Row] = []
         try:
-            for place, body in enumerate(_bodies(asked)):
-                dedup_id = f"http-{place_of(asked, 'put', key).hex()}-{place}" if key else None
+            for index, body in enumerate(_bodies(request)):
+                dedup_id = f"http-{fingerprint(request, 'put', key).hex()}-{index}" if key else None
                 group = given.get("group")
                 rows.append(queue._row(body, delay, ttl, int(priority), dedup_id, group, None))
         except ValueError as error:
-            raise Refusal(400, "BadRequest", str(error)) from None
-        return Answered(Put(await queue._put_rows(tuple(rows))))
+            raise HttpError(400, "BadRequest", str(error)) from None
+        return Response(Put(await queue._put_rows(tuple(rows))))
 
-    async def receive(self, asked: Asked) -> Answered:
-        asked.parameters()
-        body = asked.json(ReceiveBody)
-        return await self._repetitions.once(
-            asked, "receive", lambda: self._receive(asked.name, body)
+    async def receive(self, request: Request) -> Response:
+        request.parameters()
+        body = request.json(ReceiveBody)
+        return await self._idempotency.once(
+            request, "receive", lambda: self._receive(request.name, body)
         )
 
-    async def _receive(self, name: str, body: ReceiveBody) -> Answered:
+    async def _receive(self, name: str, body: ReceiveBody) -> Response:
         queue = self._cluster.queue(name)
         messages: list[AsyncMessage] = []
         with contextlib.suppress(Empty):
@@ -234,52 +239,54 @@ class Queues:
             for message in () if written else messages:
                 message._let_go()
 
-        return Answered(ReceivedList([_received(message) for message in messages]), confirm=confirm)
+        return Response(ReceivedList([_received(message) for message in messages]), confirm=confirm)
 
-    async def ack(self, asked: Asked) -> Answered:
-        return await self._settle(asked, asked.json(TokenBody), ACK)
+    async def ack(self, request: Request) -> Response:
+        return await self._settle(request, request.json(TokenBody), ACK)
 
-    async def nack(self, asked: Asked) -> Answered:
-        body = asked.json(NackBody)
-        return await self._settle(asked, body, NACK, body.delay)
+    async def nack(self, request: Request) -> Response:
+        body = request.json(NackBody)
+        return await self._settle(request, body, NACK, body.delay)
 
-    async def extend(self, asked: Asked) -> Answered:
-        body = asked.json(ExtendBody)
-        return await self._settle(asked, body, EXTEND, body.seconds)
+    async def extend(self, request: Request) -> Response:
+        body = request.json(ExtendBody)
+        return await self._settle(request, body, EXTEND, body.seconds)
 
-    async def reject(self, asked: Asked) -> Answered:
-        body = asked.json(RejectBody)
-        return await self._settle(asked, body, REJECTED, reason=body.reason)
+    async def reject(self, request: Request) -> Response:
+        body = request.json(RejectBody)
+        return await self._settle(request, body, REJECTED, reason=body.reason)
 
     async def _settle(
-        self, asked: Asked, body: TokenBody, verb: int, seconds: float = 0.0, reason: str = ""
-    ) -> Answered:
-        asked.parameters()
-        queue = self._cluster.queue(asked.name)
-        message = operation_number(asked.message, "id of a message")
+        self, request: Request, body: TokenBody, verb: int, seconds: float = 0.0, reason: str = ""
+    ) -> Response:
+        request.parameters()
+        queue = self._cluster.queue(request.name)
+        message = operation_number(request.message, "message id")
         argument_us = round(seconds * 1e6)
 
-        async def settle() -> Answered:
+        async def settle() -> Response:
             await queue._settle(message, body.token, verb, argument_us, reason)
-            return Answered(MessageSettled())
+            return Response(MessageSettled())
 
         try:
-            return await self._repetitions.to_its_end(asked, f"{asked.message} {verb}", settle)
+            return await self._idempotency.once_shielded(
+                request, f"{request.message} {verb}", settle
+            )
         except StaleLease:
-            text = f"message {message} was received again since, or is gone; see GET /queue/NAME"
-            raise Refusal(409, "StaleLease", text) from None
+            text = f"message {message} was redelivered or removed; see GET /queue/NAME"
+            raise HttpError(409, "StaleLease", text) from None
 
 
-def _bodies(asked: Asked) -> list[bytes]:
-    """The messages of a request."""
-    kind = asked.headers.get("Content-Type", "").partition(";")[0].strip().lower()
-    if kind != "application/json" or not asked.body.lstrip().startswith(b"["):
-        return [asked.body]
+def _bodies(request: Request) -> list[bytes]:
+    """Return the message bodies in a request."""
+    kind = request.headers.get("Content-Type", "").partition(";")[0].strip().lower()
+    if kind != "application/json" or not request.body.lstrip().startswith(b"["):
+        return [request.body]
     try:
-        items = msgspec.json.decode(asked.body, type=list[msgspec.Raw])
+        items = msgspec.json.decode(request.body, type=list[msgspec.Raw])
         if len(items) > MANY_MAX:
-            text = f"{len(items)} messages; at most {MANY_MAX} are put by one request"
-            raise Refusal(413, "TooLarge", text)
+            text = f"{len(items)} messages exceed the limit of {MANY_MAX}; split the request"
+            raise HttpError(413, "TooLarge", text)
         return [
             msgspec.json.decode(item, type=str).encode()
             if bytes(item).startswith(b'"')
@@ -287,11 +294,11 @@ def _bodies(asked: Asked) -> list[bytes]:
             for item in items
         ]
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
-        raise Refusal(400, "BadRequest", f"the list: {error}") from None
+        raise HttpError(400, "BadRequest", f"invalid JSON array: {error}") from None
 
 
 def _number(given: dict[str, str], name: str) -> float | None:
-    """A parameter that is a number. Raises `Refusal`."""
+    """Parse an optional finite number. Raises `HttpError`."""
     text = given.get(name)
     if text is None:
         return None
@@ -299,7 +306,7 @@ def _number(given: dict[str, str], name: str) -> float | None:
         number = float(text)
         if math.isfinite(number):
             return number
-    raise Refusal(400, "BadRequest", f"{name} is a number, not {text[:40]!r}")
+    raise HttpError(400, "BadRequest", f"{name} must be a number, not {text[:40]!r}")
 
 
 def _received(message: AsyncMessage) -> Received:

@@ -1,11 +1,9 @@
-"""What a room of the gateway is: some routes under one first segment of the path.
+"""Request, response and route types.
 
-The law: a route says all there is to know of it (`operation`, as OpenAPI has it) beside the
-function that does it; so the document cannot lag behind. A room is one module; the list of rooms
-stands in `server.py`.
+A resource is one module with the routes under one first path segment; `server.py` lists them. Each
+route carries its OpenAPI operation next to its handler, which keeps the two in step.
 
-A name is all of the path between the room and what a route has after it, slashes too. It is taken
-apart before percent signs are decoded, so that every name can be written.
+A name may contain slashes. Paths are matched before percent-decoding, so any name can be expressed.
 """
 
 from __future__ import annotations
@@ -17,16 +15,16 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 import msgspec
 
 from . import paths
-from .errors import Refusal
+from .errors import HttpError
 
 B = TypeVar("B")
 BODY_BYTES_MAX = 64 * 1024
 KEY = re.compile(r"[\x21-\x7e]{1,255}")
 
 
-class Answered(NamedTuple):
-    """An answer: `content` is encoded as JSON unless it is bytes. `confirm(True)` is called when
-    it was written, `confirm(False)` when that failed: nobody knows then what was done."""
+class Response(NamedTuple):
+    """`content` is encoded as JSON unless it is bytes. `confirm` is called with whether the
+    response was written, so a handler can undo what the caller never received."""
 
     content: object
     status: int = 200
@@ -34,9 +32,8 @@ class Answered(NamedTuple):
     confirm: Callable[[bool], None] | None = None
 
 
-class Asked(NamedTuple):
-    """A request that passed the guard, with its body. `message`: the second parameter of its path,
-    not decoded."""
+class Request(NamedTuple):
+    """A request that passed the guard. `message` is the second path parameter, undecoded."""
 
     method: str
     target: paths.Target
@@ -46,43 +43,47 @@ class Asked(NamedTuple):
 
     @property
     def name(self) -> str:
-        """The rest of the path, decoded and checked. Raises `Refusal`."""
+        """The first path parameter, decoded and validated. Raises `HttpError`."""
         return paths.name(self.target.rest or "")
 
     def parameters(self, *known: str) -> dict[str, str]:
-        """The query. Raises `Refusal`, for an unknown parameter too."""
+        """Return the query parameters. Raises `HttpError` for any not in `known`."""
         found = paths.parameters(self.target.query)
         for parameter in found:
             if parameter not in known:
-                raise Refusal(400, "BadRequest", f"there is no parameter {parameter!r}")
+                raise HttpError(400, "BadRequest", f"unknown query parameter {parameter!r}")
         return found
 
     def json(self, kind: type[B]) -> B:
-        """The body as a `kind`; an empty body is an empty object. Raises `Refusal`."""
+        """Decode the body, treating an empty one as `{}`. Raises `HttpError`."""
         try:
             return msgspec.json.decode(self.body or b"{}", type=kind)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise Refusal(400, "BadRequest", f"the body: {error}") from None
+            raise HttpError(400, "BadRequest", f"invalid request body: {error}") from None
 
     def idempotency_key(self) -> str:
-        """What makes a repeated POST one; "" if it has none. Raises `Refusal`."""
+        """Return the Idempotency-Key, or "" if absent. Raises `HttpError`."""
         key = self.headers.get("Idempotency-Key")
         if key is None:
             return ""
         if not KEY.fullmatch(key):
-            text = "an Idempotency-Key has 1 to 255 printable ASCII characters"
-            raise Refusal(400, "BadRequest", text)
+            text = "Idempotency-Key must be 1 to 255 printable ASCII characters"
+            raise HttpError(400, "BadRequest", text)
         return key
 
 
-Handler = Callable[[Asked], Awaitable[Answered]]
+Handler = Callable[[Request], Awaitable[Response]]
 
 
 class Route(NamedTuple):
-    """One method on one path. `path` is "/room", "/room/{name}", "/room/{name}/word",
-    "/room/{name}/{message}/word", or "/room/{name}/{key}", where the key is all the rest.
-    `operation` is its OpenAPI operation. `open`: no token is asked for. `raw`: its body is taken as
-    it is, up to `body_bytes`; else it is JSON."""
+    """One method on one path.
+
+    - `path`: "/resource", optionally followed by "/{name}", "/{name}/verb",
+      "/{name}/{message}/verb" or "/{name}/{key}". A key is the whole rest of the path.
+    - `operation`: its OpenAPI operation.
+    - `open`: no bearer token is required.
+    - `raw`: the body is bytes rather than JSON.
+    """
 
     method: str
     path: str
@@ -93,12 +94,12 @@ class Route(NamedTuple):
     body_bytes: int = BODY_BYTES_MAX
 
     @property
-    def room(self) -> str:
+    def resource(self) -> str:
         """The first segment of its path."""
         return self.path[1:].partition("/")[0]
 
     def match(self, rest: str | None) -> tuple[str | None, str] | None:
-        """Name and message of a path of this room, if the route is for it."""
+        """Return the two path parameters if `rest` matches this route."""
         _, slash, pattern = self.path[1:].partition("/")
         if rest is None or not slash:
             return (None, "") if rest is None and not slash else None
@@ -114,5 +115,5 @@ class Route(NamedTuple):
         return name, last[0] if len(last) > 1 else ""
 
 
-class Room(Protocol):
+class Resource(Protocol):
     def routes(self) -> Sequence[Route]: ...

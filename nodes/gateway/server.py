@@ -1,8 +1,7 @@
-"""The gateway: requests in, through the guard and a room, answers out.
+"""The HTTP server: checks each request, routes it and writes the response.
 
-The law: whatever comes, an answer goes back that is no surprise: a success, or a typed error with
-a fitting status. Nothing that comes by HTTP can hold the node's loop: bodies are small, nothing is
-awaited without a limit, and a caller that hangs up is forgotten with all it asked for.
+Every request gets a success or a typed error. HTTP traffic cannot stall the node's event loop:
+bodies are small, every wait is bounded, and a disconnect cancels the request.
 """
 
 from __future__ import annotations
@@ -25,30 +24,30 @@ from ..config.configuration import NodeConfiguration
 from ..ports import BACKLOG
 from . import paths
 from .about import About
-from .caches import Caches
+from .caches import CacheRoutes
 from .cluster import Cluster
 from .connections import CONNECTIONS_MAX, Listener
-from .errors import RETRY_AFTER_S, Refusal, refusal_of
+from .errors import RETRY_AFTER_S, HttpError, to_http_error
 from .guard import check_origin, check_token
-from .locks import Locks
+from .locks import LockRoutes
 from .openapi import document
-from .queues import Queues
-from .routing import Answered, Asked, Room, Route
-from .sessions import Sessions
-from .transactions import Transactions
+from .queues import QueueRoutes
+from .routing import Request, Resource, Response, Route
+from .sessions import SessionRoutes
+from .transactions import TransactionRoutes
 
 BODY_S = 10.0
-"""How long a body may take to come."""
+"""Timeout for reading a request body."""
 
 DELIVERY_S = 10.0
-"""How long a caller may take to read an answer that counts on its being there."""
+"""Timeout for writing a response that has a `confirm` callback."""
 
 REQUESTS_MAX = 768
-"""Requests under way, waiting ones included; more are refused. Below `CONNECTIONS_MAX`, so that
-health checks always find room."""
+"""Concurrent requests, including long polls. Below `CONNECTIONS_MAX`, so that health checks can
+always connect."""
 
 ACCEPTED = 64
-"""Connections accepted in one turn of the loop, so that a flood of them does not hold it."""
+"""Connections accepted per loop iteration, so that a flood does not stall the node."""
 
 UNGUARDED = ("health", "live")
 DESCRIPTORS = 8_192
@@ -70,7 +69,7 @@ async def serve(
     status: Callable[[], dict[str, Any]],
     stopped: asyncio.Future[int],
 ) -> int:
-    """Serve HTTP for a node until it has stopped; the code it stopped with."""
+    """Serve HTTP until the node stops, and return its exit code."""
     own = client_endpoint.replace("//0.0.0.0:", "//127.0.0.1:").replace("//[::]:", "//[::1]:")
     others = (member.client_endpoint for member in configuration.members)
     options = GatewayOptions(
@@ -88,7 +87,7 @@ async def serve(
 
 
 class GatewayOptions(msgspec.Struct, frozen=True):
-    """What the gateway is told. `names`: hosts it is known by, beside addresses and localhost."""
+    """`names` are the allowed Host names besides IP addresses and localhost."""
 
     node: str
     endpoints: Sequence[str]
@@ -102,34 +101,33 @@ class Gateway:
     def __init__(self, options: GatewayOptions, status: Callable[[], dict[str, Any]]) -> None:
         self._options = options
         self._cluster = cluster = Cluster(options.endpoints, f"http@{options.node}")
-        sessions = Sessions(cluster, options.node, options.token)
+        sessions = SessionRoutes(cluster, options.node, options.token)
         about = About(status, cluster.answering)
-        rooms: list[Room] = [
+        resources: list[Resource] = [
             about,
             sessions,
-            Locks(cluster, sessions),
-            Transactions(cluster, sessions),
-            Queues(cluster),
-            Caches(cluster),
+            LockRoutes(cluster, sessions),
+            TransactionRoutes(cluster, sessions),
+            QueueRoutes(cluster),
+            CacheRoutes(cluster),
         ]
-        routes = [route for room in rooms for route in room.routes()]
-        # those with more after the name first: else it would be taken for a part of the name
+        routes = [route for each in resources for route in each.routes()]
+        # Longest paths first, or a verb would be read as part of the name.
         self._routes = sorted(routes, key=lambda route: -route.path.count("/"))
         about.figures = self.figures
         about.document = lambda: document(routes, version("coterie"), bool(options.token))
         self._encode = msgspec.json.Encoder().encode
-        self._under_way = 0
-        self._answers: Counter[int] = Counter()
+        self._in_flight = 0
+        self._responses: Counter[int] = Counter()
         self._server: asyncio.Server | None = None
         self._listener: Listener | None = None
 
     async def start(self, listening: socket.socket) -> None:
-        """Serve those who connect to a listening socket."""
         _allow_descriptors()
         loop = asyncio.get_running_loop()
         self._listener = Listener(self._handle, self._failed, loop, CONNECTIONS_MAX)
         self._server = await loop.create_server(self._listener, sock=listening, backlog=ACCEPTED)
-        listening.listen(BACKLOG)  # more may wait than are accepted at once
+        listening.listen(BACKLOG)  # asyncio uses one value for the backlog and the batch size
 
     async def close(self) -> None:
         """Stop listening, drop the connections, end the gateway's session."""
@@ -140,65 +138,65 @@ class Gateway:
         await self._cluster.close()
 
     def figures(self) -> dict[str, Any]:
-        """Connections, requests under way, and answers by status."""
+        """Return the counts of connections, requests in flight and responses by status."""
         listener = self._listener
         return {
             "connections": listener.count if listener else 0,
             "connections_evicted": listener.evicted if listener else 0,
             "connections_refused": listener.refused if listener else 0,
-            "under_way": self._under_way,
-            "answers": {str(status): count for status, count in sorted(self._answers.items())},
+            "under_way": self._in_flight,
+            "answers": {str(status): count for status, count in sorted(self._responses.items())},
         }
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
-        self._under_way += 1
-        answered = None
+        self._in_flight += 1
+        result = None
         try:
-            answered = await self._answer(request)
-            response = self._response(answered.content, answered.status, answered.headers)
-        except Refusal as refusal:
-            response = self._response(refusal.body, refusal.status, refusal.headers)
+            result = await self._dispatch(request)
+            response = self._response(result.content, result.status, result.headers)
+        except HttpError as error:
+            response = self._response(error.body, error.status, error.headers)
         except CoterieError as error:
-            told = refusal_of(error)
-            response = self._response(told.body, told.status, told.headers)
+            mapped = to_http_error(error)
+            response = self._response(mapped.body, mapped.status, mapped.headers)
         except Exception:
-            logger.exception("a defect: %s", request.method)
-            response = self._failed(500, "the node failed to answer; see its log")
+            logger.exception("unexpected error in a %s request", request.method)
+            response = self._failed(500, "internal error; see the node's log")
         finally:
-            self._under_way -= 1
-        if answered is not None and answered.confirm is not None:
-            await _deliver(request, response, answered.confirm)
+            self._in_flight -= 1
+        if result is not None and result.confirm is not None:
+            await _deliver(request, response, result.confirm)
         return response
 
-    async def _answer(self, request: web.BaseRequest) -> Answered:
+    async def _dispatch(self, request: web.BaseRequest) -> Response:
         headers, options = request.headers, self._options
         target = paths.split(request.raw_path)
         methods: dict[str, tuple[Route, str | None, str]] = {}
         for candidate in self._routes:
-            if candidate.room == target.room and (found := candidate.match(target.rest)):
+            if candidate.resource == target.resource and (found := candidate.match(target.rest)):
                 methods.setdefault(candidate.method, (candidate, *found))
-        asked = methods.get(request.method)
-        if asked is None and request.method == "HEAD":  # aiohttp leaves the body out
-            asked = methods.get("GET")
-        route, rest, message = asked or (None, None, "")
-        if route is None or target.room not in UNGUARDED:
+        matched = methods.get(request.method)
+        if matched is None and request.method == "HEAD":  # aiohttp leaves the body out
+            matched = methods.get("GET")
+        route, rest, message = matched or (None, None, "")
+        if route is None or target.resource not in UNGUARDED:
             check_origin(headers.getall("Host", ()), headers.getall("Origin", ()), options.names)
             if options.token and not (route is not None and route.open):
                 check_token(headers.getall("Authorization", ()), options.token)
-            if self._under_way > REQUESTS_MAX:
-                text = f"{REQUESTS_MAX} requests are under way at this node; retry later"
-                raise Refusal(429, "Busy", text, {"Retry-After": RETRY_AFTER_S})
+            if self._in_flight > REQUESTS_MAX:
+                text = f"{REQUESTS_MAX} requests are in progress at this node; retry later"
+                raise HttpError(429, "Busy", text, {"Retry-After": RETRY_AFTER_S})
         if route is None:
             raise _no_route(request.method, methods)
         takes_body = route.method == "POST" or route.raw
         body = await _body(request, route) if takes_body else b""
         target = target._replace(rest=rest)
-        return await route.handler(Asked(route.method, target, headers, body, message))
+        return await route.handler(Request(route.method, target, headers, body, message))
 
     def _response(
         self, content: object, status: int, headers: Mapping[str, str]
     ) -> web.StreamResponse:
-        self._answers[status] += 1
+        self._responses[status] += 1
         body = content if isinstance(content, bytes) else self._encode(content) + b"\n"
         response = web.Response(body=body, status=status, headers={**HEADERS, **headers})
         if status in (408, 413):
@@ -210,26 +208,25 @@ class Gateway:
         return self._response({"error": error, "message": message}, status, {})
 
 
-def _no_route(method: str, methods: Mapping[str, object]) -> Refusal:
+def _no_route(method: str, methods: Mapping[str, object]) -> HttpError:
     if not methods:
-        return Refusal(404, "NotFound", "there is nothing here; GET /openapi.json tells what is")
+        return HttpError(404, "NotFound", "no such route; GET /openapi.json lists the routes")
     allowed = ", ".join(methods).replace("GET", "GET, HEAD")
-    text = f"{method[:32]} is no method of this path; it has {allowed}"
-    return Refusal(405, "MethodNotAllowed", text, {"Allow": allowed})
+    text = f"{method[:32]} is not allowed on this path; use {allowed}"
+    return HttpError(405, "MethodNotAllowed", text, {"Allow": allowed})
 
 
 async def _body(request: web.BaseRequest, route: Route) -> bytes:
-    """The body of a request, if it is small, JSON where that is asked for, and comes in time.
-    Raises `Refusal`."""
+    """Read a request body, enforcing its size, content type and timeout. Raises `HttpError`."""
     if not request.can_read_body:
         return b""
     headers = request.headers
     kind = headers.get("Content-Type", "").partition(";")[0].strip().lower()
     if "Content-Encoding" in headers:
-        raise Refusal(415, "UnsupportedMediaType", "send the body as it is, without an encoding")
+        raise HttpError(415, "UnsupportedMediaType", "send the body without Content-Encoding")
     if kind != "application/json" and not route.raw:
         text = "send the body as application/json (curl: -H 'Content-Type: application/json')"
-        raise Refusal(415, "UnsupportedMediaType", text)
+        raise HttpError(415, "UnsupportedMediaType", text)
     if (request.content_length or 0) > route.body_bytes:
         raise _too_large(route)
     expectation = headers.get("Expect", "").lower()
@@ -237,7 +234,7 @@ async def _body(request: web.BaseRequest, route: Route) -> bytes:
         await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         request.writer.output_size = 0
     elif expectation and expectation != "100-continue":
-        raise Refusal(417, "BadRequest", "only 100-continue can be expected")
+        raise HttpError(417, "BadRequest", "Expect supports only 100-continue")
     body = bytearray()
     try:
         async with asyncio.timeout(BODY_S):
@@ -246,20 +243,20 @@ async def _body(request: web.BaseRequest, route: Route) -> bytes:
                 if len(body) > route.body_bytes:
                     raise _too_large(route)
     except TimeoutError:
-        raise Refusal(408, "Timeout", f"the body did not come within {BODY_S:g} s") from None
+        raise HttpError(408, "Timeout", f"the body did not arrive within {BODY_S:g} s") from None
     except web.RequestPayloadError:
-        raise Refusal(400, "BadRequest", "the body cannot be read") from None
+        raise HttpError(400, "BadRequest", "the body cannot be read") from None
     return bytes(body)
 
 
-def _too_large(route: Route) -> Refusal:
-    return Refusal(413, "TooLarge", f"a body has at most {route.body_bytes} bytes here")
+def _too_large(route: Route) -> HttpError:
+    return HttpError(413, "TooLarge", f"the body exceeds the limit of {route.body_bytes} bytes")
 
 
 async def _deliver(
     request: web.BaseRequest, response: web.StreamResponse, confirm: Callable[[bool], None]
 ) -> None:
-    """Write an answer, and tell whether its caller was there to get it."""
+    """Write a response and tell `confirm` whether that succeeded."""
     written = False
     try:
         async with asyncio.timeout(DELIVERY_S):
@@ -268,9 +265,9 @@ async def _deliver(
         transport = request.transport
         written = transport is not None and not transport.is_closing()
     except ConnectionError:
-        logger.debug("a caller hung up before its answer")
+        logger.debug("client disconnected before the response was written")
     except TimeoutError:
-        logger.debug("a caller did not read its answer")
+        logger.debug("client did not read the response in time")
         if request.transport is not None:
             request.transport.abort()
     finally:
@@ -278,7 +275,7 @@ async def _deliver(
 
 
 def _allow_descriptors() -> None:
-    """Many connections need many descriptors; take what the system grants unasked."""
+    """Raise the soft limit on file descriptors, within the hard limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = DESCRIPTORS if hard == resource.RLIM_INFINITY else min(DESCRIPTORS, hard)
     if soft != resource.RLIM_INFINITY and soft < wanted:

@@ -1,7 +1,7 @@
-"""The room /session: a session of the cluster for a caller that has only HTTP.
+"""The /session routes.
 
-The law: what a session holds is let go when it is not kept alive, whichever node it was opened at;
-its id is a secret, so whoever knows it is its owner.
+A session that is not renewed expires and releases its locks. Its id is a secret: anyone who knows
+it can act as the session, at any node.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ import msgspec
 
 from . import paths, principals
 from .cluster import Cluster
-from .errors import Refusal
-from .openapi import answers, parameter, reads
-from .routing import Answered, Asked, Route
+from .errors import HttpError
+from .openapi import json_body, parameter, responses
+from .routing import Request, Response, Route
 
 TTL_S = 30.0
 Ttl = Annotated[float, msgspec.Meta(ge=1, le=3600)]
@@ -24,22 +24,22 @@ Name = Annotated[str, msgspec.Meta(max_length=64, pattern=r"^[!-~]*$(?!\n)")]
 
 
 class SessionBody(msgspec.Struct, forbid_unknown_fields=True):
-    """`ttl`: seconds without a keep-alive after which the session ends. `name`: who this is, for
-    those who look at the locks."""
+    """The session expires after `ttl` seconds without a keepalive. `name` identifies it in lock
+    listings."""
 
     ttl: Ttl = TTL_S
     name: Name = ""
 
 
 class SessionOpened(msgspec.Struct):
-    """`session` is the secret id; `ttl` in seconds."""
+    """`session` is the secret id. `ttl` is in seconds."""
 
     session: str
     ttl: float
 
 
-class Sessions:
-    """Opens, renews and ends sessions; also for the other rooms."""
+class SessionRoutes:
+    """Also opens sessions for the lock and transaction routes."""
 
     def __init__(self, cluster: Cluster, node: str, secret: str) -> None:
         self._cluster = cluster
@@ -51,74 +51,73 @@ class Sessions:
         return [
             Route("POST", "/session", self.open, {
                 "summary": "Open a session",
-                **reads(SessionBody),
-                **answers({200: SessionOpened}, 400, 408, 413, 415, 417),
+                **json_body(SessionBody),
+                **responses({200: SessionOpened}, 400, 408, 413, 415, 417),
             }),
             Route("PUT", "/session/{id}", self.keep_alive, {
                 "summary": "Keep a session alive",
                 "parameters": [identity],
-                **answers({200: SessionOpened}, 400, 404),
+                **responses({200: SessionOpened}, 400, 404),
             }),
             Route("DELETE", "/session/{id}", self.end, {
-                "summary": "End a session: what it holds is let go at once",
+                "summary": "End a session and release its locks",
                 "parameters": [identity],
-                **answers({200: SessionEnded}, 400),
+                **responses({200: SessionEnded}, 400),
             }),
         ]  # fmt: skip
 
-    async def open(self, asked: Asked) -> Answered:
-        asked.parameters()
-        body = asked.json(SessionBody)
-        session, alone = self.draw(asked)
-        ttl_s = await self.open_for(session, body.ttl, body.name, alone=alone)
-        return Answered(SessionOpened(session, ttl_s))
+    async def open(self, request: Request) -> Response:
+        request.parameters()
+        body = request.json(SessionBody)
+        session, private = self.new_id(request)
+        ttl_s = await self.open_for(session, body.ttl, body.name, private=private)
+        return Response(SessionOpened(session, ttl_s))
 
-    async def keep_alive(self, asked: Asked) -> Answered:
-        asked.parameters()
-        session = asked.target.rest or ""
+    async def keep_alive(self, request: Request) -> Response:
+        request.parameters()
+        session = request.target.rest or ""
         ttl_s = await self._cluster.keep_alive(self.principal(session))
-        return Answered(SessionOpened(session, ttl_s))
+        return Response(SessionOpened(session, ttl_s))
 
-    async def end(self, asked: Asked) -> Answered:
-        asked.parameters()
-        if principal := principals.client_of(asked.target.rest or ""):
+    async def end(self, request: Request) -> Response:
+        request.parameters()
+        if principal := principals.client_of(request.target.rest or ""):
             await self._cluster.end_session(principal)
-        return Answered(SessionEnded())
+        return Response(SessionEnded())
 
-    def draw(self, asked: Asked) -> tuple[str, bool]:
-        """A session id, and whether this request alone knows it: with an Idempotency-Key it is the
-        same for the same key and path, and a repetition may be using it."""
-        key = asked.idempotency_key()
+    def new_id(self, request: Request) -> tuple[str, bool]:
+        """Return a session id and whether it is private to this request. An id derived from an
+        Idempotency-Key is not, because a retry may be using it."""
+        key = request.idempotency_key()
         if key:
-            path = f"{asked.target.room}/{paths.decode(asked.target.rest or '')}"
+            path = f"{request.target.resource}/{paths.decode(request.target.rest or '')}"
             return principals.from_key(key, path, self._secret), False
         return secrets.token_hex(principals.ID_BYTES), True
 
-    async def open_for(self, session: str, ttl_s: float, name: str, *, alone: bool) -> float:
-        """Open the session of this id. Raises `CoterieError`; then none stays open that this
-        request `alone` knows of."""
+    async def open_for(self, session: str, ttl_s: float, name: str, *, private: bool) -> float:
+        """Open the session with this id and return its ttl. On failure, end it if `private`."""
         principal = principals.client_of(session)
         try:
             ttl_s = await self._cluster.open_session(principal, ttl_s, name or f"http@{self._node}")
-            if not alone:  # it may have been open for a while
+            if not private:  # it may have been open for a while
                 ttl_s = await self._cluster.keep_alive(principal)
             return ttl_s
         except BaseException:
-            if alone:
+            if private:
                 self._cluster.forget_session(principal)
             raise
 
     @staticmethod
     def principal(session: str) -> int:
-        """The client behind a session id. Raises `Refusal`."""
+        """Return the principal of a session id. Raises `HttpError`."""
         principal = principals.client_of(session)
         if not principal:
             text = "a session id has 32 hexadecimal digits; open a session: POST /session"
-            raise Refusal(404, "SessionExpired", text)
+            raise HttpError(404, "SessionExpired", text)
         return principal
 
 
 class SessionEnded(msgspec.Struct):
-    """The session is no more, whether it was or not."""
+    """The session has ended, or did not exist."""
 
     ended: bool = True

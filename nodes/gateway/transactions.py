@@ -1,8 +1,7 @@
-"""The room /transaction: locks that go together, and deadlocks that are told.
+"""The /transaction routes.
 
-The law: a transaction belongs to a session and ends with it. What was asked for within it is held
-until it ends. A victim of a deadlock has lost everything at that moment; whatever names it is
-answered 409 with the cycle until it is ended.
+A transaction holds its locks until it or its session ends. A deadlock victim loses all its locks at
+once, and its requests get 409 with the cycle until it is ended.
 """
 
 from __future__ import annotations
@@ -13,98 +12,100 @@ from typing import Annotated
 import msgspec
 
 from .cluster import Cluster
-from .errors import Refusal
-from .idempotency import Repetitions
+from .errors import HttpError
+from .idempotency import IdempotencyCache
 from .locks import operation_number
-from .openapi import answers, parameter, reads
-from .routing import Answered, Asked, Route
-from .sessions import TTL_S, Sessions, Ttl
+from .openapi import json_body, parameter, responses
+from .routing import Request, Response, Route
+from .sessions import TTL_S, SessionRoutes, Ttl
 
 
 class TransactionBody(msgspec.Struct, forbid_unknown_fields=True):
-    """Without `session` one of `ttl` seconds is opened; its id is in the answer."""
+    """Without `session`, a session of `ttl` seconds is opened and returned."""
 
     session: str | None = None
     ttl: Ttl = TTL_S
 
 
 class TransactionBegun(msgspec.Struct):
-    """`transaction` is its id: a later one is higher, and of a deadlock the highest dies."""
+    """Transaction ids increase over time. In a deadlock, the highest id is the victim."""
 
     transaction: Annotated[int, msgspec.Meta(ge=1)]
     session: str
 
 
 class TransactionEnded(msgspec.Struct):
-    """Its locks are let go."""
+    """The transaction's locks are released."""
 
     ended: bool = True
 
 
-class Transactions:
-    def __init__(self, cluster: Cluster, sessions: Sessions) -> None:
+class TransactionRoutes:
+    def __init__(self, cluster: Cluster, sessions: SessionRoutes) -> None:
         self._cluster = cluster
         self._sessions = sessions
-        self._repetitions = Repetitions()
+        self._idempotency = IdempotencyCache()
 
     def routes(self) -> Sequence[Route]:
-        number = parameter("id", "of the transaction", type="integer", minimum=1)
-        session = parameter("session", "whose transaction it is", place="query", required=True)
-        abort = parameter("abort", "true: it is ended, victim or not", place="query",
+        number = parameter("id", "the transaction id", type="integer", minimum=1)
+        session = parameter("session", "the owning session's id", place="query", required=True)
+        abort = parameter("abort", "true: end it without reporting a deadlock", place="query",
                           enum=["true", "false"])  # fmt: skip
         return [
             Route("POST", "/transaction", self.begin, {
-                "summary": "Begin a transaction; take its locks by POST /lock/{name}",
-                **reads(TransactionBody),
-                **answers({200: TransactionBegun}, 400, 404, 408, 413, 415, 417),
+                "summary": "Begin a transaction; acquire its locks with POST /lock/{name}",
+                **json_body(TransactionBody),
+                **responses({200: TransactionBegun}, 400, 404, 408, 413, 415, 417),
             }),
             Route("DELETE", "/transaction/{id}", self.end, {
-                "summary": "End a transaction; 409 with the cycle if it was a deadlock's victim",
+                "summary": "End a transaction; 409 with the cycle if it was a deadlock victim",
                 "parameters": [number, session, abort],
-                **answers({200: TransactionEnded}, 400, 404, 409),
+                **responses({200: TransactionEnded}, 400, 404, 409),
             }),
         ]  # fmt: skip
 
-    async def begin(self, asked: Asked) -> Answered:
-        asked.parameters()
-        body = asked.json(TransactionBody)
-        return await self._repetitions.to_its_end(asked, "begin", lambda: self._begin(asked, body))
+    async def begin(self, request: Request) -> Response:
+        request.parameters()
+        body = request.json(TransactionBody)
+        return await self._idempotency.once_shielded(
+            request, "begin", lambda: self._begin(request, body)
+        )
 
-    async def _begin(self, asked: Asked, body: TransactionBody) -> Answered:
-        alone, session = False, body.session
+    async def _begin(self, request: Request, body: TransactionBody) -> Response:
+        private, session = False, body.session
         if session is None:
-            session, alone = self._sessions.draw(asked)
-            await self._sessions.open_for(session, body.ttl, "", alone=alone)
+            session, private = self._sessions.new_id(request)
+            await self._sessions.open_for(session, body.ttl, "", private=private)
         principal = self._sessions.principal(session)
         try:
             number = await self._cluster.begin(principal)
         except BaseException:
-            if alone:
+            if private:
                 self._cluster.forget_session(principal)
             raise
 
         def confirm(written: bool) -> None:
-            if not written and alone:
+            if not written and private:
                 self._cluster.forget_session(principal)
             elif not written:
                 self._cluster.forget_transaction(principal, number)
 
         begun = TransactionBegun(number, session)
-        if asked.idempotency_key():
-            return Answered(begun)  # a repetition may be told of it yet
-        return Answered(begun, confirm=confirm)
+        if request.idempotency_key():
+            return Response(begun)  # keep it: a retry may still fetch this response
+        return Response(begun, confirm=confirm)
 
-    async def end(self, asked: Asked) -> Answered:
-        given = asked.parameters("session", "abort")
-        number = operation_number(asked.target.rest or "", "transaction")
+    async def end(self, request: Request) -> Response:
+        given = request.parameters("session", "abort")
+        number = operation_number(request.target.rest or "", "transaction")
         if "session" not in given:
-            text = "say whose transaction it is: DELETE /transaction/ID?session=…"
-            raise Refusal(400, "BadRequest", text)
+            text = "session is required: DELETE /transaction/ID?session=…"
+            raise HttpError(400, "BadRequest", text)
         if given.get("abort", "false") not in ("true", "false"):
-            raise Refusal(400, "BadRequest", "abort is true or false")
+            raise HttpError(400, "BadRequest", "abort must be true or false")
         principal = self._sessions.principal(given["session"])
         if given.get("abort") == "true":
             await self._cluster.abort(principal, number)
         else:
             await self._cluster.commit(principal, number)
-        return Answered(TransactionEnded())
+        return Response(TransactionEnded())

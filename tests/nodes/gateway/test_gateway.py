@@ -22,17 +22,17 @@ from coterie.clients.errors import (
     Unavailable,
 )
 from coterie.nodes.gateway import guard, page, paths, principals
-from coterie.nodes.gateway.errors import Refusal, refusal_of
-from coterie.nodes.gateway.locks import LockBody, Locks
+from coterie.nodes.gateway.errors import HttpError, to_http_error
+from coterie.nodes.gateway.locks import LockBody, LockRoutes
 from coterie.nodes.gateway.openapi import document
-from coterie.nodes.gateway.queues import Queues
-from coterie.nodes.gateway.routing import Asked
-from coterie.nodes.gateway.sessions import SessionBody, Sessions
+from coterie.nodes.gateway.queues import QueueRoutes
+from coterie.nodes.gateway.routing import Request
+from coterie.nodes.gateway.sessions import SessionBody, SessionRoutes
 
 
 def refused(function: Any, *arguments: Any) -> int:
     """The status of the refusal."""
-    with pytest.raises(Refusal) as caught:
+    with pytest.raises(HttpError) as caught:
         function(*arguments)
     assert caught.value.body["error"] and caught.value.body["message"]
     return caught.value.status
@@ -102,7 +102,7 @@ def test_parameters() -> None:
     assert paths.parameters("prefix=a%2Fb") == {"prefix": "a/b"}
     for query in ("a", "a=1&a=2", "a=1&&b=2", "a=%ff", "&".join(f"k{n}=" for n in range(17))):
         assert refused(paths.parameters, query) == 400
-    asked = Asked("GET", paths.split("/lock?prefix=a&x=1"), {}, b"")
+    asked = Request("GET", paths.split("/lock?prefix=a&x=1"), {}, b"")
     assert refused(asked.parameters, "prefix") == 400
 
 
@@ -133,7 +133,7 @@ HOSTS = {
 
 @pytest.mark.parametrize(("host", "good"), HOSTS.items())
 def test_hosts(host: str, good: bool) -> None:
-    assert guard.host_is_good(host, {"node1"}) is good
+    assert guard.host_is_allowed(host, {"node1"}) is good
 
 
 @pytest.mark.parametrize(
@@ -197,11 +197,11 @@ def test_a_key_leads_to_one_id_per_path_and_secret() -> None:
 
 
 def test_keys() -> None:
-    def asked(key: str) -> Asked:
-        return Asked("POST", paths.split("/session"), {"Idempotency-Key": key}, b"")
+    def asked(key: str) -> Request:
+        return Request("POST", paths.split("/session"), {"Idempotency-Key": key}, b"")
 
     assert asked("0b54-1").idempotency_key() == "0b54-1"
-    assert Asked("POST", paths.split("/session"), {}, b"").idempotency_key() == ""
+    assert Request("POST", paths.split("/session"), {}, b"").idempotency_key() == ""
     for wrong in ("", " ", "a b", "é", "x" * 256, "a\n"):
         assert refused(asked(wrong).idempotency_key) == 400
 
@@ -212,7 +212,7 @@ def test_keys() -> None:
      b'{"ttl":1e999}', b'{"more":1}', b"\xff", b'{"name":"a b"}', b'{"name":"\\n"}', b"[" * 9_000],
 )  # fmt: skip
 def test_wrong_bodies_are_refused(body: bytes) -> None:
-    assert refused(Asked("POST", paths.split("/session"), {}, body).json, SessionBody) == 400
+    assert refused(Request("POST", paths.split("/session"), {}, body).json, SessionBody) == 400
 
 
 @pytest.mark.parametrize(
@@ -220,11 +220,11 @@ def test_wrong_bodies_are_refused(body: bytes) -> None:
     [b'{"timeout":-1}', b'{"timeout":3601}', b'{"shared":1}', b'{"session":1}', b'{"token":1}'],
 )
 def test_wrong_bodies_of_locks_are_refused(body: bytes) -> None:
-    assert refused(Asked("POST", paths.split("/lock/a"), {}, body).json, LockBody) == 400
+    assert refused(Request("POST", paths.split("/lock/a"), {}, body).json, LockBody) == 400
 
 
 def test_no_body_is_an_empty_one() -> None:
-    assert Asked("POST", paths.split("/lock/a"), {}, b"").json(LockBody) == LockBody()
+    assert Request("POST", paths.split("/lock/a"), {}, b"").json(LockBody) == LockBody()
 
 
 @pytest.mark.parametrize(
@@ -237,15 +237,15 @@ def test_no_body_is_an_empty_one() -> None:
     ],
 )  # fmt: skip
 def test_errors_have_a_fitting_status(error: CoterieError, status: int) -> None:
-    refusal = refusal_of(error)
+    refusal = to_http_error(error)
     assert refusal.status == status
     assert ("Retry-After" in refusal.headers) is (status in (429, 503))
     assert refusal.body.get("cycle", []) == getattr(error, "cycle", [])
 
 
 def test_the_document_tells_every_route() -> None:
-    sessions: Any = Sessions(None, "node1", "")  # type: ignore[arg-type]
-    routes = [*sessions.routes(), *Locks(None, sessions).routes()]  # type: ignore[arg-type]
+    sessions: Any = SessionRoutes(None, "node1", "")  # type: ignore[arg-type]
+    routes = [*sessions.routes(), *LockRoutes(None, sessions).routes()]  # type: ignore[arg-type]
     told = document(routes, "1", token=True)
     assert set(told["paths"]) == {"/session", "/session/{id}", "/lock", "/lock/{name}"}
     assert set(told["paths"]["/lock/{name}"]) == {"get", "post", "delete"}
@@ -265,7 +265,7 @@ def test_the_page_loads_nothing() -> None:
 
 def test_a_path_that_is_no_text_is_refused_under_a_key_too() -> None:
     nobody: Any = None
-    asked = Asked("POST", paths.split("/queue/\udcff"), {"Idempotency-Key": "k"}, b"")
-    with pytest.raises(Refusal) as caught:
-        asyncio.run(Queues(nobody).receive(asked))
+    asked = Request("POST", paths.split("/queue/\udcff"), {"Idempotency-Key": "k"}, b"")
+    with pytest.raises(HttpError) as caught:
+        asyncio.run(QueueRoutes(nobody).receive(asked))
     assert caught.value.status == 400

@@ -24,8 +24,8 @@ def test_who_holds_nothing_is_no_victim_to_its_caller() -> None:
     cluster = Cluster()
     client, other = Driven(cluster, plugins=("session", *CONTROL_PLUGINS)), Driven(cluster, 2)
     driver: Any = FakeDriver(client)
-    asked = gateway.Cluster(["tcp://n1:7001"], "http@n1")
-    asked._driver = driver
+    proxy = gateway.Cluster(["tcp://n1:7001"], "http@n1")
+    proxy._driver = driver
 
     def ask(operation: Any) -> Any:
         call = Call("lock", operation, waits=True)
@@ -40,12 +40,12 @@ def test_who_holds_nothing_is_no_victim_to_its_caller() -> None:
             await asyncio.sleep(0)
 
     async def run() -> int:
-        await asked.open_session(ALICE, 30.0, "web")
+        await proxy.open_session(ALICE, 30.0, "web")
         one, two = (ask(BeginTransaction()).transaction for _ in range(2))
         ask(Acquire("a", shared=True, owner=one))
         ask(Acquire("b", owner=two))
-        asking = asked.ask(ALICE, "a", False, 0)
-        waiting = asyncio.create_task(asking.granted(60.0))
+        acquisition = proxy.acquire(ALICE, "a", False, 0)
+        waiting = asyncio.create_task(acquisition.granted(60.0))
         await asyncio.sleep(0)
         ask(Acquire("a", shared=True, owner=two))
         ask(Acquire("b", owner=one))
@@ -106,16 +106,16 @@ def test_of_a_transaction_a_timeout_is_told_once_it_is_undone(
     cluster = Cluster()
     client, holder = Driven(cluster, plugins=("session", *CONTROL_PLUGINS)), Driven(cluster, 2)
     driver: Any = FakeDriver(client)
-    asked = gateway.Cluster(["tcp://n1:7001"], "http@n1")
-    asked._driver = driver
+    proxy = gateway.Cluster(["tcp://n1:7001"], "http@n1")
+    proxy._driver = driver
 
     async def run() -> None:
-        await asked.open_session(ALICE, 30.0, "web")
-        transaction = await asked.begin(ALICE)
+        await proxy.open_session(ALICE, 30.0, "web")
+        transaction = await proxy.begin(ALICE)
         holder.acquire("a")
-        asking = asked.ask(ALICE, "a", False, transaction)
+        acquisition = proxy.acquire(ALICE, "a", False, transaction)
         client.lose = lambda endpoint, frame: True
-        waiting = asyncio.create_task(asking.granted(1e-9))
+        waiting = asyncio.create_task(acquisition.granted(1e-9))
         for _ in range(10):
             await asyncio.sleep(0)
         assert not waiting.done() and cluster.locks() == {"a": 2}
@@ -134,13 +134,13 @@ def test_what_is_free_is_had_however_short_the_time(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(gateway, "RESPONSE_GRACE_S", 60.0, raising=False)
     client = Driven(Cluster(), plugins=("session", *CONTROL_PLUGINS))
     driver: Any = FakeDriver(client)
-    asked = gateway.Cluster(["tcp://n1:7001"], "http@n1")
-    asked._driver = driver
+    proxy = gateway.Cluster(["tcp://n1:7001"], "http@n1")
+    proxy._driver = driver
 
     async def run() -> int:
-        await asked.open_session(ALICE, 30.0, "web")
+        await proxy.open_session(ALICE, 30.0, "web")
         client.lose = lambda endpoint, frame: True
-        waiting = asyncio.create_task(asked.ask(ALICE, "a", False, 0).granted(1e-9))
+        waiting = asyncio.create_task(proxy.acquire(ALICE, "a", False, 0).granted(1e-9))
         for _ in range(10):
             await asyncio.sleep(0)
         client.lose = lambda endpoint, frame: False

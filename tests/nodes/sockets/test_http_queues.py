@@ -18,8 +18,8 @@ import pytest
 import coterie
 from coterie.nodes.gateway import paths
 from coterie.nodes.gateway.cluster import Cluster
-from coterie.nodes.gateway.queues import Queues
-from coterie.nodes.gateway.routing import Asked
+from coterie.nodes.gateway.queues import QueueRoutes
+from coterie.nodes.gateway.routing import Request
 
 from support.http_client import Reply, ask, connect
 from support.processes import until
@@ -201,11 +201,11 @@ def test_an_ack_is_remembered_though_its_caller_hung_up(
     (message,) = receive(nodes[0], name)
     target = paths.split(f"/queue/{name}")._replace(rest=name)
     body = json.dumps({"token": message["token"]}).encode()
-    asked = Asked("POST", target, {"Idempotency-Key": "a1"}, body, message["id"])
+    asked = Request("POST", target, {"Idempotency-Key": "a1"}, body, message["id"])
 
     async def test() -> None:
         gateway = Cluster(cluster.endpoints, "test")
-        queues = Queues(gateway)
+        queues = QueueRoutes(gateway)
         await gateway.queue(name).stats()  # so that it knows whom to ask
         before = asyncio.ensure_future(queues.ack(asked))
         for _ in range(100):  # it has left, and is hardly answered yet
