@@ -1,7 +1,7 @@
-"""A cluster for the client's pure core: the real replica and plugins' machines, no network.
+"""An in-memory cluster for the client core, with a real replica and state machines.
 
-A frame of the client is decoded as a node would and applied at once by whoever leads; its answers
-come back as frames, hints after answers. A test says which of them are lost, repeated or late.
+The leader applies each frame at once and returns responses, then notifications. Tests choose which
+frames are lost, duplicated or delayed.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class Cluster:
         self.dead: list[str] = []
         self.keeps_alive = True
         self.hints: dict[int, list[bytes]] = {}
-        """By client; `Driven.hear` takes them, else they are lost."""
+        """Notifications by client, delivered by `CoreClient.hear`."""
 
     def elect(self, endpoint: str | None) -> None:
         self.leader = endpoint
@@ -159,10 +159,10 @@ class Cluster:
         return Pulsed(alive, kept and alive, leader, self.term, self.time_us, tuple(news))
 
 
-class Driven:
+class CoreClient:
     """A core with a clock of its own, connected to a cluster.
 
-    `lose(endpoint, frame)` true: a frame to a node is lost; `lose_answer` the same on its way
+    `lose(endpoint, frame)` true: a frame to a node is lost; `lose_response` the same on its way
     back. `sent` keeps every frame that left.
     """
 
@@ -173,10 +173,10 @@ class Driven:
         self.done: list[Call] = []
         self.sent: Frames = []
         self.lose: Callable[[str, bytes], bool] = lambda endpoint, frame: False
-        self.lose_answer: Callable[[str, bytes], bool] = lambda endpoint, frame: False
+        self.lose_response: Callable[[str, bytes], bool] = lambda endpoint, frame: False
 
     def exchange(self) -> None:
-        """Frames go back and forth until there is nothing more to say at this instant."""
+        """Exchange frames until none are left, without advancing time."""
         while frames := self.core.flush(self.now):
             for endpoint, frame in frames:
                 self.sent.append((endpoint, frame))
@@ -186,11 +186,11 @@ class Driven:
 
     def arrive(self, endpoint: str, frame: bytes) -> None:
         for answer in self.cluster.handle(endpoint, frame):
-            if not self.lose_answer(endpoint, answer):
+            if not self.lose_response(endpoint, answer):
                 self.core.receive(endpoint, answer, self.now)
 
     def hear(self) -> None:
-        """The hints for this client arrive."""
+        """Deliver this client's notifications."""
         for frame in self.cluster.hints.pop(self.core.client, []):
             self.core.receive(self.cluster.leader or ENDPOINTS[0], frame, self.now)
         self.exchange()
@@ -230,10 +230,9 @@ class Driven:
 
 
 class FakeDriver:
-    """What the objects of a program need of the driver: what they ask is answered at once, and time
-    passes when a test says so."""
+    """A driver whose requests complete at once and whose clock the test advances."""
 
-    def __init__(self, client: Driven) -> None:
+    def __init__(self, client: CoreClient) -> None:
         self.client = client
         self.permits: dict[str, Any] = {}
         self.leader: str | None = None
@@ -269,7 +268,7 @@ class FakeDriver:
     request: Any = Driver.request
 
     def turn(self, seconds: float = 0.0) -> None:
-        """Time passes, and those who wait are told what came of it."""
+        """Advance time and resolve the futures of completed calls."""
         client = self.client
         client.exchange()
         client.pass_time(seconds)

@@ -1,4 +1,4 @@
-"""Asking a node over HTTP in tests: well behaved by `ask`, byte by byte by `raw`."""
+"""HTTP test client: `ask` sends a well-formed request, `raw` sends arbitrary bytes."""
 
 from __future__ import annotations
 

@@ -18,13 +18,13 @@ from coterie.protocols.registry import Registry, builtin, vocabulary
 from coterie.protocols.replica import Replica
 from coterie.protocols.session.messages import Located, Pulsed
 
-from support.client_harness import CLUSTER, ENDPOINTS, Cluster, Driven
+from support.client_harness import CLUSTER, ENDPOINTS, Cluster, CoreClient
 
 PARTITIONS = 6
 
 
 class Attend(Query, frozen=True, tag=3):
-    """A beat of the test's attendant."""
+    """The test plugin's keepalive."""
 
     number: int
 
@@ -38,7 +38,7 @@ class Told(Hint, frozen=True, tag=5):
 
 
 class Attending(Tally):
-    """The counter, with something to attend."""
+    """The counter plugin, extended with keepalives."""
 
     messages = (*Tally.messages, Attend, Attended, Told)
 
@@ -49,9 +49,9 @@ def codec() -> Codec:
     return Codec({name: Vocabulary(**roles) for name, roles in spoken.items()})
 
 
-class Partitioned(Cluster):
-    """Three nodes; partition g is led by `leaders[g]` in `terms[g]`, copies are on all of them.
-    `told` is what leaders were told by attendants, `late` who answers nothing but `Locate`."""
+class PartitionedCluster(Cluster):
+    """Three nodes that replicate every partition. `leaders[g]` leads partition g in `terms[g]`.
+    `told` records the keepalives that leaders received."""
 
     def __init__(self, partitions: int = PARTITIONS) -> None:
         super().__init__()
@@ -149,12 +149,12 @@ class Partitioned(Cluster):
         )  # fmt: skip
 
 
-class Counting(Driven):
+class TallyClient(CoreClient):
     """A client that counts in partitions. Log time passes where there is a leader."""
 
-    cluster: Partitioned
+    cluster: PartitionedCluster
 
-    def __init__(self, cluster: Partitioned, seed: int = 1, **settings: Any) -> None:
+    def __init__(self, cluster: PartitionedCluster, seed: int = 1, **settings: Any) -> None:
         super().__init__(cluster, seed, **settings)
         self.core.set_codec(codec(), ["tally"])
         self.reported: list[Call] = []
@@ -182,12 +182,12 @@ class Counting(Driven):
         return call
 
 
-class Watching:
-    """An attendant that tells leaders a number, and keeps what it hears."""
+class RecordingPlugin:
+    """A client plugin that sends a number in keepalives and records its callbacks."""
 
     plugin = "tally"
 
-    def __init__(self, client: Counting, groups: Iterable[int] = ()) -> None:
+    def __init__(self, client: TallyClient, groups: Iterable[int] = ()) -> None:
         self.client = client
         self.wanted = list(groups)
         self.number = 0

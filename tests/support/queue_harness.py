@@ -1,7 +1,7 @@
-"""Queues for the client's pure core: the real state machine in real replicas, and a plain leader.
+"""An in-memory queue cluster for the client core: real replicas and a simplified leader.
 
-The leader keeps what consumers tell it for a second, leases to the hungry first, tells what it
-leased by hints, and gives back nothing by itself. A test says which frames and hints are lost.
+The leader keeps credit for a second, serves waiting receivers first, and never releases a lease by
+itself. Tests choose which frames and notifications are lost.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ from coterie.protocols.records import COMMANDS, Entry
 from coterie.protocols.registry import Registry, builtin
 from coterie.protocols.replica import MEMORYLESS, Replica
 
-from support.client_harness import CLUSTER, ENDPOINTS, Driven
-from support.partition_harness import Partitioned
+from support.client_harness import CLUSTER, ENDPOINTS, CoreClient
+from support.partition_harness import PartitionedCluster
 
 LEADER_KEEPS_S = 1.0
 PLAIN = queue.QueueSettings()
@@ -51,7 +51,7 @@ class Plain(Replicated):
 
 
 class Consumer(msgspec.Struct):
-    """What a leader keeps of one, by client and number."""
+    """A leader's state for one stream."""
 
     row: queue.Attending
     told: int
@@ -60,7 +60,7 @@ class Consumer(msgspec.Struct):
     """Tokens leased beyond what it knows."""
 
 
-class QueueCluster(Partitioned):
+class QueueCluster(PartitionedCluster):
     """Three nodes with queues in their partitions."""
 
     def __init__(self, partitions: int = 4) -> None:
@@ -76,7 +76,7 @@ class QueueCluster(Partitioned):
         self.waits: dict[int, dict[tuple[int, str, int], int]] = {g: {} for g in groups}
         self.holds_back = False
         """True: leases are proposed, and not applied yet."""
-        self.lose_hint: Callable[[Any], bool] = lambda hint: False
+        self.lose_notification: Callable[[Any], bool] = lambda hint: False
 
     def lead(self, group: int, endpoint: str | None) -> None:
         super().lead(group, endpoint)
@@ -155,7 +155,7 @@ class QueueCluster(Partitioned):
         return queue.Attended(tuple(told))
 
     def work(self, group: int) -> None:
-        """Lease to who is there, the hungry first; say to who waits that it may look."""
+        """Lease messages, to waiting receivers first, and notify waiters."""
         if self.holds_back or self.leaders[group] is None:
             return
         now_us = self.times_us[group]
@@ -174,7 +174,7 @@ class QueueCluster(Partitioned):
                     self._lease(group, client, found, count, wanted == "hungry")
 
     def come(self, group: int) -> None:
-        """Something changed: who waits may look."""
+        """Notify waiters of a change."""
         waits, self.waits[group] = self.waits[group], {}
         for client, name, what in waits:
             self._tell(client, queue.Came(name, what))
@@ -219,7 +219,7 @@ class QueueCluster(Partitioned):
         return queue.Delivered(row.queue, row.consumer, after, tuple(deliveries))
 
     def _tell(self, client: int, hint: Any) -> None:
-        if not self.lose_hint(hint):
+        if not self.lose_notification(hint):
             frames = self.codec.encode_tell("queue", CLUSTER, [hint])
             self.hints.setdefault(client, []).extend(frames)
 
@@ -248,7 +248,7 @@ class QueueCluster(Partitioned):
             replica.machines["queue"].check()  # type: ignore[attr-defined]
 
 
-class User(Driven):
+class QueueClient(CoreClient):
     """A client with queues."""
 
     cluster: QueueCluster
@@ -344,6 +344,6 @@ class User(Driven):
 
 
 def bodies(receiver: Receiver) -> list[bytes]:
-    """What a hand was given."""
+    """Return the bodies that a receiver got."""
     assert isinstance(receiver.result, list), receiver.result
     return [lease.delivery.body for lease in receiver.result]

@@ -1,5 +1,4 @@
-"""What is asked within an owner after a request of it was given up: nothing counts on what a
-`Cancel` under way may take away."""
+"""An owner's requests must not rely on a grant that a pending `Cancel` may remove."""
 
 from __future__ import annotations
 
@@ -33,7 +32,7 @@ from coterie.protocols.lock.messages import (
 from coterie.protocols.lock.resolver import CYCLE_EDGES_MAX
 from coterie.protocols.plugin import Failure
 
-from support.client_harness import ENDPOINTS, Cluster, Driven
+from support.client_harness import ENDPOINTS, Cluster, CoreClient
 
 
 @pytest.fixture
@@ -41,7 +40,7 @@ def cluster() -> Cluster:
     return Cluster()
 
 
-def shared(client: Driven, name: str) -> Call:
+def shared(client: CoreClient, name: str) -> Call:
     call = Call("lock", Acquire(name, shared=True), waits=True)
     client.core.submit(call, client.now)
     client.exchange()
@@ -49,7 +48,7 @@ def shared(client: Driven, name: str) -> Call:
     return call
 
 
-def upgrade(client: Driven, held: Call, timeout: float | None = None) -> Call:
+def upgrade(client: CoreClient, held: Call, timeout: float | None = None) -> Call:
     """Ask for a shared grant to be made exclusive."""
     operation = Upgrade("a", held.result.grant)
     call = Call("lock", operation, waits=True, session=held.session)
@@ -62,7 +61,7 @@ def upgrade(client: Driven, held: Call, timeout: float | None = None) -> Call:
 def test_within_an_owner_a_time_out_waits_until_nothing_is_held(cluster: Cluster) -> None:
     """(seed 950 of the simulator) The next request of the owner would meet a grant that the cancel
     is still to take away."""
-    client = Driven(cluster)
+    client = CoreClient(cluster)
     client.acquire("first")
     call = Call("lock", Acquire("a", owner=7), waits=True, deadline=client.now + 1.0)
     cluster.dead = list(ENDPOINTS)
@@ -76,9 +75,9 @@ def test_within_an_owner_a_time_out_waits_until_nothing_is_held(cluster: Cluster
     assert cluster.locks() == {"first": 1}
 
 
-def test_only_the_victim_of_a_large_circle_loses_its_locks(cluster: Cluster) -> None:
-    """The client takes it from the edges that it is told, which are not all."""
-    client = Driven(cluster)
+def test_only_the_victim_of_a_large_cycle_loses_its_locks(cluster: Cluster) -> None:
+    """The client derives the victim from a partial list of edges."""
+    client = CoreClient(cluster)
 
     def ask(operation: Any) -> Any:
         call = Call("lock", operation, waits=True)
@@ -97,23 +96,23 @@ def test_only_the_victim_of_a_large_circle_loses_its_locks(cluster: Cluster) -> 
 
 
 def test_an_upgrade_that_made_its_owner_a_victim_does_not_just_run_out(cluster: Cluster) -> None:
-    """(seed 1000 of the simulator) The upgrade closes a circle, and costs its owner all it has; the
-    answer is lost with the leader. Who is told that time ran out goes on with the shared grant."""
-    other, client = Driven(cluster), Driven(cluster, seed=2)
+    """The upgrade closes a cycle and aborts its owner, but the response is lost with the leader. A
+    caller that got a timeout would keep using the shared grant."""
+    other, client = CoreClient(cluster), CoreClient(cluster, seed=2)
     before, held = shared(other, "a"), shared(client, "a")
     assert not upgrade(other, before).completed
-    client.lose_answer = lambda endpoint, frame: True
+    client.lose_response = lambda endpoint, frame: True
     call = upgrade(client, held, timeout=1.0)
     client.pass_time(2.0)
     assert cluster.locks() == {"a": 1}
     assert not call.completed, "it is not known what became of the grant"
-    client.lose_answer = lambda endpoint, frame: False
+    client.lose_response = lambda endpoint, frame: False
     client.pass_time(1.5)
     assert isinstance(call.result, Failure) and call.result.code is Code.DEADLOCK
     assert held.session is not None and held.result.grant in held.session.aborted
 
 
-def within(client: Driven, owner: Call, name: str, **settings: Any) -> Call:
+def within(client: CoreClient, owner: Call, name: str, **settings: Any) -> Call:
     """Ask for a lock within a transaction."""
     operation = Acquire(name, owner=owner.result.transaction, **settings)
     call = Call("lock", operation, waits=operation.wait, session=owner.session)
@@ -122,7 +121,7 @@ def within(client: Driven, owner: Call, name: str, **settings: Any) -> Call:
     return call
 
 
-def begun(client: Driven) -> Call:
+def begun(client: CoreClient) -> Call:
     call = Call("lock", BeginTransaction(), waits=True)
     client.core.submit(call, client.now)
     client.exchange()
@@ -130,16 +129,16 @@ def begun(client: Driven) -> Call:
     return call
 
 
-def test_what_a_transaction_asks_next_does_not_overtake_a_cancel(cluster: Cluster) -> None:
-    """Asked again at once, the lock would be found held by the first asking, whose `Cancel`, lost
-    on its way, takes it away later."""
-    client = Driven(cluster)
+def test_a_transactions_next_request_does_not_overtake_a_cancel(cluster: Cluster) -> None:
+    """An immediate retry would get the first request's grant, which the delayed `Cancel` then
+    removes."""
+    client = CoreClient(cluster)
     transaction = begun(client)
-    client.lose_answer = lambda endpoint, frame: True
+    client.lose_response = lambda endpoint, frame: True
     first = within(client, transaction, "a")
     client.lose = lambda endpoint, frame: True
     client.cancel(first)
-    client.lose = client.lose_answer = lambda endpoint, frame: False
+    client.lose = client.lose_response = lambda endpoint, frame: False
     second, other = within(client, transaction, "a"), client.acquire("b")
     assert isinstance(other.result, Granted) and not second.completed
     client.pass_time(1.5)
@@ -148,9 +147,9 @@ def test_what_a_transaction_asks_next_does_not_overtake_a_cancel(cluster: Cluste
     assert cluster.locks() == {"a": 1, "b": 1}
 
 
-def test_what_waits_for_a_cancel_ends_with_it_or_with_the_session(cluster: Cluster) -> None:
-    client = Driven(cluster)
-    transaction, holder = begun(client), Driven(cluster, seed=2)
+def test_a_deferred_call_ends_with_the_cancel_or_the_session(cluster: Cluster) -> None:
+    client = CoreClient(cluster)
+    transaction, holder = begun(client), CoreClient(cluster, seed=2)
     holder.acquire("a")
     first = within(client, transaction, "a")
     cluster.dead = list(ENDPOINTS)
@@ -167,9 +166,9 @@ def test_what_waits_for_a_cancel_ends_with_it_or_with_the_session(cluster: Clust
         assert isinstance(call.result, Failure) and call.result.code is Code.SESSION_EXPIRED
 
 
-def test_what_ran_out_of_time_behind_a_cancel_is_told_after_it(cluster: Cluster) -> None:
-    client = Driven(cluster)
-    transaction, holder = begun(client), Driven(cluster, seed=2)
+def test_a_deferred_call_times_out_after_the_cancel(cluster: Cluster) -> None:
+    client = CoreClient(cluster)
+    transaction, holder = begun(client), CoreClient(cluster, seed=2)
     holder.acquire("a")
     holder.acquire("b")
     first = within(client, transaction, "a")
@@ -189,9 +188,9 @@ def test_what_ran_out_of_time_behind_a_cancel_is_told_after_it(cluster: Cluster)
 def test_a_victim_that_gave_up_its_wait_does_not_just_run_out_of_time(
     cluster: Cluster, asked_first: bool
 ) -> None:
-    """(seed 2742 of the simulator) The hint is of a wait that was given up, whose `Cancel` was
-    lost. Who is told that time ran out goes on with locks that it has no more."""
-    older, younger = Driven(cluster, seed=2), Driven(cluster)
+    """The notification concerns a cancelled wait whose `Cancel` was lost. A caller that got a
+    timeout would keep using locks that it has lost."""
+    older, younger = CoreClient(cluster, seed=2), CoreClient(cluster)
     first, second = begun(older), begun(younger)
     within(older, first, "a")
     within(younger, second, "b")
@@ -216,23 +215,23 @@ def test_a_victim_that_gave_up_its_wait_does_not_just_run_out_of_time(
     assert next_one.result.code in (Code.DEADLOCK, Code.NOT_HELD)
 
 
-def test_what_waited_for_the_cancel_of_a_victim_fails_with_it(cluster: Cluster) -> None:
-    other, client = Driven(cluster), Driven(cluster, seed=2)
+def test_a_victims_deferred_calls_fail(cluster: Cluster) -> None:
+    other, client = CoreClient(cluster), CoreClient(cluster, seed=2)
     before, held = shared(other, "a"), shared(client, "a")
     upgrade(other, before)
-    client.lose_answer = lambda endpoint, frame: True
+    client.lose_response = lambda endpoint, frame: True
     cancelled = upgrade(client, held)
     client.cancel(cancelled)
     again = upgrade(client, held)
     assert not again.completed
-    client.lose_answer = lambda endpoint, frame: False
+    client.lose_response = lambda endpoint, frame: False
     client.pass_time(1.5)
     assert isinstance(again.result, Failure) and again.result.code is Code.DEADLOCK
 
 
-def test_a_victims_next_life_begins_after_the_abort_of_the_last(cluster: Cluster) -> None:
+def test_a_victim_restarts_after_its_abort(cluster: Cluster) -> None:
     """A late `Abort` would let go of what the next one holds under the same id."""
-    client = Driven(cluster)
+    client = CoreClient(cluster)
     first = begun(client).result.transaction
     assert client.core.session is not None
     cluster.refuse = lambda plugin, asked: (
@@ -255,9 +254,9 @@ def test_a_victims_next_life_begins_after_the_abort_of_the_last(cluster: Cluster
 def test_a_parked_wait_of_a_transaction_that_ran_out_ends_with_its_session(
     cluster: Cluster, closes: bool, unsent: bool
 ) -> None:
-    """It is in no table any more, and its caller is told only once it is surely undone."""
-    Driven(cluster, seed=2).acquire("a")
-    client = Driven(cluster)
+    """A parked wait is in no table, and completes only after its cancellation is confirmed."""
+    CoreClient(cluster, seed=2).acquire("a")
+    client = CoreClient(cluster)
     waiting = within(client, begun(client), "a")
     for _ in range(SPAN_MAX + 1):
         client.core.new_sequence()
@@ -281,11 +280,11 @@ def test_a_parked_wait_of_a_transaction_that_ran_out_ends_with_its_session(
 
 @pytest.mark.parametrize("refusal", [None, Code.BUSY, Code.DISK_FULL])
 @pytest.mark.parametrize("kind", [Release, Commit, Abort, GivePermits, Resign])
-def test_what_lets_go_is_sent_until_it_is_confirmed(
+def test_a_release_is_retried_until_confirmed(
     cluster: Cluster, kind: type[Any], refusal: Code | None
 ) -> None:
-    """Whoever let go has nothing left in hand, and could not say it again."""
-    client = Driven(cluster, timeout=2.0)
+    """The caller no longer has the grant and cannot repeat the release."""
+    client = CoreClient(cluster, timeout=2.0)
 
     def ask(operation: Any, **settings: Any) -> Call:
         plugin = "lock" if kind in (Release, Commit, Abort) else "coordination"
@@ -318,10 +317,10 @@ def test_what_lets_go_is_sent_until_it_is_confirmed(
     assert not any(machines["coordination"].store.held.values())
 
 
-# --- two of a kind --------------------------------------------------------------------------------
+# Shared grants and reused ids
 
 
-def asked_by(client: Driven, operation: Any, session: Any, *, send: bool = True) -> Call:
+def asked_by(client: CoreClient, operation: Any, session: Any, *, send: bool = True) -> Call:
     call = Call("lock", operation, waits=True, session=session)
     client.core.submit(call, client.now)
     if send:
@@ -332,13 +331,13 @@ def asked_by(client: Driven, operation: Any, session: Any, *, send: bool = True)
 def test_a_lock_that_two_tasks_of_a_transaction_asked_for_outlives_the_one_that_gave_up(
     cluster: Cluster,
 ) -> None:
-    client, other = Driven(cluster), Driven(cluster, 2)
+    client, other = CoreClient(cluster), CoreClient(cluster, 2)
     begun = asked_by(client, BeginTransaction(), None)
     number, session = begun.result.transaction, begun.session
-    client.lose_answer = lambda endpoint, frame: True
+    client.lose_response = lambda endpoint, frame: True
     first = asked_by(client, Acquire("x", owner=number), session, send=False)
     second = asked_by(client, Acquire("x", owner=number), session)
-    client.lose_answer = lambda endpoint, frame: False
+    client.lose_response = lambda endpoint, frame: False
     client.cancel(first)  # a task that was cancelled before its answer came
     client.pass_time(3.0)
     assert isinstance(second.result, Converted)
@@ -349,8 +348,8 @@ def test_a_lock_that_two_tasks_of_a_transaction_asked_for_outlives_the_one_that_
     assert isinstance(waiting.result, Granted)
 
 
-def test_a_late_hint_takes_nothing_from_the_next_life_of_a_victim(cluster: Cluster) -> None:
-    older, younger = Driven(cluster), Driven(cluster, 2)
+def test_a_late_notification_does_not_abort_a_restarted_victim(cluster: Cluster) -> None:
+    older, younger = CoreClient(cluster), CoreClient(cluster, 2)
     first, second = (asked_by(one, BeginTransaction(), None) for one in (older, younger))
     victim, session = second.result.transaction, second.session
     asked_by(older, Acquire("a", owner=first.result.transaction), first.session)
@@ -368,7 +367,7 @@ def test_a_late_hint_takes_nothing_from_the_next_life_of_a_victim(cluster: Clust
     session.restarts[victim] = grant.sequence
     younger.core._control_calls._check_deadlock(
         waiting, waiting.result
-    )  # a late answer says no more than a hint
+    )  # a late response is ignored too
     for frame in late:
         younger.core.receive(ENDPOINTS[0], frame, younger.now)
     younger.exchange()
@@ -380,7 +379,7 @@ def test_a_notification_that_came_to_a_long_wait_just_given_up_goes_to_another(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("coterie.clients.core.control.calls.SPAN_MAX", 10)
-    clients = [Driven(cluster, number) for number in (1, 2, 3)]
+    clients = [CoreClient(cluster, number) for number in (1, 2, 3)]
     calls = [Call("coordination", WaitCondition("c"), waits=True) for _ in range(2)]
     for client, call in zip(clients, calls, strict=False):
         client.core.submit(call, client.now)
@@ -397,8 +396,8 @@ def test_a_notification_that_came_to_a_long_wait_just_given_up_goes_to_another(
     assert calls[1].completed
 
 
-def test_what_was_given_up_before_it_left_needs_no_more_looks(cluster: Cluster) -> None:
-    client = Driven(cluster)
+def test_a_call_cancelled_before_sending_leaves_no_deadline(cluster: Cluster) -> None:
+    client = CoreClient(cluster)
     client.acquire("a")
     client.core.nodes.leader, client.lose = None, lambda endpoint, frame: True
     call = Call("lock", Acquire("b"), waits=True, deadline=client.now + 1.0)

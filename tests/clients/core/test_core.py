@@ -1,4 +1,4 @@
-"""The client's pure core against the real replica: each rule of its law, one by one."""
+"""The client core's requests, retries and sessions, against a real control group replica."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ from coterie.protocols.session.messages import (
     Pulse,
 )
 
-from support.client_harness import CLUSTER, ENDPOINTS, Cluster, Driven
+from support.client_harness import CLUSTER, ENDPOINTS, Cluster, CoreClient
 
 
 @pytest.fixture
@@ -70,7 +70,7 @@ def asked(cluster: Cluster, kind: type[Any]) -> list[tuple[str, Ask[Any]]]:
 
 def test_the_first_acquire_finds_the_leader_and_opens_a_session(cluster: Cluster) -> None:
     cluster.leader = ENDPOINTS[2]
-    client = Driven(cluster)
+    client = CoreClient(cluster)
     call = client.acquire("a")
     assert isinstance(call.result, Granted)
     assert [e for e, _ in asked(cluster, Locate)] == ENDPOINTS
@@ -81,8 +81,8 @@ def test_the_first_acquire_finds_the_leader_and_opens_a_session(cluster: Cluster
     assert 0 < opening.not_after_us - cluster.time_us <= 300_000_000
 
 
-def test_what_is_submitted_in_one_turn_leaves_in_one_frame(cluster: Cluster) -> None:
-    client = Driven(cluster)
+def test_one_turns_calls_share_a_frame(cluster: Cluster) -> None:
+    client = CoreClient(cluster)
     client.acquire("first")
     del cluster.asks[:]
     calls = [Call("lock", Acquire(f"n{i}")) for i in range(5_000)]
@@ -95,9 +95,9 @@ def test_what_is_submitted_in_one_turn_leaves_in_one_frame(cluster: Cluster) -> 
     assert client.done[-5_000:] == calls
 
 
-def test_a_question_whose_answer_may_be_held_back_is_asked_alone(cluster: Cluster) -> None:
-    """A node holds back one at a time: of several it would answer at once, again and again."""
-    client = Driven(cluster)
+def test_a_long_poll_is_sent_alone(cluster: Cluster) -> None:
+    """A node delays only single queries. Batched long polls would return at once and spin."""
+    client = CoreClient(cluster)
     client.acquire("first")
     for name in "ab":
         asking = InspectElection(name, 0, 700_000)
@@ -107,7 +107,7 @@ def test_a_question_whose_answer_may_be_held_back_is_asked_alone(cluster: Cluste
 
 
 def test_sequences_rise_from_one_and_done_below_is_the_lowest_unfinished(cluster: Cluster) -> None:
-    holder, client = Driven(cluster), Driven(cluster, seed=2)
+    holder, client = CoreClient(cluster), CoreClient(cluster, seed=2)
     holder.acquire("held")
     free, waiting = client.acquire("free"), client.acquire("held")
     lowest = [ask.done_below for _, ask in asked(cluster, Acquire)][-1]
@@ -116,8 +116,8 @@ def test_sequences_rise_from_one_and_done_below_is_the_lowest_unfinished(cluster
     assert asked(cluster, Release)[-1][1].done_below == waiting.sequence
 
 
-def test_a_wait_ends_with_the_hint(cluster: Cluster) -> None:
-    holder, client = Driven(cluster), Driven(cluster, seed=2)
+def test_a_wait_ends_with_the_notification(cluster: Cluster) -> None:
+    holder, client = CoreClient(cluster), CoreClient(cluster, seed=2)
     held, waiting = holder.acquire("a"), client.acquire("a")
     assert not waiting.completed
     holder.release(held)
@@ -126,8 +126,8 @@ def test_a_wait_ends_with_the_hint(cluster: Cluster) -> None:
     assert waiting.result.token > held.result.token
 
 
-def test_a_lost_hint_costs_a_pulse_and_no_more(cluster: Cluster) -> None:
-    holder, client = Driven(cluster), Driven(cluster, seed=2)
+def test_a_lost_notification_costs_a_keepalive_and_no_more(cluster: Cluster) -> None:
+    holder, client = CoreClient(cluster), CoreClient(cluster, seed=2)
     held, waiting = holder.acquire("a"), client.acquire("a")
     holder.release(held)
     cluster.hints.clear()
@@ -137,14 +137,14 @@ def test_a_lost_hint_costs_a_pulse_and_no_more(cluster: Cluster) -> None:
 
 def test_late_news_of_a_wait_is_not_for_the_one_that_followed(cluster: Cluster) -> None:
     """The first wait was granted, and taken away by force, before its caller heard of it."""
-    holder, client = Driven(cluster), Driven(cluster, seed=2)
+    holder, client = CoreClient(cluster), CoreClient(cluster, seed=2)
     held, waiting = holder.acquire("a"), client.acquire("a")
     first = waiting.wait
     holder.release(held)
     late: list[tuple[str, bytes]] = []
-    client.lose_answer = lambda endpoint, frame: late.append((endpoint, frame)) is None
+    client.lose_response = lambda endpoint, frame: late.append((endpoint, frame)) is None
     client.pass_time(0.4)
-    client.lose_answer = lambda endpoint, frame: False
+    client.lose_response = lambda endpoint, frame: False
     forced = Call("lock", ForceRelease("a"))
     holder.core.submit(forced, holder.now)
     holder.exchange()
@@ -157,12 +157,12 @@ def test_late_news_of_a_wait_is_not_for_the_one_that_followed(cluster: Cluster) 
     assert not waiting.completed
 
 
-def test_a_hint_may_come_before_the_answer_that_names_its_wait(cluster: Cluster) -> None:
-    holder, client = Driven(cluster), Driven(cluster, seed=2)
+def test_a_notification_may_come_before_the_answer_that_names_its_wait(cluster: Cluster) -> None:
+    holder, client = CoreClient(cluster), CoreClient(cluster, seed=2)
     held = holder.acquire("a")
     client.acquire("b")
     late: list[tuple[str, bytes]] = []
-    client.lose_answer = lambda endpoint, frame: late.append((endpoint, frame)) is None
+    client.lose_response = lambda endpoint, frame: late.append((endpoint, frame)) is None
     waiting = client.acquire("a")
     holder.release(held)
     client.hear()
@@ -173,7 +173,7 @@ def test_a_hint_may_come_before_the_answer_that_names_its_wait(cluster: Cluster)
 
 
 def test_a_lost_request_is_sent_again_with_its_sequence(cluster: Cluster) -> None:
-    client = Driven(cluster)
+    client = CoreClient(cluster)
     client.acquire("first")
     client.lose = lambda endpoint, frame: True
     call = client.acquire("a")
@@ -186,13 +186,13 @@ def test_a_lost_request_is_sent_again_with_its_sequence(cluster: Cluster) -> Non
 
 
 def test_a_lost_answer_does_not_apply_the_request_twice(cluster: Cluster) -> None:
-    client = Driven(cluster)
+    client = CoreClient(cluster)
     client.acquire("first")
-    client.lose_answer = lambda endpoint, frame: True
+    client.lose_response = lambda endpoint, frame: True
     call = client.acquire("a")
     assert not call.completed
     number = cluster.replica.number
-    client.lose_answer = lambda endpoint, frame: False
+    client.lose_response = lambda endpoint, frame: False
     client.pass_time(1.5)
     assert isinstance(call.result, Granted)
     assert call.result.grant == number
@@ -200,9 +200,9 @@ def test_a_lost_answer_does_not_apply_the_request_twice(cluster: Cluster) -> Non
 
 
 def test_answers_that_come_twice_or_to_nothing_are_ignored(cluster: Cluster) -> None:
-    client, other = Driven(cluster), Driven(cluster, seed=2)
+    client, other = CoreClient(cluster), CoreClient(cluster, seed=2)
     answers: list[bytes] = []
-    client.lose_answer = lambda endpoint, frame: bool(answers.append(frame))
+    client.lose_response = lambda endpoint, frame: bool(answers.append(frame))
     call = client.acquire("a")
     first = call.result
     done = len(client.done)
@@ -216,15 +216,15 @@ def test_answers_that_come_twice_or_to_nothing_are_ignored(cluster: Cluster) -> 
 
 
 def test_junk_is_counted_and_dropped(cluster: Cluster) -> None:
-    client = Driven(cluster)
+    client = CoreClient(cluster)
     for junk in (b"", b"junk", b"cT" + b"\0" * 30):
         client.core.receive(ENDPOINTS[0], junk, client.now)
     assert client.core.dropped == 3
     assert isinstance(client.acquire("a").result, Granted)
 
 
-def test_a_node_that_does_not_lead_names_who_does(cluster: Cluster) -> None:
-    client = Driven(cluster)
+def test_a_follower_redirects_to_the_leader(cluster: Cluster) -> None:
+    client = CoreClient(cluster)
     client.acquire("first")
     cluster.elect(ENDPOINTS[1])
     call = client.acquire("a")
@@ -236,8 +236,8 @@ def test_a_node_that_does_not_lead_names_who_does(cluster: Cluster) -> None:
     assert client.core.nodes.leader == ENDPOINTS[1]
 
 
-def test_a_dead_leader_is_found_out_by_the_pulse(cluster: Cluster) -> None:
-    client = Driven(cluster)
+def test_a_dead_leader_is_found_out_by_the_keepalive(cluster: Cluster) -> None:
+    client = CoreClient(cluster)
     client.acquire("first")
     cluster.dead = [ENDPOINTS[0]]
     cluster.elect(None)
@@ -262,7 +262,7 @@ def test_a_lower_term_does_not_win(cluster: Cluster) -> None:
 def test_a_refusal_that_may_pass_is_retried_after_a_short_pause(
     cluster: Cluster, code: Code
 ) -> None:
-    client = Driven(cluster)
+    client = CoreClient(cluster)
     client.acquire("first")
     refused: list[Any] = []
 
@@ -283,9 +283,8 @@ def test_a_refusal_that_may_pass_is_retried_after_a_short_pause(
 
 
 def test_a_release_outlasts_a_full_disk(cluster: Cluster) -> None:
-    """(seed 54 of the simulator) A node whose disk is full hands over. Its refusal is no answer to
-    a release: the lock would stay held as long as the session lives."""
-    client = Driven(cluster)
+    """A leader with a full disk steps down. Without a retry, the lock would stay held."""
+    client = CoreClient(cluster)
     held = client.acquire("a")
     full = {ENDPOINTS[0]}
 
@@ -304,8 +303,8 @@ def test_a_release_outlasts_a_full_disk(cluster: Cluster) -> None:
     assert cluster.locks() == {}
 
 
-def test_busy_for_too_long_is_told_to_who_does_not_wait(cluster: Cluster) -> None:
-    client = Driven(cluster, timeout=2.0)
+def test_prolonged_busy_fails_a_nonblocking_call(cluster: Cluster) -> None:
+    client = CoreClient(cluster, timeout=2.0)
     client.acquire("first")
     cluster.refuse = lambda plugin, operation: (
         Failure(Code.BUSY, "full") if isinstance(operation, Acquire) else None
@@ -316,13 +315,12 @@ def test_busy_for_too_long_is_told_to_who_does_not_wait(cluster: Cluster) -> Non
     assert not waiting.completed
 
 
-def test_a_limit_of_the_state_is_told_to_who_waits_too(
+def test_a_state_limit_fails_a_blocking_call(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """(seed 19 of the simulator) The machine's refusal is remembered under its sequence: room that
-    comes later is of no use to it."""
+    """The failure is stored under its sequence number, so a retry could never succeed."""
     monkeypatch.setattr(table_module, "WAITS_PER_LOCK_MAX", 1)
-    holder, other, client = (Driven(cluster, seed=seed) for seed in (1, 2, 3))
+    holder, other, client = (CoreClient(cluster, seed=seed) for seed in (1, 2, 3))
     holder.acquire("a")
     other.acquire("a")
     refused = client.acquire("a")
@@ -335,7 +333,7 @@ def test_a_limit_of_the_state_is_told_to_who_waits_too(
 
 def test_a_copy_that_is_refused_leaves_a_wait_alone(cluster: Cluster) -> None:
     """(seed 1623 of the simulator) Its answer says BUSY long after the first copy was queued."""
-    holder, client = Driven(cluster), Driven(cluster, seed=2)
+    holder, client = CoreClient(cluster), CoreClient(cluster, seed=2)
     held, waiting = holder.acquire("a"), client.acquire("a")
     _, copy = client.sent[-1]
     cluster.refuse = lambda plugin, operation: Failure(Code.BUSY)
@@ -352,14 +350,14 @@ def test_a_copy_that_is_refused_leaves_a_wait_alone(cluster: Cluster) -> None:
 
 
 def test_a_try_is_answered_at_once(cluster: Cluster) -> None:
-    holder, client = Driven(cluster), Driven(cluster, seed=2)
+    holder, client = CoreClient(cluster), CoreClient(cluster, seed=2)
     holder.acquire("a")
     tried = client.acquire("a", wait=False)
     assert isinstance(tried.result, Failure) and tried.result.code is Code.WOULD_BLOCK
 
 
 def test_an_acquire_that_runs_out_of_time_leaves_the_queue(cluster: Cluster) -> None:
-    holder, client = Driven(cluster), Driven(cluster, seed=2)
+    holder, client = CoreClient(cluster), CoreClient(cluster, seed=2)
     holder.acquire("a")
     call = client.acquire("a", timeout=0.1)
     client.pass_time(0.09)
@@ -371,10 +369,10 @@ def test_an_acquire_that_runs_out_of_time_leaves_the_queue(cluster: Cluster) -> 
 
 
 def test_a_time_out_is_punctual_though_nobody_answers(cluster: Cluster) -> None:
-    client = Driven(cluster)
+    client = CoreClient(cluster)
     client.acquire("first")
     cluster.dead = list(ENDPOINTS)
-    sent, unsent = client.acquire("a", timeout=1.0), Driven(cluster, seed=2).acquire("b")
+    sent, unsent = client.acquire("a", timeout=1.0), CoreClient(cluster, seed=2).acquire("b")
     client.pass_time(1.3)
     assert isinstance(sent.result, Timeout)
     assert not unsent.completed
@@ -384,7 +382,7 @@ def test_a_time_out_is_punctual_though_nobody_answers(cluster: Cluster) -> None:
 
 
 def test_a_cancelled_acquire_leaves_nothing(cluster: Cluster) -> None:
-    holder, client = Driven(cluster), Driven(cluster, seed=2)
+    holder, client = CoreClient(cluster), CoreClient(cluster, seed=2)
     held = holder.acquire("a")
     waiting = client.acquire("a")
     client.cancel(waiting)
@@ -393,9 +391,9 @@ def test_a_cancelled_acquire_leaves_nothing(cluster: Cluster) -> None:
     assert cluster.locks() == {}
 
 
-def test_a_late_cancel_leaves_who_joined_the_same_wait(cluster: Cluster) -> None:
+def test_a_late_cancel_spares_other_callers_of_the_same_wait(cluster: Cluster) -> None:
     """As a gateway's callers do: one hung up, the next asked for the same session."""
-    holder, client = Driven(cluster), Driven(cluster, seed=2)
+    holder, client = CoreClient(cluster), CoreClient(cluster, seed=2)
     held = holder.acquire("a")
     first, second = (Call("lock", Acquire("a", once=True), waits=True) for _ in range(2))
     client.core.submit(first, client.now)
@@ -413,7 +411,7 @@ def test_a_late_cancel_leaves_who_joined_the_same_wait(cluster: Cluster) -> None
 
 
 def test_an_acquire_cancelled_before_it_left_never_leaves(cluster: Cluster) -> None:
-    client = Driven(cluster)
+    client = CoreClient(cluster)
     call = Call("lock", Acquire("a"), waits=True)
     client.core.submit(call, client.now)
     client.core.cancel(call, client.now)
@@ -423,7 +421,7 @@ def test_an_acquire_cancelled_before_it_left_never_leaves(cluster: Cluster) -> N
 
 
 def test_a_grant_nobody_took_is_released(cluster: Cluster) -> None:
-    client = Driven(cluster)
+    client = CoreClient(cluster)
     call = client.acquire("a")
     assert isinstance(call.result, Granted)
     client.cancel(call)
@@ -434,18 +432,18 @@ def test_a_grant_nobody_took_is_released(cluster: Cluster) -> None:
 def test_cancel_across_a_leader_change_with_a_copy_an_hour_late(
     cluster: Cluster, lost: str
 ) -> None:
-    client = Driven(cluster)
+    client = CoreClient(cluster)
     client.acquire("first")
     if lost == "request":
         client.lose = lambda endpoint, frame: True
     elif lost == "answer":
-        client.lose_answer = lambda endpoint, frame: True
+        client.lose_response = lambda endpoint, frame: True
     call = client.acquire("a")
     copy = client.sent[-1]
     client.cancel(call)
     cluster.dead = [ENDPOINTS[0]]
     cluster.elect(ENDPOINTS[1])
-    client.lose = client.lose_answer = lambda endpoint, frame: False
+    client.lose = client.lose_response = lambda endpoint, frame: False
     client.pass_time(2.0)
     assert cluster.locks() == {"first": 1}
     assert client.core.session is not None and not client.core.session.open
@@ -457,9 +455,9 @@ def test_cancel_across_a_leader_change_with_a_copy_an_hour_late(
 
 
 def test_a_cancel_is_repeated_until_confirmed(cluster: Cluster) -> None:
-    client = Driven(cluster)
+    client = CoreClient(cluster)
     client.acquire("first")
-    client.lose_answer = lambda endpoint, frame: True
+    client.lose_response = lambda endpoint, frame: True
     call = client.acquire("a")
     client.cancel(call)
     client.pass_time(3.0)
@@ -469,8 +467,8 @@ def test_a_cancel_is_repeated_until_confirmed(cluster: Cluster) -> None:
     assert client.core.session is not None and call.sequence in client.core.session.open
 
 
-def test_the_session_lives_as_long_as_the_pulse(cluster: Cluster) -> None:
-    client = Driven(cluster, session_ttl=3.0)
+def test_the_session_lives_as_long_as_the_keepalive(cluster: Cluster) -> None:
+    client = CoreClient(cluster, session_ttl=3.0)
     client.acquire("a")
     session = client.core.session
     assert session is not None
@@ -483,13 +481,13 @@ def test_the_session_lives_as_long_as_the_pulse(cluster: Cluster) -> None:
 
 
 def test_lost_counts_from_the_sending_of_the_confirmed_keep_alive(cluster: Cluster) -> None:
-    client = Driven(cluster, session_ttl=2.0)
+    client = CoreClient(cluster, session_ttl=2.0)
     client.acquire("a")
     session = client.core.session
     assert session is not None
     client.pass_time(1.0)
     late: list[tuple[str, bytes]] = []
-    client.lose_answer = lambda endpoint, frame: late.append((endpoint, frame)) is None
+    client.lose_response = lambda endpoint, frame: late.append((endpoint, frame)) is None
     sent_at = [client.now]
     client.lose = lambda endpoint, frame: bool(sent_at.append(client.now))
     client.pass_time(0.5)
@@ -502,9 +500,9 @@ def test_lost_counts_from_the_sending_of_the_confirmed_keep_alive(cluster: Clust
 
 
 def test_an_opening_answered_late_counts_from_its_sending(cluster: Cluster) -> None:
-    client = Driven(cluster, session_ttl=5.0)
+    client = CoreClient(cluster, session_ttl=5.0)
     late: list[tuple[str, bytes]] = []
-    client.lose_answer = lambda endpoint, frame: (
+    client.lose_response = lambda endpoint, frame: (
         b"n1" not in frame and late.append((endpoint, frame)) is None
     )
     begun = client.now
@@ -517,7 +515,7 @@ def test_an_opening_answered_late_counts_from_its_sending(cluster: Cluster) -> N
 
 
 def test_a_keep_alive_that_was_not_committed_renews_nothing(cluster: Cluster) -> None:
-    client = Driven(cluster, session_ttl=2.0)
+    client = CoreClient(cluster, session_ttl=2.0)
     client.acquire("a")
     session = client.core.session
     cluster.keeps_alive = False
@@ -528,11 +526,11 @@ def test_a_keep_alive_that_was_not_committed_renews_nothing(cluster: Cluster) ->
 
 def test_a_confirmation_read_after_the_deadline_is_too_late(cluster: Cluster) -> None:
     """The program was stopped for a while: the first it sees is the answer, not the timer."""
-    client = Driven(cluster, session_ttl=2.0)
+    client = CoreClient(cluster, session_ttl=2.0)
     client.acquire("a")
     session = client.core.session
     late: list[tuple[str, bytes]] = []
-    client.lose_answer = lambda endpoint, frame: late.append((endpoint, frame)) is None
+    client.lose_response = lambda endpoint, frame: late.append((endpoint, frame)) is None
     client.pass_time(1.0)
     assert late
     client.now += 5.0
@@ -543,31 +541,31 @@ def test_a_confirmation_read_after_the_deadline_is_too_late(cluster: Cluster) ->
 
 
 def test_a_grant_that_comes_after_the_cancel_is_not_taken(cluster: Cluster) -> None:
-    client = Driven(cluster)
+    client = CoreClient(cluster)
     client.acquire("first")
     late: list[tuple[str, bytes]] = []
-    client.lose_answer = lambda endpoint, frame: late.append((endpoint, frame)) is None
+    client.lose_response = lambda endpoint, frame: late.append((endpoint, frame)) is None
     call = client.acquire("a")
     client.cancel(call)
     client.core.receive(*late[0], client.now)
     assert not call.completed
-    client.lose_answer = lambda endpoint, frame: False
+    client.lose_response = lambda endpoint, frame: False
     client.pass_time(2.0)
     assert cluster.locks() == {"first": 1}
     assert not isinstance(call.result, Granted)
 
 
 def test_the_end_of_the_deadline_is_final(cluster: Cluster) -> None:
-    client = Driven(cluster, session_ttl=2.0)
+    client = CoreClient(cluster, session_ttl=2.0)
     held = client.acquire("a")
     session = client.core.session
     assert session is not None
     late: list[tuple[str, bytes]] = []
-    client.lose_answer = lambda endpoint, frame: late.append((endpoint, frame)) is None
+    client.lose_response = lambda endpoint, frame: late.append((endpoint, frame)) is None
     client.pass_time(1.95)
     assert session.lost
     del cluster.asks[:]
-    client.lose_answer = lambda endpoint, frame: False
+    client.lose_response = lambda endpoint, frame: False
     for endpoint, frame in late:  # every renewal is confirmed now, too late
         client.core.receive(endpoint, frame, client.now)
     client.exchange()
@@ -583,7 +581,7 @@ def test_the_end_of_the_deadline_is_final(cluster: Cluster) -> None:
 
 
 def test_a_reader_of_the_clock_on_another_thread_decides_too(cluster: Cluster) -> None:
-    client = Driven(cluster)
+    client = CoreClient(cluster)
     client.acquire("a")
     session = client.core.session
     assert session is not None
@@ -596,9 +594,9 @@ def test_a_reader_of_the_clock_on_another_thread_decides_too(cluster: Cluster) -
 
 
 def test_a_wait_goes_on_in_the_next_session(cluster: Cluster) -> None:
-    holder = Driven(cluster)
+    holder = CoreClient(cluster)
     held = holder.acquire("a")
-    client = Driven(cluster, seed=2, session_ttl=2.0)
+    client = CoreClient(cluster, seed=2, session_ttl=2.0)
     waiting = client.acquire("a")
     cluster.dead = list(ENDPOINTS)
     client.pass_time(30.0)
@@ -613,7 +611,7 @@ def test_a_wait_goes_on_in_the_next_session(cluster: Cluster) -> None:
 
 
 def test_a_notification_that_nobody_waited_for_any_more_goes_to_another(cluster: Cluster) -> None:
-    gone, other, notifier = (Driven(cluster, seed=seed) for seed in (1, 2, 3))
+    gone, other, notifier = (CoreClient(cluster, seed=seed) for seed in (1, 2, 3))
     waits = [Call("coordination", WaitCondition("a"), waits=True) for _ in range(2)]
     for client, call in zip((gone, other), waits, strict=True):
         client.core.submit(call, client.now)
@@ -628,10 +626,10 @@ def test_a_notification_that_nobody_waited_for_any_more_goes_to_another(cluster:
 
 
 @pytest.mark.parametrize("operation", [SetEvent("a"), NotifyCondition("a")])
-def test_what_was_surely_not_done_is_asked_in_the_next_session(
+def test_an_unapplied_call_is_resubmitted_in_the_next_session(
     cluster: Cluster, operation: Any
 ) -> None:
-    client = Driven(cluster, session_ttl=2.0)
+    client = CoreClient(cluster, session_ttl=2.0)
     client.acquire("first")
     session = client.core.session
     cluster.refuse = lambda plugin, operation: Failure(Code.NOT_LEADER)
@@ -648,7 +646,7 @@ def test_what_was_surely_not_done_is_asked_in_the_next_session(
 
 
 def test_a_session_the_cluster_ended_is_lost(cluster: Cluster) -> None:
-    client = Driven(cluster)
+    client = CoreClient(cluster)
     client.acquire("a")
     session = client.core.session
     cluster.expire_everything()
@@ -658,7 +656,7 @@ def test_a_session_the_cluster_ended_is_lost(cluster: Cluster) -> None:
 
 
 def test_a_release_in_a_lost_session_says_so(cluster: Cluster) -> None:
-    client = Driven(cluster)
+    client = CoreClient(cluster)
     call = client.acquire("a")
     cluster.expire_everything()
     released = client.release(call)
@@ -669,12 +667,12 @@ def test_a_release_in_a_lost_session_says_so(cluster: Cluster) -> None:
     assert len(asked(cluster, Release)) == 1
 
 
-def test_an_opening_nobody_answers_is_begun_anew(cluster: Cluster) -> None:
-    client = Driven(cluster, session_ttl=2.0)
-    client.lose_answer = lambda endpoint, frame: b"n1" not in frame  # only Located comes back
+def test_an_opening_nobody_answers_is_begun_again(cluster: Cluster) -> None:
+    client = CoreClient(cluster, session_ttl=2.0)
+    client.lose_response = lambda endpoint, frame: b"n1" not in frame  # only Located comes back
     call = client.acquire("a")
     client.pass_time(5.0)
-    client.lose_answer = lambda endpoint, frame: False
+    client.lose_response = lambda endpoint, frame: False
     client.pass_time(2.0)
     assert isinstance(call.result, Granted)
     session = client.core.session
@@ -685,7 +683,7 @@ def test_an_opening_nobody_answers_is_begun_anew(cluster: Cluster) -> None:
 
 def test_silence_is_unavailable_if_it_never_left(cluster: Cluster) -> None:
     cluster.dead = list(ENDPOINTS)
-    client = Driven(cluster, timeout=2.0)
+    client = CoreClient(cluster, timeout=2.0)
     call = client.acquire("a", wait=False)
     client.pass_time(2.5)
     assert isinstance(call.result, Unavailable)
@@ -698,7 +696,7 @@ def test_silence_is_unavailable_if_it_never_left(cluster: Cluster) -> None:
 
 
 def test_silence_after_sending_is_indeterminate_and_goes_on(cluster: Cluster) -> None:
-    client = Driven(cluster, timeout=2.0, session_ttl=20.0)
+    client = CoreClient(cluster, timeout=2.0, session_ttl=20.0)
     held = client.acquire("a")
     cluster.dead = [ENDPOINTS[0]]
     cluster.elect(None)
@@ -712,7 +710,7 @@ def test_silence_after_sending_is_indeterminate_and_goes_on(cluster: Cluster) ->
 
 
 def test_silence_after_definite_refusals_is_unavailable(cluster: Cluster) -> None:
-    client = Driven(cluster, timeout=2.0, plugins=("lock", "session"))
+    client = CoreClient(cluster, timeout=2.0, plugins=("lock", "session"))
     client.acquire("a")
     cluster.elect(None)
     call = Call("session", KeepAlive())
@@ -727,8 +725,8 @@ def test_silence_after_definite_refusals_is_unavailable(cluster: Cluster) -> Non
     assert asked(cluster, KeepAlive) == []
 
 
-def test_a_release_goes_on_though_its_caller_was_told(cluster: Cluster) -> None:
-    client = Driven(cluster, timeout=2.0)
+def test_a_release_is_retried_after_its_caller_got_an_error(cluster: Cluster) -> None:
+    client = CoreClient(cluster, timeout=2.0)
     held = client.acquire("a")
     cluster.elect(None)
     released = client.release(held)
@@ -741,7 +739,7 @@ def test_a_release_goes_on_though_its_caller_was_told(cluster: Cluster) -> None:
 
 
 def test_silence_to_one_call_alone_ends_too(cluster: Cluster) -> None:
-    client = Driven(cluster, timeout=2.0)
+    client = CoreClient(cluster, timeout=2.0)
     client.acquire("a")
     client.lose = lambda endpoint, frame: b"odd" in frame
     call, waiting = Call("lock", Release("odd", 1)), client.acquire("odd")
@@ -755,7 +753,7 @@ def test_silence_to_one_call_alone_ends_too(cluster: Cluster) -> None:
 
 
 def test_a_query_needs_no_session(cluster: Cluster) -> None:
-    client = Driven(cluster)
+    client = CoreClient(cluster)
     call = Call("lock", Inspect("a"))
     client.core.submit(call, client.now)
     client.exchange()
@@ -766,7 +764,7 @@ def test_a_query_needs_no_session(cluster: Cluster) -> None:
 
 
 def test_a_query_nobody_answers_is_unavailable(cluster: Cluster) -> None:
-    client = Driven(cluster, timeout=1.0)
+    client = CoreClient(cluster, timeout=1.0)
     cluster.leader = None
     call = Call("lock", Inspect("a"))
     client.core.submit(call, client.now)
@@ -776,7 +774,7 @@ def test_a_query_nobody_answers_is_unavailable(cluster: Cluster) -> None:
 
 
 def test_close_ends_the_session_and_every_call(cluster: Cluster) -> None:
-    holder, client = Driven(cluster), Driven(cluster, seed=2)
+    holder, client = CoreClient(cluster), CoreClient(cluster, seed=2)
     holder.acquire("a")
     client.acquire("b")
     waiting = client.acquire("a")
@@ -791,7 +789,7 @@ def test_close_ends_the_session_and_every_call(cluster: Cluster) -> None:
 
 
 def test_close_repeats_the_end_and_gives_up_in_time(cluster: Cluster) -> None:
-    client = Driven(cluster)
+    client = CoreClient(cluster)
     client.acquire("a")
     client.lose = lambda endpoint, frame: True
     client.core.close(client.now, 3.0)
@@ -801,7 +799,7 @@ def test_close_repeats_the_end_and_gives_up_in_time(cluster: Cluster) -> None:
     client.lose = lambda endpoint, frame: False
     client.pass_time(1.0)
     assert client.core.closed and cluster.locks() == {}
-    other = Driven(cluster, seed=3)
+    other = CoreClient(cluster, seed=3)
     other.acquire("a")
     cluster.dead = list(ENDPOINTS)
     other.core.close(other.now, 1.0)
@@ -811,16 +809,16 @@ def test_close_repeats_the_end_and_gives_up_in_time(cluster: Cluster) -> None:
 
 
 def test_close_ends_a_session_that_was_just_being_opened(cluster: Cluster) -> None:
-    client = Driven(cluster)
+    client = CoreClient(cluster)
     late: list[tuple[str, bytes]] = []
-    client.lose_answer = lambda endpoint, frame: (
+    client.lose_response = lambda endpoint, frame: (
         b"n1" not in frame and late.append((endpoint, frame)) is None
     )
     client.acquire("a")
     client.core.close(client.now, 1.0)
     client.exchange()
     assert not client.core.closed
-    client.lose_answer = lambda endpoint, frame: False
+    client.lose_response = lambda endpoint, frame: False
     for endpoint, frame in late:
         client.core.receive(endpoint, frame, client.now)
     client.exchange()
@@ -829,9 +827,9 @@ def test_close_ends_a_session_that_was_just_being_opened(cluster: Cluster) -> No
     assert sessions.sessions == {}
 
 
-def test_what_is_under_way_is_bounded(cluster: Cluster) -> None:
+def test_pending_calls_are_bounded(cluster: Cluster) -> None:
     cluster.dead = list(ENDPOINTS)
-    client = Driven(cluster)
+    client = CoreClient(cluster)
     operation = Acquire("a")
     calls = [Call("lock", operation, waits=True) for _ in range(CALLS_MAX)]
     for call in calls:
@@ -848,7 +846,7 @@ def test_what_is_under_way_is_bounded(cluster: Cluster) -> None:
 
 
 def test_a_long_wait_does_not_fill_the_memory_of_the_cluster(cluster: Cluster) -> None:
-    holder, client = Driven(cluster), Driven(cluster, seed=2)
+    holder, client = CoreClient(cluster), CoreClient(cluster, seed=2)
     held = holder.acquire("a")
     waiting, second = client.acquire("a"), client.acquire("a")
     calls = [Call("lock", Acquire("b", wait=False)) for _ in range(SPAN_MAX + 1)]
@@ -874,8 +872,8 @@ def test_ids_of_clients_differ_and_are_never_zero() -> None:
     assert len(ids) == 100 and 0 not in ids
 
 
-def test_a_lost_wait_that_the_cluster_let_go_is_asked_for_anew(cluster: Cluster) -> None:
-    holder, client = Driven(cluster), Driven(cluster, seed=2)
+def test_a_wait_dropped_by_the_cluster_is_resubmitted(cluster: Cluster) -> None:
+    holder, client = CoreClient(cluster), CoreClient(cluster, seed=2)
     holder.acquire("a")
     waiting = client.acquire("a")
     table: Any = cluster.replica.machines["lock"]
@@ -889,7 +887,7 @@ def test_a_lost_wait_that_the_cluster_let_go_is_asked_for_anew(cluster: Cluster)
 
 
 def test_released_is_what_a_release_gets(cluster: Cluster) -> None:
-    client = Driven(cluster)
+    client = CoreClient(cluster)
     call = client.acquire("a")
     assert client.release(call).result == Released()
     gone = client.release(call)
@@ -925,12 +923,11 @@ def test_a_node_that_answers_at_two_endpoints_is_one_node() -> None:
         (Campaign("e", b"x" * (9 << 20)), TooLarge),
     ],
 )
-def test_what_no_frame_can_say_fails_alone(
+def test_an_unencodable_request_fails_alone(
     cluster: Cluster, operation: Any, error: type[CoterieError]
 ) -> None:
-    """Nor what no node would read: it drops the whole frame. Of what left in its turn nothing waits
-    for it, in the first frame nor when it is repeated."""
-    client = Driven(cluster)
+    """A node would drop the whole frame. The rest of the batch must still be sent and retried."""
+    client = CoreClient(cluster)
     client.acquire("first")
     bad = Call("coordination", operation)
     calls = [Call("coordination", CheckFence(f"f{number}", 1)) for number in range(9)]

@@ -17,29 +17,29 @@ from coterie.protocols.placement.ring import partition_of
 from coterie.protocols.plugin import Failure
 from coterie.protocols.session.messages import Locate, OpenSession
 
-from support.client_harness import ENDPOINTS, Driven
+from support.client_harness import ENDPOINTS, CoreClient
 from support.partition_harness import (
     PARTITIONS,
     Attend,
     Attended,
     Attending,
-    Counting,
-    Partitioned,
+    PartitionedCluster,
+    RecordingPlugin,
+    TallyClient,
     Told,
-    Watching,
 )
 
 
 @pytest.fixture
-def cluster() -> Partitioned:
-    return Partitioned()
+def cluster() -> PartitionedCluster:
+    return PartitionedCluster()
 
 
-def asked(cluster: Partitioned, kind: type[Any]) -> list[tuple[str, Ask[Any]]]:
+def asked(cluster: PartitionedCluster, kind: type[Any]) -> list[tuple[str, Ask[Any]]]:
     return [(e, ask) for e, _, ask in cluster.asks if isinstance(ask.operations[0], kind)]
 
 
-def held(client: Driven) -> int:
+def held(client: CoreClient) -> int:
     """How many calls the client still keeps at partitions."""
     return sum(group.pending() for group in client.core._routes.groups.values())
 
@@ -47,8 +47,8 @@ def held(client: Driven) -> int:
 # --- where a call goes ----------------------------------------------------------------------------
 
 
-def test_a_call_finds_its_partition_without_a_session(cluster: Partitioned) -> None:
-    client = Counting(cluster)
+def test_a_call_finds_its_partition_without_a_session(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster)
     call = Call("tally", AddHere(3), key="orders")
     client.submit(call)
     client.exchange()
@@ -61,8 +61,8 @@ def test_a_call_finds_its_partition_without_a_session(cluster: Partitioned) -> N
     assert client.core.partitions == PARTITIONS
 
 
-def test_the_count_of_partitions_is_unknown_at_first(cluster: Partitioned) -> None:
-    client = Counting(cluster)
+def test_the_count_of_partitions_is_unknown_at_first(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster)
     assert client.core.group_of("orders") == client.core.partitions == 0
     assert client.core.log_time_us(1, client.now) is None
     cluster.partitions = 0
@@ -78,8 +78,8 @@ def test_the_count_of_partitions_is_unknown_at_first(cluster: Partitioned) -> No
     assert client.core.log_time_us(1, client.now) is not None
 
 
-def test_a_cluster_without_partitions_is_told_from_silence(cluster: Partitioned) -> None:
-    client = Counting(cluster, timeout=2.0)
+def test_a_missing_partition_map_is_named_in_the_error(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster, timeout=2.0)
     cluster.partitions = 0
     call = Call("tally", AddHere(1), key="orders")
     client.submit(call)
@@ -90,16 +90,16 @@ def test_a_cluster_without_partitions_is_told_from_silence(cluster: Partitioned)
     assert client.core.deadline() is None
 
 
-def test_there_is_no_partition_beyond_the_last(cluster: Partitioned) -> None:
-    client = Counting(cluster)
+def test_there_is_no_partition_beyond_the_last(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster)
     call = client.add(PARTITIONS + 1)
     assert isinstance(call.result, Failure) and call.result.code is Code.MALFORMED
 
 
-def test_what_is_submitted_in_a_turn_leaves_in_one_frame_for_each_partition(
-    cluster: Partitioned,
+def test_one_turns_calls_share_a_frame_per_partition(
+    cluster: PartitionedCluster,
 ) -> None:
-    client = Counting(cluster)
+    client = TallyClient(cluster)
     client.get(1)
     del cluster.asks[:]
     calls = [Call("tally", AddHere(1), group=1 + i % 2) for i in range(1_000)]
@@ -114,9 +114,9 @@ def test_what_is_submitted_in_a_turn_leaves_in_one_frame_for_each_partition(
 
 
 def test_sequences_are_of_one_counter_and_done_below_of_each_partition(
-    cluster: Partitioned,
+    cluster: PartitionedCluster,
 ) -> None:
-    client = Counting(cluster)
+    client = TallyClient(cluster)
     first = client.add(1)
     cluster.stuck = [2]
     waiting = client.add(2, waits=True)
@@ -130,8 +130,8 @@ def test_sequences_are_of_one_counter_and_done_below_of_each_partition(
     assert list(cluster.replicas[1].windows[client.core.client].answers) == [third.sequence]
 
 
-def test_a_time_bound_is_kept_by_a_retry(cluster: Partitioned) -> None:
-    client = Counting(cluster)
+def test_a_time_bound_is_kept_by_a_retry(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster)
     client.get(3)
     client.lose = lambda endpoint, frame: True
     call = client.add(3)
@@ -144,8 +144,8 @@ def test_a_time_bound_is_kept_by_a_retry(cluster: Partitioned) -> None:
     assert (ask.sequences, ask.not_after_us) == ([call.sequence], bound)
 
 
-def test_log_time_too_old_is_asked_for_first(cluster: Partitioned) -> None:
-    client = Counting(cluster)
+def test_log_time_too_old_is_asked_for_first(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster)
     client.add(1)
     client.pass_time(3_600.0)
     assert client.core.log_time_us(1, client.now) is None
@@ -156,8 +156,8 @@ def test_log_time_too_old_is_asked_for_first(cluster: Partitioned) -> None:
 # --- leaders --------------------------------------------------------------------------------------
 
 
-def test_a_partition_that_moved_is_found_by_the_hint(cluster: Partitioned) -> None:
-    client = Counting(cluster)
+def test_a_moved_partition_is_found_by_redirect(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster)
     client.add(1)
     cluster.lead(1, ENDPOINTS[0])
     call = client.add(1)
@@ -167,8 +167,8 @@ def test_a_partition_that_moved_is_found_by_the_hint(cluster: Partitioned) -> No
     assert client.core._routes.groups[1].term == cluster.terms[1]
 
 
-def test_a_hint_is_enough(cluster: Partitioned) -> None:
-    client = Counting(cluster)
+def test_a_redirect_is_enough(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster)
     client.add(1)
     session = plugin_code("session")
     client.lose = lambda endpoint, frame: frame[4:8] == session
@@ -178,8 +178,8 @@ def test_a_hint_is_enough(cluster: Partitioned) -> None:
     assert call.result == ValueHere(2)
 
 
-def test_a_search_goes_on_when_group_0_needs_it_no_more(cluster: Partitioned) -> None:
-    client = Counting(cluster)
+def test_a_search_goes_on_when_group_0_needs_it_no_more(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster)
     client.add(1)
     cluster.lead(1, None)
     waiting = client.add(1, waits=True)
@@ -193,8 +193,8 @@ def test_a_search_goes_on_when_group_0_needs_it_no_more(cluster: Partitioned) ->
     assert waiting.completed
 
 
-def test_a_node_without_a_copy_sends_the_client_searching(cluster: Partitioned) -> None:
-    client = Counting(cluster)
+def test_a_node_without_a_copy_sends_the_client_searching(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster)
     client.add(1)
     cluster.homeless = [ENDPOINTS[1]]
     cluster.lead(1, ENDPOINTS[2])
@@ -203,8 +203,8 @@ def test_a_node_without_a_copy_sends_the_client_searching(cluster: Partitioned) 
     assert call.result == ValueHere(2)
 
 
-def test_a_leader_that_steps_down_and_is_elected_again(cluster: Partitioned) -> None:
-    client = Counting(cluster)
+def test_a_leader_that_steps_down_and_is_elected_again(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster)
     client.add(1)
     cluster.lead(1, None)
     calls = [client.add(1, waits=True) for _ in range(5)]
@@ -215,8 +215,8 @@ def test_a_leader_that_steps_down_and_is_elected_again(cluster: Partitioned) -> 
     assert [call.result for call in calls] == [ValueHere(2 + i) for i in range(5)]
 
 
-def test_many_partitions_move_at_once_and_one_search_finds_all(cluster: Partitioned) -> None:
-    client = Counting(cluster)
+def test_many_partitions_move_at_once_and_one_search_finds_all(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster)
     for group in range(1, PARTITIONS + 1):
         client.add(group)
     gone = cluster.kill(ENDPOINTS[1])
@@ -236,17 +236,17 @@ def test_many_partitions_move_at_once_and_one_search_finds_all(cluster: Partitio
     assert len(asked(cluster, Locate)) <= 9
 
 
-def test_what_moved_on_is_not_sent_a_third_time_for_a_late_refusal(cluster: Partitioned) -> None:
-    client = Counting(cluster)
+def test_a_late_rejection_causes_no_third_copy(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster)
     client.add(1)
     late: list[tuple[str, bytes]] = []
     cluster.lead(1, ENDPOINTS[2])
-    client.lose_answer = lambda endpoint, frame: late.append((endpoint, frame)) is None
+    client.lose_response = lambda endpoint, frame: late.append((endpoint, frame)) is None
     calls = [Call("tally", AddHere(1), group=1, waits=True) for _ in range(10)]
     client.submit(*calls)
     client.exchange()
     cluster.stuck = [1]
-    client.lose_answer = lambda endpoint, frame: False
+    client.lose_response = lambda endpoint, frame: False
     client.core._on_leaders(ENDPOINTS[2], ((1, cluster.terms[1], 0),), 0, client.now)
     client.exchange()
     assert [e for e, _ in asked(cluster, AddHere)][-2:] == [ENDPOINTS[1], ENDPOINTS[2]]
@@ -260,8 +260,8 @@ def test_what_moved_on_is_not_sent_a_third_time_for_a_late_refusal(cluster: Part
     assert all(type(call.result) is ValueHere for call in calls) and cluster.total(1) == 11
 
 
-def test_the_others_do_not_notice_one_leaders_death(cluster: Partitioned) -> None:
-    client = Counting(cluster)
+def test_the_others_do_not_notice_one_leaders_death(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster)
     for group in range(1, PARTITIONS + 1):
         client.add(group)
     gone = cluster.kill(ENDPOINTS[1])
@@ -273,8 +273,8 @@ def test_the_others_do_not_notice_one_leaders_death(cluster: Partitioned) -> Non
     assert [client.add(group).result for group in others] == [ValueHere(3)] * len(others)
 
 
-def test_the_search_for_a_partition_slows_down(cluster: Partitioned) -> None:
-    client = Counting(cluster)
+def test_the_search_for_a_partition_slows_down(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster)
     client.add(1)
     cluster.lead(1, None)
     call = client.add(1, waits=True)
@@ -290,8 +290,8 @@ def test_the_search_for_a_partition_slows_down(cluster: Partitioned) -> None:
     assert cluster.asks == [] and client.core.deadline() is None
 
 
-def test_a_lower_term_does_not_win(cluster: Partitioned) -> None:
-    client = Counting(cluster)
+def test_a_lower_term_does_not_win(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster)
     client.add(1)
     client.core._on_leaders(ENDPOINTS[2], ((1, 5, 0),), 0, client.now)
     client.core._on_leaders(ENDPOINTS[0], ((1, 4, 0),), 0, client.now)
@@ -301,8 +301,8 @@ def test_a_lower_term_does_not_win(cluster: Partitioned) -> None:
     )
 
 
-def test_a_leader_met_at_two_endpoints_is_one(cluster: Partitioned) -> None:
-    client = Counting(cluster)
+def test_a_leader_met_at_two_endpoints_is_one(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster)
     client.add(1)
     cluster.stuck = [1]
     client.add(1, waits=True)
@@ -316,21 +316,23 @@ def test_a_leader_met_at_two_endpoints_is_one(cluster: Partitioned) -> None:
 # --- exactly once ---------------------------------------------------------------------------------
 
 
-def test_a_lost_answer_does_not_apply_the_request_twice(cluster: Partitioned) -> None:
-    client = Counting(cluster)
+def test_a_lost_answer_does_not_apply_the_request_twice(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster)
     client.get(1)
-    client.lose_answer = lambda endpoint, frame: True
+    client.lose_response = lambda endpoint, frame: True
     call = client.add(1, 5)
     assert cluster.total(1) == 5 and not call.completed
-    client.lose_answer = lambda endpoint, frame: False
+    client.lose_response = lambda endpoint, frame: False
     client.pass_time(2.0)
     assert call.result == ValueHere(5) and cluster.total(1) == 5
 
 
-def test_answers_and_requests_that_come_twice_or_late_do_nothing(cluster: Partitioned) -> None:
-    client = Counting(cluster)
+def test_answers_and_requests_that_come_twice_or_late_do_nothing(
+    cluster: PartitionedCluster,
+) -> None:
+    client = TallyClient(cluster)
     answers: list[tuple[str, bytes]] = []
-    client.lose_answer = lambda endpoint, frame: bool(answers.append((endpoint, frame)))
+    client.lose_response = lambda endpoint, frame: bool(answers.append((endpoint, frame)))
     call = client.add(1)
     copy = client.sent[-1]
     done = len(client.done)
@@ -347,8 +349,8 @@ def test_answers_and_requests_that_come_twice_or_late_do_nothing(cluster: Partit
 
 
 @pytest.mark.parametrize("code", [Code.BUSY, Code.LEADER_LOST, Code.NOT_LEADER])
-def test_a_refusal_that_may_pass_is_retried(cluster: Partitioned, code: Code) -> None:
-    client = Counting(cluster)
+def test_a_refusal_that_may_pass_is_retried(cluster: PartitionedCluster, code: Code) -> None:
+    client = TallyClient(cluster)
     client.add(1)
     refused: list[Any] = []
 
@@ -366,8 +368,8 @@ def test_a_refusal_that_may_pass_is_retried(cluster: Partitioned, code: Code) ->
     assert [ask.sequences for _, ask in asked(cluster, AddHere)][-4:] == [[call.sequence]] * 4
 
 
-def test_busy_for_too_long_is_told_to_who_does_not_wait(cluster: Partitioned) -> None:
-    client = Counting(cluster, timeout=2.0)
+def test_prolonged_busy_fails_a_nonblocking_call(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster, timeout=2.0)
     client.add(1)
     full = [True]
     cluster.refuse = lambda plugin, operation: (
@@ -383,8 +385,8 @@ def test_busy_for_too_long_is_told_to_who_does_not_wait(cluster: Partitioned) ->
     assert waiting.result == ValueHere(2)
 
 
-def test_what_is_refused_again_and_again_is_sent_less_often(cluster: Partitioned) -> None:
-    client = Counting(cluster)
+def test_repeated_rejections_back_off(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster)
     client.add(1)
     cluster.refuse = lambda plugin, operation: (
         Failure(Code.BUSY) if isinstance(operation, AddHere) else None
@@ -410,23 +412,23 @@ def test_what_is_refused_again_and_again_is_sent_less_often(cluster: Partitioned
     assert call.completed, "the pauses begin anew"
 
 
-def test_what_is_sent_again_keeps_its_order(cluster: Partitioned) -> None:
-    client = Counting(cluster)
+def test_retries_keep_their_order(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster)
     client.add(1)
     cluster.refuse = lambda plugin, operation: Failure(Code.BUSY)
     late: list[tuple[str, bytes]] = []
-    client.lose_answer = lambda endpoint, frame: late.append((endpoint, frame)) is None
+    client.lose_response = lambda endpoint, frame: late.append((endpoint, frame)) is None
     calls = [client.add(1, waits=True) for _ in range(3)]
     for endpoint, frame in reversed(late):
         client.core.receive(endpoint, frame, client.now)
-    client.lose_answer = lambda endpoint, frame: False
+    client.lose_response = lambda endpoint, frame: False
     cluster.refuse = lambda plugin, operation: None
     client.pass_time(0.2)
     assert asked(cluster, AddHere)[-1][1].sequences == [call.sequence for call in calls]
 
 
-def test_what_alone_is_lost_is_repeated_after_a_second(cluster: Partitioned) -> None:
-    client = Counting(cluster)
+def test_a_single_lost_request_is_resent_after_a_second(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster)
     client.add(1)
     client.lose = lambda endpoint, frame: True
     call = client.add(1, waits=True)
@@ -441,8 +443,8 @@ def test_what_alone_is_lost_is_repeated_after_a_second(cluster: Partitioned) -> 
     assert call.completed
 
 
-def test_too_late_and_surely_not_done_is_asked_anew(cluster: Partitioned) -> None:
-    client = Counting(cluster)
+def test_an_expired_unapplied_call_is_resubmitted(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster)
     client.add(1)
     cluster.times_us[1] += 70_000_000
     call = client.add(1)
@@ -453,13 +455,13 @@ def test_too_late_and_surely_not_done_is_asked_anew(cluster: Partitioned) -> Non
     assert late[1].not_after_us < done[1].not_after_us
 
 
-def test_too_late_and_perhaps_done_is_indeterminate(cluster: Partitioned) -> None:
-    client = Counting(cluster)
+def test_too_late_and_perhaps_done_is_indeterminate(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster)
     client.add(1)
-    client.lose_answer = lambda endpoint, frame: True
+    client.lose_response = lambda endpoint, frame: True
     call = client.add(1)
     assert cluster.total(1) == 2
-    client.lose_answer = lambda endpoint, frame: False
+    client.lose_response = lambda endpoint, frame: False
     cluster.times_us[1] += 70_000_000
     client.pass_time(2.0)
     assert isinstance(call.result, Indeterminate)
@@ -469,8 +471,8 @@ def test_too_late_and_perhaps_done_is_indeterminate(cluster: Partitioned) -> Non
 # --- time -----------------------------------------------------------------------------------------
 
 
-def test_silence_is_unavailable_if_it_never_left(cluster: Partitioned) -> None:
-    client = Counting(cluster, timeout=2.0)
+def test_silence_is_unavailable_if_it_never_left(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster, timeout=2.0)
     cluster.leaders[1] = None
     call = client.add(1)
     client.pass_time(2.5)
@@ -482,8 +484,8 @@ def test_silence_is_unavailable_if_it_never_left(cluster: Partitioned) -> None:
     assert asked(cluster, AddHere) == []
 
 
-def test_silence_after_sending_is_indeterminate_and_goes_on(cluster: Partitioned) -> None:
-    client = Counting(cluster, timeout=2.0)
+def test_silence_after_sending_is_indeterminate_and_goes_on(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster, timeout=2.0)
     client.add(1)
     cluster.kill(ENDPOINTS[1])
     call, waiting = client.add(1), client.add(1, waits=True)
@@ -499,8 +501,8 @@ def test_silence_after_sending_is_indeterminate_and_goes_on(cluster: Partitioned
     assert waiting.result == ValueHere(3)
 
 
-def test_silence_after_definite_refusals_is_unavailable(cluster: Partitioned) -> None:
-    client = Counting(cluster, timeout=2.0)
+def test_silence_after_definite_refusals_is_unavailable(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster, timeout=2.0)
     client.add(1)
     cluster.lead(1, None)
     call = client.add(1)
@@ -512,8 +514,8 @@ def test_silence_after_definite_refusals_is_unavailable(cluster: Partitioned) ->
     assert cluster.total(1) == 1
 
 
-def test_silence_to_one_call_alone_ends_too(cluster: Partitioned) -> None:
-    client = Counting(cluster, timeout=2.0)
+def test_silence_to_one_call_alone_ends_too(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster, timeout=2.0)
     client.add(1)
     client.lose = lambda endpoint, frame: b"\xcd\x03\xe7" in frame  # 999
     call = client.add(1, 999)
@@ -527,8 +529,10 @@ def test_silence_to_one_call_alone_ends_too(cluster: Partitioned) -> None:
     assert isinstance(call.result, Indeterminate) and "answers others" in str(call.result)
 
 
-def test_a_leader_that_never_answers_such_calls_may_not_know_them(cluster: Partitioned) -> None:
-    client = Counting(cluster, timeout=2.0)
+def test_a_leader_that_never_answers_such_calls_may_not_know_them(
+    cluster: PartitionedCluster,
+) -> None:
+    client = TallyClient(cluster, timeout=2.0)
     cluster.stuck = [1]
     call = client.add(1)
     client.pass_time(2.5)
@@ -537,8 +541,8 @@ def test_a_leader_that_never_answers_such_calls_may_not_know_them(cluster: Parti
     )
 
 
-def test_a_deadline_ends_a_wait_and_tells_what_is_known(cluster: Partitioned) -> None:
-    client = Counting(cluster)
+def test_a_deadline_ends_a_wait_and_tells_what_is_known(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster)
     client.add(1)
     cluster.stuck = [1]
     cluster.leaders[2] = None
@@ -554,8 +558,8 @@ def test_a_deadline_ends_a_wait_and_tells_what_is_known(cluster: Partitioned) ->
     assert isinstance(unsent.result, Timeout) and isinstance(asking.result, Timeout)
 
 
-def test_a_caller_who_goes_leaves_the_call_to_finish(cluster: Partitioned) -> None:
-    client = Counting(cluster)
+def test_a_caller_who_goes_leaves_the_call_to_finish(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster)
     client.add(1)
     cluster.stuck = [1]
     call = client.add(1)
@@ -569,8 +573,8 @@ def test_a_caller_who_goes_leaves_the_call_to_finish(cluster: Partitioned) -> No
     assert not never.completed and cluster.total(1) == 2
 
 
-def test_a_call_with_done_is_answered_by_it_within_the_turn(cluster: Partitioned) -> None:
-    client = Counting(cluster)
+def test_a_call_with_done_is_answered_by_it_within_the_turn(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster)
     seen: list[Any] = []
 
     def done(call: Call) -> None:
@@ -584,8 +588,8 @@ def test_a_call_with_done_is_answered_by_it_within_the_turn(cluster: Partitioned
     assert client.done == []
 
 
-def test_what_is_under_way_is_bounded(cluster: Partitioned) -> None:
-    client = Counting(cluster)
+def test_pending_calls_are_bounded(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster)
     client.add(1)
     cluster.stuck = [1]
     for _ in range(2):
@@ -595,8 +599,8 @@ def test_what_is_under_way_is_bounded(cluster: Partitioned) -> None:
         client.submit(Call("tally", AddHere(1), group=2))
 
 
-def test_a_session_and_partitions_live_side_by_side(cluster: Partitioned) -> None:
-    client = Counting(cluster, session_ttl=3.0)
+def test_a_session_and_partitions_live_side_by_side(cluster: PartitionedCluster) -> None:
+    client = TallyClient(cluster, session_ttl=3.0)
     lock = client.acquire("a")
     session = client.core.session
     assert client.add(1).result == ValueHere(1)
@@ -610,18 +614,18 @@ def test_a_session_and_partitions_live_side_by_side(cluster: Partitioned) -> Non
     assert stalled.completed
 
 
-# --- attendants -----------------------------------------------------------------------------------
+# --- client plugins -------------------------------------------------------------------------------
 
 
-def attended(cluster: Partitioned, *groups: int) -> tuple[Counting, Watching]:
-    client = Counting(cluster)
-    watching = Watching(client, groups)
+def attended(cluster: PartitionedCluster, *groups: int) -> tuple[TallyClient, RecordingPlugin]:
+    client = TallyClient(cluster)
+    watching = RecordingPlugin(client, groups)
     client.core.add_plugin(watching)
     client.exchange()
     return client, watching
 
 
-def test_an_attendant_beats_where_it_wants_to(cluster: Partitioned) -> None:
+def test_a_plugin_sends_keepalives_to_its_partitions(cluster: PartitionedCluster) -> None:
     client, watching = attended(cluster, 1, 2)
     client.pass_time(3.0)
     beats = [(endpoint, group) for endpoint, group, _ in cluster.told]
@@ -640,7 +644,7 @@ def test_an_attendant_beats_where_it_wants_to(cluster: Partitioned) -> None:
         client.core.add_plugin(watching)
 
 
-def test_a_beat_wanted_soon_leaves_with_the_turn(cluster: Partitioned) -> None:
+def test_a_keepalive_wanted_soon_leaves_with_the_turn(cluster: PartitionedCluster) -> None:
     client, watching = attended(cluster, 1)
     client.pass_time(1.0)
     watching.number = 5
@@ -650,7 +654,7 @@ def test_a_beat_wanted_soon_leaves_with_the_turn(cluster: Partitioned) -> None:
     assert cluster.told == [(cluster.leaders[1], 1, Attend(5))]
 
 
-def test_a_new_leader_is_told_at_once(cluster: Partitioned) -> None:
+def test_a_new_leader_gets_a_keepalive_at_once(cluster: PartitionedCluster) -> None:
     client, watching = attended(cluster, 1)
     client.pass_time(1.0)
     cluster.kill(ENDPOINTS[1])
@@ -663,7 +667,7 @@ def test_a_new_leader_is_told_at_once(cluster: Partitioned) -> None:
     assert watching.heard[-1][1] == cluster.terms[1]
 
 
-def test_a_leader_that_becomes_known_is_told_with_the_turn(cluster: Partitioned) -> None:
+def test_a_discovered_leader_gets_a_keepalive_in_that_turn(cluster: PartitionedCluster) -> None:
     client, _ = attended(cluster, 1)
     client.pass_time(1.0)
     cluster.lead(1, ENDPOINTS[2])
@@ -673,8 +677,8 @@ def test_a_leader_that_becomes_known_is_told_with_the_turn(cluster: Partitioned)
     assert cluster.told == [(ENDPOINTS[2], 1, Attend(0))]
 
 
-def test_a_leader_elected_again_is_told_at_once(cluster: Partitioned) -> None:
-    """Its memory of attendants is gone with its term."""
+def test_a_reelected_leader_gets_a_keepalive_at_once(cluster: PartitionedCluster) -> None:
+    """A leader's soft state ends with its term."""
     client, watching = attended(cluster, 1)
     client.pass_time(1.0)
     cluster.lead(1, None)
@@ -684,7 +688,7 @@ def test_a_leader_elected_again_is_told_at_once(cluster: Partitioned) -> None:
     assert watching.leaders[-1] == (1, cluster.terms[1])
 
 
-def test_what_an_attendant_gathers_leaves_with_the_turn(cluster: Partitioned) -> None:
+def test_a_plugins_batch_is_sent_in_that_turn(cluster: PartitionedCluster) -> None:
     client, watching = attended(cluster)
     client.get(1)
     call = Call("tally", AddHere(1), group=1)
@@ -697,7 +701,7 @@ def test_what_an_attendant_gathers_leaves_with_the_turn(cluster: Partitioned) ->
     assert client.done[-1] is caller and caller.result == ValueHere(8)
 
 
-def test_hints_and_deadlines_reach_the_attendant(cluster: Partitioned) -> None:
+def test_notifications_and_deadlines_reach_the_plugin(cluster: PartitionedCluster) -> None:
     client, watching = attended(cluster)
     for frame in cluster.codec.encode_tell("tally", 77, [Told(3)]):
         client.core.receive(ENDPOINTS[0], frame, client.now)
@@ -711,7 +715,7 @@ def test_hints_and_deadlines_reach_the_attendant(cluster: Partitioned) -> None:
 # --- the end --------------------------------------------------------------------------------------
 
 
-def test_close_without_anything_open_is_over_at_once(cluster: Partitioned) -> None:
+def test_close_without_anything_open_is_over_at_once(cluster: PartitionedCluster) -> None:
     client, _ = attended(cluster, 1)
     client.pass_time(1.0)
     client.core.close(client.now, 2.0)
@@ -721,7 +725,7 @@ def test_close_without_anything_open_is_over_at_once(cluster: Partitioned) -> No
         client.submit(Call("tally", AddHere(1), group=1))
 
 
-def test_an_answer_to_last_words_may_be_followed_by_another(cluster: Partitioned) -> None:
+def test_a_final_request_may_be_followed_by_another(cluster: PartitionedCluster) -> None:
     client, watching = attended(cluster)
     client.add(1)
 
@@ -734,7 +738,7 @@ def test_an_answer_to_last_words_may_be_followed_by_another(cluster: Partitioned
     assert client.core.closed and (cluster.total(1), cluster.total(2)) == (2, 10)
 
 
-def test_last_words_are_waited_for(cluster: Partitioned) -> None:
+def test_close_waits_for_final_requests(cluster: PartitionedCluster) -> None:
     client, watching = attended(cluster)
     client.add(1)
     cluster.stuck = [2]
@@ -758,7 +762,7 @@ def test_last_words_are_waited_for(cluster: Partitioned) -> None:
     assert client.core.deadline() is None or client.core._close_by < float("inf")
 
 
-def test_a_client_whose_cluster_is_gone_closes_in_time(cluster: Partitioned) -> None:
+def test_a_client_whose_cluster_is_gone_closes_in_time(cluster: PartitionedCluster) -> None:
     client, watching = attended(cluster, 1)
     client.add(1)
     ended: list[Any] = []

@@ -1,4 +1,4 @@
-"""The client reads at one node: which, when another is asked, and that each is answered once."""
+"""Reads at a node: sticky routing, hedging and failover."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ def test_clients_read_at_different_nodes_of_those_given() -> None:
     assert nodes == set(NODES[:2])
 
 
-def test_what_leads_to_nothing_is_not_taken_for_a_sign_of_the_leader() -> None:
+def test_a_read_response_is_no_sign_of_the_leader() -> None:
     """Answers of any node say nothing of who leads group 0."""
     reader = Reader()
     reader.read("a")
@@ -132,7 +132,7 @@ def test_a_busy_node_is_asked_again_after_a_pause() -> None:
     assert call.result == Entry(3, b"v")
 
 
-def test_other_failures_are_told() -> None:
+def test_other_failures_are_reported() -> None:
     reader = Reader()
     [call] = reader.read("a")
     [(node, sequences, _)] = reader.flush()
@@ -154,7 +154,7 @@ def test_a_silent_node_is_left_for_another() -> None:
     assert reader.flush()[0][0] == other
 
 
-def test_a_read_that_a_living_node_owes_is_asked_of_another_too() -> None:
+def test_a_slow_read_is_hedged() -> None:
     reader = Reader()
     [owed] = reader.read("owed")
     [(node, owing, _)] = reader.flush()
@@ -182,7 +182,7 @@ def test_a_cluster_silent_for_too_long_is_unavailable() -> None:
     assert reader.caches.deadline() is None
 
 
-def test_what_nobody_waits_for_is_asked_no_more() -> None:
+def test_a_cancelled_read_is_not_retried() -> None:
     reader = Reader()
     first, second = reader.read("a", "b")
     reader.caches.cancel(first, reader.now)
@@ -220,7 +220,7 @@ def test_closing_ends_every_read() -> None:
 def test_a_write_near_that_is_answered_after_the_client_closed_reaches_its_caller(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Also where so much is under way that the homes cannot be told that nothing is held."""
+    """Even when the call limit prevents releasing the leases."""
     client = Reader()
     client.core._on_leaders(NODES[0], [(1, 5, 1_000_000)], 1, client.now)
     client.caches.shelf("c", 10)
@@ -252,7 +252,7 @@ def test_only_so_many_caches_have_near_lines(monkeypatch: pytest.MonkeyPatch) ->
     assert caches.cacher is not None and caches.cacher.status()["capacity"] == 20
 
 
-def test_a_write_outlives_the_shelf_it_was_begun_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_write_outlives_its_near_cache(monkeypatch: pytest.MonkeyPatch) -> None:
     cacher = Cacher("me", lambda: 0.0, lambda name: 1)
     cacher.shelf("a", 10)
     cacher.unshelve("a")
@@ -262,11 +262,11 @@ def test_a_write_outlives_the_shelf_it_was_begun_on(monkeypatch: pytest.MonkeyPa
     assert not cacher.writes
 
 
-def test_what_did_not_fit_into_an_answer_is_asked_for_in_steps_that_do(
+def test_keys_that_did_not_fit_are_requested_in_smaller_batches(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A node fetches all that it is asked for, and gives away what fits: to ask it for all the rest
-    each time took as long as the square of their number, till none came in time."""
+    """A node fetches every requested key but returns only those that fit. Requesting all remaining
+    keys each time would take quadratic time."""
     asked: list[int] = []
 
     async def of_node(cache: AsyncCache, calls: Sequence[Any], *at_once: int) -> list[Result]:

@@ -14,7 +14,7 @@ from coterie.protocols.coordination.messages import BarrierState, Passed, WaitBa
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Failure
 
-from support.client_harness import ENDPOINTS, Cluster, Driven, FakeDriver
+from support.client_harness import ENDPOINTS, Cluster, CoreClient, FakeDriver
 
 
 @pytest.mark.parametrize("last", [False, True])
@@ -24,7 +24,7 @@ def test_a_wait_whose_time_is_up_late_breaks_no_round_but_its_own(
     """All had come, but the news of it was lost; somebody waits for the next round already."""
     monkeypatch.setattr(barriers, "RESPONSE_GRACE_S", 0.0)
     cluster = Cluster()
-    late, other = Driven(cluster), Driven(cluster, 2)
+    late, other = CoreClient(cluster), CoreClient(cluster, 2)
     late.acquire("a")  # by this it has a session
     table: Any = cluster.replica.machines["coordination"]
     driver = FakeDriver(late)
@@ -38,10 +38,10 @@ def test_a_wait_whose_time_is_up_late_breaks_no_round_but_its_own(
     async def run() -> int:
         barrier = barriers.AsyncBarrier(driver, "b", 2, None)  # type: ignore[arg-type]
         first = arrive() if last else None
-        late.lose_answer = lambda endpoint, frame: last
+        late.lose_response = lambda endpoint, frame: last
         waiting = asyncio.create_task(barrier.wait(0.0))
         await asyncio.sleep(0)
-        late.lose_answer = lambda endpoint, frame: False
+        late.lose_response = lambda endpoint, frame: False
         if first is None:
             assert arrive().result == Passed(1)
         arrive()
@@ -60,7 +60,7 @@ def test_a_wait_that_the_cluster_never_took_on_ends_all_the_same(
 ) -> None:
     monkeypatch.setattr(barriers, "RESPONSE_GRACE_S", 0.0)
     cluster = Cluster()
-    client = Driven(cluster, session_ttl=60.0)
+    client = CoreClient(cluster, session_ttl=60.0)
     client.acquire("a")  # by this it has a session
     driver = FakeDriver(client)
     if refused:

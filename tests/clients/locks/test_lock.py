@@ -17,10 +17,10 @@ from coterie.clients.runtime.clock import now
 from coterie.protocols.coordination.messages import NotifyCondition
 from coterie.protocols.lock.messages import Abort, Acquire, BeginTransaction
 
-from support.client_harness import ENDPOINTS, Cluster, Driven, FakeDriver
+from support.client_harness import ENDPOINTS, Cluster, CoreClient, FakeDriver
 
 
-def asker(client: Driven) -> Callable[[Any], Any]:
+def asker(client: CoreClient) -> Callable[[Any], Any]:
     """Asks the cluster by this client, and gives the answer."""
 
     def ask(operation: Any) -> Any:
@@ -35,7 +35,7 @@ def asker(client: Driven) -> Callable[[Any], Any]:
 
 def test_a_deadlock_at_the_end_of_a_wait_is_told_though_the_lock_is_gone() -> None:
     cluster = Cluster()
-    client, other = Driven(cluster), Driven(cluster, 2)
+    client, other = CoreClient(cluster), CoreClient(cluster, 2)
     client.now = other.now = now()
     driver: Any = FakeDriver(client)
     ask = asker(other)
@@ -68,7 +68,7 @@ def test_a_deadlock_at_the_end_of_a_wait_is_told_though_the_lock_is_gone() -> No
 def test_who_holds_nothing_is_no_victim_to_its_caller(timeout: float) -> None:
     """It stood between two transactions in a queue, and was the youngest of the circle."""
     cluster = Cluster()
-    client, other = Driven(cluster), Driven(cluster, 2)
+    client, other = CoreClient(cluster), CoreClient(cluster, 2)
     client.now = other.now = now()
     driver: Any = FakeDriver(client)
     ask = asker(other)
@@ -101,7 +101,7 @@ def test_who_holds_nothing_is_no_victim_to_its_caller(timeout: float) -> None:
 def test_a_lock_in_a_nest_is_not_had_in_time_though_the_cluster_was_silent() -> None:
     """What it asked for may be held until the session is surely over; then its time is up."""
     cluster = Cluster()
-    client = Driven(cluster)
+    client = CoreClient(cluster)
     client.now = now()
     driver: Any = FakeDriver(client)
 
@@ -123,7 +123,7 @@ def test_a_known_victim_is_told_so_though_its_next_request_ran_out_of_time(
 ) -> None:
     async def test() -> None:
         cluster = Cluster()
-        older, client = Driven(cluster, 2), Driven(cluster)
+        older, client = CoreClient(cluster, 2), CoreClient(cluster)
         monkeypatch.setattr(transaction, "now", lambda: client.now)
         driver: Any = FakeDriver(client)
         first = asker(older)(BeginTransaction()).transaction

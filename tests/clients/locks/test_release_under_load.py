@@ -17,7 +17,7 @@ from coterie.clients.locks.transaction import AsyncTransaction
 from coterie.clients.runtime.clock import now
 from coterie.protocols.lock.messages import Acquire
 
-from support.client_harness import Cluster, Driven, FakeDriver
+from support.client_harness import Cluster, CoreClient, FakeDriver
 
 
 async def hold(driver: Any, kind: str) -> Callable[[], Awaitable[object]]:
@@ -45,7 +45,7 @@ def test_what_is_held_is_let_go_though_the_client_is_busy(
 ) -> None:
     monkeypatch.setattr("coterie.clients.core.core.CALLS_MAX", 8)
     cluster = Cluster()
-    client, other = Driven(cluster), Driven(cluster, 2)
+    client, other = CoreClient(cluster), CoreClient(cluster, 2)
     client.now = other.now = now()
     other.acquire("busy")
 

@@ -14,7 +14,7 @@ from coterie.protocols.coordination.messages import SemaphoreState, TakePermit
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Cancel, Failure
 
-from support.client_harness import Cluster, Driven, FakeDriver
+from support.client_harness import Cluster, CoreClient, FakeDriver
 
 
 def standing(cluster: Cluster) -> SemaphoreState:
@@ -30,16 +30,16 @@ def test_a_release_leaves_the_permit_alone_that_is_under_way_to_another(
 ) -> None:
     """That one is given up meanwhile, and its Cancel comes late."""
     cluster = Cluster()
-    client = Driven(cluster)
+    client = CoreClient(cluster)
     monkeypatch.setattr(semaphores, "now", lambda: client.now)
     semaphore = semaphores.AsyncSemaphore(FakeDriver(client), "s", 2, bounded)  # type: ignore[arg-type]
     assert asyncio.run(semaphore.acquire())
     asyncio.run(semaphore.release())
-    client.lose_answer = lambda endpoint, frame: True
+    client.lose_response = lambda endpoint, frame: True
     given_up = Call("coordination", TakePermit("s", 2, bounded), waits=True)
     client.core.submit(given_up, client.now)
     client.exchange()
-    client.lose_answer = lambda endpoint, frame: False
+    client.lose_response = lambda endpoint, frame: False
     cluster.refuse = lambda plugin, asked: Failure(Code.BUSY) if type(asked) is Cancel else None
     client.core.cancel(given_up, client.now)
     client.exchange()
@@ -56,7 +56,7 @@ def test_more_is_released_than_was_taken_though_the_session_ends(
     """As with `threading`. The release is refused until then, and nothing of it was the
     session's."""
     cluster = Cluster()
-    client = Driven(cluster, session_ttl=1.0)
+    client = CoreClient(cluster, session_ttl=1.0)
     client.acquire("a")  # by this it has a session
     monkeypatch.setattr(semaphores, "now", lambda: client.now)
     driver = FakeDriver(client)
@@ -84,7 +84,7 @@ def test_more_is_released_than_was_taken_though_the_session_ends(
 
 def test_a_bounded_semaphore_gives_back_all_or_none(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster()
-    client = Driven(cluster)
+    client = CoreClient(cluster)
     monkeypatch.setattr(semaphores, "now", lambda: client.now)
     semaphore = semaphores.AsyncSemaphore(FakeDriver(client), "s", 5, True)  # type: ignore[arg-type]
 
@@ -101,7 +101,7 @@ def test_a_bounded_semaphore_gives_back_all_or_none(monkeypatch: pytest.MonkeyPa
 def test_a_lost_permit_is_told_who_took_it(monkeypatch: pytest.MonkeyPatch) -> None:
     """And nobody else: who has a good one gives that back."""
     cluster = Cluster()
-    client = Driven(cluster, session_ttl=1.0)
+    client = CoreClient(cluster, session_ttl=1.0)
     driver = FakeDriver(client)
     monkeypatch.setattr(semaphores, "now", lambda: client.now)
     semaphore = semaphores.AsyncSemaphore(driver, "s", 2, False)  # type: ignore[arg-type]
@@ -130,7 +130,7 @@ def test_a_lost_permit_is_told_who_took_it(monkeypatch: pytest.MonkeyPatch) -> N
 
 def test_a_refused_release_leaves_the_permit_in_hand(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster()
-    client = Driven(cluster)
+    client = CoreClient(cluster)
     driver: Any = FakeDriver(client)
     monkeypatch.setattr(semaphores, "now", lambda: client.now)
     semaphore = semaphores.AsyncSemaphore(driver, "s", 2, False)

@@ -1,5 +1,4 @@
-"""The client's core of queues, against the real state machine in a replica of each partition:
-puts, settlements, waits."""
+"""The queue client plugin's puts, settlements and waits, against real partition replicas."""
 
 from __future__ import annotations
 
@@ -40,7 +39,7 @@ from coterie.protocols.queue.messages import (
 )
 
 from support.client_harness import ENDPOINTS
-from support.queue_harness import PLAIN, QueueCluster, User, bodies
+from support.queue_harness import PLAIN, QueueClient, QueueCluster, bodies
 
 BLOCKING = QueueSettings(max_length=2, on_full=BLOCK)
 SMALL = QueueSettings(max_length=2)
@@ -74,17 +73,17 @@ def leader_of(cluster: QueueCluster, name: str) -> str:
 
 
 def test_a_put_is_kept_and_got(cluster: QueueCluster) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     put = user.put("jobs", b"work")
     assert isinstance(put.result, tuple) and len(put.result) == 1
     assert bodies(user.get("jobs")) == [b"work"]
     assert cluster.counts("jobs") == (0, 0, 1, 0)
 
 
-def test_the_puts_of_a_turn_leave_as_one_operation_and_each_is_told_its_id(
+def test_one_turns_puts_are_batched_and_each_gets_its_id(
     cluster: QueueCluster,
 ) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     user.put("jobs", b"first")
     del cluster.asks[:]
     puts = [user.put_request("jobs", b"%d" % number) for number in range(2_500)]
@@ -101,7 +100,7 @@ def test_the_puts_of_a_turn_leave_as_one_operation_and_each_is_told_its_id(
 
 
 def test_puts_are_cut_by_bytes_too(cluster: QueueCluster) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     puts = [user.put_request("jobs", bytes(300_000)) for _ in range(4)]
     for put in puts:
         user.queues.submit(put, user.now)
@@ -110,8 +109,8 @@ def test_puts_are_cut_by_bytes_too(cluster: QueueCluster) -> None:
     assert all(type(put.result) is tuple for put in puts)
 
 
-def test_a_queue_is_declared_once_in_front_of_what_is_first_put(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_a_queue_is_declared_once_before_the_first_put(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     user.put("jobs", b"a", defaults=SMALL)
     user.put("jobs", b"b", defaults=PLAIN)
     (declare,) = asked(cluster, Declare)
@@ -120,9 +119,9 @@ def test_a_queue_is_declared_once_in_front_of_what_is_first_put(cluster: QueueCl
     assert [type(op) for op in operations] == [Declare, Put]
 
 
-def test_a_queue_is_made_as_who_needs_it_wishes(cluster: QueueCluster) -> None:
+def test_a_queue_is_created_with_the_requesters_settings(cluster: QueueCluster) -> None:
     """Not as somebody did who used the name before."""
-    user = User(cluster)
+    user = QueueClient(cluster)
     user.put("jobs", b"a", defaults=SMALL)
     moment = cluster.replicas[1].moment
     cluster.table("jobs").apply(moment, DeleteQueue("jobs"))
@@ -134,15 +133,15 @@ def test_a_queue_is_made_as_who_needs_it_wishes(cluster: QueueCluster) -> None:
 
 
 def test_puts_stay_in_order_whole_or_not(cluster: QueueCluster) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     for bodies_put in ([b"a"], [b"b", b"c"], [b"d"]):
         user.queues.submit(user.put_request("jobs", *bodies_put), user.now)
     user.exchange()
     assert [message.body for message in cluster.peek("jobs")] == [b"a", b"b", b"c", b"d"]
 
 
-def test_puts_stay_in_order_when_they_are_tried_anew(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_puts_stay_in_order_when_they_are_tried_again(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     user.put("jobs", b"first")
     moment = cluster.replicas[1].moment
     cluster.table("jobs").apply(moment, DeleteQueue("jobs"))
@@ -153,7 +152,7 @@ def test_puts_stay_in_order_when_they_are_tried_anew(cluster: QueueCluster) -> N
 
 
 def test_many_at_once_are_put_whole_or_not_at_all(cluster: QueueCluster) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     put = user.put("jobs", b"a", b"b", b"c", defaults=QueueSettings(max_length=4))
     assert len(put.result) == 3
     more = user.put("jobs", b"d", b"e")
@@ -162,8 +161,8 @@ def test_many_at_once_are_put_whole_or_not_at_all(cluster: QueueCluster) -> None
     assert user.put("jobs").result == ()
 
 
-def test_what_has_no_room_is_refused_row_by_row(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_a_full_queue_rejects_row_by_row(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     puts = [user.put_request("jobs", b"%d" % number, defaults=SMALL) for number in range(5)]
     for put in puts:
         user.queues.submit(put, user.now)
@@ -173,7 +172,7 @@ def test_what_has_no_room_is_refused_row_by_row(cluster: QueueCluster) -> None:
 
 
 def test_a_deleted_queue_is_made_again_by_a_put(cluster: QueueCluster) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     user.put("jobs", b"a")
     cluster.table("jobs").apply(cluster.replicas[1].moment, DeleteQueue("jobs"))
     put = user.put("jobs", b"b")
@@ -181,8 +180,8 @@ def test_a_deleted_queue_is_made_again_by_a_put(cluster: QueueCluster) -> None:
     assert [message.body for message in cluster.peek("jobs")] == [b"b"]
 
 
-def test_a_queue_that_is_deleted_again_and_again_is_told(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_a_queue_that_is_deleted_again_and_again_is_reported(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     cluster.refuse = lambda plugin, operation: (
         Failure(Code.NO_QUEUE) if isinstance(operation, Put) else None
     )
@@ -191,14 +190,14 @@ def test_a_queue_that_is_deleted_again_and_again_is_told(cluster: QueueCluster) 
     assert len(asked(cluster, Put)) <= 5
 
 
-def test_silence_is_told_each_caller_and_nothing_is_put_twice(cluster: QueueCluster) -> None:
-    user = User(cluster, timeout=2.0)
+def test_an_outage_fails_each_caller_and_duplicates_nothing(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster, timeout=2.0)
     user.put("jobs", b"a")
-    user.lose_answer = lambda endpoint, frame: True
+    user.lose_response = lambda endpoint, frame: True
     puts = [user.put("jobs", b"b"), user.put("jobs", b"c")]
     user.pass_time(2.6)
     assert all(type(put.result) is Indeterminate for put in puts)
-    user.lose_answer = lambda endpoint, frame: False
+    user.lose_response = lambda endpoint, frame: False
     user.pass_time(3.0)
     assert [message.body for message in cluster.peek("jobs")] == [b"a", b"b", b"c"]
 
@@ -212,11 +211,11 @@ def short_of_memory(plugin: str, operation: object) -> Failure | None:
 def test_a_copy_refused_for_want_of_memory_says_nothing_of_the_first(
     cluster: QueueCluster,
 ) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     user.put("jobs", b"a")
-    user.lose_answer = lambda endpoint, frame: True
+    user.lose_response = lambda endpoint, frame: True
     put = user.put("jobs", b"b")
-    user.lose_answer = lambda endpoint, frame: False
+    user.lose_response = lambda endpoint, frame: False
     cluster.refuse = short_of_memory
     user.pass_time(2.0)
     assert not put.completed
@@ -228,11 +227,11 @@ def test_a_copy_refused_for_want_of_memory_says_nothing_of_the_first(
 
 
 def test_a_node_short_of_memory_for_long_keeps_no_puts_in_the_client(cluster: QueueCluster) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     user.put("jobs", b"a")
-    user.lose_answer = lambda endpoint, frame: True
+    user.lose_response = lambda endpoint, frame: True
     put = user.put("jobs", b"b")
-    user.lose_answer = lambda endpoint, frame: False
+    user.lose_response = lambda endpoint, frame: False
     cluster.refuse = short_of_memory
     user.pass_time(90.0, step=0.5)
     assert type(put.result) is Indeterminate
@@ -241,8 +240,8 @@ def test_a_node_short_of_memory_for_long_keeps_no_puts_in_the_client(cluster: Qu
     assert asked(cluster, Put) == [], "no copy can be applied any more"
 
 
-def test_what_surely_was_not_put_is_unavailable(cluster: QueueCluster) -> None:
-    user = User(cluster, timeout=2.0)
+def test_an_unapplied_put_is_unavailable(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster, timeout=2.0)
     user.put("jobs", b"a")
     cluster.lead(partition_of("jobs", cluster.partitions), None)
     put = user.put("jobs", b"b")
@@ -254,7 +253,7 @@ def test_what_surely_was_not_put_is_unavailable(cluster: QueueCluster) -> None:
 
 
 def test_puts_go_on_at_another_leader(cluster: QueueCluster) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     user.put("jobs", b"a")
     group = partition_of("jobs", cluster.partitions)
     cluster.kill(leader_of(cluster, "jobs"))
@@ -272,29 +271,29 @@ def test_puts_that_come_while_others_are_under_way_leave_together(
     cluster: QueueCluster, queue: str
 ) -> None:
     """Be they of the same queue or another one."""
-    user = User(cluster)
+    user = QueueClient(cluster)
     user.put("jobs", b"first")
     user.put("mail", b"first")
     del cluster.asks[:]
     late: list[tuple[str, bytes]] = []
-    user.lose_answer = lambda endpoint, frame: late.append((endpoint, frame)) is None
+    user.lose_response = lambda endpoint, frame: late.append((endpoint, frame)) is None
     for number in range(BATCHES_IN_FLIGHT):
         user.put("jobs", b"%d" % number)
     lease = [user.put(queue, b"held"), user.put(queue, b"back")]
     assert [len(put.rows) for put in asked(cluster, Put)] == [1] * BATCHES_IN_FLIGHT
-    user.lose_answer = lambda endpoint, frame: False
+    user.lose_response = lambda endpoint, frame: False
     user.core.receive(*late[0], user.now)
     user.exchange()
     assert [row.body for row in asked(cluster, Put)[-1].rows] == [b"held", b"back"]
     assert all(type(put.result) is tuple for put in lease)
 
 
-def unanswered(cluster: QueueCluster) -> User:
+def unanswered(cluster: QueueCluster) -> QueueClient:
     """Somebody who has used both queues, and gets no answer from now on."""
-    user = User(cluster)
+    user = QueueClient(cluster)
     user.put("jobs", b"first")
     user.put("mail", b"first")
-    user.lose_answer = lambda endpoint, frame: True
+    user.lose_response = lambda endpoint, frame: True
     return user
 
 
@@ -308,12 +307,12 @@ def test_silence_holds_no_put_back_for_long(cluster: QueueCluster, queue: str) -
     count = cluster.counts(queue)[0]
     user.pass_time(LINGER_S * 1.1, step=LINGER_S / 5)
     assert cluster.counts(queue)[0] == count + 1
-    user.lose_answer = lambda endpoint, frame: False
+    user.lose_response = lambda endpoint, frame: False
     user.pass_time(2.0)
     assert type(lease.result) is tuple  # its time was for waiting for room
 
 
-def test_who_puts_many_holds_back_nobody(cluster: QueueCluster) -> None:
+def test_atomic_puts_delay_no_others(cluster: QueueCluster) -> None:
     """However many they are, and however long they go on."""
     user = unanswered(cluster)
     for _ in range(2 * BATCHES_IN_FLIGHT):
@@ -339,11 +338,11 @@ def test_a_put_is_held_back_for_a_moment_only(cluster: QueueCluster) -> None:
 
 def test_so_many_bytes_are_under_way_for_a_queue(cluster: QueueCluster) -> None:
     """The rest leaves when there is an answer, in its order; other queues are not concerned."""
-    user = User(cluster)
+    user = QueueClient(cluster)
     user.put("jobs", b"first")
     user.put("mail", b"first")
     late: list[tuple[str, bytes]] = []
-    user.lose_answer = lambda endpoint, frame: late.append((endpoint, frame)) is None
+    user.lose_response = lambda endpoint, frame: late.append((endpoint, frame)) is None
     size = WINDOW_BYTES // 8
     puts = [user.put_request("jobs", bytes([number]) * size) for number in range(20)]
     for put in puts:
@@ -355,7 +354,7 @@ def test_so_many_bytes_are_under_way_for_a_queue(cluster: QueueCluster) -> None:
     user.put("mail", b"small")
     user.pass_time(2 * LINGER_S)
     assert cluster.counts("mail")[0] == 2
-    user.lose_answer = lambda endpoint, frame: False
+    user.lose_response = lambda endpoint, frame: False
     for endpoint, frame in late:
         user.core.receive(endpoint, frame, user.now)
     user.exchange()
@@ -364,8 +363,8 @@ def test_so_many_bytes_are_under_way_for_a_queue(cluster: QueueCluster) -> None:
     assert cluster.counts("jobs")[0] == 1 + 20
 
 
-def test_what_waits_behind_a_silent_partition_is_not_put(cluster: QueueCluster) -> None:
-    user = User(cluster, timeout=2.0)
+def test_puts_behind_a_silent_partition_are_not_sent(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster, timeout=2.0)
     user.put("jobs", b"first")
     user.lose = lambda endpoint, frame: True
     puts = [user.put_request("jobs", bytes(WINDOW_BYTES // 2)) for _ in range(10)]
@@ -391,7 +390,7 @@ def test_an_old_silence_wakes_nobody(cluster: QueueCluster) -> None:
 
 
 def test_a_put_given_up_before_the_turn_ends_is_not_put(cluster: QueueCluster) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     user.put("jobs", b"a")
     never, sent = user.put_request("jobs", b"never"), user.put_request("jobs", b"sent")
     user.queues.submit(never, user.now)
@@ -403,7 +402,7 @@ def test_a_put_given_up_before_the_turn_ends_is_not_put(cluster: QueueCluster) -
 
 
 def test_puts_under_way_are_bounded(cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     monkeypatch.setattr("coterie.clients.queues.core.puts.PUTS_MAX", 3)
     for number in range(3):
         user.queues.submit(user.put_request("jobs", b"%d" % number), user.now)
@@ -416,10 +415,10 @@ def test_puts_under_way_are_bounded(cluster: QueueCluster, monkeypatch: pytest.M
         user.put("jobs", bytes(1_000))
 
 
-def test_what_was_refused_and_is_then_cancelled_counts_for_nothing(
+def test_cancelling_a_rejected_request_changes_no_count(
     cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     monkeypatch.setattr("coterie.clients.queues.core.puts.PUTS_MAX", 1)
     monkeypatch.setattr("coterie.clients.queues.core.receivers.RECEIVERS_MAX", 1)
     user.queues.submit(user.put_request("jobs", b"a"), user.now)
@@ -432,8 +431,8 @@ def test_what_was_refused_and_is_then_cancelled_counts_for_nothing(
             user.queues.cancel(request, user.now)  # as threads do
 
 
-def test_deadlines_keep_nothing_of_what_is_done(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_deadlines_do_not_retain_completed_requests(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     for number in range(100):
         user.put("jobs", b"%d" % number, deadline=user.now + 3600.0, waits=True)
     kept = user.queues._registry.deadlines
@@ -443,8 +442,8 @@ def test_deadlines_keep_nothing_of_what_is_done(cluster: QueueCluster) -> None:
 # --- waiting for room -----------------------------------------------------------------------------
 
 
-def test_who_may_wait_for_room_waits_in_line(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_blocked_puts_wait_in_order(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     puts = [user.put_request("jobs", b"%d" % n, defaults=BLOCKING, waits=True) for n in range(6)]
     for put in puts:
         user.queues.submit(put, user.now)
@@ -460,8 +459,8 @@ def test_who_may_wait_for_room_waits_in_line(cluster: QueueCluster) -> None:
     assert all(type(put.result) is tuple for put in (*puts, late))
 
 
-def test_who_does_not_wait_is_refused(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_a_nonblocking_put_is_rejected(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     user.put("jobs", b"a", defaults=BLOCKING)
     user.put("jobs", b"b")
     assert code(user.put("jobs", b"c")) is Code.FULL
@@ -473,12 +472,12 @@ def test_who_does_not_wait_is_refused(cluster: QueueCluster) -> None:
     assert cluster.counts("jobs")[0] == 2
 
 
-def test_a_lost_hint_of_room_costs_a_pulse(cluster: QueueCluster) -> None:
-    user, other = User(cluster), User(cluster, seed=2)
+def test_a_lost_notification_of_space_costs_a_keepalive(cluster: QueueCluster) -> None:
+    user, other = QueueClient(cluster), QueueClient(cluster, seed=2)
     user.put("jobs", b"a", defaults=BLOCKING)
     user.put("jobs", b"b")
     waiting = user.put("jobs", b"c", waits=True)
-    cluster.lose_hint = lambda hint: type(hint) is Came
+    cluster.lose_notification = lambda hint: type(hint) is Came
     (lease,) = other.get("jobs").result
     other.settle(lease, ACK)
     assert not waiting.completed
@@ -486,8 +485,8 @@ def test_a_lost_hint_of_room_costs_a_pulse(cluster: QueueCluster) -> None:
     assert type(waiting.result) is tuple
 
 
-def test_waiting_for_room_outlives_a_leader(cluster: QueueCluster) -> None:
-    user, other = User(cluster), User(cluster, seed=2)
+def test_waiting_for_space_outlives_a_leader(cluster: QueueCluster) -> None:
+    user, other = QueueClient(cluster), QueueClient(cluster, seed=2)
     user.put("jobs", b"a", defaults=BLOCKING)
     user.put("jobs", b"b")
     waiting = user.put("jobs", b"c", waits=True)
@@ -505,8 +504,8 @@ def test_waiting_for_room_outlives_a_leader(cluster: QueueCluster) -> None:
     assert type(waiting.result) is tuple
 
 
-def test_who_waits_for_room_can_go(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_a_blocked_put_can_be_cancelled(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     user.put("jobs", b"a", defaults=BLOCKING)
     user.put("jobs", b"b")
     waiting = [user.put("jobs", b"%d" % number, waits=True) for number in range(3)]
@@ -518,17 +517,17 @@ def test_who_waits_for_room_can_go(cluster: QueueCluster) -> None:
     assert [message.body for message in cluster.peek("jobs")] == [b"b", b"1"]
 
 
-def test_who_goes_while_a_put_is_tried_leaves_nothing_waiting_for_room(
+def test_a_put_cancelled_in_flight_does_not_block(
     cluster: QueueCluster,
 ) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     user.put("jobs", b"a", defaults=BLOCKING)
     user.put("jobs", b"b")
     late: list[tuple[str, bytes]] = []
-    user.lose_answer = lambda endpoint, frame: late.append((endpoint, frame)) is None
+    user.lose_response = lambda endpoint, frame: late.append((endpoint, frame)) is None
     put = user.put("jobs", b"c", waits=True)
     user.cancel(put)
-    user.lose_answer = lambda endpoint, frame: False
+    user.lose_response = lambda endpoint, frame: False
     for endpoint, frame in late:
         user.core.receive(endpoint, frame, user.now)
     user.exchange()
@@ -538,8 +537,8 @@ def test_who_goes_while_a_put_is_tried_leaves_nothing_waiting_for_room(
     assert [message.body for message in cluster.peek("jobs")] == [b"b"]
 
 
-def test_who_waits_for_room_no_longer_is_not_kept(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_a_put_that_stops_waiting_is_not_retained(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     user.put("jobs", b"a", defaults=BLOCKING)
     user.put("jobs", b"b")
     first = user.put("jobs", b"c", waits=True)
@@ -554,14 +553,14 @@ def test_who_waits_for_room_no_longer_is_not_kept(cluster: QueueCluster) -> None
     assert asked(cluster, Await) == []
 
 
-def test_what_can_never_fit_is_refused_at_once(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_a_put_that_can_never_fit_fails_at_once(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     put = user.put("jobs", b"a", b"b", b"c", defaults=BLOCKING, waits=True)
     assert code(put) is Code.TOO_LARGE
 
 
 def test_one_that_can_never_fit_is_refused_alone(cluster: QueueCluster) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     defaults = QueueSettings(max_bytes=10)
     sent = (b"a", bytes(11), b"b", bytes(12), b"c")
     puts = [user.put_request("jobs", body, defaults=defaults) for body in sent]
@@ -572,15 +571,15 @@ def test_one_that_can_never_fit_is_refused_alone(cluster: QueueCluster) -> None:
     assert [message.body for message in cluster.peek("jobs")] == [b"a", b"b", b"c"]
 
 
-def test_a_queue_that_rejects_refuses_who_would_wait(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_the_reject_policy_fails_blocking_puts(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     for body in (b"a", b"b"):
         user.put("jobs", body, defaults=SMALL, waits=True)
     assert code(user.put("jobs", b"c", waits=True)) is Code.FULL
 
 
 def test_settings_changed_elsewhere_are_noticed(cluster: QueueCluster) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     for body in (b"a", b"b"):
         user.put("jobs", body, defaults=BLOCKING)
     waiting = user.put("jobs", b"c", waits=True)
@@ -600,15 +599,15 @@ def test_settings_changed_elsewhere_are_noticed(cluster: QueueCluster) -> None:
 
 def test_the_oldest_give_way_however_many_have_to(cluster: QueueCluster) -> None:
     """One operation drops 1,000; the put is tried anew until there is room."""
-    user = User(cluster)
+    user = QueueClient(cluster)
     user.put("jobs", *[b"x"] * 5_000, defaults=QueueSettings(max_bytes=5_000, on_full=DROP_OLDEST))
     put = user.put("jobs", b"y" * 4_900)
     assert isinstance(put.result, tuple)
     assert cluster.counts("jobs") == (101, 0, 0, 0)
 
 
-def test_who_waits_for_room_is_let_in_where_the_oldest_give_way_now(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_switching_to_drop_oldest_admits_blocked_puts(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     for body in (b"a", b"b"):
         user.put("jobs", body, defaults=BLOCKING)
     waiting = user.put("jobs", b"c", waits=True)
@@ -623,14 +622,14 @@ def test_who_waits_for_room_is_let_in_where_the_oldest_give_way_now(cluster: Que
 # --- settlements ----------------------------------------------------------------------------------
 
 
-def got(user: User, name: str, count: int) -> list[Lease]:
+def got(user: QueueClient, name: str, count: int) -> list[Lease]:
     found: list[Lease] = user.get(name, max_messages=count).result
     assert len(found) == count
     return found
 
 
 def test_the_settlements_of_a_turn_leave_as_one_operation(cluster: QueueCluster) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     user.put("jobs", *[b"%d" % number for number in range(1_500)])
     lease = [*got(user, "jobs", 1_000), *got(user, "jobs", 500)]
     settlings = []
@@ -654,10 +653,8 @@ def test_the_settlements_of_a_turn_leave_as_one_operation(cluster: QueueCluster)
         (EXTEND, (0, 0, 1, 0)),
     ],
 )
-def test_what_is_said_of_a_message_is_done(
-    cluster: QueueCluster, verb: int, after: tuple[int, ...]
-) -> None:
-    user = User(cluster)
+def test_settlements_take_effect(cluster: QueueCluster, verb: int, after: tuple[int, ...]) -> None:
+    user = QueueClient(cluster)
     user.put("jobs", b"a")
     (lease,) = got(user, "jobs", 1)
     settle_request = user.settle(lease, verb, argument_us=5_000_000 if verb == EXTEND else 0)
@@ -666,7 +663,7 @@ def test_what_is_said_of_a_message_is_done(
 
 
 def test_a_message_delivered_again_is_anothers(cluster: QueueCluster) -> None:
-    user, other = User(cluster), User(cluster, seed=2)
+    user, other = QueueClient(cluster), QueueClient(cluster, seed=2)
     user.put("jobs", b"a", defaults=QueueSettings(visibility_us=1_000_000))
     (lease,) = got(user, "jobs", 1)
     user.pass_time(1.2)
@@ -679,7 +676,7 @@ def test_a_message_delivered_again_is_anothers(cluster: QueueCluster) -> None:
 
 
 def test_task_done_names_no_message_that_is_anothers(cluster: QueueCluster) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     user.put("jobs", b"a", b"b")
     nowhere: Any = None
     jobs = Queue(nowhere, AsyncQueue(nowhere, "jobs", PLAIN))
@@ -694,7 +691,7 @@ def test_task_done_names_no_message_that_is_anothers(cluster: QueueCluster) -> N
 
 def test_task_done_names_no_message_of_a_thread_that_has_ended(cluster: QueueCluster) -> None:
     """The next thread may have its ident, and would ack what nobody worked at."""
-    user = User(cluster)
+    user = QueueClient(cluster)
     user.put("jobs", b"a", b"b")
     nowhere: Any = None
     jobs = Queue(nowhere, AsyncQueue(nowhere, "jobs", PLAIN))
@@ -713,7 +710,7 @@ def test_task_done_names_no_message_of_a_thread_that_has_ended(cluster: QueueClu
 
 
 def test_of_a_deleted_queue_every_message_is_gone(cluster: QueueCluster) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     user.put("jobs", b"a")
     (lease,) = got(user, "jobs", 1)
     cluster.table("jobs").apply(cluster.replicas[1].moment, DeleteQueue("jobs"))
@@ -723,7 +720,7 @@ def test_of_a_deleted_queue_every_message_is_gone(cluster: QueueCluster) -> None
 def test_settlements_under_way_are_bounded(
     cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     user.put("jobs", b"a", b"b")
     first, second = got(user, "jobs", 2)
     monkeypatch.setattr("coterie.clients.queues.core.settlements.SETTLING_MAX", 1)
@@ -738,7 +735,7 @@ def test_settlements_under_way_are_bounded(
 
 
 def test_join_waits_until_nothing_is_left(cluster: QueueCluster) -> None:
-    user, other = User(cluster), User(cluster, seed=2)
+    user, other = QueueClient(cluster), QueueClient(cluster, seed=2)
     user.put("jobs", b"a", b"b")
     joined = [user.join("jobs"), user.join("jobs")]
     lease = got(other, "jobs", 2)
@@ -754,8 +751,8 @@ def test_join_waits_until_nothing_is_left(cluster: QueueCluster) -> None:
     assert user.join("never").completed, "a queue that does not exist is drained"
 
 
-def test_who_joins_can_go(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_a_join_can_be_cancelled(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     user.put("jobs", b"a")
     joined, other = user.join("jobs"), user.join("jobs")
     user.cancel(joined)
@@ -770,8 +767,8 @@ def test_who_joins_can_go(cluster: QueueCluster) -> None:
 # --- the client closes ----------------------------------------------------------------------------
 
 
-def test_closing_ends_every_errand(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_closing_ends_every_request(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     for body in (b"a", b"b"):
         user.put("jobs", body, defaults=BLOCKING)
     errands: list[Any] = [
@@ -788,10 +785,10 @@ def test_closing_ends_every_errand(cluster: QueueCluster) -> None:
     cluster.check()
 
 
-def test_closing_ends_what_is_being_asked(cluster: QueueCluster) -> None:
-    """The answer says to try anew, or to wait: there is nobody any more who would."""
+def test_closing_ends_requests_in_flight(cluster: QueueCluster) -> None:
+    """The response calls for a retry or a wait, which a closed client cannot do."""
     full, gone, seen = "full", "gone", "seen"
-    user, other = User(cluster), User(cluster, seed=2)
+    user, other = QueueClient(cluster), QueueClient(cluster, seed=2)
     for body in (b"a", b"b"):
         user.put(full, body, defaults=BLOCKING)
     user.put(gone, b"a")
@@ -815,10 +812,10 @@ def test_closing_ends_what_is_being_asked(cluster: QueueCluster) -> None:
     cluster.check()
 
 
-def test_queues_without_errands_are_forgotten(
+def test_queues_without_requests_are_forgotten(
     cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     monkeypatch.setattr("coterie.clients.queues.core.registry.QUEUES_MAX", 20)
     waiting = user.get("waits")
     for number in range(50):
@@ -829,9 +826,9 @@ def test_queues_without_errands_are_forgotten(
     assert bodies(waiting) == [b"b"]
 
 
-def test_who_puts_into_a_queue_that_could_not_be_made_is_told_why(
+def test_a_put_reports_why_its_queue_could_not_be_created(
     cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("coterie.protocols.queue.table.QUEUES_MAX", 0)
-    put = User(cluster).put("jobs", b"a")
+    put = QueueClient(cluster).put("jobs", b"a")
     assert code(put) is Code.NO_ROOM

@@ -1,4 +1,4 @@
-"""The client's core of queues: how messages come to hands, and how what comes in vain goes back."""
+"""The queue client plugin's receivers, flow control, prefetching and lease extension."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from coterie.protocols.queue.messages import (
 )
 
 from support.client_harness import ENDPOINTS
-from support.queue_harness import PLAIN, QueueCluster, User, bodies
+from support.queue_harness import PLAIN, QueueClient, QueueCluster, bodies
 
 SHORT = QueueSettings(visibility_us=2_000_000)
 
@@ -45,7 +45,7 @@ def cluster() -> QueueCluster:
 
 
 def verbs(cluster: QueueCluster, *of: int) -> list[int]:
-    """What was said of messages."""
+    """Return the settlements that were sent."""
     said = [
         row.verb
         for _, _, ask in cluster.asks
@@ -74,7 +74,7 @@ def iteration(name: str, **more: Any) -> Subscription:
     return Subscription(name, more.pop("defaults", PLAIN), **more)
 
 
-def fill(user: User, name: str, count: int, **more: Any) -> None:
+def fill(user: QueueClient, name: str, count: int, **more: Any) -> None:
     assert type(user.put(name, *[b"%d" % n for n in range(count)], **more).result) is tuple
 
 
@@ -86,11 +86,11 @@ def move(cluster: QueueCluster, name: str) -> None:
     cluster.lead(group, ENDPOINTS[(ENDPOINTS.index(leader) + 1) % 3])
 
 
-# --- hands ----------------------------------------------------------------------------------------
+# Receivers
 
 
-def test_who_waits_is_given_the_next_message_in_turn(cluster: QueueCluster) -> None:
-    user, other = User(cluster), User(cluster, seed=2)
+def test_receivers_are_served_in_order(cluster: QueueCluster) -> None:
+    user, other = QueueClient(cluster), QueueClient(cluster, seed=2)
     receivers = [user.get("jobs") for _ in range(3)]
     fill(other, "jobs", 2)
     user.exchange()
@@ -102,8 +102,8 @@ def test_who_waits_is_given_the_next_message_in_turn(cluster: QueueCluster) -> N
     assert verbs(cluster, BEGIN) == [], "what comes for a hand counts as begun"
 
 
-def test_a_hand_may_take_many(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_a_receiver_may_take_many(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     fill(user, "jobs", 5)
     assert bodies(user.get("jobs", max_messages=3)) == [b"0", b"1", b"2"]
     assert bodies(user.get("jobs", max_messages=10)) == [b"3", b"4"]
@@ -114,15 +114,15 @@ def test_a_hand_may_take_many(cluster: QueueCluster) -> None:
 
 
 def test_the_first_get_makes_the_queue(cluster: QueueCluster) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     receiver = user.get("jobs", defaults=SHORT)
     user.pass_time(0.1)
     assert cluster.standing("jobs").settings == SHORT
     assert not receiver.completed
 
 
-def test_a_queue_deleted_under_a_waiting_hand_is_made_again(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_a_queue_deleted_under_a_waiting_receiver_is_made_again(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     receiver = user.get("jobs")
     cluster.table("jobs").apply(cluster.replicas[1].moment, DeleteQueue("jobs"))
     user.pass_time(0.5)
@@ -131,8 +131,8 @@ def test_a_queue_deleted_under_a_waiting_hand_is_made_again(cluster: QueueCluste
     assert bodies(receiver) == [b"0"]
 
 
-def test_a_queue_that_cannot_be_made_is_told(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_a_queue_that_cannot_be_made_is_reported(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     refusal = Failure(Code.NO_ROOM, "too many queues")
     cluster.refuse = lambda plugin, op: refusal if type(op) is Declare else None
     receiver = user.get("jobs")
@@ -140,8 +140,8 @@ def test_a_queue_that_cannot_be_made_is_told(cluster: QueueCluster) -> None:
     assert receiver.result == refusal
 
 
-def test_who_does_not_wait_sees_whether_there_is_anything(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_a_nonblocking_get_probes_the_queue(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     assert is_empty(user.get("jobs", timeout=0))
     fill(user, "jobs", 1)
     assert bodies(user.get("jobs", timeout=0)) == [b"0"]
@@ -150,9 +150,9 @@ def test_who_does_not_wait_sees_whether_there_is_anything(cluster: QueueCluster)
     assert attended(cluster) == [], "an empty queue is asked once, and gives nothing away"
 
 
-def test_who_waits_outlives_a_silence_of_minutes(cluster: QueueCluster) -> None:
+def test_a_receiver_survives_a_long_outage(cluster: QueueCluster) -> None:
     """It was cut off with the first that it ever said of the queue."""
-    user, other = User(cluster), User(cluster, seed=2)
+    user, other = QueueClient(cluster), QueueClient(cluster, seed=2)
     user.put("another", b"a")
     user.lose = lambda endpoint, frame: True
     receiver = user.get("jobs")
@@ -163,9 +163,9 @@ def test_who_waits_outlives_a_silence_of_minutes(cluster: QueueCluster) -> None:
     assert bodies(receiver) == [b"b"]
 
 
-def test_who_does_not_wait_is_not_held_up_by_who_was_there_before(cluster: QueueCluster) -> None:
+def test_a_nonblocking_get_is_not_delayed_by_earlier_receivers(cluster: QueueCluster) -> None:
     """A message has come for another, and is handed over at the end of this turn."""
-    user, other = User(cluster), User(cluster, seed=2)
+    user, other = QueueClient(cluster), QueueClient(cluster, seed=2)
     before = user.get("jobs")
     other.put("jobs", b"a")
     user._hear()
@@ -176,15 +176,15 @@ def test_who_does_not_wait_is_not_held_up_by_who_was_there_before(cluster: Queue
     assert is_empty(receiver)
 
 
-def test_who_does_not_wait_is_not_held_up_by_a_paused_queue(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_a_nonblocking_get_is_not_delayed_by_a_paused_queue(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     fill(user, "jobs", 1)
     cluster.table("jobs").apply(cluster.replicas[1].moment, Configure("jobs", None, True))
     assert is_empty(user.get("jobs", timeout=0))
 
 
-def test_who_loses_the_race_is_told_soon(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_a_receiver_that_loses_the_race_ends_soon(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     fill(user, "jobs", 1)
     cluster.holds_back = True
     receiver = user.get("jobs", timeout=0)
@@ -197,8 +197,8 @@ def test_who_loses_the_race_is_told_soon(cluster: QueueCluster) -> None:
     assert cluster.counts("jobs") == (0, 0, 1, 0)
 
 
-def test_a_hand_waits_for_its_time(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_a_receiver_waits_for_its_time(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     receiver = user.get("jobs", timeout=1.0)
     user.pass_time(0.98)
     assert not receiver.completed
@@ -211,8 +211,8 @@ def test_a_hand_waits_for_its_time(cluster: QueueCluster) -> None:
     assert cluster.deliveries("jobs") == [0]
 
 
-def test_what_is_free_is_had_however_short_the_time(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_a_tiny_timeout_still_gets_what_is_available(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     fill(user, "jobs", 1)
     cluster.holds_back = True
     receiver = user.get("jobs", timeout=0.001)
@@ -226,8 +226,8 @@ def test_what_is_free_is_had_however_short_the_time(cluster: QueueCluster) -> No
     assert is_empty(empty)
 
 
-def test_silence_is_told_who_does_not_wait_and_no_other(cluster: QueueCluster) -> None:
-    user = User(cluster, timeout=2.0)
+def test_an_outage_fails_only_nonblocking_receivers(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster, timeout=2.0)
     fill(user, "jobs", 1)
     group = partition_of("jobs", cluster.partitions)
     cluster.lead(group, None)
@@ -240,21 +240,21 @@ def test_silence_is_told_who_does_not_wait_and_no_other(cluster: QueueCluster) -
     assert bodies(waits) == [b"0"]
 
 
-def test_hands_are_bounded(cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    user = User(cluster)
+def test_receivers_are_bounded(cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    user = QueueClient(cluster)
     monkeypatch.setattr("coterie.clients.queues.core.receivers.RECEIVERS_MAX", 2)
     user.get("jobs"), user.get("jobs")
     with pytest.raises(Busy):
         user.get("jobs")
 
 
-# --- what is lost on the way ----------------------------------------------------------------------
+# Lost deliveries
 
 
 def test_nothing_is_kept_of_an_iteration_that_was_at_work_when_a_leader_changed(
     cluster: QueueCluster,
 ) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     fill(user, "jobs", 1)
     subscription = iteration("jobs")
     (lease,) = user.take(subscription).result
@@ -268,15 +268,15 @@ def test_nothing_is_kept_of_an_iteration_that_was_at_work_when_a_leader_changed(
 
 
 @pytest.mark.parametrize("elected", [False, True])
-def test_what_never_came_to_one_who_has_gone_goes_back(
+def test_a_lost_delivery_for_a_cancelled_receiver_is_released(
     cluster: QueueCluster, elected: bool
 ) -> None:
-    user, other = User(cluster), User(cluster, seed=2)
+    user, other = QueueClient(cluster), QueueClient(cluster, seed=2)
     receiver = user.get("jobs", timeout=1.0)
     user.pass_time(0.9)
-    cluster.lose_hint = lambda hint: type(hint) is Delivered
+    cluster.lose_notification = lambda hint: type(hint) is Delivered
     other.put("jobs", b"a")
-    cluster.lose_hint = lambda hint: False
+    cluster.lose_notification = lambda hint: False
     if elected:
         group = partition_of("jobs", cluster.partitions)
         old = cluster.leaders[group]
@@ -289,15 +289,15 @@ def test_what_never_came_to_one_who_has_gone_goes_back(
     assert cluster.deliveries("jobs") == [0]
 
 
-def test_what_never_came_goes_back_though_who_waited_went_as_the_leader_changed(
+def test_a_lost_delivery_is_released_after_a_cancel_during_failover(
     cluster: QueueCluster,
 ) -> None:
-    user, other = User(cluster), User(cluster, seed=2)
+    user, other = QueueClient(cluster), QueueClient(cluster, seed=2)
     receiver = user.get("jobs")
     user.pass_time(0.5)
-    cluster.lose_hint = lambda hint: type(hint) is Delivered
+    cluster.lose_notification = lambda hint: type(hint) is Delivered
     other.put("jobs", b"a")
-    cluster.lose_hint = lambda hint: False
+    cluster.lose_notification = lambda hint: False
     group = partition_of("jobs", cluster.partitions)
     cluster.lead(group, cluster.leaders[group])  # it knows nothing of what the last one told
     user.queues.on_leader(group, 9, user.now)
@@ -306,32 +306,32 @@ def test_what_never_came_goes_back_though_who_waited_went_as_the_leader_changed(
     assert cluster.counts("jobs") == (1, 0, 0, 0)
 
 
-def test_a_lost_hint_is_told_again(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_a_lost_delivery_is_resent(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     receiver = user.get("jobs")
-    cluster.lose_hint = lambda hint: type(hint) is Delivered
+    cluster.lose_notification = lambda hint: type(hint) is Delivered
     fill(user, "jobs", 1)
     user.pass_time(0.1)
     assert not receiver.completed
-    cluster.lose_hint = lambda hint: False
+    cluster.lose_notification = lambda hint: False
     user.pass_time(1.2)
     assert bodies(receiver) == [b"0"]
     assert cluster.counts("jobs") == (0, 0, 1, 0)
 
 
 def test_a_gap_is_noticed_at_once(cluster: QueueCluster) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     first, second = user.get("jobs"), user.get("jobs")
     lost: list[Any] = []
-    cluster.lose_hint = lambda hint: not lost and lost.append(hint) is None
+    cluster.lose_notification = lambda hint: not lost and lost.append(hint) is None
     fill(user, "jobs", 1)
     user.put("jobs", b"1")
     assert len(lost) == 1
     assert (bodies(first), bodies(second)) == ([b"0"], [b"1"])
 
 
-def test_a_hint_that_comes_twice_or_late_is_dropped(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_a_notification_that_comes_twice_or_late_is_dropped(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     hints: list[bytes] = []
     receive = user.core.receive
 
@@ -353,21 +353,21 @@ def test_a_hint_that_comes_twice_or_late_is_dropped(cluster: QueueCluster) -> No
     assert cluster.counts("jobs") == (0, 0, 2, 0)
 
 
-def test_a_new_leader_tells_what_the_old_one_leased(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_a_new_leader_resends_existing_leases(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     receiver = user.get("jobs")
-    cluster.lose_hint = lambda hint: True
+    cluster.lose_notification = lambda hint: True
     fill(user, "jobs", 2)
     assert cluster.counts("jobs") == (1, 0, 1, 0)
     move(cluster, "jobs")
-    cluster.lose_hint = lambda hint: False
+    cluster.lose_notification = lambda hint: False
     user.pass_time(1.0)
     assert bodies(receiver) == [b"0"]
     assert bodies(user.get("jobs")) == [b"1"]
 
 
-def test_a_hand_outlives_leaders(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_a_receiver_outlives_leaders(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     receiver = user.get("jobs")
     group = partition_of("jobs", cluster.partitions)
     for endpoint in (ENDPOINTS[0], None, ENDPOINTS[1], None):
@@ -379,10 +379,10 @@ def test_a_hand_outlives_leaders(cluster: QueueCluster) -> None:
     assert bodies(receiver) == [b"0"]
 
 
-def test_a_waiting_hand_is_kept_up_and_nothing_is_when_nobody_waits(
+def test_a_waiting_receiver_is_kept_up_and_nothing_is_when_nobody_waits(
     cluster: QueueCluster,
 ) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     receiver = user.get("jobs")
     user.pass_time(3.0)
     assert 7 <= len(attended(cluster)) <= 14
@@ -394,8 +394,8 @@ def test_a_waiting_hand_is_kept_up_and_nothing_is_when_nobody_waits(
     assert cluster.asks == [] and user.core.deadline() is None
 
 
-def test_many_idle_hands_do_not_tell_the_leader_of_each(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_many_idle_receivers_do_not_tell_the_leader_of_each(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     receivers = [user.get("jobs") for _ in range(64)]
     told = len(attended(cluster))
     for number in range(8):
@@ -407,17 +407,17 @@ def test_many_idle_hands_do_not_tell_the_leader_of_each(cluster: QueueCluster) -
     assert cluster.counts("jobs")[0] == 0
 
 
-# --- who goes away --------------------------------------------------------------------------------
+# Cancellation
 
 
 class Steps:
     """A user whose frames, and the answers to them, arrive one by one."""
 
-    def __init__(self, user: User) -> None:
+    def __init__(self, user: QueueClient) -> None:
         self.user = user
         self.on_the_way: list[Callable[[], None]] = []
         user.lose = self._send
-        user.lose_answer = self._answer
+        user.lose_response = self._answer
         self._arriving = False
 
     def _send(self, endpoint: str, frame: bytes) -> bool:
@@ -459,10 +459,10 @@ STEPS = 12
 
 @pytest.mark.parametrize("after", range(STEPS))
 @pytest.mark.parametrize("known", [False, True], ids=["new queue", "known queue"])
-def test_who_goes_at_any_moment_leaves_nothing_leased(
+def test_cancelling_at_any_moment_leaves_nothing_leased(
     cluster: QueueCluster, after: int, known: bool
 ) -> None:
-    other, user = User(cluster), User(cluster, seed=2)
+    other, user = QueueClient(cluster), QueueClient(cluster, seed=2)
     fill(other, "jobs", 1)
     if known:
         user.get("elsewhere", timeout=0)
@@ -485,10 +485,10 @@ def test_who_goes_at_any_moment_leaves_nothing_leased(
 def test_an_iteration_left_at_any_moment_gives_back_what_it_fetched(
     cluster: QueueCluster, after: int
 ) -> None:
-    other, user = User(cluster), User(cluster, seed=2)
+    other, user = QueueClient(cluster), QueueClient(cluster, seed=2)
     fill(other, "jobs", 50)
     subscription = iteration("jobs")
-    for _ in range(20):  # fast enough for a reserve
+    for _ in range(20):  # fast enough to prefetch
         user.settle(user.take(subscription).result[0], ACK)
         user.pass_time(0.01, step=0.01)
     assert subscription.stream is not None and subscription.stream.prefetch > 3
@@ -511,7 +511,7 @@ def test_an_iteration_left_at_any_moment_gives_back_what_it_fetched(
 def test_a_client_closed_at_any_moment_gives_back_what_it_fetched(
     cluster: QueueCluster, after: int
 ) -> None:
-    other, user = User(cluster), User(cluster, seed=2)
+    other, user = QueueClient(cluster), QueueClient(cluster, seed=2)
     fill(other, "jobs", 30)
     subscription = iteration("jobs")
     for _ in range(15):
@@ -534,7 +534,7 @@ def test_a_client_closed_at_any_moment_gives_back_what_it_fetched(
 
 
 def test_a_lease_under_way_when_the_client_closes_goes_back(cluster: QueueCluster) -> None:
-    other, user = User(cluster), User(cluster, seed=2)
+    other, user = QueueClient(cluster), QueueClient(cluster, seed=2)
     receiver = user.get("jobs")
     cluster.holds_back = True
     fill(other, "jobs", 1)
@@ -558,10 +558,10 @@ def test_a_lease_under_way_when_the_client_closes_goes_back(cluster: QueueCluste
     assert asked and cluster.counts("jobs") == (1, 0, 0, 0)
 
 
-def test_hands_that_go_one_after_the_other_take_their_credit_with_them(
+def test_receivers_that_go_one_after_the_other_take_their_credit_with_them(
     cluster: QueueCluster,
 ) -> None:
-    other, user = User(cluster), User(cluster, seed=2)
+    other, user = QueueClient(cluster), QueueClient(cluster, seed=2)
     receivers = [user.get("jobs") for _ in range(5)]
     for receiver in receivers[:4]:
         user.cancel(receiver)
@@ -571,7 +571,7 @@ def test_hands_that_go_one_after_the_other_take_their_credit_with_them(
     assert cluster.counts("jobs") == (4, 0, 1, 0)
 
 
-# --- fetched ahead --------------------------------------------------------------------------------
+# Prefetching
 
 
 def _ending(subscription: Subscription) -> Any:
@@ -580,7 +580,7 @@ def _ending(subscription: Subscription) -> Any:
     return Unsubscribe(key=subscription.name, subscription=subscription)
 
 
-def drive(user: User, subscription: Subscription, count: int, pause_s: float) -> list[bytes]:
+def drive(user: QueueClient, subscription: Subscription, count: int, pause_s: float) -> list[bytes]:
     """Take and ack `count` messages, `pause_s` apart."""
     found: list[bytes] = []
     for _ in range(count):
@@ -595,15 +595,15 @@ def drive(user: User, subscription: Subscription, count: int, pause_s: float) ->
 
 
 def test_a_slow_program_fetches_nothing_ahead(cluster: QueueCluster) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     fill(user, "jobs", 10)
     subscription = iteration("jobs")
     drive(user, subscription, 4, 0.5)
     assert cluster.counts("jobs") == (6, 0, 0, 0)
 
 
-def test_a_fast_program_has_messages_at_hand(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_a_fast_consumer_prefetches(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     fill(user, "jobs", 1_000)
     subscription = iteration("jobs")
     assert drive(user, subscription, 300, 0.002) == [b"%d" % n for n in range(300)]
@@ -613,8 +613,8 @@ def test_a_fast_program_has_messages_at_hand(cluster: QueueCluster) -> None:
     assert len(attended(cluster)) < 6, "credit is renewed by the handful"
 
 
-def test_the_reserve_is_bounded_by_count_and_bytes(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_the_prefetch_buffer_is_bounded_by_count_and_bytes(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     big = bytes(1_000_000)
     for _ in range(8):
         user.put("big", big)
@@ -635,7 +635,7 @@ def test_the_reserve_is_bounded_by_count_and_bytes(cluster: QueueCluster) -> Non
 
 
 def test_a_message_is_begun_before_the_program_sees_it(cluster: QueueCluster) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     fill(user, "jobs", 60)
     subscription = iteration("jobs")
     drive(user, subscription, 50, 0.005)
@@ -661,8 +661,8 @@ def test_a_message_is_begun_before_the_program_sees_it(cluster: QueueCluster) ->
     assert leased.begun and leased.deliveries == 1
 
 
-def test_what_comes_for_idle_hands_counts_at_once(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_a_delivery_for_a_waiting_receiver_counts_at_once(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     fill(user, "jobs", 3)
     subscription = iteration("jobs")
     (lease,) = user.take(subscription).result
@@ -671,10 +671,10 @@ def test_what_comes_for_idle_hands_counts_at_once(cluster: QueueCluster) -> None
     assert cluster.counts("jobs") == (2, 0, 1, 0)
 
 
-def test_what_was_begun_for_a_hand_that_went_has_all_its_time_in_another(
+def test_a_message_passed_to_another_receiver_gets_a_full_lease(
     cluster: QueueCluster,
 ) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     fill(user, "jobs", 60, defaults=SHORT)
     subscription = iteration("jobs")
     drive(user, subscription, 50, 0.005)
@@ -690,7 +690,7 @@ def test_what_was_begun_for_a_hand_that_went_has_all_its_time_in_another(
 
 
 def test_visibility_begins_when_a_message_is_handed_over(cluster: QueueCluster) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     fill(user, "jobs", 60, defaults=SHORT)
     subscription = iteration("jobs")
     drive(user, subscription, 50, 0.005)
@@ -706,7 +706,7 @@ def test_a_message_whose_lease_ran_out_is_not_handed_over(
     cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("coterie.clients.queues.core.flow_control.HOLD_S", 100.0)
-    user, other = User(cluster), User(cluster, seed=2)
+    user, other = QueueClient(cluster), QueueClient(cluster, seed=2)
     fill(user, "jobs", 80, defaults=SHORT)
     subscription = iteration("jobs")
     drive(user, subscription, 50, 0.005)
@@ -723,8 +723,8 @@ def test_a_message_whose_lease_ran_out_is_not_handed_over(
     cluster.check()
 
 
-def test_what_a_program_does_not_take_goes_to_others(cluster: QueueCluster) -> None:
-    user, other = User(cluster), User(cluster, seed=2)
+def test_unconsumed_prefetched_messages_are_released(cluster: QueueCluster) -> None:
+    user, other = QueueClient(cluster), QueueClient(cluster, seed=2)
     fill(user, "jobs", 60)
     subscription = iteration("jobs")
     drive(user, subscription, 50, 0.005)
@@ -744,8 +744,8 @@ def test_what_a_program_does_not_take_goes_to_others(cluster: QueueCluster) -> N
     assert cluster.standing("jobs").redelivered == 0
 
 
-def test_the_idle_are_served_before_anybodys_reserve(cluster: QueueCluster) -> None:
-    busy, idle = User(cluster), User(cluster, seed=2)
+def test_waiting_receivers_are_served_before_prefetching(cluster: QueueCluster) -> None:
+    busy, idle = QueueClient(cluster), QueueClient(cluster, seed=2)
     fill(busy, "jobs", 50)
     subscription = iteration("jobs")
     drive(busy, subscription, 50, 0.005)
@@ -757,7 +757,7 @@ def test_the_idle_are_served_before_anybodys_reserve(cluster: QueueCluster) -> N
 
 
 def test_one_poisonous_message_does_not_count_for_its_neighbours(cluster: QueueCluster) -> None:
-    user, other = User(cluster), User(cluster, seed=2)
+    user, other = QueueClient(cluster), QueueClient(cluster, seed=2)
     fill(user, "jobs", 60, defaults=SHORT)
     subscription = iteration("jobs")
     drive(user, subscription, 50, 0.005)
@@ -771,7 +771,7 @@ def test_one_poisonous_message_does_not_count_for_its_neighbours(cluster: QueueC
 
 
 def test_an_ended_iteration_gives_nothing_more(cluster: QueueCluster) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     fill(user, "jobs", 2)
     subscription = iteration("jobs")
     user.take(subscription)
@@ -788,7 +788,7 @@ def test_an_ended_iteration_gives_nothing_more(cluster: QueueCluster) -> None:
 
 def test_streams_are_bounded(cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coterie.clients.queues.core.streams.STREAMS_MAX", 5)
-    user = User(cluster)
+    user = QueueClient(cluster)
     for number in range(20):
         user.get(f"jobs/{number}", timeout=0)
     taps = [iteration("jobs") for _ in range(5)]
@@ -802,7 +802,7 @@ def test_an_iteration_at_work_is_not_forgotten_for_others(
     cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("coterie.clients.queues.core.streams.STREAMS_MAX", 5)
-    user = User(cluster)
+    user = QueueClient(cluster)
     fill(user, "jobs", 2)
     subscription = iteration("jobs")
     assert bodies(user.take(subscription)) == [b"0"]
@@ -815,12 +815,12 @@ def test_an_iteration_at_work_is_not_forgotten_for_others(
     assert bodies(receiver) == [b"1"]
 
 
-def test_more_streams_than_a_beat_tells_of_are_told_in_turn(
+def test_streams_rotate_when_they_exceed_one_keepalive(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("coterie.clients.queues.core.flow_control.ROWS_MAX", 3)
     cluster = QueueCluster(partitions=1)
-    user, other = User(cluster), User(cluster, seed=2)
+    user, other = QueueClient(cluster), QueueClient(cluster, seed=2)
     receivers = [user.receiver(f"jobs/{number}") for number in range(8)]
     for receiver in receivers:
         user.queues.submit(receiver, user.now)
@@ -830,11 +830,11 @@ def test_more_streams_than_a_beat_tells_of_are_told_in_turn(
     assert bodies(receivers[7]) == [b"0"]
 
 
-# --- leases kept up -------------------------------------------------------------------------------
+# Lease extension
 
 
-def test_what_is_being_handled_stays_leased(cluster: QueueCluster) -> None:
-    user = User(cluster)
+def test_auto_extend_keeps_a_message_leased(cluster: QueueCluster) -> None:
+    user = QueueClient(cluster)
     fill(user, "jobs", 1, defaults=SHORT)
     subscription = iteration("jobs", auto_extend=True)
     (lease,) = user.take(subscription).result
@@ -849,10 +849,10 @@ def test_what_is_being_handled_stays_leased(cluster: QueueCluster) -> None:
     assert cluster.standing("jobs").redelivered == 0
 
 
-def test_what_is_being_handled_stays_leased_though_leases_became_shorter(
+def test_auto_extend_copes_with_a_shortened_visibility(
     cluster: QueueCluster,
 ) -> None:
-    user, other = User(cluster), User(cluster, seed=2)
+    user, other = QueueClient(cluster), QueueClient(cluster, seed=2)
     fill(other, "jobs", 60)
     subscription = iteration("jobs", auto_extend=True)
     drive(user, subscription, 60, 0.005)
@@ -860,7 +860,7 @@ def test_what_is_being_handled_stays_leased_though_leases_became_shorter(
     other.exchange()
     fill(other, "jobs", 1)
     user.exchange()
-    assert subscription.stream is not None and subscription.stream.buffer, "ahead of any hand"
+    assert subscription.stream is not None and subscription.stream.buffer, "ahead of any receiver"
     (lease,) = user.take(subscription).result
     assert not lease.delivery.begun
     for _ in range(10):
@@ -869,7 +869,7 @@ def test_what_is_being_handled_stays_leased_though_leases_became_shorter(
 
 
 def test_a_lease_lost_in_an_outage_is_not_extended_for_ever(cluster: QueueCluster) -> None:
-    user, other = User(cluster), User(cluster, seed=2)
+    user, other = QueueClient(cluster), QueueClient(cluster, seed=2)
     fill(user, "jobs", 1, defaults=SHORT)
     subscription = iteration("jobs", auto_extend=True)
     (lease,) = user.take(subscription).result
@@ -885,10 +885,10 @@ def test_a_lease_lost_in_an_outage_is_not_extended_for_ever(cluster: QueueCluste
     assert verbs(cluster, EXTEND) == []
 
 
-def test_what_could_not_be_acked_is_not_kept_for_ever(
+def test_a_failed_ack_stops_auto_extend(
     cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     fill(user, "jobs", 2, defaults=SHORT)
     subscription = iteration("jobs", auto_extend=True)
     first, second = user.take(subscription).result[0], user.take(subscription).result[0]
@@ -906,7 +906,7 @@ def test_what_could_not_be_acked_is_not_kept_for_ever(
 
 
 def test_a_program_that_extends_further_itself_is_not_cut_short(cluster: QueueCluster) -> None:
-    user = User(cluster)
+    user = QueueClient(cluster)
     fill(user, "jobs", 1, defaults=SHORT)
     subscription = iteration("jobs", auto_extend=True)
     lease: Lease = user.take(subscription).result[0]

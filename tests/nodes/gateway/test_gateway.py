@@ -56,7 +56,7 @@ def test_a_target_is_taken_apart(target: str, room: str, rest: str | None, query
 
 
 @pytest.mark.parametrize("target", ["", "*", "lock/a", "http://node1/lock/a", "node1:443"])
-def test_what_is_no_path_is_refused(target: str) -> None:
+def test_invalid_paths_are_rejected(target: str) -> None:
     assert refused(paths.split, target) == 400
 
 
@@ -91,7 +91,7 @@ def test_a_name_is_decoded_once(raw: str, name: str) -> None:
         "%ff", "%C3", "%c0%af", "%ed%a0%80", "\udcff", "x" * 256, "%C3%A9" * 128,
     ],
 )  # fmt: skip
-def test_what_is_no_name_is_refused(raw: str) -> None:
+def test_invalid_names_are_rejected(raw: str) -> None:
     assert refused(paths.name, raw) == 400
 
 
@@ -167,11 +167,11 @@ def test_our_own_page_is_not() -> None:
     [[], ["Bearer wrong"], ["secret"], ["Basic secret"], ["Bearer"], ["Bearer secrets"],
      ["Bearer secre"], ["Bearer secret", "Bearer secret"], ["Bearer secr\u00e9t"]],
 )  # fmt: skip
-def test_who_does_not_bear_the_token_is_refused(sent: list[str]) -> None:
+def test_a_wrong_token_is_rejected(sent: list[str]) -> None:
     assert refused(guard.check_token, sent, "secret") == 401
 
 
-def test_who_bears_the_token_passes() -> None:
+def test_the_right_token_is_accepted() -> None:
     guard.check_token(["Bearer secret"], "secret")
     guard.check_token(["bearer  secret "], "secret")
 

@@ -1,4 +1,4 @@
-"""What the gateway makes of the cluster's answers to those who ask for locks, without a network."""
+"""The gateway's lock acquisition, without a network."""
 
 from __future__ import annotations
 
@@ -13,16 +13,19 @@ from coterie.nodes.gateway import cluster as gateway
 from coterie.protocols.lock.messages import Abort, Acquire, BeginTransaction
 from coterie.protocols.session.messages import OpenSession
 
-from support.client_harness import Cluster, Driven, FakeDriver
+from support.client_harness import Cluster, CoreClient, FakeDriver
 
 ALICE = 501
 """The client behind an HTTP session."""
 
 
-def test_who_holds_nothing_is_no_victim_to_its_caller() -> None:
-    """It stood between two transactions in a queue, and was the youngest of the circle."""
+def test_a_plain_acquire_is_retried_after_a_deadlock() -> None:
+    """It waited between two transactions and was the youngest in the cycle."""
     cluster = Cluster()
-    client, other = Driven(cluster, plugins=("session", *CONTROL_PLUGINS)), Driven(cluster, 2)
+    client, other = (
+        CoreClient(cluster, plugins=("session", *CONTROL_PLUGINS)),
+        CoreClient(cluster, 2),
+    )
     driver: Any = FakeDriver(client)
     proxy = gateway.Cluster(["tcp://n1:7001"], "http@n1")
     proxy._driver = driver
@@ -63,13 +66,16 @@ def test_who_holds_nothing_is_no_victim_to_its_caller() -> None:
 
 
 @pytest.mark.parametrize("gone_after_s", [0.0, 3.0, 15.0])
-def test_who_hangs_up_leaves_no_wait_though_the_gateways_session_ended(
+def test_a_disconnect_leaves_no_wait_after_the_gateways_session_ended(
     gone_after_s: float,
 ) -> None:
-    """An outage takes longer than that session's time. The wait stands in the caller's own; it is
-    asked for anew, and keeps its place."""
+    """The outage outlasts the gateway's session. The wait belongs to the caller's session, so the
+    resubmitted request keeps its place."""
     cluster = Cluster()
-    client, holder = Driven(cluster, plugins=("session", *CONTROL_PLUGINS)), Driven(cluster, 2)
+    client, holder = (
+        CoreClient(cluster, plugins=("session", *CONTROL_PLUGINS)),
+        CoreClient(cluster, 2),
+    )
 
     def ask(plugin: str, operation: Any) -> Call:
         call = Call(plugin, operation, waits=True, principal=ALICE)
@@ -97,14 +103,17 @@ def test_who_hangs_up_leaves_no_wait_though_the_gateways_session_ended(
 
 
 @pytest.mark.parametrize(("silence_s", "told"), [(2.0, Timeout), (12.0, SessionExpired)])
-def test_of_a_transaction_a_timeout_is_told_once_it_is_undone(
+def test_a_transaction_times_out_after_its_cancel_is_confirmed(
     monkeypatch: pytest.MonkeyPatch, silence_s: float, told: type[CoterieError]
 ) -> None:
-    """Who goes on at another node would count on a grant that the cancel takes away. When the
-    gateway's own session ends, nobody knows (which is told as `Indeterminate`)."""
+    """The caller could continue at another node with a grant that the cancel removes. If the
+    gateway's session ends first, the result is `Indeterminate`."""
     monkeypatch.setattr(gateway, "CANCEL_S", 0.0)
     cluster = Cluster()
-    client, holder = Driven(cluster, plugins=("session", *CONTROL_PLUGINS)), Driven(cluster, 2)
+    client, holder = (
+        CoreClient(cluster, plugins=("session", *CONTROL_PLUGINS)),
+        CoreClient(cluster, 2),
+    )
     driver: Any = FakeDriver(client)
     proxy = gateway.Cluster(["tcp://n1:7001"], "http@n1")
     proxy._driver = driver
@@ -129,10 +138,10 @@ def test_of_a_transaction_a_timeout_is_told_once_it_is_undone(
     asyncio.run(run())
 
 
-def test_what_is_free_is_had_however_short_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_tiny_timeout_still_gets_what_is_available(monkeypatch: pytest.MonkeyPatch) -> None:
     """As it is with a timeout of 0, which waits for the answer."""
     monkeypatch.setattr(gateway, "RESPONSE_GRACE_S", 60.0, raising=False)
-    client = Driven(Cluster(), plugins=("session", *CONTROL_PLUGINS))
+    client = CoreClient(Cluster(), plugins=("session", *CONTROL_PLUGINS))
     driver: Any = FakeDriver(client)
     proxy = gateway.Cluster(["tcp://n1:7001"], "http@n1")
     proxy._driver = driver

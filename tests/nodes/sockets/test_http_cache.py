@@ -1,4 +1,4 @@
-"""The room /cache over HTTP: values as they are, versions as ETags, writes that compare."""
+"""The /cache routes: binary values, ETags and conditional writes."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ def test_a_value_written_with_a_ttl_ends(cluster: coterie.LocalCluster, name: st
         ("POST", "/cache/c/k", {}, 405),
     ],
 )
-def test_what_has_no_meaning_is_refused(
+def test_invalid_cache_requests_are_rejected(
     cluster: coterie.LocalCluster, method: str, where: str, headers: dict[str, str], status: int
 ) -> None:
     body = b"v" if method == "PUT" else None

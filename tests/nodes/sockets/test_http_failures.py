@@ -48,7 +48,7 @@ def test_a_lock_survives_the_node_it_was_taken_at(whole: coterie.LocalCluster) -
     until(lambda: look(whole.http[leader], "kept")["token"] > taken["token"], "it has caught up")
 
 
-def test_health_tells_of_the_quorum_and_life_goes_on(whole: coterie.LocalCluster) -> None:
+def test_health_needs_a_quorum_and_liveness_does_not(whole: coterie.LocalCluster) -> None:
     healthy(whole)
     first = whole.http[0]
     until(lambda: health(first).json["answering"] == 3, "all answer within its 100 ms")

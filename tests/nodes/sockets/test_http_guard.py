@@ -68,7 +68,7 @@ def test_foreign_pages_are_refused_whatever_they_ask(
     assert ask(node, "PUT", f"/session/{session}").status == 200
 
 
-def test_health_is_told_to_everybody(node: str) -> None:
+def test_health_is_public(node: str) -> None:
     for path in ("/health", "/live"):
         for headers in FOREIGN:
             assert ask(node, "GET", path, headers=headers).status == 200
@@ -89,7 +89,7 @@ def test_one_host_is_named(node: str, lines: str) -> None:
     assert reply.status in (400, 403) and reply.error
 
 
-def test_a_token_is_asked_for(guarded: coterie.LocalCluster) -> None:
+def test_a_token_is_required(guarded: coterie.LocalCluster) -> None:
     (url,) = guarded.http
     bearing = {"Authorization": f"Bearer {TOKEN}"}
     for path in PATHS:
@@ -106,7 +106,7 @@ def test_a_token_is_asked_for(guarded: coterie.LocalCluster) -> None:
     assert ask(url, "GET", "/lock", headers={**bearing, "Host": "evil.example"}).status == 403
 
 
-def test_a_token_is_told_to_nobody(guarded: coterie.LocalCluster) -> None:
+def test_the_token_is_never_revealed(guarded: coterie.LocalCluster) -> None:
     (url,) = guarded.http
     bearing = {"Authorization": f"Bearer {TOKEN}"}
     session = ask(url, "POST", "/session", headers=bearing).json["session"]
@@ -165,7 +165,7 @@ def test_raw_targets_do_no_harm(node: str, target: bytes) -> None:
     ],
     ids=["tls", "version", "method", "header", "long", "many", "CL+TE", "CL+CL", "CL", "chunk"],
 )
-def test_what_is_no_good_http_is_refused(node: str, sent: bytes) -> None:
+def test_malformed_http_is_rejected(node: str, sent: bytes) -> None:
     reply = raw(node, sent)
     assert 400 <= reply.status < 500 and reply.error
     assert ask(node, "GET", "/live").status == 200
@@ -205,7 +205,7 @@ def test_a_large_body_is_refused(node: str) -> None:
         assert answer(connection).status == 413
 
 
-def test_a_continuation_is_told(node: str) -> None:
+def test_expect_continue_is_honoured(node: str) -> None:
     head = "POST /session HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
     with connect(node) as connection:
         connection.sendall(f"{head}Content-Length: 9\r\nExpect: 100-continue\r\n\r\n".encode())
@@ -315,7 +315,7 @@ def test_idle_connections_do_no_harm(node: str) -> None:
     assert ask(node, "GET", "/health").status == 200
 
 
-def test_who_does_not_read_its_answer_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_client_that_does_not_read_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     """It would hold the connection, and what it was given, without end."""
     monkeypatch.setattr(server, "DELIVERY_S", 0.05)
 

@@ -88,7 +88,7 @@ def test_a_session_expires_and_not_while_any_node_hears_of_it(nodes: list[str], 
     assert ask(nodes[1], "PUT", f"/session/{left}").status == 404
 
 
-def test_asking_again_is_the_same(nodes: list[str], name: str) -> None:
+def test_acquire_is_idempotent(nodes: list[str], name: str) -> None:
     session = open_session(nodes[0])
     first = take(nodes[0], name, session=session).json
     for url in nodes:
@@ -129,9 +129,7 @@ def test_shared_locks_are_shared(nodes: list[str], name: str) -> None:
 
 
 @pytest.mark.parametrize("timeout", [0, 0.3])
-def test_what_is_not_had_in_time_leaves_nobody_waiting(
-    nodes: list[str], name: str, timeout: float
-) -> None:
+def test_a_timeout_leaves_no_waiter(nodes: list[str], name: str, timeout: float) -> None:
     held = take(nodes[0], name).json
     refused = take(nodes[1], name, timeout=timeout)
     assert refused.status == 408 and refused.error == "Timeout"
@@ -139,7 +137,7 @@ def test_what_is_not_had_in_time_leaves_nobody_waiting(
     assert release(nodes[0], name, held["session"], held["token"]).status == 200
 
 
-def test_who_hangs_up_leaves_no_wait_and_no_session(nodes: list[str], name: str) -> None:
+def test_a_disconnect_leaves_no_wait_and_no_session(nodes: list[str], name: str) -> None:
     held = take(nodes[0], name).json
     body = b'{"timeout": 60}'
     head = f"POST /lock/{name} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
@@ -151,7 +149,7 @@ def test_who_hangs_up_leaves_no_wait_and_no_session(nodes: list[str], name: str)
     free(nodes[2], name)
 
 
-def test_what_could_not_be_told_is_given_back(nodes: list[str], name: str) -> None:
+def test_an_undelivered_result_is_undone(nodes: list[str], name: str) -> None:
     """Callers that are gone before the answer: while their session is opened, or their lock taken.
     (One that hangs up with the answer on its way was told, as far as a node can know.)"""
     reset = struct.pack("ii", 1, 0)
@@ -169,7 +167,7 @@ def held(url: str, prefix: str) -> list[str]:
     return [lock["name"] for lock in reply.json["locks"]]
 
 
-def test_who_hangs_up_takes_nothing_from_one_who_asks_too(nodes: list[str], name: str) -> None:
+def test_a_disconnect_spares_a_concurrent_request(nodes: list[str], name: str) -> None:
     held, session = take(nodes[0], name).json, open_session(nodes[0])
     body = json.dumps({"session": session, "timeout": 60}).encode()
     head = f"POST /lock/{name} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
@@ -202,7 +200,9 @@ def under_way(url: str) -> int:
     return int(ask(url, "GET", "/metrics").json["http"]["under_way"])
 
 
-def test_who_waits_is_alive(nodes: list[str], name: str, threads: ThreadPoolExecutor) -> None:
+def test_waiting_renews_the_session(
+    nodes: list[str], name: str, threads: ThreadPoolExecutor
+) -> None:
     held, session = take(nodes[0], name).json, open_session(nodes[0], ttl=1)
     other = open_session(nodes[0], ttl=1)
     asked = threads.submit(take, nodes[1], name, session=session, timeout=60)

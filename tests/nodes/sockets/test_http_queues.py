@@ -90,7 +90,7 @@ def test_bodies_of_all_kinds(nodes: list[str], client: coterie.Client, name: str
     assert receive(nodes[1], name, max=10)[0]["body"] == ""
 
 
-def test_what_may_be_said_of_a_put(nodes: list[str], client: coterie.Client, name: str) -> None:
+def test_put_options(nodes: list[str], client: coterie.Client, name: str) -> None:
     put(nodes[0], name, b"low", "?priority=-3")
     put(nodes[0], name, b"high", "?priority=3")
     put(nodes[0], name, b"later", "?delay=600")
@@ -116,7 +116,7 @@ def test_what_may_be_said_of_a_put(nodes: list[str], client: coterie.Client, nam
         "?delay=inf",
     ],
 )
-def test_what_makes_no_sense_is_refused(nodes: list[str], name: str, query: str) -> None:
+def test_invalid_requests_are_rejected(nodes: list[str], name: str, query: str) -> None:
     assert put(nodes[0], name, b"a", query).status == 400
     assert ask(nodes[0], "GET", f"/queue/{name}").status == 404
 
@@ -148,7 +148,7 @@ def test_a_long_poll_waits_for_what_comes(nodes: list[str], name: str) -> None:
     assert receive(nodes[1], name, timeout=0.05) == []
 
 
-def test_who_hangs_up_leaves_the_message_to_others(
+def test_a_disconnect_releases_the_message(
     nodes: list[str], client: coterie.Client, name: str
 ) -> None:
     queue = client.queue(name)

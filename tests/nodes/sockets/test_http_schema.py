@@ -1,4 +1,4 @@
-"""The OpenAPI document against the nodes: whatever is sent, nothing comes that it does not tell."""
+"""Responses of real nodes conform to the OpenAPI document."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def told(cluster: coterie.LocalCluster) -> Any:
 
 
 @pytest.mark.parametrize("mode", list(GenerationMode))
-def test_nothing_comes_that_is_not_told(told: Any, mode: GenerationMode) -> None:
+def test_responses_match_the_schema(told: Any, mode: GenerationMode) -> None:
     tried = 0
     for found in told.get_all_operations():
         operation = found.ok()

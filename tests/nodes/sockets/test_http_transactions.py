@@ -111,7 +111,7 @@ def test_a_shared_lock_is_upgraded(nodes: list[str], name: str) -> None:
     assert exclusive["token"] > shared["token"] and look(nodes[2], name)["mode"] == "exclusive"
 
 
-def test_a_deadlock_is_told_to_its_victim(
+def test_a_deadlock_is_reported_to_its_victim(
     nodes: list[str], name: str, threads: ThreadPoolExecutor
 ) -> None:
     first, second = begin(nodes[0]), begin(nodes[1])
@@ -130,7 +130,7 @@ def test_a_deadlock_is_told_to_its_victim(
     assert end(nodes[1], first).status == 200
 
 
-def test_a_victim_that_waits_is_told(
+def test_a_waiting_victim_gets_the_deadlock(
     nodes: list[str], name: str, threads: ThreadPoolExecutor
 ) -> None:
     first, second = begin(nodes[0]), begin(nodes[1])
@@ -185,7 +185,7 @@ def test_two_over_http_and_two_in_python_meet_in_one_table(
     assert listed == []
 
 
-def test_who_hangs_up_leaves_the_transaction_as_it_was(nodes: list[str], name: str) -> None:
+def test_a_disconnect_leaves_the_transaction_unchanged(nodes: list[str], name: str) -> None:
     held, begun = take(nodes[0], name).json, begin(nodes[1])
     take(nodes[1], f"{name}/own", **begun)
     body = f'{{"session": "{begun["session"]}", "transaction": {begun["transaction"]}}}'.encode()
@@ -199,7 +199,7 @@ def test_who_hangs_up_leaves_the_transaction_as_it_was(nodes: list[str], name: s
     assert take(nodes[0], name, **begun).status == 200
 
 
-def test_what_has_no_meaning_is_refused(nodes: list[str], name: str) -> None:
+def test_invalid_cache_requests_are_rejected(nodes: list[str], name: str) -> None:
     begun, stranger = begin(nodes[0]), open_session(nodes[0])
     number = begun["transaction"]
     assert take(nodes[0], name, transaction=number).status == 400
