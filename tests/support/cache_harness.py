@@ -213,6 +213,10 @@ class CacheHarness:
     def home(self) -> Home:
         return self.homes[self.term]
 
+    def peek_home(self, term: int) -> Home | None:
+        """Return a home for reading only."""
+        return self.homes.get(term)
+
     # What tests do
 
     def elect(self, *, keep: bool = False) -> None:
@@ -505,7 +509,7 @@ class CacheHarness:
     def _check_recorded(self, one: Reader) -> None:
         """Whoever reads a line is recorded for it."""
         for name, line in one.shelf.lines.items():
-            home = self.homes.get(line.lease.term)
+            home = self.peek_home(line.lease.term)
             if home is None or self.now >= line.lease.until:
                 continue
             if all(h.name != one.name for h in home.directory.live_holders(name, self.now)):

@@ -14,7 +14,7 @@ import sys
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
-from functools import partial
+from functools import lru_cache, partial
 from hashlib import blake2b
 from pathlib import Path
 from types import MethodType
@@ -161,7 +161,7 @@ def events(harness: Any) -> Iterator[Event]:
         yield ("deliver", place)
         if left[COPIES]:
             yield ("copy", place)
-    port = harness.ports[harness.term]
+    port = harness.peek_home(harness.term).port
     if port.reads:
         yield ("confirm",)
     if port.proposals:
@@ -343,7 +343,14 @@ class Space:
         self._digests: dict[tuple[bytes, float], bytes] = {}
         harness.homes = self._lazy(harness.homes, self._thaw_home)
         harness.readers = self._lazy(harness.readers, self._thaw_reader)
-        self._log: Any = None
+        harness.peek_home = self._peek_home
+        self._read_only_home = lru_cache(4096)(self._thaw_home)
+
+    def _peek_home(self, term: int) -> Any:
+        """Share one copy of an untouched home: thawing and freezing it dominate the search."""
+        homes = self.harness.homes
+        part = dict.get(homes, term)
+        return homes.made.get(term) or (part and self._read_only_home(term, part))
 
     def _lazy(self, things: dict[Any, Any], make: Any) -> Lazy:
         lazy = Lazy({}, make)
@@ -472,7 +479,7 @@ def _events(path: Any) -> list[str]:
 
 # What tells two states apart
 
-_PLAIN = (int, float, str, bytes, bool, type(None))
+_PLAIN = {int, str, bytes, bool, type(None)}
 _LEFT_OUT = {
     "counts", "hits", "evictions", "_miss_causes", "_clock", "_group_of", "began_at", "arrived_at",
     "tries", "backoff_s", "_timer_id", "latencies", "harness", "machine", "_machine", "_replies",
@@ -485,16 +492,16 @@ _LEFT_OUT = {
 def _freeze(thing: Any, memo: dict[int, int], now: float) -> Any:
     """Convert to plain lists, with times relative to now."""
     kind = type(thing)
-    if kind is float:
-        return round(max(thing - now, -1.1), 3)
     if kind in _PLAIN:
         return thing
-    if isinstance(thing, msgspec.Struct):
-        return repr(thing)
+    if kind is float:
+        return round(max(thing - now, -1.1), 3)
+    if isinstance(thing, (list, tuple, deque)):
+        return [one if type(one) in _PLAIN else _freeze(one, memo, now) for one in thing]
     if isinstance(thing, dict):
         return [[_freeze(k, memo, now), _freeze(v, memo, now)] for k, v in thing.items()]
-    if isinstance(thing, (list, tuple, deque)):
-        return [_freeze(one, memo, now) for one in thing]
+    if isinstance(thing, msgspec.Struct):
+        return repr(thing)
     if kind is partial:
         return _freeze((thing.func, thing.args), memo, now)
     if kind is MethodType:
@@ -503,17 +510,19 @@ def _freeze(thing: Any, memo: dict[int, int], now: float) -> Any:
     if known is not None:
         return known
     memo[id(thing)] = len(memo)
-    names = getattr(thing, "__slots__", None) or getattr(thing, "__dict__", None)
-    if names is None or callable(thing):
-        return kind.__name__
-    return _attributes({name: getattr(thing, name) for name in names}, memo, now)
+    slots = getattr(thing, "__slots__", None)
+    named = {n: getattr(thing, n) for n in slots} if slots else getattr(thing, "__dict__", None)
+    return kind.__name__ if named is None or callable(thing) else _attributes(named, memo, now)
 
 
 def _attributes(named: dict[str, Any], memo: dict[int, int], now: float) -> list[Any]:
     frozen = []
     for name, value in named.items():
         if name not in _LEFT_OUT:
-            if name in ("until", "serving_at"):
+            kind = type(value)
+            if kind in _PLAIN or ((kind is dict or kind is list) and not value):
+                frozen.append(value)
+            elif name in ("until", "serving_at"):
                 frozen.append(round(max(value - now, 0.0), 3))
             elif name in ("_scan_at", "_probe_at", "_sweep_at", "_expire_at"):
                 frozen.append(value <= now)

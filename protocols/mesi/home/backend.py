@@ -8,7 +8,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-from ...plugin import Command, Failure, GroupId, Operation, Port, Request, Result
+from ...plugin import Command, Failure, GroupId, Internal, Port, Request, Result
 from ...replica import MEMORYLESS
 from ..machine import CacheMachine, Row
 from ..messages import Clear, Name
@@ -140,9 +140,7 @@ class Backend(ABC):
         return ()
 
 
-def client_command(
-    writes: Sequence[Write], request: Request, operations: list[Operation]
-) -> Command:
+def client_command(writes: Sequence[Write], request: Request, operations: list[Any]) -> Command:
     """Build a log entry under the client's sequence numbers, so that retries are deduplicated."""
     sequences = [write.request.sequences[write.position] for write in writes]
     return Command(
@@ -156,5 +154,5 @@ def client_command(
     )
 
 
-def internal_command(operation: Operation) -> Command:
+def internal_command(operation: Internal) -> Command:
     return Command("mesi", 0, 0, 0, 0, [MEMORYLESS], [operation])
