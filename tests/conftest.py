@@ -78,6 +78,17 @@ def pytest_configure(config: pytest.Config) -> None:
         SAFEGUARDS[name].remove(pytest.MonkeyPatch())
 
 
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    """Under .ci/run, a skip means that a server was not installed. Only Docker tests may skip."""
+    terminal = session.config.pluginmanager.get_plugin("terminalreporter")
+    if "NO_TEST_SKIPS" not in os.environ or terminal is None:
+        return
+    for report in terminal.stats.get("skipped", ()):
+        if not report.nodeid.startswith("tests/docker/test_compose.py"):
+            terminal.write_line(f"must not skip in CI: {report.nodeid}", red=True)
+            session.exitstatus = pytest.ExitCode.TESTS_FAILED
+
+
 @pytest.fixture(scope="session")
 def root() -> Path:
     """The checkout."""

@@ -11,7 +11,10 @@ from coterie.protocols.commands import CommandCodec
 from coterie.protocols.lock.messages import MESSAGES, Acquire, Granted
 from coterie.protocols.plugin import Command
 
-pytestmark = pytest.mark.benchmark(group="codec", max_time=0.3, min_rounds=5, disable_gc=True)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.benchmark(group="codec", max_time=0.3, min_rounds=5, disable_gc=True),
+]
 
 OPERATIONS = [Acquire(f"bench/{number}") for number in range(128)]
 SEQUENCES = list(range(1, 129))

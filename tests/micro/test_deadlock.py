@@ -19,7 +19,10 @@ from coterie.protocols.lock.table import LockTable
 
 from support.control_group import ControlGroup
 
-pytestmark = pytest.mark.benchmark(group="deadlock", max_time=0.5, min_rounds=5, disable_gc=True)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.benchmark(group="deadlock", max_time=0.5, min_rounds=5, disable_gc=True),
+]
 
 WAITS = 10_000
 

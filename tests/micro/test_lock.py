@@ -13,7 +13,10 @@ from coterie.protocols.records import COMMANDS, Entry
 
 from support.control_group import ControlGroup
 
-pytestmark = pytest.mark.benchmark(group="lock", max_time=0.3, min_rounds=5, disable_gc=True)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.benchmark(group="lock", max_time=0.3, min_rounds=5, disable_gc=True),
+]
 
 TASKS = 128
 

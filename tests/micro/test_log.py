@@ -15,7 +15,10 @@ from coterie.protocols.lock.messages import MESSAGES, Acquire
 from coterie.protocols.plugin import Command
 from coterie.protocols.records import COMMANDS, Entry, EntryRecord
 
-pytestmark = pytest.mark.benchmark(group="log", max_time=0.3, min_rounds=5, disable_gc=True)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.benchmark(group="log", max_time=0.3, min_rounds=5, disable_gc=True),
+]
 
 
 @pytest.fixture

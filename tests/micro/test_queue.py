@@ -30,7 +30,10 @@ from coterie.protocols.replica import MEMORYLESS, Replica
 
 from support.queue_partition import SECOND
 
-pytestmark = pytest.mark.benchmark(group="queue", max_time=0.3, min_rounds=5, disable_gc=True)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.benchmark(group="queue", max_time=0.3, min_rounds=5, disable_gc=True),
+]
 
 ROWS = 256
 BODY = b"x" * 100

@@ -18,7 +18,10 @@ from coterie.protocols.records import Identity, Member
 from coterie.protocols.registry import builtin
 from coterie.protocols.session.messages import OpenSession, SessionOpened
 
-pytestmark = pytest.mark.benchmark(group="raft", max_time=0.3, min_rounds=5, disable_gc=True)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.benchmark(group="raft", max_time=0.3, min_rounds=5, disable_gc=True),
+]
 
 NODES = ("node1", "node2", "node3")
 TASKS = 128
