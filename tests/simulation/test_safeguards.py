@@ -22,6 +22,7 @@ from support.safeguards import SAFEGUARDS
 SEEDS = range(1, 61)
 """The rarest removal left to the simulator fails about one seed in six."""
 
+PYTEST = (sys.executable, "-m", "pytest", "-p", "xdist", "-n0", "-q", "--tb=no")
 ASSERTED = re.compile(r"^FAILED .* - (assert|AssertionError|Failed: DID NOT RAISE)", re.MULTILINE)
 
 
@@ -44,7 +45,7 @@ def test_the_simulator_catches_the_removal(name: str, monkeypatch: pytest.Monkey
 def test_a_unit_test_catches_the_removal(name: str, root: Path) -> None:
     test = SAFEGUARDS[name].test
     run = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "--tb=no", "--without", name, f"tests/{test}"],
+        [*PYTEST, "--without", name, f"tests/{test}"],
         cwd=root,
         env={**os.environ, "COLUMNS": "400", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
         capture_output=True,
