@@ -1,7 +1,6 @@
 """coterie: locks, queues and a cache for Python, replicated by Raft over a few ZeroMQ nodes.
 
-The law: importing this package costs nothing. Every public name is loaded when it is first used,
-so that a program that only takes a lock never loads the node, its HTTP server or its terminal.
+Public names are imported on first use, so a program that only takes a lock never loads the server.
 """
 
 from __future__ import annotations
@@ -42,10 +41,9 @@ if TYPE_CHECKING:
     from .clients.locks.election import Leader as Leader
     from .clients.locks.event import AsyncEvent as AsyncEvent
     from .clients.locks.event import Event as Event
+    from .clients.locks.fence import AsyncClusterFence as AsyncClusterFence
+    from .clients.locks.fence import ClusterFence as ClusterFence
     from .clients.locks.fence import Fence as Fence
-    from .clients.locks.grant import Grant as Grant
-    from .clients.locks.inspection import AsyncClusterFence as AsyncClusterFence
-    from .clients.locks.inspection import ClusterFence as ClusterFence
     from .clients.locks.inspection import LockEvent as LockEvent
     from .clients.locks.inspection import LockInfo as LockInfo
     from .clients.locks.inspection import Wait as Wait
@@ -63,6 +61,7 @@ if TYPE_CHECKING:
     from .clients.queues.message import Message as Message
     from .clients.queues.queue import AsyncQueue as AsyncQueue
     from .clients.queues.queue import Queue as Queue
+    from .clients.runtime.grant import Grant as Grant
     from .clients.sync import Client as Client
     from .nodes.local.cluster import LocalCluster as LocalCluster
 
@@ -72,11 +71,11 @@ _ERRORS = (
     "StaleLease", "StaleToken", "Timeout", "TooLarge", "Unavailable",
 )  # fmt: skip
 
-_HOMES = {
+_MODULES = {
     "AsyncBarrier": ".clients.locks.barrier",
     "AsyncCache": ".clients.cache.cache",
     "AsyncClient": ".clients.aio",
-    "AsyncClusterFence": ".clients.locks.inspection",
+    "AsyncClusterFence": ".clients.locks.fence",
     "AsyncCondition": ".clients.locks.condition",
     "AsyncConsumer": ".clients.queues.consumer",
     "AsyncElection": ".clients.locks.election",
@@ -90,14 +89,14 @@ _HOMES = {
     "Barrier": ".clients.locks.barrier",
     "Cache": ".clients.cache.cache",
     "Client": ".clients.sync",
-    "ClusterFence": ".clients.locks.inspection",
+    "ClusterFence": ".clients.locks.fence",
     "Condition": ".clients.locks.condition",
     "Consumer": ".clients.queues.consumer",
     "Election": ".clients.locks.election",
     "Entry": ".clients.cache.requests",
     "Event": ".clients.locks.event",
     "Fence": ".clients.locks.fence",
-    "Grant": ".clients.locks.grant",
+    "Grant": ".clients.runtime.grant",
     "Leader": ".clients.locks.election",
     "LocalCluster": ".nodes.local.cluster",
     "Lock": ".clients.locks.lock",
@@ -113,18 +112,18 @@ _HOMES = {
     **dict.fromkeys(_ERRORS, ".clients.errors"),
 }
 
-__all__ = sorted(_HOMES)
+__all__ = sorted(_MODULES)
 __version__ = "0.1.0.dev0"
 
 
-if not TYPE_CHECKING:  # a type checker would take it for leave to use any name
+if not TYPE_CHECKING:  # a type checker would otherwise accept any attribute
 
     def __getattr__(name: str) -> object:
-        """Load a public name from its home at its first use (PEP 562)."""
-        home = _HOMES.get(name)
-        if home is None:
+        """Import a public name on first use (PEP 562)."""
+        module = _MODULES.get(name)
+        if module is None:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        value = getattr(importlib.import_module(home, __name__), name)
+        value = getattr(importlib.import_module(module, __name__), name)
         globals()[name] = value
         return value
 

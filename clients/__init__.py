@@ -1,6 +1,6 @@
-"""What a program holds: clients, locks, and the errors they raise.
+"""The client library.
 
-The law: all decisions stand in the pure core (`core*.py`), which is given the time and returns
-frames; the asynchronous client puts those on sockets, the synchronous client runs the
-asynchronous one on a thread. Nothing here imports a node.
+`core/` makes the protocol decisions, without I/O. `runtime/` runs the core on sockets. `locks/`,
+`queues/` and `cache/` implement each operation once, as a coroutine, and `runtime/sync_api.py`
+derives the blocking methods from those.
 """

@@ -1,8 +1,4 @@
-"""The asynchronous client.
-
-The law: making a client, or an object of it, does no I/O; the first thing awaited connects. What
-is not about one lock but about the cluster stands here: its locks, its graph, its nodes.
-"""
+"""The asyncio client."""
 
 from __future__ import annotations
 
@@ -24,7 +20,8 @@ from .locks.barrier import AsyncBarrier
 from .locks.condition import AsyncCondition
 from .locks.election import AsyncElection
 from .locks.event import AsyncEvent
-from .locks.inspection import AsyncClusterFence, LockEvent, LockInfo, Owner, Seeing, Wait, Watcher
+from .locks.fence import AsyncClusterFence
+from .locks.inspection import LockEvent, LockInfo, LockInspector, Owner, Wait, Watcher
 from .locks.lock import AsyncLock
 from .locks.rlock import AsyncRLock
 from .locks.semaphore import AsyncSemaphore
@@ -32,6 +29,7 @@ from .locks.transaction import AsyncTransaction, run
 from .queues.queue import AsyncQueue
 from .queues.requests import OnFull, settings_of
 from .queues.views import all_queues, replicas
+from .runtime.channel import Channel, on_loop
 from .runtime.clock import now
 from .runtime.driver import Driver
 from .settings import settings
@@ -45,12 +43,11 @@ STATUS_S = 0.5
 
 
 class AsyncClient:
-    """A client of a cluster, for one event loop.
+    """A cluster client for one asyncio event loop.
 
-    `endpoints`: a string (comma-separated) or a sequence; None reads COTERIE_ENDPOINTS, then
-    tcp://127.0.0.1:7001; one reachable node is enough. `session_ttl`: seconds without contact
-    after which the cluster frees the locks. `timeout`: seconds of silence of the cluster after
-    which a call that does not wait for its turn gives up. Raises ValueError.
+    It has the arguments and methods of `Client`; those that contact the cluster are awaited. It
+    connects on the first awaited call. Blocking the loop for longer than `session_ttl` loses the
+    client's locks. Use `async with`, or call `close`.
     """
 
     def __init__(
@@ -63,17 +60,17 @@ class AsyncClient:
         keys: Any = None,
     ) -> None:
         self._driver = Driver(settings(endpoints, name, session_ttl, timeout, keys))
-        self._foreign: dict[str, Plugin] | None = None
-        self._seeing = Seeing(self._driver)
+        self._third_party: dict[str, Plugin] | None = None
+        self._channel: Channel = self._driver
 
     @property
     def name(self) -> str:
-        """What this client calls itself; for display."""
+        """The client's display name."""
         return self._driver.settings.name
 
     @property
     def session_id(self) -> int | None:
-        """The session that holds this client's locks; None while there is none."""
+        """The id of the session that holds this client's locks, or None if there is none."""
         core = self._driver.core
         return core.session.number if core is not None and core.session is not None else None
 
@@ -85,58 +82,59 @@ class AsyncClient:
         timeout: float | None = None,
         lock_delay: float = 0.0,
     ) -> AsyncLock:
-        """A lock of the whole cluster. `timeout` bounds `async with` only. `lock_delay`: seconds
-        nobody gets the lock after its holder's session was lost. Raises `BadName`."""
-        return AsyncLock(self._driver, name, shared, timeout, lock_delay)
+        """Return an exclusive or shared lock. See `Client.lock` for the arguments."""
+        return AsyncLock(self._channel, name, shared, timeout, lock_delay)
 
     def rlock(self, name: str) -> AsyncRLock:
-        """A lock that its task may take again. All of one name are one. Raises `BadName`."""
+        """Return a lock that its owning task may acquire again. Each name has one object per
+        client."""
         found = self._driver.rlocks.get(name)
         if found is None:
-            found = self._driver.rlocks.setdefault(name, AsyncRLock(self._driver, name))
+            found = self._driver.rlocks.setdefault(name, AsyncRLock(self._channel, name))
         assert isinstance(found, AsyncRLock)
         return found
 
     def transaction(self) -> AsyncTransaction:
-        """Locks that go together: `async with` commits, or aborts on an exception. For all others
-        it is an owner of its own: take nothing by `lock` that it may hold."""
-        return AsyncTransaction(self._driver)
+        """Return a new transaction: a set of locks that are released together.
+
+        It is a separate lock owner, so do not also acquire its locks through `lock`.
+        """
+        return AsyncTransaction(self._channel)
 
     async def run(self, function: Callable[[AsyncTransaction], Any], *, attempts: int = 10) -> Any:
-        """Call (and await) `function(t)` in a transaction. One that the cluster chose to break a
-        deadlock is repeated after a pause, older each time in the eyes of the cluster, so that it
-        is not chosen for ever; after `attempts` of them `Deadlock` is raised."""
-        return await run(partial(AsyncTransaction, self._driver), function, attempts)
+        """Call `function(transaction)`, await it if needed, and return its result.
+
+        Deadlock victims are retried as in `Client.run`.
+        """
+        return await run(partial(AsyncTransaction, self._channel), function, attempts)
 
     def semaphore(self, name: str, value: int = 1) -> AsyncSemaphore:
-        """A semaphore of `value` permits; `value` is stored at first use. Raises `BadName`."""
-        return AsyncSemaphore(self._driver, name, value, False)
+        """Return a semaphore with `value` permits. The first use of the name stores `value`."""
+        return AsyncSemaphore(self._channel, name, value, False)
 
     def bounded_semaphore(self, name: str, value: int = 1) -> AsyncSemaphore:
-        """A semaphore that takes no more permits back than it gave out."""
-        return AsyncSemaphore(self._driver, name, value, True)
+        """Return a semaphore that raises ValueError if released more often than acquired."""
+        return AsyncSemaphore(self._channel, name, value, True)
 
     def event(self, name: str) -> AsyncEvent:
-        """An event; it is forgotten, and unset, once no session that used it is left. Raises
-        `BadName`."""
-        return AsyncEvent(self._driver, name)
+        """Return an event. It resets once every session that used it has ended."""
+        return AsyncEvent(self._channel, name)
 
     def barrier(self, name: str, parties: int, *, timeout: float | None = None) -> AsyncBarrier:
-        """A barrier for `parties`; `timeout` bounds every wait there. Raises `BadName`."""
-        return AsyncBarrier(self._driver, name, parties, timeout)
+        """Return a barrier for `parties` waiters. `timeout` is the default for `wait`."""
+        return AsyncBarrier(self._channel, name, parties, timeout)
 
     def condition(self, lock: AsyncLock, name: str | None = None) -> AsyncCondition:
-        """A condition of what `lock` guards; without `name` it has the lock's. Two of one lock need
-        names of their own, or who notifies one may wake who waits at the other."""
-        return AsyncCondition(self._driver, lock, name)
+        """Return a condition variable on `lock`. See `Client.condition` for `name`."""
+        return AsyncCondition(self._channel, lock, name)
 
     def election(self, name: str) -> AsyncElection:
-        """An election. Raises `BadName`."""
-        return AsyncElection(self._driver, name)
+        """Return a leader election."""
+        return AsyncElection(self._channel, name)
 
     def fence(self, name: str) -> AsyncClusterFence:
-        """A fence kept by the cluster (`coterie.Fence` is one of this process)."""
-        return AsyncClusterFence(self._driver, name)
+        """Return a fencing-token check stored in the cluster. `Fence` is the in-process one."""
+        return AsyncClusterFence(self._channel, name)
 
     def queue(
         self,
@@ -148,17 +146,16 @@ class AsyncClient:
         max_bytes: int | None = None,
         on_full: OnFull = "reject",
     ) -> AsyncQueue:
-        """A queue of the whole cluster. Its settings are stored at the first use of its name, and
-        change by `configure`. `visibility`: seconds a message got is leased; `max_deliveries`: one
-        delivered so often goes to the dead letters; `max_length`, `max_bytes`: of what is ready or
-        delayed; `on_full`: what a put does beyond that. Raises `BadName` or ValueError."""
-        wish = settings_of(visibility, max_deliveries, max_length, max_bytes, on_full)
-        return AsyncQueue(self._driver, name, wish)
+        """Return a durable queue. See `Client.queue` for the settings."""
+        defaults = settings_of(visibility, max_deliveries, max_length, max_bytes, on_full)
+        return AsyncQueue(self._channel, name, defaults)
 
+    @on_loop()
     async def queues(self) -> list[dict[str, Any]]:
-        """How the queues of the cluster stand, in order of name; as `stats` of each."""
+        """Return the `stats()` of every queue, sorted by name."""
         return await all_queues(self._driver)
 
+    @on_loop()
     async def _replicas(self) -> dict[int, list[str]]:
         return await replicas(self._driver)
 
@@ -170,62 +167,74 @@ class AsyncClient:
         consistency: Consistency = "linearizable",
         codec: Codec = None,
     ) -> AsyncCache:
-        """A cache of the whole cluster. `near`: so many lines are kept in this process (one near
-        cache per name and client, of the largest size asked). `consistency="bounded"`: reads may
-        be up to 250 ms old, and no write waits for them. `codec`: None (values are bytes), "json",
-        "msgpack", or an object with `dumps` and `loads`. Raises `BadName` or ValueError."""
-        return AsyncCache(self._driver, name, near, consistency, codec)
+        """Return a coherent cache. See `Client.cache` for the arguments."""
+        return AsyncCache(self._channel, name, near, consistency, codec)
 
     async def locks(self, prefix: str = "") -> list[LockInfo]:
-        """The locks held or waited for whose names begin with `prefix`, in order of name. Of each
-        at most 1,000 holders and 1,000 who wait are told."""
-        return await self._seeing.locks(prefix)
+        """List the held or awaited locks whose names start with `prefix`, sorted by name.
+
+        Each entry has at most 1,000 holders and 1,000 waiters.
+        """
+        return await LockInspector(self._channel).locks(prefix)
 
     def watch_locks(self, prefix: str = "") -> AsyncIterator[LockEvent]:
-        """What happens to the locks whose names begin with `prefix`, from now on."""
-        return Watcher(self._seeing, prefix)
+        """Iterate over changes to locks whose names start with `prefix`.
+
+        The stream starts with a "listed" event for each current holder.
+        """
+        return Watcher(LockInspector(self._channel), prefix)
 
     async def wait_graph(self) -> list[Wait]:
-        """Who waits for whom: transactions, threads and tasks, single claims. At most 10,000 are
-        told."""
+        """Return up to 10,000 edges of the wait-for graph."""
         return (await self._graph())[0]
 
     async def _graph(self) -> tuple[list[Wait], list[Owner]]:
-        return await self._seeing.graph()
+        return await LockInspector(self._channel).graph()
 
     async def force_release(self, name: str) -> bool:
-        """Take a lock away from whoever holds it; false if nobody did. Only a fence keeps the old
-        holder from going on: it may hear of it late."""
-        return await self._seeing.force_release(name)
+        """Revoke a lock from all its holders. Return False if it had none.
+
+        A holder may learn of this late; only a fence stops it from using the resource.
+        """
+        return await LockInspector(self._channel).force_release(name)
 
     async def call(self, plugin: str, request: Message, *, key: str | None = None) -> Message:
-        """Send an operation or query to a plugin of the cluster and return its result. Plugins
-        are found by the entry points "coterie.protocols" of what is installed here. `key` decides
-        which partition is asked, of a plugin that lives in partitions, and is needed for one.
+        """Send an operation or query to a plugin and return its result.
 
-        Raises `CoterieError` for an unknown plugin, and what its failures stand for.
+        Args:
+            plugin: Name of a plugin installed here under the "coterie.protocols" entry point.
+            request: An `Operation` or `Query` of at most 1 MiB.
+            key: Selects the partition. Required for partitioned plugins, refused for others.
+
+        Raises:
+            CoterieError: The plugin is unknown or returned a failure.
         """
-        placement = (
-            "control" if plugin in (*CONTROL_PLUGINS, "session") else self._load(plugin).placement
-        )
+        placement = "control"
+        if plugin not in (*CONTROL_PLUGINS, "session"):
+            placement = (
+                (self._third_party or {}).get(plugin) or await self._load(plugin)
+            ).placement
         if placement == "control" and key is not None:
-            raise CoterieError(f"{plugin!r} does not live in partitions; call it without key")
+            raise CoterieError(f"{plugin!r} is not partitioned; call it without key=")
         if placement == "partitioned" and key is None:
-            raise CoterieError(f"{plugin!r} lives in partitions; call it with the key it is about")
+            raise CoterieError(f"{plugin!r} is partitioned; pass key= to select the partition")
         if key is not None:
             check_key(key)
         if not isinstance(request, (Operation, Query)):
             raise TypeError(f"send an Operation or a Query, not {request!r}")
         size = len(msgspec.msgpack.encode(request))
         if size > MESSAGE_BYTES_MAX:
-            raise TooLarge(f"the request has {size} bytes, at most {MESSAGE_BYTES_MAX} are sent")
-        result = result_of(await self._driver.request(Call(plugin, request, key=key)))
+            raise TooLarge(f"the request has {size} bytes; the limit is {MESSAGE_BYTES_MAX}")
+        result = result_of(await self._channel.request(Call(plugin, request, key=key)))
         assert isinstance(result, Message)
         return result
 
+    @on_loop()
     async def status(self) -> dict[str, Any]:
-        """What the nodes say of the cluster and of who leads. Never raises `Unavailable`: nodes
-        that did not answer are listed with "answers" false."""
+        """Return the cluster id, leader, term, and each node's view of them.
+
+        Never raises `Unavailable`: unreachable nodes are listed with `"answers": False`.
+        """
         self._driver.future()
         asked_at = now()
         self._driver.locate()
@@ -264,7 +273,7 @@ class AsyncClient:
         }
 
     async def close(self) -> None:
-        """End the session, which frees its locks at once. Idempotent."""
+        """End the session and free its locks at once. Idempotent."""
         await self._driver.close()
 
     async def __aenter__(self) -> AsyncClient:
@@ -278,13 +287,14 @@ class AsyncClient:
     ) -> None:
         await self.close()
 
-    def _load(self, plugin: str) -> Plugin:
-        if self._foreign is None:
-            from .runtime.wire_codec import foreign_plugins
+    @on_loop()
+    async def _load(self, plugin: str) -> Plugin:
+        if self._third_party is None:
+            from .runtime.wire_codec import third_party_plugins
 
-            self._foreign = {found.name: found for found in foreign_plugins()}
-            self._driver.use(list(self._foreign.values()))
-        found = self._foreign.get(plugin)
+            self._third_party = {found.name: found for found in third_party_plugins()}
+            self._driver.use_plugins(list(self._third_party.values()))
+        found = self._third_party.get(plugin)
         if found is None:
             raise CoterieError(
                 f"no plugin {plugin!r} is installed here; pip install the distribution that "

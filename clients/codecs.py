@@ -1,7 +1,7 @@
-"""How a cache's values become bytes, and keys of what functions are called with.
+"""Value codecs and stable cache keys.
 
-The law: a value is decoded anew at each read, so that nobody changes what others read. Nothing is
-pickled unless the program brings a codec that does. A key is the same in every process.
+Every read decodes afresh, so callers never share a mutable value. Nothing is pickled unless the
+application's own codec does it.
 """
 
 from __future__ import annotations
@@ -19,37 +19,37 @@ from .errors import TooLarge
 
 VALUE_BYTES_MAX = 1024 * 1024
 KEY_BYTES_MAX = 200
-"""A longer key is told by its digest."""
+"""Longer keys are replaced by their digest."""
 
 
-class Coding(Protocol):
-    """Any object, or module, with these two."""
+class CustomCodec(Protocol):
+    """Any object or module with `dumps` and `loads`."""
 
     def dumps(self, value: Any, /) -> bytes | str: ...
     def loads(self, data: bytes, /) -> Any: ...
 
 
-Codec: TypeAlias = Literal["json", "msgpack"] | Coding | None
+Codec: TypeAlias = Literal["json", "msgpack"] | CustomCodec | None
 
 
 class Encoder:
-    """`dumps` makes bytes of a value; `loads` the value of bytes, None if bytes are the values."""
+    """A codec with a size limit. `loads` is None when values are raw bytes."""
 
     def __init__(self, dumps: Callable[[Any], bytes], loads: Callable[[bytes], Any] | None) -> None:
         self._dumps = dumps
         self.loads = loads
 
     def dumps(self, value: Any) -> bytes:
-        """Raises `TooLarge`, or what the codec raises for what it cannot encode."""
+        """Encode a value. Raises `TooLarge` or the codec's own error."""
         data = self._dumps(value)
         if len(data) > VALUE_BYTES_MAX:
-            text = f"the value has {len(data)} bytes, at most {VALUE_BYTES_MAX} are kept"
-            raise TooLarge(f"{text}; keep it in parts")
+            text = f"the value has {len(data)} bytes; the limit is {VALUE_BYTES_MAX}"
+            raise TooLarge(f"{text}. Split it across several keys")
         return data
 
 
 def encoder_of(codec: Codec) -> Encoder:
-    """Raises ValueError or TypeError for what is no codec."""
+    """Resolve a `codec=` argument. Raises ValueError or TypeError."""
     if codec is None:
         return Encoder(_bytes, None)
     if codec == "json":
@@ -57,21 +57,21 @@ def encoder_of(codec: Codec) -> Encoder:
     if codec == "msgpack":
         return msgpack_encoder()
     if isinstance(codec, str):
-        raise ValueError(f"codec={codec!r}: it is None, 'json', 'msgpack' or an object")
+        raise ValueError(f"codec={codec!r} must be None, 'json', 'msgpack' or an object")
     if not (callable(getattr(codec, "dumps", None)) and callable(getattr(codec, "loads", None))):
-        raise TypeError(f"a codec has dumps and loads, which {codec!r} has not")
+        raise TypeError(f"a codec needs dumps and loads methods; got {codec!r}")
     dumps = codec.dumps
     return Encoder(lambda value: _as_bytes(dumps(value)), codec.loads)
 
 
 def msgpack_encoder() -> Encoder:
-    """MessagePack, of what programs in any language can read."""
+    """Return an encoder for plain MessagePack, readable from any language."""
     import msgpack  # type: ignore[import-untyped]
 
     def loads(data: bytes) -> Any:
         try:
             return msgpack.unpackb(data, strict_map_key=False)
-        except TypeError:  # a key was a tuple, and came as a list
+        except TypeError:  # a tuple key was decoded as a list
             return msgpack.unpackb(data, strict_map_key=False, object_pairs_hook=_with_keys)
 
     return Encoder(msgpack.packb, loads)
@@ -92,7 +92,7 @@ def _json(value: Any) -> bytes:
 def _bytes(value: Any) -> bytes:
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
-    raise TypeError(f"a value is bytes, not {value!r}; or make the cache with codec='json'")
+    raise TypeError(f"a value must be bytes, not {value!r}; or make the cache with codec='json'")
 
 
 def _as_bytes(data: bytes | str) -> bytes:
@@ -104,14 +104,17 @@ def _as_bytes(data: bytes | str) -> bytes:
 
 
 PLAIN = (str, bytes, int, float, complex, date, time, timedelta, Decimal, Fraction, UUID)
-"""Types whose `repr` tells their values apart, the same in every process; dates have times."""
+"""Types whose `repr` identifies the value in every process. `date` includes `datetime`."""
 
 
 def key(*args: Any, **kwargs: Any) -> str:
-    """A key for a call with these arguments: the same in every process and run; what differs in
-    type differs (1, 1.0, True and "1"). Raises TypeError for what cannot be told apart so."""
-    parts = [_told(value) for value in args]
-    parts += [f"{name}={_told(kwargs[name])}" for name in sorted(kwargs)]
+    """Build a cache key from arguments. It is the same in every process and run.
+
+    Types matter: `1`, `1.0`, `True` and `"1"` give different keys. Raises TypeError for a value
+    with no stable representation.
+    """
+    parts = [_stable_repr(value) for value in args]
+    parts += [f"{name}={_stable_repr(kwargs[name])}" for name in sorted(kwargs)]
     text = f"({','.join(parts)})"
     data = text.encode("utf-8", "backslashreplace")
     if len(data) <= KEY_BYTES_MAX and text.isprintable():
@@ -119,21 +122,21 @@ def key(*args: Any, **kwargs: Any) -> str:
     return f"({blake2b(data, digest_size=20).hexdigest()})"
 
 
-def _told(value: Any) -> str:
+def _stable_repr(value: Any) -> str:
     if value is None or value is True or value is False or type(value) in PLAIN:
         return repr(value)
     if type(value) in (tuple, list):
         opening, closing = "[]" if type(value) is list else "()"
-        return f"{opening}{','.join(map(_told, value))},{closing}"
+        return f"{opening}{','.join(map(_stable_repr, value))},{closing}"
     if type(value) in (set, frozenset):
-        return f"{{{','.join(sorted(map(_told, value)))}}}"
+        return f"{{{','.join(sorted(map(_stable_repr, value)))}}}"
     if type(value) is dict:
-        items = sorted(f"{_told(name)}:{_told(item)}" for name, item in value.items())
+        items = sorted(f"{_stable_repr(name)}:{_stable_repr(item)}" for name, item in value.items())
         return f"{{{','.join(items)}:}}"
-    if isinstance(value, PLAIN):  # an enumeration, a datetime, a subclass
-        # Its own `repr` may hide what it is; that of its plain kind lacks what it adds.
+    if isinstance(value, PLAIN):  # an enum, a datetime or another subclass
+        # The subclass's repr may hide the value, and the base's omits what the subclass adds.
         plain = next(kind for kind in PLAIN if isinstance(value, kind)).__repr__(value)
-        told = f"{type(value).__module__}.{type(value).__qualname__}:{value!r}:{plain}"
-        if " at 0x" not in told:
-            return told
-    raise TypeError(f"no stable key can be made of {value!r}; give numbers, text or bytes")
+        text = f"{type(value).__module__}.{type(value).__qualname__}:{value!r}:{plain}"
+        if " at 0x" not in text:
+            return text
+    raise TypeError(f"no stable key can be built from {value!r}; use numbers, text or bytes")

@@ -1,8 +1,7 @@
-"""The public exceptions, and the one table that makes them of the codes on the wire.
+"""The public exceptions, and their mapping from wire error codes.
 
-The law: every error says by its class what may be true. `Unavailable` and every refusal: it
-surely was not done. `Indeterminate`: it may have been. A text says what to do next. Each class
-also is the standard library's error that a program would catch in its place.
+The class says whether the operation took effect: after `Indeterminate` it may have, after
+`Unavailable` or a refusal it did not. Classes also derive from the matching standard exception.
 """
 
 from __future__ import annotations
@@ -10,39 +9,46 @@ from __future__ import annotations
 import asyncio
 import queue
 import threading
+from typing import TypeVar
 
 from ..protocols.errors import KINDS, Code
 from ..protocols.plugin import Failure
 
+T = TypeVar("T")
+
 
 class CoterieError(Exception):
-    """Everything coterie raises on its own account."""
+    """Base class of coterie's exceptions."""
 
 
 class Timeout(CoterieError, TimeoutError):
-    """What was waited for did not come in time; nothing is held and nobody waits."""
+    """A wait timed out. Nothing was acquired and the request was withdrawn."""
 
 
 class Unavailable(CoterieError, ConnectionError):
-    """The cluster was silent for too long; the operation surely was not done."""
+    """The cluster did not respond in time. The operation was not applied, so it is safe to
+    retry."""
 
 
 class Indeterminate(CoterieError):
-    """The cluster was silent for too long; the operation may have been done, or not."""
+    """The cluster did not respond in time. The operation may or may not have been applied."""
 
 
 class SessionExpired(CoterieError):
-    """The session ended while an operation of it was under way."""
+    """The session ended while one of its operations was in flight."""
 
 
 class LockLost(CoterieError, RuntimeError):
-    """The lock is no longer held: its session was not kept alive in time, or it was taken away."""
+    """The lock is no longer held: its session expired, or it was revoked."""
 
 
 class Deadlock(CoterieError):
-    """This owner was chosen to break a deadlock: it waited in a circle, and has lost all its
-    locks. `cycle`: who waited for whom, and for which lock, as (waiter, holder, name) with the
-    numbers of `wait_graph`; the victim was the highest."""
+    """This owner was aborted to break a deadlock and has lost all its locks.
+
+    Attributes:
+        cycle: The `(waiter, holder, lock name)` edges, with the owner ids of `Client.wait_graph`.
+            The victim has the highest id.
+    """
 
     cycle: list[tuple[int, int, str]]
 
@@ -52,27 +58,27 @@ class Deadlock(CoterieError):
 
 
 class StaleToken(CoterieError):
-    """A higher fencing token was seen: another holder came after."""
+    """The fence has seen a higher token, so the lock has had a newer holder."""
 
 
 class StaleLease(CoterieError):
-    """The message was delivered again since."""
+    """The message was already settled, or has been redelivered."""
 
 
 class Full(CoterieError, queue.Full, asyncio.QueueFull):
-    """The queue takes no more."""
+    """The queue has reached `max_length` or `max_bytes`."""
 
 
 class Empty(CoterieError, queue.Empty, asyncio.QueueEmpty):
-    """The queue has nothing to give."""
+    """No message was available in time."""
 
 
 class BrokenBarrier(CoterieError, threading.BrokenBarrierError):
-    """The barrier is broken."""
+    """The barrier was aborted or reset, or a party timed out or lost its session."""
 
 
 class TooLarge(CoterieError):
-    """A message is larger than a frame may be; nothing was sent."""
+    """A value, message or batch exceeds its size limit. It was not stored."""
 
 
 class BadName(CoterieError, ValueError):
@@ -80,19 +86,19 @@ class BadName(CoterieError, ValueError):
 
 
 class SettingsDiffer(CoterieError, ValueError):
-    """The name exists with other settings than those given."""
+    """The name already exists with different settings."""
 
 
 class PermissionDenied(CoterieError, PermissionError):
-    """The cluster does not allow this client to do that."""
+    """The cluster does not allow this client to perform the operation."""
 
 
 class Busy(CoterieError):
-    """A limit was reached; retry later."""
+    """A client or node reached a resource limit. Retry later."""
 
 
 class CorruptLog(CoterieError):
-    """A node found its log damaged."""
+    """A node's write-ahead log is damaged."""
 
 
 CLASSES: dict[Code, type[CoterieError]] = {
@@ -133,7 +139,7 @@ FORKED = "this client was made before fork(); make a new one in the child proces
 
 
 def error_of(failure: Failure) -> CoterieError:
-    """The public exception for a failing answer."""
+    """Return the public exception for a failure response."""
     text = failure.text or f"the cluster answered {failure.code.name}"
     if failure.code is Code.DEADLOCK:
         edges = zip(*[iter(failure.detail)] * 3, strict=True)
@@ -143,7 +149,7 @@ def error_of(failure: Failure) -> CoterieError:
 
 
 def result_of(result: object) -> object:
-    """A completed call's result, or raise what it stands for."""
+    """Return a call's result, or raise it if it is a failure."""
     if isinstance(result, Failure):
         raise error_of(result)
     if isinstance(result, BaseException):
@@ -151,7 +157,23 @@ def result_of(result: object) -> object:
     return result
 
 
+def expect(result: object, kind: type[T]) -> T:
+    """Return a call's result if it has type `kind`, and raise otherwise."""
+    if type(result) is kind:
+        return result
+    raise unexpected(result)
+
+
+def unexpected(result: object) -> BaseException:
+    """Return the exception for a result that is not the expected success."""
+    if isinstance(result, Failure):
+        return error_of(result)
+    if isinstance(result, BaseException):
+        return result
+    return CoterieError(f"unexpected response {result!r}; check the client and node versions")
+
+
 def is_definite(error: BaseException) -> bool:
-    """True if what raised `error` surely was not done (the history checker reads this)."""
+    """Whether the operation that raised `error` was certainly not applied."""
     codes = [code for code, cls in CLASSES.items() if type(error) is cls]
     return bool(codes) and all(KINDS[code] != "indeterminate" for code in codes)

@@ -1,7 +1,4 @@
-"""What a client is told when it is made.
-
-The law: everything is checked here, before any socket or thread exists.
-"""
+"""Client settings, validated before any socket or thread exists."""
 
 from __future__ import annotations
 
@@ -23,7 +20,7 @@ NAME_BYTES_MAX = 255
 
 
 class Settings(msgspec.Struct, frozen=True):
-    """The checked arguments of `Client` and `AsyncClient`."""
+    """The validated arguments of `Client` and `AsyncClient`."""
 
     endpoints: tuple[str, ...]
     name: str
@@ -52,7 +49,7 @@ def settings(
     elif not isinstance(name, str):
         raise TypeError(f"name must be a string, not {name!r}")
     if not name.isprintable() or len(name.encode()) > NAME_BYTES_MAX:
-        raise ValueError(f"a client's name is printable and at most {NAME_BYTES_MAX} bytes long")
+        raise ValueError(f"name must be printable and at most {NAME_BYTES_MAX} bytes long")
     return Settings(_endpoints(endpoints), name, float(session_ttl), float(timeout))
 
 
@@ -66,5 +63,5 @@ def _endpoints(given: str | Sequence[str] | None) -> tuple[str, ...]:
     for endpoint in endpoints:
         port_is_good = has_port(endpoint) or not endpoint.startswith("tcp:")
         if not (ENDPOINT.fullmatch(endpoint) and port_is_good):
-            raise ValueError(f"{endpoint!r} is no endpoint; write tcp://host:port")
+            raise ValueError(f"{endpoint!r} is not a valid endpoint; use tcp://host:port")
     return endpoints

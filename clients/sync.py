@@ -1,15 +1,11 @@
-"""The synchronous client: the asynchronous one on a background thread.
-
-The law: it decides nothing. What talks to the cluster is the asynchronous client's own method, run
-on its loop; only locks have a shorter way there, for they are what programs wait for.
-"""
+"""The blocking client."""
 
 from __future__ import annotations
 
 import threading
 import time
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
 from typing import Any, TypeVar
 
@@ -21,21 +17,35 @@ from .locks.barrier import Barrier
 from .locks.condition import Condition
 from .locks.election import Election
 from .locks.event import Event
-from .locks.inspection import ClusterFence
-from .locks.lock import Lock
+from .locks.fence import ClusterFence
+from .locks.inspection import LockEvent
+from .locks.lock import AsyncLock, Lock
 from .locks.rlock import RLock
 from .locks.semaphore import Semaphore
-from .locks.transaction import AsyncTransaction, Transaction, repeated
+from .locks.transaction import AsyncTransaction, Transaction, run_blocking
 from .queues.queue import Queue
-from .queues.requests import OnFull
+from .queues.requests import OnFull, settings_of
 from .runtime.loop_thread import LoopThread
-from .runtime.sync_api import mirrored, mirrored_iterator
+from .runtime.sync_api import BlockingIterator, blocking
 
 T = TypeVar("T")
 
 
 class Client:
-    """A client of a cluster for threads; thread-safe. Arguments as of `AsyncClient`."""
+    """A thread-safe, blocking cluster client.
+
+    It connects on first use, and a background thread keeps its session alive. Use `with`, or call
+    `close`. Methods that take a name raise `BadName` for an invalid one.
+
+    Args:
+        endpoints: Node addresses, as a sequence or a comma-separated string. Defaults to
+            `COTERIE_ENDPOINTS`, then `tcp://127.0.0.1:7001`. One reachable node is enough.
+        name: Display name in lock listings. Defaults to the host name and process id.
+        session_ttl: Seconds without contact after which the cluster frees this client's locks.
+        timeout: Seconds without a response after which a call raises `Unavailable` or
+            `Indeterminate`. Waiting calls, such as `acquire`, use their own timeout instead.
+        keys: Reserved; must be None.
+    """
 
     def __init__(
         self,
@@ -51,23 +61,24 @@ class Client:
         )
         self._driver = self._impl._driver
         self._channel = LoopThread(self._driver)
-        self._making = threading.RLock()
+        self._impl._channel = self._channel
+        self._rlock_mutex = threading.RLock()
 
     def __del__(self) -> None:
-        # Its locks and queues may still be in use, so it is not closed here.
-        runner = getattr(self, "_channel", None)  # not there if the arguments were wrong
-        if runner is not None and runner.is_open():
+        # Only warn: its locks and queues may still be in use.
+        channel = getattr(self, "_channel", None)  # missing if __init__ raised
+        if channel is not None and channel.is_open():
             text = f"client {self.name!r} was not closed: it keeps its locks until the process ends"
             warnings.warn(text, ResourceWarning, source=self, stacklevel=2)
 
     @property
     def name(self) -> str:
-        """What this client calls itself; for display."""
+        """The client's display name."""
         return self._impl.name
 
     @property
     def session_id(self) -> int | None:
-        """The session that holds this client's locks; None while there is none."""
+        """The id of the session that holds this client's locks, or None if there is none."""
         return self._impl.session_id
 
     def lock(
@@ -78,62 +89,71 @@ class Client:
         timeout: float | None = None,
         lock_delay: float = 0.0,
     ) -> Lock:
-        """A lock of the whole cluster. `timeout` bounds `with` only. `lock_delay`: seconds nobody
-        gets the lock after its holder's session was lost. Raises `BadName`."""
-        return Lock(self._channel, self._driver, name, shared, timeout, lock_delay)
+        """Return a cluster-wide lock, without acquiring it.
+
+        Args:
+            name: The lock's name. Locks, re-entrant locks and transactions share a namespace.
+            shared: Acquire it as a reader, together with other shared holders.
+            timeout: Seconds that `with` waits before raising `Timeout`. `acquire` ignores it.
+            lock_delay: Seconds the lock stays unavailable after its holder's session expires.
+        """
+        return Lock(AsyncLock(self._channel, name, shared, timeout, lock_delay))
 
     def rlock(self, name: str) -> RLock:
-        """A lock that its thread may take again. All of one name are one. Raises `BadName`."""
-        with self._making:  # a second object of the name would be another owner's
-            found = self._driver.rlocks.get(name)
-            if found is None:
-                found = self._driver.rlocks[name] = RLock(self._channel, self._driver, name)
-        assert isinstance(found, RLock)
-        return found
+        """Return a lock that its owning thread may acquire again. Each name has one object per
+        client."""
+        with self._rlock_mutex:  # two objects for one name would be separate owners
+            return RLock._wrap(self._impl.rlock(name))
 
     def transaction(self) -> Transaction:
-        """Locks that go together: `with` commits, or aborts on an exception. For all others it
-        is an owner of its own: take nothing by `lock` that it may hold."""
+        """Return a new transaction: a set of locks that are released together.
+
+        It is a separate lock owner, so do not also acquire its locks through `lock`.
+        """
         return self._transaction(0)
 
     def run(self, function: Callable[[Transaction], T], *, attempts: int = 10) -> T:
-        """Call `function(t)` in a transaction, on this thread. One that the cluster chose to break
-        a deadlock is repeated after a pause, older each time in the eyes of the cluster, so that
-        it is not chosen for ever; after `attempts` of them `Deadlock` is raised."""
-        return repeated(self._transaction, time.sleep, function, attempts)
+        """Call `function(transaction)` on this thread and return its result.
+
+        A deadlock victim is retried after a random pause. It keeps its first id, so it ages and
+        cannot be chosen forever. Raises `Deadlock` after `attempts` tries.
+        """
+        return run_blocking(self._transaction, time.sleep, function, attempts)
 
     def _transaction(self, first: int) -> Transaction:
-        return Transaction(self._channel, AsyncTransaction(self._driver, first))
+        return Transaction(AsyncTransaction(self._channel, first))
 
     def semaphore(self, name: str, value: int = 1) -> Semaphore:
-        """A semaphore of `value` permits; `value` is stored at first use. Raises `BadName`."""
-        return Semaphore(self._channel, self._impl.semaphore(name, value))
+        """Return a semaphore with `value` permits. The first use of the name stores `value`."""
+        return Semaphore(self._impl.semaphore(name, value))
 
     def bounded_semaphore(self, name: str, value: int = 1) -> Semaphore:
-        """A semaphore that takes no more permits back than it gave out."""
-        return Semaphore(self._channel, self._impl.bounded_semaphore(name, value))
+        """Return a semaphore that raises ValueError if released more often than acquired."""
+        return Semaphore(self._impl.bounded_semaphore(name, value))
 
     def event(self, name: str) -> Event:
-        """An event; it is forgotten, and unset, once no session that used it is left. Raises
-        `BadName`."""
-        return Event(self._channel, self._impl.event(name))
+        """Return an event. It resets once every session that used it has ended."""
+        return Event(self._impl.event(name))
 
     def barrier(self, name: str, parties: int, *, timeout: float | None = None) -> Barrier:
-        """A barrier for `parties`; `timeout` bounds every wait there. Raises `BadName`."""
-        return Barrier(self._channel, self._impl.barrier(name, parties, timeout=timeout))
+        """Return a barrier for `parties` waiters. `timeout` is the default for `wait`."""
+        return Barrier(self._impl.barrier(name, parties, timeout=timeout))
 
     def condition(self, lock: Lock, name: str | None = None) -> Condition:
-        """A condition of what `lock` guards; without `name` it has the lock's. Two of one lock need
-        names of their own, or who notifies one may wake who waits at the other."""
-        return Condition(self._channel, self._driver, lock, name)
+        """Return a condition variable on `lock`.
+
+        `name` defaults to the lock's name. Give two conditions on one lock different names, or
+        notifying one may wake a waiter of the other.
+        """
+        return Condition(self._impl.condition(lock._impl, name))
 
     def election(self, name: str) -> Election:
-        """An election. Raises `BadName`."""
+        """Return a leader election."""
         return Election(self._channel, self._impl.election(name))
 
     def fence(self, name: str) -> ClusterFence:
-        """A fence kept by the cluster (`coterie.Fence` is one of this process)."""
-        return ClusterFence(self._channel, self._impl.fence(name))
+        """Return a fencing-token check stored in the cluster. `Fence` is the in-process one."""
+        return ClusterFence(self._impl.fence(name))
 
     def cache(
         self,
@@ -143,12 +163,18 @@ class Client:
         consistency: Consistency = "linearizable",
         codec: Codec = None,
     ) -> Cache:
-        """A cache of the whole cluster. `near`: so many lines are kept in this process (one near
-        cache per name and client, of the largest size asked). `consistency="bounded"`: reads may
-        be up to 250 ms old, and no write waits for them. `codec`: None (values are bytes), "json",
-        "msgpack", or an object with `dumps` and `loads`. Raises `BadName` or ValueError."""
-        made = self._impl.cache(name, near=near, consistency=consistency, codec=codec)
-        return Cache(self._channel, made)
+        """Return a coherent, cluster-wide cache.
+
+        Args:
+            name: The cache's name.
+            near: Entries to keep in this process. A client has one near cache per name, of the
+                largest size requested.
+            consistency: "linearizable" reads are never stale. "bounded" reads may be up to 250 ms
+                old, and writes do not wait for them.
+            codec: None for bytes, "json", "msgpack", or an object with `dumps` and `loads`.
+        """
+        impl = self._impl.cache(name, near=near, consistency=consistency, codec=codec)
+        return Cache(self._channel, impl)
 
     def queue(
         self,
@@ -160,32 +186,39 @@ class Client:
         max_bytes: int | None = None,
         on_full: OnFull = "reject",
     ) -> Queue:
-        """A queue of the whole cluster. Its settings are stored at the first use of its name, and
-        change by `configure`. `visibility`: seconds a message got is leased; `max_deliveries`: one
-        delivered so often goes to the dead letters; `max_length`, `max_bytes`: of what is ready or
-        delayed; `on_full`: what a put does beyond that. Raises `BadName` or ValueError."""
-        made = self._impl.queue(
-            name,
-            visibility=visibility,
-            max_deliveries=max_deliveries,
-            max_length=max_length,
-            max_bytes=max_bytes,
-            on_full=on_full,
-        )
-        return Queue(self._channel, made)
+        """Return a durable queue.
 
-    queues = mirrored(AsyncClient.queues)
-    _replicas = mirrored(AsyncClient._replicas)
-    locks = mirrored(AsyncClient.locks)
-    watch_locks = mirrored_iterator(AsyncClient.watch_locks)
-    wait_graph = mirrored(AsyncClient.wait_graph)
-    force_release = mirrored(AsyncClient.force_release)
-    _graph = mirrored(AsyncClient._graph)
-    call = mirrored(AsyncClient.call)
-    status = mirrored(AsyncClient.status)
+        The first use of the name stores the settings; `Queue.configure` changes them.
+
+        Args:
+            name: The queue's name.
+            visibility: Seconds a received message stays leased before it is redelivered.
+            max_deliveries: Deliveries after which a message becomes a dead letter.
+            max_length: Limit on the number of ready and delayed messages.
+            max_bytes: Limit on their total size.
+            on_full: What a put does at a limit: "reject", "drop_oldest" or "block".
+        """
+        defaults = settings_of(visibility, max_deliveries, max_length, max_bytes, on_full)
+        return Queue(self._channel, name, defaults)
+
+    queues = blocking(AsyncClient.queues)
+    _replicas = blocking(AsyncClient._replicas)
+    locks = blocking(AsyncClient.locks)
+    wait_graph = blocking(AsyncClient.wait_graph)
+    force_release = blocking(AsyncClient.force_release)
+    _graph = blocking(AsyncClient._graph)
+    call = blocking(AsyncClient.call)
+    status = blocking(AsyncClient.status)
+
+    def watch_locks(self, prefix: str = "") -> Iterator[LockEvent]:
+        """Iterate over changes to locks whose names start with `prefix`, until the client closes.
+
+        The stream starts with a "listed" event for each current holder.
+        """
+        return BlockingIterator(self._channel, self._impl.watch_locks(prefix))
 
     def close(self) -> None:
-        """End the session, which frees its locks at once. Idempotent."""
+        """End the session and free its locks at once. Idempotent."""
         self._channel.close()
 
     def __enter__(self) -> Client:

@@ -1,8 +1,7 @@
-"""Caches of the whole cluster, for tasks and for threads: never stale, also where they are near.
+"""Caches.
 
-The law: once a write has returned, no read that begins after it, in any process, returns what it
-replaced. A hit in this process takes no lock and no hop to another thread; everything else is asked
-of the cluster as the asynchronous cache asks it.
+Once a write has returned, no later linearizable read in any process returns the old value. A
+near-cache hit takes no lock and stays on the calling thread.
 """
 
 from __future__ import annotations
@@ -18,148 +17,176 @@ from collections.abc import (
     MutableMapping,
     ValuesView,
 )
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from ...protocols.mesi import messages as mesi
-from ...protocols.mesi.eviction import Line
-from ..codecs import Codec
+from ...protocols.mesi.eviction import Line, Shelf
+from ..arguments import check_name
+from ..codecs import Codec, encoder_of
 from ..core.core import Call
-from ..locks.lock import AsyncLock, Lock
-from ..runtime.driver import Driver
-from ..runtime.sync_api import mirrored, mirrored_iterator, pairs
-from .core import PLUGIN, node_read, node_read_many
+from ..errors import expect
+from ..runtime.channel import Channel, on_loop
+from ..runtime.loop_thread import LoopThread
+from ..runtime.sync_api import BlockingIterator, blocking
+from .core import PLUGIN, WriteRequest, near_read, node_read, node_read_many, partition_key
 from .memoize import AsyncMemoizer, Memoizer
 from .requests import (
     AT_ONCE,
-    Asking,
+    NEAR_MAX,
     Consistency,
     Entry,
+    KeyPages,
     all_written,
-    expected,
+    broadcast,
     first_failure,
-    raised_or_not,
+    request_all,
     ttl_us,
 )
 from .stats import cluster_stats, line_states
-
-if TYPE_CHECKING:
-    from ..runtime.loop_thread import LoopThread
 
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
 ABSENT = object()
 MANY_AT_ONCE = 5
-"""Reads of a thousand keys each: a node has others to serve."""
+"""Concurrent batch reads of 1,000 keys each, limited so that the node can serve other clients."""
 
 
-class AsyncCache(Asking):
-    """A cache of the whole cluster for asyncio, made by `AsyncClient.cache`."""
+class AsyncCache:
+    """A coherent, cluster-wide cache, from `AsyncClient.cache`.
+
+    Keys are strings; values are bytes unless a codec is set. `async for` yields the keys.
+    """
 
     def __init__(
-        self, driver: Driver, name: str, near: int, consistency: Consistency, codec: Codec
+        self, channel: Channel, name: str, near: int, consistency: Consistency, codec: Codec
     ) -> None:
-        super().__init__(driver, name, near, consistency, codec)
-        lock = functools.partial(AsyncLock, driver, shared=False, timeout=None, lock_delay=0.0)
-        self._memoizer = AsyncMemoizer(
-            self, self._encoder, lock, lambda: driver.nests.of_task(driver.task())
-        )
+        check_name(name, "cache")
+        if isinstance(near, bool) or not isinstance(near, int) or not 0 <= near <= NEAR_MAX:
+            raise ValueError(f"near={near!r} must be an integer from 0 to {NEAR_MAX}")
+        if consistency not in ("linearizable", "bounded"):
+            text = "must be 'linearizable' or 'bounded' (up to 250 ms old)"
+            raise ValueError(f"consistency={consistency!r}: {text}")
+        self.name = name
+        self._channel = channel
+        self._near = near
+        self._bounded = consistency == "bounded"
+        self._encoder = encoder_of(codec)
+        self._shelf: Shelf | None = None
+        self._hit: Callable[[mesi.Name], Line | None] | None = None
+        """Thread-safe near-cache lookup, set once the near cache is open."""
+        self._memoizer = AsyncMemoizer(self, self._encoder, channel)
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name!r}>"
 
     async def get(self, key: str, default: Any = None) -> Any:
-        """The value of a key, or `default`. Raises `Unavailable`."""
+        """Return the value of `key`, or `default` if it is absent."""
         line = self._hit((self.name, key)) if self._hit is not None else None
-        return self.value_of(line or await self._line(key), default)
+        return self._value_of(line or await self._line(key), default)
 
     async def _get_latest(self, key: str, default: Any) -> Any:
-        """As `get` of a linearizable cache, whatever this one is."""
+        """A linearizable `get`, even on a bounded cache."""
         if not self._bounded:
             return await self.get(key, default)
-        entry = expected(await self.ask(node_read(self.name, key, False)), mesi.Entry)
-        return self.value_of(entry, default)
+        entry = expect(
+            await self._channel.request(node_read(self.name, key, False), True), mesi.Entry
+        )
+        return self._value_of(entry, default)
 
     async def get_with_meta(self, key: str) -> Entry:
-        """The value with its version and the state of its line. Raises KeyError."""
-        return self.entry_of(key, await self._line(key))
+        """Return the value with its version and MESI state. Raises KeyError if it is absent."""
+        return self._entry_of(key, await self._line(key))
 
     async def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
-        """The values of those keys that are present, in the order asked."""
+        """Return a dict of the keys that are present, in the order given."""
         wanted = list(dict.fromkeys(keys))
         lines = dict(zip(wanted, await self._lines(wanted), strict=True))
-        found = {key: self.value_of(line, ABSENT) for key, line in lines.items()}
+        found = {key: self._value_of(line, ABSENT) for key, line in lines.items()}
         return {key: value for key, value in found.items() if value is not ABSENT}
 
     async def set(self, key: str, value: Any, *, ttl: float | None = None) -> int:
-        """Write a value; its version. `ttl`: seconds until it is gone by itself."""
-        written = expected(await self.ask(self.set_of(key, value, ttl)), mesi.Written)
-        return int(written.version)
+        """Store a value and return its version. It expires after `ttl` seconds, if given."""
+        write = mesi.Set(self.name, key, self._encoder.dumps(value), ttl_us(ttl))
+        return (await self._write(write, mesi.Written)).version
 
     async def set_many(self, mapping: Mapping[str, Any], *, ttl: float | None = None) -> None:
-        """Write them all, each for itself. If some fail, the error of the first is raised, with a
-        note that names them."""
-        calls = [self.set_of(key, value, ttl) for key, value in mapping.items()]
-        all_written(mapping, await self.ask_all(calls))
+        """Store several values, not atomically.
+
+        If some writes fail, the first error is raised with a note that names their keys.
+        """
+        dumps = self._encoder.dumps
+        await self._write_all(
+            [mesi.Set(self.name, key, dumps(value), ttl_us(ttl)) for key, value in mapping.items()]
+        )
 
     async def add(self, key: str, value: Any, *, ttl: float | None = None) -> bool:
-        """Write a value where there is none; false if there was one."""
+        """Store a value only if the key is absent. Return whether it was stored."""
         add = mesi.Add(self.name, key, self._encoder.dumps(value), ttl_us(ttl))
-        return bool(expected(await self.ask(self.writing(add)), mesi.Written).done)
+        return (await self._write(add, mesi.Written)).done
 
     async def cas(self, key: str, value: Any, version: int) -> int | None:
-        """Write a value, with no ttl, if the key still has this version (0: is absent); the new
-        version, or None if it has not."""
+        """Store a value, without a ttl, only if the key has `version` (0 means absent).
+
+        Returns the new version, or None on a mismatch.
+        """
         cas = mesi.Cas(self.name, key, self._encoder.dumps(value), version)
-        written = expected(await self.ask(self.writing(cas)), mesi.Written)
+        written = await self._write(cas, mesi.Written)
         return int(written.version) if written.done else None
 
     async def incr(self, key: str, by: int = 1) -> int:
-        """Add to the decimal number that the value spells (absent: 0); the sum. Raises
-        `CoterieError` if it spells none, TypeError for a codec that does not spell numbers."""
+        """Atomically add `by` to a decimal value and return the sum. An absent key counts as 0.
+
+        Raises `CoterieError` if the value is not an integer, or TypeError if the codec does not
+        encode integers as decimal text.
+        """
         if self._encoder.loads is not None and self._encoder.dumps(7) != b"7":
             raise TypeError("incr needs a cache without a codec, or with codec='json'")
-        done = await self.ask(self.writing(mesi.Increment(self.name, key, by)))
-        return int(expected(done, mesi.Incremented).value)
+        return (await self._write(mesi.Increment(self.name, key, by), mesi.Incremented)).value
 
     async def touch(self, key: str, ttl: float | None) -> bool:
-        """Give a value another time to live (None: for ever); false if there is none."""
-        touched = await self.ask(self.writing(mesi.Touch(self.name, key, ttl_us(ttl))))
-        return bool(expected(touched, mesi.Written).done)
+        """Set a key's time to live; None removes it. Return False if the key is absent."""
+        return (await self._write(mesi.Touch(self.name, key, ttl_us(ttl)), mesi.Written)).done
 
     async def delete(self, key: str) -> bool:
-        """Remove a key; false if it was absent."""
-        deleted = await self.ask(self.writing(mesi.Delete(self.name, key)))
-        return bool(expected(deleted, mesi.Written).done)
+        """Delete a key. Return False if it was absent."""
+        return (await self._write(mesi.Delete(self.name, key), mesi.Written)).done
 
     async def delete_many(self, keys: Iterable[str]) -> int:
-        """Remove these keys; how many were present. Raises as `set_many`."""
-        wanted = list(dict.fromkeys(keys))
-        calls = [self.writing(mesi.Delete(self.name, key)) for key in wanted]
-        results = await self.ask_all(calls)
-        all_written(wanted, results)
+        """Delete several keys and return how many existed. Failures are raised as in `set_many`."""
+        results = await self._write_all(
+            [mesi.Delete(self.name, key) for key in dict.fromkeys(keys)]
+        )
         return sum(result.done for result in results)
 
     async def size(self) -> int:
-        """How many keys there are; partition by partition, not at one instant."""
-        return sum(sized.count for sized in await self.ask_everywhere(mesi.Size(self.name)))
+        """Return the number of keys. Each partition is counted at a different instant."""
+        sizes = await broadcast(self._channel, mesi.Size(self.name))
+        return sum(expect(size, mesi.Sized).count for size in sizes)
 
     async def clear(self) -> int:
-        """Remove all keys; how many there were. Partition by partition: if some fail, the error of
-        the first is raised, as by `set_many`."""
-        results = await self.asked_everywhere(mesi.Clear(self.name))
+        """Delete all keys and return their count. Not atomic: if some partitions fail, the first
+        error is raised."""
+        results = await broadcast(self._channel, mesi.Clear(self.name))
         failure = first_failure(results)
         if failure is not None:
             raise failure
         return sum(cleared.count for cleared in results)
 
+    @on_loop()
     async def stats(self) -> dict[str, Any]:
-        """Keys and bytes of this cache; hits, misses by cause and lines of the near cache of this
-        client and of the nodes' caches, which are for all caches."""
-        return await cluster_stats(self)
+        """Return this cache's `keys` and `bytes`, and the hit statistics of this client (`near`)
+        and of the `nodes`. The hit statistics cover all caches."""
+        return await cluster_stats(self._channel.driver, self.name)
 
+    @on_loop()
     async def _states(self, key: str) -> tuple[dict[str, str], dict[str, Any]]:
-        return await line_states(self, key)
+        return await line_states(self._channel.driver, self.name, key)
 
     def memoize(self, ttl: float | None = None) -> Callable[[F], F]:
-        """A decorator: keep what a function returns, by its arguments (`coterie.key`). In the whole
-        cluster one at a time computes what is not there. Exceptions are not kept; None is."""
+        """Return a decorator that caches a function's results for `ttl` seconds.
+
+        The decorated function must be awaited. Otherwise it works like `Cache.memoize`.
+        """
         ttl_us(ttl)
         return functools.partial(self._memoizer.wrapped, ttl=ttl)  # type: ignore[return-value]
 
@@ -169,20 +196,20 @@ class AsyncCache(Asking):
                 yield key
 
     async def _take(self, key: str) -> tuple[bool, Any]:
-        taken = expected(await self.ask(self.writing(mesi.Take(self.name, key))), mesi.Taken)
-        return taken.found, self.decoded(taken.value) if taken.found else None
+        taken = await self._write(mesi.Take(self.name, key), mesi.Taken)
+        return taken.found, self._decode(taken.value) if taken.found else None
 
     async def _set_default(self, key: str, default: Any) -> Any:
         try:
             data = self._encoder.dumps(default)
-        except Exception:  # it matters only where there is no value
+        except Exception:  # an unencodable default matters only if the key is absent
             found = await self._get_latest(key, ABSENT)
             if found is ABSENT:
                 raise
             return found
         add = mesi.Add(self.name, key, data, tell=True)
-        taken = expected(await self.ask(self.writing(add)), mesi.Taken)
-        return self.decoded(taken.value)
+        taken = await self._write(add, mesi.Taken)
+        return self._decode(taken.value)
 
     async def _take_any(self) -> tuple[str, Any] | None:
         async for keys in self._pages():
@@ -192,69 +219,124 @@ class AsyncCache(Asking):
                     return key, value
         return None
 
-    async def _pages(self) -> AsyncIterator[tuple[str, ...]]:
-        """The keys, partition by partition, in parts."""
-        for group in await self.groups():
-            after, more = "", True
-            while more:
-                listed = Call(PLUGIN, mesi.ListKeys(self.name, after), group=group)
-                page = expected(await self.ask(listed), mesi.KeyList)
-                yield page.keys
-                after, more = (page.keys[-1], page.more) if page.keys else ("", False)
+    def _pages(self) -> KeyPages:
+        return KeyPages(self._channel, self.name)
 
-    async def _item_pages(self) -> AsyncIterator[dict[str, Any]]:
-        async for keys in self._pages():
-            yield await self.get_many(keys)
+    def _near_is_closed(self) -> bool:
+        """Whether the near cache was never opened, or was evicted to make room for others."""
+        return self._shelf is None or not self._shelf.capacity
+
+    @on_loop()
+    async def _open_near(self) -> None:
+        driver = self._channel.driver
+        driver.attach()
+        shelf = driver.caches().shelf(self.name, self._near)
+        self._hit = shelf.hit_bounded if self._bounded else shelf.hit
+        self._shelf = shelf  # last: other threads take it to mean that `_hit` is set
+
+    def _write_call(self, operation: Any) -> Call:
+        check_name(operation.key, "cache key")
+        name = (self.name, operation.key)
+        if self._near:
+            return WriteRequest(operation=operation, name=name, key=partition_key(name))
+        return Call(PLUGIN, operation, key=partition_key(name))
+
+    async def _write(self, operation: Any, kind: type[T]) -> T:
+        call = self._write_call(operation)
+        if self._near and self._near_is_closed():
+            await self._open_near()
+        return expect(await self._channel.request(call, True), kind)
+
+    async def _write_all(self, operations: list[Any]) -> list[Any]:
+        calls = [self._write_call(operation) for operation in operations]
+        if self._near and self._near_is_closed():
+            await self._open_near()
+        results = await request_all(self._channel, calls)
+        all_written((operation.key for operation in operations), results)
+        return results
+
+    def _value_of(self, line: Line | mesi.Entry, default: Any = None) -> Any:
+        value = line.value
+        return default if value is None or not line.version else self._decode(value)
+
+    def _decode(self, value: bytes) -> Any:
+        return value if self._encoder.loads is None else self._encoder.loads(value)
+
+    def _entry_of(self, key: str, line: Line | mesi.Entry) -> Entry:
+        if line.value is None or not line.version:
+            raise KeyError(key)
+        state = line.state
+        if isinstance(line, Line) and self._shelf is not None:
+            state = self._shelf.state((self.name, key))
+        return Entry(self._value_of(line), line.version, state)
+
+    def _lookup(self, key: str) -> Call | Line:
+        """Return the near cache's line, or the call that fetches it."""
+        check_name(key, "cache key")
+        if self._hit is None:
+            return node_read(self.name, key, self._bounded)
+        return self._hit((self.name, key)) or near_read((self.name, key), self._bounded)
 
     async def _line(self, key: str) -> Line | mesi.Entry:
-        asked = self.reading(key)
-        return asked if isinstance(asked, Line) else expected(await self.ask(asked), mesi.Entry)
+        if self._near and self._near_is_closed():
+            await self._open_near()
+        found = self._lookup(key)
+        if isinstance(found, Line):
+            return found
+        return expect(await self._channel.request(found, True), mesi.Entry)
 
     async def _lines(self, keys: list[str]) -> list[Line | mesi.Entry]:
-        """In order of the keys; those that are not near are asked for together."""
-        self.bring_near()
-        if self._hit is None:
+        """Read keys in order, batching the near-cache misses."""
+        if not self._near:
             return await self._lines_of_node(keys)
-        asked = [self.reading(key) for key in keys]
-        missed = [one for one in asked if not isinstance(one, Line)]
-        fetched = iter([raised_or_not(result) for result in await self.ask_all(missed)])
-        return [one if isinstance(one, Line) else next(fetched) for one in asked]
+        if self._near_is_closed():
+            await self._open_near()
+        found = [self._lookup(key) for key in keys]
+        missed = [one for one in found if not isinstance(one, Line)]
+        fetched = iter(await request_all(self._channel, missed))
+        return [
+            one if isinstance(one, Line) else expect(next(fetched), mesi.Entry) for one in found
+        ]
 
     async def _lines_of_node(self, keys: list[str]) -> list[Line | mesi.Entry]:
         calls = node_read_many(self.name, keys, self._bounded)
         found: list[mesi.Entry | None] = []
-        for result in await self.ask_all(calls, MANY_AT_ONCE):
-            found += expected(raised_or_not(result), mesi.Entries).entries
-        alone = [key for key, entry in zip(keys, found, strict=True) if entry is None]
-        # As many at once as one answer had room for: a node fetches whatever it is asked for. (If
-        # there was none at all, it was not for want of room.)
-        step = (len(keys) - len(alone)) // max(1, len(calls)) or AT_ONCE
+        for result in await request_all(self._channel, calls, MANY_AT_ONCE):
+            found += expect(result, mesi.Entries).entries
+        omitted = [key for key, entry in zip(keys, found, strict=True) if entry is None]
+        # Fetch the rest in batches as large as one response held, because a node loads every key it
+        # is asked for. If no entry came back, size was not the cause.
+        step = (len(keys) - len(omitted)) // max(1, len(calls)) or AT_ONCE
         rest: list[mesi.Entry] = []
-        for start in range(0, len(alone), step):
-            some = [node_read(self.name, key, self._bounded) for key in alone[start : start + step]]
-            rest += [raised_or_not(result) for result in await self.ask_all(some)]
+        for start in range(0, len(omitted), step):
+            some = [
+                node_read(self.name, key, self._bounded) for key in omitted[start : start + step]
+            ]
+            rest += [
+                expect(result, mesi.Entry) for result in await request_all(self._channel, some)
+            ]
         left = iter(rest)
         return [next(left) if entry is None else entry for entry in found]
 
 
 class Cache(MutableMapping[str, Any]):
-    """A cache of the whole cluster, made by `Client.cache`: a mapping of str to bytes, or to what
-    the codec makes of bytes. It is true, hashable, and equal only to itself."""
+    """A coherent, cluster-wide cache, from `Client.cache`. Thread-safe.
 
-    def __init__(self, runner: LoopThread, made: AsyncCache) -> None:
-        self.name = made.name
-        self._channel = runner
-        self._impl = made
-        self._loads = made._encoder.loads
+    It is a mutable mapping from strings to bytes, or to the codec's values. Unlike a dict it is
+    always true, hashable, and equal only to itself.
+    """
+
+    def __init__(self, channel: LoopThread, impl: AsyncCache) -> None:
+        self.name = impl.name
+        self._impl = impl
+        self._loads = impl._encoder.loads
         self._hit: Callable[[mesi.Name], Line | None] | None = None
-        lock = functools.partial(
-            Lock, runner, made._driver, shared=False, timeout=None, lock_delay=0.0
-        )
-        self._memoizer = Memoizer(self, made._encoder, lock, made._driver.nests.of_thread)
+        self._channel = channel
+        self._memoizer = Memoizer(self, impl._encoder, channel)
 
     def get(self, key: str, default: Any = None) -> Any:
-        """The value of a key, or `default`. Raises `Unavailable`."""
-        hit = self._hit
+        """Return the value of `key`, or `default` if it is absent."""
+        hit = self._hit  # inlined: a coroutine would cost more than the hit itself
         if hit is not None:
             line = hit((self.name, key))
             if line is not None:
@@ -266,38 +348,46 @@ class Cache(MutableMapping[str, Any]):
         self._hit = self._impl._hit
         return value
 
-    _get = mirrored(AsyncCache.get)
-    _get_latest = mirrored(AsyncCache._get_latest)
-    get_with_meta = mirrored(AsyncCache.get_with_meta)
-    get_many = mirrored(AsyncCache.get_many, many="keys")
-    set = mirrored(AsyncCache.set)
-    set_many = mirrored(AsyncCache.set_many, many="mapping", gathered=pairs)
-    add = mirrored(AsyncCache.add)
-    cas = mirrored(AsyncCache.cas)
-    incr = mirrored(AsyncCache.incr)
-    touch = mirrored(AsyncCache.touch)
-    delete = mirrored(AsyncCache.delete)
-    delete_many = mirrored(AsyncCache.delete_many, many="keys")
-    size = mirrored(AsyncCache.size)
-    clear = mirrored(AsyncCache.clear)  # type: ignore[arg-type]
-    stats = mirrored(AsyncCache.stats)
-    _states = mirrored(AsyncCache._states)
-    _take = mirrored(AsyncCache._take)
-    _set_default = mirrored(AsyncCache._set_default)
-    _take_any = mirrored(AsyncCache._take_any)
-    _item_pages = mirrored_iterator(AsyncCache._item_pages)
-    __iter__ = mirrored_iterator(AsyncCache.__aiter__)
+    _get = blocking(AsyncCache.get)
+    _get_latest = blocking(AsyncCache._get_latest)
+    get_with_meta = blocking(AsyncCache.get_with_meta)
+    get_many = blocking(AsyncCache.get_many)
+    set = blocking(AsyncCache.set)
+    set_many = blocking(AsyncCache.set_many)
+    add = blocking(AsyncCache.add)
+    cas = blocking(AsyncCache.cas)
+    incr = blocking(AsyncCache.incr)
+    touch = blocking(AsyncCache.touch)
+    delete = blocking(AsyncCache.delete)
+    delete_many = blocking(AsyncCache.delete_many)
+    size = blocking(AsyncCache.size)
+    clear = blocking(AsyncCache.clear)  # type: ignore[arg-type]
+    stats = blocking(AsyncCache.stats)
+    _states = blocking(AsyncCache._states)
+    _take = blocking(AsyncCache._take)
+    _set_default = blocking(AsyncCache._set_default)
+    _take_any = blocking(AsyncCache._take_any)
     __hash__ = object.__hash__
     __eq__ = object.__eq__
 
     def memoize(self, ttl: float | None = None) -> Callable[[F], F]:
-        """A decorator: keep what a function returns, by its arguments (`coterie.key`). In the whole
-        cluster one at a time computes what is not there. Exceptions are not kept; None is."""
+        """Return a decorator that caches a function's results for `ttl` seconds.
+
+        Results are keyed by the function's name and `coterie.key` of its arguments. Only one caller
+        in the cluster computes a missing result. None is cached; exceptions are not.
+        """
         ttl_us(ttl)
         return functools.partial(self._memoizer.wrapped, ttl=ttl)  # type: ignore[return-value]
 
     def __repr__(self) -> str:
         return f"<Cache {self.name!r}>"
+
+    def _pages(self) -> Iterator[tuple[str, ...]]:
+        return BlockingIterator(self._channel, self._impl._pages())
+
+    def __iter__(self) -> Iterator[str]:
+        for page in self._pages():
+            yield from page
 
     def __bool__(self) -> bool:
         return True
@@ -322,33 +412,34 @@ class Cache(MutableMapping[str, Any]):
             raise KeyError(key)
 
     def pop(self, key: str, default: Any = ABSENT) -> Any:
-        """Remove a key at once with reading it; its value, or `default`. Raises KeyError."""
+        """Atomically delete a key and return its value. If it is absent, return `default` or raise
+        KeyError."""
         found, value = self._take(key)
         if not found and default is ABSENT:
             raise KeyError(key)
         return value if found else default
 
     def popitem(self) -> tuple[str, Any]:
-        """Remove some key; it and its value. Raises KeyError if there is none."""
+        """Delete and return an arbitrary item. Raises KeyError if the cache is empty."""
         taken = self._take_any()
         if taken is None:
             raise KeyError(f"cache {self.name!r} is empty")
         return taken
 
     def setdefault(self, key: str, default: Any = None) -> Any:
-        """Write `default` where there is no value; the value there is then."""
+        """Atomically store `default` if the key is absent, and return the key's value."""
         return self._set_default(key, default)
 
     def update(self, other: Any = (), /, **more: Any) -> None:
-        """Write all of these, as `set_many`."""
-        self.set_many(dict(pairs(other), **more))
+        """Store the given items with `set_many`."""
+        self.set_many(dict(other.items() if isinstance(other, Mapping) else list(other), **more))
 
     def items(self) -> ItemsView[str, Any]:
-        """The items, partition by partition; what goes meanwhile is passed over."""
+        """Return a view of the items. Iteration skips keys that are deleted meanwhile."""
         return _Items(self)
 
     def values(self) -> ValuesView[Any]:
-        """The values, likewise."""
+        """Return a view of the values. Iteration skips keys that are deleted meanwhile."""
         return _Values(self)
 
 
@@ -356,8 +447,8 @@ class _Items(ItemsView[str, Any]):
     _mapping: Cache
 
     def __iter__(self) -> Iterator[tuple[str, Any]]:
-        for page in self._mapping._item_pages():
-            yield from page.items()
+        for page in self._mapping._pages():
+            yield from self._mapping.get_many(page).items()
 
 
 class _Values(ValuesView[Any]):

@@ -1,9 +1,9 @@
-"""Functions whose results a cache keeps: computed by one at a time in the whole cluster.
+"""Memoization with one computation per key in the whole cluster.
 
-The law: who finds nothing waits for whoever computes it, here by sharing the flight, elsewhere by a
-lock of the key; then looks again. An exception reaches those who shared the flight and is not kept;
-who gives up, or dies, is replaced by the next that waits. Who holds locks shares no flight, but
-waits for the lock of the key, so that the cluster sees a circle.
+On a miss, callers in one process share a flight, and processes take a cluster lock on the key; both
+then read again. An exception reaches everyone in the flight and is not cached. If the computing
+caller is cancelled or dies, the next one takes over. A caller that holds locks skips the flight and
+waits on the cluster lock, so that deadlock detection sees it.
 """
 
 from __future__ import annotations
@@ -15,53 +15,61 @@ import inspect
 import threading
 from collections.abc import Callable
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from ..codecs import PLAIN, Encoder, key, msgpack_encoder
 from ..errors import Deadlock, LockLost
-
-if TYPE_CHECKING:
-    from ..locks.grant import Grant
-    from ..locks.lock import AsyncLock, Lock
-    from .cache import AsyncCache, Cache
+from ..locks.lock import AsyncLock, Lock
+from ..runtime.channel import Channel
+from ..runtime.grant import Grant
 
 ABSENT = object()
-LOCKS = "coterie.memoize/"
+LOCK_PREFIX = "coterie.memoize/"
 
 
-class Kept:
-    """How results are kept: with the cache's codec, or as MessagePack where that has none, since a
-    result need not be bytes."""
+class Store(Protocol):
+    """What a memoizer needs from `Cache` or `AsyncCache`."""
+
+    name: str
+
+    def get(self, key: str, default: Any) -> Any: ...
+    def _get_latest(self, key: str, default: Any) -> Any: ...
+    def set(self, key: str, value: Any, *, ttl: float | None) -> Any: ...
+
+
+class ResultCodec:
+    """Encodes results with the cache's codec, or with MessagePack if it has none."""
 
     def __init__(self, encoder: Encoder) -> None:
-        self._own = None if encoder.loads is not None else msgpack_encoder()
-        self._encoder = self._own or encoder
+        self._fallback = None if encoder.loads is not None else msgpack_encoder()
+        self._encoder = self._fallback or encoder
 
-    def forms(self, result: Any) -> tuple[Any, Any]:
-        """What to write, and what later calls will return: so the first one does, too."""
+    def encode(self, result: Any) -> tuple[Any, Any]:
+        """Return the value to store and its decoded copy, so that a miss returns what a hit
+        will."""
         data = self._encoder.dumps(result)
         assert self._encoder.loads is not None
-        return (result if self._own is None else data), self._encoder.loads(data)
+        return (result if self._fallback is None else data), self._encoder.loads(data)
 
-    def decoded(self, value: Any) -> Any:
-        if self._own is None or value is ABSENT:
+    def decode(self, value: Any) -> Any:
+        if self._fallback is None or value is ABSENT:
             return value
-        assert self._own.loads is not None
-        return self._own.loads(value)
+        assert self._fallback.loads is not None
+        return self._fallback.loads(value)
 
 
 def name_of(function: Callable[..., Any]) -> str:
-    """What tells a function from others, in every process: its name, and the numbers and texts it
-    closes over, as they are now. Raises TypeError for a lambda, which has no name."""
+    """Identify a function across processes by its name and the plain values now in its closure.
+    Raises TypeError for a lambda."""
     name = f"{function.__module__}.{function.__qualname__}"
     if name.endswith("<lambda>"):
-        raise TypeError("results are kept by the function's name, which a lambda has not; use def")
+        raise TypeError("cannot memoize a lambda: results are keyed by function name; use def")
     closed: list[tuple[str, Any]] = []
     layer: Any = function
-    while layer is not None:  # what decorators have wrapped counts, too
+    while layer is not None:  # include functions wrapped by decorators
         names = layer.__code__.co_freevars if hasattr(layer, "__code__") else ()
         for variable, cell in zip(names, getattr(layer, "__closure__", None) or (), strict=False):
-            with contextlib.suppress(ValueError):  # it has no value yet
+            with contextlib.suppress(ValueError):  # empty cell
                 value = cell.cell_contents
                 if value is None or type(value) in (bool, *PLAIN):
                     closed.append((variable, value))
@@ -70,39 +78,31 @@ def name_of(function: Callable[..., Any]) -> str:
 
 
 def key_of(function: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
-    """The key of a call. Raises TypeError for arguments of which none can be made."""
+    """Return a call's cache key. Raises TypeError for unsupported arguments."""
     called = f"{function}{key(*args, **kwargs)}"
     if len(called.encode("utf-8", "backslashreplace")) <= 255 and called.isprintable():
         return called
     return key(called)
 
 
-def holds_others(nest: list[Grant]) -> bool:
-    """Whether the program holds locks of its own: if it was chosen to break a deadlock, it has lost
-    them and must hear of it."""
-    return any(not grant.name.startswith(LOCKS) for grant in nest)
+def holds_application_locks(held_locks: list[Grant]) -> bool:
+    """Whether the caller holds application locks. A deadlock victim loses them and must be told."""
+    return any(not grant.name.startswith(LOCK_PREFIX) for grant in held_locks)
 
 
 def lock_name(cache: str, name: str) -> str:
-    """The lock of a key's computation: a name that no program would choose by chance."""
+    """Name the lock that guards a key's computation, avoiding application names."""
     digest = blake2b(f"{cache}\0{name}".encode(), digest_size=20).hexdigest()
-    return LOCKS + digest
+    return LOCK_PREFIX + digest
 
 
 class AsyncMemoizer:
-    """Of one `AsyncCache`."""
+    """Memoizes for tasks."""
 
-    def __init__(
-        self,
-        cache: AsyncCache,
-        encoder: Encoder,
-        lock: Callable[[str], AsyncLock],
-        nest: Callable[[], list[Grant]],
-    ) -> None:
+    def __init__(self, cache: Store, encoder: Encoder, channel: Channel) -> None:
         self._cache = cache
-        self._kept = Kept(encoder)
-        self._lock = lock
-        self._nest = nest
+        self._codec = ResultCodec(encoder)
+        self._channel = channel
         self._flights: dict[str, asyncio.Future[Any]] = {}
 
     def wrapped(self, function: Callable[..., Any], ttl: float | None) -> Callable[..., Any]:
@@ -113,19 +113,19 @@ class AsyncMemoizer:
         async def call(*args: Any, **kwargs: Any) -> Any:
             name = key_of(called, args, kwargs)
             while True:
-                found = self._kept.decoded(await self._cache.get(name, ABSENT))
+                found = self._codec.decode(await self._cache.get(name, ABSENT))
                 if found is not ABSENT:
                     return found
                 flight = self._flights.get(name)
                 if flight is None:
                     break
-                if self._nest():  # what is held may be what the flight needs: see `_compute`
+                if self._channel.held_locks():  # the flight may need a lock that this task holds
                     return await self._compute(name, ttl, function, args, kwargs)
                 await asyncio.wait([flight])
                 if not flight.cancelled() and (error := flight.exception()) is not None:
                     raise error
             flight = self._flights[name] = asyncio.get_running_loop().create_future()
-            flight.add_done_callback(_looked_at)
+            flight.add_done_callback(_retrieve_exception)
             try:
                 result = await self._compute(name, ttl, function, args, kwargs)
                 flight.set_result(None)
@@ -134,7 +134,7 @@ class AsyncMemoizer:
                 flight.set_exception(error)
                 raise
             except BaseException:
-                flight.cancel()  # the next one computes
+                flight.cancel()  # the next waiter computes
                 raise
             finally:
                 del self._flights[name]
@@ -149,33 +149,33 @@ class AsyncMemoizer:
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
     ) -> Any:
-        async def fresh() -> Any:
+        async def compute() -> Any:
             result = function(*args, **kwargs)
             if inspect.isawaitable(result):
                 result = await result
-            written, returned = self._kept.forms(result)
+            written, returned = self._codec.encode(result)
             await self._cache.set(name, written, ttl=ttl)
             return returned
 
-        told, found = holds_others(self._nest()), ABSENT
+        must_raise, found = holds_application_locks(self._channel.held_locks()), ABSENT
         try:
-            async with self._lock(lock_name(self._cache.name, name)):
-                found = self._kept.decoded(await self._cache._get_latest(name, ABSENT))
-                told = True
+            async with AsyncLock(self._channel, lock_name(self._cache.name, name)):
+                found = self._codec.decode(await self._cache._get_latest(name, ABSENT))
+                must_raise = True
                 if found is ABSENT:
-                    found = await fresh()
+                    found = await compute()
         except Deadlock:
-            if told:
+            if must_raise:
                 raise
-            return await fresh()  # functions that call each other: rather twice than never
+            return await compute()  # mutual recursion: compute without the lock
         except LockLost:
             if found is ABSENT:
                 raise
         return found
 
 
-def _looked_at(flight: asyncio.Future[Any]) -> None:
-    """Whoever called is told; that nobody shared the flight is no fault."""
+def _retrieve_exception(flight: asyncio.Future[Any]) -> None:
+    """Suppress asyncio's warning about an exception that no waiter retrieved."""
     if not flight.cancelled():
         flight.exception()
 
@@ -184,24 +184,17 @@ class Flight:
     """A computation that threads of this process share."""
 
     def __init__(self) -> None:
-        self.landed = threading.Event()
+        self.done = threading.Event()
         self.error: Exception | None = None
 
 
 class Memoizer:
-    """Of one `Cache`."""
+    """Memoizes for threads."""
 
-    def __init__(
-        self,
-        cache: Cache,
-        encoder: Encoder,
-        lock: Callable[[str], Lock],
-        nest: Callable[[], list[Grant]],
-    ) -> None:
+    def __init__(self, cache: Store, encoder: Encoder, channel: Channel) -> None:
         self._cache = cache
-        self._kept = Kept(encoder)
-        self._lock = lock
-        self._nest = nest
+        self._codec = ResultCodec(encoder)
+        self._channel = channel
         self._flights: dict[str, Flight] = {}
 
     def wrapped(self, function: Callable[..., Any], ttl: float | None) -> Callable[..., Any]:
@@ -213,14 +206,14 @@ class Memoizer:
             mine = Flight()
             try:
                 while True:
-                    found = self._kept.decoded(self._cache.get(name, ABSENT))
+                    found = self._codec.decode(self._cache.get(name, ABSENT))
                     if found is not ABSENT:
                         return found
                     flight = self._flights.setdefault(name, mine)
-                    if flight is mine or self._nest():  # as above
+                    if flight is mine or self._channel.held_locks():  # see AsyncMemoizer
                         return self._compute(name, ttl, function, args, kwargs)
-                    flight.landed.wait()
-                    if self._flights.get(name) is flight:  # who flew was interrupted at the end
+                    flight.done.wait()
+                    if self._flights.get(name) is flight:  # its cleanup was interrupted
                         self._flights.pop(name, None)
                     if flight.error is not None:
                         raise flight.error
@@ -228,7 +221,7 @@ class Memoizer:
                 mine.error = error
                 raise
             finally:
-                mine.landed.set()
+                mine.done.set()
                 if self._flights.get(name) is mine:
                     self._flights.pop(name, None)
 
@@ -242,22 +235,22 @@ class Memoizer:
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
     ) -> Any:
-        def fresh() -> Any:
-            written, returned = self._kept.forms(function(*args, **kwargs))
+        def compute() -> Any:
+            written, returned = self._codec.encode(function(*args, **kwargs))
             self._cache.set(name, written, ttl=ttl)
             return returned
 
-        told, found = holds_others(self._nest()), ABSENT
+        must_raise, found = holds_application_locks(self._channel.held_locks()), ABSENT
         try:
-            with self._lock(lock_name(self._cache.name, name)):
-                found = self._kept.decoded(self._cache._get_latest(name, ABSENT))
-                told = True
+            with Lock(AsyncLock(self._channel, lock_name(self._cache.name, name))):
+                found = self._codec.decode(self._cache._get_latest(name, ABSENT))
+                must_raise = True
                 if found is ABSENT:
-                    found = fresh()
+                    found = compute()
         except Deadlock:
-            if told:
+            if must_raise:
                 raise
-            return fresh()  # functions that call each other: rather twice than never
+            return compute()  # mutual recursion: compute without the lock
         except LockLost:  # the lock only saves work
             if found is ABSENT:
                 raise

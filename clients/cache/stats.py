@@ -1,37 +1,33 @@
-"""What a cache tells of itself: its keys, how its cachers do, and where a line is held.
-
-The law: it only looks. A node that is silent is left out, and nobody waits for it for long.
-"""
+"""Cache statistics and line states. Nodes that do not respond promptly are left out."""
 
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...protocols.mesi import messages as mesi
 from ...protocols.plugin import Query
 from ..core.reads import ReadRequest
-from ..errors import CoterieError
+from ..errors import CoterieError, expect
+from ..runtime.driver import Driver
+from .requests import broadcast, partitions, request_all
 
-if TYPE_CHECKING:
-    from .requests import Asking
 
-
-async def ask_nodes(cache: Asking, query: Query) -> list[Any]:
-    """What each node answers that does."""
-    await cache.groups()  # by then the nodes are known
-    core = cache._driver.core
+async def query_nodes(driver: Driver, query: Query) -> list[Any]:
+    """Query every node and return the responses that arrive."""
+    await partitions(driver)  # also discovers the nodes
+    core = driver.core
     assert core is not None
     calls = [ReadRequest(operation=query, node=node) for node in core.nodes.distinct()]
-    return [r for r in await cache.ask_all(calls) if not isinstance(r, CoterieError)]
+    return [r for r in await request_all(driver, calls) if not isinstance(r, CoterieError)]
 
 
-async def cluster_stats(cache: Asking) -> dict[str, Any]:
+async def cluster_stats(driver: Driver, cache: str) -> dict[str, Any]:
     """See `AsyncCache.stats`."""
-    sizes = await cache.ask_everywhere(mesi.Size(cache.name))
-    told = await ask_nodes(cache, mesi.Report())
-    nodes = {one.node: json.loads(one.status) for one in told if isinstance(one, mesi.Reported)}
-    cacher = cache._driver.caches().cacher
+    sizes = [expect(size, mesi.Sized) for size in await broadcast(driver, mesi.Size(cache))]
+    response = await query_nodes(driver, mesi.Report())
+    nodes = {one.node: json.loads(one.status) for one in response if isinstance(one, mesi.Reported)}
+    cacher = driver.caches().cacher
     near = cacher.status() if cacher is not None else None
     return {
         "keys": sum(sized.count for sized in sizes),
@@ -42,24 +38,24 @@ async def cluster_stats(cache: Asking) -> dict[str, Any]:
 
 
 def hit_rate(status: dict[str, Any]) -> float:
-    """The part of reads that a cacher answered by a line it had; 0 of none."""
     hits, misses = status["hits"], sum(status["misses"].values())
     return round(hits / (hits + misses), 4) if hits + misses else 0.0
 
 
-async def line_states(cache: Asking, key: str) -> tuple[dict[str, str], dict[str, Any]]:
-    """The MESI letter of a line at each node, by name; and what its home knows: its node, term,
-    version, the cachers that hold it, and whether it is being written."""
+async def line_states(
+    driver: Driver, cache: str, key: str
+) -> tuple[dict[str, str], dict[str, Any]]:
+    """Return a line's MESI state by node, and its home's directory entry."""
     states: dict[str, str] = {}
     home: dict[str, Any] = {}
-    for told in await ask_nodes(cache, mesi.Inspect(cache.name, key)):
-        if isinstance(told, mesi.Inspected):
-            states[told.node] = told.state
-            if told.term > home.get("term", 0):
+    for response in await query_nodes(driver, mesi.Inspect(cache, key)):
+        if isinstance(response, mesi.Inspected):
+            states[response.node] = response.state
+            if response.term > home.get("term", 0):
                 home = {
-                    "node": told.node,
-                    "term": told.term,
-                    "holders": list(told.holders),
-                    "writing": told.writing,
+                    "node": response.node,
+                    "term": response.term,
+                    "holders": list(response.holders),
+                    "writing": response.writing,
                 }
     return dict(sorted(states.items())), home

@@ -1,25 +1,29 @@
-"""The client's command `cache`.
-
-The law: a value goes in and out as it is, byte by byte. What a script must tell apart has an exit
-code of its own: 1, there is no such key, or it has another version.
-"""
+"""The `cache` commands. Values are read and written byte for byte."""
 
 from __future__ import annotations
 
 import json
-import sys
 import time
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from .locks import Failed, connected, standard_input, table, told
+from .common import (
+    Failed,
+    bytes_field,
+    connected,
+    echo_bytes,
+    echo_json,
+    json_option,
+    read_argument,
+    table,
+)
 
 if TYPE_CHECKING:
     from ..cache.cache import Cache
 
 TRACE_S = 0.05
-"""Between two looks at a line."""
+"""Polling interval of `trace`."""
 
 
 class Missing(Failed):
@@ -28,15 +32,15 @@ class Missing(Failed):
 
 @click.group()
 def cache() -> None:
-    """Get, set and trace values of a cache that all nodes share."""
+    """Read, write and trace cache entries."""
 
 
 @cache.command()
 @click.argument("name")
 @click.argument("key")
-@click.option("--json", "as_json", is_flag=True, help="With version and state, as JSON.")
+@json_option("Print the value, version and state as JSON.")
 def get(name: str, key: str, as_json: bool) -> None:
-    """Print the value of KEY in the cache NAME. Exits 1 if there is none."""
+    """Print the value of KEY in the cache NAME. Exits 1 if it is absent."""
     with connected() as client:
         try:
             entry = client.cache(name).get_with_meta(key)
@@ -44,27 +48,26 @@ def get(name: str, key: str, as_json: bool) -> None:
             raise Missing(f"no {key!r} in {name!r}") from None
         if as_json:
             shown = entry._asdict()
-            shown = {**told("value", shown.pop("value")), **shown}
-            click.echo(json.dumps(shown, ensure_ascii=False))
+            shown = {**bytes_field("value", shown.pop("value")), **shown}
+            echo_json(shown)
             return
-        sys.stdout.buffer.write(entry.value)
-        if sys.stdout.isatty():
-            sys.stdout.buffer.write(b"\n")
-        sys.stdout.flush()
+        echo_bytes(entry.value)
 
 
 @cache.command()
 @click.argument("name")
 @click.argument("key")
 @click.argument("value")
-@click.option("--ttl", type=float, metavar="S", help="Gone by itself after S seconds.")
-@click.option("--if-version", type=click.IntRange(min=0), help="Only if it has this version.")
+@click.option("--ttl", type=float, metavar="S", help="Expire after S seconds.")
+@click.option("--if-version", type=click.IntRange(min=0), help="Required version (0: absent).")
 def set(name: str, key: str, value: str, ttl: float | None, if_version: int | None) -> None:
-    """Write VALUE (`-`: standard input) under KEY; prints its version. Exits 1 if it has another
-    version than asked for (0: is absent)."""
+    """Store VALUE under KEY and print its version.
+
+    A VALUE of `-` reads standard input. Exits 1 if --if-version does not match.
+    """
     if ttl is not None and if_version is not None:
-        raise click.UsageError("give --ttl or --if-version; `cache` has no write that takes both")
-    data = standard_input().read() if value == "-" else value.encode("utf-8", "surrogateescape")
+        raise click.UsageError("--ttl and --if-version cannot be combined")
+    data = read_argument(value)
     with connected() as client:
         found = client.cache(name)
         if if_version is None:
@@ -72,7 +75,7 @@ def set(name: str, key: str, value: str, ttl: float | None, if_version: int | No
             return
         version = found.cas(key, data, if_version)
         if version is None:
-            raise Missing(f"{key!r} has another version than {if_version}; nothing was written")
+            raise Missing(f"{key!r} does not have version {if_version}; nothing was written")
         click.echo(version)
 
 
@@ -80,7 +83,7 @@ def set(name: str, key: str, value: str, ttl: float | None, if_version: int | No
 @click.argument("name")
 @click.argument("keys", nargs=-1, required=True)
 def delete(name: str, keys: tuple[str, ...]) -> None:
-    """Remove KEYS; prints how many there were. Exits 1 if there was none of them."""
+    """Delete KEYS and print how many existed. Exits 1 if none did."""
     with connected() as client:
         count = client.cache(name).delete_many(keys)
     click.echo(count)
@@ -90,16 +93,18 @@ def delete(name: str, keys: tuple[str, ...]) -> None:
 
 @cache.command()
 @click.argument("name")
-@click.option("--json", "as_json", is_flag=True, help="All that the nodes say.")
+@json_option("Print the full statistics as JSON.")
 def stats(name: str, as_json: bool) -> None:
-    """Show the keys of the cache NAME, and how the nodes' own caches do (for all caches)."""
+    """Show the size of the cache NAME and each node's hit rate over all caches."""
     with connected() as client:
         found = client.cache(name).stats()
     if as_json:
         click.echo(json.dumps(found, indent=2))
         return
     click.echo(f"{found['keys']} keys, {found['bytes']} bytes\n")
-    rows = [_row(node, said["cacher"], said["homes"]) for node, said in found["nodes"].items()]
+    rows = [
+        _row(node, status["cacher"], status["homes"]) for node, status in found["nodes"].items()
+    ]
     columns = ("NODE", "HITS", "MISSES", "RATE", "M", "E", "S", "HOMES", "WRITES", "WAIT P99")
     table(columns, rows)
 
@@ -119,24 +124,29 @@ def _row(node: str, cacher: dict[str, Any], homes: dict[str, Any]) -> tuple[str,
 @cache.command()
 @click.argument("name")
 @click.argument("key")
-@click.option("--seconds", type=float, default=0.0, metavar="S", help="End after S [until Ctrl-C].")
-@click.option("--json", "as_json", is_flag=True, help="One JSON object for each change.")
+@click.option(
+    "--seconds",
+    type=float,
+    default=0.0,
+    metavar="S",
+    help="Stop after S seconds [default: run until Ctrl-C].",
+)
+@json_option("Print a JSON object for each change.")
 def trace(name: str, key: str, seconds: float, as_json: bool) -> None:
-    """Draw the MESI state of KEY at all nodes and near caches, a line for each change.
+    """Print the MESI state of KEY in every node and near cache as it changes.
 
-    Near caches are drawn as the key's home knows them: a line that one has pushed out to make room
-    may still be shown.
+    Near-cache states come from the key's home node, so an evicted entry may still be shown.
     """
     began = time.monotonic()
     with connected() as client:
         tracer = Tracer(client.cache(name), key, as_json)
         while not seconds or time.monotonic() < began + seconds:
-            tracer.look(time.monotonic() - began)
+            tracer.poll(time.monotonic() - began)
             time.sleep(TRACE_S)
 
 
 class Tracer:
-    """What was last seen of one line. A near cache is told by the directory of the line's home."""
+    """Prints the changes to one cache line."""
 
     def __init__(self, cache: Cache, key: str, as_json: bool) -> None:
         self._cache = cache
@@ -145,7 +155,7 @@ class Tracer:
         self._seen: dict[str, str] = {}
         self._columns: list[str] = []
 
-    def look(self, at_s: float) -> None:
+    def poll(self, at_s: float) -> None:
         """Print a line if anything has changed."""
         states, home = self._cache._states(self._key)
         writing = bool(home.get("writing"))
@@ -159,8 +169,8 @@ class Tracer:
             return
         self._seen = states
         if self._as_json:
-            told = {"at_s": round(at_s, 3), "home": home.get("node"), "states": states}
-            click.echo(json.dumps(told))
+            change = {"at_s": round(at_s, 3), "home": home.get("node"), "states": states}
+            click.echo(json.dumps(change))
             return
         self._draw(at_s, states, home.get("node", "?"))
 

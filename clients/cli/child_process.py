@@ -1,8 +1,7 @@
-"""A program run under a lock.
+"""Runs a command under a lock.
 
-The law: the program never outlives the lock by more than the time between TERM and KILL, and every
-signal meant for it reaches it once. A signal that comes while there is no program yet ends the
-waiting.
+If the lock is lost, the command gets SIGTERM and then SIGKILL. Each signal reaches the command
+once. A signal that arrives before the command starts ends the wait for the lock.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ LOST = 76
 
 
 class Signalled(BaseException):
-    """A signal ended the waiting; not an Exception, so that nothing on the way swallows it."""
+    """A signal ended the wait. A BaseException, so that no handler swallows it."""
 
     def __init__(self, number: int) -> None:
         super().__init__(number)
@@ -53,8 +52,8 @@ class Guard:
 
     @contextmanager
     def signals(self) -> Iterator[None]:
-        """Signals go to the program while there is one; else they raise `Signalled`. What is
-        ignored (by nohup, or of a shell's background job) stays so, for the program too."""
+        """Forward signals to the command, or raise `Signalled` if there is none. Ignored signals
+        (nohup, background jobs) stay ignored, in the command too."""
         meant = [n for n in PASSED_ON if signal.getsignal(n) is not signal.SIG_IGN]
         before = {number: signal.signal(number, self._on_signal) for number in meant}
         try:
@@ -64,7 +63,7 @@ class Guard:
                 signal.signal(number, handler)
 
     def run(self, token: int, on_lost: Callable[[Callable[[], object]], None]) -> int:
-        """Run the program to its end, or hold the lock until a signal; the exit code."""
+        """Run the command, or hold the lock until a signal. Return the exit code."""
         on_lost(self._on_lost)
         if not self._command:
             return self._hold(token)
@@ -93,7 +92,7 @@ class Guard:
 
     def _spawn(self, token: int) -> int:
         environment = {**os.environ, "COTERIE_LOCK_TOKEN": str(token)}
-        # Python ignores SIGPIPE, which a program would inherit.
+        # The command would inherit Python's ignored SIGPIPE.
         return os.posix_spawnp(
             self._command[0], self._command, environment, setsigdef=[signal.SIGPIPE]
         )
@@ -101,7 +100,7 @@ class Guard:
     def _wait(self) -> int:
         assert self._pid is not None
         with self._woken_by_signals() as woken:
-            # Not reaped yet, so that its number cannot be another's while one sends a signal.
+            # Do not reap yet: the pid must not be reused while another thread signals it.
             while os.waitid(os.P_PID, self._pid, os.WEXITED | os.WNOWAIT | os.WNOHANG) is None:
                 select.select([woken], [], [])
                 os.read(woken, 4096)
@@ -115,8 +114,8 @@ class Guard:
 
     @contextmanager
     def _woken_by_signals(self) -> Iterator[int]:
-        """A descriptor that every signal makes readable, the end of a child too: no signal can
-        fall between looking and sleeping."""
+        """Yield a descriptor that any signal, including SIGCHLD, makes readable. No signal can then
+        be missed between polling and sleeping."""
         woken, waker = os.pipe()
         os.set_blocking(waker, False)
         handler = signal.signal(signal.SIGCHLD, lambda number, frame: None)
@@ -135,7 +134,7 @@ class Guard:
                 os.kill(self._pid, number)
 
     def _on_lost(self) -> None:
-        """On a worker thread."""
+        """Runs on a worker thread."""
         self._lost.set()
         self._kill(signal.SIGTERM)
         if self._command and not self._ended.wait(KILL_AFTER_S):
@@ -151,8 +150,8 @@ class Guard:
 
 
 def _in_foreground() -> bool:
-    """True if the terminal's Ctrl-C went to the program as well, which shares our group. Standard
-    input may be something else."""
+    """Whether the terminal sent Ctrl-C to our whole process group, including the command. Uses
+    /dev/tty because stdin may be redirected."""
     try:
         terminal = os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY)
     except OSError:

@@ -1,107 +1,56 @@
-"""The client's commands: `lock` and `locks`.
-
-The law: nothing heavy is imported, since `coterie lock` stands in front of other programs; what a
-shell script must tell apart has an exit code of its own. A command that runs under a lock ends
-before anybody could rely on the lock again: when it is lost, TERM, then KILL.
-"""
+"""The `lock` and `locks` commands. Imports are deferred so that `coterie lock` starts fast."""
 
 from __future__ import annotations
 
-import json
-import math
 import sys
-from base64 import b64encode
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from typing import TYPE_CHECKING, BinaryIO, NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 import click
 
-from ..errors import CoterieError, LockLost, Unavailable
+from ..errors import CoterieError, LockLost
+from .common import (
+    TIMEOUT_S,
+    Failed,
+    NoQuorum,
+    NotInTime,
+    connected,
+    echo_json,
+    json_option,
+    table,
+    timeout_option,
+)
 
 if TYPE_CHECKING:
     from ..locks.inspection import Claimant, LockInfo, Owner, Wait
     from ..locks.lock import Lock
     from ..sync import Client
 
-SILENCE_S = 5.0
-
-
-class Failed(click.ClickException):
-    """One line for the user, and by its class the exit code for the script (BSD's sysexits)."""
-
-
-class WrongUsage(Failed):
-    exit_code = 64
-
-
-class NoQuorum(Failed):
-    exit_code = 69
-
-
-class NotInTime(Failed):
-    exit_code = 75
-
-
-class Lost(Failed):
-    exit_code = 76
-
-
-def standard_input() -> BinaryIO:
-    """What `-` stands for."""
-    if sys.stdin is None:
-        raise WrongUsage("standard input is closed: '-' has nothing to read")
-    return sys.stdin.buffer
-
-
-@contextmanager
-def connected(timeout: float = SILENCE_S) -> Iterator[Client]:
-    """A client of the cluster in COTERIE_ENDPOINTS; its errors become exit codes."""
-    from ..sync import Client
-
-    try:
-        client = Client(timeout=timeout)
-    except ValueError as error:
-        raise WrongUsage(f"COTERIE_ENDPOINTS: {error}") from error
-    with client:
-        try:
-            yield client
-        except Unavailable as error:
-            raise NoQuorum(str(error)) from error
-        except LockLost as error:
-            raise Lost(str(error)) from error
-        except (CoterieError, ValueError, OverflowError) as error:
-            kind = WrongUsage if isinstance(error, (ValueError, OverflowError)) else Failed
-            raise kind(str(error)) from error
-
 
 @click.command()
 @click.argument("name")
 @click.option("--shared", is_flag=True, help="Hold it together with other shared holders.")
-@click.option("--timeout", type=float, metavar="S", help="Give up after S seconds: exit 75.")
+@timeout_option
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="[-- COMMAND...]")
 def lock(name: str, shared: bool, timeout: float | None, command: tuple[str, ...]) -> NoReturn:
-    """Take the lock NAME, run COMMAND under it, release it.
+    """Run COMMAND while holding the lock NAME.
 
-    COMMAND finds the fencing token in COTERIE_LOCK_TOKEN. Without COMMAND the token is printed
-    and the lock held until a signal comes. Signals go to COMMAND alone, and the lock is released
-    when it has ended: let it end what it has started.
+    COMMAND gets the fencing token in COTERIE_LOCK_TOKEN. Without COMMAND, print the token and hold
+    the lock until a signal arrives. Signals go to COMMAND only, and the lock is released when it
+    exits, so it must stop its own children.
 
-    Exits with the code of COMMAND, 128 + n if it died by signal n; 76: the lock was lost; 75: not
-    had in time; 69: no quorum; 64: wrong usage.
+    Exits with COMMAND's code, or 128 + n if signal n killed it. Other codes: 76 lock lost, 75 timed
+    out, 69 no quorum, 64 usage error.
     """
     from .child_process import Guard, Signalled
 
-    if timeout is not None and not (timeout >= 0 and math.isfinite(timeout)):
-        raise click.UsageError("--timeout is a number of seconds from 0")
-    silence = SILENCE_S if timeout is None else min(SILENCE_S, max(timeout, 0.5))
+    client_timeout = TIMEOUT_S if timeout is None else min(TIMEOUT_S, max(timeout, 0.5))
     guard = Guard(command)
     try:
-        with guard.signals(), connected(silence) as client:
+        with guard.signals(), connected(client_timeout) as client:
             wanted = client.lock(name, shared=shared)
-            wanted.locked()  # finds a leader, or says that there is none
+            wanted.locked()  # fails if there is no leader; acquire would wait
             if not wanted.acquire(timeout=-1 if timeout is None else timeout):
-                _not_had(client, name, timeout or 0.0)
+                _timed_out(client, name, timeout or 0.0)
             try:
                 code = guard.run(wanted.token, wanted.on_lost)
             finally:
@@ -112,16 +61,16 @@ def lock(name: str, shared: bool, timeout: float | None, command: tuple[str, ...
 
 
 def _release(held: Lock) -> None:
-    """How the program ended counts for more than whether this was confirmed."""
+    """Only warn about an unconfirmed release, to preserve the command's exit code."""
     try:
         held.release()
     except LockLost:
         raise
     except CoterieError as error:
-        click.echo(f"Warning: it may be held until its session ends: {error}", err=True)
+        click.echo(f"Warning: the lock may be held until its session ends: {error}", err=True)
 
 
-def _not_had(client: Client, name: str, timeout: float) -> NoReturn:
+def _timed_out(client: Client, name: str, timeout: float) -> NoReturn:
     status = client.status()
     if status["leader"] is None:
         answering = sum(node["answers"] for node in status["nodes"])
@@ -129,24 +78,24 @@ def _not_had(client: Client, name: str, timeout: float) -> NoReturn:
             f"no leader; {answering} of {len(status['nodes'])} nodes answer; try 'coterie status'"
         )
         raise NoQuorum(text)
-    text = f"the lock {name!r} was not had in {timeout:g} s; 'coterie locks ls' tells who holds it"
+    text = f"the lock {name!r} was not acquired within {timeout:g} s; see 'coterie locks ls'"
     raise NotInTime(text)
 
 
 @click.group()
 def locks() -> None:
-    """See the locks of a cluster; take one away."""
+    """Inspect locks, or release one by force."""
 
 
 @locks.command()
 @click.argument("prefix", default="")
-@click.option("--json", "as_json", is_flag=True, help="One JSON list.")
+@json_option("Print a JSON list.")
 def ls(prefix: str, as_json: bool) -> None:
-    """The locks held or waited for whose names begin with PREFIX."""
+    """List held or awaited locks whose names start with PREFIX."""
     with connected() as client:
         found = client.locks(prefix)
     if as_json:
-        click.echo(json.dumps([_plain(info) for info in found], ensure_ascii=False))
+        echo_json([_to_json(info) for info in found])
         return
     rows = [
         (info.name, info.mode, str(info.token), _names(info.holders), _names(info.waiters))
@@ -157,17 +106,17 @@ def ls(prefix: str, as_json: bool) -> None:
 
 @locks.command()
 @click.argument("prefix", default="")
-@click.option("--json", "as_json", is_flag=True, help="One JSON object a line.")
+@json_option("Print one JSON object per line.")
 def watch(prefix: str, as_json: bool) -> None:
-    """What happens to the locks whose names begin with PREFIX, until Ctrl-C.
+    """Print changes to locks whose names start with PREFIX, until Ctrl-C.
 
-    Begins with those held now ("listed").
+    Current holders are printed first, as "listed".
     """
     with connected() as client:
-        client.locks(prefix)  # finds a leader, or says that there is none
+        client.locks(prefix)  # fails if there is no leader; the watch would wait
         for event in client.watch_locks(prefix):
             if as_json:
-                click.echo(json.dumps(event._asdict(), ensure_ascii=False))
+                echo_json(event._asdict())
             else:
                 who = f"{event.client or '?'}#{event.number}"
                 token = f"token {event.token}" if event.token else ""
@@ -178,26 +127,25 @@ def watch(prefix: str, as_json: bool) -> None:
 @locks.command()
 @click.argument("name")
 def release(name: str) -> None:
-    """Take the lock NAME away from whoever holds it. The next in line gets it.
+    """Revoke the lock NAME and grant it to the next waiter.
 
-    The old holder may hear of it late: only a fence keeps it from going on. Exits 1 if nobody
-    held it.
+    The old holder may learn of this late; only a fence stops it. Exits 1 if the lock was not held.
     """
     with connected() as client:
         if not client.force_release(name):
-            raise Failed(f"nobody holds {name!r}; 'coterie locks ls' tells what is held")
+            raise Failed(f"nobody holds {name!r}; 'coterie locks ls' lists held locks")
     click.echo(f"{name} was taken from its holders")
 
 
 @locks.command()
-@click.option("--json", "as_json", is_flag=True, help="One JSON list.")
-@click.option("--dot", "as_dot", is_flag=True, help="A graph for Graphviz.")
+@json_option("Print a JSON list.")
+@click.option("--dot", "as_dot", is_flag=True, help="Print a Graphviz DOT graph.")
 def graph(as_json: bool, as_dot: bool) -> None:
-    """Who waits for whom, and for which lock."""
+    """Show the wait-for graph."""
     with connected() as client:
         edges, owners = client._graph()
     if as_json:
-        click.echo(json.dumps([edge._asdict() for edge in edges], ensure_ascii=False))
+        echo_json([edge._asdict() for edge in edges])
         return
     names = {owner.number: _named(owner) for owner in owners}
     rows = [_edge(edge, names) for edge in edges]
@@ -217,7 +165,7 @@ def _named(owner: Owner) -> str:
 
 
 def _quoted(text: str) -> str:
-    """As a string of the DOT language."""
+    """Quote a string for DOT."""
     escaped = text.replace("\\", "\\\\").replace('"', '\\"')
     return f'"{escaped}"'
 
@@ -227,7 +175,7 @@ def _edge(edge: Wait, names: dict[int, str]) -> tuple[str, str, str]:
     return (waiter or f"#{edge.waiter}", holder or f"#{edge.holder}", edge.name)
 
 
-def _plain(info: LockInfo) -> dict[str, object]:
+def _to_json(info: LockInfo) -> dict[str, object]:
     return {
         "name": info.name,
         "mode": info.mode,
@@ -241,19 +189,3 @@ def _names(claimants: list[Claimant]) -> str:
     named = [claimant.client or "?" for claimant in claimants]
     shown = ", ".join(named[:3])
     return f"{shown}, … ({len(named)})" if len(named) > 3 else shown or "-"
-
-
-def told(name: str, content: bytes) -> dict[str, str]:
-    """`content` as JSON carries it: under `name`, or in base64 under `name`_base64 if it is no
-    text."""
-    try:
-        return {name: content.decode()}
-    except UnicodeDecodeError:
-        return {f"{name}_base64": b64encode(content).decode()}
-
-
-def table(head: tuple[str, ...], rows: Sequence[tuple[str, ...]]) -> None:
-    widths = [max(len(row[column]) for row in (head, *rows)) for column in range(len(head))]
-    for row in (head, *rows):
-        cells = (cell.ljust(width) for cell, width in zip(row, widths, strict=True))
-        click.echo("  ".join(cells).rstrip())

@@ -1,14 +1,11 @@
-"""The client's command `queue`.
+"""The `queue` commands.
 
-The law: a message is acked only when its body was written out, and what comes in is put before its
-id is told. What a script must tell apart has an exit code of its own: 75, nothing came in time or
-nothing more fits.
+A message is acknowledged only after its body is written out. An id is printed only after its
+message is stored.
 """
 
 from __future__ import annotations
 
-import json
-import math
 import os
 import sys
 import time
@@ -19,7 +16,20 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ..errors import Empty, Full
-from .locks import Failed, NoQuorum, NotInTime, connected, standard_input, table, told
+from .common import (
+    Failed,
+    NoQuorum,
+    NotInTime,
+    bytes_field,
+    connected,
+    echo_bytes,
+    echo_json,
+    json_option,
+    read_argument,
+    standard_input,
+    table,
+    timeout_option,
+)
 
 if TYPE_CHECKING:
     from ..queues.message import Message
@@ -29,32 +39,27 @@ if TYPE_CHECKING:
 
 BATCH = 256
 READ_BYTES = 1 << 16
-SHOWN = 60
+PREVIEW_CHARS = 60
 """Characters of a body in a table."""
 
 
 @contextmanager
 def opened(name: str) -> Iterator[Queue]:
-    """A queue of the cluster in COTERIE_ENDPOINTS."""
-    with connected() as client, _in_time(client):
-        yield client.queue(name)
-
-
-@contextmanager
-def _in_time(client: Client) -> Iterator[None]:
-    try:
-        yield
-    except (Full, Empty) as error:
-        if client._driver.leader is None:
-            raise NoQuorum("no node that leads was found; try 'coterie status'") from error
-        raise NotInTime(str(error)) from error
+    """Yield a queue, and map `Full` and `Empty` to exit codes."""
+    with connected() as client:
+        try:
+            yield client.queue(name)
+        except (Full, Empty) as error:
+            if client._driver.leader is None:
+                raise NoQuorum("no leader was found; try 'coterie status'") from error
+            raise NotInTime(str(error)) from error
 
 
 @click.group()
 def queue() -> None:
-    """Put messages into queues, get them, look at them.
+    """Send, receive and inspect messages.
 
-    A queue is made by whoever puts or gets first.
+    A queue is created by its first put or get.
     """
 
 
@@ -62,12 +67,18 @@ def queue() -> None:
 @click.argument("name")
 @click.argument("body", nargs=-1, required=True)
 @click.option("--lines", is_flag=True, help="Each line of standard input is a message.")
-@click.option("--delay", type=float, default=0.0, metavar="S", help="To be got after S seconds.")
-@click.option("--ttl", type=float, metavar="S", help="Dropped after S seconds.")
+@click.option("--delay", type=float, default=0.0, metavar="S", help="Deliver after S seconds.")
+@click.option("--ttl", type=float, metavar="S", help="Drop the message after S seconds.")
 @click.option("--priority", type=int, default=0, help="-128 to 127, higher first.")
-@click.option("--group", help="Messages of one group are got in order, one at a time.")
-@click.option("--dedup-id", help="Put twice within five minutes it is put once.")
-@click.option("--header", "headers", multiple=True, metavar="NAME=VALUE", help="May be repeated.")
+@click.option("--group", help="Deliver this group's messages in order, one at a time.")
+@click.option("--dedup-id", help="Ignore repeats of this id for five minutes.")
+@click.option(
+    "--header",
+    "headers",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help="Add a header. May be repeated.",
+)
 def put(
     name: str,
     body: tuple[str, ...],
@@ -75,9 +86,9 @@ def put(
     headers: tuple[str, ...],
     **options: Any,
 ) -> None:
-    """Put each BODY into the queue NAME; prints their ids. `-` is standard input.
+    """Enqueue each BODY in the queue NAME and print the ids.
 
-    Exits 75 when the queue is full.
+    A BODY of `-` reads standard input. Exits 75 if the queue is full.
     """
     if options["dedup_id"] and (lines or len(body) > 1):
         raise click.UsageError("--dedup-id names one message: put each by itself")
@@ -96,16 +107,14 @@ def put(
 
 @queue.command()
 @click.argument("name")
-@click.option("--timeout", type=float, metavar="S", help="Give up after S seconds: exit 75.")
-@click.option("-n", "--count", type=click.IntRange(min=1), default=1, help="So many messages.")
-@click.option("--json", "as_json", is_flag=True, help="One JSON object a line.")
+@timeout_option
+@click.option("-n", "--count", type=click.IntRange(min=1), default=1, help="Number of messages.")
+@json_option("Print one JSON object per line.")
 def get(name: str, timeout: float | None, count: int, as_json: bool) -> None:
-    """Get the next message of the queue NAME, print its body, and ack it.
+    """Receive a message from the queue NAME, print its body and acknowledge it.
 
-    With -n, each body has a line. Exits 75 when none came in time, also when some did.
+    With -n, print one body per line. Exits 75 on timeout, even if some messages arrived.
     """
-    if timeout is not None and not (timeout >= 0 and math.isfinite(timeout)):
-        raise click.UsageError("--timeout is a number of seconds from 0")
     if sys.__stdout__ is None:
         raise Failed("standard output is closed: no message was taken")
     until = None if timeout is None else time.monotonic() + timeout
@@ -114,28 +123,25 @@ def get(name: str, timeout: float | None, count: int, as_json: bool) -> None:
             left = None if until is None else max(0.0, until - time.monotonic())
             with found.get(timeout=left) as message:
                 if as_json:
-                    click.echo(json.dumps(_plain(message), ensure_ascii=False))
+                    echo_json(_to_json(message))
                 else:
-                    sys.stdout.buffer.write(message.body)
-                    if count > 1 or sys.stdout.isatty():
-                        sys.stdout.buffer.write(b"\n")
-                sys.stdout.flush()
+                    echo_bytes(message.body, newline=count > 1)
 
 
 @queue.command()
 @click.argument("name")
-@click.option("-n", "--count", type=click.IntRange(min=1), default=10, help="So many messages.")
-@click.option("--dead", is_flag=True, help="The dead letters, and why they are.")
-@click.option("--json", "as_json", is_flag=True, help="One JSON list.")
+@click.option("-n", "--count", type=click.IntRange(min=1), default=10, help="Number of messages.")
+@click.option("--dead", is_flag=True, help="Show dead letters and their reasons.")
+@json_option("Print a JSON list.")
 def peek(name: str, count: int, dead: bool, as_json: bool) -> None:
-    """The next messages of the queue NAME, without taking them."""
+    """Show the next messages of the queue NAME without receiving them."""
     with opened(name) as found:
         seen = found.dead_letters(count) if dead else found.peek(count)
     if as_json:
-        click.echo(json.dumps([_plain(message) for message in seen], ensure_ascii=False))
+        echo_json([_to_json(message) for message in seen])
         return
     rows = [
-        (message.id, str(message.deliveries), _age(message), message.reason, _shown(message.body))
+        (message.id, str(message.deliveries), _age(message), message.reason, _preview(message.body))
         for message in seen
     ]
     if dead:
@@ -146,15 +152,15 @@ def peek(name: str, count: int, dead: bool, as_json: bool) -> None:
 
 @queue.command()
 @click.argument("name")
-@click.option("--json", "as_json", is_flag=True, help="One JSON object.")
+@json_option("Print a JSON object.")
 def stats(name: str, as_json: bool) -> None:
-    """How the queue NAME stands. Exits 1 if there is none."""
+    """Show the counters and settings of the queue NAME. Exits 1 if it does not exist."""
     with connected() as client:
         shown = client.queue(name).stats()
         if not shown["put"] and not any(found["name"] == name for found in client.queues()):
-            raise Failed(f"there is no queue {name!r}; 'coterie queue ls' tells what there is")
+            raise Failed(f"there is no queue {name!r}; 'coterie queue ls' lists the queues")
     if as_json:
-        click.echo(json.dumps(shown, ensure_ascii=False))
+        echo_json(shown)
         return
     settings = shown.pop("settings")
     for key, value in {**shown, **settings}.items():
@@ -168,7 +174,7 @@ def stats(name: str, as_json: bool) -> None:
 @queue.command()
 @click.argument("name")
 def purge(name: str) -> None:
-    """Drop what is ready or delayed in the queue NAME; prints how many that were."""
+    """Delete the ready and delayed messages of the queue NAME and print their count."""
     with opened(name) as found:
         click.echo(str(found.purge()))
 
@@ -177,27 +183,25 @@ def purge(name: str) -> None:
 @click.argument("name")
 @click.argument("ids", nargs=-1)
 def redrive(name: str, ids: tuple[str, ...]) -> None:
-    """Make dead letters of the queue NAME ready again: those with these IDS, or all; prints how
-    many that were."""
+    """Requeue the dead letters IDS (default: all) of the queue NAME and print their count."""
     with opened(name) as found:
         click.echo(str(found.redrive(list(ids) or None)))
 
 
 @queue.command()
-@click.option("--json", "as_json", is_flag=True, help="One JSON list.")
+@json_option("Print a JSON list.")
 def ls(as_json: bool) -> None:
-    """The queues of the cluster, and where they are: the partition, the node that leads it, and
-    those that hold it."""
+    """List queues with their partition, primary, replicas and message counts."""
     with connected() as client:
         found = placed(client)
     if as_json:
-        click.echo(json.dumps(found, ensure_ascii=False))
+        echo_json(found)
     else:
         show(found)
 
 
 def show(found: Sequence[Mapping[str, Any]]) -> None:
-    """Where queues are, and how they stand, as a table."""
+    """Print the table of queues."""
     rows = [
         (
             one["name"] + (" (paused)" if one["paused"] else ""),
@@ -213,25 +217,23 @@ def show(found: Sequence[Mapping[str, Any]]) -> None:
 
 
 def placed(client: Client) -> list[dict[str, Any]]:
-    """The queues of a cluster, each with the nodes that hold it."""
+    """List all queues with their replica nodes."""
     found = client.queues()
     holders = client._replicas()
     return [{**one, "replicas": holders.get(one["partition"], [])} for one in found]
 
 
 def _bodies(given: Sequence[str], lines: bool) -> Iterator[bytes | None]:
-    """None: the next one may be long in coming."""
+    """Yield message bodies, and None before a read that may block."""
     for body in given:
-        if body != "-":
-            yield body.encode("utf-8", "surrogateescape")
-        elif lines:
+        if body == "-" and lines:
             yield from _lines()
         else:
-            yield standard_input().read()
+            yield read_argument(body)
 
 
 def _lines() -> Iterator[bytes | None]:
-    """The lines of standard input, and None after those that came at once."""
+    """Yield the lines of standard input, and None after each chunk."""
     begun: list[bytes] = []
     descriptor = standard_input().fileno()
     while chunk := os.read(descriptor, READ_BYTES):
@@ -247,7 +249,7 @@ def _lines() -> Iterator[bytes | None]:
 
 
 def _batches(bodies: Iterable[bytes | None]) -> Iterator[list[bytes]]:
-    """As many as came at once, up to some; few bytes, so that they fit."""
+    """Batch the bodies that are available now, within count and size limits."""
     batch: list[bytes] = []
     size = 0
     for body in bodies:
@@ -265,13 +267,13 @@ def _batches(bodies: Iterable[bytes | None]) -> Iterator[list[bytes]]:
 def _header(text: str) -> tuple[str, str]:
     name, equals, value = text.partition("=")
     if not equals or not name:
-        raise click.UsageError(f"--header is NAME=VALUE, not {text!r}")
+        raise click.UsageError(f"--header must be NAME=VALUE, not {text!r}")
     return name, value
 
 
-def _plain(message: Message | PeekedMessage) -> dict[str, Any]:
-    """Of JSON types. A body that is no text is told in base64."""
-    shown: dict[str, Any] = {"id": message.id, **told("body", message.body)}
+def _to_json(message: Message | PeekedMessage) -> dict[str, Any]:
+    """Convert a message to JSON types."""
+    shown: dict[str, Any] = {"id": message.id, **bytes_field("body", message.body)}
     shown["headers"] = message.headers
     shown["deliveries"] = message.deliveries
     shown["enqueued_at"] = message.enqueued_at
@@ -285,7 +287,7 @@ def _age(message: PeekedMessage) -> str:
     return f"{max(0.0, time.time() - message.enqueued_at):.0f} s"
 
 
-def _shown(body: bytes) -> str:
+def _preview(body: bytes) -> str:
     text = body.decode(errors="replace")
     text = "".join(letter if letter.isprintable() else "\N{MIDDLE DOT}" for letter in text)
-    return text if len(text) <= SHOWN else f"{text[: SHOWN - 1]}…"
+    return text if len(text) <= PREVIEW_CHARS else f"{text[: PREVIEW_CHARS - 1]}…"

@@ -1,8 +1,7 @@
-"""Barriers of the whole cluster.
+"""Cluster-wide barriers.
 
-The law: all parties pass together or none does. A party that waits no longer, because its time is
-up or its session ended, breaks the barrier for all, until it is reset. Whether it has passed is for
-the cluster to say, also once its time is up.
+All parties pass or none does. The cluster decides whether a party passed, even after that party's
+timeout.
 """
 
 from __future__ import annotations
@@ -21,47 +20,53 @@ from ...protocols.coordination.messages import (
 )
 from ...protocols.errors import Code
 from ...protocols.plugin import Failure, Message
-from ..arguments import bounded, check_name
+from ..arguments import check_name, timeout_limit
 from ..core.calls import RESPONSE_GRACE_S
 from ..core.core import Call
-from ..errors import BrokenBarrier, CoterieError, Indeterminate, result_of
-from ..runtime.driver import Driver
-from ..runtime.loop_thread import LoopThread
-from ..runtime.sync_api import mirrored
+from ..errors import BrokenBarrier, Indeterminate, expect, unexpected
+from ..runtime.channel import Channel, on_loop
+from ..runtime.sync_api import blocking
 
 BREAK_S = 1.0
-"""Who waits no longer is told so long after his time at the latest, whether or not it is known what
-became of the others. The barrier breaks all the same."""
+"""How long after its timeout a waiter waits to learn the outcome. The barrier breaks either way."""
 
 
 class AsyncBarrier:
-    """A barrier for asyncio, made by `AsyncClient.barrier`."""
+    """A cluster-wide `asyncio.Barrier`, from `AsyncClient.barrier`.
 
-    def __init__(self, driver: Driver, name: str, parties: int, timeout: float | None) -> None:
+    A party that times out or loses its session breaks the barrier until `reset`.
+    """
+
+    def __init__(self, channel: Channel, name: str, parties: int, timeout: float | None) -> None:
         check_name(name, "barrier")
         if parties < 1:
             raise ValueError("parties must be > 0")
-        bounded(timeout)
+        timeout_limit(timeout)
         self.name = name
         self.parties = parties
-        """How many must arrive."""
-        self._driver = driver
+        """The number of parties needed to pass."""
+        self._channel = channel
+        self._driver = channel.driver
         self._timeout = timeout
 
     @property
     def n_waiting(self) -> Awaitable[int]:
-        """How many wait now; to be awaited."""
+        """The number of parties now waiting. Await it."""
         return self._waiting()
 
     @property
     def broken(self) -> Awaitable[bool]:
-        """Whether the barrier is broken; to be awaited."""
+        """Whether the barrier is broken. Await it."""
         return self._broken()
 
+    @on_loop()
     async def wait(self, timeout: float | None = None) -> int:
-        """Wait for all parties; a number from 0 to parties - 1, another one for each. Raises
-        `BrokenBarrier`, also when `timeout` (or the barrier's own) is over."""
-        limit = bounded(self._timeout if timeout is None else timeout)
+        """Wait for all parties and return a distinct index from 0 to `parties - 1`.
+
+        Raises `BrokenBarrier` if the barrier breaks or `timeout` (by default the barrier's)
+        expires, and `Indeterminate` if the cluster is unreachable at that time.
+        """
+        limit = timeout_limit(self._timeout if timeout is None else timeout)
         operation = WaitBarrier(self.name, self.parties)
         call = Call("coordination", operation, self._driver.future(), True)
         call.queued = self._driver.future()
@@ -72,13 +77,13 @@ class AsyncBarrier:
             late = not call.completed
             async with asyncio.timeout(BREAK_S if late else None):
                 if late:
-                    await self._run_out(call)
+                    await self._break_on_timeout(call)
                 result = await call.future
         except TimeoutError:
             self._driver.cancel(call)
             raise Indeterminate(
-                f"not all came to the barrier {self.name!r} in {limit:g} s, as far as is known; "
-                "the cluster does not answer"
+                f"the wait at the barrier {self.name!r} timed out after {limit:g} s and "
+                "the cluster does not answer, so the others may have passed; try 'coterie status'"
             ) from None
         except BaseException:
             self._driver.cancel(call)
@@ -89,11 +94,10 @@ class AsyncBarrier:
             raise BrokenBarrier(f"the barrier {self.name!r} is broken: our session ended")
         if late and isinstance(result, Failure) and result.code is Code.BROKEN_BARRIER:
             raise BrokenBarrier(
-                f"the barrier {self.name!r} is broken: not all came in {limit:g} s; reset() "
-                "mends it"
+                f"the barrier {self.name!r} is broken: not all parties arrived in {limit:g} s; "
+                "call reset() to reuse it"
             )
-        result_of(result)
-        raise CoterieError(f"the cluster answered {result!r} at a barrier")
+        raise unexpected(result)
 
     async def __aenter__(self) -> int:
         return await self.wait()
@@ -104,26 +108,26 @@ class AsyncBarrier:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """Nothing: as with `asyncio.Barrier`, only the way in waits for the others."""
+        """As with `asyncio.Barrier`, only entering waits."""
 
     async def reset(self) -> None:
-        """Mend the barrier; who waits now gets `BrokenBarrier`."""
+        """Return the barrier to its empty, unbroken state. Current waiters get `BrokenBarrier`."""
         await self._state(ResetBarrier(self.name, self.parties))
 
     async def abort(self) -> None:
-        """Break the barrier: who waits or comes gets `BrokenBarrier`, until `reset`."""
+        """Break the barrier. Current and future waiters get `BrokenBarrier` until `reset`."""
         await self._state(BreakBarrier(self.name, self.parties))
 
-    async def _run_out(self, call: Call) -> None:
-        """The time of a wait is up: break its round, unless all have come to it."""
-        call.waits = False  # until its number is known, silence ends it as any other call
+    async def _break_on_timeout(self, call: Call) -> None:
+        """Break the round of a timed-out wait, unless all parties have arrived."""
+        call.waits = False  # until it is queued, an outage fails it like any other call
         await call.queued
         if not call.completed:
             call.waits = True
             breaking = BreakBarrier(self.name, self.parties, call.wait)
             try:
-                await self._state(breaking)
-            except BaseException:  # the cluster is silent: it is broken as soon as it is not
+                await self._state(breaking, self._driver)
+            except BaseException:  # break it once the cluster is reachable again
                 self._driver.submit(Call("coordination", breaking, None, True))
                 raise
 
@@ -133,31 +137,32 @@ class AsyncBarrier:
     async def _broken(self) -> bool:
         return (await self._state(InspectBarrier(self.name))).broken
 
-    async def _state(self, operation: Message) -> BarrierState:
-        state = result_of(await self._driver.request(Call("coordination", operation)))
-        if type(state) is not BarrierState:
-            raise CoterieError(f"the cluster answered {state!r} of a barrier")
-        return state
+    async def _state(self, operation: Message, channel: Channel | None = None) -> BarrierState:
+        return expect(
+            await (channel or self._channel).request(Call("coordination", operation)), BarrierState
+        )
 
 
 class Barrier:
-    """A barrier, made by `Client.barrier`; honours `threading.Barrier`."""
+    """A cluster-wide `threading.Barrier`, from `Client.barrier`.
 
-    def __init__(self, runner: LoopThread, mirrored: AsyncBarrier) -> None:
-        self.name = mirrored.name
-        self.parties = mirrored.parties
-        self._channel = runner
-        self._impl = mirrored
+    A party that times out or loses its session breaks the barrier until `reset`.
+    """
 
-    wait = mirrored(AsyncBarrier.wait)
-    reset = mirrored(AsyncBarrier.reset)
-    abort = mirrored(AsyncBarrier.abort)
-    _waiting = mirrored(AsyncBarrier._waiting)
-    _broken = mirrored(AsyncBarrier._broken)
+    def __init__(self, impl: AsyncBarrier) -> None:
+        self.name = impl.name
+        self.parties = impl.parties
+        self._impl = impl
+
+    wait = blocking(AsyncBarrier.wait)
+    reset = blocking(AsyncBarrier.reset)
+    abort = blocking(AsyncBarrier.abort)
+    _waiting = blocking(AsyncBarrier._waiting)
+    _broken = blocking(AsyncBarrier._broken)
 
     @property
     def n_waiting(self) -> int:
-        """How many wait now."""
+        """The number of parties now waiting."""
         return self._waiting()
 
     @property

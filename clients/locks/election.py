@@ -1,12 +1,8 @@
-"""Elections of the whole cluster: one leader at a time, the others wait in line.
-
-The law: leadership is a grant like a lock's: it is the session's, its token rises from leader to
-leader, and it knows itself when it is lost.
-"""
+"""Leader elections. Leadership is a `Grant`: it belongs to a session and has a fencing token."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from types import TracebackType
 from typing import Any, NamedTuple
 
@@ -20,18 +16,19 @@ from ...protocols.coordination.messages import (
 from ...protocols.coordination.plugin import VALUE_BYTES_MAX
 from ...protocols.errors import Code
 from ...protocols.plugin import Failure
-from ..arguments import bounded, check_name
+from ..arguments import check_name, timeout_limit
 from ..core.core import Call
-from ..errors import CoterieError, Timeout, TooLarge, result_of
+from ..errors import CoterieError, Timeout, TooLarge, expect, result_of, unexpected
+from ..runtime.channel import Channel, on_loop
 from ..runtime.clock import now
-from ..runtime.driver import LINGER_US, Driver
+from ..runtime.driver import LINGER_US
+from ..runtime.grant import Grant, end, lost_error
 from ..runtime.loop_thread import LoopThread, holder
-from ..runtime.sync_api import giving_back, mirrored, mirrored_iterator
-from .grant import Grant, end, lost_error
+from ..runtime.sync_api import BlockingIterator, blocking
 
 
 class Leader(NamedTuple):
-    """Who was elected: the name of its client, the value it stood with, its fencing token."""
+    """An election's leader: its client's `name`, its campaign `value` and its fencing `token`."""
 
     name: str
     value: bytes
@@ -39,53 +36,62 @@ class Leader(NamedTuple):
 
 
 class AsyncElection:
-    """An election for asyncio, made by `AsyncClient.election`. `async with` campaigns and, at the
-    end, resigns."""
+    """A leader election, from `AsyncClient.election`. `async with` campaigns, then resigns."""
 
-    def __init__(self, driver: Driver, name: str) -> None:
+    def __init__(self, channel: Channel, name: str) -> None:
         check_name(name, "election")
         self.name = name
-        self._driver = driver
+        self._channel = channel
+        self._driver = channel.driver
         self._grant: Grant | None = None
-        self._led: dict[object, Grant] = {}
-        """By task or thread, what its `with` was given."""
+        self._entered: dict[object, Grant] = {}
+        """The grant that each thread's or task's `with` received."""
 
+    @on_loop(undo=lambda self, grant: self._undo_campaign(grant))
     async def campaign(self, value: bytes = b"", timeout: float | None = None) -> Grant:
-        """Stand for election and wait to be elected. Raises `Timeout` if that took longer than
-        `timeout` seconds, `TooLarge` for a value of more than 64 KiB, RuntimeError on an object
-        that leads already."""
+        """Wait in line to become leader and return the grant. Observers see `value`.
+
+        Raises:
+            Timeout: Not elected within `timeout` seconds.
+            TooLarge: `value` exceeds 64 KiB.
+            RuntimeError: This object is already the leader.
+        """
+        return await self._campaign(value, timeout)
+
+    async def _campaign(self, value: bytes, timeout: float | None) -> Grant:
         if not isinstance(value, bytes):
-            raise TypeError(f"an election's value is bytes, not {value!r}")
+            raise TypeError(f"an election's value must be bytes, not {value!r}")
         if len(value) > VALUE_BYTES_MAX:
-            raise TooLarge(f"the value has {len(value)} bytes; an election takes {VALUE_BYTES_MAX}")
+            raise TooLarge(f"the value has {len(value)} bytes; the limit is {VALUE_BYTES_MAX}")
         if self._grant is not None and not self._grant.lost:
             raise RuntimeError("this election is won already; resign first")
-        limit = bounded(timeout)
+        limit = timeout_limit(timeout)
         waits = limit != 0
         call = Call("coordination", Campaign(self.name, value, waits), None, waits)
         call.deadline = now() + limit if waits and limit != -1 else None
         try:
             result = result_of(await self._driver.request(call))
         except Timeout:
-            raise Timeout(f"not elected in {limit:g} s; leader() tells who leads") from None
+            raise Timeout(f"not elected in {limit:g} s; leader() shows the leader") from None
         if type(result) is not Elected or call.session is None:
-            raise CoterieError(f"the cluster answered {result!r} to a campaign")
+            raise unexpected(result)
         self._grant = grant = Grant(
             self.name,
             "exclusive",
             result.token,
             result.leadership,
             call.session,
-            self._driver.call_back,
+            self._driver.run_callbacks,
             result.leadership,
             None,
             "coordination",
         )
         return grant
 
+    @on_loop(releases=True)
     async def resign(self) -> None:
-        """Lead no longer. Raises RuntimeError if this object does not lead, `LockLost` if its
-        leadership was lost."""
+        """Give up leadership. Raises RuntimeError if not the leader, or `LockLost` if leadership
+        was lost."""
         await self._resign(self._grant)
 
     async def _resign(self, grant: Grant | None) -> None:
@@ -104,29 +110,33 @@ class AsyncElection:
         result_of(result)
 
     async def leader(self) -> Leader | None:
-        """Who leads now; None if nobody does."""
+        """Return the current leader, or None."""
         return _leader(await self._inspect(InspectElection(self.name), False))
 
     def observe(self) -> AsyncIterator[Leader | None]:
-        """Who leads, now and after each change, as long as one asks; None while nobody does."""
+        """Yield the current leader, then each change. None means that there is no leader."""
         return Observer(self._inspect, self.name)
 
+    @on_loop(undo=lambda self, grant: self._undo_campaign(grant))
     async def __aenter__(self) -> Grant:
-        grant = self._led[holder()] = await self.campaign()
+        grant = self._entered[holder()] = await self._campaign(b"", None)
         return grant
 
+    @on_loop(releases=True)
     async def __aexit__(
         self,
         kind: type[BaseException] | None,
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        # What this `with` was given: by now another may lead by the same object.
+        # Resign this block's own grant: another caller may have been elected on this object since.
         entered = holder()
-        if entered not in self._led:  # on another task or thread
-            entered = next((h for h in reversed(self._led) if not self._led[h]._ended), entered)
+        if entered not in self._entered:  # entered on another task or thread
+            entered = next(
+                (h for h in reversed(self._entered) if not self._entered[h]._ended), entered
+            )
         try:
-            await self._resign(self._led.pop(entered, None))
+            await self._resign(self._entered.pop(entered, None))
         except CoterieError as failure:
             if error is None:
                 raise
@@ -134,25 +144,22 @@ class AsyncElection:
 
     async def _inspect(self, query: InspectElection, waits: bool) -> ElectionState:
         call = Call("coordination", query, None, waits)
-        state = result_of(await self._driver.request(call))
-        if type(state) is not ElectionState:
-            raise CoterieError(f"the cluster answered {state!r} of an election")
-        return state
+        return expect(await self._channel.request(call), ElectionState)
 
-    def _take_back(self, grant: Grant) -> None:
-        """Nobody waited for the election any more."""
+    def _undo_campaign(self, grant: Grant) -> None:
+        """Resign an election that was won after its caller was interrupted."""
         if self._grant is grant:
             self._grant = None
         end(grant)
-        for entered in [entered for entered, led in self._led.items() if led is grant]:
-            del self._led[entered]
+        for entered in [entered for entered, led in self._entered.items() if led is grant]:
+            del self._entered[entered]
         operation = Resign(self.name, grant._number)
         call = Call("coordination", operation, waits=True, session=grant._session)
         self._driver.submit(call)
 
 
 class Observer(AsyncIterator["Leader | None"]):
-    """Each step waits for another leader than the last one told."""
+    """Long-polls for leader changes."""
 
     def __init__(self, inspect: Callable[[InspectElection, bool], Any], name: str) -> None:
         self._inspect = inspect
@@ -173,16 +180,19 @@ def _leader(state: ElectionState) -> Leader | None:
 
 
 class Election:
-    """An election, made by `Client.election`. `with` campaigns and, at the end, resigns."""
+    """A leader election, from `Client.election`. `with` campaigns, then resigns."""
 
-    def __init__(self, runner: LoopThread, mirrored: AsyncElection) -> None:
-        self.name = mirrored.name
-        self._channel = runner
-        self._impl = mirrored
+    def __init__(self, channel: LoopThread, impl: AsyncElection) -> None:
+        self._channel = channel
+        self.name = impl.name
+        self._impl = impl
 
-    campaign = mirrored(AsyncElection.campaign, AsyncElection._take_back)
-    resign = giving_back(AsyncElection.resign)
-    leader = mirrored(AsyncElection.leader)
-    observe = mirrored_iterator(AsyncElection.observe)
-    __enter__ = mirrored(AsyncElection.__aenter__, AsyncElection._take_back)
-    __exit__ = giving_back(AsyncElection.__aexit__)
+    campaign = blocking(AsyncElection.campaign)
+    resign = blocking(AsyncElection.resign, releases=True)
+    leader = blocking(AsyncElection.leader)
+    __enter__ = blocking(AsyncElection.__aenter__)
+    __exit__ = blocking(AsyncElection.__aexit__, releases=True)
+
+    def observe(self) -> Iterator[Leader | None]:
+        """Yield the current leader, then each change. None means that there is no leader."""
+        return BlockingIterator(self._channel, self._impl.observe())

@@ -1,8 +1,4 @@
-"""Events of the whole cluster.
-
-The law: who waited when the event was set is woken, also if it is cleared at once. An event is
-there while a session that used it lives.
-"""
+"""Cluster-wide events. An event exists as long as a session that used it."""
 
 from __future__ import annotations
 
@@ -14,67 +10,63 @@ from ...protocols.coordination.messages import (
     WaitEvent,
 )
 from ...protocols.plugin import Message
-from ..arguments import bounded, check_name
+from ..arguments import check_name, timeout_limit
 from ..core.core import Call
-from ..errors import CoterieError, Timeout, result_of
+from ..errors import Timeout, expect
+from ..runtime.channel import Channel
 from ..runtime.clock import now
-from ..runtime.driver import Driver
-from ..runtime.loop_thread import LoopThread
-from ..runtime.sync_api import mirrored
+from ..runtime.sync_api import blocking
 
 
 class AsyncEvent:
-    """An event for asyncio, made by `AsyncClient.event`."""
+    """A cluster-wide `asyncio.Event`, from `AsyncClient.event`."""
 
-    def __init__(self, driver: Driver, name: str) -> None:
+    def __init__(self, channel: Channel, name: str) -> None:
         check_name(name, "event")
         self.name = name
-        self._driver = driver
+        self._channel = channel
 
     async def is_set(self) -> bool:
-        """True if the event is set."""
+        """Return whether the event is set."""
         return await self._state(InspectEvent(self.name))
 
     async def set(self) -> None:
-        """Set the event and wake all who wait for it."""
+        """Set the event. All current waiters wake, even if it is cleared right away."""
         await self._state(SetEvent(self.name))
 
     async def clear(self) -> None:
-        """Let those who wait from now on wait until it is set again."""
+        """Unset the event, so that later calls to `wait` block."""
         await self._state(ClearEvent(self.name))
 
     async def wait(self, timeout: float | None = None) -> bool:
-        """Wait until the event is set; false if it was not in `timeout` seconds."""
-        limit = bounded(timeout)
+        """Wait until the event is set. Return False if `timeout` seconds pass first."""
+        limit = timeout_limit(timeout)
         if limit == 0:
             return await self._state(WaitEvent(self.name, False))
         call = Call("coordination", WaitEvent(self.name), None, True)
         call.deadline = None if limit == -1 else now() + limit
         try:
-            return _is_set(await self._driver.request(call))
+            return _is_set(await self._channel.request(call))
         except Timeout:
             return False
 
     async def _state(self, operation: Message) -> bool:
-        return _is_set(await self._driver.request(Call("coordination", operation)))
+        return _is_set(await self._channel.request(Call("coordination", operation)))
 
 
 def _is_set(result: object) -> bool:
-    state = result_of(result)
-    if type(state) is not EventState:
-        raise CoterieError(f"the cluster answered {result!r} of an event")
+    state = expect(result, EventState)
     return state.is_set
 
 
 class Event:
-    """An event, made by `Client.event`; honours `threading.Event`."""
+    """A cluster-wide `threading.Event`, from `Client.event`."""
 
-    def __init__(self, runner: LoopThread, mirrored: AsyncEvent) -> None:
-        self.name = mirrored.name
-        self._channel = runner
-        self._impl = mirrored
+    def __init__(self, impl: AsyncEvent) -> None:
+        self.name = impl.name
+        self._impl = impl
 
-    is_set = mirrored(AsyncEvent.is_set)
-    set = mirrored(AsyncEvent.set)
-    clear = mirrored(AsyncEvent.clear)
-    wait = mirrored(AsyncEvent.wait)
+    is_set = blocking(AsyncEvent.is_set)
+    set = blocking(AsyncEvent.set)
+    clear = blocking(AsyncEvent.clear)
+    wait = blocking(AsyncEvent.wait)

@@ -1,17 +1,22 @@
-"""A fence in front of a resource: stale holders stay outside.
-
-The law: once a token was seen, no lower one passes again. Guards a resource of this process.
-"""
+"""Fencing-token checks, in this process or in the cluster."""
 
 from __future__ import annotations
 
 import threading
 
-from ..errors import StaleToken
+from ...protocols.coordination.messages import CheckFence, FencePassed
+from ..arguments import check_name
+from ..core.records import Call
+from ..errors import StaleToken, expect
+from ..runtime.channel import Channel
+from ..runtime.sync_api import blocking
 
 
 class Fence:
-    """Remembers the highest fencing token seen; thread-safe."""
+    """Protects a resource in this process from stale lock holders. Thread-safe.
+
+    Call `check(grant.token)` before each use. For a shared resource, see `Client.fence`.
+    """
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -19,14 +24,38 @@ class Fence:
         self._mutex = threading.Lock()
 
     def check(self, token: int) -> None:
-        """Let `token` pass if none higher was seen; an equal one passes. Raises `StaleToken`."""
+        """Record `token`. Raises `StaleToken` if a higher one was seen; an equal one passes."""
         with self._mutex:
             if token < self._highest:
                 raise StaleToken(
                     f"token {token} is stale at {self.name!r}: {self._highest} was seen; "
-                    "another holder came after, take the lock anew"
+                    "the lock has had a newer holder, so acquire it again"
                 )
             self._highest = token
 
     def __repr__(self) -> str:
         return f"Fence({self.name!r}, highest={self._highest})"
+
+
+class AsyncClusterFence:
+    """Protects a shared resource from stale lock holders. From `AsyncClient.fence`."""
+
+    def __init__(self, channel: Channel, name: str) -> None:
+        check_name(name, "fence")
+        self.name = name
+        self._channel = channel
+
+    async def check(self, token: int) -> None:
+        """Record `token`. Raises `StaleToken` if a higher one was seen; an equal one passes."""
+        call = Call("coordination", CheckFence(self.name, token))
+        expect(await self._channel.request(call), FencePassed)
+
+
+class ClusterFence:
+    """Protects a shared resource from stale lock holders. From `Client.fence`."""
+
+    def __init__(self, impl: AsyncClusterFence) -> None:
+        self.name = impl.name
+        self._impl = impl
+
+    check = blocking(AsyncClusterFence.check)

@@ -1,8 +1,4 @@
-"""What a program can see of the locks of a cluster: lists, the wait-for graph, a stream of events.
-
-The law: a stream has no gap. If the cluster has forgotten what came after the last event told, or
-a node that knew it is gone, the stream goes on from what is there now.
-"""
+"""Lock listings, the wait-for graph and lock watches."""
 
 from __future__ import annotations
 
@@ -10,7 +6,6 @@ from collections import deque
 from collections.abc import AsyncIterator
 from typing import NamedTuple
 
-from ...protocols.coordination.messages import CheckFence, FencePassed
 from ...protocols.lock.messages import (
     ForceRelease,
     ForceReleased,
@@ -25,17 +20,16 @@ from ...protocols.lock.messages import (
 from ...protocols.plugin import Message
 from ..arguments import check_name
 from ..core.core import Call
-from ..errors import CoterieError, result_of
-from ..runtime.driver import LINGER_US, Driver
-from ..runtime.loop_thread import LoopThread
-from ..runtime.sync_api import mirrored
+from ..errors import result_of
+from ..runtime.channel import Channel
+from ..runtime.driver import LINGER_US
 
 FORCED_MAX = 1_000
-"""Holders from whom one command takes a lock."""
+"""Holders revoked per command."""
 
 
 class Claimant(NamedTuple):
-    """Who holds a lock or waits for it: client and session, and the number of its claim."""
+    """A holder or waiter: its client name, session id, claim number and mode."""
 
     client: str
     session: int
@@ -44,7 +38,10 @@ class Claimant(NamedTuple):
 
 
 class LockInfo(NamedTuple):
-    """A lock as it stands: `mode` and `token` of those who hold it."""
+    """A lock's state, from `Client.locks`. `mode` and `token` are those of its holders.
+
+    Each holder and waiter has a `client`, `session`, claim `number` and `mode`.
+    """
 
     name: str
     mode: str
@@ -54,10 +51,13 @@ class LockInfo(NamedTuple):
 
 
 class LockEvent(NamedTuple):
-    """What happened to a lock. `kind`: granted, released, waiting, withdrawn, upgraded, downgraded,
-    aborted (lost as the victim of a deadlock), expired (lost with its session), forced, or
-    "listed" for each holder there is when the stream begins, or begins anew after a gap. `number`
-    is that of the claim (see `locks`), `token` 0 if it is not held."""
+    """A change to a lock, from `Client.watch_locks`.
+
+    `kind` is "granted", "released", "waiting", "withdrawn", "upgraded", "downgraded", "aborted"
+    (deadlock victim), "expired" (session ended), "forced" or "listed". Each current holder is
+    "listed" when the stream starts, or restarts after a gap. `number` is the claim number; `token`
+    is 0 if the claim is not held.
+    """
 
     kind: str
     name: str
@@ -68,8 +68,10 @@ class LockEvent(NamedTuple):
 
 
 class Wait(NamedTuple):
-    """An edge of the wait-for graph: the owner `waiter` waits for the owner `holder`. An owner is
-    a transaction, the locks of a thread or task, or a single claim; a later one is higher."""
+    """An edge of the wait-for graph: owner `waiter` waits for owner `holder` on the lock `name`.
+
+    An owner is a transaction, a thread or task, or a single claim. Later owners have higher ids.
+    """
 
     waiter: int
     holder: int
@@ -77,7 +79,7 @@ class Wait(NamedTuple):
 
 
 class Owner(NamedTuple):
-    """Who stands in the wait-for graph by a number."""
+    """A vertex of the wait-for graph."""
 
     number: int
     client: str
@@ -85,31 +87,31 @@ class Owner(NamedTuple):
     transaction: bool
 
 
-class Seeing:
-    """The questions about the whole cluster."""
+class LockInspector:
+    """Queries and administers the cluster's lock table."""
 
-    def __init__(self, driver: Driver) -> None:
-        self._driver = driver
+    def __init__(self, channel: Channel) -> None:
+        self._channel = channel
 
     async def locks(self, prefix: str) -> list[LockInfo]:
         return (await self.listed(prefix))[0]
 
     async def listed(self, prefix: str) -> tuple[list[LockInfo], int]:
-        """The locks, and the revision from which to watch so that nothing is missed."""
+        """Return the locks, and the revision to watch from so that no event is missed."""
         found: list[LockInfo] = []
         after, more, revision = "", True, -1
         while more:
-            states = await self._ask(ListLocks(prefix, after))
+            states = await self._request(ListLocks(prefix, after))
             assert isinstance(states, LockStates)
             if revision < 0:
-                revision = states.revision  # of the first page: what came since is told again
+                revision = states.revision  # the first page's: later changes are replayed
             found += [_info(state) for state in states.locks]
             more = states.more and bool(states.locks)
             after = found[-1].name if found else ""
         return found, revision
 
     async def graph(self) -> tuple[list[Wait], list[Owner]]:
-        edges = await self._ask(Graph())
+        edges = await self._request(Graph())
         assert isinstance(edges, GraphEdges)
         return [Wait(*edge) for edge in edges.edges], [Owner(*owner) for owner in edges.owners]
 
@@ -117,7 +119,7 @@ class Seeing:
         check_name(name)
         taken = False
         while True:
-            released = await self._ask(ForceRelease(name))
+            released = await self._request(ForceRelease(name))
             assert isinstance(released, ForceReleased)
             taken = taken or bool(released.holders)
             if len(released.holders) < FORCED_MAX:
@@ -125,19 +127,19 @@ class Seeing:
 
     async def events(self, prefix: str, after: int) -> LockEvents:
         call = Call("lock", Watch(prefix, after, LINGER_US), None, True)
-        events = result_of(await self._driver.request(call))
+        events = result_of(await self._channel.request(call))
         assert isinstance(events, LockEvents)
         return events
 
-    async def _ask(self, request: Message) -> object:
-        return result_of(await self._driver.request(Call("lock", request)))
+    async def _request(self, request: Message) -> object:
+        return result_of(await self._channel.request(Call("lock", request)))
 
 
 class Watcher(AsyncIterator[LockEvent]):
-    """The stream of `watch_locks`."""
+    """The `watch_locks` stream. It lists the locks again if the cluster has dropped events."""
 
-    def __init__(self, seeing: Seeing, prefix: str) -> None:
-        self._seeing = seeing
+    def __init__(self, inspector: LockInspector, prefix: str) -> None:
+        self._inspector = inspector
         self._prefix = prefix
         self._revision: int | None = None
         self._ready: deque[LockEvent] = deque()
@@ -145,42 +147,15 @@ class Watcher(AsyncIterator[LockEvent]):
     async def __anext__(self) -> LockEvent:
         while not self._ready:
             if self._revision is None:
-                locks, self._revision = await self._seeing.listed(self._prefix)
-                for lock in locks:
-                    self._ready += [_listed(lock, holder) for holder in lock.holders]
+                locks, start = await self._inspector.listed(self._prefix)
+                events = [_listed(lock, holder) for lock in locks for holder in lock.holders]
+                self._revision = start
             else:
-                told = await self._seeing.events(self._prefix, self._revision)
-                self._revision = told.revision if told.complete else None
-                if told.complete:
-                    self._ready += [LockEvent(*event) for event in told.events]
+                batch = await self._inspector.events(self._prefix, self._revision)
+                events = [LockEvent(*event) for event in batch.events if batch.complete]
+                self._revision = batch.revision if batch.complete else None
+            self._ready += events  # no call since `_revision` was set, so no interrupt either
         return self._ready.popleft()
-
-
-class AsyncClusterFence:
-    """A fence in the cluster, for a resource of many processes; made by `AsyncClient.fence`."""
-
-    def __init__(self, driver: Driver, name: str) -> None:
-        check_name(name, "fence")
-        self.name = name
-        self._driver = driver
-
-    async def check(self, token: int) -> None:
-        """Let `token` pass if none higher was seen; an equal one passes. Raises `StaleToken`."""
-        call = Call("coordination", CheckFence(self.name, token))
-        result = result_of(await self._driver.request(call))
-        if type(result) is not FencePassed:
-            raise CoterieError(f"the cluster answered {result!r} at a fence")
-
-
-class ClusterFence:
-    """A fence in the cluster, for a resource of many processes; made by `Client.fence`."""
-
-    def __init__(self, runner: LoopThread, mirrored: AsyncClusterFence) -> None:
-        self.name = mirrored.name
-        self._channel = runner
-        self._impl = mirrored
-
-    check = mirrored(AsyncClusterFence.check)
 
 
 def _listed(lock: LockInfo, holder: Claimant) -> LockEvent:

@@ -1,116 +1,176 @@
-"""Locks, for tasks and for threads.
+"""Exclusive and shared locks.
 
-The law: whatever ends a wait, a cancellation or a signal at any moment, leaves nothing held and
-nobody waiting. Locks that a thread or task takes by `with` are asked for in the name of its nest
-(`nests.py`), so that the cluster sees it when such wait for each other in a circle.
+A wait that is cancelled or interrupted at any point leaves nothing held or queued. A grant that is
+already lost is never returned. Locks that a thread or task nests by `with` share one owner in the
+wait-for graph, so the cluster detects deadlocks between threads and tasks.
 """
 
 from __future__ import annotations
 
 import asyncio
 import threading
-from functools import partial
+from collections.abc import Callable
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import Any, Literal
 
-from ...protocols.lock.messages import Converted, Granted, Inspect, Released
-from ..arguments import bounded, check_timeout
-from ..core.core import Call
-from ..errors import CoterieError
+from msgspec.structs import replace
+
+from ...protocols.errors import Code
+from ...protocols.lock.messages import (
+    Acquire,
+    Converted,
+    Downgrade,
+    Granted,
+    Inspect,
+    LockStates,
+    Release,
+    Released,
+    Upgrade,
+)
+from ...protocols.plugin import Failure
+from ..arguments import check_name, check_timeout, timeout_limit
+from ..core.records import Call
+from ..errors import CoterieError, Timeout, expect, unexpected
+from ..runtime.channel import Channel
 from ..runtime.clock import now
-from ..runtime.driver import Driver
-from .base import Holding
-from .grant import Grant, is_held, lost_error, released_error, timeout_error
+from ..runtime.grant import Grant, converted_error, end, lost_error, released_error, timeout_error
+from ..runtime.sync_api import blocking
 
-if TYPE_CHECKING:
-    from ..runtime.loop_thread import LoopThread
-
-
-RELEASED = Released()
+LOCK_DELAY_MAX_S = 3_600.0
+OWNER_GONE = (Code.NOT_HELD, Code.SESSION_EXPIRED)
 
 
-def leave(error: BaseException | None, failure: Exception) -> None:
-    """The release at the end of a `with` failed: a note on what its body raised. Without that it is
-    raised itself; so is that the lock is not held, unless the body told of the loss or was
-    interrupted."""
-    told = isinstance(failure, CoterieError) or isinstance(error, CoterieError)
-    if error is None or (isinstance(error, Exception) and not told):
-        raise failure
-    error.add_note(f"{type(failure).__name__}: {failure}")
+class AsyncLock:
+    """A cluster-wide lock, from `AsyncClient.lock`.
 
-
-class AsyncLock(Holding):
-    """A lock of the whole cluster for asyncio, made by `AsyncClient.lock`.
-
-    As `threading.Lock`, but what talks to the cluster is awaited.
+    It has the methods of `Lock`; those that contact the cluster are awaited. `async with` yields
+    the `Grant`, and raises `LockLost` on exit if the lock was lost meanwhile.
     """
 
+    def __init__(
+        self,
+        channel: Channel,
+        name: str,
+        shared: bool = False,
+        timeout: float | None = None,
+        lock_delay: float = 0.0,
+    ) -> None:
+        check_name(name)
+        if timeout is not None:
+            check_timeout(True, timeout)
+        if not 0 <= lock_delay <= LOCK_DELAY_MAX_S:
+            raise ValueError(f"lock_delay must be from 0 seconds to 1 hour, not {lock_delay!r}")
+        self.name = name
+        self.mode: Literal["exclusive", "shared"] = "shared" if shared else "exclusive"
+        self._channel = channel
+        self._driver = channel.driver
+        self._timeout = -1 if timeout is None else timeout
+        delay_us = round(lock_delay * 1e6)
+        self._waiting = Acquire(name, bool(shared), True, 0, delay_us)
+        self._trying = Acquire(name, bool(shared), False, 0, delay_us)
+        self._held: dict[object, list[Grant]] = {}
+        """Grants by thread or task, oldest first. No list is empty."""
+        self._mutex = threading.RLock()
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name!r}>"
+
+    @property
+    def token(self) -> int:
+        """The current grant's fencing token. Raises RuntimeError if the lock is not held."""
+        return self._current().token
+
+    @property
+    def lost(self) -> bool:
+        """Whether the current grant was lost. Raises RuntimeError if the lock is not held."""
+        return self._current().lost
+
+    def ensure_held(self) -> None:
+        """Raise `LockLost` if the current grant was lost, or RuntimeError if there is none."""
+        self._current().ensure_held()
+
+    def on_lost(self, callback: Callable[[], object]) -> None:
+        """Call `callback()` if the current grant is lost. See `Grant.on_lost`."""
+        self._current().on_lost(callback)
+
     async def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        """Take the lock; False if it was not had in `timeout` seconds, or at once if not
-        `blocking`. Raises `Unavailable` (not blocking) or `Busy`."""
+        """Acquire the lock. Return False after `timeout` seconds, or at once if not `blocking`.
+
+        A blocking call waits through cluster outages; a non-blocking one raises `Unavailable`.
+        Raises `Busy` if the client or cluster has too many requests.
+        """
         if timeout != -1 or not blocking:
             check_timeout(blocking, timeout)
         return await self._acquire(blocking, timeout) is not None
 
-    async def _acquire(
-        self, blocking: bool, timeout: float, nest: list[Grant] | None = None
-    ) -> Grant | None:
-        driver = self._driver
-        while True:
-            call = self._call(driver.future(), blocking, timeout, nest)
-            driver.submit(call)
-            try:
-                result = await call.future
-            except BaseException:
-                driver.cancel(call)
-                raise
-            if type(result) is Granted:
-                grant = self._keep(driver.task(), call, result, nest)
-                if grant is not None:
-                    return grant
-            elif not self._asked_anew(call, result):
-                return None
-            elif call.deadline is not None:
-                timeout = call.deadline - now()
-                if timeout <= 0:
-                    return None
-
     async def release(self) -> None:
-        """Give the lock back. Raises RuntimeError if it is not held, `LockLost` if it is lost.
+        """Release the lock. Raises RuntimeError if it is not held, or `LockLost` if it was lost.
 
-        Cancelled, or with the cluster silent (`Indeterminate`), the release goes on by itself.
+        If the call is interrupted or raises `Indeterminate`, the release continues in the
+        background.
         """
-        grant = self._present()
+        channel, grant = self._channel, self._current()
         if grant.lost:
-            self._drop(grant)
+            channel.commit(self._drop, grant)
             raise lost_error(grant)
-        call = self._releasing(grant, self._driver.future())
-        self._driver.submit(call)
-        self._drop(grant)
-        result = await call.future
-        if type(result) is not Released:
+        future = channel.future() if channel.can_wait() else None
+        call = Call("lock", Release(grant.name, grant._number), future)
+        call.session = grant._session
+        channel.commit(self._start_release, grant, call)
+        if future is not None and type(result := await future) is not Released:
             raise released_error(grant, result)
 
     async def upgrade(self, timeout: float | None = None) -> Grant:
-        """Make the present shared grant exclusive, ahead of all who wait. Raises `Timeout` (it
-        stays shared), `LockLost`, or `Deadlock` for one of two that upgrade at once."""
-        upgraded = await self._upgrade(self._present(), bounded(timeout))
-        return self._present() if upgraded is None else upgraded[0]
+        """Make the current shared grant exclusive, ahead of all waiters, and return it.
+
+        Raises:
+            Timeout: Other holders remained for `timeout` seconds. The lock is still held shared.
+            Deadlock: Another holder was upgrading too, and this one was aborted.
+            LockLost: The lock was lost.
+        """
+        grant, limit = self._current(), timeout_limit(timeout)
+        grant.ensure_held()
+        if grant.mode == "exclusive":
+            return grant
+        deadline = None if limit == -1 else now() + limit
+        operation = Upgrade(grant.name, grant._number, limit != 0)
+        call = Call("lock", operation, None, True, deadline, session=grant._session)
+        result = await self._channel.request(call)
+        try:
+            if type(result) is Converted:
+                return self._convert(grant, result.shared, result.token)
+        except BaseException:
+            if type(result) is Converted:
+                self._convert(grant, True, result.token)
+                self._channel.cancel(call)
+            raise
+        raise converted_error(grant, result, limit)
 
     async def downgrade(self) -> Grant:
-        """Make the present exclusive grant shared: those who wait to share it get it now. The
-        token stays. Raises `LockLost`."""
-        return await self._downgrade(self._present())
+        """Make the current exclusive grant shared, admitting shared waiters, and return it.
+
+        The token stays the same. Raises `LockLost` if the lock was lost.
+        """
+        grant = self._current()
+        grant.ensure_held()
+        if grant.mode == "shared":
+            return grant
+        operation = Downgrade(grant.name, grant._number)
+        call = Call("lock", operation, None, True, session=grant._session)
+        # Convert first: others may share the lock before the response arrives, if it ever does.
+        grant = self._convert(grant, True, grant.token)
+        result = await self._channel.request(call)
+        if type(result) is Converted:
+            return grant
+        raise converted_error(grant, result, -1)
 
     async def locked(self) -> bool:
-        """True if anyone, anywhere, holds the lock."""
-        call = Call("lock", Inspect(self.name), self._driver.future())
-        self._driver.submit(call)
-        return is_held(await call.future)
+        """Return whether any client holds the lock."""
+        states = expect(await self._channel.request(Call("lock", Inspect(self.name))), LockStates)
+        return bool(states.locks and states.locks[0].holders)
 
     async def __aenter__(self) -> Grant:
-        driver = self._driver
-        grant = await self._acquire(True, self._timeout, driver.nests.of_task(driver.task()))
+        grant = await self._acquire(True, self._timeout, self._channel.held_locks())
         if grant is None:
             raise timeout_error(self.name, self._timeout, self._driver.leader)
         return grant
@@ -124,238 +184,246 @@ class AsyncLock(Holding):
         try:
             await self.release()
         except (CoterieError, RuntimeError) as failure:
-            leave(error, failure)
+            # The body's exception wins, unless it would hide the release of an unheld lock.
+            explained = isinstance(failure, CoterieError) or isinstance(error, CoterieError)
+            if error is None or (isinstance(error, Exception) and not explained):
+                raise
+            error.add_note(f"{type(failure).__name__}: {failure}")
 
-    def _owner(self) -> object:
-        return self._driver.task()
+    async def _acquire(
+        self, blocking: bool, timeout: float, held_locks: list[Grant] | None = None
+    ) -> Grant | None:
+        channel = self._channel
+        while True:
+            call = self._call(self._waiting if blocking and timeout else self._trying, held_locks)
+            if timeout > 0:
+                call.deadline = now() + timeout
+            result = await channel.request(call)
+            try:
+                if type(result) is Granted:
+                    grant = self._keep(channel.caller(), call, result, held_locks)
+                    if grant is not None:
+                        return grant
+                    continue
+            except BaseException:
+                self._undo_acquire(call)
+                raise
+            if not _should_retry(call, result):
+                return None
+            if call.deadline is not None and (timeout := call.deadline - now()) <= 0:
+                return None
+
+    def _call(self, acquire: Acquire, held_locks: list[Grant] | None) -> Call:
+        """Build the call, under the owner of the caller's latest live lock if it has one."""
+        if held_locks:
+            for grant in held_locks[::-1]:
+                if not grant.lost:
+                    acquire = replace(acquire, owner=grant._owner)
+                    return Call("lock", acquire, None, acquire.wait, session=grant._session)
+        return Call("lock", acquire, None, acquire.wait)
+
+    def _keep(
+        self, holder: object, call: Call, granted: Granted, held_locks: list[Grant] | None
+    ) -> Grant | None:
+        """Record a grant. Return None if its session expired while the response was in flight."""
+        session = call.session
+        assert session is not None
+        if session.is_lost(now()):
+            return None
+        acquire: Any = call.operation
+        mode: Any = "shared" if acquire.shared else "exclusive"
+        number, notify = granted.grant, self._driver.run_callbacks
+        owner = acquire.owner or number
+        grant = Grant(self.name, mode, granted.token, number, session, notify, owner, held_locks)
+        with self._mutex:
+            if holder in self._held:
+                self._held[holder].append(grant)
+            else:
+                self._held[holder] = [grant]
+            if held_locks is not None:
+                held_locks.append(grant)
+        return grant
+
+    def _undo_acquire(self, call: Call) -> None:
+        """Withdraw an interrupted acquire, whether or not `_keep` has recorded its grant."""
+        if type(call.result) is Granted:
+            for grant in list(self._held.get(self._channel.caller(), ())):
+                if grant._number == call.result.grant:
+                    self._drop(grant)
+        self._channel.cancel(call)
+
+    def _start_release(self, grant: Grant, call: Call) -> None:
+        grant._session.unwatch(grant)
+        self._channel.submit(call)
+        self._drop(grant)
+
+    def _current(self) -> Grant:
+        """Return the caller's latest grant, or else the latest of any thread or task."""
+        grants = self._held.get(self._channel.caller())
+        if grants:
+            return grants[-1]
+        for grants in reversed(list(self._held.values())):
+            return grants[-1]
+        raise RuntimeError(f"the lock {self.name!r} is not held here")
+
+    def _holds(self, grant: Grant | None) -> bool:
+        return any(grant in grants for grants in list(self._held.values()))
+
+    def _drop(self, grant: Grant) -> None:
+        """Forget a grant. Raises RuntimeError if another thread or task already did."""
+        holder, held = self._channel.caller(), self._held
+        with self._mutex:
+            if grant not in held.get(holder, ()):
+                holders = [other for other, grants in list(held.items()) if grant in grants]
+                if not holders:
+                    raise RuntimeError(f"the lock {self.name!r} is not held here")
+                holder = holders[0]
+            end(grant)
+            if grant._held_locks and grant in grant._held_locks:
+                grant._held_locks.remove(grant)
+            if len(held[holder]) == 1:  # last, so that an interrupted drop can run again
+                del held[holder]
+            else:
+                held[holder].remove(grant)
+
+    def _convert(self, grant: Grant, shared: bool, token: int) -> Grant:
+        """Replace every record of a grant with a copy in the given mode."""
+        converted = replace(grant, mode="shared" if shared else "exclusive", token=token)
+        with self._mutex:
+            for grants in (*self._held.values(), grant._held_locks or []):
+                for index, held in enumerate(grants):
+                    if held._ended is grant._ended:
+                        grants[index] = converted
+        return converted
+
+    # The private protocol that `threading.Condition` and our own conditions use.
 
     def _is_owned(self) -> bool:
         return bool(self._held)
 
-    async def _release_save(self) -> Any:
-        """Release, however often it was taken; for `_acquire_restore`. Raises with it in hand."""
-        depth, grant = self._flatten(), self._present()
-        state = grant, depth
+    def _set_depth(self, depth: int) -> int:
+        """Set the caller's recursion depth and return the old one. Always 1 for a plain lock."""
+        return 1
+
+    async def _release_save(self) -> tuple[Grant, int]:
+        """Release the lock at any depth. If this raises, the lock is held again."""
+        depth, grant = self._set_depth(1), self._current()
         try:
             await self.release()
         except BaseException:
-            await self._acquire_restore(state, grant)
+            await self._acquire_restore((grant, depth), grant)
             raise
-        return state
+        return grant, depth
 
-    async def _acquire_restore(self, state: Any, kept: Grant | None = None) -> None:
-        """Take the lock again, whatever comes, unless `kept` is still in hand: who waits for it may
-        be cancelled only then."""
-        before, depth = state
-        nest = before._nest
-        cancelled: asyncio.CancelledError | None = None
-        while not self._has(kept):
-            call = self._call(self._driver.future(), True, -1, nest, before)
-            self._driver.submit(call)
-            while not call.future.done():
-                try:
-                    await asyncio.wait([call.future])
-                except asyncio.CancelledError as error:  # anyio says it again in each turn
-                    cancelled = error
-            result = call.future.result()
-            if type(result) is Granted:
-                kept = self._keep(self._driver.task(), call, result, nest)
-            else:
-                self._asked_anew(call, result)
-        self._deepen(depth)
-        if cancelled is not None:
-            raise cancelled
-
-
-class Lock(Holding):
-    """A lock of the whole cluster, made by `Client.lock`; honours `threading.Lock`."""
-
-    def __init__(
+    async def _acquire_restore(
         self,
-        runner: LoopThread,
-        driver: Driver,
-        name: str,
-        shared: bool,
-        timeout: float | None,
-        lock_delay: float,
+        state: tuple[Grant, int],
+        kept: Grant | None = None,
+        interrupt: BaseException | None = None,
     ) -> None:
-        super().__init__(driver, name, shared, timeout, lock_delay)
-        self._channel = runner
-        self._mutex = threading.RLock()
+        """Reacquire the lock as it was, unless `kept` is still held.
 
-    def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        """Take the lock; False if it was not had in `timeout` seconds, or at once if not
-        `blocking`. Raises `Unavailable` (not blocking) or `Busy`."""
-        if timeout != -1 or not blocking:
-            check_timeout(blocking, timeout)
-        return self._acquire(blocking, timeout) is not None
-
-    def _acquire(
-        self,
-        blocking: bool,
-        timeout: float,
-        nest: list[Grant] | None = None,
-        as_it_was: Grant | None = None,
-    ) -> Grant | None:
-        runner = self._channel
-        while True:
-            call = self._call(runner.waiter(), blocking, timeout, nest, as_it_was)
-            grant = None
-            try:
-                runner.submit(call)
-                result = call.future.wait()
-                if type(result) is Granted:
-                    grant = self._keep(threading.get_ident(), call, result, nest)
-                    # Here nothing may stand at which a signal's handler runs: the grant would be
-                    # in nobody's hands (CPython looks for signals after calls of C functions).
-                    if grant is not None:
-                        return grant
-                elif not self._asked_anew(call, result):
-                    return None
-                elif call.deadline is not None:
-                    timeout = call.deadline - now()
-                    if timeout <= 0:
-                        return None
-            except BaseException:
-                self._forget(call)
-                runner.cancel(call)
-                raise
-
-    def _keep(
-        self, holder: object, call: Call, granted: Granted, nest: list[Grant] | None
-    ) -> Grant | None:
-        with self._mutex:
-            return super()._keep(holder, call, granted, nest)
-
-    def _convert(self, grant: Grant, converted: Converted) -> Grant:
-        with self._mutex:
-            return super()._convert(grant, converted)
-
-    def _drop(self, grant: Grant) -> None:
-        with self._mutex:
-            super()._drop(grant)
-
-    def _forget(self, call: Call) -> None:
-        """An interrupted acquire holds nothing, even if it had just been granted."""
-        if type(call.result) is Granted:
-            held = self._held.get(threading.get_ident(), [])
-            for grant in [grant for grant in held if grant._number == call.result.grant]:
-                self._drop(grant)
-
-    def release(self) -> None:
-        """Give the lock back. Raises RuntimeError if it is not held, `LockLost` if it is lost.
-
-        Interrupted, or with the cluster silent (`Indeterminate`), the release goes on by itself.
+        Cancellations and one interrupt are deferred until then. A second interrupt leaves without
+        the lock.
         """
-        grant = None
-        try:
-            grant = self._present()
-            result = self._release(grant)
-        except (RuntimeError, CoterieError):
-            raise
-        except BaseException:  # raised by a signal's handler, wherever we were
-            self._let_go(grant)
-            raise
-        if type(result) is not Released:
-            raise released_error(grant, result)
-
-    def _release(self, grant: Grant) -> object:
-        if grant.lost:
-            self._drop(grant)
-            raise lost_error(grant)
-        if self._channel.is_here():  # a generator that the collector closed: nobody can wait
-            self._channel.submit_soon(self._releasing(grant, None))
-            self._drop(grant)
-            return RELEASED
-        call = self._releasing(grant, self._channel.waiter())
-        self._channel.submit(call)
-        self._drop(grant)  # in this order: what is still in hand was not surely submitted
-        return call.future.wait()
-
-    def _let_go(self, grant: Grant | None) -> None:
-        """A release was interrupted: see that it goes on, without waiting for it."""
-        grant = grant or self._present()
-        if self._has(grant):
-            self._channel.submit(self._releasing(grant, self._channel.waiter()))
-            self._drop(grant)
-
-    def upgrade(self, timeout: float | None = None) -> Grant:
-        """Make the present shared grant exclusive, ahead of all who wait. Raises `Timeout` (it
-        stays shared), `LockLost`, or `Deadlock` for one of two that upgrade at once."""
-        grant = self._present()
-        begin = partial(self._upgrade, grant, bounded(timeout))
-        upgraded = self._channel.run(begin, self._unconvert)
-        return grant if upgraded is None else upgraded[0]
-
-    def downgrade(self) -> Grant:
-        """Make the present exclusive grant shared: those who wait to share it get it now. The
-        token stays. Raises `LockLost`."""
-        return self._channel.run(partial(self._downgrade, self._present()))
-
-    def locked(self) -> bool:
-        """True if anyone, anywhere, holds the lock."""
-        call = Call("lock", Inspect(self.name), self._channel.waiter())
-        self._channel.submit(call)
-        return is_held(call.future.wait())
-
-    def __enter__(self) -> Grant:
-        grant = self._acquire(True, self._timeout, self._driver.nests.of_thread())
-        if grant is None:
-            raise timeout_error(self.name, self._timeout, self._driver.leader)
-        return grant
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        grant = None
-        try:
-            grant = self._present()
-            self.release()
-        except (CoterieError, RuntimeError) as failure:
-            leave(error, failure)
-        except BaseException:
-            self._let_go(grant)
-            raise
-
-    def _owner(self) -> object:
-        return threading.get_ident()
-
-    # What `threading.Condition` asks of its lock.
-
-    def _is_owned(self) -> bool:
-        return bool(self._held)
-
-    def _release_save(self) -> Any:
-        """Release, however often it was taken; for `_acquire_restore`. Raises with it in hand."""
-        depth, grant = self._flatten(), self._present()
-        state = grant, depth
-        try:
-            self.release()
-        except BaseException:
-            self._acquire_restore(state, grant)
-            raise
-        return state
-
-    def _acquire_restore(
-        self, state: Any, kept: Grant | None = None, interrupt: BaseException | None = None
-    ) -> None:
-        """Take the lock again, unless `kept` is still in hand: who waits for it is interrupted only
-        then, or by a second interrupt after the first `interrupt`."""
-        before, depth = state
+        (before, depth), channel = state, self._channel
         while True:
+            call = None
             try:
-                if self._has(kept):
+                if self._holds(kept):
                     break
-                kept = self._acquire(True, -1, before._nest, before)
-            except (CoterieError, RuntimeError):
+                acquire = replace(self._waiting, shared=before.mode == "shared")
+                call = self._call(acquire, before._held_locks)
+                call.future = channel.future()
+                channel.submit(call)
+                interrupt = await _defer_cancellation(call.future) or interrupt
+                result = await call.future
+                if type(result) is Granted:
+                    kept = self._keep(channel.caller(), call, result, before._held_locks)
+                else:
+                    _should_retry(call, result)
+            except (CoterieError, GeneratorExit):
                 raise
             except BaseException as error:
-                if interrupt is not None:
-                    raise  # whoever insists is let out, without the lock
+                if call is not None and call.future is not None:
+                    self._undo_acquire(call)
+                if interrupt is not None or isinstance(error, RuntimeError):
+                    raise
                 interrupt = error
-        self._deepen(depth)
+        self._set_depth(depth)
         if interrupt is not None:
             raise interrupt
+
+
+async def _defer_cancellation(future: object) -> BaseException | None:
+    """Wait for an asyncio future even if the task is cancelled, and return that cancellation."""
+    cancelled = None
+    while isinstance(future, asyncio.Future) and not future.done():
+        try:
+            await asyncio.wait([future])
+        except asyncio.CancelledError as error:  # anyio cancels again on every loop iteration
+            cancelled = error
+    return cancelled
+
+
+def _should_retry(call: Call, result: object) -> bool:
+    """Handle a failed acquire: return True to retry, False on timeout, and raise otherwise."""
+    owner: int = call.operation.owner  # type: ignore[attr-defined]
+    if isinstance(result, Failure):
+        if owner and result.code in OWNER_GONE:
+            assert call.session is not None
+            call.session.abort(owner)
+            return True
+        if not owner and result.code is Code.DEADLOCK:  # a victim that held nothing lost nothing
+            return True
+    error = unexpected(result)
+    if isinstance(error, Timeout):
+        return False
+    raise error
+
+
+class Lock:
+    """A cluster-wide `threading.Lock`, from `Client.lock`.
+
+    `with` yields the `Grant`, and raises `LockLost` on exit if the lock was lost meanwhile. Several
+    threads may hold one shared `Lock` object at once.
+    """
+
+    def __init__(self, impl: AsyncLock) -> None:
+        self.name = impl.name
+        self.mode = impl.mode
+        self._impl = impl
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name!r}>"
+
+    @property
+    def token(self) -> int:
+        """The current grant's fencing token. Raises RuntimeError if the lock is not held."""
+        return self._impl._current().token
+
+    @property
+    def lost(self) -> bool:
+        """Whether the current grant was lost. Raises RuntimeError if the lock is not held."""
+        return self._impl._current().lost
+
+    def ensure_held(self) -> None:
+        """Raise `LockLost` if the current grant was lost, or RuntimeError if there is none."""
+        self._impl._current().ensure_held()
+
+    def on_lost(self, callback: Callable[[], object]) -> None:
+        """Call `callback()` if the current grant is lost. See `Grant.on_lost`."""
+        self._impl._current().on_lost(callback)
+
+    acquire = blocking(AsyncLock.acquire)
+    release = blocking(AsyncLock.release, releases=True)
+    upgrade = blocking(AsyncLock.upgrade)
+    downgrade = blocking(AsyncLock.downgrade)
+    locked = blocking(AsyncLock.locked)
+    __enter__ = blocking(AsyncLock.__aenter__)
+    __exit__ = blocking(AsyncLock.__aexit__, releases=True)
+    _release_save = blocking(AsyncLock._release_save)
+    _acquire_restore = blocking(AsyncLock._acquire_restore)
+
+    def _is_owned(self) -> bool:
+        return self._impl._is_owned()

@@ -1,7 +1,6 @@
-"""Semaphores of the whole cluster.
+"""Cluster-wide semaphores.
 
-The law: a permit belongs to the session that took it and goes back with it. So a permit that was
-lost is never given back a second time: releasing it raises `LockLost`.
+The cluster frees a session's permits when it ends, so a lost permit must not be released again.
 """
 
 from __future__ import annotations
@@ -20,23 +19,23 @@ from ...protocols.coordination.messages import (
 )
 from ...protocols.errors import Code, definite
 from ...protocols.plugin import Failure
-from ..arguments import bounded, check_name
+from ..arguments import check_name, timeout_limit
 from ..core.core import Call
 from ..core.records import Session
-from ..errors import CoterieError, LockLost, Timeout, result_of
+from ..errors import CoterieError, LockLost, Timeout, expect, result_of, unexpected
+from ..runtime.channel import Channel, on_loop
 from ..runtime.clock import now
-from ..runtime.driver import Driver
-from ..runtime.loop_thread import LoopThread, holder
-from ..runtime.sync_api import giving_back, mirrored
+from ..runtime.loop_thread import holder
+from ..runtime.sync_api import blocking
 
-GIVEN_MAX = 1_000
-"""Permits given back by one command."""
+RELEASE_MAX = 1_000
+"""Permits released per command."""
 
 TOO_MANY = "Semaphore released too many times"
 
 
 class Permit(NamedTuple):
-    """A permit in hand. `holder`: the thread or task that took it."""
+    """A held permit. `holder` is the thread or task that acquired it."""
 
     session: Session
     number: int
@@ -44,23 +43,30 @@ class Permit(NamedTuple):
 
 
 class AsyncSemaphore:
-    """A semaphore for asyncio, made by `AsyncClient.semaphore` and `bounded_semaphore`."""
+    """A cluster-wide `asyncio.Semaphore`, from `AsyncClient.semaphore` or `bounded_semaphore`.
 
-    def __init__(self, driver: Driver, name: str, value: int, bounded: bool) -> None:
+    Permits are freed when the session that acquired them ends.
+    """
+
+    def __init__(self, channel: Channel, name: str, value: int, bounded: bool) -> None:
         check_name(name, "semaphore")
         if value < 0:
             raise ValueError("semaphore initial value must be >= 0")
         self.name = name
-        self._driver = driver
+        self._channel = channel
+        self._driver = channel.driver
         self._value = value
         self._bounded = bounded
 
+    @on_loop(undo=lambda self, acquired: self._undo_acquire(acquired))
     async def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
-        """Take a permit; false if none was had in `timeout` seconds, or at once if not
-        `blocking`. Raises ValueError if the semaphore was made otherwise."""
+        """Acquire a permit. Return False after `timeout` seconds, or at once if not `blocking`.
+
+        Raises `SettingsDiffer` if the semaphore exists with another value or kind.
+        """
         if not blocking and timeout is not None:
             raise ValueError("can't specify timeout for non-blocking acquire")
-        limit = bounded(timeout) if blocking else 0
+        limit = timeout_limit(timeout) if blocking else 0
         waits = limit != 0
         operation = TakePermit(self.name, self._value, self._bounded, waits)
         call = Call("coordination", operation, None, waits)
@@ -75,34 +81,35 @@ class AsyncSemaphore:
             result_of(result)
         except Timeout:
             return False
-        raise CoterieError(f"the cluster answered {result!r} to an acquire")
+        raise unexpected(result)
 
+    @on_loop(releases=True)
     async def release(self, n: int = 1) -> None:
-        """Give back `n` permits. Raises ValueError for more than a bounded semaphore gave out,
-        `LockLost` for permits that went with their session."""
+        """Release `n` permits.
+
+        Raises ValueError if the semaphore is bounded and this client holds fewer, or `LockLost` if
+        their session has ended.
+        """
         n = index(n)
         if n < 1:
             raise ValueError("n must be one or more")
         if self._bounded and n > len(self._driver.permits.get(self.name, ())):
-            raise ValueError(TOO_MANY)  # and none is given back
+            raise ValueError(TOO_MANY)  # before releasing any
         lost = 0
         while n:
-            permits = self._next(min(n, GIVEN_MAX))
-            count = len(permits) or min(n, GIVEN_MAX)
+            permits = self._pop_permits(min(n, RELEASE_MAX))
+            count = len(permits) or min(n, RELEASE_MAX)
             n -= count
-            lost += 0 if await self._give(count, permits) else count
+            lost += 0 if await self._release(count, permits) else count
         if lost:
-            raise LockLost(
-                f"{lost} permits of {self.name!r} are lost: they went with their session"
-            )
+            raise LockLost(f"{lost} permits of {self.name!r} are lost: their session ended")
 
     async def locked(self) -> bool:
-        """True if no permit is free."""
-        state = result_of(
-            await self._driver.request(Call("coordination", InspectSemaphore(self.name)))
+        """Return True if no permit is free."""
+        state = expect(
+            await self._channel.request(Call("coordination", InspectSemaphore(self.name))),
+            SemaphoreState,
         )
-        if type(state) is not SemaphoreState:
-            raise CoterieError(f"the cluster answered {state!r} of a semaphore")
         return not (state.free if state.exists else self._value)
 
     async def __aenter__(self) -> bool:
@@ -121,30 +128,31 @@ class AsyncSemaphore:
                 raise
             error.add_note(f"{type(failure).__name__}: {failure}")
 
-    def _next(self, most: int) -> list[Permit]:
-        """The oldest permits in hand that are of one session, to give back now, first those of who
-        calls; none if there are none: an unbounded semaphore takes more than it gave."""
+    def _pop_permits(self, limit: int) -> list[Permit]:
+        """Remove and return the oldest held permits of one session, preferring the caller's own.
+        May be empty, since an unbounded semaphore can be released without an acquire."""
         held = self._driver.permits.get(self.name, [])
         caller = holder()
         own = [permit for permit in held if permit.holder == caller] or held
-        found = [permit for permit in own if permit.session is own[0].session][:most]
+        found = [permit for permit in own if permit.session is own[0].session][:limit]
         numbers = {permit.number for permit in found}
         self._driver.permits[self.name] = [one for one in held if one.number not in numbers]
         if len(found) == len(held):
             del self._driver.permits[self.name]
         return found
 
-    def _giving(self, count: int, permits: list[Permit]) -> Call:
-        """By name: the session may have others, on their way to us or about to be cancelled."""
+    def _release_call(self, count: int, permits: list[Permit]) -> Call:
+        """Release by number: the session may own other permits that are in flight or being
+        cancelled."""
         numbers = tuple([permit.number for permit in permits])
         operation = GivePermits(self.name, self._value, self._bounded, count, numbers)
         return Call("coordination", operation, session=permits[0].session if permits else None)
 
-    async def _give(self, count: int, permits: list[Permit]) -> bool:
-        """False if they were lost."""
+    async def _release(self, count: int, permits: list[Permit]) -> bool:
+        """Return False if the permits were lost."""
         if permits and permits[0].session.is_lost(now()):
             return False
-        result = await self._driver.request(self._giving(count, permits))
+        result = await self._driver.request(self._release_call(count, permits))
         if type(result) is Given:
             return True
         if isinstance(result, Failure):
@@ -152,31 +160,31 @@ class AsyncSemaphore:
                 return False
             if result.code is Code.NOT_HELD:
                 raise ValueError(TOO_MANY)
-            if definite(result.code) and permits:  # they are in hand still
+            if definite(result.code) and permits:  # still held
                 held = self._driver.permits.setdefault(self.name, [])
                 held[:0] = permits
-        result_of(result)
-        raise CoterieError(f"the cluster answered {result!r} to a release")
+        raise unexpected(result)
 
-    def _give_back(self, taken: bool) -> None:
-        """Nobody waited for the permit any more."""
+    def _undo_acquire(self, taken: bool) -> None:
+        """Release a permit that arrived after its caller was interrupted."""
         if taken:
-            call = self._giving(1, self._next(1))
+            call = self._release_call(1, self._pop_permits(1))
             call.waits = True
             self._driver.submit(call)
 
 
 class Semaphore:
-    """A semaphore, made by `Client.semaphore` and `bounded_semaphore`; honours
-    `threading.Semaphore` and `threading.BoundedSemaphore`."""
+    """A cluster-wide `threading.Semaphore`, from `Client.semaphore` or `bounded_semaphore`.
 
-    def __init__(self, runner: LoopThread, mirrored: AsyncSemaphore) -> None:
-        self.name = mirrored.name
-        self._channel = runner
-        self._impl = mirrored
+    Permits are freed when the session that acquired them ends.
+    """
 
-    acquire = mirrored(AsyncSemaphore.acquire, AsyncSemaphore._give_back)
-    release = giving_back(AsyncSemaphore.release)
-    locked = mirrored(AsyncSemaphore.locked)
-    __enter__ = mirrored(AsyncSemaphore.__aenter__, AsyncSemaphore._give_back)
-    __exit__ = giving_back(AsyncSemaphore.__aexit__)
+    def __init__(self, impl: AsyncSemaphore) -> None:
+        self.name = impl.name
+        self._impl = impl
+
+    acquire = blocking(AsyncSemaphore.acquire)
+    release = blocking(AsyncSemaphore.release, releases=True)
+    locked = blocking(AsyncSemaphore.locked)
+    __enter__ = blocking(AsyncSemaphore.__aenter__)
+    __exit__ = blocking(AsyncSemaphore.__aexit__, releases=True)

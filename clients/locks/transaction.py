@@ -1,8 +1,7 @@
-"""Transactions: locks that are taken one after the other and go together.
+"""Transactions with two-phase locking (Eswaran, Gray, Lorie & Traiger, 1976).
 
-The law: two-phase (Eswaran, Gray, Lorie & Traiger, 1976): no lock of a transaction goes before its
-end, and after its end it takes none. A transaction that the cluster chose to break a deadlock has
-lost everything at once; whatever is asked of it then raises `Deadlock`.
+No lock is released before the transaction ends, and none is acquired afterwards. A deadlock victim
+loses all its locks at once, and its later calls raise `Deadlock`.
 """
 
 from __future__ import annotations
@@ -31,31 +30,33 @@ from ...protocols.lock.messages import (
     GrantedAll,
 )
 from ...protocols.plugin import Failure
-from ..arguments import bounded, check_name, refuse_awaitable
+from ..arguments import check_name, refuse_awaitable, timeout_limit
 from ..core.core import Call
 from ..core.records import Session
-from ..errors import CoterieError, Deadlock, LockLost, Timeout, result_of
+from ..errors import CoterieError, Deadlock, LockLost, Timeout, result_of, unexpected
+from ..runtime.channel import Channel, on_loop
 from ..runtime.clock import now
-from ..runtime.driver import Driver
-from ..runtime.loop_thread import LoopThread
-from ..runtime.sync_api import giving_back, mirrored
-from .grant import Grant, end, forced_error, timeout_error
+from ..runtime.grant import Grant, end, forced_error, timeout_error
+from ..runtime.sync_api import blocking
 
 T = TypeVar("T")
-LATE = "the transaction did not begin in time; try 'coterie status'"
+BEGIN_TIMEOUT = "the transaction did not begin in time; try 'coterie status'"
 PAUSE_S, PAUSE_MAX_S = 0.01, 1.0
 ABORTED = Failure(
     Code.DEADLOCK, "chosen to break a deadlock while a wait was given up; its locks are gone"
 )
-"""A victim whose client told the cluster that it knows, before the program asked for anything."""
+"""For a victim whose client acknowledged the abort before the application made another call."""
 
 
 class AsyncTransaction:
-    """A transaction for asyncio, made by `AsyncClient.transaction`. `async with` commits it, or
-    aborts it on an exception."""
+    """A set of locks that are released together, from `AsyncClient.transaction`.
 
-    def __init__(self, driver: Driver, first: int = 0) -> None:
-        self._driver = driver
+    `async with` commits, or aborts on an exception.
+    """
+
+    def __init__(self, channel: Channel, first: int = 0) -> None:
+        self._channel = channel
+        self._driver = channel.driver
         self._first = first
         self._number = 0
         self._session: Session | None = None
@@ -66,19 +67,25 @@ class AsyncTransaction:
 
     @property
     def id(self) -> int:
-        """Its number: a later transaction has a higher one. Raises RuntimeError before it began:
-        by `with`, or by its first lock."""
+        """The transaction id; later transactions have higher ids. Raises RuntimeError until `with`
+        or the first lock has begun it."""
         if not self._number:
             raise RuntimeError("the transaction has not begun; use `with`, or take a lock")
         return self._number
 
+    @on_loop()
     async def lock(self, name: str, *, shared: bool = False, timeout: float | None = None) -> Grant:
-        """Take a lock for as long as the transaction lasts; one that it holds shared already is
-        upgraded. Raises `Timeout`, `Deadlock`, `LockLost` if the transaction was lost."""
+        """Acquire a lock until the transaction ends, upgrading it if it is already held shared.
+
+        Raises:
+            Timeout: The lock was not acquired within `timeout` seconds.
+            Deadlock: The transaction was aborted to break a deadlock.
+            LockLost: The transaction's session ended.
+        """
         check_name(name)
-        limit = bounded(timeout)
+        limit = timeout_limit(timeout)
         until = None if limit == -1 else now() + limit
-        number = await self._begun(True, until)
+        number = await self._ensure_begun(True, until)
         if name in self._grants:
             self._grants[name].ensure_held()
         operation = Acquire(name, bool(shared), limit != 0, number)
@@ -94,22 +101,30 @@ class AsyncTransaction:
             if held is not None and held.token == result.token:
                 return held
             return self._keep(name, result.shared, result.token, result.grant)
-        raise self._refused(result, name, limit)
+        raise self._error_for(result, name, limit)
 
     async def lock_all(
         self, names: Iterable[str], *, shared: bool = False, timeout: float | None = None
     ) -> list[Grant]:
-        """Take several locks at once: all of them, or none. Raises as `lock`, and ValueError for
-        one that is to be upgraded."""
-        wanted = list(names)
+        """Acquire all of the locks or none, and return their grants in order.
+
+        Raises the errors of `lock`, and ValueError if a lock would need an upgrade.
+        """
+        # Iterate on the caller's thread: a generator may use this client.
+        return await self._lock_all(list(names), shared, timeout)
+
+    @on_loop()
+    async def _lock_all(
+        self, wanted: list[str], shared: bool, timeout: float | None
+    ) -> list[Grant]:
         for name in wanted:
             check_name(name)
             held = self._grants.get(name)
             if held is not None and held.mode == "shared" and not shared:
                 raise ValueError(f"the transaction holds {name!r} shared; upgrade it by lock()")
-        limit = bounded(timeout)
+        limit = timeout_limit(timeout)
         until = None if limit == -1 else now() + limit
-        number = await self._begun(True, until)
+        number = await self._ensure_begun(True, until)
         for name in wanted:
             if name in self._grants:
                 self._grants[name].ensure_held()
@@ -119,37 +134,49 @@ class AsyncTransaction:
             call = self._waiting(operation, until)
             result = await self._driver.request(call)
             if type(result) is not GrantedAll:
-                raise self._refused(result, ", ".join(missing), limit)
-            if len(result.tokens) != len(missing):  # all or none: the others go back
-                self._driver.take_back(call)
+                raise self._error_for(result, ", ".join(missing), limit)
+            if len(result.tokens) != len(missing):  # all or none: release the rest
+                self._driver.undo(call)
                 raise forced_error(", ".join(missing))
-            for place, name in enumerate(missing):
-                self._keep(name, shared, result.tokens[place], result.grant + place)
+            for index, name in enumerate(missing):
+                self._keep(name, shared, result.tokens[index], result.grant + index)
         return [self._grants[name] for name in wanted]
 
+    @on_loop(releases=True)
     async def commit(self) -> None:
-        """End the transaction; its locks go. Raises `Deadlock` if it was a victim, `LockLost` if
-        it lost a lock."""
+        """End the transaction and release its locks.
+
+        Raises `Deadlock` if it was a victim, or `LockLost` if it lost a lock.
+        """
+        await self._commit()
+
+    async def _commit(self) -> None:
         self._check_open()
         if not self._end():
             return
         result = await self._driver.request(self._call(Commit(self._number)))
         if type(result) is not Ended:
-            raise self._refused(result, "", -1)
+            raise self._error_for(result, "", -1)
         if result.taken:
             raise forced_error(result.taken)
 
+    @on_loop(releases=True)
     async def abort(self) -> None:
-        """End the transaction; its locks go. Harmless on one that has ended."""
+        """End the transaction and release its locks. Does nothing if it has already ended."""
+        await self._abort()
+
+    async def _abort(self) -> None:
         if self._end() and self._session is not None and not self._session.lost:
             result = await self._driver.request(self._call(Abort(self._number)))
             if not (isinstance(result, Failure) and result.code is Code.SESSION_EXPIRED):
                 result_of(result)
 
+    @on_loop(undo=lambda self, _: self._undo_begin())
     async def __aenter__(self) -> AsyncTransaction:
-        await self._begun()
+        await self._ensure_begun()
         return self
 
+    @on_loop(releases=True)
     async def __aexit__(
         self,
         kind: type[BaseException] | None,
@@ -158,18 +185,19 @@ class AsyncTransaction:
     ) -> None:
         if error is None:
             if not self._ended:
-                await self.commit()
+                await self._commit()
             return
         try:
-            await self.abort()
+            await self._abort()
         except CoterieError as failure:
             error.add_note(f"{type(failure).__name__}: {failure}")
 
-    async def _begun(self, waits: bool = False, until: float | None = None) -> int:
-        """Its id; begins at first use. `waits`: for a cluster that is silent, `until` then."""
+    async def _ensure_begun(self, waits: bool = False, until: float | None = None) -> int:
+        """Return the id, beginning on first use. With `waits`, wait through an outage up to
+        `until`."""
         self._check_open()
         if not self._number:
-            async with self._turn(until):
+            async with self._begin_lock(until):
                 if not self._number:
                     waits = waits and (until is None or until > now())
                     beginning = BeginTransaction(self._first)
@@ -177,24 +205,23 @@ class AsyncTransaction:
                     result = await self._driver.request(call)
                     if type(result) is not Begun:
                         if isinstance(result, Timeout):
-                            raise Timeout(LATE)
-                        result_of(result)
-                        raise CoterieError(f"the cluster answered {result!r} to a beginning")
+                            raise Timeout(BEGIN_TIMEOUT)
+                        raise unexpected(result)
                     self._number, self._session = result.transaction, call.session
-                    if self._session is not None:  # the id of a victim, in its next life
+                    if self._session is not None:  # a retried victim reuses its id
                         self._session.aborted.pop(self._number, None)
                         if self._number == self._first:
                             self._session.restarts[self._number] = call.sequence
         return self._number
 
     @contextlib.asynccontextmanager
-    async def _turn(self, until: float | None) -> AsyncIterator[None]:
-        """One task at a time begins it."""
+    async def _begin_lock(self, until: float | None) -> AsyncIterator[None]:
+        """Let only one task begin the transaction."""
         try:
             async with asyncio.timeout(None if until is None else until - now()):
                 await self._beginning.acquire()
         except TimeoutError:
-            raise Timeout(LATE) from None
+            raise Timeout(BEGIN_TIMEOUT) from None
         try:
             yield
         finally:
@@ -221,14 +248,14 @@ class AsyncTransaction:
         session = self._session
         assert session is not None
         mode = "shared" if shared else "exclusive"
-        grant = Grant(name, mode, token, number, session, self._driver.call_back, self._number)  # type: ignore[arg-type]
-        if name in self._grants:  # upgraded: both go together
+        grant = Grant(name, mode, token, number, session, self._driver.run_callbacks, self._number)  # type: ignore[arg-type]
+        if name in self._grants:  # upgraded: both grants end together
             grant = msgspec.structs.replace(grant, _ended=self._grants[name]._ended)
         self._grants[name] = grant
         return grant
 
     def _end(self) -> bool:
-        """Take no more locks; false if there is nothing to end in the cluster."""
+        """Refuse further locks. Return whether the cluster needs to be told."""
         if self._ended:
             return False
         self._ended = True
@@ -239,16 +266,16 @@ class AsyncTransaction:
                 end(grant)
         return self._session is not None and self._failure is None
 
-    def _refused(self, result: object, name: str, limit: float) -> BaseException:
-        """What to raise for an answer that is no grant."""
+    def _error_for(self, result: object, name: str, limit: float) -> BaseException:
+        """Return the exception for an unsuccessful result."""
         session = self._session
-        told_less = isinstance(result, Timeout) or getattr(result, "code", None) is Code.NOT_HELD
-        if told_less and session is not None and self._number in session.aborted:
+        hides_abort = isinstance(result, Timeout) or getattr(result, "code", None) is Code.NOT_HELD
+        if hides_abort and session is not None and self._number in session.aborted:
             result = ABORTED
         if isinstance(result, Failure):
             if result.code is Code.DEADLOCK:
                 self._failure = result
-                for grant in self._grants.values():  # lost by themselves: the id may live again
+                for grant in self._grants.values():  # revoke each: the id may be reused
                     grant._session.take(grant._number)
             elif result.code in (Code.NOT_HELD, Code.SESSION_EXPIRED):
                 if name and self._ended and self._failure is None:  # by another thread or task
@@ -263,37 +290,38 @@ class AsyncTransaction:
             return timeout_error(name, max(limit, 0.0), self._driver.leader)
         except CoterieError as error:
             return error
-        return CoterieError(f"the cluster answered {result!r} to a transaction")
+        return unexpected(result)
 
-    def _forsake(self, begun: AsyncTransaction) -> None:
-        """Nobody waited for the beginning any more."""
+    def _undo_begin(self) -> None:
+        """Abort a transaction whose `__enter__` was interrupted."""
         if self._end():
             call = Call("lock", Abort(self._number), session=self._session)
             self._driver.submit(call)
 
 
 class Transaction:
-    """A transaction, made by `Client.transaction`. `with` commits it, or aborts it on an
-    exception."""
+    """A set of locks that are released together, from `Client.transaction`.
 
-    def __init__(self, runner: LoopThread, mirrored: AsyncTransaction) -> None:
-        self._channel = runner
-        self._impl = mirrored
+    `with` commits, or aborts on an exception.
+    """
+
+    def __init__(self, impl: AsyncTransaction) -> None:
+        self._impl = impl
 
     @property
     def id(self) -> int:
-        """Its number: a later transaction has a higher one. Raises RuntimeError before it began:
-        by `with`, or by its first lock."""
+        """The transaction id; later transactions have higher ids. Raises RuntimeError until `with`
+        or the first lock has begun it."""
         return self._impl.id
 
-    # An interrupted lock is the transaction's all the same, and goes with it.
-    lock = mirrored(AsyncTransaction.lock)
-    lock_all = mirrored(AsyncTransaction.lock_all, many="names")
-    commit = giving_back(AsyncTransaction.commit)
-    abort = giving_back(AsyncTransaction.abort)
+    # A lock granted to an interrupted call stays with the transaction until it ends.
+    lock = blocking(AsyncTransaction.lock)
+    lock_all = blocking(AsyncTransaction.lock_all)
+    commit = blocking(AsyncTransaction.commit, releases=True)
+    abort = blocking(AsyncTransaction.abort, releases=True)
 
-    _enter = mirrored(AsyncTransaction.__aenter__, AsyncTransaction._forsake)
-    __exit__ = giving_back(AsyncTransaction.__aexit__)
+    _enter = blocking(AsyncTransaction.__aenter__)
+    __exit__ = blocking(AsyncTransaction.__aexit__, releases=True)
 
     def __enter__(self) -> Transaction:
         self._enter()
@@ -301,7 +329,7 @@ class Transaction:
 
 
 def pauses(attempts: int) -> Iterator[float]:
-    """How long to pause after each attempt but the last: random, and doubling on average."""
+    """Return the pauses between attempts: exponential backoff with full jitter."""
     if attempts < 1:
         raise ValueError(f"attempts must be at least 1, not {attempts!r}")
     longest = (min(PAUSE_MAX_S, PAUSE_S * 2**attempt) for attempt in range(attempts - 1))
@@ -311,7 +339,7 @@ def pauses(attempts: int) -> Iterator[float]:
 async def run(
     begin: Callable[[int], AsyncTransaction], function: Callable[[Any], Any], attempts: int
 ) -> Any:
-    """Call `function` in a transaction of `begin(first id)`, again while it is a victim."""
+    """Call `function` in the transaction `begin(first id)`, retrying deadlock victims."""
     first, waiting = 0, pauses(attempts)
     while True:
         transaction = begin(first)
@@ -327,20 +355,20 @@ async def run(
         await asyncio.sleep(pause)
 
 
-def repeated(
+def run_blocking(
     begin: Callable[[int], Transaction],
     sleep: Callable[[float], object],
     function: Callable[[Transaction], T],
     attempts: int,
 ) -> T:
-    """`run` for threads: `function` is called on the caller's own."""
+    """`run` for threads. It is no coroutine, so `function` may raise StopIteration."""
     first, waiting = 0, pauses(attempts)
     while True:
         transaction = begin(first)
         try:
             with transaction:
                 result = function(transaction)
-                refuse_awaitable(result, "what `run` calls")
+                refuse_awaitable(result, "the argument of Client.run")
                 return result
         except Deadlock:
             pause = next(waiting, None) if transaction._impl._failure is not None else None

@@ -1,7 +1,7 @@
-"""Messages by credit: iterations, and consumers that call a handler.
+"""Queue iterators and consumers.
 
-The law: whoever leaves gives back what it did not take. A handler's failure is told, its message
-is delivered again later; it ends neither the consumer nor another's message.
+An iterator that ends releases its prefetched messages. A handler's exception is reported and its
+message redelivered; the consumer keeps running.
 """
 
 from __future__ import annotations
@@ -11,116 +11,86 @@ import inspect
 import threading
 from collections.abc import Callable
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..arguments import refuse_awaitable
-from ..errors import CoterieError
-from ..runtime.faces import awaited, waited
+from ..errors import CLOSED, CoterieError, Empty
+from ..runtime.sync_api import blocking
 from .core.records import Receiver, Subscription, Unsubscribe
+from .inbox import Inbox
 from .message import AsyncMessage, Message, is_cancelled
-from .requests import Asking, message_got, nothing_left
-
-if TYPE_CHECKING:
-    from .queue import AsyncQueue, Queue
 
 CONCURRENCY_MAX = 10_000
 
 
-class Taking:
-    """What both kinds of iteration share."""
+class AsyncMessages:
+    """An iterator over a queue. Several tasks may share it."""
 
-    def __init__(self, queue: Asking[Any], tap: Subscription) -> None:
-        self._queue = queue
-        self._tap = tap
-
-    def _end(self) -> None:
-        raise NotImplementedError
-
-    def _ending(self) -> Unsubscribe:
-        tap = self._tap
-        tap.ended = True  # here, too: the loop that is to hear of it may not have begun
-        return Unsubscribe(key=tap.name, defaults=tap.defaults, subscription=tap)
-
-    def __del__(self) -> None:
-        tap = getattr(self, "_tap", None)  # not there if a signal's handler raised in `__init__`
-        if tap is not None and tap.stream is not None and not tap.ended:
-            self._end()
-
-
-def next_message(self: Any) -> Receiver:
-    """The next message, once there is one."""
-    tap = self._tap
-    return Receiver(key=tap.name, defaults=tap.defaults, subscription=tap, waits=True)
-
-
-def message_taken(self: Any, hand: Receiver, result: Any) -> Any:
-    """The message that came."""
-    return message_got(self._queue, hand, result)
-
-
-class AsyncMessages(Taking):
-    """One iteration over a queue, for tasks. Several of them may take from it."""
-
-    def __init__(self, queue: AsyncQueue, tap: Subscription) -> None:
-        super().__init__(queue, tap)
-        self._driver = queue._driver
+    def __init__(self, inbox: Inbox, subscription: Subscription) -> None:
+        self._inbox = inbox
+        self._subscription = subscription
 
     def __aiter__(self) -> AsyncMessages:
         return self
 
     async def __anext__(self) -> AsyncMessage:
+        sub = self._subscription
+        receiver = Receiver(key=sub.name, defaults=sub.defaults, subscription=sub, waits=True)
         try:
-            message: AsyncMessage = await self._next()
+            message: AsyncMessage = (await self._inbox.receive(receiver))[0]
         except CoterieError as error:
-            if nothing_left(error):
+            if type(error) is Empty or str(error) == CLOSED:
                 raise StopAsyncIteration from None
             raise
         return message
 
-    _next = awaited(next_message, message_taken)
-
     def _end(self) -> None:
-        self._driver.submit_soon(self._ending())
+        sub = self._subscription
+        sub.ended = True  # set here too, because the loop may not have started
+        self._inbox.channel.submit_soon(
+            Unsubscribe(key=sub.name, defaults=sub.defaults, subscription=sub)
+        )
+
+    def __del__(self) -> None:
+        sub = getattr(self, "_subscription", None)  # missing if __init__ was interrupted
+        if sub is not None and sub.stream is not None and not sub.ended:
+            self._end()
 
 
-class Messages(Taking):
-    """One iteration over a queue, for threads. Several of them may take from it."""
+class Messages:
+    """An iterator over a queue. Several threads may share it."""
 
-    def __init__(self, queue: Queue, tap: Subscription) -> None:
-        super().__init__(queue, tap)
-        self._channel = queue._channel
+    def __init__(self, impl: AsyncMessages) -> None:
+        self._impl = impl
 
     def __iter__(self) -> Messages:
         return self
 
+    _next: Callable[..., Any] = blocking(AsyncMessages.__anext__)
+
     def __next__(self) -> Message:
         try:
-            return self._next()  # type: ignore[no-any-return]
-        except CoterieError as error:
-            if nothing_left(error):
-                raise StopIteration from None
-            raise
-
-    _next = waited(next_message, message_taken)
-
-    def _end(self) -> None:
-        self._channel.submit_soon(self._ending())
+            message: Message = self._next()
+        except StopAsyncIteration:
+            raise StopIteration from None
+        return message
 
 
 class AsyncConsumer:
-    """Calls a handler with messages, made by `AsyncQueue.consume`; `async with` stops it at the end
-    and waits for the handlers under way."""
+    """Runs a handler for each message, from `AsyncQueue.consume`.
+
+    Handler errors go to the loop's exception handler. Leaving `async with` calls `stop` and `join`.
+    """
 
     def __init__(
         self,
-        queue: AsyncQueue,
+        messages: AsyncMessages,
         handler: Callable[[AsyncMessage], Any],
         concurrency: int,
-        auto_extend: bool,
     ) -> None:
         _check(concurrency)
         self.handler = handler
-        self._messages = AsyncMessages(queue, Subscription(queue.name, queue._wish, auto_extend))
+        self._messages = messages
         self._loop = loop = asyncio.get_running_loop()
         self._tasks = [loop.create_task(self._work()) for _ in range(concurrency)]
 
@@ -129,11 +99,12 @@ class AsyncConsumer:
         return self.handler(message)
 
     async def stop(self) -> None:
-        """Take no more messages; what was fetched ahead goes back. Handlers go on to their end."""
+        """Stop receiving and release prefetched messages. Running handlers finish."""
         self._messages._end()
 
     async def join(self) -> None:
-        """Wait until no handler is at work any more. Raises RuntimeError in a handler."""
+        """Wait until the consumer has stopped and its handlers have finished. Raises RuntimeError
+        if called from a handler."""
         if asyncio.current_task() in self._tasks:
             raise RuntimeError("a handler cannot wait for itself; let another task join")
         await asyncio.wait(self._tasks)
@@ -168,7 +139,7 @@ class AsyncConsumer:
             except (KeyboardInterrupt, SystemExit):
                 raise
             except BaseException as error:
-                if is_cancelled(error):
+                if is_cancelled(error, asyncio.current_task()):
                     raise
                 self._loop.call_exception_handler(
                     {"message": f"a handler of {message!r} failed", "exception": error}
@@ -176,19 +147,20 @@ class AsyncConsumer:
 
 
 class Consumer:
-    """Calls a handler with messages on worker threads, made by `Queue.consume`; `with` stops it at
-    the end and waits for the handlers under way."""
+    """Runs a handler for each message on worker threads, from `Queue.consume`.
+
+    Handler errors go to `threading.excepthook`. Leaving `with` calls `stop` and `join`.
+    """
 
     def __init__(
         self,
-        queue: Queue,
+        messages: AsyncMessages,
         handler: Callable[[Message], Any],
         concurrency: int,
-        auto_extend: bool,
     ) -> None:
         _check(concurrency)
         self.handler = handler
-        self._messages = Messages(queue, Subscription(queue.name, queue._wish, auto_extend))
+        self._messages = messages
         self._threads = [
             threading.Thread(target=self._work, name=f"coterie-worker-{number}", daemon=True)
             for number in range(concurrency)
@@ -201,11 +173,12 @@ class Consumer:
         return self.handler(message)
 
     def stop(self) -> None:
-        """Take no more messages; what was fetched ahead goes back. Handlers go on to their end."""
+        """Stop receiving and release prefetched messages. Running handlers finish."""
         self._messages._end()
 
     def join(self) -> None:
-        """Wait until no handler is at work any more. Raises RuntimeError in a handler."""
+        """Wait until the consumer has stopped and its handlers have finished. Raises RuntimeError
+        if called from a handler."""
         if threading.current_thread() in self._threads:
             raise RuntimeError("a handler cannot wait for itself; let another thread join")
         for thread in self._threads:
@@ -224,7 +197,7 @@ class Consumer:
         self.join()
 
     def _work(self) -> None:
-        for message in self._messages:
+        for message in Messages(self._messages):
             try:
                 with message:
                     self._handle(message)
@@ -233,7 +206,7 @@ class Consumer:
                 threading.excepthook(threading.ExceptHookArgs(details))
 
     def _handle(self, message: Message) -> None:
-        """Call the handler. To exit is to fail: else it would end a worker, and then the next."""
+        """Treat SystemExit as a failure, or one message would end each worker in turn."""
         try:
             result = self.handler(message)
         except Exception:

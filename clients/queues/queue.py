@@ -1,18 +1,21 @@
-"""Queues, for tasks and for threads.
+"""Queues.
 
-The law: what is put and confirmed is kept; what is got is leased, and comes back unless it is
-settled in time. What ends a call before its answer, a cancellation or a signal at any moment,
-leaves nothing leased to nobody.
+A received message is leased, and is redelivered unless it is settled in time. A cancelled or
+interrupted receive gives back whatever it leased.
 """
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import partial
+from operator import index
+from typing import Any, Unpack
 
+from ...protocols.errors import Code
+from ...protocols.plugin import Failure
 from ...protocols.plugin import Message as Request
 from ...protocols.queue.messages import (
+    ACK,
     Configure,
     Counted,
     Declare,
@@ -25,67 +28,149 @@ from ...protocols.queue.messages import (
     Purge,
     QueueSettings,
     Redrive,
+    Row,
+    Settlement,
     Standing,
 )
+from ..arguments import check_name, wait_of
 from ..core.core import Call
-from ..errors import CoterieError, result_of
-from ..runtime.driver import Driver
-from ..runtime.faces import awaited, waited
-from ..runtime.sync_api import mirrored
-from . import requests as asking
+from ..errors import Full, expect, result_of, unexpected
+from ..runtime.channel import Channel, on_loop
+from ..runtime.clock import now
+from ..runtime.sync_api import blocking
 from .consumer import AsyncConsumer, AsyncMessages, Consumer, Messages
-from .core.records import PLUGIN, Lease, Subscription, is_missing
-from .message import AsyncMessage, Message, Received, ack_all
-from .requests import Asking, settings_of
-from .views import PeekedMessage, peeked, settings_shown, standing_shown
-
-if TYPE_CHECKING:
-    from ..runtime.loop_thread import LoopThread
+from .core.records import (
+    PLUGIN,
+    JoinRequest,
+    PutRequest,
+    Receiver,
+    SettleRequest,
+    Subscription,
+    is_missing,
+)
+from .inbox import Inbox
+from .message import AsyncMessage, BaseMessage, Message, ack_all
+from .requests import GET_MAX, PutOptions, make_row, make_rows, settings_of
+from .views import PeekedMessage, peeked, settings_dict, stats_dict
 
 PEEK_MAX = 1_000
 REDRIVE_MAX = 1_000
 NOTHING = Counted(0)
 
-_thread = threading.local()
 
-
-def _number(text: str) -> int:
-    """Of a message, by its id. Raises ValueError."""
+def _parse_id(text: str) -> int:
     try:
         return int(text)
     except ValueError:
-        raise ValueError(f"{text!r} is no message id") from None
+        raise ValueError(f"{text!r} is not a message id") from None
 
 
-class AsyncQueue(Asking[AsyncMessage]):
-    """A queue of the whole cluster for asyncio, made by `AsyncClient.queue`.
+class AsyncQueue:
+    """A durable, at-least-once queue, from `AsyncClient.queue`.
 
-    As `asyncio.Queue` where names are shared. `async for message in queue` takes messages as fast
-    as they are handled.
+    Methods that `asyncio.Queue` also has behave alike. `async for message in queue` prefetches at
+    the rate messages are handled, and ends when the client closes.
     """
 
-    def __init__(self, driver: Driver, name: str, wish: QueueSettings) -> None:
-        super().__init__(name, wish)
-        self._driver = driver
+    def __init__(
+        self,
+        channel: Channel,
+        name: str,
+        defaults: QueueSettings,
+        message_type: type[BaseMessage] = AsyncMessage,
+    ) -> None:
+        check_name(name, "queue")
+        self.name = name
+        self._channel = channel
+        self._defaults = defaults
+        self._inbox = Inbox(channel, message_type)
 
-    put = awaited(asking.put, asking.id_put)
-    put_nowait = awaited(asking.put_nowait, asking.id_put)
-    put_many = awaited(asking.put_many, asking.ids_put)
-    get = awaited(asking.get, asking.message_got)
-    get_nowait = awaited(asking.get_nowait, asking.message_got)
-    get_many = awaited(asking.get_many, asking.messages_got)
-    join = awaited(asking.join, asking.joined)
-    _get_within = awaited(asking.get_within, asking.messages_got)
-    _put_rows = awaited(asking.put_rows, asking.ids_put)
-    _settle = awaited(asking.settle, asking.settled)
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name!r}>"
+
+    async def put(
+        self,
+        body: bytes,
+        block: bool = True,
+        timeout: float | None = None,
+        *,
+        delay: float = 0.0,
+        ttl: float | None = None,
+        priority: int = 0,
+        dedup_id: str | None = None,
+        group: str | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> str:
+        """Enqueue a message and return its id once a majority of replicas has it on disk.
+
+        Args:
+            body: The payload, at most 1 MiB.
+            block: Wait for room if the queue is full and has `on_full="block"`.
+            timeout: Seconds to wait for room; None waits indefinitely.
+            delay: Seconds before the message can be received.
+            ttl: Seconds after which the message is dropped.
+            priority: From -128 to 127; higher is delivered first.
+            dedup_id: Puts with the same id within five minutes enqueue one message.
+            group: Messages in a group are delivered in order, one at a time.
+            headers: Up to 64 string pairs, 16 KiB in total.
+
+        Raises:
+            Full: The queue has no room.
+            TooLarge: The body or headers exceed their limit.
+            Unavailable: The message was not enqueued.
+            Indeterminate: The message may have been enqueued.
+        """
+        row = make_row(body, delay, ttl, priority, dedup_id, group, headers)
+        return str(self._ids(await self._put((row,), block, timeout, False))[0])
+
+    async def put_nowait(self, /, body: bytes, **same: Unpack[PutOptions]) -> str:
+        """Enqueue a message without waiting for room. Takes the options of `put`."""
+        same["block"] = False
+        return await self.put(body, **same)
+
+    async def put_many(self, /, bodies: Iterable[bytes], **same: Unpack[PutOptions]) -> list[str]:
+        """Enqueue all of the messages or none, and return their ids.
+
+        The options of `put` apply to each. Raises `TooLarge` above 10,000 messages or 4 MiB.
+        """
+        block, timeout = same.pop("block", True), same.pop("timeout", None)
+        result = await self._put(make_rows(bodies, dict(same)), block, timeout, True)
+        return [str(number) for number in self._ids(result)]
+
+    async def get(self, block: bool = True, timeout: float | None = None) -> AsyncMessage:
+        """Lease and return the next message. Acknowledge it, or it will be redelivered.
+
+        Raises `Empty` after `timeout` seconds, or at once if not `block`.
+        """
+        return (await self._receive(1, wait_of(block, timeout)))[0]
+
+    async def get_nowait(self) -> AsyncMessage:
+        """Lease and return the next message, or raise `Empty` if none is ready."""
+        return await self.get(False)
+
+    async def get_many(self, n: int, timeout: float | None = None) -> list[AsyncMessage]:
+        """Wait for a message, then return up to `n` (at most 1,000) that are ready.
+
+        Raises `Empty` after `timeout` seconds.
+        """
+        if n < 1:
+            raise ValueError("n must be 1 or more")
+        return await self._receive(min(index(n), GET_MAX), wait_of(True, timeout))
+
+    async def join(self) -> None:
+        """Wait until the queue has no ready, delayed or leased messages, across all clients."""
+        request = JoinRequest(key=self.name, defaults=self._defaults, waits=True)
+        result_of(await self._channel.request(request, True))
 
     async def task_done(self) -> None:
-        """Ack the oldest message not acked that this task got from this object. Raises ValueError
-        if there is none, `StaleLease` if that was delivered again."""
-        await self._oldest().ack()
+        """Acknowledge the oldest unsettled message that this thread or task got from this object.
+
+        Raises ValueError if there is none, or `StaleLease` if it was redelivered.
+        """
+        await self._inbox.oldest()._settle(ACK)
 
     def __aiter__(self) -> AsyncMessages:
-        return AsyncMessages(self, Subscription(self.name, self._wish))
+        return self._subscribe()
 
     def consume(
         self,
@@ -94,177 +179,257 @@ class AsyncQueue(Asking[AsyncMessage]):
         concurrency: int = 1,
         auto_extend: bool = True,
     ) -> AsyncConsumer:
-        """Call (and await) `handler(message)` for each message, `concurrency` at a time, each
-        within `async with message`. `auto_extend`: messages stay leased while they are handled."""
-        return AsyncConsumer(self, handler, concurrency, auto_extend)
+        """Start `concurrency` tasks that call `handler(message)` inside `async with message`.
+
+        The handler may be a coroutine function. With `auto_extend`, leases are renewed while it
+        runs.
+        """
+        return AsyncConsumer(self._subscribe(auto_extend), handler, concurrency)
 
     def worker(
         self, *, concurrency: int = 1, auto_extend: bool = True
     ) -> Callable[[Callable[[AsyncMessage], Any]], AsyncConsumer]:
-        """A decorator: consume with the function below; it becomes the consumer."""
+        """Decorator form of `consume`. It replaces the function with the running consumer."""
         return lambda handler: self.consume(
             handler, concurrency=concurrency, auto_extend=auto_extend
         )
 
     async def qsize(self) -> int:
-        """How many messages `get` could return now, anywhere."""
-        standing = await self._standing()
-        if standing is None or standing.paused:
+        """Return how many messages can be received right now."""
+        status = await self._standing()
+        if status is None or status.paused:
             return 0
-        return standing.ready - standing.held
+        return status.ready - status.held
 
     async def empty(self) -> bool:
-        """True if `get` had nothing to return."""
+        """Return True if no message can be received right now."""
         return not await self.qsize()
 
     async def full(self) -> bool:
-        """True if a put of one byte more had no room."""
-        standing = await self._standing()
-        if standing is None:
+        """Return True if the queue has reached `max_length` or `max_bytes`."""
+        status = await self._standing()
+        if status is None:
             return False
-        settings, length = standing.settings, standing.ready + standing.delayed
+        settings, length = status.settings, status.ready + status.delayed
         long = bool(settings.max_length) and length >= settings.max_length
-        return long or (bool(settings.max_bytes) and standing.bytes >= settings.max_bytes)
+        return long or (bool(settings.max_bytes) and status.bytes >= settings.max_bytes)
 
     async def configure(self, /, **settings: Any) -> None:
-        """Change settings of the queue: `visibility`, `max_deliveries`, `max_length`, `max_bytes`,
-        `on_full`, as of `Client.queue`. Those not named stay."""
-        stored = await self._ask(Declare(self.name, self._wish), Declared)
-        shown = settings_shown(stored.settings)
-        unknown = [name for name in settings if name not in shown]
+        """Change the given settings for all clients. See `Client.queue` for their names."""
+        stored = await self._request(Declare(self.name, self._defaults), Declared)
+        current = settings_dict(stored.settings)
+        unknown = [name for name in settings if name not in current]
         if unknown:
-            raise TypeError(f"a queue has no setting {unknown[0]!r}; it has {', '.join(shown)}")
+            raise TypeError(f"a queue has no setting {unknown[0]!r}; it has {', '.join(current)}")
         wanted = None
-        while stored.settings != wanted:  # another may change others meanwhile
+        while stored.settings != wanted:  # retry if another client changed them
             before = stored.settings
-            wanted = settings_of(**{**settings_shown(before), **settings})
-            stored = await self._ask(Configure(self.name, wanted, before=before), Declared)
-        self._driver.queues().configured(self.name, stored.settings)
+            wanted = settings_of(**{**settings_dict(before), **settings})
+            stored = await self._request(Configure(self.name, wanted, before=before), Declared)
+        await self._remember_settings(stored.settings)
 
     async def pause(self) -> None:
-        """Deliver nothing until `resume`; what is leased stays so."""
+        """Stop deliveries until `resume`. Existing leases are unaffected."""
         await self._set_paused(True)
 
     async def resume(self) -> None:
-        """Deliver again."""
+        """Resume deliveries after `pause`."""
         await self._set_paused(False)
 
     async def _set_paused(self, paused: bool) -> None:
-        await self._ask(Declare(self.name, self._wish), Declared)
-        await self._ask(Configure(self.name, None, paused), Declared)
+        await self._request(Declare(self.name, self._defaults), Declared)
+        await self._request(Configure(self.name, None, paused), Declared)
 
     async def peek(self, n: int = 1) -> list[PeekedMessage]:
-        """The next messages, at most 1,000 and 1 MiB, without taking them."""
+        """Return the next `n` messages without leasing them (at most 1,000 and 1 MiB)."""
         return await self._peek(n, False)
 
     async def dead_letters(self, n: int = 100) -> list[PeekedMessage]:
-        """The oldest dead letters, at most 1,000 and 1 MiB: rejected, or delivered too often."""
+        """Return the oldest `n` messages that were rejected or reached `max_deliveries` (at most
+        1,000 and 1 MiB)."""
         return await self._peek(n, True)
 
     async def purge(self) -> int:
-        """Drop all that is ready or delayed; how many that were. What is leased stays."""
+        """Delete all ready and delayed messages and return their count. Leased messages stay."""
         count, more = 0, True
         while more:
-            counted = await self._ask(Purge(self.name), Counted, NOTHING)
+            counted = await self._request(Purge(self.name), Counted, NOTHING)
             count, more = count + counted.count, counted.more
         return count
 
     async def redrive(self, ids: list[str] | None = None) -> int:
-        """Make dead letters ready again, their deliveries forgotten: those with these ids, or all
-        there are; how many that were."""
+        """Requeue the dead letters with these ids, or all of them, and return their count.
+
+        Their delivery counts start again.
+        """
         if isinstance(ids, str):
-            raise TypeError(f"ids is a list of ids, not {ids!r}")
+            raise TypeError(f"ids must be a list of ids, not {ids!r}")
         if ids is not None:
-            return await self._redrive_those([_number(text) for text in ids])
-        standing = await self._standing()
-        left = 0 if standing is None else standing.dead  # not those that die again meanwhile
+            return await self._redrive_ids([_parse_id(text) for text in ids])
+        status = await self._standing()
+        left = 0 if status is None else status.dead  # ignore those that fail again
         count, more, last = 0, True, 0
         while more and count < left:
-            counted = await self._ask(Redrive(self.name, above=last), Counted, NOTHING)
+            counted = await self._request(Redrive(self.name, above=last), Counted, NOTHING)
             count, more, last = count + counted.count, counted.more, counted.last
         return count
 
-    async def _redrive_those(self, ids: list[int]) -> int:
+    async def _redrive_ids(self, ids: list[int]) -> int:
         count = 0
         for start in range(0, len(ids), REDRIVE_MAX):
             some = tuple(ids[start : start + REDRIVE_MAX])
-            counted = await self._ask(Redrive(self.name, some), Counted, NOTHING)
+            counted = await self._request(Redrive(self.name, some), Counted, NOTHING)
             count += counted.count
         return count
 
-    async def ack_many(self, messages: Iterable[Received]) -> None:
-        """Ack messages that `get_many` brought, in one step. Those that can be are acked; if others
-        were delivered again since, `StaleLease` is raised, with a note of how many they are."""
-        await ack_all(self._driver, list(messages))
+    async def ack_many(self, messages: Iterable[BaseMessage]) -> None:
+        """Acknowledge several messages in one request.
+
+        If some were redelivered, the rest are still acknowledged and `StaleLease` is raised with a
+        note of how many failed.
+        """
+        await self._channel.run(partial(ack_all, self._channel.driver, list(messages)))
 
     async def stats(self) -> dict[str, Any]:
-        """How the queue stands: `ready`, `delayed`, `leased`, `dead`, `oldest` (seconds), counts
-        since it was made, its settings and its partition."""
-        standing = await self._standing()
-        if standing is None:
-            standing = Standing(self.name, self._wish, False, *[0] * 13)
-        core = self._driver.core
-        assert core is not None
-        group = core.group_of(self.name)
-        return {**standing_shown(standing), "partition": group, "primary": core.primary(group)}
+        """Return the queue's counts (`ready`, `delayed`, `leased`, `dead`), the age in seconds of
+        its `oldest` ready message, lifetime totals, settings and partition."""
+        status = await self._standing()
+        if status is None:
+            status = Standing(self.name, self._defaults, False, *[0] * 13)
+        return {**stats_dict(status), **await self._location()}
 
     async def delete(self) -> bool:
-        """Delete the queue with all that is in it; false if there was none."""
+        """Delete the queue and its messages. Return False if it did not exist."""
         missing = Counted(0, found=False)
-        counted: Counted = await self._ask(DeleteQueue(self.name), Counted, missing)
+        counted: Counted = await self._request(DeleteQueue(self.name), Counted, missing)
         return counted.found
 
     async def _standing(self) -> Standing | None:
-        looked = await self._ask(Look(self.name, exact=True), Looked)
+        looked = await self._request(Look(self.name, exact=True), Looked)
         return looked.queues[0] if looked.queues else None
 
     async def _peek(self, count: int, dead: bool) -> list[PeekedMessage]:
         if count < 1:
             raise ValueError("n must be 1 or more")
         peek = Peek(self.name, min(count, PEEK_MAX), dead)
-        found = await self._ask(peek, Peeked, Peeked(()))
+        found = await self._request(peek, Peeked, Peeked(()))
         return [peeked(seen) for seen in found.messages]
 
-    async def _ask(self, request: Request, kind: type[Any], missing: Any = None) -> Any:
-        """`missing`: what is answered where there is no such queue."""
-        result = await self._driver.request(Call(PLUGIN, request, key=self.name))
+    async def _request(self, request: Request, kind: type[Any], missing: Any = None) -> Any:
+        """Return a result of type `kind`, or `missing` if the queue does not exist."""
+        result = await self._channel.request(Call(PLUGIN, request, key=self.name))
         if missing is not None and is_missing(result):
             return missing
-        if type(result_of(result)) is not kind:
-            raise CoterieError(f"the cluster answered {result!r} about a queue")
-        return result
+        return expect(result, kind)
 
-    def _message(self, held: Lease) -> AsyncMessage:
-        return AsyncMessage(held, self, self._driver)
+    def _put(
+        self, rows: tuple[Row, ...], block: bool, timeout: float | None, whole: bool
+    ) -> Awaitable[object]:
+        limit = wait_of(block, timeout)
+        deadline = None if limit is None or not block else now() + limit
+        request = PutRequest(
+            key=self.name,
+            defaults=self._defaults,
+            rows=rows,
+            waits=limit != 0.0,
+            deadline=deadline,
+            whole=whole,
+        )
+        return self._channel.request(request, True)
 
-    def _taker(self) -> object:
-        return self._driver.task()
+    def _ids(self, result: object) -> tuple[int, ...]:
+        if type(result) is tuple:
+            return result
+        if type(result) is Failure and result.code is Code.FULL:
+            raise Full(
+                f"the queue {self.name!r} is full: {result.text or 'limit reached'}; "
+                "add consumers, or configure(max_length=…, on_full='block')"
+            )
+        raise unexpected(result)
+
+    def _receive(self, count: int, limit: float | None) -> Awaitable[list[AsyncMessage]]:
+        receiver = Receiver(
+            key=self.name,
+            defaults=self._defaults,
+            max_messages=count,
+            nonblocking=limit == 0.0,
+            deadline=now() + limit if limit else None,
+            waits=True,
+        )
+        return self._inbox.receive(receiver)
+
+    def _subscribe(self, auto_extend: bool = False) -> AsyncMessages:
+        return AsyncMessages(self._inbox, Subscription(self.name, self._defaults, auto_extend))
+
+    @on_loop()
+    async def _remember_settings(self, settings: QueueSettings) -> None:
+        self._channel.driver.queues().configured(self.name, settings)
+
+    @on_loop()
+    async def _location(self) -> dict[str, Any]:
+        core = self._channel.driver.core
+        assert core is not None
+        group = core.group_of(self.name)
+        return {"partition": group, "primary": core.primary(group)}
+
+    # For the HTTP gateway, which builds rows itself and keeps no message objects.
+
+    async def _put_rows(self, rows: tuple[Row, ...]) -> list[str]:
+        result = await self._put(rows, False, None, len(rows) > 1)
+        return [str(number) for number in self._ids(result)]
+
+    async def _settle(
+        self, message: int, token: int, verb: int, argument_us: int, reason: str
+    ) -> None:
+        row = Settlement(message, token, verb, argument_us, reason)
+        request = SettleRequest(key=self.name, defaults=self._defaults, row=row)
+        result_of(await self._channel.request(request))
 
 
-class Queue(Asking[Message]):
-    """A queue of the whole cluster, made by `Client.queue`; honours `queue.Queue` where names are
-    shared. `for message in queue` takes messages as fast as they are handled."""
+class Queue:
+    """A durable, at-least-once queue, from `Client.queue`. Thread-safe.
 
-    def __init__(self, runner: LoopThread, mirrored: AsyncQueue) -> None:
-        super().__init__(mirrored.name, mirrored._wish)
-        self._channel = runner
-        self._impl = mirrored
+    Methods that `queue.Queue` also has behave alike. `for message in queue` prefetches at the rate
+    messages are handled, and ends when the client closes.
+    """
 
-    put = waited(asking.put, asking.id_put)
-    put_nowait = waited(asking.put_nowait, asking.id_put)
-    put_many = waited(asking.put_many, asking.ids_put)
-    get = waited(asking.get, asking.message_got)
-    get_nowait = waited(asking.get_nowait, asking.message_got)
-    get_many = waited(asking.get_many, asking.messages_got)
-    join = waited(asking.join, asking.joined)
+    def __init__(self, channel: Channel, name: str, defaults: QueueSettings) -> None:
+        self.name = name
+        self._impl = AsyncQueue(channel, name, defaults, Message)
 
-    def task_done(self) -> None:
-        """Ack the oldest message not acked that this thread got from this object. Raises
-        ValueError if there is none, `StaleLease` if that was delivered again."""
-        self._oldest().ack()
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name!r}>"
+
+    put = blocking(AsyncQueue.put)
+    put_nowait = blocking(AsyncQueue.put_nowait)
+    put_many = blocking(AsyncQueue.put_many)
+    join = blocking(AsyncQueue.join)
+    _get = blocking(AsyncQueue.get)
+    _get_many = blocking(AsyncQueue.get_many)
+    task_done = blocking(AsyncQueue.task_done)
+
+    # Spelled out because their return type differs from the async one.
+
+    def get(self, block: bool = True, timeout: float | None = None) -> Message:
+        """Lease and return the next message. Acknowledge it, or it will be redelivered.
+
+        Raises `Empty` after `timeout` seconds, or at once if not `block`.
+        """
+        return self._get(block, timeout)  # type: ignore[return-value]
+
+    def get_nowait(self) -> Message:
+        """Lease and return the next message, or raise `Empty` if none is ready."""
+        return self.get(False)
+
+    def get_many(self, n: int, timeout: float | None = None) -> list[Message]:
+        """Wait for a message, then return up to `n` (at most 1,000) that are ready.
+
+        Raises `Empty` after `timeout` seconds.
+        """
+        return self._get_many(n, timeout)  # type: ignore[return-value]
 
     def __iter__(self) -> Messages:
-        return Messages(self, Subscription(self.name, self._wish))
+        return Messages(self._impl._subscribe())
 
     def consume(
         self,
@@ -273,39 +438,30 @@ class Queue(Asking[Message]):
         concurrency: int = 1,
         auto_extend: bool = True,
     ) -> Consumer:
-        """Call `handler(message)` for each message on `concurrency` worker threads, each within
-        `with message`. `auto_extend`: messages stay leased while they are handled."""
-        return Consumer(self, handler, concurrency, auto_extend)
+        """Start `concurrency` threads that call `handler(message)` inside `with message`.
+
+        With `auto_extend`, leases are renewed while the handler runs.
+        """
+        return Consumer(self._impl._subscribe(auto_extend), handler, concurrency)
 
     def worker(
         self, *, concurrency: int = 1, auto_extend: bool = True
     ) -> Callable[[Callable[[Message], Any]], Consumer]:
-        """A decorator: consume with the function below; it becomes the consumer."""
+        """Decorator form of `consume`. It replaces the function with the running consumer."""
         return lambda handler: self.consume(
             handler, concurrency=concurrency, auto_extend=auto_extend
         )
 
-    qsize = mirrored(AsyncQueue.qsize)
-    empty = mirrored(AsyncQueue.empty)
-    full = mirrored(AsyncQueue.full)
-    configure = mirrored(AsyncQueue.configure)
-    pause = mirrored(AsyncQueue.pause)
-    resume = mirrored(AsyncQueue.resume)
-    peek = mirrored(AsyncQueue.peek)
-    dead_letters = mirrored(AsyncQueue.dead_letters)
-    purge = mirrored(AsyncQueue.purge)
-    redrive = mirrored(AsyncQueue.redrive)
-    ack_many = mirrored(AsyncQueue.ack_many, many="messages")
-    stats = mirrored(AsyncQueue.stats)
-    delete = mirrored(AsyncQueue.delete)
-
-    def _message(self, held: Lease) -> Message:
-        return Message(held, self, self._channel)
-
-    def _taker(self) -> object:
-        try:
-            return _thread.mark
-        except AttributeError:
-            # Not its ident, which the next thread may get while our messages are not acked.
-            _thread.mark = object()
-            return _thread.mark
+    qsize = blocking(AsyncQueue.qsize)
+    empty = blocking(AsyncQueue.empty)
+    full = blocking(AsyncQueue.full)
+    configure = blocking(AsyncQueue.configure)
+    pause = blocking(AsyncQueue.pause)
+    resume = blocking(AsyncQueue.resume)
+    peek = blocking(AsyncQueue.peek)
+    dead_letters = blocking(AsyncQueue.dead_letters)
+    purge = blocking(AsyncQueue.purge)
+    redrive = blocking(AsyncQueue.redrive)
+    ack_many = blocking(AsyncQueue.ack_many)
+    stats = blocking(AsyncQueue.stats)
+    delete = blocking(AsyncQueue.delete)

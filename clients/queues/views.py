@@ -1,7 +1,4 @@
-"""Queues as a program sees them: how they stand, and messages looked at without being taken.
-
-The law: a list of queues is read partition by partition, each at an instant of its own.
-"""
+"""Queue listings, statistics and peeked messages."""
 
 from __future__ import annotations
 
@@ -19,18 +16,18 @@ from ...protocols.queue.messages import (
     Standing,
 )
 from ..core.core import Call
-from ..errors import CoterieError, result_of
+from ..errors import expect
 from ..runtime.driver import Driver
 from .core.records import PLUGIN
 
 LISTED_MAX = 1_000
-"""Queues that one answer lists at most."""
+"""Queues per response."""
 
 ON_FULL = {BLOCK: "block", DROP_OLDEST: "drop_oldest"}
 
 
 class PeekedMessage(NamedTuple):
-    """A message as it stands in the queue. `reason`: why it is among the dead letters."""
+    """A message that was read without a lease. `reason` says why it is a dead letter."""
 
     id: str
     body: bytes
@@ -43,7 +40,6 @@ class PeekedMessage(NamedTuple):
 
 
 def peeked(seen: Seen) -> PeekedMessage:
-    """A message of a `Peeked`."""
     return PeekedMessage(
         str(seen.id),
         seen.body,
@@ -56,8 +52,8 @@ def peeked(seen: Seen) -> PeekedMessage:
     )
 
 
-def settings_shown(settings: QueueSettings) -> dict[str, Any]:
-    """The settings under the names they are given by."""
+def settings_dict(settings: QueueSettings) -> dict[str, Any]:
+    """Convert settings to the keyword arguments of `Client.queue`."""
     return {
         "visibility": settings.visibility_us / 1e6,
         "max_deliveries": settings.max_deliveries,
@@ -67,34 +63,33 @@ def settings_shown(settings: QueueSettings) -> dict[str, Any]:
     }
 
 
-def standing_shown(standing: Standing) -> dict[str, Any]:
-    """How a queue stands. `oldest`: seconds the oldest ready message has been in it; the counts
-    from `put` on are since it was made."""
+def stats_dict(status: Standing) -> dict[str, Any]:
+    """Build the `stats()` dict. The counts from `put` onwards are lifetime totals."""
     return {
-        "name": standing.queue,
-        "ready": standing.ready,
-        "delayed": standing.delayed,
-        "leased": standing.leased,
-        "dead": standing.dead,
-        "bytes": standing.bytes,
-        "oldest": standing.oldest_us / 1e6,
-        "paused": standing.paused,
-        "consumers": standing.consumers,
-        "put": standing.put,
-        "delivered": standing.delivered,
-        "redelivered": standing.redelivered,
-        "acked": standing.acked,
-        "dropped": standing.dropped,
-        "expired": standing.expired,
-        "duplicates": standing.duplicates,
-        "settings": settings_shown(standing.settings),
+        "name": status.queue,
+        "ready": status.ready,
+        "delayed": status.delayed,
+        "leased": status.leased,
+        "dead": status.dead,
+        "bytes": status.bytes,
+        "oldest": status.oldest_us / 1e6,
+        "paused": status.paused,
+        "consumers": status.consumers,
+        "put": status.put,
+        "delivered": status.delivered,
+        "redelivered": status.redelivered,
+        "acked": status.acked,
+        "dropped": status.dropped,
+        "expired": status.expired,
+        "duplicates": status.duplicates,
+        "settings": settings_dict(status.settings),
     }
 
 
 async def all_queues(driver: Driver) -> list[dict[str, Any]]:
-    """The queues of all partitions, in order of name."""
+    """List all queues by name. Each partition is read at a different instant."""
     driver.attach()
-    first = await _queues_of(driver, 1)  # finds out how many partitions there are
+    first = await _queues_of(driver, 1)  # also learns the partition count
     assert driver.core is not None
     others = range(2, driver.core.partitions + 1)
     found = [first, *await asyncio.gather(*[_queues_of(driver, group) for group in others])]
@@ -103,22 +98,18 @@ async def all_queues(driver: Driver) -> list[dict[str, Any]]:
 
 async def _queues_of(driver: Driver, group: int) -> list[dict[str, Any]]:
     assert driver.core is not None
-    shown: list[dict[str, Any]] = []
+    queues: list[dict[str, Any]] = []
     after, more = "", True
     while more:
-        looked = result_of(await driver.request(Call(PLUGIN, Look("", after), group=group)))
-        if type(looked) is not Looked:
-            raise CoterieError(f"the cluster answered {looked!r} about its queues")
+        looked = expect(await driver.request(Call(PLUGIN, Look("", after), group=group)), Looked)
         where = {"partition": group, "primary": driver.core.primary(group)}
-        shown += [{**standing_shown(queue), **where} for queue in looked.queues]
+        queues += [{**stats_dict(queue), **where} for queue in looked.queues]
         more = len(looked.queues) == LISTED_MAX
         after = looked.queues[-1].queue if more else ""
-    return shown
+    return queues
 
 
 async def replicas(driver: Driver) -> dict[int, list[str]]:
-    """The nodes that hold each partition, as its leader last reported them."""
-    ring = result_of(await driver.request(Call("placement", DescribeRing())))
-    if type(ring) is not Ring:
-        raise CoterieError(f"the cluster answered {ring!r} about its partitions")
+    """Return each partition's nodes, as last reported by its leader."""
+    ring = expect(await driver.request(Call("placement", DescribeRing())), Ring)
     return {row.group: [node for node, _ in row.members] for row in ring.groups}

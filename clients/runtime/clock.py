@@ -1,7 +1,7 @@
-"""The clock a client's deadlines are read from.
+"""The monotonic clock for client deadlines.
 
-The law: it never goes back and counts the time a machine was suspended, where the system offers
-such a clock: a laptop that slept has lost its locks.
+It includes time spent suspended where the OS allows, because a laptop that slept has lost its
+locks.
 """
 
 from __future__ import annotations
@@ -14,6 +14,6 @@ from functools import partial
 if sys.platform == "linux":
     now: Callable[[], float] = partial(time.clock_gettime, time.CLOCK_BOOTTIME)
 elif sys.platform == "darwin":
-    now = partial(time.clock_gettime, time.CLOCK_MONOTONIC)  # counts suspension there
+    now = partial(time.clock_gettime, time.CLOCK_MONOTONIC)  # includes suspension on macOS
 else:
     now = time.monotonic

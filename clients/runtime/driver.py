@@ -1,21 +1,21 @@
-"""The pure core on real sockets: one loop, one timer, one flush a turn.
+"""Runs the sans-I/O core on sockets and an asyncio loop, with one timer and one flush per turn.
 
-The law: the core decides, the driver carries. Frames received in a turn are completed together,
-and what their callers then submit leaves together. After a fork the child's copy touches nothing
-of the parent's; when the interpreter exits, sessions still open are ended.
+Calls answered in one turn complete together, and what their callers submit next is sent together.
+Methods must be called on the loop's thread unless they say otherwise.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import operator
 import os
 import random
 import threading
 import time
-from collections.abc import Callable
-from typing import Any
-from weakref import WeakValueDictionary
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from typing import Any, TypeVar
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import zmq
 
@@ -25,53 +25,51 @@ from ...bus.frame import PEER_FRAME_BYTES
 from ...bus.options import new_socket
 from ...protocols.plugin import Plugin
 from ..cache.core import CacheClientPlugin, WriteRequest
-from ..core.core import CONTROL_PLUGINS, Call, ClientPlugin, Core
+from ..core.core import CONTROL_PLUGINS, Call, Core
 from ..core.reads import ReadRequest
 from ..core.records import Session
 from ..core.waits import ACQUIRING
 from ..errors import CLOSED, FORKED, CoterieError, Unavailable
-from ..locks.grant import tell
-from ..locks.held_locks import Nests
 from ..queues.core.plugin import QueueClientPlugin
 from ..queues.core.records import QueueRequest
 from ..settings import Settings
 from . import lifecycle
 from .clock import now
+from .grant import Grant, run_callback
 from .wire_codec import codec_for
 
+T = TypeVar("T")
 MESSAGES_PER_TURN = 256
-GATHERED_MIN, GATHERED_MAX = 64, 512
-"""When a turn has gathered half of all calls under way they leave before it ends: the cluster works
-on them while the rest is still being submitted. Else all would be answered in one turn, and from
-then on this process and the cluster would work by turns (measured at 256 tasks: a fifth more)."""
+BATCH_MIN, BATCH_MAX = 64, 512
+"""A turn flushes early once it has batched half of the calls in flight, within these bounds.
+Without that, client and cluster would alternate instead of working in parallel (the early flush
+adds 20 % throughput at 256 tasks)."""
 
 LINGER_US = 700_000
-"""How long a node may hold back the answer to who watches: less than the core waits with asking
-again."""
+"""Long-poll time of a watch. Shorter than the core's retransmission interval."""
 
 CLOSE_S = 2.0
-"""How long `close` waits for the end of the session to be confirmed."""
+"""How long `close` waits for the cluster to confirm that the session ended."""
 
 EXIT_S = 0.7
-"""The same when the interpreter exits."""
+"""The same limit at interpreter exit."""
 
 
 class Driver:
-    """A core, its sockets and its timer on the loop that first used it."""
+    """Owns a core, its sockets and its timer. It is also the `Channel` of the async API."""
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
         self.core: Core | None = None
-        self.call_back: Callable[[list[Callable[[], object]]], None] = self._call_soon
-        self.at_exit: Callable[[], None] = self.farewell
-        self.nests = Nests()
+        self.run_callbacks: Callable[[list[Callable[[], object]]], None] = self._call_soon
+        self.at_exit: Callable[[], None] = self.close_without_loop
+        self._held_locks: WeakKeyDictionary[object, list[Grant]] = WeakKeyDictionary()
         self.rlocks: WeakValueDictionary[str, Any] = WeakValueDictionary()
-        """The re-entrant lock of each name."""
         self.rlocks_held: dict[str, object] = {}
         self.permits: dict[str, list[Any]] = {}
-        """Of each semaphore, the permits in hand, oldest first."""
+        """Permits held, by semaphore name, oldest first."""
         self.read_at: tuple[str, ...] = ()
-        """The endpoints one of which caches are read at; empty: any of those given."""
+        """Endpoints for cache reads. Empty means any configured endpoint."""
         self._caches: CacheClientPlugin | None = None
         self._queues: QueueClientPlugin | None = None
         self._plugins: list[Plugin] = []
@@ -82,79 +80,107 @@ class Driver:
         self._connected: set[str] = set()
         self._closed = False
         self._flush_scheduled = False
-        self._gathered = 0
-        self._enough = GATHERED_MIN
-        self._under_way = 0
-        """Calls that somebody waits for, about: some that are given up stay counted."""
+        self._batched = 0
+        self._batch_limit = BATCH_MIN
+        self._in_flight = 0
+        """Approximate number of awaited calls; some cancelled ones stay counted."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = float("inf")
-        self._turned = asyncio.Event()
-        """Set at the end of each turn: for the few who wait for the core to be in a state."""
-
-    # --- what clients and locks call, on the loop -------------------------------------------------
+        self._turn_ended = asyncio.Event()
+        """Set at the end of each turn, for `until`."""
 
     def future(self) -> asyncio.Future[Any]:
-        """A future of the loop; connects at first use. Raises `CoterieError`."""
+        """Create a future, connecting on first use. Raises `CoterieError`."""
         loop = self._loop
-        # Who awaits it on another running loop is told so by asyncio itself; asking which loop
-        # runs here costs a system call.
+        # get_running_loop() costs a system call, and asyncio itself rejects a future from another
+        # loop.
         if loop is None or not loop.is_running():
             loop = asyncio.get_running_loop()
             if loop is not self._loop:
                 self._start(loop)
         return loop.create_future()
 
-    def task(self) -> asyncio.Task[Any] | None:
-        """The task that runs now."""
+    def caller(self) -> object:
         return asyncio.current_task(self._loop)
+
+    def held_locks(self) -> list[Grant]:
+        task = asyncio.current_task(self._loop)
+        if task is None:
+            return []
+        held = self._held_locks.get(task)
+        if held is None:
+            held = self._held_locks[task] = []
+        return held
+
+    def can_wait(self) -> bool:
+        return True
+
+    # Tasks are already on the loop and are cancelled only at an await, so these two just call.
+    commit: Any = operator.call
+
+    def run(
+        self,
+        start: Callable[[], Coroutine[Any, Any, T]],
+        undo: Callable[[T], object] | None = None,
+        releases: bool = False,
+    ) -> Awaitable[T]:
+        return start()
+
+    @property
+    def driver(self) -> Driver:
+        return self
 
     @property
     def leader(self) -> str | None:
-        """The endpoint of who leads, if that is known. On any thread."""
+        """The leader's endpoint, if known. Thread-safe."""
         return self.core.nodes.leader if self.core is not None else None
 
     def attach(self) -> None:
-        """Belong to the running loop from now on. Raises `CoterieError`."""
+        """Bind to the running loop. Raises `CoterieError`."""
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
             self._start(loop)
 
     def submit(self, call: Call) -> None:
-        """Take on a call; its `future` is completed later. Raises `CoterieError`."""
+        """Start a call; its `future` completes later. Raises `CoterieError`."""
         core = self.core
         if core is None or self._loop is None:
             raise self._unusable()
-        taker = core if type(call) is Call else self._taker(call)
-        taker.submit(call, now())
-        self._gathered += 1
-        self._under_way += call.future is not None and call.done is None
-        if self._gathered >= self._enough:
-            self._leave()
+        handler = core if type(call) is Call else self._handler_for(call)
+        handler.submit(call, now())
+        self._batched += 1
+        self._in_flight += call.future is not None and call.done is None
+        if self._batched >= self._batch_limit:
+            self._send()
         elif not self._flush_scheduled:
             self._flush_scheduled = True
             self._loop.call_soon(self._flush)
 
+    def submit_all(self, calls: Sequence[Call]) -> None:
+        for call in calls:
+            call.future = self.future()
+            self.submit(call)
+
     def submit_soon(self, call: Call) -> None:
-        """The same from any thread; nobody waits for it."""
+        """Start a call that nobody waits for. Thread-safe."""
         loop = self._loop
         if loop is not None:
-            with contextlib.suppress(RuntimeError):  # closed since
+            with contextlib.suppress(RuntimeError):  # the loop has closed
                 loop.call_soon_threadsafe(self.submit_quietly, call)
 
     def submit_quietly(self, call: Call) -> None:
-        """Take on a call that nobody waits for, unless the client is closed."""
+        """Start a call that nobody waits for, unless the client is closed."""
         with contextlib.suppress(CoterieError):
             self.submit(call)
 
     def cancel(self, call: Call) -> None:
-        """Nobody waits for this call any more."""
+        """Withdraw a call and give back anything it acquired."""
         if self.core is not None and self._loop is not None and not self._loop.is_closed():
-            self._under_way -= type(call) is ReadRequest and not call.completed  # it never will be
-            self._taker(call).cancel(call, now())
+            self._in_flight -= type(call) is ReadRequest and not call.completed  # never will
+            self._handler_for(call).cancel(call, now())
             self._schedule_flush()
 
-    def _taker(self, call: Call) -> Core | CacheClientPlugin | QueueClientPlugin:
-        """Whose kind of call this is."""
+    def _handler_for(self, call: Call) -> Core | CacheClientPlugin | QueueClientPlugin:
         if isinstance(call, QueueRequest):
             return self.queues()
         if isinstance(call, ReadRequest | WriteRequest):
@@ -163,97 +189,90 @@ class Driver:
         return self.core
 
     def caches(self) -> CacheClientPlugin:
-        """The pure client side of caches; takes part from its first use on."""
+        """Return the client-side cache plugin, adding it on first use."""
         if self._caches is None:
-            core, made = self.core, self.settings
+            core, settings = self.core, self.settings
             assert core is not None
             source = random.Random(core.client)
-            read_at = self.read_at or made.endpoints
-            self._caches = CacheClientPlugin(core, now, read_at, source, made.timeout)
+            read_at = self.read_at or settings.endpoints
+            self._caches = CacheClientPlugin(core, now, read_at, source, settings.timeout)
             core.add_plugin(self._caches)
         return self._caches
 
     def queues(self) -> QueueClientPlugin:
-        """The pure client side of queues; takes part from its first use on."""
+        """Return the client-side queue plugin, adding it on first use."""
         if self._queues is None:
             assert self.core is not None
             self._queues = QueueClientPlugin(self.core)
             self.core.add_plugin(self._queues)
         return self._queues
 
-    async def request(self, call: Call) -> Any:
-        """Submit a call and wait for its result. Cancelled, it leaves nothing held; what takes
-        nothing goes on by itself."""
+    async def request(self, call: Call, cancel: bool = False) -> Any:
+        """See `Channel.request`."""
         call.future = self.future()
         self.submit(call)
         try:
             return await call.future
         except BaseException:
-            if type(call.operation) in ACQUIRING:
+            if cancel or type(call.operation) in ACQUIRING:
                 self.cancel(call)
             raise
 
-    def limit(self, call: Call, deadline: float | None) -> None:
-        """Let a call under way end at `deadline`."""
+    def set_deadline(self, call: Call, deadline: float | None) -> None:
+        """Set the deadline of a call in flight."""
         if self.core is not None and deadline is not None:
             self.core.set_deadline(call, deadline)
             self._schedule_flush()
 
-    def take_back(self, call: Call) -> None:
-        """Undo what a completed call stands for, without waiting."""
+    def undo(self, call: Call) -> None:
+        """Undo a completed call without waiting."""
         if self.core is not None and self._loop is not None and not self._loop.is_closed():
             self.core.undo(call, now())
             self._schedule_flush()
 
-    def use(self, plugins: list[Plugin]) -> None:
-        """Understand further plugins from now on."""
+    def use_plugins(self, plugins: list[Plugin]) -> None:
+        """Add third-party plugins to the codec."""
         self._plugins = plugins
         if self.core is not None:
             self.core.set_codec(codec_for(plugins), [plugin.name for plugin in plugins])
 
-    def attend(self, attendant: ClientPlugin) -> None:
-        """Let the pure client side of a partitioned plugin take part. Raises `CoterieError`."""
-        self.attach()
-        assert self.core is not None
-        self.core.add_plugin(attendant)
-
     def flush_soon(self) -> None:
-        """An attendant has gathered something, or a beat is wanted: let this turn end with it."""
+        """Flush at the end of this turn."""
         self._schedule_flush()
 
     def locate(self) -> None:
-        """Ask all nodes who leads; `core.nodes.located` fills."""
+        """Ask every node for the leader. Responses arrive in `core.nodes.located`."""
         if self.core is not None:
             self.core.locate(now())
             self._schedule_flush()
 
     async def until(self, condition: Callable[[], bool], seconds: float) -> bool:
-        """Wait for the core to come into a state; False if it does not in time."""
+        """Wait for a condition on the core's state. Return False on timeout."""
         try:
             async with asyncio.timeout(seconds):
                 while not condition():
-                    self._turned.clear()
-                    await self._turned.wait()
+                    self._turn_ended.clear()
+                    await self._turn_ended.wait()
         except TimeoutError:
             return condition()
         return True
 
     async def close(self, grace_s: float = CLOSE_S) -> None:
-        """End the session and close the sockets. Idempotent; in a forked child it does nothing."""
+        """End the session and close the sockets. Idempotent; a no-op in a forked child."""
         self._closed = True
         if self.core is None or self._loop is None:
             return
         if self._loop.is_closed():
             if self._context is not None:
-                self.farewell()
+                self.close_without_loop()
                 self._teardown()
             return
         self.core.close(now(), grace_s)
         self._schedule_flush()
         await self.until(lambda: self._context is None, grace_s + 1.0)
 
-    def forget(self) -> None:
-        """This process is a fork of the one that made the client: let everything be."""
+    def after_fork(self) -> None:
+        """Disable this copy in a forked child, without touching the parent's sockets."""
         self._loop = None
         self._closed = True
         if self._caches is not None:
@@ -261,8 +280,8 @@ class Driver:
         if self.core is not None and self.core.session is not None:
             self.core.session.lost = True
 
-    def farewell(self) -> None:
-        """The interpreter exits and the loop with it: end the session without a loop."""
+    def close_without_loop(self) -> None:
+        """End the session when no event loop is left, as at interpreter exit."""
         core, context = self.core, self._context
         if core is None or context is None or os.getpid() != self._pid:
             return
@@ -276,8 +295,6 @@ class Driver:
             for raw in sockets.values():
                 raw.close(0)
 
-    # --- turns ------------------------------------------------------------------------------------
-
     def _unusable(self) -> CoterieError:
         if os.getpid() != self._pid:
             return CoterieError(FORKED)
@@ -288,26 +305,26 @@ class Driver:
             raise self._unusable()
         if self._loop is not None:
             raise CoterieError(
-                "a client belongs to the event loop that first used it; make one each"
+                "a client belongs to the event loop that first used it; create one per loop"
             )
-        made = self.settings
+        settings = self.settings
         try:
             context = zmq.Context()
         except zmq.ZMQError as error:
             raise Unavailable(f"this process has no file descriptor left: {error}") from error
         self.core = Core(
-            made.endpoints,
+            settings.endpoints,
             codec_for(self._plugins),
             random.Random(random.SystemRandom().getrandbits(128)),
             plugins=("session", *CONTROL_PLUGINS, *(plugin.name for plugin in self._plugins)),
-            name=made.name,
-            session_ttl=made.session_ttl,
-            timeout=made.timeout,
+            name=settings.name,
+            session_ttl=settings.session_ttl,
+            timeout=settings.timeout,
         )
         self._loop = loop
         self._context = context
         self._sockets = ClientSockets(context, loop, self._on_readable)
-        lifecycle.begins(self)
+        lifecycle.register(self)
 
     def _on_readable(self) -> None:
         sockets, core = self._sockets, self.core
@@ -320,7 +337,7 @@ class Driver:
             for topic, frame in sockets.receive_published(MESSAGES_PER_TURN):
                 core.receive_published(topic, frame, at)
         self._complete(core)
-        # after the callers that were just woken, so that what they submit leaves in one frame
+        # The flush runs after the callers just woken, so their next calls share a frame.
         self._schedule_flush()
 
     def _schedule_flush(self) -> None:
@@ -330,20 +347,20 @@ class Driver:
 
     def _flush(self) -> None:
         self._flush_scheduled = False
-        self._enough = min(max(GATHERED_MIN, self._under_way // 2), GATHERED_MAX)
-        self._leave()
+        self._batch_limit = min(max(BATCH_MIN, self._in_flight // 2), BATCH_MAX)
+        self._send()
 
-    def _leave(self) -> None:
-        self._gathered = 0
+    def _send(self) -> None:
+        self._batched = 0
         core, sockets = self.core, self._sockets
         if core is None or sockets is None:
             return
         sockets.attended = True
         try:
-            leaving: dict[str, list[bytes]] = {}
+            outgoing: dict[str, list[bytes]] = {}
             for endpoint, frame in core.flush(now()):
-                leaving.setdefault(endpoint, []).append(frame)
-            for endpoint, frames in leaving.items():
+                outgoing.setdefault(endpoint, []).append(frame)
+            for endpoint, frames in outgoing.items():
                 if endpoint not in self._connected:
                     self._connect(sockets, endpoint)
                 sockets.send(endpoint, *frames)
@@ -363,16 +380,16 @@ class Driver:
         try:
             sockets.connect(endpoint)
         except ValueError:
-            pass  # like an endpoint at which nobody answers
+            pass  # treated like an unreachable endpoint
         except zmq.ZMQError:
-            return  # no descriptor is left: it is tried again with the next frame
+            return  # out of descriptors: retry with the next frame
         self._connected.add(endpoint)
 
     def _complete(self, core: Core) -> None:
         for call in core.take_completed():
             future = call.future
             if future is not None:
-                self._under_way -= 1
+                self._in_flight -= 1
                 if not future.done():
                     future.set_result(call.result)
             if call.queued is not None and not call.queued.done():
@@ -381,23 +398,23 @@ class Driver:
             if not call.queued.done():
                 call.queued.set_result(None)
         for session in core.take_losses():
-            self.tell_lost(session)
-        if not self._turned.is_set():
-            self._turned.set()
+            self.notify_lost(session)
+        if not self._turn_ended.is_set():
+            self._turn_ended.set()
 
-    def tell_lost(self, session: Session) -> None:
-        """Call back those who watch what this session has lost."""
+    def notify_lost(self, session: Session) -> None:
+        """Run the `on_lost` callbacks of the session's lost grants."""
         callbacks: list[Callable[[], object]] = []
-        for grant, _ in list(session.watched.values()):  # other threads may add to it now
+        for grant, _ in list(session.watched.values()):  # other threads may add entries
             if grant.lost:
                 callbacks += session.unwatch(grant)
         if callbacks:
-            self.call_back(callbacks)
+            self.run_callbacks(callbacks)
 
     def _call_soon(self, callbacks: list[Callable[[], object]]) -> None:
         if self._loop is not None:
             for callback in callbacks:
-                self._loop.call_soon(tell, callback)
+                self._loop.call_soon(run_callback, callback)
 
     def _arm(self, deadline: float) -> None:
         if self._timer is not None:
@@ -421,16 +438,16 @@ class Driver:
         context, self._context = self._context, None
         if sockets is not None:
             sockets.close()
-        if context is not None:  # waits for what is still being sent: not on the loop
-            with contextlib.suppress(RuntimeError):  # the interpreter exits, and takes no more
+        if context is not None:  # term() blocks on pending sends, so keep it off the loop
+            with contextlib.suppress(RuntimeError):  # no new threads during shutdown
                 threading.Thread(target=context.term, name="coterie-term", daemon=True).start()
-        lifecycle.has_ended(self)
-        self._turned.set()
+        lifecycle.unregister(self)
+        self._turn_ended.set()
 
     def _exchange(
         self, context: zmq.Context[Any], core: Core, sockets: dict[str, zmq.Socket[Any]]
     ) -> None:
-        """One round without a loop: send what there is, wait briefly for what comes."""
+        """Send pending frames and poll briefly for responses, without an event loop."""
         core.on_deadline(now())
         for endpoint, frame in core.flush(now()):
             if endpoint not in sockets:

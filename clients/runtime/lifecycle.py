@@ -1,7 +1,7 @@
-"""Clients whose process ends, or forks.
+"""Process exit and fork hooks.
 
-The law: when an interpreter exits, sessions still open are ended, so that their locks are free at
-once; a forked child touches nothing of its parent's.
+At exit, open sessions are closed so that their locks are freed at once. A forked child leaves the
+parent's sessions and sockets alone.
 """
 
 from __future__ import annotations
@@ -19,52 +19,51 @@ class Started(Protocol):
 
     at_exit: Callable[[], None]
 
-    def forget(self) -> None: ...
+    def after_fork(self) -> None: ...
 
 
 _started: set[Started] = set()
 _finalized = 0
-"""The child process whose end is looked after."""
+"""PID of the multiprocessing child that has the exit hook installed."""
 
 
-def begins(client: Started) -> None:
-    """It is to be ended with the process."""
+def register(client: Started) -> None:
+    """Close `client` when the process exits."""
     global _finalized
     _started.add(client)
     process: Any = sys.modules.get("multiprocessing.process")
     if process is None or process.parent_process() is None or _finalized == os.getpid():
         return
-    # Such a child leaves without `atexit`.
+    # multiprocessing children do not run `atexit` handlers.
     from multiprocessing.util import Finalize
 
     _finalized = os.getpid()
-    Finalize(None, _leave_child, exitpriority=0)
+    Finalize(None, _at_child_exit, exitpriority=0)
 
 
-def has_ended(client: Started) -> None:
-    """It has nothing left to end."""
+def unregister(client: Started) -> None:
     _started.discard(client)
 
 
-def _leave() -> None:
+def _at_exit() -> None:
     for client in list(_started):
         client.at_exit()
     _started.clear()
 
 
-def _leave_child() -> None:
-    """As an interpreter does: first the threads it waits for, which may use a client."""
+def _at_child_exit() -> None:
+    """Join non-daemon threads first, as the interpreter does: they may still use a client."""
     for thread in threading.enumerate():
         if not thread.daemon and thread is not threading.current_thread():
             thread.join()
-    _leave()
+    _at_exit()
 
 
-def _forget() -> None:
+def _after_fork() -> None:
     for client in list(_started):
-        client.forget()
+        client.after_fork()
     _started.clear()
 
 
-os.register_at_fork(after_in_child=_forget)
-atexit.register(_leave)
+os.register_at_fork(after_in_child=_after_fork)
+atexit.register(_at_exit)

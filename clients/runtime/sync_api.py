@@ -1,109 +1,90 @@
-"""The synchronous face of what the asynchronous client does.
+"""Derives the sync API from the async one.
 
-The law: what talks to the cluster is written once, as a coroutine; its mirror runs it on the
-client's loop and waits, with the same name, arguments and description. So the two faces cannot
-drift apart.
+A sync object wraps its async counterpart, `_impl`, whose channel is a `LoopThread`. Awaiting that
+channel blocks instead of suspending, so one `send(None)` runs a whole coroutine on the calling
+thread, with no task.
+
+Ctrl-C is therefore raised inside the coroutine. CPython runs signal handlers when a function
+starts, after a C call and when a loop repeats, but not when a Python function returns. Hence:
+
+- A method that acquires something undoes it in `except BaseException`, and makes no call between
+  the end of that `try` block and its return.
+- A method that releases something changes nothing before its one `Channel.commit`, and is wrapped
+  with `releases=True`.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
-from functools import partial
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from ..errors import CoterieError
-from .loop_thread import Carried, LoopThread
+from .loop_thread import ORDINARY_ERRORS, LoopThread, this_thread
 
-A = TypeVar("A")
 P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def mirrored(
-    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
-    undo: Callable[[Any, T], object] | None = None,
-    many: str = "",
-    gathered: Callable[[Any], Any] = list,
+def blocking(
+    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]], *, releases: bool = False
 ) -> Callable[Concatenate[Any, P], T]:
-    """The same method for threads, of a class that has `_impl`, the asynchronous object, and
-    `_channel`. `undo(object, result)`, on the loop, takes back what came to
-    its end though its caller had been interrupted. `many`: the name of the first argument, if that
-    is gone through: `gathered` does it on the caller's thread, for it may ask this client."""
+    """Return the blocking form of a coroutine method, with the same signature and docstring.
+
+    With `releases`, a call that is interrupted before its commit runs again up to the commit, so
+    the release completes in the background.
+    """
 
     @functools.wraps(method)
-    def call(self: Any, /, *arguments: P.args, **named: P.kwargs) -> T:
-        runner: LoopThread = self._channel
-        if many and arguments:
-            arguments = (gathered(arguments[0]), *arguments[1:])  # type: ignore[assignment]
-        elif many in named:
-            named[many] = gathered(named[many])
-        begin = partial(method, self._impl, *arguments, **named)
-        taken_back = None if undo is None else partial(undo, self._impl)
-        return runner.run(begin, taken_back)  # type: ignore[no-any-return]
-
-    return call
-
-
-def pairs(many: Any) -> Any:
-    """What a mapping holds, or an iterable of pairs."""
-    return dict(many.items()) if isinstance(many, Mapping) else list(many)
-
-
-def giving_back(
-    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate[Any, P], T]:
-    """The same for what gives something back: interrupted, it goes on by itself."""
-
-    @functools.wraps(method)
-    def call(self: Any, /, *arguments: P.args, **named: P.kwargs) -> T:
-        carried: Carried[T] | None = None
+    def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        commits = releases and this_thread.commits
         try:
-            carried = Carried(partial(method, self._impl, *arguments, **named), None)
-            return self._channel.finish(carried)  # type: ignore[no-any-return]
-        except (CoterieError, RuntimeError):
+            method(self._impl, *args, **kwargs).send(None)
+        except StopIteration as returned:
+            return returned.value  # type: ignore[no-any-return]
+        except ORDINARY_ERRORS:
             raise
         except BaseException:
-            begin = partial(method, self._impl, *arguments, **named)
-            self._channel.go_on(carried or Carried(begin, None))
+            if releases and this_thread.commits == commits:
+                _run_until_commit(method(self._impl, *args, **kwargs))
             raise
+        raise RuntimeError(f"{method.__qualname__} awaited something other than its channel")
 
     return call
 
 
-def mirrored_iterator(
-    method: Callable[Concatenate[Any, P], AsyncIterator[T]],
-) -> Callable[Concatenate[Any, P], Iterator[T]]:
-    """The same iterator for threads."""
-
-    @functools.wraps(method)
-    def call(self: Any, /, *arguments: P.args, **named: P.kwargs) -> Iterator[T]:
-        return MirroredIterator(self._channel, method(self._impl, *arguments, **named))
-
-    return call
+def _run_until_commit(coroutine: Coroutine[Any, Any, Any]) -> None:
+    try:
+        this_thread.stop_at_commit = True
+        with contextlib.suppress(GeneratorExit, Exception):  # the caller raises the interrupt
+            coroutine.send(None)
+    finally:
+        this_thread.stop_at_commit = False
 
 
-class MirroredIterator(Generic[T]):
-    """Each `next` is one turn on the loop; ends when the client closes."""
+async def _anext(iterator: AsyncIterator[Any]) -> Any:
+    return await iterator.__anext__()
 
-    def __init__(self, runner: LoopThread, iterator: AsyncIterator[T]) -> None:
-        self._channel = runner
-        self._impl = iterator
-        self._begun = False
 
-    def __iter__(self) -> Iterator[T]:
-        return self
+class BlockingIterator(Iterator[T]):
+    """The blocking form of an async iterator. Once started, it ends when the client closes."""
+
+    def __init__(self, channel: LoopThread, impl: AsyncIterator[T]) -> None:
+        self._channel = channel
+        self._impl = impl
+        self._started = False
+
+    _next = blocking(_anext)
 
     def __next__(self) -> T:
-        self._begun = self._begun or not self._channel.closed
+        self._started = self._started or not self._channel.closed
         try:
-            return self._channel.run(self._next)
+            self._channel.attach()
+            return self._next()  # type: ignore[no-any-return]
         except StopAsyncIteration:
             raise StopIteration from None
         except CoterieError:
-            if self._begun and self._channel.closed:
+            if self._started and self._channel.closed:
                 raise StopIteration from None
             raise
-
-    async def _next(self) -> T:
-        return await anext(self._impl)

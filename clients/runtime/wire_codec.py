@@ -1,7 +1,7 @@
-"""The codec of a client: what it may ask, and what it understands.
+"""Builds the client's wire codec.
 
-The law: third-party plugins are looked for only when one of them is called, since that reads the
-metadata of every installed distribution.
+Third-party plugins are discovered only when one is called, because discovery reads the metadata of
+every installed distribution.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from ...protocols.session.messages import MESSAGES as SESSION
 
 
 def codec_for(plugins: list[Plugin]) -> Codec:
-    """A codec for sessions, locks and their kin, queues, caches, and the plugins given."""
-    # Here, because the registry brings the state machines with it.
+    """Return a codec for the built-in plugins and `plugins`."""
+    # Imported late because the registry loads the state machines.
     from ...protocols.registry import vocabulary
 
     ours = {
@@ -33,8 +33,8 @@ def codec_for(plugins: list[Plugin]) -> Codec:
     return Codec({name: Vocabulary(**vocabulary(spoken)) for name, spoken in messages.items()})
 
 
-def foreign_plugins() -> list[Plugin]:
-    """The plugins of installed distributions. Raises `BrokenDistribution`."""
+def third_party_plugins() -> list[Plugin]:
+    """Discover third-party plugins. Raises `BrokenDistribution`."""
     from importlib.metadata import entry_points
 
     from ...protocols.registry import ENTRY_POINT_GROUP, discover

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import click
 
 from ...bus.loop_socket import is_loopback
-from ...clients.cli.locks import Failed, NoQuorum, NotInTime, WrongUsage
+from ...clients.cli.common import Failed, NoQuorum, NotInTime, WrongUsage
 from ...clients.errors import Busy, CoterieError, Unavailable
 from ...protocols.placement.messages import MemberRow, Ring
 from ...protocols.plugin import CONTROL

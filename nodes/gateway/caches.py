@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import msgspec
 
 from ...clients.cache.cache import AsyncCache
-from ...clients.cache.requests import expected, ttl_us
+from ...clients.cache.requests import ttl_us
 from ...protocols.mesi.messages import Add, Cas, Set, Written
 from ...protocols.plugin import Operation
 from . import paths
@@ -108,7 +108,7 @@ class CacheRoutes:
             if none.strip() != "*":
                 raise HttpError(400, "BadRequest", "If-None-Match can only be *")
             operation = Add(cache.name, key, request.body, life_us)
-        written = expected(await cache.ask(cache.writing(operation)), Written)
+        written = await cache._write(operation, Written)
         if not written.done:
             raise HttpError(412, "PreconditionFailed", NOT_MET)
         return Response(KeyWritten(written.version), headers={"ETag": f'"{written.version}"'})

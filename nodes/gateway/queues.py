@@ -18,6 +18,7 @@ import msgspec
 from ...clients.arguments import LEASE_MAX_S, LEASE_MIN_S
 from ...clients.errors import Empty, StaleLease
 from ...clients.queues.message import AsyncMessage
+from ...clients.queues.requests import GET_MAX, make_row
 from ...protocols.queue.messages import ACK, EXTEND, NACK, REJECTED, Row
 from .cluster import Cluster
 from .errors import HttpError
@@ -217,7 +218,7 @@ class QueueRoutes:
             for index, body in enumerate(_bodies(request)):
                 dedup_id = f"http-{fingerprint(request, 'put', key).hex()}-{index}" if key else None
                 group = given.get("group")
-                rows.append(queue._row(body, delay, ttl, int(priority), dedup_id, group, None))
+                rows.append(make_row(body, delay, ttl, int(priority), dedup_id, group, None))
         except ValueError as error:
             raise HttpError(400, "BadRequest", str(error)) from None
         return Response(Put(await queue._put_rows(tuple(rows))))
@@ -233,11 +234,11 @@ class QueueRoutes:
         queue = self._cluster.queue(name)
         messages: list[AsyncMessage] = []
         with contextlib.suppress(Empty):
-            messages = await queue._get_within(body.max, body.timeout)
+            messages = await queue._receive(min(body.max, GET_MAX), body.timeout)
 
         def confirm(written: bool) -> None:
             for message in () if written else messages:
-                message._let_go()
+                message._release_nowait()
 
         return Response(ReceivedList([_received(message) for message in messages]), confirm=confirm)
 

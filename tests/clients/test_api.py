@@ -280,7 +280,7 @@ def test_closing_ends_what_another_thread_asks_of_all_nodes() -> None:
 
     asking = threading.Thread(target=ask, daemon=True)
     asking.start()
-    while client._channel._driver.core is None:  # until it asks
+    while client._driver.core is None:  # until it asks
         asking.join(0.001)
     client.close()
     assert "closed" in str(told.get(timeout=10))

@@ -168,7 +168,7 @@ def test_without_a_codec_values_are_bytes(value: object) -> None:
 
 @pytest.mark.parametrize("value", ["text", 1, None, [b"x"]])
 def test_without_a_codec_anything_else_is_refused(value: object) -> None:
-    with pytest.raises(TypeError, match="a value is bytes"):
+    with pytest.raises(TypeError, match="a value must be bytes"):
         encoder_of(None).dumps(value)
 
 

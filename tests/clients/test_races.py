@@ -7,15 +7,16 @@ from typing import Any
 
 import pytest
 
+from coterie import Message
 from coterie.clients.core.core import Call
 from coterie.clients.core.records import Session
-from coterie.clients.locks.grant import Grant, end
-from coterie.clients.locks.lock import Lock
-from coterie.clients.locks.rlock import RLock
-from coterie.clients.queues import requests as queue_asking
+from coterie.clients.locks.lock import AsyncLock
+from coterie.clients.locks.rlock import AsyncRLock
+from coterie.clients.queues import inbox
 from coterie.clients.queues.core.records import Lease, QueueState
-from coterie.clients.queues.queue import AsyncQueue, Queue
 from coterie.clients.runtime.driver import Driver
+from coterie.clients.runtime.grant import Grant, end
+from coterie.clients.runtime.loop_thread import LoopThread
 from coterie.clients.settings import settings
 from coterie.protocols.lock.messages import Acquire, Granted
 from coterie.protocols.queue.messages import Delivery
@@ -34,25 +35,25 @@ def session() -> Session:
 
 def test_a_loss_that_is_told_while_somebody_begins_to_watch_is_heard(driver: Driver) -> None:
     called: list[str] = []
-    driver.call_back = lambda callbacks: [callback() for callback in callbacks] and None
+    driver.run_callbacks = lambda callbacks: [callback() for callback in callbacks] and None
     lost = session()
 
     class Switching(dict[Any, Any]):
         def setdefault(self, key: Any, default: Any = None) -> Any:
             found = super().setdefault(key, default)
             lost.take(7)
-            driver.tell_lost(lost)  # the loop's thread
+            driver.notify_lost(lost)  # the loop's thread
             return found
 
     lost.watched = Switching()
-    grant = Grant("a", "exclusive", 7, 7, lost, driver.call_back, 7)
+    grant = Grant("a", "exclusive", 7, 7, lost, driver.run_callbacks, 7)
     grant.on_lost(lambda: called.append("lost"))
     assert called == ["lost"]
 
 
 def test_who_watches_a_lock_that_was_given_back_hears_nothing(driver: Driver) -> None:
     held = session()
-    grant = Grant("a", "exclusive", 7, 7, held, driver.call_back, 7)
+    grant = Grant("a", "exclusive", 7, 7, held, driver.run_callbacks, 7)
     end(grant)
     grant.on_lost(lambda: pytest.fail("it is not lost"))
     assert not held.watched
@@ -61,20 +62,20 @@ def test_who_watches_a_lock_that_was_given_back_hears_nothing(driver: Driver) ->
 def test_an_rlock_given_back_by_one_thread_and_had_by_another_is_not_forgotten(
     driver: Driver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    lock, held = RLock(NOBODY, driver, "a"), session()
+    lock, held = AsyncRLock(LoopThread(driver), "a"), session()
 
     def asked() -> Call:
         return Call("lock", Acquire("a"), session=held)
 
     first = lock._keep("another thread", asked(), Granted(1, 1), [])
     assert first is not None
-    keep = Lock._keep
+    keep = AsyncLock._keep
 
     def switching(*arguments: Any) -> Grant | None:
         lock._drop(first)  # the other thread
         return keep(*arguments)
 
-    monkeypatch.setattr(Lock, "_keep", switching)
+    monkeypatch.setattr(AsyncLock, "_keep", switching)
     lock._keep(threading.get_ident(), asked(), Granted(2, 2), [])
     assert lock._is_owned() and driver.rlocks_held == {"a": lock}
 
@@ -82,8 +83,8 @@ def test_an_rlock_given_back_by_one_thread_and_had_by_another_is_not_forgotten(
 def test_threads_that_have_too_many_messages_unacked_forget_the_oldest_side_by_side(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(queue_asking, "UNACKED_MAX", 1)
-    jobs = Queue(NOBODY, AsyncQueue(NOBODY, "jobs", NOBODY))
+    monkeypatch.setattr(inbox, "UNACKED_MAX", 1)
+    jobs = inbox.Inbox(NOBODY, Message)
 
     class Switching(dict[Any, Any]):
         def __delitem__(self, key: Any) -> None:
@@ -92,5 +93,5 @@ def test_threads_that_have_too_many_messages_unacked_forget_the_oldest_side_by_s
 
     jobs._unacked = Switching()
     deliveries = [Delivery(number, 1, 1, b"", (), 0, 0) for number in range(3)]
-    got = jobs._got([Lease(QueueState("jobs"), delivery, 0.0) for delivery in deliveries])
+    got = jobs.add([Lease(QueueState("jobs"), delivery, 0.0) for delivery in deliveries])
     assert len(got) == 3 and len(jobs._unacked) == 1

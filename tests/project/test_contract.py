@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 import coterie
-from coterie.clients.locks import barrier, condition, election, event, inspection, rlock, semaphore
+from coterie.clients.locks import barrier, condition, election, event, rlock, semaphore
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs" / "api.md").read_text()
 PROSE = re.sub(r"```.*?```", "", PAGE, flags=re.DOTALL)
@@ -76,7 +76,7 @@ PAIRS = [
     (condition.Condition, condition.AsyncCondition),
     (election.Election, election.AsyncElection),
     (event.Event, event.AsyncEvent),
-    (inspection.ClusterFence, inspection.AsyncClusterFence),
+    (coterie.ClusterFence, coterie.AsyncClusterFence),
     (rlock.RLock, rlock.AsyncRLock),
     (semaphore.Semaphore, semaphore.AsyncSemaphore),
 ]
@@ -124,7 +124,7 @@ def test_methods_are_as_the_page_says(name: str) -> None:
     assert differing == {}
 
 
-@pytest.mark.parametrize("kind", [coterie.Transaction, election.Election, inspection.ClusterFence])
+@pytest.mark.parametrize("kind", [coterie.Transaction, election.Election, coterie.ClusterFence])
 def test_what_has_no_namesake_is_as_the_page_says(kind: type) -> None:
     letter = "t" if kind is coterie.Transaction else ""
     for method, function in public_methods(kind).items():

@@ -14,7 +14,6 @@ from typing import Any
 from coterie.bus.codec import Ask, Codec, Vocabulary
 from coterie.bus.frame import Kind
 from coterie.clients.core.core import Call, Core
-from coterie.clients.locks.held_locks import Nests
 from coterie.clients.runtime.driver import Driver
 from coterie.clients.runtime.wire_codec import codec_for
 from coterie.protocols.commands import CommandCodec
@@ -236,9 +235,11 @@ class FakeDriver:
         self.client = client
         self.permits: dict[str, Any] = {}
         self.leader: str | None = None
-        self.nests = Nests()
+        self.driver = self
+        self._loop = None
+        self._held_locks: dict[object, Any] = {}
         self.lost: list[Callable[[], object]] = []
-        self.call_back = self.lost.extend
+        self.run_callbacks = self.lost.extend
 
     def attach(self) -> None:
         """It belongs to whatever loop runs."""
@@ -246,7 +247,7 @@ class FakeDriver:
     def future(self) -> asyncio.Future[Any]:
         return asyncio.get_running_loop().create_future()
 
-    def task(self) -> asyncio.Task[Any] | None:
+    def caller(self) -> asyncio.Task[Any] | None:
         return asyncio.current_task()
 
     def submit(self, call: Call) -> None:
@@ -257,15 +258,19 @@ class FakeDriver:
         self.client.core.cancel(call, self.client.now)
         self.turn()
 
-    def take_back(self, call: Call) -> None:
+    def undo(self, call: Call) -> None:
         self.client.core.undo(call, self.client.now)
         self.turn()
 
-    def limit(self, call: Call, deadline: float | None) -> None:
+    def set_deadline(self, call: Call, deadline: float | None) -> None:
         if deadline is not None:
             self.client.core.set_deadline(call, deadline)
 
     request: Any = Driver.request
+    run: Any = Driver.run
+    commit: Any = Driver.commit
+    can_wait: Any = Driver.can_wait
+    held_locks: Any = Driver.held_locks
 
     def turn(self, seconds: float = 0.0) -> None:
         """Advance time and resolve the futures of completed calls."""

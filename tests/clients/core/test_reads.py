@@ -13,7 +13,6 @@ import coterie
 from coterie.bus.codec import Ask
 from coterie.bus.frame import Kind
 from coterie.clients.cache import core as core_cache
-from coterie.clients.cache.cache import AsyncCache
 from coterie.clients.cache.core import (
     CacheClientPlugin,
     WriteRequest,
@@ -269,7 +268,7 @@ def test_keys_that_did_not_fit_are_requested_in_smaller_batches(
     keys each time would take quadratic time."""
     asked: list[int] = []
 
-    async def of_node(cache: AsyncCache, calls: Sequence[Any], *at_once: int) -> list[Result]:
+    async def of_node(channel: object, calls: Sequence[Any], *at_once: int) -> list[Result]:
         asked.append(len(calls))
         if type(calls[0].operation) is Read:
             return [Entry(1, call.operation.key.encode()) for call in calls]
@@ -277,7 +276,7 @@ def test_keys_that_did_not_fit_are_requested_in_smaller_batches(
         fits = [Entry(1, key.encode()) for key in call.operation.keys[:4]]
         return [Entries((*fits, *[None] * (len(call.operation.keys) - 4)))]
 
-    monkeypatch.setattr(AsyncCache, "ask_all", of_node)
+    monkeypatch.setattr("coterie.clients.cache.cache.request_all", of_node)
     cache = coterie.AsyncClient("tcp://127.0.0.1:1").cache("c")
     keys = [f"k{number}" for number in range(22)]
     assert asyncio.run(cache.get_many(keys)) == {key: key.encode() for key in keys}

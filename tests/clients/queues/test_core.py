@@ -14,8 +14,8 @@ from coterie.clients.queues.core.puts import BATCHES_IN_FLIGHT, LINGER_S, WINDOW
 from coterie.clients.queues.core.records import Lease
 from coterie.clients.queues.core.registry import DEADLINES_MIN
 from coterie.clients.queues.core.settlements import STALE
-from coterie.clients.queues.message import settled
-from coterie.clients.queues.queue import AsyncQueue, Queue
+from coterie.clients.queues.inbox import Inbox
+from coterie.clients.queues.message import Message
 from coterie.protocols.errors import NOT_REMEMBERED, Code
 from coterie.protocols.placement.ring import partition_of
 from coterie.protocols.plugin import Failure
@@ -679,14 +679,14 @@ def test_task_done_names_no_message_that_is_anothers(cluster: QueueCluster) -> N
     user = QueueClient(cluster)
     user.put("jobs", b"a", b"b")
     nowhere: Any = None
-    jobs = Queue(nowhere, AsyncQueue(nowhere, "jobs", PLAIN))
-    first, second = jobs._got(got(user, "jobs", 2))
+    jobs = Inbox(nowhere, Message)
+    first, second = jobs.add(got(user, "jobs", 2))
     with pytest.raises(StaleLease):
-        settled(first, first._settling(EXTEND, 1_000_000), STALE)
-    assert jobs._oldest() is first, "its ack may still count"
+        first._on_result(first._request(EXTEND, 1_000_000), STALE)
+    assert jobs.oldest() is first, "its ack may still count"
     with pytest.raises(StaleLease):
-        settled(first, first._settling(ACK), STALE)
-    assert jobs._oldest() is second
+        first._on_result(first._request(ACK), STALE)
+    assert jobs.oldest() is second
 
 
 def test_task_done_names_no_message_of_a_thread_that_has_ended(cluster: QueueCluster) -> None:
@@ -694,13 +694,13 @@ def test_task_done_names_no_message_of_a_thread_that_has_ended(cluster: QueueClu
     user = QueueClient(cluster)
     user.put("jobs", b"a", b"b")
     nowhere: Any = None
-    jobs = Queue(nowhere, AsyncQueue(nowhere, "jobs", PLAIN))
+    jobs = Inbox(nowhere, Message)
     buffer = got(user, "jobs", 2)
     oldest: list[Any] = []
 
     def work(lease: Lease) -> None:
-        jobs._got([lease])
-        oldest.append(jobs._oldest())
+        jobs.add([lease])
+        oldest.append(jobs.oldest())
 
     for lease in buffer:
         thread = threading.Thread(target=work, args=(lease,))

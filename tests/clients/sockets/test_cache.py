@@ -327,7 +327,7 @@ def test_wrong_arguments_are_refused(client: coterie.Client, name: str) -> None:
                 use(bad)
     with pytest.raises(TypeError):
         cache[1] = b"x"  # type: ignore[index]
-    with pytest.raises(TypeError, match="a value is bytes"):
+    with pytest.raises(TypeError, match="a value must be bytes"):
         cache["k"] = "text"
     with pytest.raises(coterie.TooLarge):
         cache["k"] = b"x" * (1024 * 1024 + 1)
@@ -381,7 +381,7 @@ def test_a_write_does_not_wait_for_a_cache_that_was_closed(
 def holders(client: coterie.Client, cache: str, key: str) -> tuple[str, ...]:
     """The cachers that hold a line, as its home knows them."""
     asked = Call("mesi", Inspect(cache, key), key=f"{cache}/{key}")
-    inspected = client._channel.run(lambda: client._impl.cache(cache).ask(asked))
+    inspected = asyncio.run(client._channel.request(asked))
     assert isinstance(inspected, Inspected) and inspected.term
     return inspected.holders
 
@@ -557,7 +557,7 @@ def test_values_that_the_codec_does_not_take(client: coterie.Client, name: str) 
     plain, packed = client.cache(name), client.cache(f"{name}/m", codec="msgpack")
     plain["k"] = b"v"
     assert plain.setdefault("k") == b"v"
-    with pytest.raises(TypeError, match="a value is bytes"):
+    with pytest.raises(TypeError, match="a value must be bytes"):
         plain.setdefault("absent")
     with pytest.raises(TypeError, match="incr"):
         packed.incr("n")

@@ -36,7 +36,7 @@ def test_values_go_in_and_out(cluster: package.LocalCluster, tmp_path: Path, nam
     told = json.loads(cache("get", "--json", name, "k").stdout)
     assert told["value"] == "größer" and str(told["version"]) == first and told["state"] in "MESI"
     refused = cache("set", name, "k", "x", "--if-version", int(first) + 1)
-    assert refused.returncode == 1 and "another version" in refused.stderr
+    assert refused.returncode == 1 and "does not have version" in refused.stderr
     assert cache("set", name, "k", "x", "--if-version", first).returncode == 0
     assert cache("set", name, "t", "x", "--ttl", "3600").returncode == 0
     assert cache("set", name, "t", "x", "--ttl", "1", "--if-version", "1").returncode == 64

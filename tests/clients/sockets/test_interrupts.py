@@ -103,8 +103,8 @@ def test_an_inner_with_leaves_the_lock_to_the_outer_one(
             pass
 
     lock.acquire()
-    for _ in moments(take_it_again, ("__enter__", "__exit__")):
-        assert lock._held[threading.get_ident()] == [lock._present()]
+    for _ in moments(take_it_again, ("call",)):
+        assert lock._impl._held[threading.get_ident()] == [lock._impl._current()]
         assert not other.acquire(blocking=False)
     lock.release()
     assert other.acquire(timeout=DEADLINE_S)
@@ -170,7 +170,7 @@ def test_who_is_interrupted_at_a_condition_has_the_lock(
         inside.set()
         with pytest.raises(KeyboardInterrupt):
             condition.wait()
-        held.append(condition._lock._is_owned())
+        held.append(condition._impl._lock._is_owned())
     thread.join(DEADLINE_S)
     assert held == [True]
 

@@ -659,7 +659,7 @@ def test_a_condition_gives_an_upgraded_lock_back_as_it_was(
         assert grant.mode == "shared"
         lock.upgrade()
         client.condition(lock).wait(0.01)
-        assert lock._present().mode == "exclusive" and not theirs.acquire(False)
+        assert lock._impl._current().mode == "exclusive" and not theirs.acquire(False)
 
     async def wait() -> None:
         async with cluster.async_client() as third:
@@ -668,7 +668,7 @@ def test_a_condition_gives_an_upgraded_lock_back_as_it_was(
                 assert condition.mode == "shared"
                 await lock.upgrade()
                 await third.condition(lock).wait(0.01)
-                assert lock._present().mode == "exclusive" and not theirs.acquire(False)
+                assert lock._current().mode == "exclusive" and not theirs.acquire(False)
 
     asyncio.run(wait())
 
@@ -686,7 +686,7 @@ def test_a_task_that_has_ended_leaves_its_rlock_to_others(
             assert not await lock.locked()
             assert await asyncio.create_task(lock.acquire())
             await client.force_release(name)
-            grant = lock._present()
+            grant = lock._current()
             async with asyncio.timeout(DEADLINE_S):
                 while not grant.lost:
                     await asyncio.sleep(0)
@@ -809,9 +809,9 @@ def test_who_hears_late_that_all_came_to_a_barrier_has_passed(
             assert await task == 0
             assert not await other.barrier(name, 2).broken
 
-    async def hear(method: Callable[[Any], Awaitable[object]], operation: Any) -> object:
+    async def hear(method: Callable[[Any], Awaitable[object]], *args: Any) -> object:
         monkeypatch.undo()
-        return await method(operation)
+        return await method(*args)
 
     asyncio.run(run())
 

@@ -81,7 +81,7 @@ def test_what_cannot_be_placed_is_refused_here(
     counting: coterie.LocalCluster, tallies: Any
 ) -> None:
     with counting.client() as client:
-        with pytest.raises(coterie.CoterieError, match="with the key"):
+        with pytest.raises(coterie.CoterieError, match="pass key="):
             client.call("tallies", tallies.Count("a"))
         with pytest.raises(TypeError, match="key"):
             client.call("tallies", tallies.Count("a"), key=5)  # type: ignore[arg-type]

@@ -125,7 +125,7 @@ while interrupted < 150:
     interrupted += 1
     print(interrupted, flush=True)
 signal.signal(signal.SIGINT, signal.SIG_IGN)
-print("held", len(lock._held), flush=True)
+print("held", len(lock._impl._held), flush=True)
 sys.stdin.readline()
 """
     process = program(cluster, source, name)
@@ -159,12 +159,10 @@ def test_an_interrupt_wherever_python_looks_for_signals(
     def strike(frame: FrameType, event: str, argument: object) -> None:
         nonlocal left
         code = frame.f_code
-        ours = code.co_filename.endswith(
-            ("clients/locks/lock.py", "clients/locks/base.py", "clients/runtime/loop_thread.py")
-        )
+        ours = "/clients/" in code.co_filename
         if event not in ("call", "c_return") or not (ours or "asyncio" in code.co_filename):
             return
-        if event == "call" and code.co_name == ("__exit__" if by == "with" else "release"):
+        if event == "call" and code.co_name == "call":
             return
         left -= 1
         if left == 0:
@@ -191,7 +189,7 @@ def test_an_interrupt_wherever_python_looks_for_signals(
                 pass
             finally:
                 sys.setprofile(None)
-            assert not any(lock._held.values()), moment
+            assert not any(lock._impl._held.values()), moment
             with lock:  # the client is as good as before, and nothing of the name is held
                 assert claims(watcher, name)[0] == 1
     assert moment > 15

@@ -74,7 +74,7 @@ def test_empty_and_full_are_those_of_the_standard_library(
     assert q.empty() and not q.full()
     q.put_nowait(b"a")
     assert q.full() and not q.empty() and q.qsize() == 1
-    with pytest.raises(standard.Full, match="takes no more"):
+    with pytest.raises(standard.Full, match="is full"):
         q.put(b"b")
     with pytest.raises(asyncio.QueueFull):
         q.put_nowait(b"b")

@@ -173,7 +173,7 @@ def test_ls_shows_where_queues_are(queue: Command, client: coterie.Client, name:
 def test_a_full_queue_and_wrong_usage(queue: Command, client: coterie.Client, name: str) -> None:
     client.queue(name, max_length=1).put(b"a")
     full = queue("put", name, "b")
-    assert full.returncode == 75 and b"takes no more" in full.stderr
+    assert full.returncode == 75 and b"is full" in full.stderr
     assert queue("put", name).returncode == 64
     assert queue("put", name, "b", "--header", "x").returncode == 64
     several = queue("put", name, "b", "c", "--dedup-id", "x")

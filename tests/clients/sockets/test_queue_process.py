@@ -145,7 +145,8 @@ def strike(number, frame):
     if armed:
         armed = False
         code = frame.f_code
-        begins = code.co_name in ("__enter__", "__exit__")
+        begins = code.co_name in ("__enter__", "call")
+        begins = begins and isinstance(frame.f_locals["self"], coterie.Message)
         unguarded += begins and frame.f_lineno == code.co_firstlineno
         raise KeyboardInterrupt
 signal.signal(signal.SIGINT, strike)
@@ -192,6 +193,10 @@ def is_message(frame: FrameType) -> bool:
     return isinstance(frame.f_locals.get("self"), coterie.Message)
 
 
+def is_exit(frame: FrameType) -> bool:
+    return frame.f_locals["method"].__name__ == "__aexit__"
+
+
 def is_dropped(frame: FrameType | None) -> bool:
     """True within a `__del__`, out of which nothing is raised."""
     while frame is not None and frame.f_code.co_name != "__del__":
@@ -212,15 +217,11 @@ def test_an_interrupt_wherever_python_looks_for_signals(
     def strike(frame: FrameType, event: str, argument: object) -> None:
         nonlocal left
         file = frame.f_code.co_filename
-        ours = file.endswith(
-            ("clients/runtime/faces.py", "clients/queues/requests.py",
-             "clients/runtime/loop_thread.py",
-             "clients/queues/message.py", "clients/queues/consumer.py"),
-        )  # fmt: skip
+        ours = "/clients/" in file
         if event not in ("call", "c_return") or not ours:
             return
         name = frame.f_code.co_name
-        begins = name in ("__enter__", "__exit__") or (name == "call" and by != "with")
+        begins = name == "__enter__" or (name == "call" and (by != "with" or is_exit(frame)))
         if (event == "call" and begins and is_message(frame)) or is_dropped(frame):
             return  # where nothing can guard it
         left -= 1

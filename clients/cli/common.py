@@ -1,0 +1,119 @@
+"""Exit codes, options, the connection and output formats that commands share."""
+
+from __future__ import annotations
+
+import json
+import math
+import sys
+from base64 import b64encode
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
+
+import click
+
+from ..errors import CoterieError, LockLost, Unavailable
+
+if TYPE_CHECKING:
+    from ..sync import Client
+
+F = TypeVar("F", bound=Callable[..., Any])
+TIMEOUT_S = 5.0
+
+
+class Failed(click.ClickException):
+    """A one-line error. Subclasses set the exit code, following BSD's sysexits."""
+
+
+class WrongUsage(Failed):
+    exit_code = 64
+
+
+class NoQuorum(Failed):
+    exit_code = 69
+
+
+class NotInTime(Failed):
+    exit_code = 75
+
+
+class Lost(Failed):
+    exit_code = 76
+
+
+def standard_input() -> BinaryIO:
+    if sys.stdin is None:
+        raise WrongUsage("standard input is closed: '-' has nothing to read")
+    return sys.stdin.buffer
+
+
+@contextmanager
+def connected(timeout: float = TIMEOUT_S) -> Iterator[Client]:
+    """Yield a client for COTERIE_ENDPOINTS and map its errors to exit codes."""
+    from ..sync import Client
+
+    try:
+        client = Client(timeout=timeout)
+    except ValueError as error:
+        raise WrongUsage(f"COTERIE_ENDPOINTS: {error}") from error
+    with client:
+        try:
+            yield client
+        except Unavailable as error:
+            raise NoQuorum(str(error)) from error
+        except LockLost as error:
+            raise Lost(str(error)) from error
+        except (CoterieError, ValueError, OverflowError) as error:
+            kind = WrongUsage if isinstance(error, (ValueError, OverflowError)) else Failed
+            raise kind(str(error)) from error
+
+
+def json_option(text: str) -> Callable[[F], F]:
+    return click.option("--json", "as_json", is_flag=True, help=text)
+
+
+def _check_timeout(context: click.Context, _: click.Parameter, value: float | None) -> float | None:
+    if value is not None and not (value >= 0 and math.isfinite(value)):
+        raise click.UsageError("--timeout must be a finite number of seconds, 0 or more", context)
+    return value
+
+
+timeout_option = click.option(
+    "--timeout",
+    type=float,
+    metavar="S",
+    callback=_check_timeout,
+    help="Give up after S seconds and exit 75.",
+)
+
+
+def echo_json(value: object) -> None:
+    click.echo(json.dumps(value, ensure_ascii=False))
+
+
+def echo_bytes(data: bytes, newline: bool = False) -> None:
+    """Write `data` unchanged, adding a newline on request or on a terminal."""
+    sys.stdout.buffer.write(data)
+    if newline or sys.stdout.isatty():
+        sys.stdout.buffer.write(b"\n")
+    sys.stdout.flush()
+
+
+def read_argument(text: str) -> bytes:
+    """Return an argument's bytes, or standard input for `-`."""
+    return standard_input().read() if text == "-" else text.encode("utf-8", "surrogateescape")
+
+
+def bytes_field(name: str, content: bytes) -> dict[str, str]:
+    """Return `content` as the JSON field `name`, or as `name_base64` if it is not UTF-8."""
+    try:
+        return {name: content.decode()}
+    except UnicodeDecodeError:
+        return {f"{name}_base64": b64encode(content).decode()}
+
+
+def table(head: tuple[str, ...], rows: Sequence[tuple[str, ...]]) -> None:
+    widths = [max(len(row[column]) for row in (head, *rows)) for column in range(len(head))]
+    for row in (head, *rows):
+        cells = (cell.ljust(width) for cell, width in zip(row, widths, strict=True))
+        click.echo("  ".join(cells).rstrip())

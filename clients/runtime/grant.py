@@ -1,0 +1,163 @@
+"""Grants, and the errors that locks raise.
+
+A grant reads the clock itself, so it detects an expired session without hearing from the cluster.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Callable
+from typing import Any, Literal
+
+import msgspec
+
+from ..core.records import Session, pop_all
+from ..errors import CoterieError, LockLost, SessionExpired, Timeout, result_of, unexpected
+from .clock import now
+
+
+class Grant(msgspec.Struct, frozen=True, eq=False):
+    """One acquisition of a lock or leadership. Immutable and always true.
+
+    Attributes:
+        name: The lock's name.
+        mode: "exclusive" or "shared".
+        token: The fencing token. It increases strictly from one exclusive holder to the next.
+    """
+
+    name: str
+    mode: Literal["exclusive", "shared"]
+    token: int
+    _number: int
+    _session: Session
+    _run_callbacks: Callable[[list[Callable[[], object]]], None]
+    _owner: int = 0
+    """Owner id in the wait-for graph; 0 if the grant is its own owner."""
+    _held_locks: list[Grant] | None = None
+    """The locks its thread or task holds, in order of acquisition, including this one."""
+    _plugin: str = "lock"
+    _ended: list[None] = []
+    """Non-empty once released. Shared with the grant's upgraded and downgraded copies."""
+
+    def __repr__(self) -> str:
+        return f"Grant(name={self.name!r}, mode={self.mode!r}, token={self.token})"
+
+    @property
+    def number(self) -> int:
+        """The claim number shown by `Client.locks`."""
+        return self._number
+
+    @property
+    def plugin(self) -> str:
+        """The issuing plugin: "lock", or "coordination" for an election."""
+        return self._plugin
+
+    @property
+    def lost(self) -> bool:
+        """Whether the session expired or the grant was revoked, by `force_release` or to break a
+        deadlock. Once true, it stays true."""
+        session = self._session
+        if session.is_lost(now()):
+            return True
+        return self._number in session.revoked or self._owner in session.aborted
+
+    def ensure_held(self) -> None:
+        """Raise `LockLost` if the lock was lost or released. Does not contact the cluster."""
+        if self._ended:
+            raise LockLost(
+                f"the lock {self.name!r} was released: what it guards may have another holder; "
+                "take it again"
+            )
+        if self.lost:
+            raise lost_error(self)
+
+    def on_lost(self, callback: Callable[[], object]) -> None:
+        """Call `callback()` when the lock is lost, or now if it already is. A release does not call
+        it.
+
+        `Client` runs it on a worker thread. `AsyncClient` runs it on the loop and accepts a
+        coroutine function.
+        """
+        if self._ended:
+            return
+        session = self._session
+        callbacks = session.watched.setdefault((self._plugin, self._number), (self, []))[1]
+        callbacks.append(callback)
+        if self.lost:  # the driver may already have run the callbacks
+            session.watched.pop((self._plugin, self._number), None)
+            self._run_callbacks(pop_all(callbacks))
+
+
+def end(grant: Grant) -> None:
+    """Mark a grant as released."""
+    grant._ended.append(None)
+
+
+_callback_tasks: set[asyncio.Future[Any]] = set()
+"""Strong references; the loop keeps only weak ones."""
+
+
+def run_callback(callback: Callable[[], object]) -> None:
+    """Run an `on_lost` callback on the loop, as a task if it is a coroutine."""
+    result = callback()
+    if inspect.iscoroutine(result):
+        task = asyncio.ensure_future(result)
+        _callback_tasks.add(task)
+        task.add_done_callback(_callback_tasks.discard)
+
+
+def lost_error(grant: Grant) -> LockLost:
+    session = grant._session
+    if session.lost:
+        reason = "its session has ended: it was not kept alive in time, or its client was closed"
+    elif grant._owner in session.aborted:
+        reason = "its owner was chosen to break a deadlock"
+    else:
+        reason = "it was revoked, by force or to break a deadlock"
+    return LockLost(
+        f"the lock {grant.name!r} is lost: {reason}; "
+        "what it guards may have another holder, so stop using it"
+    )
+
+
+def forced_error(names: str) -> LockLost:
+    """The error for a transaction that lost a lock to `force_release`."""
+    return LockLost(
+        f"the transaction's lock {names!r} was taken by force; "
+        "what it guards may have had another holder, so check the work done under it"
+    )
+
+
+def timeout_error(name: str, timeout: float, leader: str | None) -> Timeout:
+    why = "'coterie locks ls' shows its holder"
+    if leader is None:
+        why = "no leader was found; try 'coterie status'"
+    return Timeout(f"the lock {name!r} was not acquired within {timeout:g} s; {why}")
+
+
+def converted_error(grant: Grant, result: object, timeout: float) -> BaseException:
+    """The error for a failed upgrade or downgrade."""
+    try:
+        result_of(result)
+    except CoterieError as error:
+        if isinstance(error, (SessionExpired, LockLost)):
+            grant._session.take(grant._number)
+            return lost_error(grant)
+        if isinstance(error, Timeout):
+            return Timeout(
+                f"the lock {grant.name!r} was not upgraded in {timeout:g} s; it is still shared"
+            )
+        return error
+    return unexpected(result)
+
+
+def released_error(grant: Grant, result: object) -> BaseException:
+    """The error for an unconfirmed release."""
+    try:
+        result_of(result)
+    except CoterieError as error:
+        if isinstance(error, (SessionExpired, LockLost)):
+            return lost_error(grant)
+        return error
+    return unexpected(result)
