@@ -7,6 +7,7 @@ import inspect
 import queue
 import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -17,6 +18,8 @@ from coterie.clients import errors
 from coterie.clients.cache.requests import all_written, first_failure
 from coterie.protocols.errors import KINDS, Code, definite
 from coterie.protocols.plugin import Failure
+
+from support.processes import until
 
 # Without annotations: names, kinds and defaults are the contract.
 SIGNATURES = {
@@ -188,7 +191,7 @@ def test_what_would_fail_others_with_it_is_refused_where_it_is_given(
         ask(coterie.Client(["tcp://127.0.0.1:1"], timeout=0.1))
 
 
-def test_who_gets_no_lock_for_want_of_a_cluster_is_told_so() -> None:
+def test_a_lock_timeout_reports_a_missing_cluster() -> None:
     with coterie.Client(["tcp://127.0.0.1:1"]) as client:
         lock = client.lock("a", timeout=0.1)
         assert repr(lock) == "<Lock 'a'>"
@@ -255,7 +258,7 @@ def test_a_consumer_that_is_stopped_before_it_begins_ends() -> None:
         assert not joining.is_alive()
 
 
-def test_who_has_no_descriptor_left_for_a_socket_is_told_in_time() -> None:
+def test_running_out_of_descriptors_raises_unavailable() -> None:
     async def run() -> None:
         nodes = ["tcp://127.0.0.1:1", "tcp://127.0.0.1:2"]
         async with coterie.AsyncClient(nodes, timeout=0.1) as client, asyncio.timeout(10):
@@ -284,3 +287,22 @@ def test_closing_ends_what_another_thread_asks_of_all_nodes() -> None:
         asking.join(0.001)
     client.close()
     assert "closed" in str(told.get(timeout=10))
+
+
+@pytest.mark.parametrize("name", coterie.__all__)
+def test_public_classes_and_methods_have_docstrings(name):
+    members = {name: named(name), **vars(named(name))}
+    for key, member in members.items():
+        if key[0] != "_" and (callable(member) or isinstance(member, property)):
+            assert member.__doc__, key
+
+
+@pytest.mark.parametrize("near", [0, 10])
+@pytest.mark.parametrize("method", ["get", "get_many", "delete"])
+def test_close_wakes_a_thread_blocked_in_a_cache_call(method, near):
+    client = coterie.Client(["tcp://127.0.0.1:1"], timeout=20.0)
+    with ThreadPoolExecutor() as pool:
+        call = pool.submit(getattr(client.cache("a", near=near), method), "k")
+        until(lambda: client._driver._in_flight, "the call is in flight")
+        client.close()
+        assert "closed" in str(call.exception(10))

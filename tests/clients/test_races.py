@@ -1,4 +1,4 @@
-"""Threads of one program that meet in a client, each time in the order that hurts: it is forced."""
+"""Races between threads that share a client, with the worst interleaving forced."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def session() -> Session:
     return Session(1, 10.0, 0.0, float("inf"))
 
 
-def test_a_loss_that_is_told_while_somebody_begins_to_watch_is_heard(driver: Driver) -> None:
+def test_a_loss_that_races_with_on_lost_runs_the_callback(driver: Driver) -> None:
     called: list[str] = []
     driver.run_callbacks = lambda callbacks: [callback() for callback in callbacks] and None
     lost = session()
@@ -51,7 +51,7 @@ def test_a_loss_that_is_told_while_somebody_begins_to_watch_is_heard(driver: Dri
     assert called == ["lost"]
 
 
-def test_who_watches_a_lock_that_was_given_back_hears_nothing(driver: Driver) -> None:
+def test_on_lost_ignores_a_released_grant(driver: Driver) -> None:
     held = session()
     grant = Grant("a", "exclusive", 7, 7, held, driver.run_callbacks, 7)
     end(grant)

@@ -1,4 +1,4 @@
-"""What a lock in a program's hands makes of the cluster's answers, without a network."""
+"""How locks handle the cluster's responses, without a network."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_a_deadlock_at_the_end_of_a_wait_is_told_though_the_lock_is_gone() -> No
 
 
 @pytest.mark.parametrize("timeout", [-1, 60.0])
-def test_who_holds_nothing_is_no_victim_to_its_caller(timeout: float) -> None:
+def test_a_deadlock_victim_that_holds_nothing_retries(timeout: float) -> None:
     """It stood between two transactions in a queue, and was the youngest of the circle."""
     cluster = Cluster()
     client, other = CoreClient(cluster), CoreClient(cluster, 2)
@@ -98,7 +98,7 @@ def test_who_holds_nothing_is_no_victim_to_its_caller(timeout: float) -> None:
     assert cluster.locks() == {"a": 1}
 
 
-def test_a_lock_in_a_nest_is_not_had_in_time_though_the_cluster_was_silent() -> None:
+def test_a_nested_lock_times_out_though_the_cluster_was_silent() -> None:
     """What it asked for may be held until the session is surely over; then its time is up."""
     cluster = Cluster()
     client = CoreClient(cluster)

@@ -1,4 +1,4 @@
-"""What a program holds it can let go of, however much is under way at its client."""
+"""Releases are accepted even when the client is at its request limit."""
 
 from __future__ import annotations
 

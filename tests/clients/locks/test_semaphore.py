@@ -98,7 +98,7 @@ def test_a_bounded_semaphore_gives_back_all_or_none(monkeypatch: pytest.MonkeyPa
     assert standing(cluster) == SemaphoreState(True, 5, True, free=3, held=2)
 
 
-def test_a_lost_permit_is_told_who_took_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_lost_permit_raises_in_its_holder(monkeypatch: pytest.MonkeyPatch) -> None:
     """And nobody else: who has a good one gives that back."""
     cluster = Cluster()
     client = CoreClient(cluster, session_ttl=1.0)
@@ -128,7 +128,7 @@ def test_a_lost_permit_is_told_who_took_it(monkeypatch: pytest.MonkeyPatch) -> N
     assert standing(cluster).held == 0
 
 
-def test_a_refused_release_leaves_the_permit_in_hand(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_refused_release_leaves_the_permit_held(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster()
     client = CoreClient(cluster)
     driver: Any = FakeDriver(client)

@@ -427,9 +427,7 @@ def test_a_memoized_function_is_computed_once(
     assert squares[0](3) is not squares[0](3), "decoded anew"
 
 
-def test_exceptions_are_told_to_who_shared_them_and_not_kept(
-    client: coterie.Client, name: str
-) -> None:
+def test_exceptions_are_shared_but_not_cached(client: coterie.Client, name: str) -> None:
     calls: list[int] = []
     begun, go_on = threading.Event(), threading.Event()
 
@@ -492,7 +490,7 @@ def test_memoized_coroutines_share_a_flight(cluster: coterie.LocalCluster, name:
     asyncio.run(test())
 
 
-def test_who_holds_a_lock_that_a_computation_needs_does_not_wait_for_it(
+def test_a_caller_holding_a_lock_that_a_computation_needs_does_not_wait_for_it(
     client: coterie.Client, name: str
 ) -> None:
     """The cluster does not see who waits for a thread of this process; so it would be for ever."""

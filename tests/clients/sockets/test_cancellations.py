@@ -1,4 +1,4 @@
-"""What was given up, and what is asked next; and limits: both clients against real nodes."""
+"""Cancelled requests, the requests that follow them, and limits, against real nodes."""
 
 from __future__ import annotations
 

@@ -148,7 +148,7 @@ def test_a_closed_client_holds_nothing(
 
 
 @pytest.mark.parametrize("kind", ["lock", "rlock"])
-def test_who_is_interrupted_at_a_condition_has_the_lock(
+def test_a_thread_interrupted_at_a_condition_has_the_lock(
     client: coterie.Client, watcher: coterie.Client, name: str, kind: str
 ) -> None:
     """It was notified, and stands in line for the lock."""
@@ -237,3 +237,47 @@ def test_a_signals_handler_may_be_the_first_to_use_a_client(
         assert client.event(name).is_set()
         with client.lock(name) as grant:
             assert not grant.lost
+
+
+def test_an_interrupted_release_gives_back_exactly_one_shared_grant(client, watcher, name):
+    lock = client.lock(name, shared=True)
+
+    def acquire_again():
+        with lock:
+            pass
+
+    with lock as outer:
+        for _ in moments(acquire_again, ("call",)):
+            outer.ensure_held()
+            until(lambda: len(watcher.locks(name)[0].holders) == 1, "only the outer grant is left")
+
+
+def test_an_interrupted_upgrade_leaves_the_lock_shared(client, watcher, name):
+    lock, other, upgraded = client.lock(name, shared=True), watcher.lock(name, shared=True), []
+    with lock:
+        for _ in moments(lambda: upgraded.append(lock.upgrade())):
+            if not upgraded:
+                assert lock._impl._current().mode == "shared"
+                assert other.acquire(timeout=DEADLINE_S)
+                other.release()
+
+
+def test_an_interrupted_leader_resigns(client, watcher, name):
+    def lead():
+        with client.election(name):
+            pass
+
+    for _ in moments(lead, ("call",)):
+        until(lambda: watcher.election(name).leader() is None, "the resignation")
+
+
+def test_simple_blocking_calls_create_no_task(client, name, monkeypatch):
+    cache, queue = client.cache(name), client.queue(name)
+    with monkeypatch.context() as patch:
+        patch.setattr(client._channel.attach(), "create_task", None)
+        with client.lock(name):
+            cache["a"] = b"1"
+            assert cache.get_many("ab") == {"a": cache["a"]}
+            queue.put(b"job")
+            queue.get().ack()
+    assert queue.stats()["acked"] == 1

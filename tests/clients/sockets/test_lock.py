@@ -113,7 +113,7 @@ def test_with_raises_timeout_by_the_locks_own_bound(
     client: coterie.Client, other: coterie.Client, name: str
 ) -> None:
     with client.lock(name):
-        late = pytest.raises(coterie.Timeout, match=r"was not had in 0\.05 s")
+        late = pytest.raises(coterie.Timeout, match=r"was not acquired within 0\.05 s")
         with late, other.lock(name, timeout=0.05):
             pytest.fail("two holders")
         found = info(client, name)
@@ -329,7 +329,7 @@ def test_a_client_is_closed_after_its_loop(cluster: coterie.LocalCluster, name: 
         assert other.lock(name).acquire(timeout=DEADLINE_S)
 
 
-def test_a_condition_ends_for_who_is_cancelled_again_and_again(
+def test_a_condition_ends_for_a_task_cancelled_again_and_again(
     cluster: coterie.LocalCluster, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As anyio does, in each turn until the task has ended."""
@@ -363,7 +363,7 @@ def test_a_condition_ends_for_who_is_cancelled_again_and_again(
     asyncio.run(test())
 
 
-def test_a_client_that_was_forgotten_is_told_of(cluster: coterie.LocalCluster) -> None:
+def test_a_client_that_was_not_closed_warns(cluster: coterie.LocalCluster) -> None:
     client = cluster.client()
     runner = client._channel
     client.locks()
@@ -372,7 +372,7 @@ def test_a_client_that_was_forgotten_is_told_of(cluster: coterie.LocalCluster) -
     runner.close()
 
 
-def test_who_watches_ends_with_the_client(cluster: coterie.LocalCluster, name: str) -> None:
+def test_a_watch_ends_with_the_client(cluster: coterie.LocalCluster, name: str) -> None:
     with cluster.client() as client, cluster.client() as other:
         events = client.watch_locks(name)
         assert other.lock(name).acquire()
@@ -385,7 +385,7 @@ def test_who_watches_ends_with_the_client(cluster: coterie.LocalCluster, name: s
             next(iter(client.watch_locks(name)))
 
 
-def test_status_tells_who_leads(cluster: coterie.LocalCluster, client: coterie.Client) -> None:
+def test_status_names_the_leader(cluster: coterie.LocalCluster, client: coterie.Client) -> None:
     status = client.status()
     assert status["leader"] == f"node{cluster.leader() + 1}"
     assert [node["answers"] for node in status["nodes"]] == [True] * 3

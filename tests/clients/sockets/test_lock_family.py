@@ -197,7 +197,7 @@ with coterie.Client() as c:
 """
 
 
-def test_two_programs_in_a_circle(cluster: coterie.LocalCluster, name: str) -> None:
+def test_two_programs_in_a_cycle(cluster: coterie.LocalCluster, name: str) -> None:
     environment = {**os.environ, "COTERIE_ENDPOINTS": ",".join(cluster.endpoints)}
     programs = [
         subprocess.Popen(
@@ -312,7 +312,7 @@ def test_a_lock_taken_away_is_lost(
 ) -> None:
     told = threading.Event()
     lock = client.lock(name)
-    with pytest.raises(coterie.LockLost, match="taken away"), lock as grant:
+    with pytest.raises(coterie.LockLost, match="revoked"), lock as grant:
         grant.on_lost(told.set)
         assert other.force_release(name) is True
         assert told.wait(DEADLINE_S) and grant.lost
@@ -455,7 +455,7 @@ def test_a_client_begun_while_no_descriptor_was_left_recovers(
         assert client.lock(name).acquire()
 
 
-def test_wrong_arguments_are_told_at_once(client: coterie.Client, name: str) -> None:
+def test_wrong_arguments_raise_at_once(client: coterie.Client, name: str) -> None:
     """Also those of which only the loop's thread comes to know."""
     with pytest.raises(TypeError):
         client.semaphore(name).acquire(block=False)  # type: ignore[call-arg]
@@ -481,7 +481,7 @@ def test_watching_tells_what_happens(
         assert (seen.kind, seen.name, seen.token) == ("granted", f"{name}/b", grant.token)
 
 
-def test_who_watches_ends_with_the_client(cluster: coterie.LocalCluster, name: str) -> None:
+def test_a_watch_ends_with_the_client(cluster: coterie.LocalCluster, name: str) -> None:
     """Also if nothing ever happened."""
     client = cluster.client()
     events = client.watch_locks(name)
@@ -518,7 +518,7 @@ def test_an_election_has_one_leader_and_is_observed(
         election.resign()
 
 
-def test_who_lost_an_election_does_not_resign_for_who_won_it_since(
+def test_a_deposed_leader_does_not_resign_for_its_successor(
     cluster: coterie.LocalCluster, name: str
 ) -> None:
     """Two tasks stand by the same object."""
@@ -546,7 +546,7 @@ def test_who_lost_an_election_does_not_resign_for_who_won_it_since(
     asyncio.run(run())
 
 
-def test_a_notification_of_who_gives_up_goes_to_another(
+def test_a_notification_of_a_cancelled_waiter_goes_to_another(
     cluster: coterie.LocalCluster, name: str
 ) -> None:
     async def run() -> None:
@@ -577,7 +577,7 @@ def test_a_notification_of_who_gives_up_goes_to_another(
 def test_a_barrier_breaks_though_the_cluster_was_silent_when_time_was_up(
     cluster: coterie.LocalCluster, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def silent(state: object) -> None:
+    async def silent(*args: object) -> None:
         raise coterie.Unavailable("nobody answers")
 
     async def run() -> None:
@@ -613,7 +613,7 @@ def test_a_permit_goes_with_its_session(
     assert ours.acquire(timeout=DEADLINE_S)
 
 
-def test_who_waited_for_an_event_is_woken_though_it_is_cleared_at_once(
+def test_an_event_waiter_is_woken_though_it_is_cleared_at_once(
     client: coterie.Client, name: str
 ) -> None:
     event = client.event(name)
@@ -776,20 +776,20 @@ def test_a_wait_interrupted_after_it_released_has_the_lock(
     client: coterie.Client, name: str, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lock = getattr(client, kind)(name)
-    condition, release = client.condition(lock), lock.release
+    condition, release = client.condition(lock), lock._impl.release
 
-    def interrupted() -> None:
+    async def interrupted() -> None:
         monkeypatch.undo()
-        release()
+        await release()
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt), condition:
-        monkeypatch.setattr(lock, "release", interrupted)
+        monkeypatch.setattr(lock._impl, "release", interrupted)
         condition.wait()
     assert client.locks(name) == []
 
 
-def test_who_hears_late_that_all_came_to_a_barrier_has_passed(
+def test_a_late_barrier_notification_still_passes(
     cluster: coterie.LocalCluster, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its time is up meanwhile: it neither fails nor breaks the next round."""

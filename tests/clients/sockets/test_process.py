@@ -297,7 +297,7 @@ def test_a_blocked_program_thread_loses_nothing(
         assert claims(watcher, name) == (1, 0)
 
 
-def test_a_loss_is_told_and_raised(
+def test_a_loss_is_reported_and_raised(
     whole: coterie.LocalCluster, watcher: coterie.Client, name: str
 ) -> None:
     told = threading.Event()

@@ -640,7 +640,7 @@ def test_a_task_that_waited_for_a_cancelled_one_has_failed(
     assert isinstance(told[0]["exception"], asyncio.CancelledError)
 
 
-def test_two_who_configure_at_once_lose_nothing(q: coterie.Queue) -> None:
+def test_two_clients_that_configure_at_once_lose_nothing(q: coterie.Queue) -> None:
     def change(name: str) -> None:
         for number in range(1, 21):
             q.configure(**{name: number})
