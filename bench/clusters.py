@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import click
 import msgspec
 
+from ..clients.cli.common import NoQuorum
 from ..clients.errors import Unavailable
 from ..nodes.admin.probe import NodeProbe
 from ..nodes.admin.status import collect
@@ -23,12 +24,6 @@ ANSWER_S = 1.0
 NODES = 3
 WAIT_S = 60.0
 """A benchmark fails if recovery or catching up takes longer."""
-
-
-class NoQuorum(click.ClickException):
-    """There is no leader. The exit code is EX_UNAVAILABLE."""
-
-    exit_code = 69
 
 
 @contextlib.contextmanager

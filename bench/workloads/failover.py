@@ -19,6 +19,7 @@ import msgspec
 
 from ...clients.aio import AsyncClient
 from ...clients.cache.core import partition_key
+from ...clients.cli.common import NoQuorum
 from ...nodes.admin.administration import Administration
 from ...nodes.admin.probe import NodeProbe, located
 from ...nodes.local.cluster import LocalCluster
@@ -26,7 +27,7 @@ from ...protocols.placement.ring import partition_of
 from ...protocols.plugin import CONTROL, GroupId
 from ...protocols.session.messages import Locate
 from .. import options
-from ..clusters import NODES, WAIT_S, NoQuorum, caught_up, temporary_cluster
+from ..clusters import NODES, WAIT_S, caught_up, temporary_cluster
 
 POLL_S = 0.002
 """Polling interval for the new leader."""

@@ -20,7 +20,7 @@ from collections.abc import (
 from typing import Any, TypeVar
 
 from ...protocols.mesi import messages as mesi
-from ...protocols.mesi.eviction import Line, Shelf
+from ...protocols.mesi.eviction import Line, LruCache
 from ..arguments import check_name
 from ..codecs import Codec, encoder_of
 from ..core.core import Call
@@ -71,7 +71,7 @@ class AsyncCache:
         self._near = near
         self._bounded = consistency == "bounded"
         self._encoder = encoder_of(codec)
-        self._shelf: Shelf | None = None
+        self._lru: LruCache | None = None
         self._hit: Callable[[mesi.Name], Line | None] | None = None
         """Thread-safe near-cache lookup, set once the near cache is open."""
         self._memoizer = AsyncMemoizer(self, self._encoder, channel)
@@ -224,15 +224,15 @@ class AsyncCache:
 
     def _near_is_closed(self) -> bool:
         """Whether the near cache was never opened, or was evicted to make room for others."""
-        return self._shelf is None or not self._shelf.capacity
+        return self._lru is None or not self._lru.capacity
 
     @on_loop()
     async def _open_near(self) -> None:
         driver = self._channel.driver
         driver.attach()
-        shelf = driver.caches().shelf(self.name, self._near)
-        self._hit = shelf.hit_bounded if self._bounded else shelf.hit
-        self._shelf = shelf  # last: other threads take it to mean that `_hit` is set
+        lru = driver.caches().open_lru(self.name, self._near)
+        self._hit = lru.hit_bounded if self._bounded else lru.hit
+        self._lru = lru  # last: other threads take it to mean that `_hit` is set
 
     def _write_call(self, operation: Any) -> Call:
         check_name(operation.key, "cache key")
@@ -266,8 +266,8 @@ class AsyncCache:
         if line.value is None or not line.version:
             raise KeyError(key)
         state = line.state
-        if isinstance(line, Line) and self._shelf is not None:
-            state = self._shelf.state((self.name, key))
+        if isinstance(line, Line) and self._lru is not None:
+            state = self._lru.state((self.name, key))
         return Entry(self._value_of(line), line.version, state)
 
     def _lookup(self, key: str) -> Call | Line:

@@ -17,7 +17,7 @@ import msgspec
 
 from ...protocols.errors import Code
 from ...protocols.mesi.cacher import SILENT, Cacher
-from ...protocols.mesi.eviction import Shelf
+from ...protocols.mesi.eviction import LruCache
 from ...protocols.mesi.messages import (
     READS_MAX,
     Add,
@@ -43,7 +43,7 @@ PLUGIN = "mesi"
 RETRIED_BY_CACHER = (Code.NOT_LEADER, Code.LEADER_LOST, Code.UNKNOWN_GROUP, Code.BUSY)
 """The cacher itself retries after these failures."""
 
-SHELVES_MAX = 1_000
+NEAR_CACHES_MAX = 1_000
 """Only this many recently opened caches keep a near cache. Some programs open one per user."""
 
 
@@ -73,25 +73,25 @@ class CacheClientPlugin:
         self._reads = NodeReads(core, PLUGIN, endpoints, source, timeout_s)
         self.cacher: Cacher | None = None
         """Created with the first near cache."""
-        self._shelves: dict[str, Shelf] = {}
+        self._lrus: dict[str, LruCache] = {}
         core.subscriptions.listen(PLUGIN, self._on_published)
 
-    def shelf(self, cache: str, lines: int) -> Shelf:
+    def open_lru(self, cache: str, lines: int) -> LruCache:
         """Return a cache's near cache, with space for at least `lines`. Its capacity drops to 0 if
         it is evicted."""
         if self.cacher is None:
             name = str(self._core.client)
             self.cacher = Cacher(name, self._clock, self._group_of, self._timeout_s)
         self._core.subscriptions.topics[topic(cache)] = None
-        self._shelves.pop(cache, None)
-        shelf = self._shelves[cache] = self.cacher.shelf(cache, lines)
-        if len(self._shelves) > SHELVES_MAX:
-            busy = self.cacher.under_way()
-            idle = (one for one in self._shelves if one not in busy and one != cache)
-            for oldest in list(islice(idle, len(self._shelves) - SHELVES_MAX)):
-                self.cacher.unshelve(oldest)
-                del self._shelves[oldest], self._core.subscriptions.topics[topic(oldest)]
-        return shelf
+        self._lrus.pop(cache, None)
+        lru = self._lrus[cache] = self.cacher.open_lru(cache, lines)
+        if len(self._lrus) > NEAR_CACHES_MAX:
+            busy = self.cacher.busy_caches()
+            idle = (one for one in self._lrus if one not in busy and one != cache)
+            for oldest in list(islice(idle, len(self._lrus) - NEAR_CACHES_MAX)):
+                self.cacher.remove_lru(oldest)
+                del self._lrus[oldest], self._core.subscriptions.topics[topic(oldest)]
+        return lru
 
     def _group_of(self, name: Name) -> GroupId:
         return self._core.group_of(partition_key(name))
@@ -250,8 +250,8 @@ class CacheClientPlugin:
     def forget(self) -> None:
         """Drop all lines locally, so that no thread can read them."""
         if self.cacher is not None:
-            for shelf in self._shelves.values():
-                shelf.lines.clear()
+            for lru in self._lrus.values():
+                lru.lines.clear()
             self.cacher.drop()
 
 

@@ -69,7 +69,7 @@ class Line:
         self.used = False
 
 
-class Shelf:
+class LruCache:
     """Holds at most `capacity` lines and evicts the least recently used."""
 
     def __init__(self, capacity: int, clock: Callable[[], float]) -> None:
@@ -194,7 +194,7 @@ class Shelf:
         assert len(self.lines) <= max(0, self.capacity), "the capacity is exact"
 
 
-class Sieve(Shelf):
+class Sieve(LruCache):
     """SIEVE eviction (Zhang et al., NSDI 2024), which drops lines read only once early.
 
     A hand sweeps from oldest to newest and evicts the first line not used since its last pass.
@@ -248,4 +248,4 @@ class Sieve(Shelf):
         assert len(self.lines) == len(self._ahead) + len(self._behind)
 
 
-SHELVES: dict[Eviction, type[Shelf]] = {"lru": Shelf, "sieve": Sieve}
+POLICIES: dict[Eviction, type[LruCache]] = {"lru": LruCache, "sieve": Sieve}

@@ -98,8 +98,8 @@ class MesiPlugin:
         # A new name on every start, so that grants to an earlier process are ignored.
         name = f"{port.node}.{port.random.getrandbits(48):012x}"
         self.cacher = Cacher(name, port.clock, self._group_of, READ_TIMEOUT_S)
-        self.shelf = self.cacher.shelf("", self._lines, self._eviction)
-        self._reads = NodeReads(self.cacher, self.shelf, self._replies)
+        self.lru = self.cacher.open_lru("", self._lines, self._eviction)
+        self._reads = NodeReads(self.cacher, self.lru, self._replies)
         self._routes = Routes(port)
 
     def machine(self, group: GroupId) -> CacheMachine | None:
@@ -145,7 +145,7 @@ class MesiPlugin:
             if result is not None:
                 positions.append(position)
                 results.append(result)
-        if entries * self.shelf.longest > ANSWERS_BYTES:  # Always measuring would double the cost.
+        if entries * self.lru.longest > ANSWERS_BYTES:  # Always measuring would double the cost.
             results = answers(results, lambda result: result)
         if len(positions) == len(request.operations):
             self.port.reply(request, results)
@@ -176,9 +176,9 @@ class MesiPlugin:
 
     def _inspect(self, operation: Any) -> Inspected:
         name = (operation.cache, operation.key)
-        line = self.shelf.lines.get(name)
+        line = self.lru.lines.get(name)
         version = line.version if line is not None else 0
-        state = self.shelf.state(name)
+        state = self.lru.state(name)
         home = self.homes.get(self._group_of(name))
         if home is None:
             return Inspected(self.port.node, state, version)

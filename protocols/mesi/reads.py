@@ -11,7 +11,7 @@ from typing import Any
 
 from ..plugin import Failure, Request, Result
 from .cacher import Cacher
-from .eviction import Line, Shelf
+from .eviction import Line, LruCache
 from .messages import Entries, Entry, Name, Read, ReadMany
 from .replies import Replies
 from .validation import validate
@@ -42,15 +42,15 @@ class PendingReadMany:
 class NodeReads:
     """Registers with the cacher as (request, position) or (`PendingReadMany`, index)."""
 
-    def __init__(self, cacher: Cacher, shelf: Shelf, replies: Replies) -> None:
+    def __init__(self, cacher: Cacher, lru: LruCache, replies: Replies) -> None:
         self._cacher = cacher
-        self._shelf = shelf
+        self._lru = lru
         self._replies = replies
 
     def read(self, request: Request, position: int, read: Read, now: float) -> Result | None:
         """Return the result of a hit. A miss returns None and is answered later."""
         name = (read.cache, read.key)
-        line = self._shelf.hit_bounded(name) if read.bounded else self._shelf.hit(name)
+        line = self._lru.hit_bounded(name) if read.bounded else self._lru.hit(name)
         if line is not None:
             return Entry(line.version, line.value or b"", line.state)
         failure = validate(read)
@@ -66,7 +66,7 @@ class NodeReads:
         if failure is not None:
             return failure
         hit: Callable[[Name], Line | None]
-        hit = self._shelf.hit_bounded if read.bounded else self._shelf.hit
+        hit = self._lru.hit_bounded if read.bounded else self._lru.hit
         cache, many = read.cache, PendingReadMany(request, position, len(read.keys))
         for place, key in enumerate(read.keys):
             line = hit((cache, key))

@@ -12,7 +12,7 @@ import pytest
 
 from coterie.protocols.mesi.cacher.fetches import Flight
 from coterie.protocols.mesi.cacher.invalidation import Invalidator
-from coterie.protocols.mesi.eviction import Shelf
+from coterie.protocols.mesi.eviction import LruCache
 from coterie.protocols.mesi.home.directory import Directory
 from coterie.protocols.mesi.home.home import Home
 from coterie.protocols.mesi.home.writes import WriteBatch
@@ -51,7 +51,7 @@ def no_wait(patch: pytest.MonkeyPatch) -> None:
 
 def no_lease(patch: pytest.MonkeyPatch) -> None:
     """A line is used for ever."""
-    patch.setattr(Shelf, "hit", lambda self, name: self.lines.get(name))
+    patch.setattr(LruCache, "hit", lambda self, name: self.lines.get(name))
 
 
 def no_silence(patch: pytest.MonkeyPatch) -> None:

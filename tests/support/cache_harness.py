@@ -135,7 +135,7 @@ class Reader:
     def __init__(self, harness: CacheHarness, name: str, capacity: int = 100) -> None:
         self.harness = harness
         self.cacher = Cacher(name, harness.clock, harness.group_of)
-        self.shelf = self.cacher.shelf("", capacity)
+        self.lru = self.cacher.open_lru("", capacity)
         harness.believes[name] = harness.term
 
     @property
@@ -250,7 +250,7 @@ class CacheHarness:
     def read(self, reader: str, key: str = "k", *, bounded: bool = False) -> Entry | None:
         """A read begins; its answer, if it is a hit."""
         one, name = self.readers[reader], (CACHE, key)
-        line = one.shelf.hit_bounded(name) if bounded else one.shelf.hit(name)
+        line = one.lru.hit_bounded(name) if bounded else one.lru.hit(name)
         known = self.known.get(name, 0)
         waiter = (name, reader, known, bounded)
         if line is None:
@@ -496,7 +496,7 @@ class CacheHarness:
 
     def _check_stored(self, one: Reader) -> None:
         """What is read under the present home is what the store has, unless it is being written."""
-        for name, line in one.shelf.lines.items():
+        for name, line in one.lru.lines.items():
             busy = name in self.home.writes.batches or (name[0], "") in self.home.writes.batches
             if busy or line.lease.term != self.term or self.now >= line.lease.until:
                 continue
@@ -508,7 +508,7 @@ class CacheHarness:
 
     def _check_recorded(self, one: Reader) -> None:
         """Whoever reads a line is recorded for it."""
-        for name, line in one.shelf.lines.items():
+        for name, line in one.lru.lines.items():
             home = self.peek_home(line.lease.term)
             if home is None or self.now >= line.lease.until:
                 continue

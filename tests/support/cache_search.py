@@ -427,7 +427,7 @@ class Space:
         one.harness = self.harness
         one.cacher = Cacher.__new__(Cacher)
         one.cacher.__dict__.update(pickle.loads(part[0])[0], counts=defaultdict(int))  # noqa: S301
-        one.shelf = one.cacher.shelf("")
+        one.lru = one.cacher.open_lru("")
         return one
 
 

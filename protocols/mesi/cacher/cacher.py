@@ -4,7 +4,7 @@ A line is used only while the lease of the term and session that granted it is v
 from when the request was sent. Lost messages are retried under a new number.
 
 There is no I/O here. The driver reports events (`read`, `granted`, `invalidated`), then collects
-messages from `flush` and results from `answered`. Hits bypass the cacher: see `Shelf.hit`.
+messages from `flush` and results from `answered`. Hits bypass the cacher: see `LruCache.hit`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any
 
 from ...errors import Code
 from ...plugin import Failure, Result
-from ..eviction import CAUSES, FOREVER, Eviction, Lease, Line, Shelf
+from ..eviction import CAUSES, FOREVER, Eviction, Lease, Line, LruCache
 from ..messages import (
     EXCLUSIVE,
     GLANCE,
@@ -88,15 +88,17 @@ class Cacher:
         self._scan_at = FOREVER
         self._sample_at = -FOREVER
 
-    def shelf(self, cache: str = "", capacity: int = 100, eviction: Eviction = "lru") -> Shelf:
+    def open_lru(
+        self, cache: str = "", capacity: int = 100, eviction: Eviction = "lru"
+    ) -> LruCache:
         """Open a cache's lines. The first eviction policy and the largest capacity win."""
         return self.lines.open(cache, capacity, eviction)
 
-    def unshelve(self, cache: str) -> None:
+    def remove_lru(self, cache: str) -> None:
         """Drop all lines of a cache that has no fetch or write in flight."""
         self.lines.remove(cache)
 
-    def under_way(self) -> set[str]:
+    def busy_caches(self) -> set[str]:
         """Return the caches with a fetch or write in flight."""
         return {name[0] for name in self.writes} | {name[0] for name, _ in self.flights}
 
@@ -139,7 +141,7 @@ class Cacher:
         self, name: Name, number: int, group: int, result: object, value: bytes, ttl_us: int
     ) -> None:
         """End an answered or abandoned write. Cache the value if the home granted the line."""
-        writing, shelf = self.invalidator.end_write(name), self.lines.of(name)
+        writing, lru = self.invalidator.end_write(name), self.lines.of(name)
         if type(result) is not Written or not result.term or number != writing.number:
             return
         lease, sent = self._lease(group, result.term, result.session), self._sent.get(number)
@@ -149,7 +151,7 @@ class Cacher:
         until = sent + ttl_us * TTL_SHARE / 1e6 if ttl_us else FOREVER
         fresh_until = min(until, sent + BOUNDED_S)
         version = result.version
-        shelf.put(name, Line(value, version, version, EXCLUSIVE, lease, until, fresh_until))
+        lru.put(name, Line(value, version, version, EXCLUSIVE, lease, until, fresh_until))
 
     # Messages from homes
 
@@ -258,12 +260,12 @@ class Cacher:
     # Samples
 
     def _take_samples(self, now: float) -> None:
-        for shelf in self.lines.by_cache.values():
-            if shelf.samples:
+        for lru in self.lines.by_cache.values():
+            if lru.samples:
                 self._sample_at = now + SAMPLE_S
-                samples, shelf.samples = shelf.samples, []
+                samples, lru.samples = lru.samples, []
                 for name, line in samples:
-                    held = shelf.lines.get(name) is line and line.lease.term
+                    held = lru.lines.get(name) is line and line.lease.term
                     if held and (name, SAMPLE) not in self.flights:
                         flight = self.fetches.start(name, SAMPLE)
                         if flight is not None:

@@ -42,10 +42,10 @@ class Invalidator:
     def invalidate(self, group: int, name: Name, floor: int, acknowledge: bool) -> None:
         """Drop the line if it is older than `floor`. An empty key means the whole cache."""
         if name[1]:
-            shelf = self._lines.find(name[0])
-            line = shelf.lines.get(name) if shelf is not None else None
-            if shelf is not None and line is not None and line.as_of < floor:
-                shelf.drop(name, COHERENCE)
+            lru = self._lines.find(name[0])
+            line = lru.lines.get(name) if lru is not None else None
+            if lru is not None and line is not None and line.as_of < floor:
+                lru.drop(name, COHERENCE)
             self._raise_floor(name, floor)
         else:
             self._invalidate_cache(group, name[0], floor)
@@ -57,24 +57,24 @@ class Invalidator:
         return [(*name, floor) for name, floor in self.acks.pop(group, {}).items()]
 
     def begin_write(self, name: Name, number: int) -> None:
-        shelf = self._lines.of(name)
+        lru = self._lines.of(name)
         own = self.writes.get(name)
         if own is None:
             own = self.writes[name] = OwnWrites()
-        shelf.drop(name, COHERENCE)
+        lru.drop(name, COHERENCE)
         own.count += 1
         own.number = number
-        shelf.writing[name] = own.count
+        lru.writing[name] = own.count
         self._fetches.overtake(name, barrier=number)
 
     def end_write(self, name: Name) -> OwnWrites:
-        own, shelf = self.writes[name], self._lines.of(name)
+        own, lru = self.writes[name], self._lines.of(name)
         own.count -= 1
         if own.count:
-            shelf.writing[name] = own.count
+            lru.writing[name] = own.count
         else:
             del self.writes[name]
-            shelf.writing.pop(name, None)  # The write may predate this LRU cache.
+            lru.writing.pop(name, None)  # The write may predate this LRU cache.
         return own
 
     def _raise_floor(self, name: Name, floor: int) -> None:
@@ -84,11 +84,11 @@ class Invalidator:
             own.floor = max(own.floor, floor)
 
     def _invalidate_cache(self, group: int, cache: str, floor: int) -> None:
-        shelf = self._lines.find(cache)
-        if shelf is not None:
-            for name, line in list(shelf.lines.items()):  # An atomic copy: hits reorder it.
+        lru = self._lines.find(cache)
+        if lru is not None:
+            for name, line in list(lru.lines.items()):  # An atomic copy: hits reorder it.
                 if name[0] == cache and line.as_of < floor and self._group_of(name) == group:
-                    shelf.drop(name, COHERENCE)
+                    lru.drop(name, COHERENCE)
         for name in [name for name, _ in self._fetches.flights] + list(self.writes):
             if name[0] == cache and self._group_of(name) == group:
                 self._raise_floor(name, floor)

@@ -222,7 +222,7 @@ def test_a_write_near_that_is_answered_after_the_client_closed_reaches_its_calle
     """Even when the call limit prevents releasing the leases."""
     client = Reader()
     client.core._on_leaders(NODES[0], [(1, 5, 1_000_000)], 1, client.now)
-    client.caches.shelf("c", 10)
+    client.caches.open_lru("c", 10)
     name = ("c", "key")
     write = WriteRequest(operation=Set(*name, b"v"), name=name, key=partition_key(name))
     client.caches.submit(write, client.now)
@@ -238,25 +238,25 @@ def test_a_write_near_that_is_answered_after_the_client_closed_reaches_its_calle
 
 
 def test_only_so_many_caches_have_near_lines(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(core_cache, "SHELVES_MAX", 2)
+    monkeypatch.setattr(core_cache, "NEAR_CACHES_MAX", 2)
     client = Reader()
     caches = client.caches
-    first, second = caches.shelf("a", 10), caches.shelf("b", 10)
+    first, second = caches.open_lru("a", 10), caches.open_lru("b", 10)
     caches.submit(near_read(("a", "key"), False), client.now)
-    caches.shelf("c", 10)
+    caches.open_lru("c", 10)
     assert (first.capacity, second.capacity) == (10, 0), "what is under way is not disturbed"
-    caches.shelf("a", 10)
-    caches.shelf("d", 10)
+    caches.open_lru("a", 10)
+    caches.open_lru("d", 10)
     assert list(client.core.subscriptions.topics) == [topic("a"), topic("d")]
     assert caches.cacher is not None and caches.cacher.status()["capacity"] == 20
 
 
 def test_a_write_outlives_its_near_cache(monkeypatch: pytest.MonkeyPatch) -> None:
     cacher = Cacher("me", lambda: 0.0, lambda name: 1)
-    cacher.shelf("a", 10)
-    cacher.unshelve("a")
+    cacher.open_lru("a", 10)
+    cacher.remove_lru("a")
     number = cacher.begin_write(("a", "k"), 0.0)
-    cacher.shelf("a", 10)
+    cacher.open_lru("a", 10)
     cacher.end_write(("a", "k"), number, 1, None, b"", 0)
     assert not cacher.writes
 

@@ -224,14 +224,14 @@ def test_one_near_cache_per_name_of_the_largest_size(client: coterie.Client, nam
     small.set_many({f"k{number}": b"v" for number in range(40)})
     for cache in (small, large, small):
         cache.get_many([f"k{number}" for number in range(40)])
-    shelf = client._driver.caches().shelf(name, 1)
-    assert shelf.capacity == 30 and len(shelf.lines) == 30
+    lru = client._driver.caches().open_lru(name, 1)
+    assert lru.capacity == 30 and len(lru.lines) == 30
 
 
 def test_a_cache_that_had_to_make_room_is_near_again_when_it_is_used(
     client: coterie.Client, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(core_cache, "SHELVES_MAX", 2)
+    monkeypatch.setattr(core_cache, "NEAR_CACHES_MAX", 2)
     caches = [client.cache(f"{name}/{number}", near=10) for number in range(3)]
     for cache in (*caches, caches[0]):
         cache["k"] = b"v"

@@ -168,7 +168,7 @@ def test_a_cluster_keeps_its_values_in_one_place(redis: RedisServer, tmp_path: P
     with coterie.LocalCluster(1, data_dir=tmp_path) as cluster, cluster.client() as client:
         client.cache("c")["k"] = b"embedded"
     with (
-        pytest.raises(coterie.Unavailable, match="give every node of it the same --store"),
+        pytest.raises(coterie.Unavailable, match="give every node the same --store"),
         coterie.LocalCluster(1, data_dir=tmp_path, store=redis.url),
     ):
         pass

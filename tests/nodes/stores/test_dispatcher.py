@@ -178,7 +178,7 @@ def test_a_store_exception_becomes_a_typed_failure(caplog: pytest.LogCaptureFixt
         driver.ask("defect")
         [failure] = await driver.ended(1)
         assert failure.code is Code.STORE_UNSURE
-        assert "a defect of the store" in caplog.text
+        assert "unexpected error in the store client" in caplog.text
 
     run(test)
 

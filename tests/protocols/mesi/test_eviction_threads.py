@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from coterie.protocols.mesi.eviction import SHELVES, Eviction, Lease, Line
+from coterie.protocols.mesi.eviction import POLICIES, Eviction, Lease, Line
 
 FOREVER = float("inf")
 
@@ -21,9 +21,9 @@ def switching() -> object:
     sys.setswitchinterval(before)
 
 
-@pytest.mark.parametrize("eviction", SHELVES)
+@pytest.mark.parametrize("eviction", POLICIES)
 def test_hits_add_up_and_nothing_breaks(switching: object, eviction: Eviction) -> None:
-    shelf, lease = SHELVES[eviction](8, lambda: 0.0), Lease(1, 1, 1, FOREVER)
+    lru, lease = POLICIES[eviction](8, lambda: 0.0), Lease(1, 1, 1, FOREVER)
     ended = threading.Event()
     found = [0] * 6
     errors: list[BaseException] = []
@@ -32,7 +32,7 @@ def test_hits_add_up_and_nothing_breaks(switching: object, eviction: Eviction) -
         try:
             while not ended.is_set():
                 for number in range(16):
-                    found[place] += shelf.hit(("c", f"k{number}")) is not None
+                    found[place] += lru.hit(("c", f"k{number}")) is not None
         except BaseException as error:
             errors.append(error)
 
@@ -41,14 +41,14 @@ def test_hits_add_up_and_nothing_breaks(switching: object, eviction: Eviction) -
         thread.start()
     for number in range(20_000):
         name = ("c", f"k{number % 16}")
-        shelf.put(name, Line(b"v", number, number, "S", lease, FOREVER, 0.0))
+        lru.put(name, Line(b"v", number, number, "S", lease, FOREVER, 0.0))
         if number % 5 == 0:
-            shelf.drop(name, "coherence")
-        shelf.by_state()
-        assert len(shelf.lines) <= 8
+            lru.drop(name, "coherence")
+        lru.by_state()
+        assert len(lru.lines) <= 8
     ended.set()
     for thread in threads:
         thread.join()
-    assert errors == [] and shelf.hits == sum(found) > 0
-    assert lease.lines == len(shelf.lines)
-    shelf.check()
+    assert errors == [] and lru.hits == sum(found) > 0
+    assert lease.lines == len(lru.lines)
+    lru.check()

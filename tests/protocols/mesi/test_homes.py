@@ -91,7 +91,7 @@ def test_sampling_is_rate_limited() -> None:
 
     def compared() -> int:
         for _ in range(SAMPLE_EVERY):
-            assert one.shelf.hit((CACHE, "k")) is not None
+            assert one.lru.hit((CACHE, "k")) is not None
         harness.turn_of(one)
         harness.run()
         return one.cacher.counts["sampled"]

@@ -102,11 +102,11 @@ def test_a_late_invalidation_spares_a_line_fetched_since() -> None:
 
 def test_invalidating_an_uncached_line_leaves_no_state() -> None:
     reader = Reader(CacheHarness(()), "a")
-    before = len(reader.shelf.lines), len(reader.cacher.flights), len(reader.cacher.writes)
+    before = len(reader.lru.lines), len(reader.cacher.flights), len(reader.cacher.writes)
     for key in ("x", ""):
         message = Invalidate(GROUP, 1, "unheard of", ((key, 5, ("a",)),))
         reader.cacher.invalidated(message)
-    after = len(reader.shelf.lines), len(reader.cacher.flights), len(reader.cacher.writes)
+    after = len(reader.lru.lines), len(reader.cacher.flights), len(reader.cacher.writes)
     assert before == after == (0, 0, 0) and list(reader.cacher.lines.by_cache) == [""]
     ((_, wants),) = reader.cacher.flush(0.0)
     assert len(wants.acks) == 2, "it is acknowledged all the same"
@@ -120,7 +120,7 @@ def test_evicted_lines_leave_the_directory() -> None:
         harness.read("a", f"k{number}")
         harness.run()
     holder = harness.home.directory.holders["a"]
-    assert len(harness.readers["a"].shelf.lines) == 3 and len(holder.rows) <= 6
+    assert len(harness.readers["a"].lru.lines) == 3 and len(holder.rows) <= 6
     harness.set(b"1", 1, key="k46")
     harness.run()
     assert (99, 1) in harness.results and (CACHE, "k46") not in holder.rows
@@ -220,11 +220,11 @@ def test_a_dead_writer_leaves_its_value_behind() -> None:
     harness = warm("1", "2")
     harness.write_near("1", Set(CACHE, "k", b"last words"), 1)
     harness.run()
-    assert harness.readers["1"].shelf.state(K) == "E"
+    assert harness.readers["1"].lru.state(K) == "E"
     harness.restart("1")
     harness.read("2")
     harness.run()
-    assert harness.reads[-1][1] == 2 and harness.readers["2"].shelf.lines[K].value == b"last words"
+    assert harness.reads[-1][1] == 2 and harness.readers["2"].lru.lines[K].value == b"last words"
 
 
 def test_concurrent_misses_share_one_fetch() -> None:
@@ -245,7 +245,7 @@ def test_nothing_grows_beyond_the_capacity() -> None:
             harness.set(b"v", number, key=f"k{number % 20}")
         harness.run()
         harness.now += 0.01
-        assert len(one.shelf.lines) <= 5 and len(one.shelf._miss_causes) <= 5
+        assert len(one.lru.lines) <= 5 and len(one.lru._miss_causes) <= 5
     cacher = one.cacher
     assert not (cacher.flights or cacher.fetches.unsent or cacher.invalidator.acks or cacher.writes)
     oldest = next(iter(cacher._sent.values()))
@@ -266,7 +266,7 @@ def test_samples_see_what_is_stale(monkeypatch: pytest.MonkeyPatch) -> None:
             harness.wire.clear()  # the invalidation is lost
         harness.run()
         one = harness.readers["a"]
-        one.shelf.hit(K)
+        one.lru.hit(K)
         harness.turn_of(one)
         harness.run()
         assert one.cacher.counts["stale"] == stale
@@ -368,7 +368,7 @@ def test_fills_without_a_session_are_not_cached_under_a_later_one(
     harness.now = ends + 0.02
     monkeypatch.undo()
     harness.run()
-    assert set(reader.shelf.lines) <= set(home.directory.held)
+    assert set(reader.lru.lines) <= set(home.directory.held)
 
 
 def test_acks_are_sent_before_fetches() -> None:

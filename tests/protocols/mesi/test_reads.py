@@ -55,7 +55,7 @@ def test_hits_of_one_frame_are_answered_as_far_as_they_fit(query: Query) -> None
     plugin, port = MesiPlugin(), Port()
     plugin.start(port)  # type: ignore[arg-type]
     lease = Lease(1, 1, 1, FOREVER)
-    plugin.shelf.put(("c", "k"), Line(bytes(MIB), 1, 1, SHARED, lease, FOREVER, FOREVER))
+    plugin.lru.put(("c", "k"), Line(bytes(MIB), 1, 1, SHARED, lease, FOREVER, FOREVER))
     plugin.on_request(request(*[query] * READS))
     check(port.answered)
     assert isinstance(port.answered[0], Entry | Entries)

@@ -7,7 +7,7 @@ from itertools import accumulate
 
 import pytest
 
-from coterie.protocols.mesi.eviction import FOREVER, SHELVES, Eviction, Lease, Line, Shelf
+from coterie.protocols.mesi.eviction import FOREVER, POLICIES, Eviction, Lease, Line, LruCache
 from coterie.protocols.mesi.messages import Name
 
 
@@ -43,27 +43,27 @@ class Paper:
         del self.used[name]
 
 
-def read(shelf: Shelf, lease: Lease, name: Name) -> bool:
-    """Read through the shelf; true for a hit."""
-    if shelf.hit(name) is not None:
+def read(lru: LruCache, lease: Lease, name: Name) -> bool:
+    """Read through the lru; true for a hit."""
+    if lru.hit(name) is not None:
         return True
-    shelf.put(name, Line(b"v", 1, 1, "S", lease, FOREVER, 0.0))
+    lru.put(name, Line(b"v", 1, 1, "S", lease, FOREVER, 0.0))
     return False
 
 
 @pytest.mark.parametrize("capacity", [1, 2, 5, 20])
 def test_it_does_as_the_paper_says(capacity: int) -> None:
     source, lease = random.Random(capacity), Lease(1, 1, 1, FOREVER)
-    shelf, paper = SHELVES["sieve"](capacity, lambda: 0.0), Paper(capacity)
+    lru, paper = POLICIES["sieve"](capacity, lambda: 0.0), Paper(capacity)
     for _ in range(5_000):
         name = ("c", f"k{min(source.randrange(40), source.randrange(40))}")
-        if source.random() < 0.05 and name in shelf.lines:  # somebody wrote it
-            shelf.drop(name, "coherence")
+        if source.random() < 0.05 and name in lru.lines:  # somebody wrote it
+            lru.drop(name, "coherence")
             paper.remove(name)
-        assert read(shelf, lease, name) == paper.read(name)
-        assert shelf.lines.keys() == paper.used.keys()
-        shelf.check()
-    assert lease.lines == len(shelf.lines) == capacity
+        assert read(lru, lease, name) == paper.read(name)
+        assert lru.lines.keys() == paper.used.keys()
+        lru.check()
+    assert lease.lines == len(lru.lines) == capacity
 
 
 def test_more_reads_are_hits_than_with_an_lru() -> None:
@@ -72,7 +72,7 @@ def test_more_reads_are_hits_than_with_an_lru() -> None:
     keys = random.Random(1).choices(range(1_000), cum_weights=weights, k=50_000)
 
     def hits(eviction: Eviction) -> int:
-        shelf, lease = SHELVES[eviction](100, lambda: 0.0), Lease(1, 1, 1, FOREVER)
-        return sum([read(shelf, lease, ("c", str(key))) for key in keys])
+        lru, lease = POLICIES[eviction](100, lambda: 0.0), Lease(1, 1, 1, FOREVER)
+        return sum([read(lru, lease, ("c", str(key))) for key in keys])
 
     assert hits("sieve") > hits("lru") + 0.08 * len(keys)

@@ -57,8 +57,8 @@ class CacheWorkload(Workload):
         )
         client.core.add_plugin(self.caches)
         lines = client.scenario.caches.near if source.random() < 0.6 else 0
-        self.shelf = self.caches.shelf(CACHE, lines) if lines else None
-        if self.shelf is not None:
+        self.lru = self.caches.open_lru(CACHE, lines) if lines else None
+        if self.lru is not None:
             client.network.subscriptions[client.name] = (topic(CACHE),)
 
     @classmethod
@@ -97,11 +97,11 @@ class CacheWorkload(Workload):
                     self.checker.read(self.client.name, name, floor, entry)
             self._next()
 
-        if self.shelf is None:
+        if self.lru is None:
             reading = node_read(CACHE, key, bounded)
         else:
             self.checker.counts["near"] += 1
-            line = self.shelf.hit_bounded(name) if bounded else self.shelf.hit(name)
+            line = self.lru.hit_bounded(name) if bounded else self.lru.hit(name)
             if line is not None:
                 self.checker.counts["hits"] += 1
                 ended(Entry(line.version, line.value or b"", line.state))
@@ -130,7 +130,7 @@ class CacheWorkload(Workload):
             group = self.random.randint(1, self.client.scenario.drawn.groups - 1)
             call = Call("mesi", operation, group=group, future=ended)
             self.client.core.submit(call, self.client.now())
-        elif self.shelf is not None:
+        elif self.lru is not None:
             near = WriteRequest(
                 operation=operation, key=partition_key(name), name=name, future=ended
             )
