@@ -18,8 +18,8 @@ import click
 import msgspec
 
 from ...clients.aio import AsyncClient
-from ...clients.cache.core import partition_key
 from ...clients.cli.common import NoQuorum
+from ...clients.core.cache import partition_key
 from ...nodes.admin.administration import Administration
 from ...nodes.admin.probe import NodeProbe, located
 from ...nodes.local.cluster import LocalCluster

@@ -23,12 +23,12 @@ from ...protocols.mesi import messages as mesi
 from ...protocols.mesi.eviction import Line, LruCache
 from ..arguments import check_name
 from ..codecs import Codec, encoder_of
+from ..core.cache import PLUGIN, WriteRequest, near_read, node_read, node_read_many, partition_key
 from ..core.core import Call
 from ..errors import expect
 from ..runtime.channel import Channel, on_loop
 from ..runtime.loop_thread import LoopThread
 from ..runtime.sync_api import BlockingIterator, blocking
-from .core import PLUGIN, WriteRequest, near_read, node_read, node_read_many, partition_key
 from .memoize import AsyncMemoizer, Memoizer
 from .requests import (
     AT_ONCE,

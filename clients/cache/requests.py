@@ -8,12 +8,12 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 
 from ...protocols.mesi import messages as mesi
 from ...protocols.plugin import Failure, Message
+from ..core.cache import PLUGIN
 from ..core.core import Call
 from ..errors import Indeterminate, Unavailable, error_of, expect
 from ..runtime.channel import Channel
 from ..runtime.clock import now
 from ..runtime.driver import Driver
-from .core import PLUGIN
 
 Consistency: TypeAlias = Literal["linearizable", "bounded"]
 NEAR_MAX = 10_000_000

@@ -22,6 +22,7 @@ from .control.retries import ControlRetries
 from .control.sessions import SessionManager
 from .discovery import Discovery
 from .nodes import Nodes
+from .operations import ALWAYS_ADMITTED
 from .outbox import Outbox
 from .partitions.calls import PartitionCalls
 from .partitions.channel import PartitionChannel
@@ -31,7 +32,6 @@ from .partitions.routing import PartitionMap
 from .policy import LONG_AGO, NEVER, NOT_AFTER_US
 from .records import DONE, UNSENT, Call, Session
 from .subscriptions import Subscriptions
-from .waits import ALWAYS_ADMITTED
 
 __all__ = ["Call", "ClientPlugin", "Core"]
 

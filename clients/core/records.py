@@ -13,7 +13,7 @@ from typing import Any, Protocol
 import msgspec
 
 from ...protocols.plugin import Message, Query
-from .waits import WaitOutcome
+from .operations import WaitOutcome
 
 UNSENT, SENT, WAITING, CANCELLING, DONE = 0, 1, 2, 3, 4
 """Call states: not yet numbered; awaiting a response; in a wait queue of the cluster; awaiting
@@ -148,7 +148,7 @@ class Session(msgspec.Struct, eq=False):
             del early[next(iter(early))]
         early[wait] = ended
 
-    def take(self, number: int) -> None:
+    def revoke(self, number: int) -> None:
         _remember(self.revoked, number)
 
     def abort(self, owner: int) -> None:

@@ -276,7 +276,7 @@ class AsyncTransaction:
             if result.code is Code.DEADLOCK:
                 self._failure = result
                 for grant in self._grants.values():  # revoke each: the id may be reused
-                    grant._session.take(grant._number)
+                    grant._session.revoke(grant._number)
             elif result.code in (Code.NOT_HELD, Code.SESSION_EXPIRED):
                 if name and self._ended and self._failure is None:  # by another thread or task
                     return LockLost(f"the transaction ended while it waited for the lock {name!r}")

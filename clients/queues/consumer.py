@@ -14,9 +14,9 @@ from types import TracebackType
 from typing import Any
 
 from ..arguments import refuse_awaitable
+from ..core.queues.records import Receiver, Subscription, Unsubscribe
 from ..errors import CLOSED, CoterieError, Empty
 from ..runtime.sync_api import blocking
-from .core.records import Receiver, Subscription, Unsubscribe
 from .inbox import Inbox
 from .message import AsyncMessage, Message, is_cancelled
 

@@ -8,9 +8,9 @@ from typing import Any
 
 from ...protocols.errors import Code
 from ...protocols.plugin import Failure
+from ..core.queues.records import Lease, Receiver
 from ..errors import Empty, unexpected
 from ..runtime.channel import Channel
-from .core.records import Lease, Receiver
 from .message import AsyncMessage, BaseMessage
 
 UNACKED_MAX = 10_000

@@ -9,13 +9,13 @@ from typing import Any
 
 from ...protocols.queue.messages import ACK, EXTEND, NACK, REJECTED, RELEASE, Settlement
 from ..arguments import check_lease, check_seconds
+from ..core.queues.records import Lease, SettleRequest
 from ..core.records import Call
 from ..errors import Busy, CoterieError, StaleLease, result_of
 from ..runtime.channel import Channel
 from ..runtime.clock import now
 from ..runtime.driver import Driver
 from ..runtime.sync_api import blocking
-from .core.records import Lease, SettleRequest
 
 NACK_S, NACK_MAX_S = 1.0, 60.0
 REASON_BYTES_MAX = 1_024

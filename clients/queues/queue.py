@@ -34,12 +34,7 @@ from ...protocols.queue.messages import (
 )
 from ..arguments import check_name, wait_of
 from ..core.core import Call
-from ..errors import Full, expect, result_of, unexpected
-from ..runtime.channel import Channel, on_loop
-from ..runtime.clock import now
-from ..runtime.sync_api import blocking
-from .consumer import AsyncConsumer, AsyncMessages, Consumer, Messages
-from .core.records import (
+from ..core.queues.records import (
     PLUGIN,
     JoinRequest,
     PutRequest,
@@ -48,6 +43,11 @@ from .core.records import (
     Subscription,
     is_missing,
 )
+from ..errors import Full, expect, result_of, unexpected
+from ..runtime.channel import Channel, on_loop
+from ..runtime.clock import now
+from ..runtime.sync_api import blocking
+from .consumer import AsyncConsumer, AsyncMessages, Consumer, Messages
 from .inbox import Inbox
 from .message import AsyncMessage, BaseMessage, Message, ack_all
 from .requests import GET_MAX, PutOptions, make_row, make_rows, settings_of

@@ -16,9 +16,9 @@ from ...protocols.queue.messages import (
     Standing,
 )
 from ..core.core import Call
+from ..core.queues.records import PLUGIN
 from ..errors import expect
 from ..runtime.driver import Driver
-from .core.records import PLUGIN
 
 LISTED_MAX = 1_000
 """Queues per response."""

@@ -24,14 +24,14 @@ from ...bus.client_sockets import ClientSockets
 from ...bus.frame import PEER_FRAME_BYTES
 from ...bus.options import new_socket
 from ...protocols.plugin import Plugin
-from ..cache.core import CacheClientPlugin, WriteRequest
+from ..core.cache import CacheClientPlugin, WriteRequest
 from ..core.core import CONTROL_PLUGINS, Call, Core
+from ..core.operations import ACQUIRING
+from ..core.queues.plugin import QueueClientPlugin
+from ..core.queues.records import QueueRequest
 from ..core.reads import ReadRequest
 from ..core.records import Session
-from ..core.waits import ACQUIRING
 from ..errors import CLOSED, FORKED, CoterieError, Unavailable
-from ..queues.core.plugin import QueueClientPlugin
-from ..queues.core.records import QueueRequest
 from ..settings import Settings
 from . import lifecycle
 from .clock import now

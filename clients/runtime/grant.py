@@ -142,7 +142,7 @@ def converted_error(grant: Grant, result: object, timeout: float) -> BaseExcepti
         result_of(result)
     except CoterieError as error:
         if isinstance(error, (SessionExpired, LockLost)):
-            grant._session.take(grant._number)
+            grant._session.revoke(grant._number)
             return lost_error(grant)
         if isinstance(error, Timeout):
             return Timeout(

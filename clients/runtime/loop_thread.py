@@ -19,7 +19,7 @@ from typing import Any, Generic, TypeVar
 
 from ..arguments import refuse_awaitable
 from ..core.core import Call
-from ..core.waits import ACQUIRING
+from ..core.operations import ACQUIRING
 from ..errors import CLOSED, FORKED, CoterieError
 from .driver import EXIT_S, Driver
 from .grant import Grant

@@ -226,7 +226,7 @@ def test_the_value_of_an_election_is_measured_where_it_is_given() -> None:
 
 
 def test_a_consumer_that_cannot_go_on_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.clients.queues.core.streams.STREAMS_MAX", 0)
+    monkeypatch.setattr("coterie.clients.core.queues.streams.STREAMS_MAX", 0)
     heard: list[object] = []
 
     async def consume() -> None:

@@ -9,11 +9,11 @@ import pytest
 
 from coterie import Message
 from coterie.clients.core.core import Call
+from coterie.clients.core.queues.records import Lease, QueueState
 from coterie.clients.core.records import Session
 from coterie.clients.locks.lock import AsyncLock
 from coterie.clients.locks.rlock import AsyncRLock
 from coterie.clients.queues import inbox
-from coterie.clients.queues.core.records import Lease, QueueState
 from coterie.clients.runtime.driver import Driver
 from coterie.clients.runtime.grant import Grant, end
 from coterie.clients.runtime.loop_thread import LoopThread
@@ -41,7 +41,7 @@ def test_a_loss_that_races_with_on_lost_runs_the_callback(driver: Driver) -> Non
     class Switching(dict[Any, Any]):
         def setdefault(self, key: Any, default: Any = None) -> Any:
             found = super().setdefault(key, default)
-            lost.take(7)
+            lost.revoke(7)
             driver.notify_lost(lost)  # the loop's thread
             return found
 

@@ -13,8 +13,8 @@ import msgspec
 
 from coterie.bus.codec import Ask, Codec, Vocabulary
 from coterie.clients.core.core import Call
-from coterie.clients.queues.core.plugin import QueueClientPlugin
-from coterie.clients.queues.core.records import (
+from coterie.clients.core.queues.plugin import QueueClientPlugin
+from coterie.clients.core.queues.records import (
     JoinRequest,
     Lease,
     PutRequest,

@@ -15,9 +15,7 @@ from ....protocols.lock.messages import Abort, BeginTransaction
 from ....protocols.plugin import Cancel, Failure, Message
 from ...errors import CLOSED, CoterieError, Indeterminate, Timeout
 from ..calls import AbandonedCalls, Completions, Deadlines
-from ..outbox import Outbox
-from ..records import CANCELLING, DONE, IS_QUERY, SENT, UNSENT, WAITING, Call, Session
-from ..waits import (
+from ..operations import (
     ENDED_WITH_SESSION,
     WaitOutcome,
     is_restartable,
@@ -27,6 +25,8 @@ from ..waits import (
     wait_result,
     withdrawal,
 )
+from ..outbox import Outbox
+from ..records import CANCELLING, DONE, IS_QUERY, SENT, UNSENT, WAITING, Call, Session
 from .cancellations import PendingCancellations
 
 CANCEL_GRACE_S = 0.25
@@ -286,7 +286,7 @@ class ControlCalls:
     # Lost grants
 
     def revoke(self, session: Session, grant: int) -> None:
-        session.take(grant)
+        session.revoke(grant)
         self.losses.append(session)
 
     def _check_deadlock(self, call: Call, failure: Failure) -> None:

@@ -7,8 +7,8 @@ same applies to upgrades and downgrades of one grant.
 from __future__ import annotations
 
 from ....protocols.lock.messages import Abort, BeginTransaction
+from ..operations import owner_or_grant
 from ..records import Call
-from ..waits import owner_or_grant
 
 
 def _subject(call: Call) -> int:

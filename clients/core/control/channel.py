@@ -21,9 +21,9 @@ from ....protocols.session.messages import Located, Pulsed, SessionOpened
 from ..calls import AbandonedCalls, Completions
 from ..discovery import Discovery
 from ..nodes import Nodes
+from ..operations import WaitOutcome
 from ..policy import KEEPALIVE_S, LONG_AGO, NEVER, RETRYABLE, SUSPECT_S
 from ..records import CANCELLING, DONE, SENT, WAITING, Call, Keepalive, Session
-from ..waits import WaitOutcome
 from .calls import ControlCalls
 from .retries import ControlRetries
 from .sessions import SessionManager

@@ -12,10 +12,10 @@ from ....protocols.errors import Code, definite
 from ....protocols.plugin import Failure, Query
 from ...errors import Indeterminate, Unavailable
 from ..calls import Completions
+from ..operations import ACQUIRING, RELEASING
 from ..outbox import Outbox
 from ..policy import LONG_AGO, NEVER, RESEND_S
 from ..records import SENT, UNSENT, Call
-from ..waits import ACQUIRING, RELEASING
 from .calls import ControlCalls
 
 

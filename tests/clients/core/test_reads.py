@@ -12,15 +12,15 @@ import pytest
 import coterie
 from coterie.bus.codec import Ask
 from coterie.bus.frame import Kind
-from coterie.clients.cache import core as core_cache
-from coterie.clients.cache.core import (
+from coterie.clients.cache.requests import AT_ONCE, BYTES_AT_ONCE, parts
+from coterie.clients.core import cache as core_cache
+from coterie.clients.core.cache import (
     CacheClientPlugin,
     WriteRequest,
     near_read,
     node_read,
     partition_key,
 )
-from coterie.clients.cache.requests import AT_ONCE, BYTES_AT_ONCE, parts
 from coterie.clients.core.core import Call, Core
 from coterie.clients.errors import Busy, CoterieError, Unavailable
 from coterie.clients.runtime.wire_codec import codec_for

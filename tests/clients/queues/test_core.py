@@ -9,11 +9,11 @@ import pytest
 
 from coterie.bus.codec import Ask
 from coterie.clients.core.core import Call
+from coterie.clients.core.queues.puts import BATCHES_IN_FLIGHT, LINGER_S, WINDOW_BYTES
+from coterie.clients.core.queues.records import Lease
+from coterie.clients.core.queues.registry import DEADLINES_MIN
+from coterie.clients.core.queues.settlements import STALE
 from coterie.clients.errors import Busy, CoterieError, Indeterminate, StaleLease, Unavailable
-from coterie.clients.queues.core.puts import BATCHES_IN_FLIGHT, LINGER_S, WINDOW_BYTES
-from coterie.clients.queues.core.records import Lease
-from coterie.clients.queues.core.registry import DEADLINES_MIN
-from coterie.clients.queues.core.settlements import STALE
 from coterie.clients.queues.inbox import Inbox
 from coterie.clients.queues.message import Message
 from coterie.protocols.errors import NOT_REMEMBERED, Code
@@ -403,14 +403,14 @@ def test_a_put_given_up_before_the_turn_ends_is_not_put(cluster: QueueCluster) -
 
 def test_puts_under_way_are_bounded(cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     user = QueueClient(cluster)
-    monkeypatch.setattr("coterie.clients.queues.core.puts.PUTS_MAX", 3)
+    monkeypatch.setattr("coterie.clients.core.queues.puts.PUTS_MAX", 3)
     for number in range(3):
         user.queues.submit(user.put_request("jobs", b"%d" % number), user.now)
     with pytest.raises(Busy):
         user.queues.submit(user.put_request("jobs", b"3"), user.now)
     user.exchange()
     assert type(user.put("jobs", b"4").result) is tuple
-    monkeypatch.setattr("coterie.clients.queues.core.puts.BYTES_MAX", 1_000)
+    monkeypatch.setattr("coterie.clients.core.queues.puts.BYTES_MAX", 1_000)
     with pytest.raises(Busy):
         user.put("jobs", bytes(1_000))
 
@@ -419,8 +419,8 @@ def test_cancelling_a_rejected_request_changes_no_count(
     cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     user = QueueClient(cluster)
-    monkeypatch.setattr("coterie.clients.queues.core.puts.PUTS_MAX", 1)
-    monkeypatch.setattr("coterie.clients.queues.core.receivers.RECEIVERS_MAX", 1)
+    monkeypatch.setattr("coterie.clients.core.queues.puts.PUTS_MAX", 1)
+    monkeypatch.setattr("coterie.clients.core.queues.receivers.RECEIVERS_MAX", 1)
     user.queues.submit(user.put_request("jobs", b"a"), user.now)
     user.queues.submit(user.receiver("other"), user.now)
     for _ in range(3):
@@ -723,7 +723,7 @@ def test_settlements_under_way_are_bounded(
     user = QueueClient(cluster)
     user.put("jobs", b"a", b"b")
     first, second = got(user, "jobs", 2)
-    monkeypatch.setattr("coterie.clients.queues.core.settlements.SETTLING_MAX", 1)
+    monkeypatch.setattr("coterie.clients.core.queues.settlements.SETTLING_MAX", 1)
     user.queues.submit(user.settle_request(first, ACK), user.now)
     with pytest.raises(Busy):
         user.queues.submit(user.settle_request(second, ACK), user.now)
@@ -816,7 +816,7 @@ def test_queues_without_requests_are_forgotten(
     cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     user = QueueClient(cluster)
-    monkeypatch.setattr("coterie.clients.queues.core.registry.QUEUES_MAX", 20)
+    monkeypatch.setattr("coterie.clients.core.queues.registry.QUEUES_MAX", 20)
     waiting = user.get("waits")
     for number in range(50):
         user.put(f"jobs/{number}", b"a")

@@ -10,11 +10,11 @@ import pytest
 
 from coterie.bus.codec import Ask
 from coterie.clients.core.core import Call
+from coterie.clients.core.queues.flow_control import HOLD_S
+from coterie.clients.core.queues.prefetch import PREFETCH_MAX
+from coterie.clients.core.queues.receivers import PROBE_S
+from coterie.clients.core.queues.records import Lease, Subscription
 from coterie.clients.errors import Busy, CoterieError, Unavailable
-from coterie.clients.queues.core.flow_control import HOLD_S
-from coterie.clients.queues.core.prefetch import PREFETCH_MAX
-from coterie.clients.queues.core.receivers import PROBE_S
-from coterie.clients.queues.core.records import Lease, Subscription
 from coterie.protocols.errors import Code
 from coterie.protocols.placement.ring import partition_of
 from coterie.protocols.plugin import Failure
@@ -242,7 +242,7 @@ def test_an_outage_fails_only_nonblocking_receivers(cluster: QueueCluster) -> No
 
 def test_receivers_are_bounded(cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     user = QueueClient(cluster)
-    monkeypatch.setattr("coterie.clients.queues.core.receivers.RECEIVERS_MAX", 2)
+    monkeypatch.setattr("coterie.clients.core.queues.receivers.RECEIVERS_MAX", 2)
     user.get("jobs"), user.get("jobs")
     with pytest.raises(Busy):
         user.get("jobs")
@@ -575,7 +575,7 @@ def test_receivers_that_go_one_after_the_other_take_their_credit_with_them(
 
 
 def _ending(subscription: Subscription) -> Any:
-    from coterie.clients.queues.core.records import Unsubscribe
+    from coterie.clients.core.queues.records import Unsubscribe
 
     return Unsubscribe(key=subscription.name, subscription=subscription)
 
@@ -705,7 +705,7 @@ def test_visibility_begins_when_a_message_is_handed_over(cluster: QueueCluster) 
 def test_a_message_whose_lease_ran_out_is_not_handed_over(
     cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coterie.clients.queues.core.flow_control.HOLD_S", 100.0)
+    monkeypatch.setattr("coterie.clients.core.queues.flow_control.HOLD_S", 100.0)
     user, other = QueueClient(cluster), QueueClient(cluster, seed=2)
     fill(user, "jobs", 80, defaults=SHORT)
     subscription = iteration("jobs")
@@ -787,7 +787,7 @@ def test_an_ended_iteration_gives_nothing_more(cluster: QueueCluster) -> None:
 
 
 def test_streams_are_bounded(cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.clients.queues.core.streams.STREAMS_MAX", 5)
+    monkeypatch.setattr("coterie.clients.core.queues.streams.STREAMS_MAX", 5)
     user = QueueClient(cluster)
     for number in range(20):
         user.get(f"jobs/{number}", timeout=0)
@@ -801,7 +801,7 @@ def test_streams_are_bounded(cluster: QueueCluster, monkeypatch: pytest.MonkeyPa
 def test_an_iteration_at_work_is_not_forgotten_for_others(
     cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coterie.clients.queues.core.streams.STREAMS_MAX", 5)
+    monkeypatch.setattr("coterie.clients.core.queues.streams.STREAMS_MAX", 5)
     user = QueueClient(cluster)
     fill(user, "jobs", 2)
     subscription = iteration("jobs")
@@ -818,7 +818,7 @@ def test_an_iteration_at_work_is_not_forgotten_for_others(
 def test_streams_rotate_when_they_exceed_one_keepalive(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("coterie.clients.queues.core.flow_control.ROWS_MAX", 3)
+    monkeypatch.setattr("coterie.clients.core.queues.flow_control.ROWS_MAX", 3)
     cluster = QueueCluster(partitions=1)
     user, other = QueueClient(cluster), QueueClient(cluster, seed=2)
     receivers = [user.receiver(f"jobs/{number}") for number in range(8)]
@@ -898,7 +898,7 @@ def test_a_failed_ack_stops_auto_extend(
     user.pass_time(8.0)
     assert type(settle_request.result) is Unavailable
     cluster.lead(group, ENDPOINTS[0])
-    monkeypatch.setattr("coterie.clients.queues.core.settlements.SETTLING_MAX", 0)
+    monkeypatch.setattr("coterie.clients.core.queues.settlements.SETTLING_MAX", 0)
     with pytest.raises(Busy):
         user.settle(second, NACK)
     user.pass_time(4.0)

@@ -14,7 +14,7 @@ import cachetools
 import pytest
 
 import coterie
-from coterie.clients.cache import core as core_cache
+from coterie.clients.core import cache as core_cache
 from coterie.clients.core.core import Call
 from coterie.protocols.mesi.messages import Inspect, Inspected
 

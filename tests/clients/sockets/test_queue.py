@@ -174,7 +174,7 @@ def test_messages_are_acked_together(
     q.put_many([b"a", b"b", b"c", b"d"])
     first, *others = messages = q.get_many(4)
     first.reject()
-    monkeypatch.setattr("coterie.clients.queues.core.settlements.SETTLING_MAX", 2)
+    monkeypatch.setattr("coterie.clients.core.queues.settlements.SETTLING_MAX", 2)
     with pytest.raises((coterie.Busy, coterie.StaleLease)) as raised:
         q.ack_many(messages)
     assert "of 4 messages 2 were not acked" in raised.value.__notes__[0]

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import coterie
-from coterie.clients.queues.core.prefetch import PREFETCH_MAX
+from coterie.clients.core.queues.prefetch import PREFETCH_MAX
 from coterie.nodes.admin.administration import Administration
 
 from support.processes import until

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from .....clients.cache.core import (
+from .....clients.core.cache import (
     CacheClientPlugin,
     WriteRequest,
     near_read,

@@ -9,8 +9,8 @@ from __future__ import annotations
 import random
 from typing import Any
 
-from .....clients.queues.core.plugin import QueueClientPlugin
-from .....clients.queues.core.records import (
+from .....clients.core.queues.plugin import QueueClientPlugin
+from .....clients.core.queues.records import (
     Lease,
     PutRequest,
     QueueRequest,

@@ -10,7 +10,7 @@ import msgspec
 from ....protocols.errors import Code
 from ....protocols.plugin import Failure, GroupId, Message
 from ....protocols.queue.messages import Delivery, QueueSettings, Row, Settlement
-from ...core.records import Call
+from ..records import Call
 
 PLUGIN = "queue"
 

@@ -13,8 +13,8 @@ import msgspec
 
 from ....protocols.plugin import GroupId
 from ....protocols.queue.messages import Await, Awaited, Came
-from ...core.policy import KEEPALIVE_S
-from ...core.records import Call
+from ..policy import KEEPALIVE_S
+from ..records import Call
 from .records import QueueState, is_missing
 from .registry import QueueRegistry
 

@@ -34,10 +34,10 @@ from ...protocols.mesi.messages import (
     topic,
 )
 from ...protocols.plugin import Failure, GroupId, Hint, Message, NodeId, Query, Result
-from ..core.core import Core
-from ..core.reads import NodeReads, ReadRequest
-from ..core.records import Call
 from ..errors import CLOSED, Busy, CoterieError, Unavailable
+from .core import Core
+from .reads import NodeReads, ReadRequest
+from .records import Call
 
 PLUGIN = "mesi"
 RETRIED_BY_CACHER = (Code.NOT_LEADER, Code.LEADER_LOST, Code.UNKNOWN_GROUP, Code.BUSY)

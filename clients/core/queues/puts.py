@@ -23,8 +23,8 @@ from ....protocols.queue.messages import (
     Row,
     Stored,
 )
-from ...core.records import Call
 from ...errors import Busy, CoterieError, Unavailable
+from ..records import Call
 from .records import PutRequest, QueueState, is_missing
 from .registry import QueueRegistry
 from .waits import QueueWaits

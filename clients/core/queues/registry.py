@@ -7,9 +7,9 @@ from typing import Any
 
 from ....protocols.plugin import GroupId, Message
 from ....protocols.queue.messages import Declare, Declared
-from ...core.calls import Deadlines
-from ...core.core import Call, Core
 from ...errors import CoterieError, Indeterminate
+from ..calls import Deadlines
+from ..core import Call, Core
 from .records import PLUGIN, QueueRequest, QueueState
 
 QUEUES_MAX = 10_000

@@ -12,8 +12,8 @@ from typing import Any
 from ....protocols.errors import Code
 from ....protocols.plugin import Failure
 from ....protocols.queue.messages import BEGIN, EXTEND, Look, Looked
-from ...core.records import Call
 from ...errors import Busy, CoterieError
+from ..records import Call
 from .leases import LeaseExtender
 from .prefetch import resize_prefetch
 from .records import Lease, Receiver, Stream

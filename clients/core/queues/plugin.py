@@ -21,9 +21,9 @@ from ....protocols.queue.messages import (
     Settle,
     Settlement,
 )
-from ...core.core import Core
-from ...core.records import Call
 from ...errors import CLOSED, Busy, CoterieError
+from ..core import Core
+from ..records import Call
 from .flow_control import FlowControl
 from .leases import LeaseExtender
 from .puts import Puts

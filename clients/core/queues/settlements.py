@@ -11,8 +11,8 @@ from typing import Any
 from ....protocols.errors import Code
 from ....protocols.plugin import Failure
 from ....protocols.queue.messages import DONE, EXTEND, RELEASE, Settle, Settled, Settlement
-from ...core.records import Call
 from ...errors import Busy
+from ..records import Call
 from .records import Lease, QueueState, SettleRequest, is_missing
 from .registry import QueueRegistry
 
