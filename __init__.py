@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from .clients.errors import Timeout as Timeout
     from .clients.errors import TooLarge as TooLarge
     from .clients.errors import Unavailable as Unavailable
+    from .clients.errors import Unsupported as Unsupported
     from .clients.locks.barrier import AsyncBarrier as AsyncBarrier
     from .clients.locks.barrier import Barrier as Barrier
     from .clients.locks.condition import AsyncCondition as AsyncCondition
@@ -68,7 +69,7 @@ if TYPE_CHECKING:
 _ERRORS = (
     "BadName", "BrokenBarrier", "Busy", "CorruptLog", "CoterieError", "Deadlock", "Empty", "Full",
     "Indeterminate", "LockLost", "PermissionDenied", "SessionExpired", "SettingsDiffer",
-    "StaleLease", "StaleToken", "Timeout", "TooLarge", "Unavailable",
+    "StaleLease", "StaleToken", "Timeout", "TooLarge", "Unavailable", "Unsupported",
 )  # fmt: skip
 
 _MODULES = {

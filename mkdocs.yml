@@ -13,6 +13,7 @@ nav:
       - queues.md
       - cache.md
       - plugins.md
+      - Compatibility: compatibility.md
   - Running a cluster:
       - operations.md
       - membership.md

@@ -150,6 +150,10 @@ class Codec:
         self._codes: dict[str, bytes] = {}
         self._names: dict[bytes, str] = {}
         self._decoders: dict[bytes, tuple[str, Kind, Callable[[memoryview], Envelope]]] = {}
+        requests = [kind for vocabulary in vocabularies.values() for kind in vocabulary.asked]
+        self.versioned = frozenset(kind for kind in requests if hasattr(kind, "__since__"))
+        """The request types that older nodes may not understand (`protocols.versions.since`)."""
+        self._trim = {kind: kind.__trimmed__ for kind in requests if hasattr(kind, "__trimmed__")}
         for name, vocabulary in vocabularies.items():
             code = plugin_code(name)
             if code in self._names:
@@ -202,6 +206,9 @@ class Codec:
         principals: Sequence[int] = (),
     ) -> list[bytes]:
         """Frames of about 1 MiB and at most 10,000 operations. Raises `TooLarge`."""
+        trim = self._trim
+        if trim and not trim.keys().isdisjoint(map(type, operations)):
+            operations = [trim[type(o)](o) if type(o) in trim else o for o in operations]
 
         def envelope(start: int, stop: int) -> Envelope:
             numbers, asked = list(sequences[start:stop]), list(operations[start:stop])

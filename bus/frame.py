@@ -68,6 +68,17 @@ class Malformed(ValueError):
         self.reason: Reason = reason
 
 
+class VersionMismatch(Malformed):
+    """A frame of another wire version. `advice` names both versions."""
+
+    def __init__(self, theirs: int) -> None:
+        self.advice = (
+            f"speaks wire version {theirs}, but this program speaks version {VERSION}; "
+            "upgrade the older side"
+        )
+        super().__init__("version", f"the sender {self.advice}")
+
+
 class Header(NamedTuple):
     """The fields of a frame header; `plugin` is the code, not the name."""
 
@@ -86,6 +97,11 @@ def pack(kind: Kind, plugin: bytes, cluster: int) -> bytes:
     return HEADER.pack(MAGIC, VERSION, kind, plugin, cluster)
 
 
+def version_notice() -> bytes:
+    """The response to a request of another wire version: a bare header, which shows ours."""
+    return pack(Kind.ANSWER, bytes(4), 0)
+
+
 def unpack(frame: bytes) -> Header:
     """Read the header of a frame. Raises `Malformed`: short, magic, version or kind."""
     if len(frame) < HEADER_BYTES:
@@ -94,7 +110,7 @@ def unpack(frame: bytes) -> Header:
     if magic != MAGIC:
         raise Malformed("magic")
     if version != VERSION:
-        raise Malformed("version", f"version {version}, this is {VERSION}")
+        raise VersionMismatch(version)
     if kind not in FRAME_BYTES:
         raise Malformed("kind", f"kind {kind}")
     return Header(Kind(kind), plugin, cluster)

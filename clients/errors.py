@@ -97,6 +97,10 @@ class Busy(CoterieError):
     """A client or node reached a resource limit. Retry later."""
 
 
+class Unsupported(CoterieError):
+    """The call needs a newer version on every node. It had no effect."""
+
+
 class CorruptLog(CoterieError):
     """A node's write-ahead log is damaged."""
 
@@ -132,6 +136,7 @@ CLASSES: dict[Code, type[CoterieError]] = {
     Code.NO_STORE: Unavailable,
     Code.STORE_UNSURE: Indeterminate,
     Code.NO_ROOM: Busy,
+    Code.UNSUPPORTED: Unsupported,
 }
 
 CLOSED = "the client is closed; make a new one"

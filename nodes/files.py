@@ -22,3 +22,11 @@ def sync_directory(directory: Path) -> None:
         os.fsync(file)
     finally:
         os.close(file)
+
+
+def version_mismatch(path: Path, found: object, supported: int) -> str:
+    """The error text for a file in a format this release does not know."""
+    return (
+        f"{path} has format version {found}, but this release reads version {supported}: "
+        "use the release of coterie that wrote it, or a newer one"
+    )

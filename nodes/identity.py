@@ -18,7 +18,10 @@ import msgspec
 
 from ..protocols.errors import Code
 from ..protocols.records import Identity
-from .files import replace_file
+from .files import replace_file, version_mismatch
+
+VERSION = 1
+"""Of `node.json` and the layout of its directory. A file without a version has version 1."""
 
 FILE, BOOT = "node.json", "boot"
 RESTORING = "restoring"
@@ -47,6 +50,8 @@ def load(directory: Path, node: str) -> Identity:
         )
     try:
         content: Any = json.loads(path.read_text(encoding="utf-8"))
+        if "version" in content and content["version"] != VERSION:
+            raise UnreadableIdentity(version_mismatch(path, content["version"], VERSION))
         stored = Identity(int(content["cluster"], 16), content["node"], int(content["incarnation"]))
     except FileNotFoundError:
         if any((directory / "log").glob("*.wal")):
@@ -71,6 +76,7 @@ def load(directory: Path, node: str) -> Identity:
 def save(directory: Path, identity: Identity) -> None:
     """Write `node.json`."""
     content = {
+        "version": VERSION,
         "cluster": f"{identity.cluster:016x}",
         "node": identity.node,
         "incarnation": identity.incarnation,

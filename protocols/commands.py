@@ -61,7 +61,10 @@ class CommandCodec:
         self._owners: dict[type[Any], str] = {Failure: "", Cancelled: ""}
         self._results = {"": msgspec.msgpack.Decoder(Failure | Cancelled)}
         self._rows = msgspec.msgpack.Decoder(list[WindowRow])
+        self._trim: dict[type[Any], Any] = {}
+        """By type, how to omit unset fields that older nodes do not know (`versions.since`)."""
         for plugin, messages in vocabularies.items():
+            self._trim |= {m: m.__trimmed__ for m in messages if hasattr(m, "__trimmed__")}
             results: list[Any] = [m for m in messages if issubclass(m, Result)]
             if results:
                 self._owners.update(dict.fromkeys(results, plugin))
@@ -88,7 +91,8 @@ class CommandCodec:
             rows.append(row := WindowRow(*head, []))
             count += 1
             for sequence, answer in window.answers.items():
-                encoded = encode(answer)
+                trim = self._trim.get(type(answer))
+                encoded = encode(trim(answer) if trim else answer)
                 row.answers.append((sequence, owners[type(answer)], msgspec.Raw(encoded)))
                 count += 1
                 size += len(encoded)
@@ -113,7 +117,14 @@ class CommandCodec:
                 window.answers[sequence] = self._results[owner].decode(answer)
 
     def encode(self, commands: Sequence[Command]) -> bytes:
-        return self._encoder.encode([msgspec.structs.astuple(command) for command in commands])
+        return self._encoder.encode([self._row(command) for command in commands])
+
+    def _row(self, command: Command) -> tuple[Any, ...]:
+        trim = self._trim
+        if trim and not trim.keys().isdisjoint(map(type, command.operations)):
+            operations = [trim[type(o)](o) if type(o) in trim else o for o in command.operations]
+            command = msgspec.structs.replace(command, operations=operations)
+        return msgspec.structs.astuple(command)
 
     def decode(self, payload: bytes) -> list[Command]:
         return [

@@ -49,6 +49,7 @@ class Code(enum.IntEnum):
     NO_STORE = 28           # the store behind the cache does not answer; nothing was written
     STORE_UNSURE = 29       # the store behind the cache was asked, and did not answer
     NO_ROOM = 30            # replicated state is at a limit: retry with a new sequence
+    UNSUPPORTED = 31        # needs a newer version (detail: of what, needed, present)
 
 
 KINDS: dict[Code, Kind] = {
@@ -82,6 +83,7 @@ KINDS: dict[Code, Kind] = {
     Code.NO_STORE: "rejected",
     Code.STORE_UNSURE: "indeterminate",
     Code.NO_ROOM: "rejected",
+    Code.UNSUPPORTED: "rejected",
 }
 
 

@@ -16,6 +16,7 @@ from .records import (
     Snapshot,
     WriteNumber,
 )
+from .versions import Versions
 
 
 class LogPort(Port, Protocol):
@@ -77,6 +78,8 @@ class LogPort(Port, Protocol):
 
 class LogPlugin(Plugin, Protocol):
     """What the engine needs from Raft to serve the other plugins."""
+
+    supported: Versions
 
     def propose(self, plugin: str, group: GroupId, command: Command, token: Any) -> None: ...
     def read(self, plugin: str, group: GroupId, token: Any) -> None: ...

@@ -17,13 +17,14 @@ The base class of a message gives its role:
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Literal, Protocol, TypeAlias
 
 import msgspec
 
 from .errors import Code
 from .records import (
+    CLUSTER_VERSION,
     GroupId,
     GroupState,
     Member,
@@ -146,6 +147,8 @@ class Moment(msgspec.Struct, gc=False):
     sequence: int = 0
     hints: list[tuple[ClientId, Hint]] = []
     principal: ClientId = 0
+    cluster_version: int = CLUSTER_VERSION
+    """The cluster version in force in this group. It is the same on all replicas at an entry."""
 
     def tell(self, client: ClientId, hint: Hint) -> None:
         self.hints.append((client, hint))
@@ -210,6 +213,18 @@ class StateMachine(Protocol):
     def check(self) -> None:
         """Assert the invariants of the state; the simulator calls it."""
         ...
+
+
+class Migration(msgspec.Struct, frozen=True):
+    """How to leave an old version of a plugin. `migrations[n]` leads from version n to n + 1.
+
+    `machine(group)` creates an empty state machine of version n, which reads the snapshots and log
+    entries of that version. `convert(machine)` returns the same state as a machine of version
+    n + 1, and must be deterministic. A version without a migration shares the next one's machine.
+    """
+
+    machine: Callable[[GroupId], StateMachine]
+    convert: Callable[[Any], StateMachine]
 
 
 class Port(Protocol):
@@ -353,6 +368,7 @@ class Replicated:
     version: int = 1
     messages: Sequence[type[Message]] = ()
     placement: Literal["control", "partitioned"] = "control"
+    migrations: Mapping[int, Migration] = {}
     port: Port
 
     def start(self, port: Port) -> None:
@@ -431,7 +447,7 @@ class Replicated:
 
 __all__ = [
     "CONTROL", "Cancel", "Cancelled", "ClientId", "Command", "Failure", "GroupId", "GroupState",
-    "Hint", "Internal", "Message", "Moment", "NodeId", "Operation",
+    "Hint", "Internal", "Message", "Migration", "Moment", "NodeId", "Operation",
     "Plugin", "Port", "Query", "Record", "Replicated", "Request", "Result", "SessionId",
     "StateMachine", "WriteNumber",
 ]  # fmt: skip

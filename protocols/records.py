@@ -18,6 +18,9 @@ WriteNumber: TypeAlias = int
 NOOP, COMMANDS, CONFIGURATION = 0, 1, 2
 """Kinds of entries. A NOOP opens a term or is a tick that only moves the log time."""
 
+CLUSTER_VERSION = 2
+"""The newest cluster version this release supports; see `versions.py`."""
+
 VOTERS_MAX = 5
 """Voters in group 0. Further nodes are learners."""
 
@@ -124,6 +127,8 @@ class Configuration(msgspec.Struct, array_like=True, frozen=True, gc=False):
     members: tuple[Member, ...]
     plugins: tuple[tuple[str, int], ...] = ()
     removed: tuple[tuple[NodeId, int], ...] = ()
+    initial_plugins: tuple[tuple[str, int], ...] = ()
+    """In group 0 after an upgrade: the `plugins` that the cluster was created with."""
 
 
 class Identity(msgspec.Struct, frozen=True, gc=False):

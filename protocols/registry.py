@@ -24,6 +24,7 @@ from .plugin import (
     Hint,
     Internal,
     Message,
+    Migration,
     Operation,
     Plugin,
     Query,
@@ -207,6 +208,10 @@ def _check_interface(name: str, plugin: Plugin) -> None:
         raise BadPlugin(name, f"its placement must be one of {', '.join(PLACEMENTS)}")
     if type(getattr(plugin, "version", None)) is not int or plugin.version < 1:
         raise BadPlugin(name, "its version must be an integer from 1")
+    for version, migration in getattr(plugin, "migrations", {}).items():
+        if version not in range(1, plugin.version) or not isinstance(migration, Migration):
+            text = f"migrations must map versions below {plugin.version} to Migration objects"
+            raise BadPlugin(name, text)
 
 
 def _check_message(name: str, position: int, message: Any) -> None:
@@ -221,3 +226,7 @@ def _check_message(name: str, position: int, message: Any) -> None:
         )
     if not config.array_like:
         raise BadPlugin(name, f"{message.__name__} must stay array_like")
+    gated = [rule[0] for rule in getattr(message, "__since__", ())]
+    flags = [field in gated for field in message.__struct_fields__]
+    if flags != sorted(flags):
+        raise BadPlugin(name, f"{message.__name__}: fields declared with since() must come last")

@@ -16,6 +16,7 @@ from typing import Any, TypeAlias
 
 from .commands import CommandCodec, Window
 from .errors import Code
+from .migrations import Migrations
 from .plugin import (
     CONTROL,
     Cancel,
@@ -32,8 +33,9 @@ from .plugin import (
     SessionId,
     StateMachine,
 )
-from .records import COMMANDS, Entry
+from .records import COMMANDS, CONFIGURATION, Entry
 from .snapshot import VERSION, WINDOWS, Header, encode
+from .versions import Versions, cluster_version
 
 WINDOW_MAX = 65_536
 """Responses stored per window. Further operations get BUSY."""
@@ -83,8 +85,12 @@ class Replica:
         machines: Mapping[str, StateMachine],
         codec: CommandCodec,
         digest_operations: int = DIGEST_OPERATIONS,
+        migrations: Migrations | None = None,
     ) -> None:
         self.group = group
+        self.versions: Versions = ()
+        """The versions in force; empty until the first configuration is applied."""
+        self._migrations = migrations
         self.header: Header | None = None
         self.digest_at = self._digest_operations = digest_operations
         self.machines = dict(sorted(machines.items()))
@@ -92,7 +98,10 @@ class Replica:
         self.applied = 0
         self.moment = Moment(hints=[])
         self.windows: OrderedDict[int, Window] = OrderedDict()
-        for machine in self.machines.values():
+        self._attach(self.machines.values())
+
+    def _attach(self, machines: Iterable[StateMachine]) -> None:
+        for machine in machines:
             attach = getattr(machine, "attach", None)
             if attach is not None:
                 attach(self)
@@ -115,10 +124,30 @@ class Replica:
         if self.group != CONTROL:
             self._drop_old_windows()
         if entry.kind != COMMANDS:
+            if entry.kind == CONFIGURATION:
+                self.configure(entry.payload)
             return []
         if commands is None:
             commands = self.codec.decode(entry.payload)
         return [self._apply(command) for command in commands]
+
+    def configure(self, payload: bytes) -> None:
+        """Switch to the versions of a configuration. Raises `UnsupportedVersion`."""
+        if self._migrations is not None and payload:
+            self.set_versions(self._migrations.versions(self.group, payload))
+
+    def set_versions(self, versions: Versions) -> None:
+        """Put versions in force, migrating the state of plugins that need it."""
+        assert self._migrations is not None
+        old, self.versions = dict(self.versions), versions
+        self.moment.cluster_version = cluster_version(versions)
+        for name, version in versions:
+            machine = self.machines.get(name)
+            if machine is not None:
+                new = self._migrations.migrate(name, self.group, machine, old.get(name), version)
+                if new is not machine:
+                    self.machines[name] = new
+                    self._attach([new])
 
     def take_hints(self) -> list[tuple[ClientId, Hint]]:
         """Return and clear the pending client notifications."""
@@ -331,12 +360,16 @@ class Replicas(dict[GroupId, Replica]):
         machines: Callable[[GroupId], Mapping[str, StateMachine]],
         codec: CommandCodec,
         digest_operations: int = DIGEST_OPERATIONS,
+        migrations: Migrations | None = None,
     ) -> None:
         super().__init__()
+        self.migrations = migrations
         self._machines = machines
         self._codec = codec
         self._digest_operations = digest_operations
 
     def make(self, group: GroupId) -> Replica:
         """Create an empty replica without registering it."""
-        return Replica(group, self._machines(group), self._codec, self._digest_operations)
+        return Replica(
+            group, self._machines(group), self._codec, self._digest_operations, self.migrations
+        )

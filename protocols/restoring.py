@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
+from .migrations import UnsupportedVersion
 from .replica import Replica
 from .snapshot import WINDOWS, DamagedSnapshot, Header, Reader
 
@@ -14,7 +15,7 @@ def _as_damage() -> Iterator[None]:
     """Turn any exception, including a third-party machine's, into `DamagedSnapshot`."""
     try:
         yield
-    except DamagedSnapshot:
+    except (DamagedSnapshot, UnsupportedVersion):
         raise
     except Exception as error:
         raise DamagedSnapshot(f"its contents cannot be loaded: {error!r}") from error
@@ -32,7 +33,10 @@ class Restoring:
         """Take the next piece of the stream. Raises `DamagedSnapshot`."""
         replica = self.replica
         with _as_damage():
-            for section, chunk in self._reader.feed(data):
+            chunks = list(self._reader.feed(data))
+            if not replica.versions and self._reader.header is not None:
+                replica.configure(self._reader.header.configuration)
+            for section, chunk in chunks:
                 if section == WINDOWS:
                     replica.codec.decode_windows(chunk, replica.windows)
                 else:

@@ -64,6 +64,10 @@ class DamagedSnapshot(Exception):
     code = Code.CORRUPT_LOG
 
 
+class UnknownFormat(DamagedSnapshot):
+    """The data may be intact, but this release cannot read its format version."""
+
+
 def encode(header: Header, sections: Iterable[Section]) -> Iterator[bytes]:
     """Encode a snapshot lazily, item by item."""
     packer = msgpack.Packer()
@@ -127,9 +131,12 @@ class Reader:
         return None
 
     def _header(self, chunk: bytes) -> Header:
+        version = msgspec.msgpack.decode(chunk)[0]  # the other fields may differ by version
+        if version != VERSION:
+            raise UnknownFormat(
+                f"its format is {version}, this program reads {VERSION}: upgrade coterie"
+            )
         header = msgspec.msgpack.decode(chunk, type=Header)
-        if header.version != VERSION:
-            raise DamagedSnapshot(f"its format is {header.version}, this program reads {VERSION}")
         if header.group != self._group:
             raise DamagedSnapshot(f"it is of group {header.group}, not of {self._group}")
         return header

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, TypeAlias
 
 from ...bus.codec import Answer, Codec, Tell
-from ...bus.frame import Kind, Malformed
+from ...bus.frame import Kind, Malformed, VersionMismatch
 from ...protocols.plugin import GroupId, Message, Query
 from ..errors import CLOSED, Busy, CoterieError
 from .calls import AbandonedCalls, Completions, Deadlines
@@ -223,7 +223,9 @@ class Core:
             plugin, _, envelope = self._codec.decode(
                 frame, cluster, KINDS, first_contact=not cluster
             )
-        except Malformed:
+        except Malformed as error:
+            if isinstance(error, VersionMismatch):
+                self.nodes.mismatch = (now, f"{endpoint} {error.advice}")
             self.dropped += 1
             return
         self.nodes.answered_at[endpoint] = now

@@ -28,6 +28,10 @@ class Nodes:
         self.log_time_at: float | None = None
         self.answered_at: dict[str, float] = {}
         self.located: dict[str, tuple[float, Located]] = {}
+        self.supported: dict[str, tuple[int, dict[str, int]]] = {}
+        """Per endpoint, the sequence number of its last `Locate` and the versions it reported."""
+        self.mismatch: tuple[float, str] | None = None
+        """The time and description of the last response in another wire version."""
         self._endpoint_of: dict[str, str] = {}
         self._reached_at: dict[str, str] = {}
 
@@ -99,6 +103,8 @@ class Nodes:
 
     def silence(self, seconds: float, since: float, what: str = "leader") -> str:
         """Build the error text for a caller that waited `seconds` for `what`."""
+        if self.mismatch is not None and self.mismatch[0] >= since:
+            return f"no {what} for {seconds:.1f} s; {self.mismatch[1]}"
         known = self.distinct()
         answering = [e for e in known if self.answered_at.get(e, since - 1.0) >= since]
         verb = "answers" if len(answering) == 1 else "answer"

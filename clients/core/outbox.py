@@ -17,6 +17,7 @@ from ...protocols.mesi import messages as mesi
 from ...protocols.plugin import CONTROL, Failure, GroupId, Message, Query
 from ...protocols.queue import messages as queue
 from ...protocols.session.messages import Locate, Pulse
+from ...protocols.versions import unsupported
 from .nodes import Nodes
 from .records import DONE, IS_QUERY, SENT, Call, Keepalive, Partition, Session
 
@@ -152,16 +153,14 @@ class Outbox:
         """Send an untracked query to a partition's leader. Return its sequence number."""
         sequence = self.new_sequence()
         if group.leader is not None:
-            for frame in self._encode(plugin, 0, 0, 0, [sequence], [query], group=group.number):
-                self.frames.append((group.leader, frame))
+            self._emit(group.leader, plugin, 0, 0, 0, [sequence], [query], group=group.number)
         return sequence
 
     def query_node(
         self, endpoint: str, plugin: str, sequences: Sequence[int], queries: Sequence[object]
     ) -> None:
         """Send queries to one node, leader or not."""
-        for frame in self._encode(plugin, 0, 0, 0, sequences, queries):
-            self.frames.append((endpoint, frame))
+        self._emit(endpoint, plugin, 0, 0, 0, sequences, queries)
 
     def locate(self) -> int:
         """Send `Locate` to every node. Return its sequence number."""
@@ -223,10 +222,17 @@ class Outbox:
                 batch = items[start : start + BATCH_OPERATIONS]
                 sequences = [call.sequence for call in batch]
                 operations = [call.operation for call in batch]
-                for frame in self._encode(
-                    plugin, 0, done_below, not_after_us, sequences, operations, group=group.number
-                ):
-                    self.frames.append((leader, frame))
+                self._emit(
+                    leader,
+                    plugin,
+                    0,
+                    done_below,
+                    not_after_us,
+                    sequences,
+                    operations,
+                    (),
+                    group.number,
+                )
 
     def _batch_sessionless(self, calls: Sequence[Call]) -> None:
         """Batch queries by plugin. Writes go alone because each has its own `not_after_us`; long
@@ -256,10 +262,60 @@ class Outbox:
     ) -> None:
         leader = self.nodes.leader
         if leader is not None:
-            for frame in self._encode(
-                plugin, session, done_below, not_after_us, sequences, operations, principals
-            ):
-                self.frames.append((leader, frame))
+            self._emit(
+                leader, plugin, session, done_below, not_after_us, sequences, operations, principals
+            )
+
+    def _emit(
+        self,
+        endpoint: str,
+        plugin: str,
+        session: int,
+        done_below: int,
+        not_after_us: int,
+        sequences: Sequence[int],
+        operations: Sequence[object],
+        principals: Sequence[int] = (),
+        group: GroupId = CONTROL,
+    ) -> None:
+        versioned = self.codec.versioned
+        if versioned and not versioned.isdisjoint(map(type, operations)):
+            kept = self._understood(endpoint, plugin, group, sequences, operations)
+            if not kept:
+                return
+            sequences, operations = [sequences[n] for n in kept], [operations[n] for n in kept]
+            principals = [principals[n] for n in kept] if principals else ()
+        for frame in self._encode(
+            plugin, session, done_below, not_after_us, sequences, operations, principals, group
+        ):
+            self.frames.append((endpoint, frame))
+
+    def _understood(
+        self,
+        endpoint: str,
+        plugin: str,
+        group: GroupId,
+        sequences: Sequence[int],
+        operations: Sequence[object],
+    ) -> list[int]:
+        """The positions of the requests that a node can decode. It would drop a frame with others.
+
+        The node may have been upgraded since it reported its versions. So a request fails only on
+        a report newer than itself; until then it is withheld, and retried like a lost one.
+        """
+        reported_at, versions = self.nodes.supported.get(endpoint, (0, {}))
+        kept, refresh = [], False
+        for position, sequence in enumerate(sequences):
+            failure = unsupported(plugin, operations[position], versions, endpoint)
+            if failure is None:
+                kept.append(position)
+            elif reported_at > sequence:
+                self.rejected.append((plugin, Answer(group, [sequence], [failure])))
+            else:
+                refresh = True
+        if refresh:
+            self.query_node(endpoint, "session", [self.new_sequence()], [Locate()])
+        return kept
 
     def _encode(
         self,

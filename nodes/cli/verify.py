@@ -16,7 +16,7 @@ from pathlib import Path
 import click
 
 from ...protocols.records import GroupState
-from ...protocols.snapshot import DamagedSnapshot
+from ...protocols.snapshot import DamagedSnapshot, UnknownFormat
 from ..admin.status import aligned
 from ..storage.backup import DamagedBackup, is_backup
 from ..storage.verify import (
@@ -47,7 +47,7 @@ def reading(what: Path) -> Iterator[None]:
     """Map errors from reading `what` to exit codes."""
     try:
         yield
-    except (CorruptLog, ForeignLog) as error:
+    except (CorruptLog, ForeignLog, UnknownFormat) as error:
         raise Damaged(f"{what}: {error}") from None
     except DamagedBackup as error:
         raise Damaged(f"{what} is damaged: {error}; take another backup") from None

@@ -10,16 +10,18 @@ from typing import TypeAlias
 
 from ...bus.codec import Codec, Vocabulary
 from ...protocols.commands import CommandCodec
+from ...protocols.migrations import Migrations
 from ...protocols.placement.plugin import PlacementPlugin
 from ...protocols.plugin import CONTROL, Plugin
-from ...protocols.raft.bootstrap import PluginSet
 from ...protocols.raft.messages import MESSAGES as RAFT_MESSAGES
 from ...protocols.raft.messages import Introduce, Introduced
 from ...protocols.raft.plugin import Raft
 from ...protocols.raft.settings import Settings
-from ...protocols.records import GroupId, GroupState, Identity, Member, Snapshot
+from ...protocols.records import CONFIGURATION, GroupId, GroupState, Identity, Member, Snapshot
 from ...protocols.registry import Registry
 from ...protocols.replica import DIGEST_OPERATIONS, Replica, Replicas
+from ...protocols.session.plugin import SessionPlugin
+from ...protocols.versions import CLUSTER, CLUSTER_VERSION, Versions
 from .engine import Engine, machines_of
 
 RestoreSnapshot: TypeAlias = Callable[[Replica, Snapshot], None]
@@ -29,12 +31,15 @@ RestoreSnapshot: TypeAlias = Callable[[Replica, Snapshot], None]
 def replicas_of(plugins: Sequence[Plugin], digest_operations: int = DIGEST_OPERATIONS) -> Replicas:
     """An empty replica collection that creates state machines from these plugins."""
     commands = CommandCodec({plugin.name: plugin.messages for plugin in plugins})
-    return Replicas(lambda group: machines_of(plugins, group), commands, digest_operations)
+    migrations = Migrations(plugins, versions_of(plugins))
+    return Replicas(
+        lambda group: machines_of(plugins, group), commands, digest_operations, migrations
+    )
 
 
-def versions_of(plugins: Sequence[Plugin]) -> PluginSet:
-    """The sorted (name, version) pairs, as a configuration records them."""
-    return tuple(sorted((plugin.name, plugin.version) for plugin in plugins))
+def versions_of(plugins: Sequence[Plugin]) -> Versions:
+    """The versions that a node with these plugins supports."""
+    return tuple(sorted([(CLUSTER, CLUSTER_VERSION), *((p.name, p.version) for p in plugins)]))
 
 
 def assemble(
@@ -58,10 +63,15 @@ def assemble(
         if state is not None and state.snapshot is not None:
             assert restore_snapshot is not None
             restore_snapshot(replica, state.snapshot)
+        elif state is not None and state.entries and state.entries[0].kind == CONFIGURATION:
+            # Partitions need group 0's initial versions before its log is applied.
+            replica.configure(state.entries[0].payload)
     raft = Raft(identity, settings, replicas, recovered, configured, versions_of(plugins))
     for plugin in plugins:
         if isinstance(plugin, PlacementPlugin):
             plugin.attach(raft.hosted, identity.incarnation, settings.partitions, settings.return_s)
+        elif isinstance(plugin, SessionPlugin):
+            plugin.supported = raft.supported
     return Engine(identity, plugins, raft, replicas, (Introduce, Introduced), seed)
 
 

@@ -45,6 +45,7 @@ from ...protocols.plugin import (
 from ...protocols.records import Identity, Member, Record, Snapshot
 from ...protocols.replica import Replica
 from .scheduler import FOREVER, Scheduler
+from .version_gate import VersionGate, select
 
 ROUTES_MAX = 100_000
 """Size of the LRU cache of client routes, which notifications need."""
@@ -91,6 +92,7 @@ class Engine:
         self.identity = identity
         self.log = log
         self.replicas = replicas
+        self.gate = VersionGate(identity.node, log, replicas)
         self.now = 0.0
         self.dropped: dict[str, int] = {}
         self.proposals = self.reads = 0
@@ -181,6 +183,10 @@ class Engine:
             failure = self._not_held(request.group)
         elif self.refusing is not None and not isinstance(request.operations[0], Query):
             failure = self.refusing
+        elif gated := self.gate.failures(request.plugin, request.group, request.operations):
+            self._effects.answers.append((select(request, list(gated)), list(gated.values())))
+            self.ask(select(request, [n for n in range(len(request.operations)) if n not in gated]))
+            return
         else:
             self._scheduler.called(plugin)
             plugin.on_request(request)
@@ -294,6 +300,9 @@ class EnginePort:
         self._engine._tell(client, hint)
 
     def propose(self, group: GroupId, command: Command, token: Any) -> None:
+        if gated := self._engine.gate.failures(self._plugin, group, command.operations):
+            self.failed(self._plugin, group, token, gated[min(gated)])
+            return
         self._engine.proposals += 1
         self._engine.log.propose(self._plugin, group, command, token)
 

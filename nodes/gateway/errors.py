@@ -22,6 +22,7 @@ from ...clients.errors import (
     Timeout,
     TooLarge,
     Unavailable,
+    Unsupported,
 )
 
 RETRY_AFTER_S = "1"
@@ -33,6 +34,7 @@ STATUSES: dict[type[CoterieError], int] = {
     LockLost: 409,
     SettingsDiffer: 409,
     StaleLease: 409,
+    Unsupported: 409,
     BadName: 400,
     TooLarge: 413,
     Busy: 429,

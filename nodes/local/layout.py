@@ -17,10 +17,11 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from ..config.configuration import HTTP_OFFSET, PEER_OFFSET, PUBLISH_OFFSET
-from ..files import replace_file
+from ..files import replace_file, version_mismatch
 from ..ports import Holder, command_of, held_by, is_free
 
 PLAN_FILE, LOCK_FILE = "cluster.json", "cluster.lock"
+PLAN_VERSION = 1
 LOOPBACK = "127.0.0.1"
 LOCK_WAIT_S = 0.25
 """`is_held` takes the lock briefly, so wait that out."""
@@ -107,12 +108,14 @@ def load_layout(directory: Path) -> list[NodePlan] | None:
     path = directory / PLAN_FILE
     try:
         content = json.loads(path.read_text(encoding="utf-8"))
-        return [_plan(str(name), ports) for name, *ports in content["nodes"]]
+        if "version" not in content or content["version"] == PLAN_VERSION:
+            return [_plan(str(name), ports) for name, *ports in content["nodes"]]
     except FileNotFoundError:
         return None
     except (ValueError, KeyError, TypeError) as error:
         text = f"{path} cannot be read ({error}); take another directory, or move it away"
         raise PlanDiffers(text) from None
+    raise PlanDiffers(version_mismatch(path, content["version"], PLAN_VERSION))
 
 
 def _plan(name: str, values: Sequence[int | bool]) -> NodePlan:
@@ -125,7 +128,7 @@ def _plan(name: str, values: Sequence[int | bool]) -> NodePlan:
 def save_layout(directory: Path, plans: Sequence[NodePlan]) -> None:
     """Save the layout atomically."""
     nodes = [plan[:6] if plan.removed else plan[:5] for plan in plans]
-    replace_file(directory / PLAN_FILE, json.dumps({"nodes": nodes}))
+    replace_file(directory / PLAN_FILE, json.dumps({"version": PLAN_VERSION, "nodes": nodes}))
 
 
 def check_ports(plans: Sequence[NodePlan]) -> None:

@@ -7,6 +7,7 @@ import asyncio
 import uvloop
 
 from ...bus.loop_socket import BindFailed
+from ...protocols.migrations import UnsupportedVersion
 from ...protocols.registry import BadPlugin, BrokenDistribution
 from ..config.configuration import NodeConfiguration
 from ..identity import ForeignDirectory, UnreadableIdentity
@@ -39,7 +40,7 @@ def run(configuration: NodeConfiguration) -> int:
         code, reason = EXIT_DATA, str(error)
     except DiskError as error:
         code, reason = EXIT_DISK, str(error)
-    except (BadPlugin, BrokenDistribution) as error:
+    except (BadPlugin, BrokenDistribution, UnsupportedVersion) as error:
         code, reason = EXIT_REFUSED, str(error)
     except PermissionError as error:
         text = "give this user access to the directory, or choose another with --data"

@@ -22,6 +22,7 @@ import zmq
 
 from ...bus.node_sockets import NodeSockets
 from ...protocols.errors import Code
+from ...protocols.migrations import UnsupportedVersion
 from ...protocols.plugin import Failure, Plugin
 from ...protocols.raft.settings import Settings
 from .. import identity as identities
@@ -258,6 +259,8 @@ class NodeProcess:
             return
         try:
             self._take_turn()
+        except UnsupportedVersion as error:
+            self._stop(EXIT_REFUSED, str(error))
         except Exception:
             # A bug. Stop before later turns act on half-updated state.
             self._stop(EXIT_SOFTWARE, "internal error")

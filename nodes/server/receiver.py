@@ -6,7 +6,7 @@ Each turn takes a bounded amount. Malformed frames are dropped and counted.
 from __future__ import annotations
 
 from ...bus.codec import Ask, Codec, PeerFrame, Publish
-from ...bus.frame import Kind, Malformed
+from ...bus.frame import Kind, Malformed, VersionMismatch, version_notice
 from ...bus.node_sockets import NodeSockets
 from ...bus.publications import Gaps
 from ...protocols.plugin import Request
@@ -17,6 +17,8 @@ from ..system import monotonic_s
 FRAMES_PER_TURN = 256
 OPERATIONS_PER_TURN = 4096
 RECEIVING_S = 0.010
+MISMATCH_S = 5.0
+"""How long a peer frame of another wire version is reported."""
 
 PEER_KINDS = (Kind.PEER,)
 PUBLISHED_KINDS = (Kind.PUBLISH,)
@@ -35,12 +37,18 @@ class Receiver:
         self._sockets = sockets
         self._counters = counters
         self._gaps = Gaps()
+        self._mismatch: tuple[float, str] = (0.0, "")
 
     def receive(self, engine: Engine, began: float) -> int:
         """Pass pending frames to the engine and return the number of client operations."""
         self._receive_peers(engine)
         self._receive_published(engine)
         return self._receive_clients(engine, began)
+
+    def version_mismatch(self) -> str:
+        """Describe a recent peer frame of another wire version, if there was one."""
+        until, text = self._mismatch
+        return text if monotonic_s() < until else ""
 
     def _receive_peers(self, engine: Engine) -> None:
         for frame in self._sockets.receive_peers(FRAMES_PER_TURN):
@@ -49,6 +57,8 @@ class Receiver:
                     frame, engine.identity.cluster, PEER_KINDS, first_contact=True
                 )
             except Malformed as malformed:
+                if isinstance(malformed, VersionMismatch):
+                    self._mismatch = (monotonic_s() + MISMATCH_S, f"a peer {malformed.advice}")
                 self._drop(malformed.reason)
                 continue
             assert isinstance(envelope, PeerFrame)
@@ -95,6 +105,8 @@ class Receiver:
                         frame, engine.identity.cluster, CLIENT_KINDS, first_contact=True
                     )
                 except Malformed as malformed:
+                    if isinstance(malformed, VersionMismatch):
+                        self._sockets.send_client(route, version_notice())
                     self._drop(malformed.reason)
                     continue
                 assert isinstance(ask, Ask)

@@ -8,6 +8,7 @@ digest of the rest.
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import BinaryIO, TypeAlias
@@ -15,10 +16,12 @@ from typing import BinaryIO, TypeAlias
 import msgpack  # type: ignore[import-untyped]
 
 from ...protocols.records import GroupId
-from ...protocols.snapshot import ITEM_BYTES_MAX, DamagedSnapshot
+from ...protocols.snapshot import ITEM_BYTES_MAX, DamagedSnapshot, UnknownFormat
+from ..files import version_mismatch
 from .snapshots import BLOCK_BYTES, DIGEST_BYTES, new_digest
 
-MAGIC = b"coterie backup 1\n"
+VERSION = 1
+MAGIC = b"coterie backup %d\n" % VERSION
 
 ATTEMPTS = 5
 """Attempts to copy a group. A leader change restarts the copy."""
@@ -52,14 +55,21 @@ def write(file: BinaryIO, groups: Iterable[GroupId], state: State) -> None:
 
 def is_backup(path: Path) -> bool:
     """True if the file starts like a backup. Raises OSError."""
+    return _version(path) is not None
+
+
+def _version(path: Path) -> int | None:
     with open(path, "rb") as file:
-        return file.read(len(MAGIC)) == MAGIC
+        match = re.fullmatch(rb"coterie backup (\d+)\n", file.readline(32))
+    return int(match[1]) if match else None
 
 
 def check(path: Path) -> str:
     """Verify a backup and return its hex digest. Raises `DamagedBackup`, OSError."""
-    size = _size(path)
-    if size < len(MAGIC) or not is_backup(path):
+    size, version = _size(path), _version(path)
+    if version is not None and version > VERSION:
+        raise UnknownFormat(version_mismatch(path, version, VERSION))
+    if size < len(MAGIC) or version is None:
         raise DamagedBackup("it is not a backup, or is truncated")
     with open(path, "rb") as file:
         digest = _digest(file, size)

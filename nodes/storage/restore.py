@@ -16,12 +16,12 @@ from pathlib import Path
 
 import msgspec
 
+from ...protocols.migrations import UnsupportedVersion
 from ...protocols.placement.machine import PlacementTable
 from ...protocols.placement.messages import Found
 from ...protocols.placement.plugin import REPLICATION
 from ...protocols.placement.ring import place
 from ...protocols.plugin import CONTROL, GroupId, Moment
-from ...protocols.raft.bootstrap import compare_plugins
 from ...protocols.raft.membership import encode
 from ...protocols.records import (
     VOTERS_MAX,
@@ -38,6 +38,7 @@ from ...protocols.replica import SESSIONS, Replica, Replicas
 from ...protocols.restoring import restore
 from ...protocols.session.machine import SessionTable
 from ...protocols.snapshot import Header
+from ...protocols.versions import check_support
 from .. import identity
 from ..config.configuration import Peer
 from ..engine.assembly import replicas_of, versions_of
@@ -90,7 +91,7 @@ def restore_backup(path: Path, directory: Path, peers: Sequence[Peer]) -> Backup
     saved, plugins = found.configuration.plugins, installed(external=found.external)
     ours = versions_of(plugins)
     # Plugins that the saved cluster did not have start empty.
-    differ = compare_plugins(tuple(one for one in ours if one in saved), saved)
+    differ = check_support(tuple(one for one in ours if one[0] in dict(saved)), saved)
     if differ is not None:
         raise PluginsDiffer(differ.text)
     members = [
@@ -125,7 +126,11 @@ def _restore_groups(
     groups = 0
     for group, pieces in groupby(backup.read(path), itemgetter(0)):
         replica = replicas.make(group)
-        header = restore(replica, (piece for _, piece in pieces))
+        try:
+            header = restore(replica, (piece for _, piece in pieces))
+        except UnsupportedVersion as error:  # the cluster was upgraded during the backup
+            raise PluginsDiffer(str(error)) from None
+        replica.set_versions(initial.plugins)
         replica.moment.number += RISE
         replica.schedule_digest()
         if group == CONTROL:

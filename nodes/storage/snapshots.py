@@ -14,9 +14,9 @@ from typing import NamedTuple
 from ...protocols.records import GroupId, Snapshot
 from ...protocols.replica import Replica
 from ...protocols.restoring import restore
-from ...protocols.snapshot import DamagedSnapshot
+from ...protocols.snapshot import DamagedSnapshot, UnknownFormat
 from .disk import Disk, disk_error
-from .wal import CorruptLog
+from .wal import CorruptLog, ForeignLog
 
 BLOCK_BYTES = 256 * 1024
 SYNC_BYTES = 4 << 20
@@ -155,6 +155,8 @@ class SnapshotStore:
         """Load a snapshot into an empty replica. Raises `CorruptSnapshot` or `DiskFailed`."""
         try:
             restore(replica, self.open(replica.group, snapshot))
+        except UnknownFormat as error:
+            raise ForeignLog(f"{file_name(replica.group, snapshot)}: {error}") from error
         except DamagedSnapshot as damage:  # decoding may fail before the digest is checked
             raise CorruptSnapshot(replica.group, snapshot, f"is damaged: {damage}") from damage
         except OSError as error:

@@ -117,7 +117,11 @@ class RedisStore:
 
     async def _carry_out(self, at: _Partition, task: Task) -> Outcome:
         if type(task) is RaiseFence:
-            run, empty = await self._run(_RAISE, [at.fence], [number(task.token), self._draw()])
+            run, empty = await self._run(
+                _RAISE,
+                [at.fence, at.layout],
+                [number(task.token), self._draw(), scripts.LAYOUT_VERSION],
+            )
             return Fenced(run, empty == 1)
         if type(task) is Load:
             keys = [at.fence, *(at.value(*name) for name in task.names)]
@@ -220,6 +224,7 @@ class _Partition:
     def __init__(self, cluster: int, group: GroupId) -> None:
         self._prefix = f"coterie:{cluster:016x}:{{{group}}}"
         self.fence = f"{self._prefix}:fence"
+        self.layout = f"{self._prefix}:layout"
 
     def value(self, cache: str, key: str) -> str:
         return f"{self._prefix}:v:{cache}\0{key}"

@@ -1,5 +1,6 @@
 """The Redis key layout, and one Lua script for each store task.
 
+    …:{p}:layout          the version of this layout; 1 if absent
     …:{p}:fence           "token:nonce"; the token has 20 digits
     …:{p}:v:CACHE\\0KEY    a 20-digit version, then "=" and the value, or "-" for a tombstone
     …:{p}:k:CACHE         sorted set of keys, all with score 0, so in byte order
@@ -14,6 +15,7 @@ from __future__ import annotations
 
 from ...protocols.mesi.store import LOADED_BYTES
 
+LAYOUT_VERSION = 1
 VERSION_DIGITS = 20
 
 PRUNED = 100
@@ -56,7 +58,12 @@ redis.call('PERSIST', KEYS[1])
 RAISE = (
     _RUN
     + """
--- KEYS: fence; ARGV: token, a new word
+-- KEYS: fence, layout; ARGV: token, a new word, layout version
+local layout = redis.call('GET', KEYS[2])
+if layout and layout ~= ARGV[3] then
+    return redis.error_reply('ERR the cache data has layout version ' .. layout ..
+        ', but this node reads version ' .. ARGV[3] .. '; upgrade this node')
+end
 local fence = redis.call('GET', KEYS[1])
 if fence and string.sub(fence, 1, 20) > ARGV[1] then return {'fenced'} end
 local word = fence and string.sub(fence, 22) or ARGV[2]
@@ -64,6 +71,7 @@ local word = fence and string.sub(fence, 22) or ARGV[2]
     + _ALLOW_WHEN_FULL
     + """
 redis.call('SET', KEYS[1], ARGV[1] .. ':' .. word)
+redis.call('SET', KEYS[2], ARGV[3])
 return {'ok', run(word), fence and 0 or 1}
 """
 )

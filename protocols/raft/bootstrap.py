@@ -14,6 +14,7 @@ import msgspec
 from ..errors import Code
 from ..plugin import Failure
 from ..records import VOTERS_MAX, Configuration, Identity, Member, NodeId
+from ..versions import Versions, check_support, common_versions, without_cluster_version
 from .group import FOREVER, Group, Role
 from .membership import encode
 from .messages import Introduce, Introduced
@@ -21,25 +22,7 @@ from .turn import Turn
 
 REMIND_EVERY_BEATS = 20
 
-PluginSet = tuple[tuple[str, int], ...]
-
 _decoder = msgspec.msgpack.Decoder(Configuration)
-
-
-def compare_plugins(ours: PluginSet, theirs: PluginSet) -> Failure | None:
-    """Return a failure that lists how this node's plugins differ from the cluster's, if they do."""
-    lacking = [f"{name} {version}" for name, version in theirs if (name, version) not in ours]
-    extra = [f"{name} {version}" for name, version in ours if (name, version) not in theirs]
-    if not lacking and not extra:
-        return None
-    parts = [f"lacks {', '.join(lacking)}"] * bool(lacking)
-    parts += [f"has extra plugins {', '.join(extra)}"] * bool(extra)
-    text = f"this node {' and '.join(parts)}: install the plugins its cluster was created with"
-    if not lacking:
-        text += " (others are added by restoring a backup)"
-    if any(part.startswith("mesi ") for part in (*lacking, *extra)):
-        text += ", and give every node the same --store"
-    return Failure(Code.PLUGINS_DIFFER, text, (*lacking, *extra))
 
 
 class Bootstrap:
@@ -49,13 +32,16 @@ class Bootstrap:
     """
 
     def __init__(
-        self, turn: Turn[Group], configured: Sequence[Member], plugins: PluginSet,
+        self, turn: Turn[Group], configured: Sequence[Member], plugins: Versions,
         join: Callable[[int, bytes], None], members: Callable[[], Iterable[NodeId]],
+        configuration: Callable[[], Configuration | None],
     ) -> None:  # fmt: skip
         self.turn = turn
         self.identity = turn.identity
         self.configured = sorted(configured, key=lambda member: member.node)
         self.plugins = plugins
+        self.configuration = configuration
+        self.peer_versions: dict[NodeId, Versions] = {}
         self.join = join
         self.members = members
         self.cluster = 0
@@ -76,11 +62,27 @@ class Bootstrap:
             identity.peer_endpoint, identity.publish_endpoint,
         )  # fmt: skip
 
+    def in_force(self) -> Versions:
+        """The cluster's versions. Until they are known, ours in a form that any release accepts."""
+        configuration = self.configuration()
+        return configuration.plugins if configuration else without_cluster_version(self.plugins)
+
+    def introduction(self) -> Introduce:
+        return Introduce(self.cluster, self.us(), self.in_force(), self.plugins)
+
+    def _response(self, asker: int = 0, recorded: int = 0, removed: bool = False) -> Introduced:
+        versions, payload = self.in_force(), self.payload
+        if payload and _decoder.decode(payload).plugins != versions:
+            payload = b""  # a newcomer would check itself against outdated versions
+        return Introduced(
+            self.cluster, self.us(), versions, asker, recorded, payload, removed, self.plugins
+        )
+
     def introduce(self) -> None:
         """Send `Introduce` to every known peer and schedule the next one."""
         port, settings = self.turn.port, self.turn.settings
         self.deadline = port.now() + settings.introduce_s
-        message = Introduce(self.cluster, self.us(), self.plugins)
+        message = self.introduction()
         for node in dict.fromkeys((*self.turn.configured, *self.members())):
             if node != self.identity.node:
                 port.send(node, message)
@@ -92,17 +94,14 @@ class Bootstrap:
         if control.role is Role.LEADER and beat % REMIND_EVERY_BEATS == 0:
             for peer in control.peers.values():
                 if peer.heard_beat < beat - REMIND_EVERY_BEATS:
-                    message = Introduce(self.cluster, self.us(), self.plugins)
+                    message = self.introduction()
                     self.turn.port.send(peer.node, message)
 
     def answer(self, message: Introduce, recorded: int, removed: bool) -> None:
         node = message.member.node
         if not self.cluster and node in self.turn.configured and node not in self.asked:
             self.asked.append(node)
-        answer = Introduced(
-            self.cluster, self.us(), self.plugins, message.member.incarnation, recorded,
-            self.payload, removed,
-        )  # fmt: skip
+        answer = self._response(message.member.incarnation, recorded, removed)
         self.turn.port.send(node, answer)
 
     def on_introduced(self, message: Introduced) -> None:
@@ -118,7 +117,7 @@ class Bootstrap:
             payload = message.founding
             founding = _decoder.decode(payload) if payload else None
             theirs = founding.plugins if founding else message.plugins
-            differ = compare_plugins(self.plugins, theirs)
+            differ = check_support(self.plugins, theirs)
             if differ is not None:
                 self.turn.port.stop(differ)
                 return
@@ -130,6 +129,7 @@ class Bootstrap:
             self.join(message.cluster, payload if ours else b"")
         elif message.asker == self.identity.incarnation and self._configured(message.member):
             self.empty[message.member.node] = message.member
+            self.peer_versions[message.member.node] = message.supported or message.plugins
             self.try_bootstrap()
 
     def try_bootstrap(self) -> None:
@@ -151,7 +151,8 @@ class Bootstrap:
         )
         cluster = port.random.getrandbits(64) or 1
         self.decided = True
-        self.join(cluster, encode(Configuration(cluster, members, self.plugins)))
+        versions = common_versions(self.plugins, self.peer_versions.values())
+        self.join(cluster, encode(Configuration(cluster, members, versions)))
 
     def _configured(self, member: Member) -> bool:
         return member.node in self.turn.configured and member.node != self.identity.node
@@ -173,4 +174,4 @@ class Bootstrap:
         asked, self.asked = self.asked, []
         for node in asked:
             port = self.turn.port
-            port.send(node, Introduced(cluster, self.us(), self.plugins, 0, 0, self.payload))
+            port.send(node, self._response())

@@ -26,7 +26,9 @@ _encoder = msgspec.msgpack.Encoder()
 
 def encode(configuration: Configuration) -> bytes:
     """The payload of a CONFIGURATION entry."""
-    return _encoder.encode(configuration)
+    # Nodes write a partition's first entry independently, so all releases must give equal bytes.
+    fields = msgspec.structs.astuple(configuration)
+    return _encoder.encode(fields if configuration.initial_plugins else fields[:-1])
 
 
 def reconfigure(group: Group, members: Sequence[Member]) -> Failure | None:
@@ -47,7 +49,7 @@ def reconfigure(group: Group, members: Sequence[Member]) -> Failure | None:
         gone = [pair for pair in gone if pair[1] and pair not in stay]
         removed = (*removed, *gone)[-REMOVED_MAX:]
     group.lead(
-        CONFIGURATION, encode(Configuration(present.cluster, ordered, present.plugins, removed))
+        CONFIGURATION, encode(msgspec.structs.replace(present, members=ordered, removed=removed))
     )
     group.touch()
     return None

@@ -118,6 +118,8 @@ class Introduce(Message, frozen=True, tag=10):
     cluster: int
     member: Member
     plugins: tuple[tuple[str, int], ...]
+    supported: tuple[tuple[str, int], ...] = ()
+    """The newest versions the sender can run, if it says; `plugins` are those in force."""
 
 
 class Introduced(Message, frozen=True, tag=11):
@@ -136,6 +138,7 @@ class Introduced(Message, frozen=True, tag=11):
     recorded: int = 0
     founding: bytes = b""
     removed: bool = False
+    supported: tuple[tuple[str, int], ...] = ()
 
 
 class InstallSnapshot(Message, frozen=True, tag=12):

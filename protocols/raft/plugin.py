@@ -25,8 +25,9 @@ from ..records import (
     WriteNumber,
 )
 from ..replica import Replicas
+from ..versions import Versions, check_support, cluster_version
 from . import applying, election, inspection, membership, replication
-from .bootstrap import Bootstrap, PluginSet, compare_plugins
+from .bootstrap import Bootstrap
 from .catch_up import Fetches
 from .digests import Digests
 from .group import FOREVER, Group, Role
@@ -52,6 +53,7 @@ from .messages import (
 from .settings import Settings
 from .snapshots import Snapshots
 from .turn import Turn
+from .upgrades import Upgrades
 
 _HANDLERS: dict[type[Message], Callable[[Group, NodeId, Any], None]] = {
     AppendEntries: replication.on_append_entries,
@@ -88,7 +90,7 @@ class Raft:
         replicas: Replicas,
         recovered: Mapping[GroupId, GroupState],
         configured: Sequence[Member],
-        plugins: PluginSet,
+        plugins: Versions,
     ) -> None:
         self.identity = identity
         self.settings = settings
@@ -105,7 +107,15 @@ class Raft:
         self.hosted.dormant = {
             group: state for group, state in recovered.items() if group not in replicas
         }
-        self.bootstrap = Bootstrap(self.turn, configured, tuple(plugins), self._join, self._members)
+        self.bootstrap = Bootstrap(
+            self.turn, configured, tuple(plugins), self._join, self._members, self.configuration
+        )
+        self.supported = tuple(plugins)
+        self.upgrades = Upgrades(
+            self.groups,
+            self.supported,
+            lambda node: self.port.send(node, self.bootstrap.introduction()),
+        )
         self.more = False
         self.joining = 0
         self.joining_write: WriteNumber | None = None
@@ -123,7 +133,7 @@ class Raft:
         for group in self.groups.values():
             group.touch()
         if configuration is not None:
-            differ = compare_plugins(self.bootstrap.plugins, configuration.plugins)
+            differ = check_support(self.supported, configuration.plugins)
             if differ is not None:
                 self.bootstrap.decided = True  # or a single node would bootstrap again
                 port.stop(differ)
@@ -204,6 +214,7 @@ class Raft:
         if isinstance(message, Introduce):
             self._on_introduce(message)
         elif isinstance(message, Introduced):
+            self.upgrades.on_report(message.member, message.supported or message.plugins)
             self.bootstrap.on_introduced(message)
         elif self.cluster:
             group = self.groups.get(message.group)  # type: ignore[attr-defined]
@@ -229,7 +240,7 @@ class Raft:
         self.bootstrap.answer(message, recorded.incarnation if recorded else 0, removed)
         if not message.cluster or not newcomer.incarnation or removed:
             return
-        if not compare_plugins(self.bootstrap.plugins, message.plugins):
+        if not check_support(message.supported or message.plugins, self.bootstrap.in_force()):
             membership.consider_newcomer(control, newcomer)
 
     def on_durable(self, write_number: WriteNumber) -> None:
@@ -350,6 +361,7 @@ class Raft:
                 if group.role is Role.LEADER:
                     group.touch()
                     replication.beat(group)
+            self.upgrades.on_heartbeat(turn.beat)
             self.bootstrap.remind(self.groups[CONTROL])
 
     # --- the end of a turn ----------------------------------------------------------------------
@@ -452,6 +464,9 @@ class Raft:
         """The cluster id and each group's `inspection.status`."""
         return {
             "cluster": self.cluster,
+            "cluster_version": cluster_version(self.bootstrap.in_force()),
+            "versions": dict(self.bootstrap.in_force()),
+            "supported_versions": dict(self.supported),
             "groups": {
                 number: inspection.status(group, self.snapshots.incoming.get(number))
                 for number, group in self.groups.items()

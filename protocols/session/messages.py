@@ -28,6 +28,8 @@ class Located(Result, frozen=True, tag=1):
     """False while this node still looks for its cluster."""
     led: tuple[tuple[int, int, int], ...] = ()
     partitions: int = 0
+    supported: tuple[tuple[str, int], ...] = ()
+    """The newest versions this node can run. Empty means 1 for all."""
 
 
 class OpenSession(Operation, frozen=True, tag=2):

@@ -24,6 +24,7 @@ from ..plugin import (
     Result,
 )
 from ..replica import MEMORYLESS
+from ..versions import Versions
 from .machine import SessionTable
 from .messages import (
     FAILED,
@@ -67,6 +68,7 @@ class SessionPlugin(Checking):
 
     def __init__(self) -> None:
         super().__init__()
+        self.supported: Versions = ()
         self._led_at = -1.0
         self._led_here: tuple[tuple[int, int, int], ...] = ()
 
@@ -240,6 +242,7 @@ class SessionPlugin(Checking):
             log_time_us=port.log_time_us(CONTROL),
             members=tuple(port.members()),
             settled=cluster != 0,
+            supported=self.supported,
             led=self._led(),
             partitions=self._partitions(),
         )

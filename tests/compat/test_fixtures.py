@@ -104,6 +104,7 @@ def test_released_log_entries_give_the_same_state(plugin):
     """Replicas compare digests, so one differing byte stops a node during a rolling upgrade."""
     for group, rows in load("logs")[plugin]:
         replica = replicas_of(builtin()).make(group)
+        replica.set_versions(())  # cluster version 1
         for index, (payload, expected, checksum) in enumerate(rows, 1):
             commands = replica.codec.decode(payload)
             assert replica.codec.encode(commands) == payload

@@ -1,15 +1,19 @@
 """The released version, taken from git history, runs together with today's."""
 
 import contextlib
+import shutil
 import subprocess
 from collections import defaultdict
 
 import pytest
 
+import coterie
+from coterie.nodes.admin.status import collect
 from coterie.nodes.ports import find_free
+from coterie.protocols.versions import CLUSTER_VERSION
 
-from support.processes import until
-from support.releases import PROGRAMS, RELEASED, Installation, export_release, finish
+from support.processes import free_base, until
+from support.releases import FIXTURES, PROGRAMS, RELEASED, Installation, export_release, finish
 
 pytestmark = pytest.mark.slow
 
@@ -68,6 +72,18 @@ class Nodes:
                 stdout=log, stderr=subprocess.STDOUT,
             )  # fmt: skip
 
+    def cluster_versions(self):
+        reports = [report for _, _, report in collect(self.endpoints).nodes]
+        return {report and report["raft"].get("cluster_version", 1) for report in reports}
+
+    def refusal(self, n, installation):
+        """Start a node that must refuse to run, and return its last log line."""
+        self.start(n, installation)
+        self.processes[n].communicate(timeout=60)
+        assert self.processes.pop(n).returncode == 76
+        lines = (self.directory / f"node{n}.log").read_text().splitlines()
+        return [line for line in lines if "exit_code" in line][-1]
+
     def check(self):
         for n, process in self.processes.items():
             assert process.poll() is None, (self.directory / f"node{n}.log").read_text()[-2000:]
@@ -122,10 +138,62 @@ def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(old, source
                 return len({group for group, _ in fresh}) == 13
 
             until(compared, f"digest comparisons with node{n}", 120)
+            expected = {1 if n < 2 else CLUSTER_VERSION}
+            until(lambda e=expected: nodes.cluster_versions() == e, f"cluster version {expected}")
         assert all(int(finish(load)) > 0 for load in loads)
         old.application("check", nodes.endpoints)
         nodes.check()
+        assert f"lacks cluster version {CLUSTER_VERSION}" in nodes.refusal(2, old)
+        shutil.rmtree(tmp_path / "node2")
+        assert f"lacks cluster version {CLUSTER_VERSION}" in nodes.refusal(2, old)
     released = digests(old)
     for new in upgrades:
         for position, found in digests(new).items():
             assert len(found | released[position]) == 1, position
+
+
+def with_tallies_2(installation):
+    module = installation.directory / "coterie_tallies.py"
+    module.rename(installation.directory / "tallies_1.py")
+    shutil.copy(PROGRAMS / "tallies_2.py", module)
+    return installation
+
+
+CALLS = """
+import sys, coterie
+from coterie_tallies import *
+with coterie.Client(sys.argv[1], timeout=30) as c:
+    for request in (Count("a", times=10), Count("a"), Calls("a")):
+        try:
+            print(c.call("tallies", request, key="a").total)
+        except coterie.Unsupported as error:
+            print(error)
+"""
+
+
+def test_plugin_upgrade_migrates_state_and_enables_new_messages(old, new, source, tmp_path):
+    newer = with_tallies_2(Installation(tmp_path / "newer", plugins=source))
+    old.configure_raft(snapshot_operations=30)
+    with contextlib.closing(Nodes(tmp_path, 1)) as nodes:
+        nodes.start(0, old)
+        old.application("write", nodes.endpoints)
+        field, plain, kind = newer.run("-c", CALLS, *nodes.endpoints).splitlines()
+        assert plain == "1"
+        assert field.startswith("Count with times needs tallies version 2, but tcp")
+        assert "Calls needs tallies version 2" in kind and "is at version 1" in kind
+        for expected in (["12", "2"], ["23", "4"]):  # the second start replays both versions
+            nodes.start(0, newer)
+            until(lambda: nodes.cluster_versions() == {CLUSTER_VERSION}, "the upgrade")
+            total, calls = newer.run("-c", CALLS, *nodes.endpoints).split()[1:]
+            assert [total, calls] == expected
+        old.application("check", nodes.endpoints)
+        assert "tallies version 1, but the cluster's data is at version 2" in nodes.refusal(0, new)
+
+
+def test_restore_migrates_a_backup_of_an_older_plugin(tmp_path):
+    newer, data = with_tallies_2(Installation(tmp_path / "newer")), tmp_path / "data"
+    options = ["--data", data, "--nodes", 1, "--port", free_base()]
+    newer.run("-m", "coterie", "snapshot", "restore", FIXTURES / "backup", *options)
+    with coterie.LocalCluster(1, data_dir=data, env=newer.env) as cluster:
+        assert newer.run("-c", CALLS, *cluster.endpoints).split() == ["10", "11", "2"]
+        newer.application("check", cluster.endpoints)

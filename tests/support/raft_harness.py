@@ -327,7 +327,7 @@ def describe(message: Message) -> str:
             words.append(f"{value.node}#{value.incarnation}")
         elif name in ("cluster", "founding"):
             words += [name] * bool(value)
-        elif value and name not in ("time_us", "plugins"):
+        elif value and name not in ("time_us", "plugins", "supported"):
             words.append(name if value is True else f"{name}={value}")
     return " ".join(words)
 

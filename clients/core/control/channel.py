@@ -107,6 +107,7 @@ class ControlChannel:
 
     def _on_sessionless(self, endpoint: str, sequence: int, result: Message, now: float) -> None:
         if isinstance(result, Located):
+            self._nodes.supported[endpoint] = (sequence, dict(result.supported))
             if self._discovery.is_recent(sequence):
                 self._on_located(endpoint, result, now)
                 self._on_leaders(endpoint, result.led, result.partitions, now)

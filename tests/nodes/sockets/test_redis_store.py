@@ -490,3 +490,18 @@ def test_partitions_go_to_the_master_of_their_slot() -> None:
 def on_server(test: Callable[[RedisServer], Awaitable[None]], *, append: bool = False) -> None:
     with redis_server(append=append) as server:
         asyncio.run(test(server))  # type: ignore[arg-type]
+
+
+def test_the_layout_has_a_version_and_a_newer_one_is_left_untouched():
+    async def run(server):
+        async with store_at(server.url) as store:
+            await raised(store)
+            (layout,), (fence,) = server.ask.keys("*:layout"), server.ask.keys("*:fence")
+            assert server.ask.getset(layout, 9) == b"1"
+            before = server.ask.get(fence)
+            failure = await store.carry_out(PARTITION, RaiseFence(2))
+            assert "layout version 9, but this node reads version 1" in failure.text
+            assert (server.ask.get(layout), server.ask.get(fence)) == (b"9", before)
+
+    with redis_server() as server:
+        asyncio.run(run(server))

@@ -1,0 +1,141 @@
+"""The cluster version and plugin versions. See docs/compatibility.md.
+
+A node *supports* versions up to those it has installed. The versions *in force* are recorded in a
+group's Raft configuration and rise only when every member supports them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, TypeAlias, TypeVar
+
+import msgspec
+
+from .errors import Code
+from .plugin import Failure, Message
+from .records import CLUSTER_VERSION
+
+__all__ = ["CLUSTER_VERSION", "since"]
+
+CLUSTER = "cluster version"
+"""The cluster version is listed among the plugins under this name, and omitted while it is 1.
+Nodes that predate it thus refuse a newer cluster, directory or backup for lack of a plugin."""
+
+_CACHE = "mesi"
+"""Its version names the kind of store, so it must match exactly."""
+
+Versions: TypeAlias = tuple[tuple[str, int], ...]
+"""Sorted (name, version) pairs."""
+
+M = TypeVar("M", bound=Message)
+
+
+def cluster_version(versions: Versions) -> int:
+    return dict(versions).get(CLUSTER, 1)
+
+
+def without_cluster_version(versions: Versions) -> Versions:
+    return tuple(pair for pair in versions if pair[0] != CLUSTER)
+
+
+def common_versions(ours: Versions, others: Iterable[Versions]) -> Versions:
+    """The highest versions of our plugins that all nodes support."""
+    lowest = dict(ours)
+    for other in others:
+        for name, version in ({CLUSTER: 1} | dict(other)).items():
+            if name in lowest and name != _CACHE:
+                lowest[name] = min(lowest[name], version)
+    return tuple(pair for pair in lowest.items() if pair != (CLUSTER, 1))
+
+
+def check_support(ours: Versions, in_force: Versions) -> Failure | None:
+    """Why a node with the versions `ours` cannot run a cluster, if it cannot."""
+    have, need = {CLUSTER: 1} | dict(ours), {CLUSTER: 1} | dict(in_force)
+    problems = []
+    for name in sorted(have | need):
+        if name not in have:
+            problems.append(f"lacks {name} {need[name]}: install that plugin")
+        elif name not in need:
+            problems.append(
+                f"has extra plugins {name} {have[name]}: remove them (plugins are added by "
+                "restoring a backup)"
+            )
+        elif name == _CACHE and have[name] != need[name]:
+            problems.append(
+                f"lacks {name} {need[name]} and has {name} {have[name]}: give every node the same "
+                "--store"
+            )
+        elif have[name] < need[name]:
+            problems.append(
+                f"supports {_label(name)} {have[name]}, but the cluster's data is at version "
+                f"{need[name]}: upgrade this node"
+            )
+    if not problems:
+        return None
+    differing = [pair for pair in (*in_force, *ours) if (pair in ours) != (pair in in_force)]
+    detail = tuple(f"{name} {version}" for name, version in differing)
+    return Failure(Code.PLUGINS_DIFFER, "this node " + "; it ".join(problems), detail)
+
+
+def is_upgrade(new: Versions, old: Versions) -> bool:
+    return new != old and check_support(new, old) is None
+
+
+def since(version: int, *fields: str, plugin: bool = False) -> Callable[[type[M]], type[M]]:
+    """Declare that a message type, or only its named `fields`, need a cluster version.
+
+    With `plugin`, `version` is a version of the message's own plugin. Until it is in force,
+    requests and proposals of the type, or with such a field set, fail with `Unsupported`. The
+    fields must come last and have defaults; while they hold their defaults they are not encoded.
+    """
+
+    def declare(kind: Any) -> Any:
+        declared = msgspec.structs.fields(kind)
+        defaults = {f.name: f.default for f in declared if f.default is not msgspec.NODEFAULT}
+        if not all(field in defaults for field in fields):
+            raise TypeError(f"{kind.__name__}: {fields} must be fields with immutable defaults")
+        added = [(field, defaults.get(field), version, plugin) for field in fields or ("",)]
+        kind.__since__ = (*getattr(kind, "__since__", ()), *added)
+        if fields:
+            gated = [rule[0] for rule in kind.__since__]
+            first = next(n for n, field in enumerate(declared) if field.name in gated)
+            kind.__trimmed__ = _trimmer(kind, [field.default for field in declared[first:]])
+        return kind
+
+    return declare
+
+
+def _trimmer(kind: Any, defaults: list[Any]) -> Callable[[Message], list[Any]]:
+    """A method that gives a message's encoded array without these trailing defaults."""
+    tag = kind.__struct_config__.tag
+
+    def trimmed(message: Message) -> list[Any]:
+        values = [tag, *msgspec.structs.astuple(message)]
+        for default in reversed(defaults):
+            if values[-1] != default:
+                break
+            values.pop()
+        return values
+
+    return trimmed
+
+
+def unsupported(
+    plugin: str, message: object, versions: Mapping[str, int], owner: str = "the cluster"
+) -> Failure | None:
+    """A failure if `message` needs more than the `versions` of `owner`."""
+    for field, default, needed, of_plugin in getattr(message, "__since__", ()):
+        name = plugin if of_plugin else CLUSTER
+        present = versions.get(name, 1)
+        if present < needed and (not field or getattr(message, field) != default):
+            what = type(message).__name__ + (f" with {field}" if field else "")
+            text = (
+                f"{what} needs {_label(name)} {needed}, but {owner} is at version {present}. "
+                "Upgrade every node; 'coterie status' shows their versions"
+            )
+            return Failure(Code.UNSUPPORTED, text, (name, str(needed), str(present)))
+    return None
+
+
+def _label(name: str) -> str:
+    return name if name == CLUSTER else f"{name} version"

@@ -1,0 +1,245 @@
+"""Version negotiation between real engines, and the errors for unknown format versions."""
+
+import json
+from collections import deque
+
+import msgspec
+import pytest
+
+from coterie.bench.verification.simulation.counter import CounterMachine
+from coterie.nodes import identity
+from coterie.nodes.engine import assembly
+from coterie.nodes.engine.engine import EnginePort
+from coterie.nodes.local.layout import PlanDiffers, load_layout, save_layout
+from coterie.nodes.storage.replay import Replay
+from coterie.nodes.storage.wal import Batch
+from coterie.protocols.commands import CommandCodec, Window
+from coterie.protocols.errors import Code
+from coterie.protocols.migrations import Migrations, UnsupportedVersion
+from coterie.protocols.plugin import Command, Migration, Operation, Replicated, Request, Result
+from coterie.protocols.raft.membership import encode
+from coterie.protocols.raft.settings import Settings
+from coterie.protocols.records import Configuration, Identity, Member
+from coterie.protocols.registry import BadPlugin, Registry, builtin
+from coterie.protocols.versions import CLUSTER, check_support, since
+
+from support.processes import coterie
+from support.releases import FIXTURES
+
+
+@since(3, "note")
+class Add(Operation, frozen=True, tag=0):
+    amount: int = 1
+    note: str = ""
+
+
+@since(3)
+class AddMore(Operation, frozen=True, tag=1):
+    amount: int = 100
+
+
+@since(3, "unit")
+class Total(Result, frozen=True, tag=2):
+    total: int
+    unit: str = ""
+
+
+class Counter(Replicated):
+    name, placement, messages = "counter", "partitioned", (Add, AddMore, Total)
+
+    def machine(self, group):
+        return CounterMachine(Total)
+
+
+class Engines:
+    """Engines with a perfect network and disk, each supporting its own cluster version."""
+
+    def __init__(self, *versions):
+        self.members = [Member(f"n{n}", 0, True) for n in range(len(versions))]
+        self.records = {member.node: [] for member in self.members}
+        self.engines, self.inboxes, self.results, self.stops = {}, {}, {}, {}
+        self.now, self.sequence = 0.0, 0
+        for member, version in zip(self.members, versions, strict=True):
+            self.start(member.node, version)
+        self.run()
+
+    def start(self, node, version, incarnation=1):
+        replay = Replay()
+        replay.take(Batch(1, 0, 0, self.records[node]))
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(assembly, "CLUSTER_VERSION", version)
+            self.engines[node] = engine = assembly.assemble(
+                Identity(0, node, incarnation), [*builtin(), Counter()], Settings(partitions=1),
+                self.members, replay.groups(), int(node[1:]),
+            )  # fmt: skip
+        self.inboxes[node] = deque()
+        self.carry_out(node, engine.start(self.now))
+
+    def carry_out(self, node, effects):
+        self.records[node] += effects.records
+        if effects.records:
+            self.inboxes[node].append(("durable", effects.write_number))
+        incarnation = self.engines[node].identity.incarnation
+        for (to, plugin), messages in effects.messages.items():
+            if to in self.engines:
+                self.inboxes[to].append(("receive", node, incarnation, 0, plugin, messages))
+        for request, results in effects.answers:
+            self.results.update(zip(request.sequences, results, strict=True))
+        if effects.stop:
+            self.stops[node] = effects.stop.text
+            del self.engines[node]
+
+    def run(self, turns=400):
+        for _ in range(turns):
+            self.now += 0.01
+            for node, engine in list(self.engines.items()):
+                engine.begin(self.now)
+                while self.inboxes[node]:
+                    method, *arguments = self.inboxes[node].popleft()
+                    getattr(engine, method)(*arguments)
+                self.carry_out(node, engine.end())
+
+    def leader(self):
+        return next(node for node, e in self.engines.items() if e.log.leader(1)[0] == node)
+
+    def call(self, *operations, node=None):
+        sequences = range(self.sequence, self.sequence + len(operations))
+        self.sequence = sequences.stop
+        request = Request("counter", 7, 0, 1, 0, 10**8, list(sequences), operations)
+        self.inboxes[node or self.leader()].append(("ask", request))
+        self.run(10)
+        return [self.results[sequence] for sequence in sequences]
+
+    def versions(self):
+        replicas = [r for engine in self.engines.values() for r in engine.replicas.values()]
+        return {replica.moment.cluster_version for replica in replicas}
+
+
+def test_a_fresh_cluster_has_the_newest_version_from_its_first_entry():
+    cluster = Engines(3, 3, 3)
+    first = cluster.engines["n0"].log.groups[0].configurations[0]
+    assert (first.at, dict(first.configuration.plugins)[CLUSTER]) == (1, 3)
+    assert len(cluster.engines["n0"].log.groups[1].configurations) == 1
+    assert cluster.call(AddMore(), Add(note="x")) == [Total(100), Total(101)]
+
+
+def test_new_messages_wait_for_the_last_member():
+    cluster = Engines(3, 3, 2)
+    del cluster.engines["n2"]
+    cluster.run()
+    assert cluster.versions() == {2}
+    kind, plain, field = cluster.call(AddMore(), Add(), Add(note="x"))
+    assert (kind.code, plain, field.code) == (Code.UNSUPPORTED, Total(1), Code.UNSUPPORTED)
+    assert "Add with note needs cluster version 3, but the cluster is at version 2" in field.text
+    (follower,) = cluster.engines.keys() - {cluster.leader()}
+    assert cluster.call(AddMore(), node=follower)[0].code is Code.NOT_LEADER
+    cluster.start("n2", 3)
+    cluster.run()
+    assert cluster.versions() == {3}
+    assert cluster.call(AddMore()) == [Total(101)]
+
+
+def test_a_plugin_cannot_propose_a_message_too_early():
+    cluster = Engines(3, 3, 2)
+    del cluster.engines["n2"]
+    cluster.run()
+    port = EnginePort(cluster.engines[cluster.leader()], "counter", None)
+    port.propose(1, Command("counter", 0, 0, 0, 0, [-1], [AddMore()]), None)
+    assert cluster.call(Add()) == [Total(1)]
+
+
+def test_a_learner_holds_the_version_back():
+    cluster = Engines(3, 3, 3, 3, 3, 2)
+    assert not cluster.engines["n0"].log.configuration().members[5].voter
+    assert cluster.versions() == {2}
+
+
+def test_a_node_may_roll_back_until_the_version_rises():
+    cluster = Engines(3, 3, 2)
+    for node, version in (("n1", 2), ("n2", 3)):
+        cluster.start(node, version)
+        cluster.run()
+    assert (cluster.versions(), cluster.stops) == ({2}, {})
+
+
+@pytest.mark.parametrize("wiped", [False, True])
+def test_an_older_node_stops_after_the_upgrade_and_names_both_versions(wiped):
+    cluster = Engines(3, 3, 2)
+    cluster.start("n2", 3)
+    cluster.run()
+    if wiped:
+        cluster.records["n2"].clear()
+    cluster.start("n2", 2, incarnation=1 + wiped)
+    cluster.run()
+    assert "cluster version 2, but the cluster's data is at version 3" in cluster.stops["n2"]
+
+
+def test_a_replica_refuses_an_upgrade_it_does_not_support():
+    replica = assembly.replicas_of(builtin()).make(1)
+    with pytest.raises(UnsupportedVersion, match=r"queue version 1, .* at version 9"):
+        replica.configure(encode(Configuration(1, (), (("queue", 9),))))
+
+
+def test_the_kind_of_store_is_not_an_upgrade():
+    assert "--store" in check_support((("mesi", 2),), (("mesi", 1),)).text
+
+
+def test_unset_new_fields_are_not_encoded():
+    codec, pack = CommandCodec({"counter": Counter.messages}), msgspec.msgpack.encode
+    operations = [Add(), Add(note="x")]
+    payload = codec.encode([Command("counter", 1, 0, 0, 0, [1, 2], operations)])
+    (frame,) = assembly.bus_codec([Counter()]).encode_ask("counter", *[1] * 6, [1, 2], operations)
+    expected = pack([[0, 1], [0, 1, "x"]])
+    assert expected in payload and expected in frame
+    assert codec.decode(payload)[0].operations == operations
+    (chunk,) = codec.encode_windows([(1, Window(1, answers={1: Total(5)}))])
+    assert chunk.endswith(pack([2, 5]))
+    assert encode(Configuration(1, ())) == pack([1, [], [], []])
+
+
+def test_migrations_chain_and_may_skip_versions():
+    plugin = Counter()
+    plugin.migrations = {
+        n: Migration(lambda _, n=n: [n], lambda m, n=n: [*m, n + 1]) for n in (3, 1)
+    }
+    migrate = Migrations([plugin], ()).migrate
+    assert [migrate("counter", 1, [5], None, n) for n in range(1, 6)] == [[1], [3], [3], [5], [5]]
+    assert migrate("counter", 1, [1], 1, 5) == [1, 2, 4]
+    assert migrate("counter", 1, [3], 2, 3) == [3]
+    with pytest.raises(BadPlugin, match="versions below 1"):
+        Registry([plugin])
+
+
+def test_since_rejects_fields_that_cannot_be_omitted():
+    class Wrong(Operation, frozen=True, tag=0):
+        required: int
+        early: int = 0
+        last: int = 0
+
+    with pytest.raises(TypeError, match="defaults"):
+        since(2, "required")(Wrong)
+    plugin = Counter()
+    plugin.messages = (since(2, "early")(Wrong),)
+    with pytest.raises(BadPlugin, match="must come last"):
+        Registry([plugin])
+
+
+def test_json_files_carry_a_version_and_a_newer_one_is_refused(tmp_path):
+    identity.load(tmp_path, "node1")
+    save_layout(tmp_path, [])
+    for name in ("node.json", "cluster.json"):
+        assert json.loads((tmp_path / name).read_text())["version"] == 1
+        (tmp_path / name).write_text('{"version": 9}')
+    both = "version 9, but this release reads version 1"
+    with pytest.raises(identity.UnreadableIdentity, match=both):
+        identity.load(tmp_path, "node1")
+    with pytest.raises(PlanDiffers, match=both):
+        load_layout(tmp_path)
+
+
+@pytest.mark.parametrize("command", ["verify", "restore"])
+def test_a_newer_backup_is_not_called_damaged(command, tmp_path):
+    (tmp_path / "b").write_bytes((FIXTURES / "backup").read_bytes().replace(b"1\n", b"12\n", 1))
+    result = coterie("snapshot", command, "b", cwd=tmp_path)
+    assert result.returncode == 65 and "is damaged" not in result.stderr
+    assert "version 12, but this release reads version 1" in result.stderr
