@@ -30,7 +30,7 @@ USER 10001:10001
 WORKDIR /data
 VOLUME /data
 EXPOSE 7001 7101 7201 8001
-# /health is 200 while the node serves with a quorum, else 503.
+# /health is 200 while the node is a caught-up voter in all its groups, else 503.
 HEALTHCHECK --interval=5s --timeout=3s --start-period=10s --retries=3 \
   CMD ["python3", "-c", "import os, urllib.request as r; r.urlopen('http://127.0.0.1:' + os.environ['COTERIE_HTTP_PORT'] + '/health', timeout=2)"]
 # On SIGTERM the node transfers its leaderships before it exits.

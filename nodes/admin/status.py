@@ -10,8 +10,12 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import msgspec
+
 from ...protocols.plugin import Result
 from ...protocols.session.messages import Describe, Described, Locate
+from ..monitoring.reasons import Cause
+from .diagnosis import Diagnosis, Node, diagnose
 from .probe import NodeProbe, await_leader, located, members_known
 
 if TYPE_CHECKING:
@@ -29,8 +33,10 @@ NUMBERS = ("TERM", "LED", "LOG", "APPLIED", "LAG", "FSYNC P99", "MEMORY")
 OPTIONAL_COLUMNS = ("LOG", "APPLIED", "DURABILITY", "LED", "MEMORY", "FSYNC P99", "TERM")
 """Columns that a narrow terminal drops, in this order."""
 
-Node = tuple[str, str, dict[str, Any] | None]
-"""Name, endpoint and status report (None if the node does not respond)."""
+SETTLE_S = 3.0
+"""How long `collect` waits for an election or a brief lag to pass."""
+
+LASTING = (Cause.UNREACHABLE, Cause.NOT_MEMBER, Cause.DISK_FULL, Cause.FOREIGN_CLUSTER)
 
 
 class Status(NamedTuple):
@@ -39,6 +45,12 @@ class Status(NamedTuple):
     nodes: list[Node]
     leader: str
     quorum: bool
+    diagnosis: Diagnosis = Diagnosis()
+
+    @property
+    def ok(self) -> bool:
+        """Whether all data is available and the members agree."""
+        return self.quorum and not self.diagnosis.errors
 
     @property
     def answering(self) -> int:
@@ -54,6 +66,7 @@ class Observer:
             raise ValueError("no node given; use tcp://HOST:PORT,…")
         self._given = list(dict.fromkeys(endpoints))
         self._probe = NodeProbe()
+        self._baseline: Sequence[Node] = ()
 
     def __enter__(self) -> Observer:
         return self
@@ -77,30 +90,41 @@ class Observer:
         answers = {
             e: _described(a) for e, a in probe.ask(asked, Describe(), timeout_s=wait_s).items()
         }
-        report: dict[str, Node] = {}
+        # Two clusters may use the same names.
+        distinct: dict[tuple[str, int], Node] = {}
         for endpoint in asked:
-            status = answers.get(endpoint)
-            if status is not None:
-                report.setdefault(status["node"], (status["node"], endpoint, status))
-        for node, endpoint in advertised.items():
-            report.setdefault(node, (node, endpoint, None))
+            if report := answers.get(endpoint):
+                name = report["node"]
+                distinct.setdefault((name, report["cluster"]), (name, endpoint, report))
+        nodes = list(distinct.values())
+        answering = {name for name, _ in distinct}
+        nodes += [(name, e, None) for name, e in advertised.items() if name not in answering]
         if not advertised:  # no member list, so silent nodes have no name
-            for endpoint in self._given:
-                if answers.get(endpoint) is None:
-                    report.setdefault(endpoint, ("?", endpoint, None))
-        nodes = sorted(report.values(), key=lambda node: (node[0], node[1]))
+            nodes += [("?", e, None) for e in self._given if not answers.get(e)]
+        nodes.sort(key=lambda node: node[:2])
         leader = _claimed(nodes)
         if read and heard:  # includes silent nodes: the majority is counted among all
             deadline = time.monotonic() + READ_WAIT_S
             serving = await_leader(probe, [endpoint for _, endpoint, _ in nodes], deadline)
             leader = serving.node if serving is not None else ""
-        return Status(nodes, leader, leader != "")
+        diagnosis = diagnose(nodes, leader != "", self._baseline)
+        # Give lagging replicas a fixed goal: under load they never reach a moving one.
+        if not self._baseline or all(p.code != Cause.BEHIND for p in diagnosis.problems):
+            self._baseline = [node for node in nodes if node[2]]
+        return Status(nodes, leader, leader != "", diagnosis)
 
 
 def collect(endpoints: Sequence[str]) -> Status:
-    """Poll once. Raises ValueError for an invalid endpoint."""
+    """Poll until passing problems are gone, for at most about `SETTLE_S`. Raises ValueError for an
+    invalid endpoint."""
+    deadline = time.monotonic() + SETTLE_S
     with Observer(endpoints) as observer:
-        return observer.sample()
+        while True:
+            status = observer.sample()
+            settled = all(problem.code in LASTING for problem in status.diagnosis.problems)
+            if settled or not status.answering or time.monotonic() > deadline:
+                return status
+            time.sleep(0.05)
 
 
 def _claimed(nodes: Sequence[Node]) -> str:
@@ -136,7 +160,14 @@ def to_json(status: Status) -> dict[str, Any]:
         }
         for name, endpoint, report in status.nodes
     ]
-    return {"quorum": status.quorum, "leader": status.leader, "nodes": nodes}
+    return {
+        "quorum": status.quorum,
+        "leader": status.leader,
+        "ok": status.ok,
+        "failures_tolerated": status.diagnosis.tolerates,
+        "problems": msgspec.to_builtins(status.diagnosis.problems),
+        "nodes": nodes,
+    }
 
 
 def to_text(status: Status) -> str:
@@ -196,36 +227,20 @@ def rows(status: Status) -> list[list[str]]:
 
 
 def summary(status: Status) -> str:
-    """The leader, or the problem and the next step."""
+    """The leader, the fault tolerance, and each problem with its next step."""
     answer = f"{status.answering} of {len(status.nodes)} nodes answer"
-    full = [
-        name for name, _, report in status.nodes if report and report["process"].get("disk_full")
-    ]
-    if full:
-        answer += f"; the disk of {', '.join(full)} is full: free some space, then restart the node"
-    if status.quorum:
-        return f"{status.leader} leads; {answer}{_non_members(status)}"
-    if not status.answering:
-        return f"no quorum: {answer}; start them (coterie up), or name others in COTERIE_ENDPOINTS"
-    return (
-        f"no quorum: {answer} and none of them leads a majority; start the others "
-        "(coterie restart NODE, coterie up)"
-    )
+    lines = [f"{status.leader} leads; {answer}" if status.quorum else f"no quorum: {answer}"]
+    diagnosis = status.diagnosis
+    if status.ok:
+        lines.append(tolerance(diagnosis))
+    for problem in diagnosis.problems:
+        level = "error" if problem in diagnosis.errors else "warning"
+        lines += [f"{level}: {problem.message}", f"  next: {problem.next_step}"]
+    return "\n".join(lines)
 
 
-def _non_members(status: Status) -> str:
-    """A warning about responding nodes that are not members."""
-    leader = next((report for name, _, report in status.nodes if name == status.leader), None)
-    members = [member["node"] for member in _groups(leader).get("0", {}).get("members", ())]
-    non_members = [
-        name for name, _, report in status.nodes if report and members and name not in members
-    ]
-    if not non_members:
-        return ""
-    return (
-        f"\n{', '.join(non_members)} answer but are not members, and store nothing; add them: "
-        "coterie member add NODE HOST:PORT"
-    )
+def tolerance(diagnosis: Diagnosis) -> str:
+    return f"tolerates {diagnosis.tolerates} more node failure{'s' * (diagnosis.tolerates != 1)}"
 
 
 def _groups(report: Mapping[str, Any] | None) -> dict[str, dict[str, Any]]:

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import os
-import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -23,8 +23,10 @@ from ...clients.errors import Busy, CoterieError, Unavailable
 from ...protocols.placement.messages import MemberRow, Ring
 from ...protocols.plugin import CONTROL
 from ..admin.administration import Administration
-from ..admin.status import aligned
+from ..admin.diagnosis import Diagnosis
+from ..admin.status import Observer, aligned, tolerance
 from ..config.configuration import own_address, parse_address, parse_name
+from ..monitoring.reasons import WAIT
 from ..server.join import join_cluster, saved_peers
 from .common import endpoints_option, json_option, listed
 
@@ -91,7 +93,7 @@ def endpoint_of(text: str) -> str:
 
 @click.group()
 def member() -> None:
-    """List, add and remove the nodes of a cluster."""
+    """List, add and remove nodes, and wait for replication."""
 
 
 @member.command("ls")
@@ -157,7 +159,8 @@ def add(
 def remove(name: str, endpoints: str, wait: bool, timeout: float | None, as_json: bool) -> None:
     """Remove NODE permanently. Its partitions move to other nodes, then it exits.
 
-    A dead node is removed in the same way.
+    A dead node is removed in the same way. A removal that would cost any group its quorum is
+    refused with exit code 75.
     """
     with administration(endpoints) as cluster:
         row = cluster.member(name)
@@ -174,6 +177,85 @@ def remove(name: str, endpoints: str, wait: bool, timeout: float | None, as_json
         click.echo(f"{name} is no longer a member; delete its data after it has exited")
     else:
         click.echo(f"{name} is leaving and its partitions are moving; see: coterie member ls")
+
+
+@member.command("wait")
+@endpoints_option
+@timeout_option
+@json_option
+def wait_for_replication(endpoints: str, timeout: float | None, as_json: bool) -> None:
+    """Wait until every member is up, caught up and voting, and no partition has to move.
+
+    Run it before you stop the next node. It also waits through a loss of quorum. At the timeout it
+    exits 69 if `coterie status` would fail, and otherwise 75.
+    """
+    deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+    addresses = [endpoint_of(part) for part in listed(endpoints)]
+    with (
+        administration(endpoints) as cluster,
+        Observer(addresses) as observer,
+        _progress_bar("replicating") as show,
+    ):
+        observer.sample(read=False)  # notes the commit indexes that all replicas must reach
+        while True:
+            time.sleep(POLL_S)
+            status = observer.sample()
+            found = status.diagnosis
+            moves, obstacle = _obstacle(cluster, found)
+            show(found.replicas_ready, found.replicas + moves, obstacle)
+            if not obstacle:
+                break
+            if time.monotonic() >= deadline:
+                steps = [f"\n  {p}" for p in found.pending if p.next_step != WAIT]
+                error = NotInTime if status.ok else NoQuorum
+                raise error(f"timed out: {obstacle}{''.join(steps)}")
+    if as_json:
+        click.echo(json.dumps({"replicas": found.replicas, "failures_tolerated": found.tolerates}))
+    else:
+        click.echo(f"replication is complete; the cluster {tolerance(found)}")
+
+
+def _obstacle(cluster: Administration, found: Diagnosis) -> tuple[int, str]:
+    """The partitions that have to move, and why replication is incomplete ("" if it is not)."""
+    if found.errors:
+        return 0, found.errors[0].message
+    try:
+        changing = [row for row in cluster.members() if row.state != "member"]
+        moves = cluster.ring().remaining
+    except (Unavailable, Busy) as error:
+        return 0, str(error)
+    obstacles = [problem.message for problem in found.pending]
+    obstacles += [f"{row.node} is {row.state}" for row in changing]
+    return moves, next(iter(obstacles), f"{moves} partitions have to move" if moves else "")
+
+
+@contextlib.contextmanager
+def _progress_bar(label: str) -> Iterator[Callable[[int, int, str], None]]:
+    """Yield `show(done, total, note)`, which draws a bar on standard error. Without a terminal it
+    prints each new note as a line."""
+    from rich import progress
+    from rich.console import Console
+    from rich.table import Column
+
+    console, last = Console(stderr=True), ""
+    columns = (
+        label,
+        progress.BarColumn(20),
+        progress.MofNCompleteColumn(),
+        progress.TextColumn("{task.description}", markup=False, table_column=Column()),
+    )
+    bar = progress.Progress(*columns, console=console)
+    task = bar.add_task("", total=None)
+
+    def show(done: int, total: int, note: str) -> None:
+        nonlocal last
+        bar.update(task, completed=done, total=total, description=note)
+        if not console.is_terminal and note not in ("", last):
+            click.echo(f"{label} {done}/{total}: {note}", err=True)
+        last = note
+
+    with bar if console.is_terminal else contextlib.nullcontext():
+        yield show
 
 
 @click.group()
@@ -237,18 +319,13 @@ def _await(
 ) -> None:
     """Wait until `done`, with a progress bar of the groups moved."""
     deadline = None if timeout is None else time.monotonic() + timeout
-    total = moved = 0
-    with click.progressbar(
-        length=1, label=f"{name} {verb}", file=sys.stderr, show_eta=False
-    ) as bar:
+    total = 0
+    with _progress_bar(f"{name} {verb}") as show:
         while True:
             now = Progress(cluster.members(), cluster.ring())
             total = max(total, now.ring.remaining)
-            bar.length = max(total, 1)
-            bar.update(max(0, total - now.ring.remaining - moved))
-            moved = max(moved, total - now.ring.remaining)
+            show(total - now.ring.remaining, total, "" if done(now) else _pending(now, name))
             if done(now):
-                bar.update(bar.length - moved)
                 return
             if deadline is not None and time.monotonic() >= deadline:
                 raise NotInTime(f"timed out while {name} {verb}: {_pending(now, name)}")

@@ -101,14 +101,17 @@ def show_queues(queues: Sequence[Mapping[str, Any]]) -> None:
 @endpoints_option
 @json_option
 def status(endpoints: str, as_json: bool) -> NoReturn:
-    """Show the nodes, partitions and queues. Exits 1 without a quorum."""
+    """Show the nodes, partitions and queues, and how many more nodes may fail.
+
+    Exits 1, with the cause and the next step, if any data is unavailable or members disagree.
+    """
     addresses = listed(endpoints)
     try:
         found = collect(addresses)
     except ValueError as error:
         raise WrongUsage(f"--endpoints: {error}") from None
     ring = collect_ring(addresses) if found.quorum else None
-    queues = collect_queues(addresses) if ring else []
+    queues = collect_queues(addresses) if ring and found.ok else []
     if as_json:
         content = {**to_json(found), "ring": ring and ring.as_json(), "queues": queues}
         click.echo(json.dumps(content, indent=2))
@@ -125,4 +128,4 @@ def status(endpoints: str, as_json: bool) -> NoReturn:
             click.echo(f"\n{ring.as_table()}")
         if queues:
             show_queues(queues)
-    sys.exit(0 if found.quorum else 1)
+    sys.exit(0 if found.ok else 1)

@@ -158,7 +158,7 @@ def render(before: Sample, after: Sample, width: int) -> Group:
     rates = node_rates(before, after)
     places = fitting(RATES, rates, OPTIONAL_COLUMNS, width)
     return Group(
-        Text(summary(after.status), style="bold" if after.status.quorum else "bold red"),
+        Text(summary(after.status), style="bold" if after.status.ok else "bold red"),
         to_table(after.status, width),
         _table([RATES[place] for place in places], [[row[p] for p in places] for row in rates]),
         _table(PROTOCOLS, protocol_rates(before, after)),
@@ -235,7 +235,7 @@ def _show(console: Console, endpoints: list[str], *, live: bool) -> int:
         after = _sample(observer)
         if not live:
             console.print(render(before, after, console.width))
-            return 0 if after.status.quorum else 1
+            return 0 if after.status.ok else 1
         first = render(before, after, console.width)
         with (
             contextlib.suppress(KeyboardInterrupt),

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from ..monitoring import metrics
+from ..monitoring.reasons import Reason
 from .errors import HttpError
 from .openapi import parameter, responses
 from .page import PAGE, POLICY
@@ -19,9 +20,9 @@ from .routing import Request, Response, Route
 
 
 class Health(msgspec.Struct):
-    """`status` is "healthy" if the node knows a leader with a majority, "no quorum" if not, or
-    "disk full" if it cannot append to its log but still serves requests. `answering` is how many of
-    the `members` responded just now."""
+    """`status` is "healthy" exactly when `reasons` is empty; otherwise "no quorum", "disk full" or
+    "unhealthy". `role`, `term`, `leader` and `quorum` describe group 0. `answering` counts the
+    `members` that responded just now."""
 
     status: str
     role: str
@@ -35,6 +36,7 @@ class Health(msgspec.Struct):
     durability: str
     insecure: bool
     version: str
+    reasons: list[Reason]
 
 
 class Live(msgspec.Struct):
@@ -59,7 +61,7 @@ class About:
         kind = parameter("format", "prometheus or json", place="query", enum=["json", "prometheus"])
         return [
             Route("GET", "/health", self.health, {
-                "summary": "Node health; 503 without a quorum",
+                "summary": "200 if the node is a caught-up voter in all its groups",
                 **responses({200: Health, 503: Health}, 400),
             }, open=True),
             Route("GET", "/live", self.live, {
@@ -85,8 +87,10 @@ class About:
         process, group = status["process"], _control(status)
         leader = group.get("leader") or None
         answering = await self._answering()
+        reasons = msgspec.convert(process["health"], list[Reason])
+        trouble = "disk full" if process["disk_full"] else "unhealthy" if leader else "no quorum"
         health = Health(
-            "no quorum" if leader is None else "disk full" if process["disk_full"] else "healthy",
+            trouble if reasons else "healthy",
             group.get("role", "joining"),
             group.get("term", 0),
             status["node"],
@@ -98,8 +102,9 @@ class About:
             process["durability"],
             process["insecure"],
             version("coterie"),
+            reasons,
         )
-        return Response(health, 200 if leader else 503)
+        return Response(health, 503 if reasons else 200)
 
     async def live(self, request: Request) -> Response:
         request.parameters()

@@ -51,8 +51,8 @@ async function show() {
   try {
     const health = await get('/health');
     const state = $('state');
-    state.textContent = health.status;
-    state.className = health.quorum ? 'good' : 'bad';
+    state.textContent = [health.status, ...health.reasons.map(one => one.message)].join('; ');
+    state.className = health.reasons.length ? 'bad' : 'good';
     fill('health', ['node', 'role', 'leader', 'term', 'members answering', 'durability',
       'insecure', 'version'], [[health.node_id, health.role, health.leader, health.term,
       health.answering + ' of ' + health.members, health.durability, health.insecure,

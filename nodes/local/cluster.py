@@ -19,6 +19,7 @@ from ...protocols.plugin import CONTROL, GroupId
 from ...protocols.session.messages import Locate
 from ..admin.administration import Administration
 from ..admin.probe import NodeProbe, await_leader, located
+from ..admin.status import collect
 from ..config.parsers import store_urls
 from ..ports import find_free, is_free
 from .launcher import Launcher, NotRunning
@@ -341,6 +342,7 @@ class LocalCluster:
                 is None
             ):
                 raise Unavailable(f"the cluster did not start; {self._reports(launch)}")
+        collect(endpoints)  # waits for the partitions, so that /health is 200 on return
 
     @staticmethod
     def _await_answer(launch: Launcher, index: int) -> None:

@@ -21,6 +21,7 @@ from typing import Any
 
 from ...protocols.session.messages import Locate, Located
 from ..admin.probe import NodeProbe, await_leader
+from ..admin.status import collect
 from .launcher import Launcher, NotRunning, describe_exit
 from .layout import NodePlan, is_held, load_layout, save_layout
 
@@ -107,6 +108,8 @@ class Supervisor:
             deadline = time.monotonic() + START_WAIT_S
             leader = await_leader(probe, endpoints, deadline, keep_waiting=keep_waiting)
         self._ready = leader is not None
+        if self._ready:
+            collect(endpoints)  # waits for the partitions, so that /health is 200 on return
         self._save_state()
         return leader
 

@@ -11,14 +11,14 @@ import datetime
 import json
 import logging
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from ...protocols.plugin import CONTROL
 from ...protocols.records import Configuration
 from ..config.parsers import LogFormat
-
-POLL_S = 1.0
+from .health import POLL_S
+from .reasons import Reason
 
 DROP_LOG_INTERVAL_S = 60.0
 """Each cause of dropped frames is logged at once, then at most this often."""
@@ -82,7 +82,7 @@ def _value(value: Any) -> str:
 
 
 class ChangeLogger:
-    """Polls a node every second and logs changes.
+    """Polls a node and logs changes.
 
     `dropped` returns counts by cause, `writes` the p50 and p99 log write times in seconds, and
     `configuration` that of group 0. Learners are marked with a star.
@@ -95,6 +95,7 @@ class ChangeLogger:
         dropped: Callable[[], Mapping[str, int]],
         writes: Callable[[], tuple[float, float]],
         configuration: Callable[[], Configuration | None],
+        health: Callable[[], Sequence[Reason]],
     ) -> None:
         self._loop = loop
         self._dropped = dropped
@@ -102,6 +103,9 @@ class ChangeLogger:
         self._configuration = configuration
         self._known: Configuration | None = None
         self._slow = False
+        self._health = health
+        self._causes: list[str] | None = None
+        self._was_healthy = False
         self._logged: dict[str, tuple[float, int]] = {}
         self._timer: asyncio.TimerHandle | None = None
 
@@ -117,8 +121,22 @@ class ChangeLogger:
         self.poll(self._loop.time())
         self.begin()
 
+    def _log_health(self) -> None:
+        reasons = self._health()
+        causes = sorted(reason.code for reason in reasons)
+        if causes == self._causes:
+            return
+        self._causes = causes
+        if reasons:
+            level = warning if self._was_healthy else info  # every node starts unhealthy
+            log(level, "unhealthy", cause=",".join(causes), reason=". ".join(map(str, reasons)))
+        else:
+            self._was_healthy = True
+            log(info, "healthy")
+
     def poll(self, now: float) -> None:
         """Log what has changed, at the monotonic time `now`."""
+        self._log_health()
         found = self._configuration()
         if found is not None and found != self._known:
             self._known = found

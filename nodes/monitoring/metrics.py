@@ -35,6 +35,7 @@ def document(status: Mapping[str, Any]) -> dict[str, Any]:
     return {
         "node_id": status["node"],
         "cluster": f"{status['cluster']:016x}",
+        "healthy": not process["health"],
         "role": control.get("role"),
         "term": control.get("term"),
         "leader": control.get("leader"),
@@ -156,6 +157,8 @@ def _of_groups(node: str, groups: Mapping[Any, Any]) -> Iterator[Metric]:
 
 
 def _of_process(node: str, process: Mapping[str, Any]) -> Iterator[Metric]:
+    healthy: Samples = {(node,): int(not process["health"])}
+    yield _gauge("coterie_healthy", "1 while /health returns 200.", ("node",), healthy)
     info = ("node", "durability", "insecure")
     yield _gauge("coterie_node_info", "Always 1; the labels show settings.", info, {
         (node, process["durability"], str(process["insecure"]).lower()): 1

@@ -14,6 +14,7 @@ import os
 import signal
 import sys
 from collections import Counter
+from collections.abc import Iterator
 from importlib import import_module
 from typing import Any
 
@@ -31,6 +32,8 @@ from ..engine.assembly import assemble, bus_codec
 from ..engine.engine import Effects, Engine
 from ..monitoring import logs
 from ..monitoring.counters import Counters
+from ..monitoring.health import HealthMonitor
+from ..monitoring.reasons import Reason, disk_full
 from ..plugins import installed
 from ..ports import http_socket
 from ..storage.data_directory import open_storage
@@ -134,11 +137,13 @@ class NodeProcess:
             on_long=self._maintenance.on_long,
         )
         self._storing = StoreDispatcher(self._open_store(), loop, self._schedule)
+        self._health = HealthMonitor(self.engine.log)
         self._changes = logs.ChangeLogger(
             loop,
             dropped=self._dropped,
             writes=self._writer.write_times,
             configuration=self.engine.log.configuration,
+            health=self._check_health,
         )
 
     def _assemble(self, plugins: list[Plugin]) -> Engine:
@@ -396,6 +401,8 @@ class NodeProcess:
             **self.engine.status(),
             "process": {
                 "pid": os.getpid(),
+                "incarnation": f"{self.engine.identity.incarnation:016x}",
+                "health": msgspec.to_builtins(self._check_health()),
                 "up_s": round(monotonic_s() - self._began_s, 3),
                 "memory_bytes": resident_bytes(),
                 "cpu_s": round(processor_s(), 3),
@@ -412,6 +419,14 @@ class NodeProcess:
                 "dropped": self._dropped(),
             },
         }
+
+    def _check_health(self) -> list[Reason]:
+        return [*self._process_reasons(), *self._health.check(monotonic_s())]
+
+    def _process_reasons(self) -> Iterator[Reason]:
+        """The health problems that Raft's state does not show."""
+        if self._disk_full is not None:
+            yield disk_full(self._node)
 
     def _dropped(self) -> dict[str, int]:
         return dict(self._counters.dropped + Counter(self.engine.dropped) + self._sockets.counters)

@@ -95,7 +95,8 @@ class Group:
         self.deadline = FOREVER  # of the election timer
         self.timeout_s = 0.0
         self.elections = 0  # terms started since a leader was last known
-        self.heard_at = -FOREVER
+        self.heard_at = self.append_heard_at = -FOREVER
+        self.leader_commit = 0  # the highest commit index heard, even beyond our log
         self.votes: dict[NodeId, bool] = {}
         self.time_us = state.entries[-1].time_us if state.entries else replica.time_us
         self.time_term = 0  # term of the leader that time_us came from

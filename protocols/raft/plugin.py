@@ -221,6 +221,7 @@ class Raft:
             if group is not None:
                 group.touch()
                 if type(message) is InstallSnapshot:
+                    group.leader_commit = max(group.leader_commit, message.snapshot.index)
                     self.snapshots.on_install(group, sender, message)
                 elif type(message) is Digested:
                     self.digests.on_peer_digest(group, sender, message)

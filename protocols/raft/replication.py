@@ -41,6 +41,8 @@ def accept_leader(group: Group, leader: NodeId, term: int) -> bool:
 def on_append_entries(group: Group, sender: NodeId, message: AppendEntries) -> None:
     if not accept_leader(group, sender, message.term):
         return
+    group.append_heard_at = group.heard_at
+    group.leader_commit = max(group.leader_commit, message.commit)
     log, previous, entries = group.log, message.previous_index, message.entries
     if previous < log.base:
         # Entries up to `base` are committed, so they match the leader's.
@@ -80,6 +82,7 @@ def _reject(group: Group, leader: NodeId, message: AppendEntries, term: int | No
 def on_heartbeat(group: Group, sender: NodeId, message: Heartbeat) -> None:
     if not accept_leader(group, sender, message.term):
         return
+    group.leader_commit = max(group.leader_commit, message.commit)
     log = group.log
     # Our log is a prefix of the leader's only if it ends in the leader's term. The leader's match
     # index may stem from an earlier replica on this node.

@@ -14,6 +14,7 @@ from typing import Any, cast
 import pytest
 
 from coterie.nodes.monitoring import logs
+from coterie.nodes.monitoring.reasons import disk_full
 from coterie.protocols.records import Configuration
 
 NASTY = 'two\r\nlines time=now level=error\tand "quotes" \\ \x00\x7f\x1b[31m é\u2028\u202e'
@@ -117,8 +118,11 @@ class Node:
             dropped=lambda: self.dropped,
             writes=lambda: (0.0, self.p99_s),
             configuration=lambda: cast("Configuration | None", self.configuration),
+            health=lambda: self.reasons,
         )
         self.now = 0.0
+        self.reasons = []
+        self.poll()
 
     def poll(self, seconds: float = 1.0) -> None:
         self.now += seconds
@@ -167,6 +171,13 @@ def test_slow_disk_and_recovery_are_logged_once(logger: logging.Logger, node: No
     node.p99_s = 0.001
     node.poll()
     assert logged(stream) == ['"disk is quick again" fsync_ms_p99=1.0']
+
+
+def test_health_changes_are_logged_once(logger: logging.Logger, node: Node) -> None:
+    stream = listen(logger, "logfmt")
+    for node.reasons in ([disk_full("a")], [disk_full("a")], [], []):
+        node.poll()
+    assert logged(stream) == [f'unhealthy cause=disk_full reason="{disk_full("a")}"', "healthy"]
 
 
 def test_configuration_changes_are_logged(logger: logging.Logger, node: Node) -> None:

@@ -64,7 +64,7 @@ def status() -> dict[str, Any]:
         "process": {
             "pid": 1, "up_s": 12.5, "memory_bytes": 1 << 20, "cpu_s": 0.5, "durability": "fsync",
             "insecure": False, "client_endpoint": "tcp://127.0.0.1:7001", **counters.status(),
-            "log_write_ms_p50": 0.3, "log_write_ms_p99": 1.5, "log_backlog": 0,
+            "log_write_ms_p50": 0.3, "log_write_ms_p99": 1.5, "log_backlog": 0, "health": [],
             "bus": {"clients": traffic, "peers": traffic, "publish": traffic},
             "dropped": dict(counters.dropped),
         },
@@ -87,6 +87,7 @@ def test_prometheus_reads_it(status: dict[str, Any]) -> None:
     found = samples(prometheus(status))
     zero = (("group", "0"),)
     assert found["coterie_raft_term", zero] == 5
+    assert found["coterie_healthy", ()] == 1
     assert found["coterie_raft_lag_entries", zero] == 3
     assert found["coterie_raft_role", (*zero, ("role", "leader"))] == 1
     assert found["coterie_raft_role", (("group", "1"), ("role", "leader"))] == 0

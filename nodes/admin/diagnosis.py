@@ -1,0 +1,186 @@
+"""Finds a cluster's problems and fault tolerance in the status reports of its nodes. Pure.
+
+Nodes of the first release report neither their health nor their incarnation, so each replica is
+also checked against the Raft state in the other reports.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+
+from ...protocols.plugin import CONTROL, GroupId
+from ...protocols.records import VOTERS_MAX
+from ..monitoring.reasons import (
+    CLUSTER_ERRORS,
+    Cause,
+    Reason,
+    disk_full,
+    foreign_cluster,
+    group_reasons,
+)
+
+Report = dict[str, Any]
+
+Node = tuple[str, str, Report | None]
+"""Name, endpoint and status report (None if the node does not respond)."""
+
+
+class Diagnosis(NamedTuple):
+    """`tolerates` is how many more nodes, whichever they are, can fail with all data available."""
+
+    problems: Sequence[Reason] = ()
+    tolerates: int = 0
+    replicas_ready: int = 0
+    replicas: int = 0
+
+    @property
+    def errors(self) -> list[Reason]:
+        return [problem for problem in self.problems if problem.code in CLUSTER_ERRORS]
+
+    @property
+    def pending(self) -> list[Reason]:
+        """What keeps the members from being fully replicated."""
+        return [problem for problem in self.problems if problem.code != Cause.NOT_MEMBER]
+
+
+def diagnose(nodes: Sequence[Node], quorum: bool, earlier: Sequence[Node] = ()) -> Diagnosis:
+    """`quorum`: whether group 0 served a read. A replica must have applied what was committed in
+    the `earlier` sample, if there is one; under load it always trails the current one."""
+    answers = [report for _, _, report in nodes if report]
+    if not answers:
+        step = "start them (coterie up), or name others in COTERIE_ENDPOINTS"
+        return Diagnosis([Reason(Cause.UNAVAILABLE, "no node answers", step)])
+    sizes = Counter(report["cluster"] for report in answers if report["cluster"])
+    first = max(answers, key=lambda report: sizes[report["cluster"]])
+    cluster = first["cluster"]
+    reports = {r["node"]: r for r in answers if r["cluster"] in (0, cluster)}
+    before = [r for _, _, r in earlier or nodes if r and r["cluster"] == cluster]
+    partitions = max(report["placement"]["partitions"] for report in reports.values())
+    groups = [_Group(number, reports, before) for number in range(partitions + 1)]
+    members = groups[CONTROL].members
+
+    problems = [
+        foreign_cluster(first["node"], cluster, report["node"], report["cluster"])
+        for report in answers
+        if report["cluster"] not in (0, cluster)
+    ]
+    problems += group_reasons((group.number, group.outage(quorum)) for group in groups)
+    if quorum and not partitions:
+        problems.append(Reason(Cause.UNAVAILABLE, "the partitions are not created yet", "retry"))
+    explained = {problem.code for problem in problems}
+    down = {group for problem in problems for group in problem.groups}
+    for name in members:
+        if all(report["node"] != name for report in answers):
+            step = f"start it, or if it is gone for good: coterie member remove {name}"
+            problems.append(Reason(Cause.UNREACHABLE, f"{name} does not answer", step))
+    for name, report in reports.items():
+        if name in members or not members:
+            problems += [
+                reason
+                for reason in _node_problems(report, groups)
+                if reason.code not in explained
+                and not (reason.groups and down.issuperset(reason.groups))
+            ]
+    if members and (others := ", ".join(name for name in reports if name not in members)):
+        message = f"{others} answer but are not members, and store nothing"
+        problems.append(Reason(Cause.NOT_MEMBER, message, "run: coterie member add NODE HOST:PORT"))
+    return Diagnosis(
+        problems,
+        0 if down or not partitions else max(0, min(g.ready() - g.majority for g in groups)),
+        sum(group.ready() for group in groups),
+        sum(len(group.expected) for group in groups),
+    )
+
+
+def _own_reasons(report: Report) -> list[Reason]:
+    process = report["process"]
+    if "health" in process:
+        return msgspec.convert(process["health"], list[Reason])
+    return [disk_full(report["node"])] if process["disk_full"] else []
+
+
+def _node_problems(report: Report, groups: Sequence[_Group]) -> list[Reason]:
+    own, name = _own_reasons(report), report["node"]
+    covered = {group for reason in own for group in reason.groups}
+    rest = [group for group in groups if group.number not in covered and name in group.expected]
+    return own + group_reasons(((group.number, group.defect(name)) for group in rest), name)
+
+
+def _replicas(reports: Iterable[Report], group: GroupId) -> dict[str, Report]:
+    return {r["node"]: state for r in reports if (state := r["raft"]["groups"].get(str(group)))}
+
+
+def _members(replicas: Iterable[Report]) -> dict[str, Report]:
+    """The members according to the most advanced of these replicas."""
+    best = max(replicas, key=lambda state: (state["commit"], state["last_index"]), default=None)
+    return {member["node"]: member for member in best["members"]} if best else {}
+
+
+class _Group:
+    """One Raft group, as the responding nodes see it."""
+
+    def __init__(
+        self, number: GroupId, reports: Mapping[str, Report], earlier: Sequence[Report]
+    ) -> None:
+        self.number = number
+        self._reports = reports
+        self._replicas = _replicas(reports.values(), number)
+        self._goal = max((s["commit"] for s in _replicas(earlier, number).values()), default=0)
+        self._control = _members(_replicas(reports.values(), CONTROL).values())
+        self.members = _members(self._replicas.values())
+        self._voters = [name for name, member in self.members.items() if member["voter"]]
+        self.majority = len(self._voters) // 2 + 1
+        full = number == CONTROL and len(self._voters) >= VOTERS_MAX
+        self.expected = self._voters if full else list(self.members)
+        """The nodes that vote or are about to."""
+
+    def outage(self, quorum: bool) -> Cause | None:
+        """Why the group cannot serve, if it cannot."""
+        intact = [name for name in self._voters if not self._wiped(name)]
+        if self._voters and len(intact) < self.majority:
+            return Cause.MAJORITY_LOST
+        # A follower's word counts: the leader may only be unreachable from here.
+        led = any(state["leader"] for state in self._replicas.values())
+        writable = sum(not self._disk_full(name) for name in intact) >= self.majority
+        return (
+            None if writable and (quorum if self.number == CONTROL else led) else Cause.UNAVAILABLE
+        )
+
+    def defect(self, name: str) -> Cause | None:
+        """Why a responding member is not a caught-up voter, if it is not."""
+        state = self._replicas.get(name)
+        if state is None or name not in self._voters or self._wiped(name):
+            return Cause.NOT_VOTER
+        if not state["leader"]:
+            return Cause.NO_LEADER
+        if state["applied"] < self._goal or self.members[name] not in state["members"]:
+            return Cause.BEHIND
+        return None
+
+    def ready(self) -> int:
+        """The number of voters that respond, are caught up and can write."""
+        return sum(
+            self.defect(name) is None
+            and not self._disk_full(name)
+            and all(self.number not in r.groups for r in _own_reasons(self._reports[name]))
+            for name in self._voters
+        )
+
+    def _disk_full(self, name: str) -> bool:
+        return name in self._reports and bool(self._reports[name]["process"]["disk_full"])
+
+    def _wiped(self, name: str) -> bool:
+        """Whether the node no longer has the data directory with which it joined this group."""
+        recorded, report = self.members[name]["incarnation"], self._reports.get(name)
+        if not recorded:
+            return False
+        if report is not None:
+            if "incarnation" in report["process"]:
+                return bool(int(report["process"]["incarnation"], 16) != recorded)
+            if not report["raft"]["groups"]["0"]["last_index"]:
+                return True
+        return name in self._control and self._control[name]["incarnation"] not in (0, recorded)

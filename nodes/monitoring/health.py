@@ -1,0 +1,176 @@
+"""Decides whether a node is healthy, from its own Raft state. Pure and read-only.
+
+A node is healthy when it is a caught-up voter in every group where it should vote, and those groups
+have leaders. Operators replace the next disk on this signal, so a node must prove all of that after
+it starts. Only then does it get the allowances for elections, lag and planned moves.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from ...protocols.log_plugin import LogPlugin
+from ...protocols.placement.machine import Placed, PlacementTable
+from ...protocols.placement.ring import place
+from ...protocols.plugin import CONTROL, GroupId
+from ...protocols.raft.group import FOREVER, Group, Role
+from ...protocols.raft.plugin import Raft
+from ...protocols.records import VOTERS_MAX, Member
+from .reasons import Cause, Reason, group_reasons
+
+POLL_S = 0.25
+"""How often to call `check`. Rarer calls shorten the allowances."""
+
+ELECTION_TIMEOUTS = 8
+"""A group may be leaderless for this many election timeouts: enough for three split votes."""
+
+LAG_S = 5.0
+"""How far a replica that had caught up may fall behind."""
+
+
+class _Progress:
+    """Tracks how far one replica trails its leader.
+
+    Lag is measured in time, since entries range from bytes to a megabyte: note the leader's commit
+    index, and see when the replica has stored and applied it.
+    """
+
+    def __init__(self, group: Group) -> None:
+        self.group = group
+        self._election_s = ELECTION_TIMEOUTS * group.settings.election_timeout_max_s
+        self._led_at = self._leaderless_at = -FOREVER
+        self._led_since = FOREVER
+        self._goal: tuple[int, float] | None = None
+        self._current_as_of = -FOREVER
+
+    def check(self, now: float) -> Cause | None:
+        group = self.group
+        if group.leader is None:
+            self._leaderless_at, self._led_since = now, FOREVER
+        else:
+            self._led_at = now if group.role is Role.LEADER else group.heard_at
+            self._led_since = min(self._led_since, now)
+        if now - self._led_at > self._election_s:
+            self._goal, self._current_as_of = None, -FOREVER
+            return Cause.NO_LEADER
+        self._check_goal()
+        if self._goal is None and self._knows_commit(now):
+            self._goal = max(group.commit, group.leader_commit), now
+            self._check_goal()
+        return Cause.BEHIND if now - self._current_as_of > max(LAG_S, self._election_s) else None
+
+    def excuse(self, now: float) -> None:
+        """Start the lag allowance anew."""
+        self._goal, self._current_as_of = None, now
+
+    def _check_goal(self) -> None:
+        if self._goal is not None and _stored(self.group) >= self._goal[0]:
+            self._current_as_of = self._goal[1]
+            self._goal = None
+
+    def _knows_commit(self, now: float) -> bool:
+        group = self.group
+        if group.leader is None or group.log.term_at(group.commit) != group.term:
+            return False
+        # A heartbeat's commit index is capped at what we have, so wait for an append. A leader
+        # that sends none for long has nothing for us.
+        return (
+            group.role is Role.LEADER
+            or group.append_heard_at > self._leaderless_at
+            or now - self._led_since > self._election_s
+        )
+
+
+class HealthMonitor:
+    """The health of one node, for one run of its process."""
+
+    def __init__(self, raft: LogPlugin) -> None:
+        assert isinstance(raft, Raft)
+        self._raft = raft
+        self._node = raft.identity.node
+        self._progress: dict[GroupId, _Progress] = {}
+        self._proven = False
+
+    def check(self, now: float) -> list[Reason]:
+        """Why the node is not healthy; empty if it is. `now` is on the engine's clock."""
+        table = self._raft.groups[CONTROL].replica.machines["placement"]
+        assert isinstance(table, PlacementTable)
+        lag = self._track(now)
+        causes = [(CONTROL, self._control_cause(table, lag[CONTROL]))]
+        if table.found is not None:
+            target = place(tuple(table.staying()), len(table.groups), table.found.replication)
+            for row, nodes in zip(table.groups.values(), target, strict=True):
+                cause = self._partition_cause(row, self._node in nodes, lag.get(row.group), now)
+                causes.append((row.group, cause))
+        reasons = [*self._node_reasons(table), *group_reasons(causes, self._node)]
+        self._proven |= not reasons
+        return reasons
+
+    def _track(self, now: float) -> dict[GroupId, Cause | None]:
+        known = {progress.group: progress for progress in self._progress.values()}
+        groups = self._raft.groups
+        self._progress = {n: known.get(group) or _Progress(group) for n, group in groups.items()}
+        return {number: progress.check(now) for number, progress in self._progress.items()}
+
+    def _node_reasons(self, table: PlacementTable) -> Iterator[Reason]:
+        """The problems that do not belong to one group."""
+        row = table.nodes.get(self._node)
+        if row is None or row.state == "joining":
+            message = f"{self._node} has not finished joining a cluster"
+            yield Reason(Cause.JOINING, message, "if this lasts, check that its peers are running")
+
+    def _control_cause(self, table: PlacementTable, lag: Cause | None) -> Cause | None:
+        control = self._raft.groups[CONTROL]
+        if lag is Cause.NO_LEADER or _votes(control):
+            return lag
+        row = table.nodes.get(self._node)
+        others = sum(m.voter for m in control.members.values() if m.node != self._node)
+        spare = others >= VOTERS_MAX or (row is not None and row.state == "leaving")
+        return lag if spare and _membership(control) is not None else Cause.NOT_VOTER
+
+    def _partition_cause(
+        self, row: Placed, targeted: bool, lag: Cause | None, now: float
+    ) -> Cause | None:
+        """`targeted`: the ring assigns us the partition, though its move may not have started."""
+        group = self._raft.groups.get(row.group)
+        control = self._raft.groups[CONTROL]
+        removed = control.configuration.removed if control.configuration else ()
+        others = 0
+        for node, incarnation, voter in row.members:
+            if node != self._node:
+                others += voter and (node, incarnation) not in removed
+            elif incarnation != control.incarnation:
+                return Cause.NOT_VOTER  # the group may still count our lost replica
+        complete_without_us = others >= len(row.nodes)
+        votes = group is not None and _votes(group)
+        if self._proven and (complete_without_us or self._node not in row.nodes):
+            # A planned move to or from this node, or not our partition.
+            if group is not None:
+                self._progress[row.group].excuse(now)
+            return lag if votes and lag is Cause.NO_LEADER else None
+        if votes:
+            return lag
+        if targeted or self._node in row.nodes:
+            return Cause.NOT_VOTER
+        # A replica that we lost during a move is rebuilt on another node. The operator who
+        # replaced our disk watches only us.
+        replaced = any(node == self._node for node, _ in removed)
+        return Cause.UNDER_REPLICATED if replaced and not complete_without_us else None
+
+
+def _stored(group: Group) -> int:
+    return min(group.replica.applied, group.durable_index)
+
+
+def _membership(group: Group) -> Member | None:
+    """This incarnation's entry in the latest configuration that is committed and on our disk."""
+    for index, configuration, _ in reversed(group.configurations):
+        if index <= _stored(group):
+            us = group.node, group.incarnation
+            return next((m for m in configuration.members if (m.node, m.incarnation) == us), None)
+    return None
+
+
+def _votes(group: Group) -> bool:
+    member = _membership(group)
+    return group.voting and member is not None and member.voter

@@ -1,0 +1,96 @@
+"""The reasons why a node or a cluster is not healthy, shared by `/health` and `coterie status`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import StrEnum
+
+import msgspec
+
+
+class Cause(StrEnum):
+    """Stable reason codes. docs/operations.md lists them."""
+
+    JOINING = "joining"
+    NO_LEADER = "no_leader"
+    NOT_VOTER = "not_voter"
+    BEHIND = "behind"
+    UNDER_REPLICATED = "under_replicated"
+    DISK_FULL = "disk_full"
+    FOREIGN_CLUSTER = "foreign_cluster"
+    VERSION_MISMATCH = "version_mismatch"
+    # Only visible across nodes.
+    UNAVAILABLE = "unavailable"
+    MAJORITY_LOST = "majority_lost"
+    UNREACHABLE = "unreachable"
+    NOT_MEMBER = "not_member"
+
+
+CLUSTER_ERRORS = frozenset(
+    {Cause.UNAVAILABLE, Cause.MAJORITY_LOST, Cause.FOREIGN_CLUSTER, Cause.VERSION_MISMATCH}
+)
+"""Data is unavailable or members disagree: `coterie status` exits 1. The others are warnings."""
+
+WAIT = "run 'coterie member wait' before you stop another node"
+
+
+class Reason(msgspec.Struct, frozen=True):
+    """One problem, what to do about it, and the Raft groups it affects, if any."""
+
+    code: str  # a `Cause`, or a code from a newer node
+    message: str
+    next_step: str
+    groups: tuple[int, ...] = ()
+
+    def __str__(self) -> str:
+        return f"{self.message}; {self.next_step}"
+
+
+_GROUP_TEXTS = {
+    Cause.NO_LEADER: ("{node} knows no leader of {groups}", "check its peers and its network"),
+    Cause.NOT_VOTER: ("{node} is being filled and does not vote in {groups} yet", WAIT),
+    Cause.BEHIND: ("{node} has not caught up in {groups}", WAIT),
+    Cause.UNDER_REPLICATED: ("{node} lost its data, and a voter is missing in {groups}", WAIT),
+    Cause.UNAVAILABLE: (
+        "data is unavailable: no working majority in {groups}",
+        "start the stopped nodes on their data and check disks and network; "
+        "if their data is lost for good, run 'coterie recover'",
+    ),
+    Cause.MAJORITY_LOST: (
+        "data is unavailable: too many voters of {groups} have lost their data",
+        "delete nothing, stop all nodes and run 'coterie recover' on the surviving directories",
+    ),
+}
+
+
+def group_reasons(causes: Iterable[tuple[int, Cause | None]], node: str = "") -> list[Reason]:
+    """Merge (group, cause) pairs into one reason per cause."""
+    affected: dict[Cause, list[int]] = {}
+    for group, cause in causes:
+        if cause is not None:
+            affected.setdefault(cause, []).append(group)
+    reasons = []
+    for cause, groups in affected.items():
+        message, next_step = _GROUP_TEXTS[cause]
+        message = message.format(node=node, groups=_describe(groups))
+        reasons.append(Reason(cause, message, next_step, tuple(groups)))
+    return reasons
+
+
+def _describe(groups: list[int]) -> str:
+    if len(groups) > 2 and groups == list(range(groups[0], groups[-1] + 1)):
+        return f"groups {groups[0]} to {groups[-1]}"
+    return f"group{'s' * (len(groups) > 1)} {', '.join(map(str, groups))}"
+
+
+def disk_full(node: str) -> Reason:
+    step = "free some space, then restart the node"
+    return Reason(Cause.DISK_FULL, f"the disk of {node} is full", step)
+
+
+def foreign_cluster(node: str, ours: int, peer: str, theirs: int) -> Reason:
+    return Reason(
+        Cause.FOREIGN_CLUSTER,
+        f"{node} is in cluster {ours:016x}, but {peer} is in cluster {theirs:016x}",
+        "delete nothing, find out which cluster holds your data and stop the other one",
+    )
