@@ -16,6 +16,7 @@ nav:
       - Compatibility: compatibility.md
   - Running a cluster:
       - operations.md
+      - runbook.md
       - membership.md
   - Reference:
       - api.md

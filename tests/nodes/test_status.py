@@ -8,8 +8,10 @@ from typing import Any
 import pytest
 from rich.console import Console
 
+from coterie.nodes.admin.diagnosis import Diagnosis
 from coterie.nodes.admin.status import COLUMNS, Node, Status, rows, summary, to_table, to_text
 from coterie.nodes.cli.top import Sample, node_rates, protocol_rates, render
+from coterie.nodes.monitoring.reasons import disk_full, foreign_cluster
 
 
 def node(name: str, *, role: str = "follower", applied: int = 10, **process: Any) -> Node:
@@ -54,14 +56,21 @@ def test_status_row() -> None:
 def test_a_silent_node_is_shown_as_silent() -> None:
     status = Status([("a", "tcp://a:7001", None), node("b", role="leader")], "b", True)
     assert rows(status)[0][:4] == ["a", "tcp://a:7001", "silent", "-"]
-    assert summary(status) == "b leads; 1 of 2 nodes answer"
+    assert summary(status) == "b leads; 1 of 2 nodes answer\ntolerates 0 more node failures"
     lost = status._replace(leader="", quorum=False)
     assert summary(lost).startswith("no quorum: 1 of 2 nodes answer")
 
 
+def test_errors_fail_the_status_and_warnings_do_not() -> None:
+    for problem, level in ((disk_full("a"), "warning"), (foreign_cluster("a", 1, "b", 2), "error")):
+        status = Status([node("a", role="leader")], "a", True, Diagnosis([problem]))
+        assert status.ok == (level == "warning")
+        assert f"{level}: {problem.message}\n  next: {problem.next_step}" in summary(status)
+
+
 def test_the_table_of_a_pipe_is_plain_and_aligned() -> None:
     status = Status([node("a", role="leader"), ("b", "tcp://b:7001", None)], "a", True)
-    header, first, second, empty, last = to_text(status).splitlines()
+    header, first, second, empty, last, _ = to_text(status).splitlines()
     assert header.index("ROLE") == first.index("leader") == second.index("silent")
     assert (empty, last) == ("", "a leads; 1 of 2 nodes answer")
     assert "\x1b" not in to_text(status)

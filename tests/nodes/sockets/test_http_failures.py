@@ -62,6 +62,7 @@ def test_health_needs_a_quorum_and_liveness_does_not(whole: coterie.LocalCluster
     until(lambda: health(first).status == 503, "the lost quorum is told")
     told = health(first).json
     assert told["status"] == "no quorum" and not told["quorum"]
+    assert told["reasons"][0]["code"] == "no_leader" and told["reasons"][0]["next_step"]
     until(lambda: health(first).json["answering"] == 1, "it answers itself")
     assert ask(first, "GET", "/live").status == 200
     assert ask(first, "GET", "/metrics").status == 200

@@ -1,0 +1,262 @@
+"""Node health and the diagnosis of `coterie status`, on simulated clusters."""
+
+import json
+
+import msgspec
+import pytest
+
+from coterie.bench.verification.simulation.network import Conditions
+from coterie.bench.verification.simulation.scenario import Options
+from coterie.bench.verification.simulation.simulator import Simulation
+from coterie.nodes.admin.diagnosis import diagnose
+from coterie.nodes.monitoring.health import LAG_S, HealthMonitor
+from coterie.protocols.raft.messages import AppendEntries, InstallSnapshot
+from coterie.protocols.raft.settings import Settings
+from coterie.protocols.records import NOOP
+
+PARTITIONS = 4
+
+
+class Cluster:
+    """A simulation without random faults whose nodes' health is polled every 10 ms."""
+
+    def __init__(self, nodes=3):
+        self.sim = Simulation(1, Options(seconds=120, nodes=nodes, groups=PARTITIONS + 1))
+        self.sim.scenario.settings = Settings(partitions=PARTITIONS)
+        self.sim.network.conditions = Conditions()
+        self.nodes, self.monitors = self.sim.nodes, {}
+        for node in self.nodes.values():
+            node.start()
+        self.until_healthy()
+
+    def raft(self, name):
+        return self.nodes[name].engine.log
+
+    def reasons(self, name):
+        raft = self.raft(name)
+        return self.monitors.setdefault(raft, HealthMonitor(raft)).check(self.nodes[name].now())
+
+    def health(self, name):
+        return {reason.code: reason.groups for reason in self.reasons(name)}
+
+    def run(self, seconds, healthy=(), unhealthy=()):
+        for _ in range(round(seconds * 100)):
+            self.sim.scheduler.run_until(self.sim.scheduler.now + 0.01)
+            found = {name: self.health(name) for name, node in self.nodes.items() if node.up}
+            assert not any(found[name] for name in healthy), found
+            assert all(found[name] for name in unhealthy), found
+
+    def until(self, condition, **expected):
+        while not condition():
+            assert self.sim.scheduler.now < 60
+            self.run(0.01, **expected)
+
+    def until_healthy(self, **expected):
+        nodes = self.nodes.items()
+        self.until(lambda: all(n.up and not self.health(name) for name, n in nodes), **expected)
+
+    def starve(self, name, *groups):
+        """Let only heartbeats of these groups reach the node."""
+        raft = self.raft(name)
+
+        def on_message(sender, message):
+            if type(message) not in (AppendEntries, InstallSnapshot) or message.group not in groups:
+                type(raft).on_message(raft, sender, message)
+
+        raft.on_message = on_message
+
+    def wipe(self, name):
+        self.nodes[name].crash()
+        self.nodes[name].wipe()
+        self.nodes[name].start()
+
+    def leader(self, group):
+        return next(name for name, node in self.nodes.items() if node.leads(group))
+
+    def others(self, name):
+        return [other for other in self.nodes if other != name]
+
+    def write(self, group):
+        leader = self.raft(self.leader(group)).groups[group]
+        leader.lead(NOOP, b"")
+        leader.touch()
+
+    def holders(self, group):
+        return self.raft(self.leader(0)).replicas[0].machines["placement"].groups[group].nodes
+
+    def remove(self, name):
+        del self.sim.membership.wanted[name]
+        self.sim.membership.operator.remove(name, -1, pytest.fail)
+
+    def reports(self, released=False):
+        """`released`: without the fields that the first release lacks."""
+        nodes = []
+        for name, node in self.nodes.items():
+            report = None
+            if node.up:
+                report = node.engine.status() | {"process": {"disk_full": False}}
+                if not released:
+                    report["process"]["health"] = msgspec.to_builtins(self.reasons(name))
+                    report["process"]["incarnation"] = f"{node.engine.identity.incarnation:x}"
+            nodes.append((name, name, json.loads(json.dumps(report))))
+        return nodes
+
+    def diagnose(self, released=False):
+        self.run(0.2)
+        found = diagnose(self.reports(released), any(n.leads() for n in self.nodes.values()))
+        return {problem.code: problem.groups for problem in found.problems}, found.tolerates
+
+
+both_releases = pytest.mark.parametrize("released", [False, True])
+
+
+@both_releases
+def test_a_wiped_node_is_unhealthy_until_its_last_group_is_refilled(released):
+    cluster = Cluster()
+    cluster.wipe("node2")
+    cluster.starve("node2", 3)
+    cluster.run(4, healthy=["node1", "node3"], unhealthy=["node2"])
+    assert cluster.health("node2") == {"not_voter": (3,)}
+    assert cluster.diagnose(released) == ({"not_voter": (3,)}, 0)
+    cluster.starve("node2")
+    cluster.until_healthy()
+    assert cluster.diagnose(released) == ({}, 1)
+
+
+@pytest.mark.parametrize("nodes", [3, 4, 7])
+def test_each_disk_can_be_wiped_the_moment_the_previous_node_is_healthy(nodes):
+    cluster = Cluster(nodes)
+    for name in cluster.nodes:
+        cluster.wipe(name)
+        cluster.until(lambda name=name: not cluster.health(name))
+    cluster.until_healthy()
+    assert cluster.diagnose() == ({}, 1)
+
+
+def test_a_node_wiped_during_a_move_waits_for_the_replica_that_replaces_its_own():
+    cluster = Cluster()
+    new = cluster.sim.membership.add()
+    cluster.until(lambda: cluster.nodes[new].up)
+    partitions = range(1, PARTITIONS + 1)
+    cluster.starve(new, *partitions)
+    cluster.run(3, healthy=cluster.others(new), unhealthy=[new])
+    group = next(group for group in partitions if new in cluster.holders(group))
+    (source,) = set(cluster.nodes) - set(cluster.holders(group))
+    cluster.wipe(source)
+    cluster.run(4, unhealthy=[source])
+    assert group in cluster.health(source)["under_replicated"]
+    cluster.starve(new)
+    cluster.until_healthy()
+
+
+def test_an_election_under_load_does_not_change_health():
+    cluster = Cluster()
+    cluster.sim.clients.start()
+    leader = cluster.leader(0)
+    cluster.nodes[leader].crash()
+    cluster.run(LAG_S + 1, healthy=cluster.others(leader))
+    assert cluster.sim.clients.completed
+
+
+def test_planned_moves_do_not_change_health_however_slow_they_are():
+    cluster = Cluster(4)
+    group = next(g for g in range(1, PARTITIONS + 1) if "node4" in cluster.holders(g))
+    (target,) = set(cluster.nodes) - set(cluster.holders(group))
+    cluster.starve(target, group)
+    cluster.remove("node4")
+    cluster.run(LAG_S + 2, healthy=cluster.nodes)
+    assert cluster.diagnose() == ({"not_voter": (group,)}, 1)
+    cluster.starve(target)
+    cluster.until(lambda: "node4" not in cluster.nodes, healthy=cluster.others("node4"))
+
+
+def test_a_new_node_becomes_healthy_once_when_it_has_its_whole_share():
+    cluster = Cluster()
+    new = cluster.sim.membership.add()
+    cluster.until_healthy(healthy=cluster.others(new))
+    share = list(cluster.raft(new).groups)
+    cluster.run(3, healthy=cluster.nodes)
+    assert list(cluster.raft(new).groups) == share and len(share) > 3
+
+
+@both_releases
+def test_heartbeats_alone_do_not_make_a_restarted_node_healthy(released):
+    cluster = Cluster()
+    name = cluster.others(cluster.leader(1))[0]
+    cluster.nodes[name].crash()
+    cluster.write(1)
+    cluster.run(1)
+    cluster.nodes[name].start()
+    cluster.starve(name, 1)
+    cluster.run(2, unhealthy=[name])
+    assert cluster.diagnose(released) == ({"behind": (1,)}, 0)
+    cluster.starve(name)
+    cluster.until_healthy()
+
+
+def test_a_node_whose_disk_hangs_becomes_unhealthy_after_the_allowance():
+    cluster = Cluster()
+    name = cluster.others(cluster.leader(1))[0]
+    cluster.raft(name).on_durable = lambda write_number: None
+    for _ in range(2):
+        cluster.write(1)
+        cluster.run(0.2)
+    cluster.run(LAG_S - 1, healthy=[name])
+    cluster.run(1)
+    assert cluster.health(name) == {"behind": (1,)}
+
+
+@both_releases
+def test_leaderless_partitions_are_reported_although_group_0_serves(released):
+    cluster = Cluster(5)
+    survivor, first, second = cluster.holders(1)
+    assert cluster.diagnose(released) == ({}, 1)
+    cluster.nodes[first].crash()
+    cluster.run(1)
+    assert cluster.diagnose(released) == ({"unreachable": ()}, 0)
+    cluster.nodes[second].crash()
+    cluster.run(3)
+    groups = cluster.health(survivor)["no_leader"]
+    assert 1 in groups and 0 not in groups
+    assert 1 in cluster.diagnose(released)[0]["unavailable"]
+    for name in (first, second):
+        cluster.nodes[name].wipe()
+        cluster.nodes[name].start()
+    cluster.run(2, unhealthy=[survivor, first, second])
+    assert 1 in cluster.diagnose(released)[0]["majority_lost"]
+
+
+@both_releases
+def test_two_lost_disks_of_three_call_for_recovery(released):
+    cluster = Cluster()
+    cluster.wipe("node2")
+    cluster.wipe("node3")
+    cluster.run(3)
+    (error,) = diagnose(cluster.reports(released), quorum=False).errors
+    assert error.code == "majority_lost" and "coterie recover" in error.next_step
+    assert f"groups 0 to {PARTITIONS}" in error.message
+
+
+def test_full_disks_are_a_warning_until_they_are_a_majority():
+    cluster = Cluster()
+    cluster.run(0.2)
+    nodes = cluster.reports(released=True)
+    nodes[0][2]["process"]["disk_full"] = True
+    found = diagnose(nodes, quorum=True)
+    assert [p.code for p in found.problems] == ["disk_full"]
+    assert (found.errors, found.tolerates) == ([], 0)
+    nodes[1][2]["process"]["disk_full"] = True
+    assert [p.code for p in diagnose(nodes, quorum=True).errors] == ["unavailable"]
+
+
+def test_a_second_cluster_id_is_an_error():
+    nodes = Cluster().reports(released=True)
+    nodes[0][2]["cluster"] = 0xABC
+    (error,) = diagnose(nodes, quorum=True).errors
+    assert "node1 is in cluster 0000000000000abc" in error.message
+
+
+def test_a_reason_from_a_newer_release_is_shown():
+    nodes = Cluster().reports()
+    nodes[0][2]["process"]["health"] = [{"code": "new", "message": "a", "next_step": "b", "x": 1}]
+    assert "a; b" in map(str, diagnose(nodes, quorum=True).problems)
