@@ -235,13 +235,13 @@ class AsyncLock:
         number, notify = granted.grant, self._driver.run_callbacks
         owner = acquire.owner or number
         grant = Grant(self.name, mode, granted.token, number, session, notify, owner, held_locks)
-        with self._mutex:
-            if holder in self._held:
-                self._held[holder].append(grant)
-            else:
-                self._held[holder] = [grant]
-            if held_locks is not None:
-                held_locks.append(grant)
+        if holder in self._held:
+            with self._mutex:  # another thread may be dropping the holder's last grant
+                self._held[holder] = [*self._held.get(holder, ()), grant]
+        else:
+            self._held[holder] = [grant]
+        if held_locks is not None:
+            held_locks.append(grant)
         return grant
 
     def _undo_acquire(self, call: Call) -> None:

@@ -7,6 +7,7 @@ release contact the cluster.
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 from ...protocols.lock.messages import Granted
 from ..core.records import Call
@@ -39,9 +40,29 @@ class AsyncRLock(AsyncLock):
     async def _acquire(
         self, blocking: bool, timeout: float, held_locks: list[Grant] | None = None
     ) -> Grant | None:
+        grant: Grant = self._reenter()
+        if grant is not NotImplemented:
+            return grant
+        return await super()._acquire(blocking, timeout, self._channel.held_locks())
+
+    # Fast paths for inner levels. None makes a call after it has changed the depth.
+
+    def _reacquire(self, blocking: bool = True, timeout: float = -1) -> Any:
+        if timeout != -1 or self._reenter() is NotImplemented:
+            return NotImplemented
+        return True
+
+    def _leave_inner(self, *_: object) -> Any:
+        held = self._held.get(self._channel.caller())
+        if held is None or len(held) == 1:
+            return NotImplemented
+        del held[-1]
+        return None
+
+    def _reenter(self) -> Any:
         held = self._held.get(self._channel.caller())
         if not held:
-            return await super()._acquire(blocking, timeout, self._channel.held_locks())
+            return NotImplemented
         held[-1].ensure_held()
         held += [held[-1]]  # not append(): a signal handler could run after that call
         return held[-1]
@@ -84,7 +105,10 @@ class AsyncRLock(AsyncLock):
 class RLock(Lock):
     """A cluster-wide `threading.RLock`, from `Client.rlock`. Its owner is a thread."""
 
-    release = blocking(AsyncRLock.release, releases=True)
+    acquire = blocking(AsyncRLock.acquire, fast_path=AsyncRLock._reacquire)
+    release = blocking(AsyncRLock.release, releases=True, fast_path=AsyncRLock._leave_inner)
+    __enter__ = blocking(AsyncRLock.__aenter__, fast_path=AsyncRLock._reenter)
+    __exit__ = blocking(AsyncRLock.__aexit__, releases=True, fast_path=AsyncRLock._leave_inner)
 
     @classmethod
     def _wrap(cls, impl: AsyncRLock) -> RLock:

@@ -28,18 +28,27 @@ T = TypeVar("T")
 
 
 def blocking(
-    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]], *, releases: bool = False
+    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
+    *,
+    releases: bool = False,
+    fast_path: Callable[..., Any] | None = None,
 ) -> Callable[Concatenate[Any, P], T]:
     """Return the blocking form of a coroutine method, with the same signature and docstring.
 
     With `releases`, a call that is interrupted before its commit runs again up to the commit, so
-    the release completes in the background.
+    the release completes in the background. `fast_path` gets the same arguments first; unless it
+    returns NotImplemented, no coroutine is created.
     """
 
     @functools.wraps(method)
     def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
         commits = releases and this_thread.commits
         try:
+            if (
+                fast_path
+                and (result := fast_path(self._impl, *args, **kwargs)) is not NotImplemented
+            ):
+                return result  # type: ignore[no-any-return]
             method(self._impl, *args, **kwargs).send(None)
         except StopIteration as returned:
             return returned.value  # type: ignore[no-any-return]

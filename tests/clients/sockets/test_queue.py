@@ -165,7 +165,7 @@ def test_messages_are_acked_together(
     until(lambda: standing(q)[0] == 1, "the other one can be had, too")
     with pytest.raises(coterie.StaleLease) as raised:
         q.ack_many(late)
-    assert "of 2 messages 1 were not acked" in raised.value.__notes__[0]
+    assert "1 of 2 messages were not acked" in raised.value.__notes__[0]
     again.ack()
     assert standing(q) == (0, 0, 0, 0)
     with pytest.raises(coterie.StaleLease, match="settled already"):
@@ -177,7 +177,7 @@ def test_messages_are_acked_together(
     monkeypatch.setattr("coterie.clients.core.queues.settlements.SETTLING_MAX", 2)
     with pytest.raises((coterie.Busy, coterie.StaleLease)) as raised:
         q.ack_many(messages)
-    assert "of 4 messages 2 were not acked" in raised.value.__notes__[0]
+    assert "2 of 4 messages were not acked" in raised.value.__notes__[0]
     others[-1].ack()
     assert standing(q) == (0, 0, 0, 1)
     monkeypatch.undo()

@@ -63,7 +63,7 @@ def test_put_and_get(queue: Command, name: str) -> None:
     assert message["body"] == "second" and message["headers"] == {"kind": "test"}
     assert message["id"] == put.stdout.split()[1].decode() and message["deliveries"] == 1
     empty = queue("get", name, "--timeout", "0")
-    assert empty.returncode == 75 and b"nothing to give" in empty.stderr
+    assert empty.returncode == 75 and b"no message was available" in empty.stderr
     assert queue("get", name, "--timeout", "-1").returncode == 64
     wrong = queue("redrive", name, "abc")
     assert wrong.returncode == 64 and b"'abc' is no message id" in wrong.stderr
