@@ -21,11 +21,12 @@ from typing import Any, TypeVar
 
 from ...protocols.mesi import messages as mesi
 from ...protocols.mesi.eviction import Line, LruCache
+from ...protocols.plugin import Message
 from ..arguments import check_name
 from ..codecs import Codec, encoder_of
 from ..core.cache import PLUGIN, WriteRequest, near_read, node_read, node_read_many, partition_key
 from ..core.core import Call
-from ..errors import expect
+from ..errors import expect, result_of
 from ..runtime.channel import Channel, on_loop
 from ..runtime.loop_thread import LoopThread
 from ..runtime.sync_api import BlockingIterator, blocking
@@ -39,6 +40,7 @@ from .requests import (
     all_written,
     broadcast,
     first_failure,
+    partitions,
     request_all,
     ttl_us,
 )
@@ -82,7 +84,7 @@ class AsyncCache:
     async def get(self, key: str, default: Any = None) -> Any:
         """Return the value of `key`, or `default` if it is absent."""
         line = self._hit((self.name, key)) if self._hit is not None else None
-        return self._value_of(line or await self._line(key), default)
+        return self.value_of(line or await self._line(key), default)
 
     async def _get_latest(self, key: str, default: Any) -> Any:
         """A linearizable `get`, even on a bounded cache."""
@@ -91,17 +93,17 @@ class AsyncCache:
         entry = expect(
             await self._channel.request(node_read(self.name, key, False), True), mesi.Entry
         )
-        return self._value_of(entry, default)
+        return self.value_of(entry, default)
 
     async def get_with_meta(self, key: str) -> Entry:
         """Return the value with its version and MESI state. Raises KeyError if it is absent."""
-        return self._entry_of(key, await self._line(key))
+        return self.entry_of(key, await self._line(key))
 
     async def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
         """Return a dict of the keys that are present, in the order given."""
         wanted = list(dict.fromkeys(keys))
         lines = dict(zip(wanted, await self._lines(wanted), strict=True))
-        found = {key: self._value_of(line, ABSENT) for key, line in lines.items()}
+        found = {key: self.value_of(line, ABSENT) for key, line in lines.items()}
         return {key: value for key, value in found.items() if value is not ABSENT}
 
     async def set(self, key: str, value: Any, *, ttl: float | None = None) -> int:
@@ -197,7 +199,7 @@ class AsyncCache:
 
     async def _take(self, key: str) -> tuple[bool, Any]:
         taken = await self._write(mesi.Take(self.name, key), mesi.Taken)
-        return taken.found, self._decode(taken.value) if taken.found else None
+        return taken.found, self.decoded(taken.value) if taken.found else None
 
     async def _set_default(self, key: str, default: Any) -> Any:
         try:
@@ -209,7 +211,7 @@ class AsyncCache:
             return found
         add = mesi.Add(self.name, key, data, tell=True)
         taken = await self._write(add, mesi.Taken)
-        return self._decode(taken.value)
+        return self.decoded(taken.value)
 
     async def _take_any(self) -> tuple[str, Any] | None:
         async for keys in self._pages():
@@ -228,6 +230,12 @@ class AsyncCache:
 
     @on_loop()
     async def _open_near(self) -> None:
+        self.bring_near()
+
+    def bring_near(self) -> None:
+        """Low level: open the near cache, if one is configured. Call it on the loop."""
+        if not (self._near and self._near_is_closed()):
+            return
         driver = self._channel.driver
         driver.attach()
         lru = driver.caches().open_lru(self.name, self._near)
@@ -255,20 +263,23 @@ class AsyncCache:
         all_written((operation.key for operation in operations), results)
         return results
 
-    def _value_of(self, line: Line | mesi.Entry, default: Any = None) -> Any:
+    def value_of(self, line: Line | mesi.Entry, default: Any = None) -> Any:
+        """Low level: decode a line, or return `default` if it is absent."""
         value = line.value
-        return default if value is None or not line.version else self._decode(value)
+        return default if value is None or not line.version else self.decoded(value)
 
-    def _decode(self, value: bytes) -> Any:
+    def decoded(self, value: bytes) -> Any:
+        """Low level: decode stored bytes."""
         return value if self._encoder.loads is None else self._encoder.loads(value)
 
-    def _entry_of(self, key: str, line: Line | mesi.Entry) -> Entry:
+    def entry_of(self, key: str, line: Line | mesi.Entry) -> Entry:
+        """Low level: convert a line to an `Entry`."""
         if line.value is None or not line.version:
             raise KeyError(key)
         state = line.state
         if isinstance(line, Line) and self._lru is not None:
             state = self._lru.state((self.name, key))
-        return Entry(self._value_of(line), line.version, state)
+        return Entry(self.value_of(line), line.version, state)
 
     def _lookup(self, key: str) -> Call | Line:
         """Return the near cache's line, or the call that fetches it."""
@@ -317,6 +328,42 @@ class AsyncCache:
             ]
         left = iter(rest)
         return [next(left) if entry is None else entry for entry in found]
+
+    # Unused here, but released under public names.
+
+    def reading(self, key: str) -> Call | Line:
+        """Low level: return the near cache's line, or the call that fetches it."""
+        self.bring_near()
+        return self._lookup(key)
+
+    def writing(self, operation: Any) -> Call:
+        """Low level: build the call for a write operation."""
+        self.bring_near()
+        return self._write_call(operation)
+
+    def set_of(self, key: str, value: Any, ttl: float | None) -> Call:
+        """Low level: build the call for `set`."""
+        return self.writing(mesi.Set(self.name, key, self._encoder.dumps(value), ttl_us(ttl)))
+
+    async def groups(self) -> range:
+        """Low level: return the group ids of all partitions."""
+        return await partitions(self._channel)
+
+    async def ask(self, call: Call) -> Any:
+        """Low level: send a call and return its result, raising on failure."""
+        return result_of(await self._channel.request(call, True))
+
+    async def ask_all(self, calls: Iterable[Call], at_once: int = AT_ONCE) -> list[Any]:
+        """Low level: send calls in batches, returning failures as exceptions."""
+        return await request_all(self._channel, list(calls), at_once)
+
+    async def asked_everywhere(self, operation: Message) -> list[Any]:
+        """Low level: send an operation to every partition, returning failures as exceptions."""
+        return await broadcast(self._channel, operation)
+
+    async def ask_everywhere(self, operation: Message) -> list[Any]:
+        """Low level: send an operation to every partition, raising on failure."""
+        return [result_of(result) for result in await self.asked_everywhere(operation)]
 
 
 class Cache(MutableMapping[str, Any]):

@@ -31,10 +31,10 @@ class Grant(msgspec.Struct, frozen=True, eq=False):
     token: int
     _number: int
     _session: Session
-    _run_callbacks: Callable[[list[Callable[[], object]]], None]
+    _call_back: Callable[[list[Callable[[], object]]], None]
     _owner: int = 0
     """Owner id in the wait-for graph; 0 if the grant is its own owner."""
-    _held_locks: list[Grant] | None = None
+    _nest: list[Grant] | None = None
     """The locks its thread or task holds, in order of acquisition, including this one."""
     _plugin: str = "lock"
     _ended: list[None] = []
@@ -86,7 +86,7 @@ class Grant(msgspec.Struct, frozen=True, eq=False):
         callbacks.append(callback)
         if self.lost:  # the driver may already have run the callbacks
             session.watched.pop((self._plugin, self._number), None)
-            self._run_callbacks(pop_all(callbacks))
+            self._call_back(pop_all(callbacks))
 
 
 def end(grant: Grant) -> None:

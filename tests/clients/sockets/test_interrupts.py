@@ -99,7 +99,7 @@ def test_an_inner_with_leaves_the_lock_to_the_outer_one(
     lock, other = client.rlock(name), watcher.lock(name)
 
     def take_it_again() -> None:
-        with lock:
+        with lock, lock:
             pass
 
     lock.acquire()

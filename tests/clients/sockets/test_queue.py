@@ -401,7 +401,7 @@ def test_a_queue_that_was_full_waits_as_soon_as_it_is_told_to(
     results: list[str] = []
     putting = threading.Thread(target=lambda: results.append(q.put(b"2", timeout=DEADLINE_S)))
     putting.start()
-    until(lambda: client._driver.queues()._errands.known[name].blocked, "it waits for room")
+    until(lambda: client._driver.queues()._registry.queues[name].blocked, "it waits for room")
     q.get().ack()
     putting.join(DEADLINE_S)
     assert len(results) == 1

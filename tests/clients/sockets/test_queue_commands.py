@@ -66,7 +66,7 @@ def test_put_and_get(queue: Command, name: str) -> None:
     assert empty.returncode == 75 and b"no message was available" in empty.stderr
     assert queue("get", name, "--timeout", "-1").returncode == 64
     wrong = queue("redrive", name, "abc")
-    assert wrong.returncode == 64 and b"'abc' is no message id" in wrong.stderr
+    assert wrong.returncode == 64 and b"'abc' is not a message id" in wrong.stderr
 
 
 def test_standard_input(queue: Command, client: coterie.Client, name: str) -> None:
