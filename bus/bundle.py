@@ -1,7 +1,7 @@
 """Packs several frames into one ZeroMQ part: "cB", then a MessagePack array.
 
-A DEALER must never receive a multipart message (see `options.py`), and one message per frame costs
-a fifth of the queue throughput.
+A multipart response can abort a client that sets IMMEDIATE (see `options.py`), and one message per
+frame costs a fifth of the queue throughput.
 """
 
 from __future__ import annotations

@@ -7,15 +7,16 @@ request needs no retry. Overflow is dropped and reported to the caller.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable, Mapping
+from functools import partial
 
 import zmq
 
 from .bundle import unbundle
 from .frame import PEER_FRAME_BYTES
-from .loop_socket import LoopSocket, RawContext, SocketSet, has_port
-from .options import new_socket
+from .loop_socket import LoopSocket, SocketSet, has_port
+from .options import RawContext, RawSocket, new_socket
+from .reconnect import Connector, out_of_descriptors
 
 OUTBOX_MESSAGES = 16
 """Messages that wait for a connection, for each endpoint."""
@@ -39,6 +40,8 @@ class ClientSockets(SocketSet):
         super().__init__(context, loop, on_readable)
         self._links: dict[str, LoopSocket] = {}
         self._publishers: dict[str, LoopSocket] = {}
+        self._invalid: set[str] = set()
+        """Publishers whose endpoint ZeroMQ rejected."""
         self._topics: dict[bytes, None] = {}
 
     @property
@@ -55,13 +58,16 @@ class ClientSockets(SocketSet):
             return
         if endpoint.startswith("tcp://") and not has_port(endpoint):
             raise ValueError(f"cannot connect to {endpoint!r}: it ends in no port from 1 to 65535")
-        raw = new_socket(self._context, zmq.DEALER, endpoint, max_bytes=PEER_FRAME_BYTES)
+        create = partial(
+            new_socket, self._context, zmq.DEALER, endpoint, max_bytes=PEER_FRAME_BYTES
+        )
+        wrap = partial(LoopSocket, self, prefixed=False, outbox=OUTBOX_MESSAGES)
         try:
-            raw.connect(endpoint)
+            self._links[endpoint] = Connector(self, endpoint, create, wrap).socket
         except zmq.ZMQError as error:
-            raw.close(0)
+            if out_of_descriptors(error):
+                raise
             raise ValueError(f"cannot connect to {endpoint!r}: {error}") from error
-        self._links[endpoint] = LoopSocket(self, raw, prefixed=False, outbox=OUTBOX_MESSAGES)
 
     def disconnect(self, endpoint: str) -> None:
         """Close the connection to a node; sends what ZeroMQ holds for up to 500 ms. Idempotent."""
@@ -92,6 +98,9 @@ class ClientSockets(SocketSet):
         """Set the publishers and topic prefixes to subscribe to. Frames published before a
         connection is up are lost. An invalid endpoint acts as a silent one."""
         wanted: Mapping[str, None] = publishers if topics else {}
+        if self._invalid:
+            self._invalid.intersection_update(wanted)
+            wanted = {endpoint: None for endpoint in wanted if endpoint not in self._invalid}
         if topics == self._topics and wanted.keys() == self._publishers.keys():
             return
         for endpoint in [known for known in self._publishers if known not in wanted]:
@@ -111,18 +120,21 @@ class ClientSockets(SocketSet):
         self.touch()
 
     def _listen_to(self, endpoint: str) -> None:
-        try:
+        def create() -> RawSocket:
             raw = new_socket(
                 self._context, zmq.SUB, endpoint,
                 max_bytes=PEER_FRAME_BYTES, send_queue=SUBSCRIPTIONS_QUEUED, receive_queue=10_000,
             )  # fmt: skip
-        except zmq.ZMQError:
-            return  # out of file descriptors; retried in the next turn
-        for topic in self._topics:
-            raw.set(zmq.SUBSCRIBE, topic)
-        with contextlib.suppress(zmq.ZMQError):
-            raw.connect(endpoint)
-        self._publishers[endpoint] = LoopSocket(self, raw, prefixed=True)
+            for topic in self._topics:
+                raw.set(zmq.SUBSCRIBE, topic)
+            return raw
+
+        wrap = partial(LoopSocket, self, prefixed=True)
+        try:
+            self._publishers[endpoint] = Connector(self, endpoint, create, wrap).socket
+        except zmq.ZMQError as error:
+            if not out_of_descriptors(error):  # otherwise retried in the next turn
+                self._invalid.add(endpoint)
 
     def receive_published(self, limit: int) -> list[tuple[bytes, bytes]]:
         """Up to `limit` (topic, frame), from all publishers in turn."""

@@ -12,14 +12,14 @@ import errno
 import ipaddress
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
-from typing import Any, TypeAlias
+from time import monotonic
 
 import zmq
 
-RawContext: TypeAlias = "zmq.Context[Any]"
-RawSocket: TypeAlias = "zmq.Socket[Any]"
+from .monitor import Monitor
+from .options import RawContext, RawSocket
 
-NOBLOCK, SNDMORE, EVENTS, RCVMORE = zmq.NOBLOCK, zmq.SNDMORE, zmq.EVENTS, zmq.RCVMORE
+NOBLOCK, SNDMORE, EVENTS, RCVMORE = int(zmq.NOBLOCK), int(zmq.SNDMORE), zmq.EVENTS, zmq.RCVMORE
 POLLIN, POLLOUT = int(zmq.POLLIN), int(zmq.POLLOUT)
 
 DISCARDED_PER_POLL = 256
@@ -27,6 +27,9 @@ DISCARDED_PER_POLL = 256
 MESSAGE_FRAMES_MAX, MESSAGE_BYTES_MAX = 64, 64 * 1024
 """Limits of one ZeroMQ message, unless it is a single larger frame. Messages are delivered whole,
 and high-water marks count messages."""
+
+UNREAD_FRAMES_MAX = 10_000
+"""Unread frames kept from closed connections, per socket."""
 
 SENDS_PER_POLL = 64
 """How often a send-only socket is polled."""
@@ -109,11 +112,14 @@ class LoopSocket:
     Frames are batched because each message wakes ZeroMQ's I/O thread."""
 
     def __init__(
-        self, owner: SocketSet, raw: RawSocket, *, prefixed: bool, outbox: int = 0
+        self, owner: SocketSet, monitor: Monitor, *, prefixed: bool, outbox: int = 0
     ) -> None:
-        self.raw = raw
+        self.raw, self._monitor = monitor.raw, monitor
         self.readable = False
         self.needs_poll = True
+        self.on_close: Callable[[], None] = lambda: None
+        self._connected = True
+        self._unread: list[tuple[bytes, bytes]] = []
         self._writable = False
         self._owner = owner
         self._prefixed = prefixed
@@ -124,9 +130,34 @@ class LoopSocket:
         """Frames of this message so far."""
         self._outbox: deque[Sequence[bytes]] = deque()
         self._outbox_messages = outbox
-        self._descriptor = int(raw.get(zmq.FD))
+        self._descriptor = int(self.raw.get(zmq.FD))
         owner.loop.add_reader(self._descriptor, self._on_descriptor)
         owner.add(self)
+
+    def set_connected(self, connected: bool) -> None:
+        """While disconnected, sends go to the outbox or are dropped."""
+        self._connected = connected
+        self.needs_poll = True
+        self._owner.touch()
+
+    def replace(self, monitor: Monitor) -> None:
+        """Switch to a new socket. Keeps the outbox, and unread input that is safe to read."""
+        unread, self._unread, self.needs_poll = self._unread, [], True
+        self._unread = unread + self.receive(UNREAD_FRAMES_MAX - len(unread))
+        self._owner.loop.remove_reader(self._descriptor)
+        self._monitor.close()
+        self.raw, self._monitor, self._mid_message = monitor.raw, monitor, False
+        self._descriptor = int(self.raw.get(zmq.FD))
+        self._owner.loop.add_reader(self._descriptor, self._on_descriptor)
+        self.set_connected(False)
+
+    def _stuck(self) -> bool:
+        """True if the socket must not be read until it is replaced (see `monitor.py`)."""
+        if self._monitor.check():
+            return False
+        self._owner.loop.remove_reader(self._descriptor)
+        self.readable = self.needs_poll = self._writable = False
+        return True
 
     def _on_descriptor(self) -> None:
         if self.look():
@@ -134,10 +165,12 @@ class LoopSocket:
 
     def look(self) -> bool:
         """Poll EVENTS and flush the outbox. Returns True if the socket is readable."""
+        if monotonic() >= self._monitor.check_at and self._stuck():
+            return False
         self.needs_poll = False
         try:
             events = int(self.raw.get(EVENTS))
-            while self._outbox and events & POLLOUT:
+            while self._outbox and self._connected and events & POLLOUT:
                 sent = self._send_oldest()
                 events = int(self.raw.get(EVENTS))
                 if not sent:
@@ -145,8 +178,8 @@ class LoopSocket:
         except zmq.ZMQError as error:
             self._failed(error)
             return False
-        self._writable = bool(events & POLLOUT)
-        self.readable = bool(events & POLLIN)
+        self._writable = self._connected and bool(events & POLLOUT)
+        self.readable = bool(events & POLLIN or self._unread)
         return self.readable
 
     def _send_oldest(self) -> bool:
@@ -182,7 +215,7 @@ class LoopSocket:
         return all(self._send_or_keep(message) for message in messages(frames))
 
     def _send_or_keep(self, frames: Sequence[bytes]) -> bool:
-        if not self._outbox:
+        if self._connected and not self._outbox:
             try:
                 return self._send(frames)
             except zmq.Again:
@@ -218,6 +251,12 @@ class LoopSocket:
         oversized message are dropped, so that it cannot starve other senders."""
         frames: list[tuple[bytes, bytes]] = []
         if not (self.readable or self.needs_poll):
+            return frames
+        if monotonic() >= self._monitor.check_at and self._stuck():
+            return frames
+        if self._unread:
+            frames, self._unread = self._unread[:limit], self._unread[limit:]
+            self._touched()
             return frames
         receive, get, asked = self.raw.recv, self.raw.get, False
         try:
@@ -265,17 +304,18 @@ class LoopSocket:
 
     def close(self, linger_ms: int = 0) -> None:
         """Leave the loop and close; what is queued is sent for at most `linger_ms`."""
+        self.on_close()
         self._owner.remove(self)
         self._owner.loop.remove_reader(self._descriptor)
         self._outbox.clear()
-        self.raw.close(linger_ms)
+        self._monitor.close(linger_ms if self._connected else 0)
 
 
 class SendOnly(LoopSocket):
     """A socket whose input is dropped and counted under `cause`."""
 
-    def __init__(self, owner: SocketSet, raw: RawSocket, cause: str) -> None:
-        super().__init__(owner, raw, prefixed=False)
+    def __init__(self, owner: SocketSet, monitor: Monitor, cause: str) -> None:
+        super().__init__(owner, monitor, prefixed=False)
         self._cause = cause
         self._sends = 0
 

@@ -13,8 +13,8 @@ sent at once is dropped and counted: Raft tolerates loss and clients retry.
 from __future__ import annotations
 
 import asyncio
-import errno
 from collections.abc import Callable
+from functools import partial
 
 import zmq
 
@@ -23,15 +23,13 @@ from .frame import CLIENT_FRAME_BYTES, PEER_FRAME_BYTES
 from .loop_socket import (
     LoopSocket,
     NotLoopback,
-    RawContext,
-    RawSocket,
     SendOnly,
     SocketSet,
-    bind,
     is_loopback,
     messages,
 )
-from .options import new_socket
+from .options import RawContext, RawSocket, new_socket
+from .reconnect import Connector, Listener, out_of_descriptors
 from .traffic import Traffic
 
 SUBSCRIPTION_BYTES = 1024
@@ -63,26 +61,36 @@ class NodeSockets(SocketSet):
         self._peers: dict[str, tuple[LoopSocket, LoopSocket]] = {}
         self._clients_traffic, self._peers_traffic = Traffic(), Traffic()
         self._published_traffic = Traffic()
-        raws: list[RawSocket] = []
+        router = partial(LoopSocket, self, prefixed=True)
+        publisher = partial(SendOnly, self, cause="subscriptions")
+        bound: list[Listener] = []
         try:
-            for kind, endpoint, queue, limit in (
-                (zmq.ROUTER, clients, 1000, CLIENT_FRAME_BYTES),
-                (zmq.ROUTER, peers, 1000, PEER_FRAME_BYTES),
-                (zmq.XPUB, publish, 10_000, SUBSCRIPTION_BYTES),
+            for kind, endpoint, queue, limit, wrap in (
+                (zmq.ROUTER, clients, 1000, CLIENT_FRAME_BYTES, router),
+                (zmq.ROUTER, peers, 1000, PEER_FRAME_BYTES, router),
+                (zmq.XPUB, publish, 10_000, SUBSCRIPTION_BYTES, publisher),
             ):
-                raw = new_socket(context, kind, endpoint, max_bytes=limit, send_queue=queue)
-                raws.append(raw)
-                if kind == zmq.ROUTER:
-                    raw.set(zmq.ROUTER_MANDATORY, 1)
-            bound = [bind(raw, e) for raw, e in zip(raws, (clients, peers, publish), strict=True)]
+                create = partial(self._listening_socket, kind, endpoint, queue, limit)
+                bound.append(Listener(self, endpoint, create, wrap))
         except BaseException:
-            for raw in raws:
-                raw.close(0)
+            self.close()
             raise
-        self.clients_endpoint, self.peers_endpoint, self.publish_endpoint = bound
-        self._client_router = LoopSocket(self, raws[0], prefixed=True)
-        self._peer_router = LoopSocket(self, raws[1], prefixed=True)
-        self._publisher = SendOnly(self, raws[2], "subscriptions")
+        self.clients_endpoint, self.peers_endpoint, self.publish_endpoint = (
+            listener.endpoint for listener in bound
+        )
+        self._client_router, self._peer_router, self._publisher = (
+            listener.socket for listener in bound
+        )
+
+    def _listening_socket(self, kind: int, endpoint: str, queue: int, limit: int) -> RawSocket:
+        raw = new_socket(self._context, kind, endpoint, max_bytes=limit, send_queue=queue)
+        if kind == zmq.ROUTER:
+            raw.set(zmq.ROUTER_MANDATORY, 1)
+        else:
+            # Any use of an XPUB, even closing it, moves its input to an unlimited list. A limit
+            # here would only allow stuck connections (see `monitor.py`).
+            raw.set(zmq.RCVHWM, 0)
+        return raw
 
     def receive_peers(self, limit: int) -> list[bytes]:
         """Up to `limit` frames from peers. The envelope names the sender."""
@@ -155,28 +163,31 @@ class NodeSockets(SocketSet):
         """Connect to a peer, replacing any earlier connection. An invalid endpoint acts as an
         unreachable one. Returns False when out of file descriptors; retry later."""
         self.disconnect_peer(node)
-        raws: list[RawSocket] = []
+        sockets: list[LoopSocket] = []
         try:
-            for kind, endpoint, queue in ((zmq.DEALER, peers, 128), (zmq.SUB, publish, 10_000)):
-                raw = new_socket(
-                    self._context, kind, endpoint,
-                    max_bytes=PEER_FRAME_BYTES, send_queue=queue, receive_queue=queue,
-                )  # fmt: skip
-                raws.append(raw)
-                raw.connect(endpoint)
+            for kind, endpoint, queue, wrap in (
+                (zmq.DEALER, peers, 128, partial(SendOnly, self, cause="unsolicited")),
+                (zmq.SUB, publish, 10_000, partial(LoopSocket, self, prefixed=True)),
+            ):
+                create = partial(self._peer_socket, kind, endpoint, queue)
+                sockets.append(Connector(self, endpoint, create, wrap).socket)
         except zmq.ZMQError as error:
-            for raw in raws:
-                raw.close(0)
-            exhausted = error.errno in (errno.EMFILE, errno.ENFILE)
+            for socket in sockets:
+                socket.close()
+            exhausted = out_of_descriptors(error)
             self.counters["no_descriptor" if exhausted else "no_endpoint"] += 1
             return not exhausted
-        dealer, subscriber = raws
-        subscriber.set(zmq.SUBSCRIBE, b"")
-        self._peers[node] = (
-            SendOnly(self, dealer, "unsolicited"),
-            LoopSocket(self, subscriber, prefixed=True),
-        )
+        self._peers[node] = sockets[0], sockets[1]
         return True
+
+    def _peer_socket(self, kind: int, endpoint: str, queue: int) -> RawSocket:
+        raw = new_socket(
+            self._context, kind, endpoint,
+            max_bytes=PEER_FRAME_BYTES, send_queue=queue, receive_queue=queue,
+        )  # fmt: skip
+        if kind == zmq.SUB:
+            raw.set(zmq.SUBSCRIBE, b"")
+        return raw
 
     def disconnect_peer(self, node: str) -> None:
         """Close the connections to a peer and drop what was queued for it. Idempotent."""

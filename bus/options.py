@@ -3,16 +3,20 @@
 They avoid two cases in which libzmq 4.3.5 aborts the process on a disconnect:
 
 - A connection with ZMTP heartbeats closes while its receive queue is full (`!_io_error`, libzmq
-  issue 4364; `_input_stopped`, 3937). We use TCP keepalive instead.
-- A socket with IMMEDIATE disconnects between two parts of a message (`!_more`). SUB sockets
-  therefore omit the option, and DEALERs receive only single-part messages (`bundle.py`).
+  issue 4364; `_input_stopped`, 3937). We use TCP keepalive instead. `monitor.py` deals with the
+  other end's heartbeats.
+- A socket with IMMEDIATE disconnects between two parts of a message (`!_more`). The option stays
+  off, and `reconnect.py` tracks whether a socket is connected.
 """
 
 from __future__ import annotations
 
+from typing import Any, TypeAlias
+
 import zmq
 
-from .loop_socket import RawContext, RawSocket
+RawContext: TypeAlias = "zmq.Context[Any]"
+RawSocket: TypeAlias = "zmq.Socket[Any]"
 
 
 def new_socket(
@@ -28,7 +32,6 @@ def new_socket(
     raw: RawSocket = context.socket(kind)
     for option, value in (
         (zmq.LINGER, 0),  # the default would block close forever
-        (zmq.IMMEDIATE, int(kind == zmq.DEALER)),  # queue nothing while disconnected
         (zmq.MAXMSGSIZE, max_bytes),  # a larger frame disconnects its sender
         (zmq.SNDHWM, send_queue),
         (zmq.RCVHWM, receive_queue),
@@ -39,8 +42,6 @@ def new_socket(
         (zmq.TCP_MAXRT, 3000),  # likewise with unacknowledged data (Linux)
         (zmq.HANDSHAKE_IVL, 3000),  # drop connections that stay silent
         (zmq.CONNECT_TIMEOUT, 2000),
-        (zmq.RECONNECT_IVL, 50),
-        (zmq.RECONNECT_IVL_MAX, 1000),
         (zmq.BACKLOG, 1024),  # everybody reconnects at once after a restart
         (zmq.IPV6, int("[" in endpoint)),
     ):

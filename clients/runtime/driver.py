@@ -453,7 +453,6 @@ class Driver:
             if endpoint not in sockets:
                 raw = new_socket(context, zmq.DEALER, endpoint, max_bytes=PEER_FRAME_BYTES)
                 raw.connect(endpoint)
-                raw.poll(200, zmq.POLLOUT)
                 sockets[endpoint] = raw
             with contextlib.suppress(zmq.Again):
                 sockets[endpoint].send(frame, zmq.NOBLOCK)

@@ -43,6 +43,9 @@ ROUND_S = 0.25
 PAUSE_MS = 10
 """Pause between polling rounds."""
 
+CONNECT_S = 1.0
+"""An older socket with no connection is recreated: libzmq gives up after a protocol error."""
+
 
 class NodeProbe:
     """Blocking connections to some nodes. A context manager; not thread-safe."""
@@ -50,6 +53,7 @@ class NodeProbe:
     def __init__(self) -> None:
         self._context: zmq.Context[Any] = zmq.Context()
         self._sockets: dict[str, zmq.Socket[Any]] = {}
+        self._created: dict[str, float] = {}
         self._codec = Codec(
             {
                 SESSION: Vocabulary(
@@ -105,7 +109,7 @@ class NodeProbe:
             poller.register(socket, zmq.POLLOUT)  # it may still be connecting
         answers: dict[str, Result] = {}
         deadline = time.monotonic() + timeout_s
-        while len(answers) < len(waiting):
+        while poller.sockets and len(answers) < len(waiting):
             left_ms = int((deadline - time.monotonic()) * 1000)
             if left_ms < 0:
                 break
@@ -115,6 +119,9 @@ class NodeProbe:
                     poller.modify(socket, zmq.POLLIN)
                 else:
                     self._receive(socket, sent[socket], answers)
+                    if socket.get(zmq.RCVMORE):  # no node sends this, and reading on can abort
+                        poller.unregister(socket)
+                        self._drop(sent[socket])
                     if enough is not None and enough(answers):
                         return answers
         for endpoint in waiting:
@@ -145,8 +152,12 @@ class NodeProbe:
 
     def _socket(self, endpoint: str) -> zmq.Socket[Any]:
         socket = self._sockets.get(endpoint)
+        if socket is not None and not socket.poll(0, zmq.POLLOUT) and self._overdue(endpoint):
+            self._drop(endpoint)
+            socket = None
         if socket is None:
             socket = new_socket(self._context, zmq.DEALER, endpoint, max_bytes=PEER_FRAME_BYTES)
+            socket.set(zmq.IMMEDIATE, 1)  # an abandoned request must not be sent later
             socket.set(zmq.RECONNECT_IVL, PAUSE_MS)
             socket.set(zmq.RECONNECT_IVL_MAX, 0)  # no backoff: find a starting node at once
             try:
@@ -156,9 +167,14 @@ class NodeProbe:
                 raise ValueError(f"{endpoint!r} is not an endpoint such as tcp://127.0.0.1:7001: "
                                  f"{error}") from None  # fmt: skip
             self._sockets[endpoint] = socket
+            self._created[endpoint] = time.monotonic()
         return socket
 
+    def _overdue(self, endpoint: str) -> bool:
+        return time.monotonic() - self._created[endpoint] > CONNECT_S
+
     def _drop(self, endpoint: str) -> None:
+        self._created.pop(endpoint, None)
         socket = self._sockets.pop(endpoint, None)
         if socket is not None:
             socket.close(0)

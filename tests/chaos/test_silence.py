@@ -10,8 +10,7 @@ import zmq
 from coterie.bench.verification.chaos.namespaces import inside, missing
 from coterie.bench.verification.chaos.network import Host, Network
 from coterie.bench.verification.chaos.switch import Link
-from coterie.bus.loop_socket import RawSocket
-from coterie.bus.options import new_socket
+from coterie.bus.options import RawSocket, new_socket
 
 from support.processes import DEADLINE_S, clean_environment, until
 
@@ -35,6 +34,7 @@ def test_connections_that_fell_silent_are_given_up_and_made_anew() -> None:
         inside(node.namespace, lambda: router.bind(endpoint))
         dealers = {name: socket_on(client, zmq.DEALER, stack) for name in ("idle", "sending")}
         for dealer in dealers.values():
+            dealer.immediate = 1  # writable only while connected
             dealer.connect(endpoint)
             assert dealer.poll(DEADLINE_MS, zmq.POLLOUT)
             dealer.send(b"hello")

@@ -1,0 +1,131 @@
+"""Keeps a `LoopSocket` connected or bound by replacing its ZeroMQ socket.
+
+libzmq 4.3.5 cannot be left to reconnect. It gives up for good after a protocol error
+(`session_base_t::engine_error`), and it queues stale messages while disconnected unless IMMEDIATE
+is set, which can abort the process (see `options.py`).
+
+`create` returns a configured socket each time one is needed. `wrap` is called once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import random
+from collections.abc import Callable
+
+import zmq
+
+from .loop_socket import BindFailed, LoopSocket, SocketSet, bind
+from .monitor import Monitor
+from .options import RawSocket
+
+RETRY_MIN_S, RETRY_MAX_S = 0.05, 1.0
+
+_NEVER_MS = 1 << 30
+"""libzmq's own reconnect interval. With -1 it would discard a half-read message, and abort."""
+
+_jitter = random.SystemRandom()
+
+Create = Callable[[], RawSocket]
+Wrap = Callable[[Monitor], LoopSocket]
+
+
+def out_of_descriptors(error: zmq.ZMQError) -> bool:
+    return error.errno in (errno.EMFILE, errno.ENFILE)
+
+
+class _Backoff:
+    """One pending retry, with exponential backoff."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.delay_s = RETRY_MIN_S
+        self._loop = loop
+        self._timer: asyncio.TimerHandle | None = None
+
+    def schedule(self, retry: Callable[[], None]) -> None:
+        self.cancel()
+        self._timer = self._loop.call_later(self.delay_s * _jitter.uniform(0.75, 1), retry)
+        self.delay_s = min(2 * self.delay_s, RETRY_MAX_S)
+
+    def cancel(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+
+class Connector:
+    """Keeps `socket` connected until it is closed, with a new ZeroMQ socket for every attempt."""
+
+    def __init__(self, owner: SocketSet, endpoint: str, create: Create, wrap: Wrap) -> None:
+        """Raises `zmq.ZMQError` for an invalid endpoint or when out of file descriptors."""
+        self._owner, self._endpoint, self._create = owner, endpoint, create
+        self._backoff = _Backoff(owner.loop)
+        self.socket = wrap(self._open())
+        self.socket.set_connected(False)
+        self.socket.on_close = self._backoff.cancel
+
+    def _open(self) -> Monitor:
+        monitor = Monitor(self._owner.loop, self._create(), self._on_stuck, self._on_connected)
+        try:
+            monitor.raw.set(zmq.RECONNECT_IVL, _NEVER_MS)
+            monitor.raw.connect(self._endpoint)
+        except zmq.ZMQError:
+            monitor.close()
+            raise
+        return monitor
+
+    def _on_stuck(self) -> None:
+        self._owner.counters["socket_replaced"] += 1
+        self._on_connected(False)
+
+    def _on_connected(self, connected: bool) -> None:
+        self.socket.set_connected(connected)
+        if connected:
+            self._backoff.delay_s = RETRY_MIN_S
+        else:
+            self._backoff.schedule(self._reconnect)
+
+    def _reconnect(self) -> None:
+        try:
+            self.socket.replace(self._open())
+        except zmq.ZMQError:
+            self._owner.counters["no_descriptor"] += 1
+            self._backoff.schedule(self._reconnect)
+
+
+class Listener:
+    """Keeps `socket` bound until it is closed. A stuck connection disconnects all the others."""
+
+    def __init__(self, owner: SocketSet, endpoint: str, create: Create, wrap: Wrap) -> None:
+        """Raises `BindFailed`, and leaves the socket for `owner` to close."""
+        self._owner, self._create = owner, create
+        self._backoff = _Backoff(owner.loop)
+        self.socket = wrap(self._open())
+        self.socket.on_close = self._backoff.cancel
+        self.endpoint = bind(self.socket.raw, endpoint)
+
+    def _open(self) -> Monitor:
+        return Monitor(self._owner.loop, self._create(), self._on_stuck)
+
+    def _on_stuck(self) -> None:
+        self._owner.counters["socket_replaced"] += 1
+        self._backoff.delay_s = RETRY_MIN_S / 10
+        self._backoff.schedule(self._replace)
+
+    def _replace(self) -> None:
+        try:
+            self.socket.replace(self._open())
+        except zmq.ZMQError:
+            self._owner.counters["no_descriptor"] += 1
+            self._backoff.schedule(self._replace)
+        else:
+            self._backoff.schedule(self._bind)  # libzmq frees the port in the background
+
+    def _bind(self) -> None:
+        try:
+            bind(self.socket.raw, self.endpoint)
+        except BindFailed:
+            self._owner.counters["bind_failed"] += 1
+            self._backoff.schedule(self._bind)
+        else:
+            self.socket.set_connected(True)
