@@ -37,6 +37,7 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
     "cache": (".clients.cli.cache", "cache", "Get, set and trace values of a cache."),
     "wal": (".nodes.cli.verify", "wal", "Verify a node's write-ahead log."),
     "snapshot": (".nodes.cli.snapshot", "snapshot", "Save, verify and restore backups."),
+    "recover": (".nodes.cli.recover", "recover", "Rebuild a cluster from surviving directories."),
     "demo": (".nodes.demo.command", "demo", "Demonstrate failover on a temporary cluster."),
     "bench": (".bench.commands", "bench", "Run benchmarks."),
     "chaos": (

@@ -24,6 +24,7 @@ VERSION = 1
 """Of `node.json` and the layout of its directory. A file without a version has version 1."""
 
 FILE, BOOT = "node.json", "boot"
+ASIDE = ".aside"
 RESTORING = "restoring"
 """Marks a directory whose restore has not finished."""
 
@@ -42,17 +43,13 @@ def load(directory: Path, node: str) -> Identity:
     Raises `ForeignDirectory` if it belongs to another node, and `UnreadableIdentity` if the file is
     damaged or missing beside a log, or a restore was interrupted.
     """
-    path = directory / FILE
     if (directory / RESTORING).exists():
         raise UnreadableIdentity(
             f"{directory} is half made: restoring a backup was interrupted. Delete "
             f"{directory.parent} and restore it again"
         )
     try:
-        content: Any = json.loads(path.read_text(encoding="utf-8"))
-        if "version" in content and content["version"] != VERSION:
-            raise UnreadableIdentity(version_mismatch(path, content["version"], VERSION))
-        stored = Identity(int(content["cluster"], 16), content["node"], int(content["incarnation"]))
+        stored = read(directory)
     except FileNotFoundError:
         if any((directory / "log").glob("*.wal")):
             raise UnreadableIdentity(
@@ -61,16 +58,26 @@ def load(directory: Path, node: str) -> Identity:
             ) from None
         stored = Identity(0, node, draw_incarnation())
         save(directory, stored)
-    except (ValueError, KeyError, TypeError) as error:
-        raise UnreadableIdentity(
-            f"{path} is damaged ({error}): move the directory away and start again; the node then"
-            " rejoins and copies the data from its peers"
-        ) from error
     if stored.node != node:
         raise ForeignDirectory(
             f"{directory} belongs to node {stored.node!r}, not {node!r}; give each node its own"
         )
     return stored
+
+
+def read(directory: Path) -> Identity:
+    """Read `node.json`. Raises `UnreadableIdentity`, OSError."""
+    path = directory / FILE
+    try:
+        content: Any = json.loads(path.read_text(encoding="utf-8"))
+        if "version" in content and content["version"] != VERSION:
+            raise UnreadableIdentity(version_mismatch(path, content["version"], VERSION))
+        return Identity(int(content["cluster"], 16), content["node"], int(content["incarnation"]))
+    except (ValueError, KeyError, TypeError) as error:
+        raise UnreadableIdentity(
+            f"{path} is damaged ({error}): move the directory away and start again; the node then"
+            " rejoins and copies the data from its peers"
+        ) from error
 
 
 def save(directory: Path, identity: Identity) -> None:
@@ -121,7 +128,7 @@ def _boot() -> str:
 
 def set_aside(log: Path) -> None:
     """Rename a directory to `.aside` for inspection, replacing any earlier one."""
-    aside = log.with_name(log.name + ".aside")
+    aside = log.with_name(log.name + ASIDE)
     shutil.rmtree(aside, ignore_errors=True)
     os.replace(log, aside)
 

@@ -15,16 +15,13 @@ from pathlib import Path
 
 import click
 
-from ...bus.loop_socket import is_loopback
-from ..config.configuration import HTTP_OFFSET, parse_peers
 from ..files import sync_directory
-from ..local.layout import numbered, peers_option, save_layout
 from ..storage import backup
-from ..storage.disk import DiskError
-from ..storage.restore import PluginsDiffer, restore_backup
+from ..storage.restore import restore_backup
 from ..storage.verify import BackupReport, verify_backup
-from .common import PORT, WrongUsage, data_option, endpoints_option, json_option
+from .common import endpoints_option, json_option
 from .members import administration
+from .new_cluster import NewCluster, new_cluster_options
 from .verify import backup_text, given, reading, snapshot
 
 STANDARD_OUTPUT = Path("-")
@@ -91,44 +88,14 @@ def _publish(unfinished: Path, file: Path) -> None:
 
 @snapshot.command()
 @click.argument("file", type=click.Path(path_type=Path), metavar="FILE")
-@data_option
-@click.option("--nodes", type=click.IntRange(1, 15), help="Number of nodes for `coterie up` [3].")
-@click.option("--port", type=click.IntRange(1, 65000), help="Client port of node1 [7001].")
-@click.option("--peers", help="The --peers of a cluster that runs on several machines.")
+@new_cluster_options
 def restore(file: Path, data: Path, nodes: int | None, port: int | None, peers: str | None) -> None:
     """Create the data directories of a new cluster from the backup FILE (- for standard input).
 
     Fencing tokens continue above those of the saved cluster, and its sessions expire by their TTL.
     The directory must be new or empty.
     """
-    if peers is not None and (nodes is not None or port is not None):
-        raise WrongUsage("--peers: cannot be combined with --nodes or --port")
-    first = port or PORT
-    plans = numbered(nodes or 3, first, first + HTTP_OFFSET)
-    try:
-        configured = parse_peers(peers_option(plans) if peers is None else peers)
-    except ValueError as error:
-        raise WrongUsage(f"--peers: {error}") from None
-    with reading(file), given(file) as read:
-        if data.exists() and any(data.iterdir()):
-            raise click.ClickException(f"{data} is not empty; give another --data")
-        try:
-            found = restore_backup(read, data, configured)
-        except (DiskError, PluginsDiffer) as error:
-            raise click.ClickException(str(error)) from None
-        except OSError as error:
-            text = f"{error.filename or data}: {error.strerror}"
-            raise click.ClickException(text) from None
-        if peers is None:
-            save_layout(data, plans)
-    names = ", ".join(peer.name for peer in configured)
-    click.echo(f"{data} holds a new cluster of {names} with the state of {file}; start it:")
-    store = " --store URL" if found.external else ""
-    if peers is None:
-        click.echo(f"  coterie up --data {data}{store}")
-    else:
-        near = all(is_loopback(peer.client_endpoint) for peer in configured)
-        insecure = "" if near else " --insecure"
-        click.echo("copy each directory to its machine, then there:")
-        command = f"coterie node --name NAME --data {data}/NAME --peers {peers}"
-        click.echo(f"  {command}{insecure}{store}")
+    cluster = NewCluster(data, nodes, port, peers)
+    with reading(file), given(file) as read, cluster.creating():
+        found = restore_backup(read, data, cluster.peers)
+    cluster.print_start_command(str(file), found.external)

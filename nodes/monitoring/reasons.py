@@ -72,12 +72,12 @@ def group_reasons(causes: Iterable[tuple[int, Cause | None]], node: str = "") ->
     reasons = []
     for cause, groups in affected.items():
         message, next_step = _GROUP_TEXTS[cause]
-        message = message.format(node=node, groups=_describe(groups))
+        message = message.format(node=node, groups=describe_groups(groups))
         reasons.append(Reason(cause, message, next_step, tuple(groups)))
     return reasons
 
 
-def _describe(groups: list[int]) -> str:
+def describe_groups(groups: list[int]) -> str:
     if len(groups) > 2 and groups == list(range(groups[0], groups[-1] + 1)):
         return f"groups {groups[0]} to {groups[-1]}"
     return f"group{'s' * (len(groups) > 1)} {', '.join(map(str, groups))}"

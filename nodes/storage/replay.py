@@ -46,10 +46,14 @@ class Replay:
         """The state of every group after all batches; raises `CorruptLog` if a group lacks
         entries."""
         for number, group in self._groups.items():
-            if group.base is not None and group.base > group.compacted:
+            if group.has_gap:
                 lacking = f"entries {group.compacted + 1} to {group.base} are missing"
                 raise CorruptLog(self._first or 1, 0, f"group {number}: {lacking}")
-        return {number: group.state for number, group in self._groups.items()}
+        return self.complete_groups()
+
+    def complete_groups(self) -> dict[GroupId, GroupState]:
+        """The state so far of the groups that lack no earlier entries."""
+        return {number: group.state for number, group in self._groups.items() if not group.has_gap}
 
 
 class _Group:
@@ -63,6 +67,10 @@ class _Group:
     def compacted(self) -> int:
         """The last entry that the snapshot replaces."""
         return self.state.snapshot.index if self.state.snapshot is not None else 0
+
+    @property
+    def has_gap(self) -> bool:
+        return self.base is not None and self.base > self.compacted
 
     def apply(self, record: Record) -> str:
         """Apply a record, or say what is wrong with it."""

@@ -1,4 +1,4 @@
-"""Creates the data directories of a new cluster from a backup.
+"""Creates the data directories of a new cluster from a backup or other saved state.
 
 The cluster gets a new id and new incarnations, so it ignores the old nodes and clients. Operation
 numbers jump ahead, so tokens, leases and versions issued after the backup are not reused. No node
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import secrets
 import shutil
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
@@ -37,7 +37,6 @@ from ...protocols.records import (
 from ...protocols.replica import SESSIONS, Replica, Replicas
 from ...protocols.restoring import restore
 from ...protocols.session.machine import SessionTable
-from ...protocols.snapshot import Header
 from ...protocols.versions import check_support
 from .. import identity
 from ..config.configuration import Peer
@@ -49,7 +48,7 @@ from .data_directory import LOG, SNAPSHOTS
 from .disk import FileDisk
 from .log import Log
 from .snapshots import SnapshotStore, new_digest
-from .verify import BackupReport, verify_backup
+from .verify import BackupReport, uses_external_store, verify_backup
 
 RISE = 10**10
 """The jump in operation numbers: 28 hours at 100,000 per second in one group. Message ids are
@@ -57,7 +56,7 @@ RISE = 10**10
 
 
 class PluginsDiffer(Exception):
-    """The installed plugins cannot read the backup."""
+    """The installed plugins cannot read the saved state."""
 
 
 class Node:
@@ -88,7 +87,25 @@ def restore_backup(path: Path, directory: Path, peers: Sequence[Peer]) -> Backup
     """Create a new subdirectory of `directory` for each peer. Raises `DamagedSnapshot`,
     `PluginsDiffer`, `DiskError`, OSError."""
     found = verify_backup(path)
-    saved, plugins = found.configuration.plugins, installed(external=found.external)
+
+    def load(replicas: Replicas) -> Iterator[tuple[Replica, int]]:
+        for group, pieces in groupby(backup.read(path), itemgetter(0)):
+            replica = replicas.make(group)
+            yield replica, restore(replica, (piece for _, piece in pieces)).term
+
+    create_cluster(directory, peers, found.configuration, load)
+    return found
+
+
+def create_cluster(
+    directory: Path,
+    peers: Sequence[Peer],
+    old: Configuration,
+    load: Callable[[Replicas], Iterable[tuple[Replica, int]]],
+) -> int:
+    """Write the node directories and return the number of groups. `load` yields each group's
+    replica and last term, group 0 first. Raises `PluginsDiffer`, `DiskError`, OSError."""
+    saved, plugins = old.plugins, installed(external=uses_external_store(old))
     ours = versions_of(plugins)
     # Plugins that the saved cluster did not have start empty.
     differ = check_support(tuple(one for one in ours if one[0] in dict(saved)), saved)
@@ -103,7 +120,7 @@ def restore_backup(path: Path, directory: Path, peers: Sequence[Peer]) -> Backup
     try:
         for member in members:
             nodes[member.node] = Node(directory / member.node, member)
-        _restore_groups(path, initial, nodes, replicas_of(plugins))
+        groups = _restore_groups(load(replicas_of(plugins)), initial, nodes)
         for node in nodes.values():
             node.write_log()
         for name, node in nodes.items():
@@ -112,48 +129,53 @@ def restore_backup(path: Path, directory: Path, peers: Sequence[Peer]) -> Backup
         for node in nodes.values():
             (node.directory / identity.RESTORING).unlink()
             sync_directory(node.directory)
-    except BaseException:
+    except BaseException as error:
         for node in nodes.values():
             shutil.rmtree(node.directory)
+        if isinstance(error, UnsupportedVersion):  # a partition is newer than group 0
+            raise PluginsDiffer(str(error)) from None
         raise
-    return found
+    return groups
 
 
 def _restore_groups(
-    path: Path, initial: Configuration, nodes: Mapping[NodeId, Node], replicas: Replicas
-) -> None:
+    loaded: Iterable[tuple[Replica, int]], initial: Configuration, nodes: Mapping[NodeId, Node]
+) -> int:
     table = PlacementTable()
     groups = 0
-    for group, pieces in groupby(backup.read(path), itemgetter(0)):
-        replica = replicas.make(group)
-        try:
-            header = restore(replica, (piece for _, piece in pieces))
-        except UnsupportedVersion as error:  # the cluster was upgraded during the backup
-            raise PluginsDiffer(str(error)) from None
+    for replica, term in loaded:
+        group = replica.group
         replica.set_versions(initial.plugins)
         replica.moment.number += RISE
         replica.schedule_digest()
         if group == CONTROL:
-            table = _place_partitions(replica, initial.members)
+            table = place_partitions(replica, initial.members, partition_count(replica))
             _detach_sessions(replica)
             configuration = initial
         else:
             configuration = table.initial_configuration(group, initial.cluster)
-        stream = replica.snapshot(header.term, header.index, encode(configuration))
+        stream = replica.snapshot(term, replica.applied, encode(configuration))
         holders = [nodes[member.node] for member in configuration.members]
-        _store_snapshot(group, header, stream, holders)
+        _store_snapshot(group, replica.applied, term, stream, holders)
         groups += 1
     if groups != 1 + len(table.groups):  # nodes would bootstrap missing ones empty
         raise backup.DamagedBackup("partitions are missing")
+    return groups
 
 
-def _place_partitions(replica: Replica, members: tuple[Member, ...]) -> PlacementTable:
+def partition_count(control: Replica) -> int:
+    table = control.machines["placement"]
+    assert isinstance(table, PlacementTable)
+    return len(table.groups)
+
+
+def place_partitions(
+    replica: Replica, members: tuple[Member, ...], partitions: int
+) -> PlacementTable:
     """Place the partitions on the new nodes, as at bootstrap."""
-    old = replica.machines["placement"]
-    assert isinstance(old, PlacementTable)
     names = tuple(member.node for member in members)
     table = replica.machines["placement"] = PlacementTable()
-    placement = place(names, len(old.groups), REPLICATION)
+    placement = place(names, partitions, REPLICATION)
     table.apply(Moment(), Found(REPLICATION, members, placement))
     return table
 
@@ -169,7 +191,7 @@ def _detach_sessions(replica: Replica) -> None:
 
 
 def _store_snapshot(
-    group: GroupId, at: Header, stream: Iterable[bytes], nodes: Sequence[Node]
+    group: GroupId, index: int, term: int, stream: Iterable[bytes], nodes: Sequence[Node]
 ) -> None:
     """Store a snapshot on each of these nodes."""
     names = [node.snapshots.new_name(group) for node in nodes]
@@ -181,7 +203,7 @@ def _store_snapshot(
         size += len(item)
         for node, name in zip(nodes, names, strict=True):
             node.snapshots.append(name, item, sync=False)
-    snapshot = Snapshot(at.index, at.term, size, digest.digest())
+    snapshot = Snapshot(index, term, size, digest.digest())
     for node, name in zip(nodes, names, strict=True):
         node.snapshots.finish(name, group, snapshot, None)
-        node.records += [StateRecord(group, at.term, "", at.index), SnapshotRecord(group, snapshot)]
+        node.records += [StateRecord(group, term, "", index), SnapshotRecord(group, snapshot)]

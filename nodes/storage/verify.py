@@ -6,6 +6,7 @@ because it changes while being read.
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import os
 from collections import Counter
@@ -101,7 +102,7 @@ class BackupReport(NamedTuple):
     @property
     def external(self) -> bool:
         """True if cache values were in an external store and so are not in the backup."""
-        return ("mesi", EXTERNAL) in self.configuration.plugins
+        return uses_external_store(self.configuration)
 
     def as_json(self) -> dict[str, Any]:
         return {
@@ -112,6 +113,10 @@ class BackupReport(NamedTuple):
         }
 
 
+def uses_external_store(configuration: Configuration) -> bool:
+    return ("mesi", EXTERNAL) in configuration.plugins
+
+
 def verify_log(directory: Path) -> LogReport:
     """Read the log in a node's data directory, or in the directory given. Raises `CorruptLog` or
     `ForeignLog` if it is damaged, `InUse`, `NoSuchLog`, OSError."""
@@ -119,7 +124,6 @@ def verify_log(directory: Path) -> LogReport:
     names = sorted(path.name for path in log.iterdir() if path.suffix == ".wal")
     if not names:
         raise NoSuchLog(f"{log} holds no log: give the data directory of a node")
-    _refuse_open(log)
     replay, batches, records = Replay(), Counter[int](), Counter[int]()
     entries = Counter[int]()
 
@@ -130,7 +134,8 @@ def verify_log(directory: Path) -> LogReport:
         entries[batch.segment] += sum(isinstance(record, EntryRecord) for record in batch.records)
 
     numbers = sorted(map(segment_number, names))
-    found = recover(numbers, lambda number: (log / segment_name(number)).read_bytes(), take)
+    with read_lock(log):
+        found = recover(numbers, lambda number: (log / segment_name(number)).read_bytes(), take)
     groups = replay.groups()
     segments = [
         SegmentReport(
@@ -153,7 +158,7 @@ def verify_log(directory: Path) -> LogReport:
 
 def verify_snapshot(path: Path) -> SnapshotReport:
     """Read the file of a snapshot. Raises `DamagedSnapshot`, OSError."""
-    found = _read_snapshot(_group_of(path), _blocks(path))
+    found = _read_snapshot(_group_of(path), blocks(path))
     kept = parse_name(path.name)
     if kept is not None:
         header, digest = found.header, bytes.fromhex(found.digest)
@@ -196,18 +201,22 @@ def _configuration(header: Header) -> Configuration:
     return msgspec.msgpack.decode(header.configuration, type=Configuration)
 
 
-def _refuse_open(log: Path) -> None:
-    """Raises `InUse` if a node holds the directory."""
+@contextlib.contextmanager
+def read_lock(log: Path) -> Iterator[None]:
+    """Keep nodes from opening the log. Raises `InUse` if one has it open."""
     try:
         lock = os.open(log / LOCK, os.O_RDONLY)
     except FileNotFoundError:
+        yield
         return
     try:
         fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
         holder = os.pread(lock, 32, 0).decode(errors="replace").strip()
-        text = f"{log} is in use by process {holder or '?'}: stop that node, or verify a copy"
+        text = f"{log} is in use by process {holder or '?'}: stop that node, or use a copy"
         raise InUse(text) from None
+    else:
+        yield
     finally:
         os.close(lock)
 
@@ -215,7 +224,7 @@ def _refuse_open(log: Path) -> None:
 def _group_of(path: Path) -> GroupId:
     """Read the group from the header, as the file may have been renamed."""
     unpacker = msgpack.Unpacker()
-    for block in _blocks(path):
+    for block in blocks(path):
         unpacker.feed(block)
         break
     try:
@@ -227,7 +236,7 @@ def _group_of(path: Path) -> GroupId:
     raise DamagedSnapshot("it does not begin with its one header")
 
 
-def _blocks(path: Path) -> Iterator[bytes]:
+def blocks(path: Path) -> Iterator[bytes]:
     with open(path, "rb") as file:
         while block := file.read(BLOCK_BYTES):
             yield block

@@ -47,6 +47,22 @@ def test_data_directory_opens_with_all_data(today, tmp_path):
         today.application("check", cluster.endpoints)
 
 
+@pytest.mark.slow
+def test_data_directory_is_recovered_with_all_data(today, tmp_path):
+    old, data = extract("embedded", tmp_path / "old"), tmp_path / "data"
+    options = ["--data", data, "--nodes", 1, "--port", free_base()]
+    today.run("-m", "coterie", "recover", old, *options)
+    with coterie.LocalCluster(1, data_dir=data, env=today.env) as cluster:
+        today.application("check", cluster.endpoints)
+
+
+def test_recover_names_the_values_left_in_redis(today, tmp_path):
+    old = extract("redis", tmp_path / "old")
+    cluster = json.loads((old / "node1/node.json").read_text())["cluster"]
+    output = today.run("-m", "coterie", "recover", old, "--data", tmp_path / "data")
+    assert f"coterie:{cluster}:*" in output and "--store URL" in output
+
+
 def test_backup_restores_with_all_data(today, tmp_path):
     data, port = tmp_path / "data", free_base()
     options = ["--data", data, "--nodes", 1, "--port", port]

@@ -1,0 +1,75 @@
+"""Options and output of the commands that create a cluster offline: `restore` and `recover`."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import click
+
+from ...bus.loop_socket import is_loopback
+from ..config.configuration import HTTP_OFFSET, parse_peers
+from ..local.layout import numbered, peers_option, save_layout
+from ..storage.disk import DiskError
+from ..storage.restore import PluginsDiffer
+from .common import PORT, WrongUsage, data_option
+
+_OPTIONS = (
+    data_option,
+    click.option(
+        "--nodes", type=click.IntRange(1, 15), help="Number of nodes for `coterie up` [3]."
+    ),
+    click.option("--port", type=click.IntRange(1, 65000), help="Client port of node1 [7001]."),
+    click.option("--peers", help="The --peers of a cluster that runs on several machines."),
+)
+
+
+def new_cluster_options(command: Callable[..., None]) -> Callable[..., None]:
+    for option in reversed(_OPTIONS):
+        command = option(command)
+    return command
+
+
+class NewCluster:
+    """The cluster that `new_cluster_options` describe."""
+
+    def __init__(self, data: Path, nodes: int | None, port: int | None, peers: str | None) -> None:
+        if peers is not None and (nodes is not None or port is not None):
+            raise WrongUsage("--peers: cannot be combined with --nodes or --port")
+        first = port or PORT
+        self._data = data
+        self._peers_option = peers
+        self._plans = numbered(nodes or 3, first, first + HTTP_OFFSET)
+        try:
+            self.peers = parse_peers(peers_option(self._plans) if peers is None else peers)
+        except ValueError as error:
+            raise WrongUsage(f"--peers: {error}") from None
+
+    @contextlib.contextmanager
+    def creating(self) -> Iterator[None]:
+        """Wraps the writing of the node directories."""
+        data = self._data
+        try:
+            if data.exists() and any(data.iterdir()):
+                raise click.ClickException(f"{data} is not empty; give another --data")
+            yield
+            if self._peers_option is None:
+                save_layout(data, self._plans)
+        except (DiskError, PluginsDiffer) as error:
+            raise click.ClickException(str(error)) from None
+        except OSError as error:
+            raise click.ClickException(f"{error.filename or data}: {error.strerror}") from None
+
+    def print_start_command(self, origin: str, external: bool) -> None:
+        data, names = self._data, ", ".join(peer.name for peer in self.peers)
+        click.echo(f"{data} holds a new cluster of {names} with the state of {origin}; start it:")
+        store = " --store URL" if external else ""
+        if self._peers_option is None:
+            click.echo(f"  coterie up --data {data}{store}")
+        else:
+            near = all(is_loopback(peer.client_endpoint) for peer in self.peers)
+            insecure = "" if near else " --insecure"
+            click.echo("copy each directory to its machine, then there:")
+            command = f"coterie node --name NAME --data {data}/NAME --peers {self._peers_option}"
+            click.echo(f"  {command}{insecure}{store}")

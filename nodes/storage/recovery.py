@@ -1,0 +1,130 @@
+"""Creates a new cluster from the data directories that survived the loss of a majority.
+
+Each group continues from its most up-to-date copy, by Raft's rule: last term, then last index.
+Entries beyond the commit index are applied too, because the leader may have acknowledged them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from ...protocols.plugin import CONTROL
+from ...protocols.raft.settings import Settings
+from ...protocols.records import Configuration, GroupId
+from ...protocols.replica import Replica, Replicas
+from ...protocols.restoring import restore
+from ...protocols.snapshot import DamagedSnapshot, UnknownFormat
+from ..config.configuration import Peer
+from .restore import create_cluster, partition_count, place_partitions
+from .survivors import Copy, Survivor, node_directories
+from .verify import LOG, blocks, read_lock
+
+
+class CannotRecover(Exception):
+    """The directories do not hold exactly one cluster."""
+
+
+class Source(NamedTuple):
+    """The copy that a group continues from, and its latest configuration."""
+
+    copy: Copy
+    configuration: Configuration
+
+
+class RecoveryReport(NamedTuple):
+    """`missing` lists the partitions that no survivor holds. They start empty."""
+
+    survivors: list[Survivor]
+    sources: dict[GroupId, Source]
+    missing: list[GroupId]
+
+    def has_every_write(self, group: GroupId) -> bool:
+        """True if every majority of the group's voters includes an undamaged survivor."""
+        configuration = self.sources[group].configuration
+        intact = {
+            survivor.identity.node
+            for survivor in self.survivors
+            if survivor.votes_in(configuration) and not survivor.problems
+        }
+        return 2 * len(intact) >= sum(member.voter for member in configuration.members)
+
+
+def recover_cluster(
+    inputs: Sequence[Path], directory: Path, peers: Sequence[Peer]
+) -> RecoveryReport:
+    """Create a new subdirectory of `directory` for each peer. Raises `CannotRecover`, `InUse`,
+    `ForeignLog` and the errors of `create_cluster`."""
+    paths = {node.resolve(): node for path in inputs for node in node_directories(path)}.values()
+    with contextlib.ExitStack() as locks:
+        for path in paths:
+            locks.enter_context(read_lock(path / LOG))
+        survivors = [Survivor(path) for path in paths]
+        _check_one_cluster(survivors)
+        sources = _choose_sources(survivors)
+        if CONTROL not in sources:
+            problems = "".join(f"\n  {s.directory}: {p}" for s in survivors for p in s.problems)
+            raise CannotRecover(
+                "no directory holds a usable copy of group 0; give the data directories of the"
+                f" surviving nodes, or restore a backup{problems}"
+            )
+        saved = sources[CONTROL].configuration
+        groups = create_cluster(directory, peers, saved, lambda new: _replay(sources, new))
+    return RecoveryReport(survivors, sources, [g for g in range(groups) if g not in sources])
+
+
+def _check_one_cluster(survivors: Sequence[Survivor]) -> None:
+    joined = [survivor for survivor in survivors if survivor.identity.cluster]
+    if len({survivor.identity.cluster for survivor in joined}) > 1:
+        found = "".join(
+            f"\n  {survivor.directory}: cluster {survivor.identity.cluster:016x}"
+            for survivor in joined
+        )
+        raise CannotRecover(
+            "the directories belong to different clusters; give only those of the one that holds"
+            f" your data (see 'coterie wal verify'){found}"
+        )
+
+
+def _choose_sources(survivors: Sequence[Survivor]) -> dict[GroupId, Source]:
+    copies = [copy for survivor in survivors for copy in survivor.copies]
+    copies.sort(key=lambda copy: (copy.group, -copy.last.term, -copy.last.index, -copy.commit))
+    sources: dict[GroupId, Source] = {}
+    for copy in copies:
+        if copy.group in sources:
+            continue
+        try:
+            sources[copy.group] = Source(copy, copy.verify())
+        except (PermissionError, UnknownFormat):
+            raise  # the data is intact, so do not settle for less
+        except (DamagedSnapshot, OSError) as error:
+            copy.survivor.problems.append(
+                f"a snapshot of group {copy.group} is damaged or missing ({error}); its copy up to"
+                f" entry {copy.last.index} is ignored"
+            )
+    return sources
+
+
+def _replay(sources: Mapping[GroupId, Source], replicas: Replicas) -> Iterator[tuple[Replica, int]]:
+    partitions = highest = 0
+    for group, (copy, configuration) in sources.items():
+        replica = replicas.make(group)
+        if copy.file is not None:
+            restore(replica, blocks(copy.file))
+        for entry in copy.entries:
+            replica.apply(entry)
+            replica.take_hints()
+        if group == CONTROL:
+            if not partition_count(replica):  # this copy ends before they were created
+                place_partitions(replica, configuration.members, Settings().partitions)
+            partitions = partition_count(replica)
+        highest = max(highest, replica.number)
+        yield replica, copy.last.term
+    for group in range(1, partitions + 1):
+        if group not in sources:
+            replica = replicas.make(group)
+            # Its own number is unknown. The highest one includes the jumps of earlier restores.
+            replica.applied, replica.moment.number = 1, highest
+            yield replica, 1
