@@ -19,6 +19,7 @@ x-node: &node
 
 x-environment: &environment
   # Fixed addresses avoid DNS: looking up a stopped container would block all of a node's sockets.
+  COTERIE_BOOTSTRAP: all
   COTERIE_PEERS: "node1=172.28.57.11:7001,node2=172.28.57.12:7002,node3=172.28.57.13:7003"
   # Peers and published ports need the node to listen on all addresses. There is no authentication,
   # so anyone who reaches these ports controls the node. Keep them published on 127.0.0.1 only, or

@@ -53,6 +53,10 @@ class LogPort(Port, Protocol):
         stale, and it can only be updated once the node is reachable."""
         ...
 
+    def warn(self, event: str, reason: str) -> None:
+        """Log a condition that needs the operator's attention."""
+        ...
+
     def save(self, group: GroupId, index: int, term: int, stream: Iterator[bytes]) -> None:
         """Write a snapshot in the background; `on_saved` follows. It replaces an unfinished save of
         the same group."""
@@ -92,6 +96,10 @@ class LogPlugin(Plugin, Protocol):
 
     def recorded_incarnation(self, node: NodeId) -> int | None:
         """A member's incarnation: 0 if not yet seen, None if the node is not a known member."""
+        ...
+
+    def on_foreign_frame(self, sender: NodeId, cluster: int) -> None:
+        """A peer frame was dropped because it carries another cluster's id."""
         ...
 
     def transfer(self) -> bool:

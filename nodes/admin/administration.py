@@ -179,6 +179,18 @@ class Administration:
         names = find_members(self._probe, self._given)
         return _described(self._probe.ask(names, Describe(), timeout_s=ANSWER_S / 2))
 
+    def clusters(self) -> dict[int, list[str]]:
+        """The nodes of each cluster id seen among the responding nodes and their peers."""
+        names = find_members(self._probe, self._given)
+        found: dict[int, set[str]] = {}
+        # By endpoint, because two clusters may use the same names.
+        for endpoint, answer in self._probe.ask(names, Describe(), timeout_s=ANSWER_S).items():
+            for name, report in _described({endpoint: answer}).items():
+                seen = {name: report["cluster"], **report["raft"].get("foreign", {})}
+                for node, cluster in seen.items():
+                    found.setdefault(cluster, set()).add(node)
+        return {cluster: sorted(nodes) for cluster, nodes in found.items() if cluster}
+
     def caught_up(self, name: str) -> bool:
         """Whether a node has applied group 0 up to about the highest commit index reported."""
         groups = {
@@ -207,7 +219,8 @@ class Administration:
             else:
                 raise error_of(answer)
         if failure is not None and failure.code is Code.BUSY:
-            raise error_of(failure)
+            refused = failure.detail[:1] == ("quorum",)
+            raise Unavailable(failure.text) if refused else error_of(failure)
         raise self._no_leader(CONTROL)
 
     def _no_leader(self, group: GroupId) -> Unavailable:

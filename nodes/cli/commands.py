@@ -25,6 +25,10 @@ if TYPE_CHECKING:
 @click.command()
 @click.option("--name", help="Name of this node among --peers [node1].")
 @click.option("--peers", help="All nodes: NAME=HOST:PORT[:PEERS[:PUB]],… (peers +100, PUB +200).")
+@click.option(
+    "--bootstrap",
+    help="Empty --peers that a new cluster needs: all, or a majority after 30 s [majority].",
+)
 @click.option("--join", help="HOST:PORT,… of a running cluster: join it, instead of --peers.")
 @click.option("--data", help="Directory of this node [coterie-data/NAME].")
 @click.option("--bind", help="Where to listen: HOST[:PORT[:PEERS[:PUB]]] [as in --peers].")

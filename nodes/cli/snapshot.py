@@ -15,6 +15,7 @@ from pathlib import Path
 
 import click
 
+from ..admin.administration import Administration
 from ..files import sync_directory
 from ..storage import backup
 from ..storage.restore import restore_backup
@@ -36,7 +37,8 @@ def save(file: Path, endpoints: str, force: bool, as_json: bool) -> None:
     """Back up a running cluster to FILE (- for standard output).
 
     Each group is saved at one point in time. The file holds all client data and session identities,
-    so protect it like a data directory. Exits 69 without a quorum.
+    so protect it like a data directory. Exits 69 without a quorum, and 1 if the nodes belong to
+    different clusters.
     """
     if not force and file != STANDARD_OUTPUT and file.exists():
         raise click.ClickException(f"{file} already exists; --force replaces it")
@@ -53,6 +55,7 @@ def _save(file: Path, endpoints: str, force: bool) -> BackupReport:
     unfinished = Path(name)
     try:
         with open(descriptor, "w+b") as opened, administration(endpoints) as cluster:
+            _check_one_cluster(cluster)
             partitions = cluster.ring().partitions
             if not partitions:
                 text = "the cluster is still bootstrapping; retry in a second"
@@ -73,6 +76,24 @@ def _save(file: Path, endpoints: str, force: bool) -> BackupReport:
         return found
     finally:
         unfinished.unlink(missing_ok=True)
+
+
+def _check_one_cluster(cluster: Administration) -> None:
+    """An accidental second cluster is empty, and its backup could replace a good one."""
+    clusters = cluster.clusters()
+    if len(clusters) > 1:
+        found = "; ".join(f"{', '.join(nodes)} in {id_:016x}" for id_, nodes in clusters.items())
+        raise click.ClickException(
+            f"nothing saved: the nodes belong to different clusters ({found}). Stop the nodes of"
+            " the wrong one and retry; see 'coterie status'"
+        )
+    absent = [row.node for row in cluster.members() if not row.incarnation and not row.added]
+    if absent:
+        click.echo(
+            f"warning: {', '.join(absent)} never joined this cluster. Any data there belongs to an"
+            " earlier cluster and is not in this backup",
+            err=True,
+        )
 
 
 def _publish(unfinished: Path, file: Path) -> None:

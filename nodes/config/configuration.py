@@ -17,7 +17,7 @@ from ...protocols.mesi.eviction import Eviction
 from ...protocols.queue.plugin import MEMORY_BYTES
 from ...protocols.records import Member
 from . import parsers
-from .parsers import Detection, Durability, InvalidSecret, LogFormat, LogLevel
+from .parsers import BootstrapMode, Detection, Durability, InvalidSecret, LogFormat, LogLevel
 
 T = TypeVar("T")
 
@@ -76,6 +76,7 @@ class NodeConfiguration:
     publish_bind: str
     advertised_endpoint: str
     peers: tuple[Peer, ...]
+    bootstrap: BootstrapMode = "majority"
     durability: Durability = "fsync"
     election_timeout_s: tuple[float, float] = (0.150, 0.300)
     heartbeat_s: float = 0.050
@@ -119,6 +120,7 @@ class NodeConfiguration:
         name: str | None = None,
         data: str | None = None,
         peers: str | None = None,
+        bootstrap: str | None = None,
         bind: str | None = None,
         advertise: str | None = None,
         durability: str | None = None,
@@ -179,6 +181,7 @@ class NodeConfiguration:
             publish_bind=binds[2],
             advertised_endpoint=advertised,
             peers=configured,
+            bootstrap=options.read("bootstrap", bootstrap, parsers.bootstrap, "majority"),
             durability=options.read("durability", durability, parsers.durability, "fsync"),
             election_timeout_s=timeout,
             heartbeat_s=beat,

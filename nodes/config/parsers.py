@@ -12,6 +12,7 @@ from ...protocols.mesi.eviction import Eviction
 Durability: TypeAlias = Literal["fsync", "relaxed"]
 LogLevel: TypeAlias = Literal["debug", "info", "warning", "error"]
 LogFormat: TypeAlias = Literal["logfmt", "json"]
+BootstrapMode: TypeAlias = Literal["majority", "all"]
 Detection: TypeAlias = Literal["both", "enqueue", "sweep"]
 
 MEBIBYTE = 1024 * 1024
@@ -63,6 +64,12 @@ def log_format(text: str) -> LogFormat:
     if text not in ("logfmt", "json"):
         raise ValueError("is neither logfmt nor json")
     return cast(LogFormat, text)
+
+
+def bootstrap(text: str) -> BootstrapMode:
+    if text not in ("majority", "all"):
+        raise ValueError("is not one of all (wait for every peer), majority (after 30 s)")
+    return cast(BootstrapMode, text)
 
 
 def detection(text: str) -> Detection:

@@ -66,6 +66,8 @@ class Effects(msgspec.Struct):
     introduced: list[Member] = []
     """Peer addresses to adopt before sending any message."""
     notes: list[str] = []
+    warnings: tuple[tuple[str, str], ...] = ()
+    """(event, reason) pairs to log."""
     cluster: int | None = None
     stop: Failure | None = None
     disk_tasks: list[tuple[str, tuple[Any, ...]]] = []
@@ -344,6 +346,9 @@ class EnginePort:
 
     def note(self, text: str) -> None:
         self._engine._effects.notes.append(text)
+
+    def warn(self, event: str, reason: str) -> None:
+        self._engine._effects.warnings += ((event, reason),)
 
     def persist(self, records: Sequence[Record]) -> WriteNumber:
         engine = self._engine

@@ -94,6 +94,7 @@ class Launcher:
         home = self.directory / plan.name
         arguments = [sys.executable, "-P", *self._program]
         arguments += ["--name", plan.name, "--peers", peers_option(self.plans)]
+        arguments += ["--bootstrap", "all"]
         arguments += ["--data", str(home.absolute()), "--bind", plan.address]
         arguments += ["--advertise", f"{plan.host}:{plan.client}"]
         arguments += ["--http-listen", plan.host, "--http-port", str(plan.http)]

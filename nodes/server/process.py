@@ -62,9 +62,6 @@ DISK_IS_SLOW = Failure(Code.BUSY, "the leader's disk cannot keep up; retry later
 
 SWITCH_S = 0.0005
 
-BOOTSTRAP_WARNING_S = 5.0
-"""Warn if the node has not joined a cluster after this long."""
-
 
 class NodeProcess:
     """One running node. Create it on its loop; `run` returns when it has stopped."""
@@ -159,6 +156,7 @@ class NodeProcess:
             election_timeout_min_s=configuration.election_timeout_s[0],
             election_timeout_max_s=configuration.election_timeout_s[1],
             heartbeat_s=configuration.heartbeat_s,
+            bootstrap_all=configuration.bootstrap == "all",
         )
         seed = int.from_bytes(os.urandom(8), "big")
         engine = assemble(
@@ -212,7 +210,6 @@ class NodeProcess:
                 insecure=self.configuration.insecure,
             )
             self._changes.begin()
-            loop.call_later(BOOTSTRAP_WARNING_S, self._warn_if_not_joined)
             if self._http is None:
                 return await self._stopped
             # Imported in a thread so that Raft starts at once; HTTP connections queue meanwhile.
@@ -224,16 +221,6 @@ class NodeProcess:
             collector.end()
             await self._storing.close()
             self.close()
-
-    def _warn_if_not_joined(self) -> None:
-        """Explain the wait, which would otherwise look like a hang."""
-        first = self.configuration.members[0].node
-        if not self.engine.identity.cluster and not self._stopped.done():
-            whom = (
-                "most of its peers" if first == self._node else f"{first}, the first of its peers,"
-            )
-            text = f"this node has not joined a cluster yet; {whom} must answer"
-            logs.log(logs.warning, "waiting", reason=text)
 
     def close(self) -> None:
         """Stop the log's thread after its last write, close the sockets and the directory."""
@@ -330,6 +317,8 @@ class NodeProcess:
             logs.log(logs.info, "joined", cluster=f"{effects.cluster:016x}")
         for note in effects.notes:
             logs.log(logs.info, "note", text=note)
+        for event, reason in effects.warnings:
+            logs.log(logs.warning, event, reason=reason)
         # Submitting the write before sending gives 16 % more throughput at 128 tasks.
         if effects.records:
             self._writer.submit(effects.write_number, effects.records)

@@ -6,7 +6,7 @@ Each turn takes a bounded amount. Malformed frames are dropped and counted.
 from __future__ import annotations
 
 from ...bus.codec import Ask, Codec, PeerFrame, Publish
-from ...bus.frame import Kind, Malformed, VersionMismatch, version_notice
+from ...bus.frame import Kind, Malformed, VersionMismatch, unpack, version_notice
 from ...bus.node_sockets import NodeSockets
 from ...bus.publications import Gaps
 from ...protocols.plugin import Request
@@ -23,6 +23,16 @@ MISMATCH_S = 5.0
 PEER_KINDS = (Kind.PEER,)
 PUBLISHED_KINDS = (Kind.PUBLISH,)
 CLIENT_KINDS = (Kind.ASK,)
+
+
+def report_foreign(codec: Codec, engine: Engine, frame: bytes) -> None:
+    """Tell Raft who sent a peer frame of another cluster. Its messages are not delivered."""
+    try:
+        _, cluster, envelope = codec.decode(frame, unpack(frame).cluster, PEER_KINDS)
+    except Malformed:
+        return
+    assert isinstance(envelope, PeerFrame)
+    engine.log.on_foreign_frame(envelope.sender, cluster)
 
 
 class Receiver:
@@ -60,6 +70,8 @@ class Receiver:
                 if isinstance(malformed, VersionMismatch):
                     self._mismatch = (monotonic_s() + MISMATCH_S, f"a peer {malformed.advice}")
                 self._drop(malformed.reason)
+                if malformed.reason == "cluster":
+                    report_foreign(self._codec, engine, frame)
                 continue
             assert isinstance(envelope, PeerFrame)
             engine.receive(

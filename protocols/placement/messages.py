@@ -36,7 +36,7 @@ class RemoveMember(Operation, frozen=True, tag=1):
 
     Succeeds if the node is absent or already leaving; fails with MALFORMED for the last node.
     `added` (from `MemberRow`) stops a delayed duplicate from removing a later node of the same
-    name; -1 matches any.
+    name; -1 matches any. Fails with BUSY if a group would be left without a quorum.
     """
 
     node: str

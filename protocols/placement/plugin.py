@@ -42,6 +42,7 @@ from .messages import (
     MemberList,
     MemberRow,
     ReadState,
+    RemoveMember,
     Report,
     Reported,
 )
@@ -56,6 +57,7 @@ from .reconciler import (
     next_step,
     without,
 )
+from .removal import check_removal
 from .ring import place
 
 REPLICATION = 3
@@ -93,7 +95,7 @@ class PlacementPlugin(Replicated):
         self.is_endpoint: Callable[[str], bool] = is_endpoint
         self._groups: Groups | None = None
         self._due_at = 0.0
-        self._changes = 0
+        self._changes = (0, 0)
         self._led_since = 0.0
         self._proposed: dict[GroupId, object] = {}
         """Tokens of our pending proposals, by group."""
@@ -127,8 +129,24 @@ class PlacementPlugin(Replicated):
             self.port.reply(request, [failure] * len(operations))
         elif not all(map(self._reachable, operations)):
             self.port.reply(request, [_NO_ENDPOINT] * len(operations))
+        elif refusal := self._check_removals(operations):
+            self.port.reply(request, [refusal] * len(operations))
         else:
             super().on_request(request)
+
+    def _check_removals(self, operations: Sequence[object]) -> Failure | None:
+        """Checked before proposing, because liveness is not replicated state."""
+        table = self._table()
+        leaving = [
+            one.node
+            for one in operations
+            if isinstance(one, RemoveMember)
+            and one.node in table.staying()
+            and one.added in (-1, table.nodes[one.node].added)
+        ]
+        if not leaving or self._groups is None or not self._leads(CONTROL):
+            return None
+        return check_removal(table, self._known(), self._groups.live(), leaving)
 
     def _reachable(self, operation: object) -> bool:
         """Reject malformed endpoints: every client would try to connect to them."""
@@ -231,13 +249,15 @@ class PlacementPlugin(Replicated):
     def deadline(self) -> float | None:
         if self._groups is None:
             return None
-        return self.port.now() if self._table().changes != self._changes else self._due_at
+        # A new incarnation in group 0 is urgent: its partitions are a replica short.
+        changes = (self._table().changes, self._groups.known_at())
+        return self.port.now() if changes != self._changes else self._due_at
 
     def on_deadline(self) -> None:
         deadline = self.deadline()
         if self._groups is None or deadline is None or self.port.now() < deadline:
             return
-        self._changes = self._table().changes
+        self._changes = (self._table().changes, self._groups.known_at())
         self._copies.forget_idle(self.port.now())
         self._due_at = self.port.now() + (
             BUSY_POLL_S if self._reconcile(self._groups) else IDLE_POLL_S
@@ -268,6 +288,7 @@ class PlacementPlugin(Replicated):
         group, us = row.group, self.port.node
         if group in groups.held():
             if row.concerns(us):
+                groups.consider_stand_in(group, row.index, row.members)
                 return False
             if groups.configured_at(group) <= row.index:
                 groups.drop(group, row.index)

@@ -1,8 +1,9 @@
 """Lets an empty node join an existing cluster or bootstrap a new one.
 
-Only the first configured node bootstraps, and only after a majority of the configured nodes
-reported that they have no cluster. A node that lost its disk therefore joins the existing cluster,
-under a new incarnation that has never voted.
+Only the first configured node bootstraps. It does so at once if all configured nodes are empty.
+A silent node may hold the only copy of an existing cluster, so a mere majority first warns and
+waits, and with `Settings.bootstrap_all` never proceeds. Each node applies this policy before it
+consents, so its own setting holds whatever the first node's setting or release.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from .messages import Introduce, Introduced
 from .turn import Turn
 
 REMIND_EVERY_BEATS = 20
+FIRST_WARNING_S, WARN_EVERY_S = 3.0, 10.0
 
 _decoder = msgspec.msgpack.Decoder(Configuration)
 
@@ -46,14 +48,17 @@ class Bootstrap:
         self.members = members
         self.cluster = 0
         self.payload = b""
-        self.empty: dict[NodeId, Member] = {}
+        self.reported: dict[NodeId, int] = {}  # each peer's cluster id; 0 if it is empty
+        self.consenting: dict[NodeId, Member] = {}
         self.asked: list[NodeId] = []
-        self.began_at = 0.0
+        self.majority_at = FOREVER
+        self.warn_at = FOREVER
         self.deadline = FOREVER
         self.decided = False
 
     def begin(self) -> None:
-        self.began_at = self.deadline = self.turn.port.now()
+        self.deadline = self.turn.port.now()
+        self.warn_at = self.deadline + FIRST_WARNING_S
 
     def us(self) -> Member:
         identity: Identity = self.identity
@@ -87,6 +92,45 @@ class Bootstrap:
             if node != self.identity.node:
                 port.send(node, message)
         self.try_bootstrap()
+        if not self.cluster and not self.decided and port.now() >= self.warn_at:
+            self.warn_at = port.now() + WARN_EVERY_S
+            port.warn("waiting", f"this node is in no cluster yet; {self._why_waiting()}")
+
+    def waiting_for(self) -> list[NodeId]:
+        """The configured peers that a node without a cluster does not know to be empty."""
+        peers = [m.node for m in self.configured if self._configured(m) and not self.cluster]
+        return [node for node in peers if self.reported.get(node) != 0]
+
+    def _why_waiting(self) -> str:
+        settings, first = self.turn.settings, self.configured[0].node
+        missing = self.waiting_for()
+        silent = f"no response from {', '.join(missing)}"
+        left_s = self.majority_at + settings.bootstrap_s - self.turn.port.now()
+        if any(self.reported.values()):
+            return f"a cluster exists, but there is {silent}. Check --peers and the network"
+        if missing and settings.bootstrap_all:
+            return f"{silent}. With --bootstrap all, every node of --peers must be running"
+        if first in missing or (missing and left_s == FOREVER):
+            return f"{silent}. A new cluster needs {first} and a majority of --peers"
+        if not missing or left_s <= 0:
+            return "its peers have not agreed to create one. See their logs"
+        return (
+            f"{silent}. A NEW, EMPTY cluster will be created in {left_s:.0f} s. If a missing node"
+            " holds data, start it or stop this node now; --bootstrap all prevents this"
+        )
+
+    def observe(self, member: Member, cluster: int) -> None:
+        """Note the cluster id that a peer sent in an introduction or in its response."""
+        if not self.cluster and self._configured(member):
+            self.reported[member.node] = cluster
+            if 2 * len(self.waiting_for()) < len(self.configured):
+                self.majority_at = min(self.majority_at, self.turn.port.now())
+
+    def _majority_suffices(self) -> bool:
+        settings = self.turn.settings
+        if settings.bootstrap_all or any(self.reported.values()):
+            return False
+        return self.turn.port.now() >= self.majority_at + settings.bootstrap_s
 
     def remind(self, control: Group) -> None:
         """As leader, repeat our address to silent peers: they may be replying to an old one."""
@@ -101,7 +145,10 @@ class Bootstrap:
         node = message.member.node
         if not self.cluster and node in self.turn.configured and node not in self.asked:
             self.asked.append(node)
-        answer = self._response(message.member.incarnation, recorded, removed)
+        # An empty node consents to a bootstrap by echoing the asker's incarnation.
+        echo = not self.waiting_for() or self._majority_suffices()
+        asker = message.member.incarnation if echo else 0
+        answer = self._response(asker, recorded, removed)
         self.turn.port.send(node, answer)
 
     def on_introduced(self, message: Introduced) -> None:
@@ -128,7 +175,7 @@ class Bootstrap:
             self.decided = True
             self.join(message.cluster, payload if ours else b"")
         elif message.asker == self.identity.incarnation and self._configured(message.member):
-            self.empty[message.member.node] = message.member
+            self.consenting[message.member.node] = message.member
             self.peer_versions[message.member.node] = message.supported or message.plugins
             self.try_bootstrap()
 
@@ -137,12 +184,16 @@ class Bootstrap:
         configured, us = self.configured, self.us()
         if self.cluster or self.decided or configured[0].node != us.node:
             return
-        port, settings = self.turn.port, self.turn.settings
+        port = self.turn.port
         names = [member.node for member in configured]
-        heard = {us.node: us, **self.empty}
-        waited = port.now() >= self.began_at + settings.bootstrap_s
-        if 2 * len(heard) <= len(names) or not (waited or len(heard) == len(names)):
+        heard = {us.node: us, **self.consenting}
+        if any(self.reported.values()):
             return
+        if len(heard) < len(names):
+            if 2 * len(heard) <= len(names) or not self._majority_suffices():
+                return
+            absent = ", ".join(name for name in names if name not in heard)
+            port.warn("bootstrap", f"creating a new, empty cluster without {absent}")
         # Prefer nodes that responded: a majority of the voters must be running.
         voters = sorted(names, key=lambda name: name not in heard)[:VOTERS_MAX]
         members = tuple(

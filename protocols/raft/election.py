@@ -32,8 +32,16 @@ def other_voters(group: Group) -> list[NodeId]:
     return [
         member.node
         for member in group.members.values()
-        if member.voter and member.incarnation and member.node != group.node
+        if group.in_quorum(member) and member.incarnation and member.node != group.node
     ]
+
+
+def guard_permits(group: Group, last_term: int, last_index: int) -> bool:
+    """Whether this replica may support a candidate with that log (`vote_guard.py`)."""
+    if group.guard is None:
+        return True
+    others = other_voters(group) if group.members else None
+    return group.guard.permits((last_term, last_index), others, group.turn.port.now())
 
 
 def campaign(group: Group, transfer: bool) -> None:
@@ -54,9 +62,12 @@ def campaign(group: Group, transfer: bool) -> None:
 def on_request_pre_vote(group: Group, sender: NodeId, message: RequestPreVote) -> None:
     if group.has_recent_leader() or not group.may_vote:
         return
+    if group.guard is not None:
+        group.guard.on_candidate(sender, (message.last_term, message.last_index))
     granted = message.term > group.term and group.log.up_to_date(
         message.last_index, message.last_term
     )
+    granted = granted and guard_permits(group, message.last_term, message.last_index)
     term = message.term if granted else group.term
     group.respond(sender, PreVoted(group.group, term, granted, group.incarnation))
 
@@ -72,7 +83,8 @@ def on_pre_voted(group: Group, sender: NodeId, message: PreVoted) -> None:
 
 def _count_pre_vote(group: Group, node: NodeId) -> None:
     group.votes[node] = True
-    if len(group.votes) > group.voters // 2:
+    log = group.log
+    if len(group.votes) > group.voters // 2 and guard_permits(group, log.last_term, log.last_index):
         campaign(group, transfer=False)
 
 
@@ -85,6 +97,7 @@ def on_request_vote(group: Group, sender: NodeId, message: RequestVote) -> None:
         message.term == group.term
         and group.vote in ("", sender)
         and group.log.up_to_date(message.last_index, message.last_term)
+        and (message.transfer or guard_permits(group, message.last_term, message.last_index))
     )
     if granted:
         if group.vote != sender:
@@ -106,7 +119,8 @@ def on_voted(group: Group, sender: NodeId, message: Voted) -> None:
 
 def on_timeout_now(group: Group, sender: NodeId, message: TimeoutNow) -> None:
     told = message.term == group.term and sender == group.leader
-    if told and group.role is Role.FOLLOWER and group.voting:
+    # The leader chose us for our acknowledgements, which a guarded replica may have forgotten.
+    if told and group.role is Role.FOLLOWER and group.voting and group.guard is None:
         campaign(group, transfer=True)
 
 
@@ -128,7 +142,7 @@ def start_transfer(group: Group, target: NodeId) -> bool:
 def is_healthy_voter(group: Group, node: NodeId) -> bool:
     """Whether the peer is a voter that responded recently and is nearly caught up."""
     peer = group.peers.get(node)
-    if peer is None or not peer.voter:
+    if peer is None or not peer.voter or peer.rolled_back:
         return False
     recent = group.turn.beat - group.settings.silence_beats
     return (

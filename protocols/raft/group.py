@@ -32,6 +32,7 @@ from .log import Log, size
 from .progress import NEVER, Progress
 from .reads import Reads
 from .turn import Turn
+from .vote_guard import VoteGuard
 
 Token = tuple[str, Any]
 """(plugin, token) of a proposal."""
@@ -97,6 +98,8 @@ class Group:
         self.elections = 0  # terms started since a leader was last known
         self.heard_at = self.append_heard_at = -FOREVER
         self.leader_commit = 0  # the highest commit index heard, even beyond our log
+        self.guard = self.new_guard() if turn.restarted and self.settings.restart_grace else None
+        self.overrun_heartbeats = 0  # consecutive heartbeats that commit beyond our log
         self.votes: dict[NodeId, bool] = {}
         self.time_us = state.entries[-1].time_us if state.entries else replica.time_us
         self.time_term = 0  # term of the leader that time_us came from
@@ -108,6 +111,7 @@ class Group:
         self.members: dict[NodeId, Member] = {}
         self.voting = False
         self.voters = 0
+        self.stand_in: tuple[NodeId, NodeId] | None = None  # (lost voter, learner)
         # Leader state.
         self.peers: dict[NodeId, Progress] = {}
         self.voting_peers: list[Progress] = []
@@ -133,6 +137,9 @@ class Group:
             if entry.kind == CONFIGURATION:
                 self._remember(entry.index, entry.payload)
         self.adopt_configuration()
+
+    def new_guard(self) -> VoteGuard:
+        return VoteGuard(self.settings.restart_grace * self.settings.election_timeout_max_s)
 
     def remember_configuration(self, header: Header) -> None:
         """Add the configuration from a snapshot header."""
@@ -221,6 +228,7 @@ class Group:
         configuration = self.configuration
         members = configuration.members if configuration else ()
         self.members = {member.node: member for member in members}
+        self.stand_in = None
         self.voters = sum(member.voter for member in members)
         self.voting = self.counts(self.node, self.incarnation) and self.may_vote
         if self.role is Role.LEADER:
@@ -234,12 +242,18 @@ class Group:
         if self.role is not Role.LEADER and (self.deadline == FOREVER) is self.voting:
             self.reset_election_timer()
 
+    def in_quorum(self, member: Member | Progress) -> bool:
+        """Whether a member counts towards quorums; see `membership.appoint_stand_in`."""
+        if self.stand_in is not None and member.node in self.stand_in:
+            return member.node == self.stand_in[1]
+        return member.voter
+
     def counts(self, node: NodeId, incarnation: int) -> bool:
         """Whether this incarnation of the node is a voter."""
         member = self.members.get(node)
         return (
             member is not None
-            and member.voter
+            and self.in_quorum(member)
             and member.incarnation == incarnation
             and incarnation != 0
         )
@@ -264,7 +278,7 @@ class Group:
             if peers.get(node) is not peer:
                 peer.forget()
         self.peers = peers
-        self.voting_peers = [peer for peer in peers.values() if peer.voter]
+        self.voting_peers = [peer for peer in peers.values() if self.in_quorum(peer)]
 
     def quorum_value(self, own: int, of: Callable[[Progress], int]) -> int:
         """The highest value that a majority of the voters has reached.
@@ -328,6 +342,7 @@ class Group:
         """Take the lead and append a no-op, which commits earlier entries (paper §8)."""
         log = self.log
         self._take_over_time()
+        self.guard = None
         self.role, self.leader = Role.LEADER, self.node
         self.elections = 0
         self.deadline = FOREVER

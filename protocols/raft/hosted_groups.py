@@ -24,6 +24,7 @@ from ..replica import Replicas
 from . import compaction, election, membership
 from .digests import Digests
 from .group import Group, Role
+from .progress import NEVER
 from .snapshots import Snapshots
 from .turn import Turn
 
@@ -128,6 +129,30 @@ class HostedGroups:
         """The (node, incarnation) pairs that were removed from the cluster."""
         found = membership.committed(self._groups[CONTROL])
         return found[1].removed if found is not None else ()
+
+    def known_at(self) -> int:
+        """The index of the configuration behind `known` and `removed`."""
+        found = membership.committed(self._groups[CONTROL])
+        return found[0] if found is not None else 0
+
+    def live(self) -> list[NodeId]:
+        """On the leader of group 0: this node and those that responded recently."""
+        control = self._groups[CONTROL]
+        recent = self._turn.beat - self._turn.settings.silence_beats
+        peers = [p for p in control.peers.values() if p.round != NEVER and p.heard_beat >= recent]
+        return [control.node, *(peer.node for peer in peers)]
+
+    def consider_stand_in(
+        self, group: GroupId, index: int, reported: tuple[tuple[NodeId, int, bool], ...]
+    ) -> None:
+        """Try `membership.appoint_stand_in`. The members `reported` at `index` are committed.
+
+        The report matters after a restart, when the local commit index may be too low.
+        """
+        found, at = self._groups[group], self.configured_at(group)
+        members = tuple((m.node, m.incarnation, m.voter) for m in found.members.values())
+        if at <= found.commit or (at, members) == (index, reported):
+            membership.appoint_stand_in(found, self.removed())
 
     def led(self) -> list[GroupId]:
         """The groups this node leads."""

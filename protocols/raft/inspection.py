@@ -22,6 +22,8 @@ def status(group: Group, incoming: Incoming | None) -> dict[str, Any]:
         "role": group.role.value,
         "term": group.term,
         "leader": group.leader,
+        "recovering": group.guard is not None,
+        "rolled_back": group.guard is not None and group.guard.rolled_back,
         "first_index": log.base + 1,
         "last_index": log.last_index,
         "commit": group.commit,

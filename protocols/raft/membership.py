@@ -7,13 +7,14 @@ differ in one member, so their majorities overlap.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import msgspec
 
 from ..errors import Code
 from ..plugin import CONTROL, Failure
-from ..records import CONFIGURATION, NOOP, Configuration, Member
+from ..records import CONFIGURATION, NOOP, Configuration, Member, NodeId
+from .election import is_healthy_voter
 from .group import Group, Role
 from .messages import Introduce
 from .progress import NEVER, Progress
@@ -147,6 +148,43 @@ def consider_promotion(group: Group, peer: Progress, round_number: int) -> None:
         peer.close_round = group.reads.round
     elif round_number > peer.close_round:
         replace(group, msgspec.structs.replace(group.members[peer.node], voter=True))
+
+
+def consider_demotion(group: Group, peer: Progress) -> None:
+    """Make a voter that lost acknowledged entries a learner until it is refilled.
+
+    If the other voters could not commit that change, it is refilled as a voter instead.
+    """
+    if peer.match >= group.commit:
+        peer.rolled_back = False
+        return
+    healthy = group.voting + sum(is_healthy_voter(group, node) for node in group.peers)
+    # Never down to one voter: `appoint_stand_in` relies on that.
+    if group.voters > 2 and 2 * healthy > group.voters - 1:
+        learner = msgspec.structs.replace(group.members[peer.node], voter=False)
+        if replace(group, learner) is None:
+            peer.rolled_back, peer.close_round = False, NEVER
+
+
+def appoint_stand_in(group: Group, lost: Collection[tuple[NodeId, int]]) -> None:
+    """Let the only learner count in place of the only other voter, whose disk is `lost`.
+
+    This is the state after a second disk is lost while the first is being refilled. The latest
+    configuration must be committed. Every quorum of it included this replica, so nothing is lost.
+    The other voter could have committed without us only after promoting the learner; then the
+    learner has the longer log and refuses its vote.
+    """
+    if group.stand_in or not group.voting or (group.voters, len(group.members)) != (2, 3):
+        return
+    gone = [m for m in group.members.values() if (m.node, m.incarnation) in lost]
+    if len(gone) == 1 and gone[0].voter and gone[0].node != group.node and group.leader is None:
+        learner = next(member.node for member in group.members.values() if not member.voter)
+        group.stand_in = (gone[0].node, learner)
+        group.turn.port.warn(
+            "last replica",
+            f"{gone[0].node} lost its data before {learner} was refilled. This node may have the"
+            f" only copy of group {group.group}; keep it running until 'coterie member wait' ends",
+        )
 
 
 def on_committed(group: Group) -> None:

@@ -27,9 +27,11 @@ from ..records import (
 from ..replica import Replicas
 from ..versions import Versions, check_support, cluster_version
 from . import applying, election, inspection, membership, replication
+from .admission import Admission
 from .bootstrap import Bootstrap
 from .catch_up import Fetches
 from .digests import Digests
+from .foreign import ForeignPeers
 from .group import FOREVER, Group, Role
 from .hosted_groups import HostedGroups
 from .messages import (
@@ -95,6 +97,7 @@ class Raft:
         self.identity = identity
         self.settings = settings
         self.turn: Turn[Group] = Turn(identity, settings, [member.node for member in configured])
+        self.turn.restarted = any(state.held for state in recovered.values())
         self.replicas = replicas
         self.groups = {
             group: Group(group, replicas[group], recovered.get(group) or GroupState(), self.turn)
@@ -116,6 +119,8 @@ class Raft:
             self.supported,
             lambda node: self.port.send(node, self.bootstrap.introduction()),
         )
+        self.admission = Admission(self.groups[CONTROL], self.bootstrap.introduction)
+        self.foreign = ForeignPeers()
         self.more = False
         self.joining = 0
         self.joining_write: WriteNumber | None = None
@@ -183,12 +188,12 @@ class Raft:
         A leader that is silent towards us may have recorded another incarnation.
         """
         bootstrap, now = self.bootstrap, self.port.now()
-        if not self._recorded():
+        if self.foreign.any_recent(now) or not self._recorded():
             bootstrap.deadline = now if bootstrap.deadline == FOREVER else bootstrap.deadline
         elif self.groups[CONTROL].leader is not None:
             bootstrap.deadline = FOREVER
         elif bootstrap.deadline == FOREVER:
-            bootstrap.deadline = now + self.settings.bootstrap_s
+            bootstrap.deadline = now + self.settings.reintroduce_s
 
     def _recorded(self) -> bool:
         """Whether group 0's configuration has our incarnation and endpoints."""
@@ -212,10 +217,14 @@ class Raft:
 
     def on_message(self, sender: NodeId, message: Message) -> None:
         if isinstance(message, Introduce):
+            self._observe(message)
             self._on_introduce(message)
         elif isinstance(message, Introduced):
             self.upgrades.on_report(message.member, message.supported or message.plugins)
+            self._observe(message)
             self.bootstrap.on_introduced(message)
+            if self.cluster and message.cluster == self.cluster:
+                self.admission.on_introduced(message)
         elif self.cluster:
             group = self.groups.get(message.group)  # type: ignore[attr-defined]
             if group is not None:
@@ -227,6 +236,23 @@ class Raft:
                     self.digests.on_peer_digest(group, sender, message)
                 else:
                     _HANDLERS[type(message)](group, sender, message)
+
+    def on_foreign_frame(self, sender: NodeId, cluster: int) -> None:
+        if sender == self.identity.node or sender not in (*self.turn.configured, *self._members()):
+            return
+        if self.foreign.seen(sender, cluster, self.port.now()):
+            self.port.warn(
+                "foreign cluster",
+                f"peer {sender} belongs to cluster {cluster:016x}, but this node to"
+                f" {self.cluster:016x}. Two clusters do not share locks or data. Stop the nodes of"
+                " the wrong one and move their data directories away, or correct --peers",
+            )
+        self._introduce_until_recorded()
+
+    def _observe(self, message: Introduce | Introduced) -> None:
+        self.bootstrap.observe(message.member, message.cluster)
+        if message.cluster in (0, self.cluster):
+            self.foreign.clear(message.member.node)
 
     def _on_introduce(self, message: Introduce) -> None:
         ours, newcomer = self.cluster, message.member
@@ -242,7 +268,7 @@ class Raft:
         if not message.cluster or not newcomer.incarnation or removed:
             return
         if not check_support(message.supported or message.plugins, self.bootstrap.in_force()):
-            membership.consider_newcomer(control, newcomer)
+            self.admission.on_introduce(newcomer)
 
     def on_durable(self, write_number: WriteNumber) -> None:
         """Count our own entries and send held responses, up to `write_number`."""
@@ -468,6 +494,8 @@ class Raft:
             "cluster_version": cluster_version(self.bootstrap.in_force()),
             "versions": dict(self.bootstrap.in_force()),
             "supported_versions": dict(self.supported),
+            "foreign": self.foreign.confirmed(),
+            "waiting_for": self.bootstrap.waiting_for(),
             "groups": {
                 number: inspection.status(group, self.snapshots.incoming.get(number))
                 for number, group in self.groups.items()

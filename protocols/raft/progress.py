@@ -59,6 +59,8 @@ class Progress:
     - `round`: the last round the peer echoed (`reads.py`).
     - `heard_beat`: our heartbeat count at its last response.
     - `append_round`: the round of the last append sent.
+    - `match_round`: our round when `match` last rose.
+    - `rolled_back`: the peer lost acknowledged entries and is neither demoted nor refilled yet.
     - `since_round`: responses up to this round are ignored.
     - `close_round`: the round since which a learner has been nearly caught up.
     """
@@ -72,11 +74,13 @@ class Progress:
         "inflight",
         "known",
         "match",
+        "match_round",
         "needs_empty_append",
         "next",
         "node",
         "paused",
         "probing",
+        "rolled_back",
         "round",
         "sending",
         "since_round",
@@ -97,6 +101,8 @@ class Progress:
         self.incarnation = incarnation
         self.voter = voter
         self.match = 0
+        self.match_round = NEVER
+        self.rolled_back = False
         self.next = next_index
         self.probing = True
         self.paused = False

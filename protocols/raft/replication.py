@@ -16,6 +16,9 @@ from .log import size
 from .messages import Appended, AppendEntries, Heard, Heartbeat, Rejected, SnapshotReceived
 from .progress import Progress
 
+VERIFY_EVERY_BEATS = 20
+"""How often a leader checks that an idle follower still has what it acknowledged."""
+
 _match = attrgetter("match")
 _round = attrgetter("round")
 _heard_beat = attrgetter("heard_beat")
@@ -43,6 +46,8 @@ def on_append_entries(group: Group, sender: NodeId, message: AppendEntries) -> N
         return
     group.append_heard_at = group.heard_at
     group.leader_commit = max(group.leader_commit, message.commit)
+    if group.guard is not None:
+        group.guard.on_leader()
     log, previous, entries = group.log, message.previous_index, message.entries
     if previous < log.base:
         # Entries up to `base` are committed, so they match the leader's.
@@ -79,6 +84,30 @@ def _reject(group: Group, leader: NodeId, message: AppendEntries, term: int | No
     group.respond(leader, rejected)
 
 
+def _check_own_log(group: Group, commit: int) -> None:
+    """Detect a rollback from a heartbeat's commit index, or lift the guard once caught up."""
+    # A heartbeat commits only what we acknowledged. (A learner's may be for an earlier replica.)
+    overrun = commit > group.log.last_index and group.voting
+    group.overrun_heartbeats = group.overrun_heartbeats + 1 if overrun else 0
+    if overrun:
+        group.guard = group.guard or group.new_guard()
+        if not group.guard.rolled_back:
+            group.guard.rolled_back = True
+            group.turn.port.warn(
+                "rollback",
+                f"this node acknowledged entry {commit} of group {group.group}, but its log ends at"
+                f" {group.log.last_index}: its data directory is an older copy. Refilling it",
+            )
+    if group.guard is not None:
+        group.guard.on_leader()
+        if group.commit >= group.leader_commit and group.log.term_at(group.commit) == group.term:
+            group.guard = None
+    if group.overrun_heartbeats > 2 * VERIFY_EVERY_BEATS:
+        # Leaders of the first release never lower a voter's match index. A new term resets it.
+        group.overrun_heartbeats = 0
+        group.become_follower(group.term + 1, None)
+
+
 def on_heartbeat(group: Group, sender: NodeId, message: Heartbeat) -> None:
     if not accept_leader(group, sender, message.term):
         return
@@ -91,6 +120,7 @@ def on_heartbeat(group: Group, sender: NodeId, message: Heartbeat) -> None:
         if commit > group.commit:
             group.commit = commit
     group.hear_time(message.term, message.time_us)
+    _check_own_log(group, message.commit)
     group.respond(sender, Heard(group.group, group.term, message.round, group.incarnation))
 
 
@@ -121,6 +151,7 @@ def _responding_peer(
 def on_appended(group: Group, sender: NodeId, message: Appended) -> None:
     peer = _responding_peer(group, sender, message)
     if peer is not None and peer.appended(message.index):
+        peer.match_round = group.reads.round
         group.acknowledged = True
         if sender == group.transferee:
             election.send_timeout_now(group)
@@ -132,6 +163,9 @@ def on_rejected(group: Group, sender: NodeId, message: Rejected) -> None:
         return
     if message.previous_index <= peer.match:
         if peer.voter:
+            # Only the rejection of an append sent after the acknowledgement proves a loss.
+            if message.round > peer.match_round:
+                _on_rollback(group, peer, message)
             return
         # A learner may have dropped its replica. No commit depends on it.
         peer.match = 0
@@ -143,6 +177,19 @@ def on_rejected(group: Group, sender: NodeId, message: Rejected) -> None:
         if group.log.term_at(ours) == message.conflict_term:
             next_index = ours + 1
     peer.probe(min(next_index, message.previous_index))
+
+
+def _on_rollback(group: Group, peer: Progress, message: Rejected) -> None:
+    """Discard what a voter acknowledged, including responses still in flight, and refill it."""
+    group.turn.port.warn(
+        "rollback",
+        f"{peer.node} acknowledged entry {peer.match} of group {group.group} and no longer has it:"
+        " its data directory is an older copy. Refilling it",
+    )
+    peer.match, peer.since_round, peer.rolled_back = 0, group.reads.round, True
+    peer.probe(min(message.conflict_index, message.previous_index))
+    group.heartbeat_due = True  # starts a round in which its responses count again
+    membership.consider_demotion(group, peer)
 
 
 def on_snapshot_received(group: Group, sender: NodeId, message: SnapshotReceived) -> None:
@@ -167,6 +214,8 @@ def on_heard(group: Group, sender: NodeId, message: Heard) -> None:
             peer.needs_empty_append = True
     if not peer.voter:
         membership.consider_promotion(group, peer, message.round)
+    elif peer.rolled_back:
+        membership.consider_demotion(group, peer)
 
 
 def advance_commit(group: Group) -> None:
@@ -257,5 +306,7 @@ def beat(group: Group) -> None:
     for peer in group.peers.values():
         if peer.heard_beat < silent and not peer.probing:
             peer.probe(peer.match + 1)
+        elif group.turn.beat % VERIFY_EVERY_BEATS == 0 and peer.match == group.log.last_index:
+            peer.needs_empty_append = True
     if now - group.appended_at >= settings.tick_s and group.replica.deadlines_pending():
         membership.tick(group)

@@ -16,6 +16,11 @@ class Settings(msgspec.Struct, frozen=True):
     - `return_s`: how long a preferred leader must be healthy to get its partition back.
     - `election_timeout_*`: the range of the randomized timeout (paper §5.2). It doubles up to
       `election_doublings` times while elections fail.
+    - `bootstrap_s`: how long a majority of empty nodes waits for the others before it creates a
+      cluster. With `bootstrap_all` it waits indefinitely.
+    - `reintroduce_s`: time without a leader after which a member announces itself again.
+    - `restart_grace`: election timeouts that a restarted replica waits for unreachable voters
+      (`vote_guard.py`). 0 turns the guard off.
     - `append_bytes`, `append_entries`: limits of one append.
     - `copy_entries`: the most entries that are rewritten in the WAL instead of snapshotted.
     - `promotion_entries`: the largest lag at which a learner is promoted.
@@ -36,7 +41,10 @@ class Settings(msgspec.Struct, frozen=True):
     election_doublings: int = 4
     heartbeat_s: float = 0.050
     introduce_s: float = 0.200
-    bootstrap_s: float = 1.0
+    reintroduce_s: float = 1.0
+    bootstrap_s: float = 30.0
+    bootstrap_all: bool = False
+    restart_grace: int = 3
     tick_s: float = 5.0
     entry_bytes: int = MIB
     append_bytes: int = MIB

@@ -29,6 +29,7 @@ class Turn(Generic[G]):
     - `written`, `durable`: the last write submitted and the last one synced.
     - `beat`, `next_beat`: the heartbeat count and the time of the next heartbeat.
     - `leading`: the number of groups this node leads.
+    - `restarted`: the node started with data on its disk.
     - `unsettled`: a configuration changed or a leader was lost.
     - `disk_reads`: the term of each pending read, by (group, index or offset, snapshot digest).
     - `promotable`: whether a caught-up learner of a group may become a voter.
@@ -52,6 +53,7 @@ class Turn(Generic[G]):
         self.durable: WriteNumber = 0
         self.windows: dict[NodeId, Window] = {}
         self.disk_reads: dict[ReadKey, int] = {}
+        self.restarted = False
         self.leading = 0
         self.unsettled = False
         self.beat = settings.silence_beats + 1

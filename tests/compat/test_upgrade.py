@@ -2,16 +2,19 @@
 
 import contextlib
 import shutil
+import signal
 import subprocess
 from collections import defaultdict
 
 import pytest
 
 import coterie
+from coterie.nodes.admin.administration import Administration
 from coterie.nodes.admin.status import collect
 from coterie.nodes.ports import find_free
 from coterie.protocols.versions import CLUSTER_VERSION
 
+from support.processes import coterie as command
 from support.processes import free_base, until
 from support.releases import FIXTURES, PROGRAMS, RELEASED, Installation, export_release, finish
 
@@ -83,6 +86,25 @@ class Nodes:
         assert self.processes.pop(n).returncode == 76
         lines = (self.directory / f"node{n}.log").read_text().splitlines()
         return [line for line in lines if "exit_code" in line][-1]
+
+    def wipe(self, n):
+        process = self.processes.pop(n)
+        process.kill()
+        process.communicate()
+        shutil.rmtree(self.directory / f"node{n}")
+
+    def replicated(self):
+        """Whether all nodes are voters with the same committed log in every group."""
+        self.check()
+        with Administration(self.endpoints) as cluster:
+            reports = [report["raft"]["groups"] for report in cluster.described().values()]
+        ends = [{number: g["last_index"] for number, g in groups.items()} for groups in reports]
+        return [len(end) for end in ends if end == ends[0]] == [13] * len(self.endpoints) and all(
+            g["commit"] == g["last_index"] > 1
+            and all(m["voter"] and m["incarnation"] for m in g["members"])
+            for groups in reports
+            for g in groups.values()
+        )
 
     def check(self):
         for n, process in self.processes.items():
@@ -197,3 +219,50 @@ def test_restore_migrates_a_backup_of_an_older_plugin(tmp_path):
     with coterie.LocalCluster(1, data_dir=data, env=newer.env) as cluster:
         assert newer.run("-c", CALLS, *cluster.endpoints).split() == ["10", "11", "2"]
         newer.application("check", cluster.endpoints)
+
+
+@pytest.mark.parametrize("versions", [("old", "old", "new"), ("new", "new", "old")])
+def test_old_and_empty_disks_are_refilled_across_versions(versions, request, tmp_path):
+    installations = [request.getfixturevalue(version) for version in versions]
+    with contextlib.closing(Nodes(tmp_path, 3)) as nodes:
+        for n in (2, 1, 0):
+            nodes.start(n, installations[n])
+        until(nodes.replicated, "bootstrap", 60)
+        nodes.processes[2].send_signal(signal.SIGSTOP)
+        shutil.copytree(tmp_path / "node2", tmp_path / "copy")
+        nodes.processes[2].send_signal(signal.SIGCONT)
+        installations[0].application("write", nodes.endpoints)
+        nodes.wipe(2)
+        (tmp_path / "copy").rename(tmp_path / "node2")
+        nodes.start(2, installations[2])
+        until(nodes.replicated, "the refill of the old disk", 60)
+        nodes.wipe(2)
+        nodes.start(2, installations[2])
+        until(nodes.replicated, "the refill of the empty disk", 60)
+        installations[0].application("check", nodes.endpoints)
+
+
+def test_a_second_cluster_beside_a_released_node_is_logged_and_not_backed_up(old, new, tmp_path):
+    new.configure_raft(bootstrap_s=0.5)
+    with contextlib.closing(Nodes(tmp_path, 3)) as nodes:
+        for n in (2, 1, 0):
+            nodes.start(n, old)
+        until(nodes.replicated, "bootstrap", 60)
+        nodes.processes[2].send_signal(signal.SIGSTOP)
+        for n in (0, 1):
+            nodes.wipe(n)
+        for n in (0, 1):
+            nodes.start(n, new)
+
+        def save():
+            endpoints = ("--endpoints", nodes.endpoints[0])
+            return command("snapshot", "save", "backup", *endpoints, cwd=tmp_path)
+
+        until(lambda: "warning: node2 never joined" in save().stderr, "the second cluster", 60)
+        (tmp_path / "backup").unlink(missing_ok=True)
+        nodes.processes[2].send_signal(signal.SIGCONT)
+        log = tmp_path / "node0.log"
+        until(lambda: "peer node2 belongs to cluster" in log.read_text(), "the warning")
+        refused = save()
+        assert refused.returncode == 1 and "different clusters" in refused.stderr
+        assert not (tmp_path / "backup").exists()

@@ -91,6 +91,7 @@ WRONG = [
     ({"peers": "node1=127.0.0.1:65500"}, "--peers", "65600"),
     ({"peers": "node1=127.0.0.1:1,node1=127.0.0.1:2"}, "--peers", "twice"),
     ({"peers": "node1=127.0.0.1:7001,node2=127.0.0.1:7101"}, "--peers", "used twice"),
+    ({"bootstrap": "some"}, "--bootstrap", "majority"),
     ({"peers": " , "}, "--peers", "no node"),
     ({"peers": ",".join(f"n{i}=h{i}:1" for i in range(65)), "name": "n1"}, "--peers", "at most 64"),
     ({"bind": "127.0.0.1:x"}, "--bind", "HOST"),

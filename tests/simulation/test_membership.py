@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import msgspec
 import pytest
 
+from coterie.bench.verification.simulation import raw_client
 from coterie.bench.verification.simulation.counter import AddHere
 from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import LIVENESS_S, Simulation
@@ -281,3 +283,93 @@ def test_a_node_without_a_copy_names_one_that_has() -> None:
                 assert named != name and holder is not None and group in holder.replicas
                 asked += 1
     assert asked == 6, "five nodes, three groups, three copies of each"
+
+
+def replicated_run(seed):
+    sim = ScriptedSimulation(seed, Options(seconds=3 * STEP_S, groups=3))
+    sim.begin()
+    sim.until(sim.membership.fully_replicated, "replicated")
+    return sim
+
+
+def replace_disk(node):
+    node.crash()
+    node.wipe()
+    node.start()
+
+
+@pytest.mark.parametrize("seed", range(1, 4))
+def test_partitions_survive_a_second_lost_disk_during_the_refill(seed):
+    sim = replicated_run(seed)
+    survivor, first, second = sim.nodes.values()
+    groups = survivor.engine.log.groups
+    replace_disk(first)
+    raft = first.engine.log
+    deliver = raft.on_message
+    # Group 0 is small and refills at once; the partitions stall.
+    raft.on_message = lambda sender, m: getattr(m, "group", 0) or deliver(sender, m)
+
+    def only_group_0_is_refilled():
+        committed = all(g.configurations[-1].at <= g.commit for g in groups.values())
+        return committed and [g.voters for g in groups.values()] == [3, 2, 2]
+
+    sim.until(only_group_0_is_refilled, "the first refill")
+    second.crash()
+    second.wipe()
+    sim.until(lambda: not groups[1].leader and not groups[2].leader, "leaderless partitions")
+    second.start()
+    raft.on_message = deliver
+    sim.settle(3)
+    sim.end()
+
+
+@pytest.mark.parametrize("leader", [False, True])
+def test_a_rolled_back_node_is_refilled(leader):
+    sim = replicated_run(2)
+    node = next(node for node in sim.nodes.values() if node.leads() == leader)
+    copy = node.storage.copy()
+    sim.scheduler.run_until(sim.scheduler.now + 1.0)
+    node.crash()
+    node.roll_back(copy)
+    node.start()
+    sim.until(sim.membership.fully_replicated, "refilled")
+    sim.end()
+
+
+def test_two_empty_nodes_wait_for_a_stalled_survivor():
+    sim = replicated_run(1)
+    sim.scenario.settings = msgspec.structs.replace(sim.scenario.settings, bootstrap_all=True)
+    *lost, survivor = sim.nodes.values()
+    survivor.pause(sim.scheduler.now + 3.0)
+    for node in lost:
+        replace_disk(node)
+    sim.until(lambda: all(node.engine.identity.cluster for node in lost), "joined")
+    assert {node.engine.identity.cluster for node in lost} == {survivor.engine.identity.cluster}
+
+
+def test_a_foreign_node_is_reported_on_both_sides():
+    sim = replicated_run(1)
+    node = sim.nodes["node3"]
+    node.crash()
+    node.wipe()
+    node.storage.disk.cluster = 0xBAD
+    node.start()
+
+    def reported():
+        return [sorted(n.engine.log.status()["foreign"]) for n in sim.nodes.values()]
+
+    sim.until(lambda: reported() == [["node3"], ["node3"], ["node1", "node2"]], "reported")
+    replace_disk(node)
+    sim.until(lambda: not any(reported()), "cleared")
+    sim.settle(3)
+
+
+def test_a_removal_that_would_lose_the_quorum_is_refused(monkeypatch):
+    sim = calm_run()
+    dead, live = (node for node in sim.nodes.values() if not node.leads())
+    dead.crash()
+    sim.scheduler.run_until(sim.scheduler.now + 1.5)
+    monkeypatch.setattr(raw_client, "RETRYABLE", (Code.NOT_LEADER,))
+    refusal = ask(sim, 0, RemoveMember(live.name))
+    assert (refusal.code, refusal.detail) == (Code.BUSY, ("quorum", dead.name))
+    assert ask(sim, 0, RemoveMember(dead.name)) == Changed()

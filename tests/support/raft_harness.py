@@ -12,6 +12,8 @@ from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import Any
 
+import msgspec
+
 from coterie.protocols.commands import CommandCodec, Window
 from coterie.protocols.plugin import (
     Command,
@@ -167,6 +169,7 @@ class Port:
         self.leaders: list[tuple[int, str | None, int]] = []
         self.told: list[tuple[int, Hint]] = []
         self.stopped: Failure | None = None
+        self.warnings: list[tuple[str, str]] = []
         self.reached: list[Member] = []
         self.writes = 0
 
@@ -270,6 +273,9 @@ class Port:
         self.note("joined the cluster")
         self.disk.cluster = cluster
 
+    def warn(self, event: str, reason: str) -> None:
+        self.warnings.append((event, reason))
+
     def stop(self, failure: Failure) -> None:
         self.note(f"stops: {failure.text}")
         self.stopped = failure
@@ -344,10 +350,13 @@ class RaftCluster:
         bootstrapped: bool = True,
         settings: Settings | None = None,
         learners: Sequence[str] = (),
+        guarded: bool = False,
     ) -> None:
         self.seed = seed
         self.time = 1000.0
         self.settings = settings or Settings()
+        if not guarded:  # all nodes start from a disk here, and tests script their elections
+            self.settings = msgspec.structs.replace(self.settings, restart_grace=0)
         self.groups = groups
         self.wire: list[Packet] = []
         self.disks: dict[str, Disk] = {}

@@ -148,6 +148,10 @@ class Membership:
                     return False
                 if group.voters < 3 or (group.group and group.voters < len(members)):
                     return False
+                if node.rolled_back and group.guard is not None:
+                    return False
+        for node in nodes.values():
+            node.rolled_back = False
         return True
 
     def lagging(self) -> str:

@@ -11,18 +11,23 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol
 
+import msgspec
+
 from ....bus.codec import Ask, PeerFrame, Publish
 from ....bus.frame import Kind, Malformed
 from ....nodes.engine.assembly import assemble
 from ....nodes.engine.engine import Effects, Engine
+from ....nodes.server.receiver import report_foreign
 from ....nodes.server.sender import by_topic
 from ....nodes.storage.disk import DiskError, DiskFull
 from ....nodes.storage.maintenance import DiskMaintenance
 from ....nodes.storage.wal import CorruptLog
 from ....protocols.errors import Code
 from ....protocols.plugin import CONTROL, Failure, Request
+from ....protocols.raft.settings import Settings
 from ....protocols.records import GroupId, GroupState, Identity, Member, Record, StateRecord
 from .clock import Clock
+from .disk import SimulatedDisk
 from .network import Frame, Network
 from .scenario import Scenario
 from .scheduler import Scheduler
@@ -96,6 +101,7 @@ class SimulatedNode:
         self.random = scenario.stream(f"node/{name}")
         self.clock = Clock(self.random)
         self.life = 0
+        self.rolled_back = False
         self.paused_until_s = 0.0
         self.fail_in = ""
         self.ran_s = 0.0
@@ -149,7 +155,7 @@ class SimulatedNode:
             engine = assemble(
                 identity,
                 self.scenario.plugins(),
-                self.scenario.settings,
+                self._settings(),
                 self.host.configured_for(self),
                 recovered,
                 self.random.getrandbits(62),
@@ -206,6 +212,21 @@ class SimulatedNode:
         self.trace.note("wipe", self.name, "")
         self.storage.replace()
         self.observer.wiped(self)
+
+    def roll_back(self, disks: tuple[SimulatedDisk, SimulatedDisk]) -> None:
+        """Give the stopped node an older copy of its disks."""
+        assert self.engine is None
+        self.storage.disk, self.storage.snapshot_disk = disks
+        self.rolled_back = True
+        self.observer.wiped(self)
+
+    def _settings(self) -> Settings:
+        """A rollback is safe only if the node reaches its peers within the restart grace. Other
+        faults could prevent that, so its grace is extended to outlast them."""
+        settings = self.scenario.settings
+        if self.rolled_back:
+            return msgspec.structs.replace(settings, restart_grace=1_000_000)
+        return settings
 
     def pause(self, until: float) -> None:
         """Suspend the process. Frames queue up and writes in flight complete."""
@@ -336,6 +357,8 @@ class SimulatedNode:
         if type(frame) is Frame:
             plugin, theirs, envelope = frame
             if theirs and ours and theirs != ours:
+                if type(envelope) is PeerFrame:
+                    engine.log.on_foreign_frame(envelope.sender, theirs)
                 return
         else:
             try:
@@ -344,6 +367,7 @@ class SimulatedNode:
                 )
             except Malformed as malformed:
                 assert malformed.reason == "cluster", malformed
+                report_foreign(self.scenario.codec, engine, frame)
                 return
         if type(envelope) is PeerFrame:
             self.heard[envelope.sender] = self.ran_s
@@ -380,6 +404,8 @@ class SimulatedNode:
     def _carry_out(self, effects: Effects) -> None:
         if effects.cluster is not None:
             self.storage.disk.cluster = effects.cluster
+        for event, reason in effects.warnings:
+            self.trace.note("warning", self.name, f"{event}: {reason}")
         if effects.stop is not None:
             self.host.on_stop(self, effects.stop)
             return

@@ -155,11 +155,14 @@ def draw_settings(source: random.Random, groups: int) -> Settings:
     """A third of the runs have limits so small that they are hit constantly."""
     snapshots = draw_snapshots(source)
     if source.random() < 0.67:
-        return Settings(partitions=groups - 1, return_s=2.0, bootstrap_s=0.2, **snapshots)
+        return Settings(
+            partitions=groups - 1, return_s=2.0, bootstrap_s=0.2, reintroduce_s=0.2, **snapshots
+        )
     return Settings(
         partitions=groups - 1,
         return_s=1.0,
         bootstrap_s=0.2,
+        reintroduce_s=0.2,
         election_timeout_min_s=source.choice((0.1, 0.15)),
         election_timeout_max_s=source.choice((0.3, 0.6)),
         tick_s=0.5,

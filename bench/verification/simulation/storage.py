@@ -10,6 +10,7 @@ import contextlib
 import random
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from copy import deepcopy
 from typing import Any, Protocol
 
 from ....nodes.storage.disk import DiskError, DiskFull, disk_error
@@ -96,6 +97,14 @@ class Storage:
         """Recovery succeeded, so damage it did not need to read is harmless."""
         for disk in self.disks:
             disk.mark_verified()
+
+    def copy(self) -> tuple[SimulatedDisk, SimulatedDisk]:
+        """Take a crash-consistent copy of both disks, like a VM snapshot."""
+        disks = deepcopy(self.disks)
+        for disk in disks:
+            disk.crash()
+            disk.heal()
+        return disks
 
     def replace(self) -> None:
         """Install empty disks with a new incarnation."""

@@ -7,6 +7,7 @@ import pytest
 from coterie.protocols.errors import Code
 from coterie.protocols.raft.group import Role
 from coterie.protocols.raft.messages import Introduce, Introduced, RequestPreVote, RequestVote
+from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import Member
 
 from support.raft_harness import PLUGINS, Disk, RaftCluster
@@ -42,7 +43,7 @@ def test_a_single_node_bootstraps_at_once() -> None:
 def test_only_the_first_configured_node_bootstraps() -> None:
     cluster = RaftCluster(bootstrapped=False)
     cluster.crash("n1")
-    cluster.advance(5.0)
+    cluster.advance(40.0)
     assert clusters(cluster) == {0}
     cluster.boot("n1")
     cluster.advance(2.0)
@@ -53,7 +54,7 @@ def test_nobody_bootstraps_without_a_majority() -> None:
     cluster = RaftCluster(5, bootstrapped=False)
     for name in ("n3", "n4", "n5"):
         cluster.crash(name)
-    cluster.advance(5.0)
+    cluster.advance(40.0)
     assert clusters(cluster) == {0}
 
 
@@ -61,17 +62,20 @@ def test_five_of_more_nodes_vote_and_they_are_there() -> None:
     cluster = RaftCluster(7, bootstrapped=False)
     for name in ("n2", "n3", "n4"):
         cluster.crash(name)
-    cluster.advance(3.0)
+    cluster.advance(33.0)
     [leader] = cluster.leaders()
     members = cluster.group(leader).members.values()
     assert [member.node for member in members if member.voter] == ["n1", "n2", "n5", "n6", "n7"]
 
 
 def test_a_node_that_was_not_seen_is_recorded_later() -> None:
-    """A majority founds after a second; the third has incarnation 0 until it presents itself."""
+    """A majority bootstraps after 30 s; the third has incarnation 0 until it presents itself."""
     cluster = RaftCluster(bootstrapped=False)
     cluster.crash("n3")
-    cluster.advance(0.9)
+    cluster.advance(29.9)
+    for name in ("n1", "n2"):
+        assert "NEW, EMPTY cluster will be created in 27 s" in cluster.ports[name].warnings[0][1]
+        assert cluster.nodes[name].status()["waiting_for"] == ["n3"]
     assert clusters(cluster) == {0}
     cluster.advance(2.0)
     [leader] = cluster.leaders()
@@ -130,7 +134,7 @@ def test_an_old_answer_of_an_empty_node_does_not_bootstrap() -> None:
     for name in ("n2", "n3"):
         member = Member(name, cluster.incarnations[name], True)
         cluster.hand(name, "n1", Introduced(0, member, PLUGINS, asker=55))
-    cluster.advance(3.0)
+    cluster.advance(40.0)
     assert clusters(cluster) == {0}
 
 
@@ -139,7 +143,7 @@ def test_only_configured_nodes_count_for_bootstrap() -> None:
     for name in ("n2", "n3"):
         cluster.crash(name)
     cluster.hand("x9", "n1", Introduced(0, Member("x9", 5, True), PLUGINS, asker=101))
-    cluster.advance(3.0)
+    cluster.advance(40.0)
     assert clusters(cluster) == {0}
 
 
@@ -318,3 +322,91 @@ def test_a_node_that_is_to_be_reached_elsewhere_says_so(nodes: int) -> None:
     cluster.wire.clear()
     cluster.advance(1.0, deliver=False)
     assert not cluster.on_wire(kind=Introduce)
+
+
+@pytest.mark.parametrize("strict", ["n1", "n2"])
+def test_bootstrap_all_on_any_node_waits_for_every_peer(strict):
+    cluster = RaftCluster(bootstrapped=False)
+    cluster.crash("n3")
+    cluster.settings = Settings(bootstrap_all=True)
+    cluster.restart(strict)
+    cluster.advance(100.0)
+    assert clusters(cluster) == {0}
+    assert "no response from n3" in cluster.ports[strict].warnings[-1][1]
+    cluster.boot("n3")
+    cluster.advance(1.0)
+    assert len(clusters(cluster)) == 1 and cluster.leaders()
+
+
+def test_the_wait_starts_when_a_majority_is_present():
+    cluster = RaftCluster(bootstrapped=False)
+    cluster.cut = lambda packet: True
+    cluster.advance(60.0)
+    cluster.cut = lambda packet: "n3" in (packet.sender, packet.to)
+    cluster.advance(29.0)
+    assert clusters(cluster) == {0}
+
+
+@pytest.mark.parametrize(("can_send", "seconds"), [(False, 25.0), (True, 100.0)])
+def test_two_wiped_nodes_wait_for_an_unreachable_survivor(can_send, seconds):
+    cluster = bootstrapped()
+    [original] = clusters(cluster)
+    cluster.cut = lambda packet: packet.to == "n3" or (packet.sender == "n3" and not can_send)
+    cluster.wipe("n1", 901)
+    cluster.wipe("n2", 902)
+    cluster.advance(seconds)
+    assert clusters(cluster) == {0, original}
+    cluster.cut = lambda packet: False
+    cluster.advance(1.0)
+    assert clusters(cluster) == {original}
+
+
+@pytest.mark.parametrize(("name", "down"), [("n3", False), ("n3", True), ("n1", False)])
+def test_a_late_introduction_of_an_unrecorded_incarnation_evicts_nobody(name, down):
+    cluster = RaftCluster()
+    cluster.elect("n1")
+    before = dict(cluster.group("n1").members)
+    if down:
+        cluster.crash(name)
+    cluster_id, ghost = cluster.nodes["n1"].cluster, Member(name, 555, True)
+    for _ in range(5):
+        cluster.hand(name, "n1", Introduce(cluster_id, ghost, PLUGINS))
+        cluster.hand(name, "n1", Introduced(cluster_id, ghost, PLUGINS, asker=101))
+        cluster.advance(0.5)
+    assert cluster.group("n1").members == before
+
+
+def test_a_late_response_to_a_challenge_evicts_nobody():
+    cluster = RaftCluster()
+    cluster.elect("n1")
+    cluster_id, ghost = cluster.nodes["n1"].cluster, Member("n3", 555, True)
+    cluster.hand("n3", "n1", Introduce(cluster_id, ghost, PLUGINS))
+    [challenge] = cluster.on_wire(kind=Introduce)
+    cluster.drop()
+    cluster.advance(2.0)
+    nonce = challenge.message.member.incarnation
+    cluster.hand("n3", "n1", Introduced(cluster_id, ghost, PLUGINS, nonce))
+    assert cluster.group("n1").members["n3"].incarnation == 103
+
+
+def send_foreign_frames(cluster, sender):
+    for _ in range(20):
+        cluster.nodes["n1"].on_foreign_frame(sender, 0xBAD)
+        cluster.advance(0.1)
+    return cluster.nodes["n1"].status()["foreign"]
+
+
+def test_a_foreign_peer_is_reported_until_it_falls_silent():
+    cluster = bootstrapped()
+    cluster.crash("n3")
+    assert send_foreign_frames(cluster, "n3") == {"n3": 0xBAD}
+    [(event, reason)] = cluster.ports["n1"].warnings
+    assert event == "foreign cluster" and "n3 belongs to cluster 0000000000000bad" in reason
+    cluster.advance(11.0)
+    assert not cluster.nodes["n1"].status()["foreign"]
+
+
+@pytest.mark.parametrize("sender", ["n1", "n3", "x9"])
+def test_stray_frames_of_an_unrelated_cluster_are_no_conflict(sender):
+    cluster = bootstrapped()
+    assert not send_foreign_frames(cluster, sender) and not cluster.ports["n1"].warnings

@@ -68,6 +68,7 @@ class RaftChecker:
         self.elections = 0
         self.check_every = 16
         self._turns = 0
+        self._rollbacks = False
         self._before: dict[tuple[GroupId, int, int], bytes] = {}
         self._elections = ElectionChecker()
         self._moments: dict[tuple[GroupId, int], tuple[int, int]] = {}
@@ -98,6 +99,7 @@ class RaftChecker:
                 self.counts[name] += getattr(of, name, 0)
 
     def wiped(self, node: SimulatedNode) -> None:
+        self._rollbacks |= node.rolled_back
         # Its earlier acknowledgements still count towards commitment.
         self._replaced.append((node.name, self._views.pop(node.name).kept))
 
@@ -126,6 +128,9 @@ class RaftChecker:
         for (to, plugin), messages in effects.messages.items():
             if plugin == "raft":
                 self._elections.sent(node, to, messages)
+        for event, reason in effects.warnings:
+            if event == "rollback" and not self._rollbacks:
+                raise Violation(f"{node.name} reports a rollback that never happened: {reason}")
         for group, leader, term in effects.led:
             if leader is not None:
                 self._lead(node, view, group, leader, term)

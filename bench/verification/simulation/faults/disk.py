@@ -59,6 +59,24 @@ def replace_disk(faults: Faults, node: SimulatedNode) -> None:
         faults.cluster.restart(node)
 
 
+def rollback_disk(faults: Faults, node: SimulatedNode) -> None:
+    """The node's disks are copied now. Later it loses power and restarts from the copy."""
+    membership = faults.membership
+    if not node.up or not membership.fully_replicated():
+        return
+    copy, members = node.storage.copy(), list(membership.wanted)
+
+    def restore() -> None:
+        same_disk = copy[0].incarnation == node.storage.disk.incarnation
+        if same_disk and members == list(membership.wanted) and _may_lose(faults, node):
+            faults.count("rollback_disk", node.name)
+            node.crash()
+            node.roll_back(copy)
+            faults.cluster.restart(node)
+
+    faults.later(faults.random.random() * 2.0, restore)
+
+
 def bit_flip(faults: Faults, node: SimulatedNode) -> None:
     """A stored bit flips while the node is running or down."""
     if not _may_lose(faults, node):
@@ -145,6 +163,7 @@ KINDS: Kinds = {
     "write_error": (write_error, 0.7),
     "read_error": (read_error, 0.5),
     "replace_disk": (replace_disk, 0.4),
+    "rollback_disk": (rollback_disk, 0.8),
     "bit_flip": (bit_flip, 0.5),
     "truncate": (truncate, 0.5),
     "lose_file": (lose_file, 0.3),
