@@ -2,7 +2,7 @@
 
     python tests/measure_safeguards.py [--catches 5] [--seeds 400] [--processes 2] [NAME …]
 
-Each row has the safeguard, the faults, the first failing seed, the mean number of seeds per failure
+Each row has the safeguard, the flags, the first failing seed, the mean number of seeds per failure
 and the violation.
 """
 
@@ -19,7 +19,6 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Failed, simulate
 
 from support.safeguards import SAFEGUARDS
@@ -35,7 +34,7 @@ class Measured(NamedTuple):
 def measure(name: str, catches: int, seeds: int) -> Measured:
     """Run seeds from 1 without one safeguard until enough of them have failed."""
     gc.set_threshold(50_000, 20, 100)
-    remove, faults, _ = SAFEGUARDS[name]
+    remove, options, _ = SAFEGUARDS[name]
     caught: list[int] = []
     cause, seed = "", 0
     with pytest.MonkeyPatch.context() as patch:
@@ -43,7 +42,7 @@ def measure(name: str, catches: int, seeds: int) -> Measured:
         while seed < seeds and len(caught) < catches:
             seed += 1
             try:
-                simulate(seed, Options(faults=faults))
+                simulate(seed, options)
             except Failed as failed:
                 cause = cause or failed.cause
                 caught.append(seed)
@@ -51,13 +50,14 @@ def measure(name: str, catches: int, seeds: int) -> Measured:
 
 
 def row(measured: Measured) -> str:
-    remove, faults, _ = SAFEGUARDS[measured.name]
+    remove, options, _ = SAFEGUARDS[measured.name]
     what = (remove.__doc__ or "").strip().rstrip(".")
+    flags = options.arguments().strip() or "default"
     if not measured.caught:
-        return f"| {what} | {faults or 'any'} | - | more than {measured.seeds} | not missed |"
+        return f"| {what} | {flags} | - | more than {measured.seeds} | not caught |"
     mean = measured.seeds / len(measured.caught)
     cause = measured.cause.split(": This node must not")[0][:110].replace("|", "/")
-    return f"| {what} | {faults or 'any'} | {measured.caught[0]} | {mean:.1f} | {cause} |"
+    return f"| {what} | {flags} | {measured.caught[0]} | {mean:.1f} | {cause} |"
 
 
 def main() -> None:
@@ -69,7 +69,7 @@ def main() -> None:
     asked = parser.parse_args()
     names = asked.names or list(SAFEGUARDS)
     work = [(name, asked.catches, asked.seeds) for name in names]
-    print("| without it | faults | seed | mean seeds | seen as |\n|---|---|---|---|---|")
+    print("| without it | options | seed | mean seeds | seen as |\n|---|---|---|---|---|")
     with multiprocessing.get_context("spawn").Pool(asked.processes, maxtasksperchild=1) as pool:
         for found in [pool.apply_async(measure, each) for each in work]:
             print(row(found.get()), flush=True)

@@ -58,6 +58,18 @@ def test_a_disk_that_forgets_its_syncs_is_seen(tmp_path: Path) -> None:
     assert {"fence-1.svg", "fence-1.txt", "fence0.jsonl"} <= set(kept)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["replace-disks", "rollback"])
+def test_a_lost_or_outdated_disk_loses_nothing(tmp_path, fault):
+    code, report, output = chaos(
+        tmp_path, "--minutes", 0.05, "--clients", 1, "--seed", 1, "--workload", "queue",
+        "--faults", fault,
+    )  # fmt: skip
+    assert code == 0, f"{report}\n{output}"
+    assert report["faults"][fault] >= 1 and report["undecided"] == 0
+    assert report["messages"]["acknowledged"] > 0
+
+
 def offspring(pid: int) -> list[int]:
     """A process and all that come from it."""
     parents = dict(stats())

@@ -14,7 +14,6 @@ from pathlib import Path
 
 import pytest
 
-from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Failed, simulate
 
 from support.safeguards import SAFEGUARDS
@@ -28,9 +27,8 @@ ASSERTED = re.compile(r"^FAILED .* - (assert|AssertionError|Failed: DID NOT RAIS
 
 @pytest.mark.parametrize("name", [name for name, of in SAFEGUARDS.items() if not of.test])
 def test_the_simulator_catches_the_removal(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    remove, faults, _ = SAFEGUARDS[name]
+    remove, options, _ = SAFEGUARDS[name]
     remove(monkeypatch)
-    options = Options(faults=faults)
     for seed in SEEDS:
         try:
             simulate(seed, options)

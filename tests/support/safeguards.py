@@ -12,6 +12,8 @@ from coterie.clients.core import outbox as core_outbox
 from coterie.clients.core import records as core_records
 from coterie.clients.core.partitions.retries import PartitionRetries
 from coterie.clients.core.partitions.routing import PartitionMap
+from coterie.nodes.monitoring.health import HealthMonitor
+from coterie.nodes.monitoring.reasons import Cause, Reason
 from coterie.nodes.storage import log as node_log
 from coterie.nodes.storage import snapshot_tasks
 from coterie.nodes.storage import snapshots as node_snapshots
@@ -178,6 +180,23 @@ def reads_wait_for_the_first_commit_of_the_term(patch: Patch) -> None:
         found.first_of_term = first
 
     patch.setattr(replication, "send", early)
+
+
+@safeguard(replace_disks=True, groups=4)
+def health_requires_a_caught_up_voter(patch: Patch) -> None:
+    """A node reports healthy as soon as it knows a leader of group 0."""
+
+    def check(self, now):
+        leader, _ = self._raft.leader(0)
+        return [] if leader else [Reason(Cause.NO_LEADER, "no quorum", "")]
+
+    patch.setattr(HealthMonitor, "check", check)
+
+
+@safeguard(replace_disks=True, groups=4)
+def health_covers_the_partitions(patch: Patch) -> None:
+    """A node reports healthy as soon as it is a caught-up voter of group 0."""
+    patch.setattr(HealthMonitor, "_partition_cause", lambda *_: None)
 
 
 @safeguard("replace_disk,isolate")

@@ -6,11 +6,11 @@ The nodes run production code, except that their disks track unsynced writes.
 from __future__ import annotations
 
 import contextlib
+import http.client
 import json
 import shutil
 import sys
 import tempfile
-import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -148,6 +148,40 @@ class ChaosCluster(LocalCluster):
         for notes in home.parent.glob(f"{home.name}.*.unsynced"):
             notes.unlink()
 
+    def copy_directory(self, index: int, to: Path) -> None:
+        """Copy the data directory of a stopped node."""
+        shutil.copytree(self.home(index), to, dirs_exist_ok=True)
+
+    def restore_directory(self, index: int, copy: Path) -> None:
+        self.wipe(index)
+        shutil.copytree(copy, self.home(index), dirs_exist_ok=True)
+
+    def unhealthy(self, index: int) -> str:
+        """Return "" if the node's `/health` is 200, else the response or the error."""
+        address = self._running.plans[index].http_url.removeprefix("http://")
+        try:
+            with contextlib.closing(http.client.HTTPConnection(address, timeout=2.0)) as connection:
+                connection.request("GET", "/health")
+                response = connection.getresponse()
+                body = response.read().decode()
+        except (OSError, http.client.HTTPException) as error:
+            return f"{self.name(index)}: {error!r}"
+        return "" if response.status == 200 else f"{self.name(index)}: {response.status} {body}"
+
+    def positions(self, without: int) -> dict[str, list[tuple[int, int]]] | None:
+        """(applied index, last index) of the other nodes' replicas, by group. None unless all of
+        those nodes respond."""
+        others = [self._running.plans[i].endpoint for i in self.indexes if i != without]
+        with contextlib.suppress(CoterieError), Administration(others, 1.0) as cluster:
+            described = cluster.described()
+            found: dict[str, list[tuple[int, int]]] = {}
+            for status in described.values():
+                for number, group in status["raft"]["groups"].items():
+                    found.setdefault(number, []).append((group["applied"], group["last_index"]))
+            if len(described) == len(others):
+                return found
+        return None
+
     def fill(self, index: int) -> None:
         """Shrink the node's disk until it is full."""
         home = self.home(index)
@@ -183,15 +217,6 @@ class ChaosCluster(LocalCluster):
                 return f"{left} groups move" if left else ""
         except CoterieError as error:
             return str(error)
-
-    def await_converged(self, timeout_s: float) -> str:
-        """Wait for convergence. Return "", or the remaining problem after the timeout."""
-        deadline = time.monotonic() + timeout_s
-        found = self.unconverged()
-        while found and time.monotonic() < deadline:
-            time.sleep(0.1)
-            found = self.unconverged()
-        return found
 
     def _incarnation(self, index: int) -> int:
         with contextlib.suppress(FileNotFoundError, ValueError, KeyError):

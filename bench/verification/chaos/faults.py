@@ -6,11 +6,15 @@ resumed. Data is destroyed on one node at a time, and the cluster recovers befor
 
 from __future__ import annotations
 
+import contextlib
 import random
+import tempfile
 import threading
+import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import NamedTuple, TypeAlias
 
 from ....clients.errors import CoterieError
@@ -108,9 +112,36 @@ class Testbed:
             list(pool.map(self.restart, down))
 
     def await_converged(self) -> None:
-        found = self.cluster.await_converged(CONVERGE_S)
-        if found:
-            raise Broken(f"no convergence after {CONVERGE_S:g} s: {found}")
+        _wait("no convergence", self.cluster.unconverged)
+
+    def await_healthy(self, *indexes: int) -> None:
+        _wait("not healthy", lambda: "".join(map(self.cluster.unhealthy, indexes)))
+
+    @contextlib.contextmanager
+    def reserved(self, index: int) -> Iterator[None]:
+        """Reserve a particular node, waiting for other faults to release it."""
+
+        def reserve() -> str:
+            with self._mutex:
+                if index in self._taken:
+                    return self.cluster.name(index)
+                self._taken.add(index)
+                return ""
+
+        _wait("still held by another fault", reserve)
+        try:
+            yield
+        finally:
+            self.release(index)
+
+
+def _wait(failure: str, problem: Callable[[], str]) -> None:
+    """Poll until `problem` returns "". Raises `Broken`."""
+    deadline = time.monotonic() + CONVERGE_S
+    while found := problem():
+        if time.monotonic() > deadline:
+            raise Broken(f"{failure} after {CONVERGE_S:g} s: {found}")
+        time.sleep(0.1)
 
 
 Fault: TypeAlias = Callable[[Testbed, random.Random], Iterator[float]]
@@ -217,6 +248,62 @@ def _damage(
             testbed.release(index)
     finally:
         testbed.members.release()
+
+
+def replace_disks(testbed: Testbed, source: random.Random) -> Iterator[float]:
+    """An operator who trusts only `/health` wipes each node once the previous one returns 200."""
+    cluster = testbed.cluster
+    with testbed.members:
+        testbed.await_healthy(*cluster.indexes)
+        for index in source.sample(cluster.indexes, len(cluster.indexes)):
+            with testbed.reserved(index):
+                testbed.note(f"replace the disk of {cluster.name(index)}")
+                cluster.kill(index)
+                cluster.wipe(index)
+                yield 0.0
+                testbed.restart(index)
+            testbed.await_healthy(index)
+            testbed.events["disks replaced"] += 1
+
+
+def rollback(testbed: Testbed, source: random.Random) -> Iterator[float]:
+    """Restart a node from an older copy of its directory, as after restoring a VM snapshot."""
+    cluster = testbed.cluster
+    with testbed.members, tempfile.TemporaryDirectory(dir=cluster.data_dir) as copy:
+        testbed.await_converged()
+        testbed.await_healthy(*cluster.indexes)
+        index = source.choice(cluster.indexes)
+        with testbed.reserved(index):
+            cluster.kill(index)
+            cluster.copy_directory(index, Path(copy))
+            testbed.restart(index)
+        testbed.await_healthy(index)
+        yield source.uniform(0.5, 4.0)
+        with testbed.reserved(index):
+            testbed.note(f"roll back {cluster.name(index)}")
+            cluster.kill(index)
+            _await_replicated(cluster, without=index)
+            cluster.restore_directory(index, Path(copy))
+            testbed.restart(index)
+        testbed.await_healthy(index)
+        testbed.await_converged()
+
+
+def _await_replicated(cluster: ChaosCluster, without: int) -> None:
+    """Wait until the other nodes have all that a stopped node acknowledged. Otherwise another
+    fault could hide the only remaining copy for longer than a restarted node waits for it."""
+    goals: dict[str, int] = {}
+
+    def behind() -> str:
+        positions = cluster.positions(without)
+        if positions is None:
+            return "a node does not respond"
+        for group, replicas in positions.items():
+            last = max(last for _, last in replicas)
+            goals[group] = min(last, goals.get(group, last))  # an uncommitted tail may be cut
+        return ", ".join(f"group {g}" for g, own in positions.items() if min(own)[0] < goals[g])
+
+    _wait("not replicated", behind)
 
 
 def full(testbed: Testbed, source: random.Random) -> Iterator[float]:
@@ -374,6 +461,7 @@ class Kind(NamedTuple):
     lane: str
     weight: int
     needs: str = ""
+    nodes_min: int = 1
 
 
 KINDS: dict[str, Kind] = {
@@ -382,8 +470,8 @@ KINDS: dict[str, Kind] = {
     "pause": Kind(pause, "processes", 4),
     "kill-all": Kind(kill_all, "processes", 1),
     "power-loss": Kind(power_loss, "processes", 2),
-    "flip": Kind(flip, "processes", 1),
-    "truncate": Kind(truncate, "processes", 1),
+    "flip": Kind(flip, "processes", 1, nodes_min=3),
+    "truncate": Kind(truncate, "processes", 1, nodes_min=3),
     "full": Kind(full, "processes", 1, "disks"),
     "cut": Kind(cut, "network", 3, "network"),
     "cut-one-way": Kind(cut_one_way, "network", 2, "network"),
@@ -393,4 +481,6 @@ KINDS: dict[str, Kind] = {
     "kill-client": Kind(kill_client, "clients", 1),
     "pause-client": Kind(pause_client, "clients", 2),
     "members": Kind(members, "members", 1),
+    "replace-disks": Kind(replace_disks, "members", 2, nodes_min=3),
+    "rollback": Kind(rollback, "members", 1, nodes_min=3),
 }

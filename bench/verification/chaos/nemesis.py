@@ -14,7 +14,9 @@ QUIET_S = (0.3, 2.5)
 """The range of the pause between two faults of a lane."""
 
 
-def available(sandbox: Sandbox, kinds: Sequence[str]) -> tuple[list[str], dict[str, str]]:
+def available(
+    sandbox: Sandbox, kinds: Sequence[str], nodes: int
+) -> tuple[list[str], dict[str, str]]:
     """Return the kinds that can run here, and a reason for each that cannot."""
     lacking: dict[str, str] = {}
     for kind in kinds:
@@ -23,6 +25,8 @@ def available(sandbox: Sandbox, kinds: Sequence[str]) -> tuple[list[str], dict[s
             lacking[kind] = sandbox.missing
         elif needs == "disks" and not sandbox.disks:
             lacking[kind] = "it needs disks in memory: leave out --data"
+        elif nodes < KINDS[kind].nodes_min:
+            lacking[kind] = f"it needs at least {KINDS[kind].nodes_min} nodes"
     return [kind for kind in kinds if kind not in lacking], lacking
 
 
@@ -67,6 +71,7 @@ class Nemesis:
                 ended = f"{cluster.name(index)} ended by itself with {cluster.exit_code(index)}"
                 raise Broken(f"{ended}:\n{cluster.log_tail(index)}")
         self._testbed.await_converged()
+        self._testbed.await_healthy(*cluster.indexes)
 
     def _run(self, kinds: list[str], source: random.Random) -> None:
         weights = [KINDS[kind].weight for kind in kinds]

@@ -57,7 +57,7 @@ class Run:
         self._options = options
         self._tell = tell
         self._sandbox = Sandbox(options.directory, [options.failures])
-        kinds, lacking = available(self._sandbox, options.faults)
+        kinds, lacking = available(self._sandbox, options.faults, options.nodes)
         self._kinds: Sequence[str] = kinds
         where = "in memory" if self._sandbox.disks else str(self._sandbox.directory)
         self.report = Report(options.nodes, options.seed, lacking=lacking, on_disk=where)

@@ -61,6 +61,9 @@ def _faults(context: click.Context, parameter: click.Parameter, value: str) -> s
     default="",
     help="Inject only these faults, at a high rate: crash,cut,…",
 )
+@click.option(
+    "--replace-disks", is_flag=True, help="Also wipe node after node, waiting only for /health."
+)
 @click.option("--processes", type=click.IntRange(1), default=1, help="Worker processes.")
 @click.option("--trace", is_flag=True, help="Print every event (needs --seed).")
 def command(
@@ -70,6 +73,7 @@ def command(
     nodes: int,
     groups: int,
     faults: str,
+    replace_disks: bool,
     processes: int,
     trace: bool,
 ) -> None:
@@ -82,7 +86,9 @@ def command(
         raise click.UsageError("give --seed N or --seeds A..B")
     if trace and seed is None:
         raise click.UsageError("--trace goes with --seed")
-    options = Options(seconds, nodes, groups, faults)
+    if replace_disks and nodes < 3:
+        raise click.UsageError("--replace-disks needs at least 3 nodes")
+    options = Options(seconds, nodes, groups, faults, replace_disks)
     gc.set_threshold(*GC_THRESHOLDS)
     if seed is not None:
         _run_one(seed, options, trace)

@@ -65,6 +65,9 @@ class Membership:
         self.scheduler = cluster.scheduler
         self.wanted = cluster.wanted
         self.unhealed = False
+        self.replacing_disks = False
+        """While set, no other fault destroys data or changes the membership."""
+        self._changed = False
         self._first = tuple(cluster.nodes)
         self._added = len(cluster.nodes)
 
@@ -72,7 +75,7 @@ class Membership:
 
     def add(self) -> str:
         """Add a node, possibly reusing the name of a removed one. Return its name, or ""."""
-        if self.operator.busy or len(self.wanted) >= NODES_MAX:
+        if self.operator.busy or self.replacing_disks or len(self.wanted) >= NODES_MAX:
             return ""
         known = self._tables()[0].nodes if self._tables() else {}
         again = [name for name in self.cluster.removed if name not in known]
@@ -81,6 +84,7 @@ class Membership:
         else:
             self._added += 1
             node = self.cluster.add(f"node{self._added}")
+        self._changed = True
         self.operator.add(node.name)
         self.scheduler.at(self.scheduler.now + self.random.random() * 2.0, self._start, node)
         return node.name
@@ -99,9 +103,15 @@ class Membership:
         row = self._tables()[0].nodes.get(name) if self._tables() else None
         if row is None:
             return ""  # its addition is not applied yet
+        self._changed = True
         del self.wanted[name]
         self.operator.remove(name, row.added, lambda: self.wanted.setdefault(name))
         return name
+
+    def changing(self) -> bool:
+        """Whether an addition or removal is still in progress."""
+        self._changed = self._changed and not self.fully_replicated()
+        return self._changed
 
     def _lost_a_disk(self) -> bool:
         """Whether a lost disk is not yet refilled. A removal could then take the last copy."""
@@ -129,7 +139,7 @@ class Membership:
         """Whether a disk may be lost: all nodes are up, nothing is moving, and every group has a
         committed configuration of at least three voters with their current incarnations."""
         nodes = self.cluster.nodes
-        if self.operator.busy or sorted(nodes) != sorted(self.wanted):
+        if self.operator.busy or self.replacing_disks or sorted(nodes) != sorted(self.wanted):
             return False
         if any(n.engine is None or n.paused or n.storage.suspect for n in nodes.values()):
             return False

@@ -17,6 +17,7 @@ from ....bus.codec import Ask, PeerFrame, Publish
 from ....bus.frame import Kind, Malformed
 from ....nodes.engine.assembly import assemble
 from ....nodes.engine.engine import Effects, Engine
+from ....nodes.monitoring.health import POLL_S, HealthMonitor
 from ....nodes.server.receiver import report_foreign
 from ....nodes.server.sender import by_topic
 from ....nodes.storage.disk import DiskError, DiskFull
@@ -137,6 +138,12 @@ class SimulatedNode:
         """The time on the node's own clock."""
         return self.clock.at(self.scheduler.now)
 
+    def health_problems(self) -> list[str]:
+        """Why `/health` would not return 200; empty if it would."""
+        if not self.up or self.paused:
+            return [f"{self.name} does not respond"]
+        return [reason.message for reason in self._health.check(self.now())]
+
     # Lifecycle
 
     def start(self) -> None:
@@ -168,6 +175,7 @@ class SimulatedNode:
             return
         storage.mark_verified()
         self.engine = engine
+        self._health, self._health_due = HealthMonitor(engine.log), 0.0
         self._maintenance = DiskMaintenance(
             storage.snapshots,
             storage.log,
@@ -329,6 +337,9 @@ class SimulatedNode:
             self.storage.close()
             self.host.restart(self)
             return
+        if engine.now >= self._health_due:
+            self._health_due = engine.now + POLL_S
+            self._health.check(engine.now)
         self._maintenance.work(self.scheduler.now)
         if inbox or self._durable:
             self._schedule(self.scheduler.now)

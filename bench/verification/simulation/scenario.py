@@ -33,12 +33,13 @@ class Options(msgspec.Struct, frozen=True):
     nodes: int = 3
     groups: int = 0
     faults: str = ""
+    replace_disks: bool = False
 
     def arguments(self) -> str:
         """The non-default options as arguments of `coterie simulate`."""
         default = Options()
         return "".join(
-            f" --{field} {value}"
+            f" --{field.replace('_', '-')}" + ("" if value is True else f" {value}")
             for field in self.__struct_fields__
             if (value := getattr(self, field)) != getattr(default, field)
         )

@@ -3,7 +3,7 @@
 A seed and a set of options determine every event, on any machine and under any hash seed. A run has
 two phases. First, faults are injected while clients work, and safety is checked after every event.
 Then the faults stop and the cluster must converge in bounded time: one leader, equal logs and
-states, every request answered, no lock held or awaited.
+states, every request answered, no lock held or awaited, and every node healthy.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from .checkers.suite import Checkers
 from .cluster import Cluster
 from .faults import disk, network, process
 from .faults.injector import Faults, Kinds
+from .faults.replacement import DiskReplacer
 from .membership import Membership, Operator
 from .network import Network
 from .scenario import Options, Scenario
@@ -138,6 +139,8 @@ class Simulation:
             self.scheduler.at(source.random() * 0.3, node.start)
         self.clients.start()
         self.scheduler.at(0.5 + source.random(), self.faults.start)
+        if self.scenario.options.replace_disks:
+            DiskReplacer(self.faults, self.scenario.stream("replacement")).start()
         if self.cluster.store is not None:
             self.cluster.store.start()
         while self.scheduler.now < self.faults.end_s:
@@ -183,6 +186,7 @@ class Simulation:
             or self.membership.unplaced()
             or self.membership.lagging()
             or self.clients.unfinished(engines[0])
+            or "; ".join(problem for node in nodes for problem in node.health_problems())
         )
 
     def verify(self) -> None:

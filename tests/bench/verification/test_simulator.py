@@ -211,6 +211,7 @@ def test_a_session_that_ends_early_is_seen() -> None:
 
 def test_options_are_told_as_arguments() -> None:
     assert Options().arguments() == ""
+    assert Options(replace_disks=True).arguments() == " --replace-disks"
     assert Options(nodes=5, faults="crash").arguments() == " --nodes 5 --faults crash"
 
 
@@ -238,6 +239,7 @@ def test_the_command_shares_seeds_among_processes() -> None:
         [],
         ["--seed", "1", "--seeds", "1..2"],
         ["--seeds", "2..1"],
+        ["--seed", "1", "--nodes", "2", "--replace-disks"],
         ["--seeds", "1..2", "--trace"],
         ["--seed", "1", "--faults", "flood"],
     ],
