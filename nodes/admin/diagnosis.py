@@ -142,7 +142,9 @@ class _Group:
         """Why the group cannot serve, if it cannot."""
         intact = [name for name in self._voters if not self._wiped(name)]
         if self._voters and len(intact) < self.majority:
-            return Cause.MAJORITY_LOST
+            # One of two voters has every committed entry, so Raft can still refill the learner.
+            heals = quorum and intact and len(self._voters) == 2 < len(self.members)
+            return Cause.LAST_REPLICA if heals else Cause.MAJORITY_LOST
         # A follower's word counts: the leader may only be unreachable from here.
         led = any(state["leader"] for state in self._replicas.values())
         writable = sum(not self._disk_full(name) for name in intact) >= self.majority

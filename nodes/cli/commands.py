@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 
-from .common import DATA, PORT, WrongUsage, data_option
+from ...clients.cli.common import WrongUsage
+from .common import DATA, PORT, data_option
 
 if TYPE_CHECKING:
     from ..local.layout import NodePlan

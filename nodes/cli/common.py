@@ -1,4 +1,4 @@
-"""Options and errors shared by the node commands."""
+"""Options shared by the node commands."""
 
 from __future__ import annotations
 
@@ -8,10 +8,6 @@ import click
 
 PORT = 7001
 DATA = "coterie-data"
-
-
-class WrongUsage(click.ClickException):
-    exit_code = 64
 
 
 def listed(endpoints: str) -> list[str]:

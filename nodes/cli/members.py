@@ -160,7 +160,7 @@ def remove(name: str, endpoints: str, wait: bool, timeout: float | None, as_json
     """Remove NODE permanently. Its partitions move to other nodes, then it exits.
 
     A dead node is removed in the same way. A removal that would cost any group its quorum is
-    refused with exit code 75.
+    refused with exit code 69.
     """
     with administration(endpoints) as cluster:
         row = cluster.member(name)

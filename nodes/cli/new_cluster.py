@@ -9,11 +9,12 @@ from pathlib import Path
 import click
 
 from ...bus.loop_socket import is_loopback
+from ...clients.cli.common import WrongUsage
 from ..config.configuration import HTTP_OFFSET, parse_peers
 from ..local.layout import numbered, peers_option, save_layout
 from ..storage.disk import DiskError
 from ..storage.restore import PluginsDiffer
-from .common import PORT, WrongUsage, data_option
+from .common import PORT, data_option
 
 _OPTIONS = (
     data_option,

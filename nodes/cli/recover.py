@@ -7,6 +7,7 @@ from pathlib import Path
 
 import click
 
+from ...clients.cli.common import WrongUsage
 from ...protocols.plugin import CONTROL
 from ...protocols.snapshot import DamagedSnapshot
 from ..admin.status import aligned
@@ -14,7 +15,6 @@ from ..monitoring.reasons import describe_groups
 from ..storage.recovery import CannotRecover, RecoveryReport, recover_cluster
 from ..storage.verify import InUse, uses_external_store
 from ..storage.wal import ForeignLog
-from .common import WrongUsage
 from .new_cluster import NewCluster, new_cluster_options
 from .verify import Damaged
 

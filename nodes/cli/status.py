@@ -10,13 +10,14 @@ from typing import Any, NamedTuple, NoReturn
 import click
 
 from ...clients.cli import queue as queue_commands
+from ...clients.cli.common import WrongUsage
 from ...clients.errors import CoterieError
 from ...clients.sync import Client
 from ...protocols.placement.messages import Ring
 from ...protocols.plugin import GroupId
 from ..admin.administration import Administration
 from ..admin.status import aligned, collect, summary, to_json, to_table, to_text
-from .common import WrongUsage, endpoints_option, json_option, listed
+from .common import endpoints_option, json_option, listed
 
 COLUMNS = ("GROUP", "SHOULD HOLD", "HOLDS", "LEADER", "MOVING")
 QUEUES_SHOWN = 20

@@ -21,9 +21,10 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from ...clients.cli.common import WrongUsage
 from ..admin.status import Observer, Status, fitting, summary, to_table
 from ..monitoring.counters import quantile_s
-from .common import WrongUsage, endpoints_option, listed
+from .common import endpoints_option, listed
 
 PERIOD_S = 1.0
 PIPE_WIDTH = 160

@@ -16,7 +16,7 @@ from ...protocols.plugin import CONTROL, GroupId
 from ...protocols.raft.group import FOREVER, Group, Role
 from ...protocols.raft.plugin import Raft
 from ...protocols.records import VOTERS_MAX, Member
-from .reasons import Cause, Reason, group_reasons
+from .reasons import Cause, Reason, foreign_cluster, group_reasons
 
 POLL_S = 0.25
 """How often to call `check`. Rarer calls shorten the allowances."""
@@ -57,6 +57,8 @@ class _Progress:
         if self._goal is None and self._knows_commit(now):
             self._goal = max(group.commit, group.leader_commit), now
             self._check_goal()
+        if group.guard is not None:  # restarted or rolled back, and its vote is still restricted
+            return Cause.BEHIND
         return Cause.BEHIND if now - self._current_as_of > max(LAG_S, self._election_s) else None
 
     def excuse(self, now: float) -> None:
@@ -114,10 +116,13 @@ class HealthMonitor:
 
     def _node_reasons(self, table: PlacementTable) -> Iterator[Reason]:
         """The problems that do not belong to one group."""
+        for peer, cluster in self._raft.foreign.confirmed().items():
+            yield foreign_cluster(self._node, self._raft.cluster, peer, cluster)
         row = table.nodes.get(self._node)
         if row is None or row.state == "joining":
             message = f"{self._node} has not finished joining a cluster"
-            yield Reason(Cause.JOINING, message, "if this lasts, check that its peers are running")
+            peers = ", ".join(self._raft.bootstrap.waiting_for()) or "its peers"
+            yield Reason(Cause.JOINING, message, f"if this lasts, check that it can reach {peers}")
 
     def _control_cause(self, table: PlacementTable, lag: Cause | None) -> Cause | None:
         control = self._raft.groups[CONTROL]

@@ -22,12 +22,19 @@ class Cause(StrEnum):
     # Only visible across nodes.
     UNAVAILABLE = "unavailable"
     MAJORITY_LOST = "majority_lost"
+    LAST_REPLICA = "last_replica"
     UNREACHABLE = "unreachable"
     NOT_MEMBER = "not_member"
 
 
 CLUSTER_ERRORS = frozenset(
-    {Cause.UNAVAILABLE, Cause.MAJORITY_LOST, Cause.FOREIGN_CLUSTER, Cause.VERSION_MISMATCH}
+    {
+        Cause.UNAVAILABLE,
+        Cause.MAJORITY_LOST,
+        Cause.LAST_REPLICA,
+        Cause.FOREIGN_CLUSTER,
+        Cause.VERSION_MISMATCH,
+    }
 )
 """Data is unavailable or members disagree: `coterie status` exits 1. The others are warnings."""
 
@@ -55,6 +62,10 @@ _GROUP_TEXTS = {
         "data is unavailable: no working majority in {groups}",
         "start the stopped nodes on their data and check disks and network; "
         "if their data is lost for good, run 'coterie recover'",
+    ),
+    Cause.LAST_REPLICA: (
+        "data is unavailable until the last replica of {groups} has been copied",
+        "keep all nodes running and run 'coterie member wait'",
     ),
     Cause.MAJORITY_LOST: (
         "data is unavailable: too many voters of {groups} have lost their data",

@@ -10,7 +10,8 @@ from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Simulation
 from coterie.nodes.admin.diagnosis import diagnose
 from coterie.nodes.monitoring.health import LAG_S, HealthMonitor
-from coterie.protocols.raft.messages import AppendEntries, InstallSnapshot
+from coterie.protocols.raft.hosted_groups import HostedGroups
+from coterie.protocols.raft.messages import AppendEntries, Heartbeat, InstallSnapshot
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import NOOP
 
@@ -55,15 +56,28 @@ class Cluster:
         nodes = self.nodes.items()
         self.until(lambda: all(n.up and not self.health(name) for name, n in nodes), **expected)
 
-    def starve(self, name, *groups):
-        """Let only heartbeats of these groups reach the node."""
+    def starve(self, name, *groups, empty_appends=False):
+        """Keep the entries of these groups from reaching the node."""
         raft = self.raft(name)
 
         def on_message(sender, message):
-            if type(message) not in (AppendEntries, InstallSnapshot) or message.group not in groups:
-                type(raft).on_message(raft, sender, message)
+            if type(message) in (AppendEntries, InstallSnapshot) and message.group in groups:
+                if not empty_appends:
+                    return
+                message = msgspec.structs.replace(message, entries=())
+            type(raft).on_message(raft, sender, message)
 
         raft.on_message = on_message
+
+    def stall_moves(self, monkeypatch):
+        """Stop each move when both the old and the new replica vote."""
+        reconfigure = HostedGroups.reconfigure
+
+        def stalled(hosted, group, members):
+            if not group or sum(m.voter for m in hosted.configuration(group).members) < 4:
+                reconfigure(hosted, group, members)
+
+        monkeypatch.setattr(HostedGroups, "reconfigure", stalled)
 
     def wipe(self, name):
         self.nodes[name].crash()
@@ -149,6 +163,49 @@ def test_a_node_wiped_during_a_move_waits_for_the_replica_that_replaces_its_own(
     cluster.until_healthy()
 
 
+def test_a_wiped_node_is_unhealthy_while_a_group_counts_its_lost_replica(monkeypatch):
+    cluster = Cluster()
+    cluster.stall_moves(monkeypatch)
+    new = cluster.sim.membership.add()
+    cluster.run(4)
+    group = max(cluster.raft(new).groups)
+    (source,) = set(cluster.nodes) - set(cluster.holders(group))
+    cluster.wipe(source)
+    cluster.run(3)
+    assert group in cluster.health(source)["not_voter"]
+
+
+@pytest.mark.parametrize("group", [0, 1])
+def test_a_promotion_counts_only_when_it_is_committed(group):
+    cluster = Cluster()
+    leader = cluster.raft(cluster.leader(group))
+    name = cluster.others(cluster.leader(group))[0]
+    cluster.wipe(name)
+    leader.turn.promotable = lambda number, node: number != group
+    cluster.run(3)
+    assert cluster.health(name) == {"not_voter": (group,)}
+    leader.turn.promotable = lambda number, node: True
+    for node in cluster.nodes:
+        cluster.raft(node).on_durable = lambda write_number: None
+    cluster.run(1, unhealthy=[name])
+    assert cluster.raft(name).groups[group].voting
+
+
+def test_the_lag_allowance_starts_when_a_move_ends(monkeypatch):
+    cluster = Cluster(4)
+    group = next(g for g in range(1, PARTITIONS + 1) if "node4" in cluster.holders(g))
+    (target,) = set(cluster.nodes) - set(cluster.holders(group))
+    cluster.stall_moves(monkeypatch)
+    cluster.remove("node4")
+    cluster.run(2)
+    cluster.starve(target, group, empty_appends=True)
+    cluster.write(group)
+    cluster.run(LAG_S + 1)
+    monkeypatch.undo()
+    cluster.run(2, healthy=[target])
+    cluster.until(lambda: cluster.health(target) == {"behind": (group,)})
+
+
 def test_an_election_under_load_does_not_change_health():
     cluster = Cluster()
     cluster.sim.clients.start()
@@ -180,14 +237,15 @@ def test_a_new_node_becomes_healthy_once_when_it_has_its_whole_share():
 
 
 @both_releases
-def test_heartbeats_alone_do_not_make_a_restarted_node_healthy(released):
+@pytest.mark.parametrize("empty_appends", [False, True])
+def test_contact_with_the_leader_does_not_make_a_restarted_node_healthy(released, empty_appends):
     cluster = Cluster()
     name = cluster.others(cluster.leader(1))[0]
     cluster.nodes[name].crash()
     cluster.write(1)
     cluster.run(1)
     cluster.nodes[name].start()
-    cluster.starve(name, 1)
+    cluster.starve(name, 1, empty_appends=empty_appends)
     cluster.run(2, unhealthy=[name])
     assert cluster.diagnose(released) == ({"behind": (1,)}, 0)
     cluster.starve(name)
@@ -235,6 +293,41 @@ def test_two_lost_disks_of_three_call_for_recovery(released):
     (error,) = diagnose(cluster.reports(released), quorum=False).errors
     assert error.code == "majority_lost" and "coterie recover" in error.next_step
     assert f"groups 0 to {PARTITIONS}" in error.message
+
+
+def test_a_partition_that_can_refill_itself_does_not_call_for_recovery():
+    cluster = Cluster()
+    cluster.wipe("node2")
+    cluster.starve("node2", 3)
+    cluster.run(3)
+    cluster.nodes["node3"].pause(60)
+    cluster.run(1)  # the partition loses its leader
+    cluster.nodes["node3"].resume()
+    cluster.wipe("node3")
+    cluster.run(4, unhealthy=["node2", "node3"])
+    problems, _ = cluster.diagnose()
+    assert problems["last_replica"] == (3,) and "majority_lost" not in problems
+    cluster.starve("node2")
+    cluster.until_healthy()
+
+
+def test_a_foreign_peer_makes_the_node_unhealthy_and_fails_the_status():
+    cluster = Cluster()
+    cluster.nodes["node3"].crash()
+    for _ in range(4):
+        cluster.raft("node1").on_foreign_frame("node3", 0xABC)
+        cluster.run(0.5)
+    assert cluster.health("node1") == {"foreign_cluster": ()}
+    assert [p.code for p in diagnose(cluster.reports(), quorum=True).errors] == ["foreign_cluster"]
+
+
+def test_a_node_that_detects_its_rollback_gets_no_lag_allowance():
+    cluster = Cluster()
+    leader = cluster.leader(1)
+    name = cluster.others(leader)[0]
+    group = cluster.raft(name).groups[1]
+    cluster.raft(name).on_message(leader, Heartbeat(1, group.term, group.commit + 1, 0, 0))
+    assert cluster.health(name) == {"behind": (1,)}
 
 
 def test_full_disks_are_a_warning_until_they_are_a_majority():
