@@ -77,9 +77,9 @@ def _timed_out(client: Client, name: str, timeout: float) -> NoReturn:
         text = (
             f"no leader; {answering} of {len(status['nodes'])} nodes answer; try 'coterie status'"
         )
-        raise NoQuorum(text)
+        raise NoQuorum(client._driver.disk_full or text)
     text = f"the lock {name!r} was not acquired within {timeout:g} s; see 'coterie locks ls'"
-    raise NotInTime(text)
+    raise NotInTime(client._driver.disk_full or text)
 
 
 @click.group()

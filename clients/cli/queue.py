@@ -51,7 +51,9 @@ def opened(name: str) -> Iterator[Queue]:
             yield client.queue(name)
         except (Full, Empty) as error:
             if client._driver.leader is None:
-                raise NoQuorum("no leader was found; try 'coterie status'") from error
+                raise NoQuorum(
+                    client._driver.disk_full or "no leader was found; try 'coterie status'"
+                ) from error
             raise NotInTime(str(error)) from error
 
 

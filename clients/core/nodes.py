@@ -13,6 +13,9 @@ from ...protocols.session.messages import Located
 ENDPOINTS_MAX = 64
 """Endpoints learned beyond this number are ignored."""
 
+DISK_FULL_S = 2.0
+"""How long a report of a full disk counts. A client that waits for a leader asks more often."""
+
 
 class Nodes:
     """Known endpoints, and the control group's leader, term and log time."""
@@ -32,6 +35,7 @@ class Nodes:
         """Per endpoint, the sequence number of its last `Locate` and the versions it reported."""
         self.mismatch: tuple[float, str] | None = None
         """The time and description of the last response in another wire version."""
+        self._disk_full: tuple[float, str] | None = None
         self._endpoint_of: dict[str, str] = {}
         self._reached_at: dict[str, str] = {}
 
@@ -65,6 +69,8 @@ class Nodes:
     def on_located(self, endpoint: str, located: Located, now: float) -> bool:
         """Record a `Locate` response. Return True if it names a leader of our term or later."""
         self.located[endpoint] = (now, located)
+        if located.disk_full or self._disk_full is not None:
+            self._update_disk_full(now)
         if located.cluster:
             self.cluster = self.cluster or located.cluster
         if len(self._reached_at) < ENDPOINTS_MAX or located.node in self._reached_at:
@@ -78,6 +84,19 @@ class Nodes:
             return False
         self.leader, self.term = leader, located.term
         return True
+
+    def _update_disk_full(self, now: float) -> None:
+        recent = (found for at, found in self.located.values() if at >= now - DISK_FULL_S)
+        full = {found.node: found for found in recent if found.disk_full}
+        # One follower with a full disk blocks nothing.
+        blocks = len(full) > 1 or any(found.led or not found.leader for found in full.values())
+        text = f"disk full on {', '.join(sorted(full))}; free some space there"
+        self._disk_full = (now, text) if blocks else None
+
+    def disk_full(self, now: float) -> str | None:
+        """The error text if full disks were blocking writes at `now` or later. Thread-safe."""
+        report = self._disk_full
+        return report[1] if report is not None and report[0] >= now - DISK_FULL_S else None
 
     def observe_log_time(self, log_time_us: int, now: float) -> None:
         """Record a lower bound on the control group's log time."""
@@ -108,7 +127,8 @@ class Nodes:
         known = self.distinct()
         answering = [e for e in known if self.answered_at.get(e, since - 1.0) >= since]
         verb = "answers" if len(answering) == 1 else "answer"
+        cause = self.disk_full(since) or f"no {what} for {seconds:.1f} s"
         return (
-            f"no {what} for {seconds:.1f} s; {len(answering)} of {len(known)} nodes "
+            f"{cause}; {len(answering)} of {len(known)} nodes "
             f"{verb} ({', '.join(answering or known)}); try 'coterie status'"
         )

@@ -172,7 +172,9 @@ class AsyncLock:
     async def __aenter__(self) -> Grant:
         grant = await self._acquire(True, self._timeout, self._channel.held_locks())
         if grant is None:
-            raise timeout_error(self.name, self._timeout, self._driver.leader)
+            raise timeout_error(
+                self.name, self._timeout, self._driver.leader, self._driver.disk_full
+            )
         return grant
 
     async def __aexit__(

@@ -205,7 +205,7 @@ class AsyncTransaction:
                     result = await self._driver.request(call)
                     if type(result) is not Begun:
                         if isinstance(result, Timeout):
-                            raise Timeout(BEGIN_TIMEOUT)
+                            raise Timeout(self._driver.disk_full or BEGIN_TIMEOUT)
                         raise unexpected(result)
                     self._number, self._session = result.transaction, call.session
                     if self._session is not None:  # a retried victim reuses its id
@@ -221,7 +221,7 @@ class AsyncTransaction:
             async with asyncio.timeout(None if until is None else until - now()):
                 await self._beginning.acquire()
         except TimeoutError:
-            raise Timeout(BEGIN_TIMEOUT) from None
+            raise Timeout(self._driver.disk_full or BEGIN_TIMEOUT) from None
         try:
             yield
         finally:
@@ -287,7 +287,7 @@ class AsyncTransaction:
         try:
             result_of(result)
         except Timeout:
-            return timeout_error(name, max(limit, 0.0), self._driver.leader)
+            return timeout_error(name, max(limit, 0.0), self._driver.leader, self._driver.disk_full)
         except CoterieError as error:
             return error
         return unexpected(result)

@@ -35,7 +35,10 @@ class Inbox:
             if type(result) is list:
                 return self.add(result)
             if type(result) is Failure and result.code is Code.WOULD_BLOCK:
-                raise Empty(f"no message was available in the queue {receiver.key!r} in time")
+                raise Empty(
+                    self.channel.driver.disk_full
+                    or f"no message was available in the queue {receiver.key!r} in time"
+                )
             raise unexpected(result)
         except BaseException:
             self.channel.cancel(receiver)

@@ -342,7 +342,8 @@ class AsyncQueue:
             return result
         if type(result) is Failure and result.code is Code.FULL:
             raise Full(
-                f"the queue {self.name!r} is full: {result.text or 'limit reached'}; "
+                self._channel.driver.disk_full
+                or f"the queue {self.name!r} is full: {result.text or 'limit reached'}; "
                 "add consumers, or configure(max_length=…, on_full='block')"
             )
         raise unexpected(result)

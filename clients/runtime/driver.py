@@ -135,6 +135,11 @@ class Driver:
         """The leader's endpoint, if known. Thread-safe."""
         return self.core.nodes.leader if self.core is not None else None
 
+    @property
+    def disk_full(self) -> str | None:
+        """The error text if full disks block writes. Thread-safe."""
+        return self.core.nodes.disk_full(now()) if self.core is not None else None
+
     def attach(self) -> None:
         """Bind to the running loop. Raises `CoterieError`."""
         loop = asyncio.get_running_loop()

@@ -67,12 +67,14 @@ def assemble(
             # Partitions need group 0's initial versions before its log is applied.
             replica.configure(state.entries[0].payload)
     raft = Raft(identity, settings, replicas, recovered, configured, versions_of(plugins))
+    engine = Engine(identity, plugins, raft, replicas, (Introduce, Introduced), seed)
     for plugin in plugins:
         if isinstance(plugin, PlacementPlugin):
             plugin.attach(raft.hosted, identity.incarnation, settings.partitions, settings.return_s)
         elif isinstance(plugin, SessionPlugin):
             plugin.supported = raft.supported
-    return Engine(identity, plugins, raft, replicas, (Introduce, Introduced), seed)
+            plugin.disk_full = engine.disk_full
+    return engine
 
 
 def bus_codec(plugins: Sequence[Plugin]) -> Codec:

@@ -195,6 +195,9 @@ class Engine:
             return
         self._effects.answers.append((request, [failure] * len(request.operations)))
 
+    def disk_full(self) -> bool:
+        return self.refusing is not None and self.refusing.code is Code.DISK_FULL
+
     def _not_held(self, group: GroupId) -> Failure:
         """The failure for a group that is not hosted here, naming a node that hosts it."""
         table = self.replicas[CONTROL].machines.get("placement")

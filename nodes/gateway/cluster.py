@@ -86,6 +86,10 @@ class Cluster:
         self._driver.read_at = tuple(endpoints[:1])
         self._acquiring: dict[_AcquireKey, _SharedAcquire] = {}
 
+    @property
+    def disk_full(self) -> str | None:
+        return self._driver.disk_full
+
     async def close(self) -> None:
         await self._driver.close(CLOSE_S)
 
@@ -339,7 +343,7 @@ class Acquisition:
                         result_of(future.result())  # raises on a deadlock or an unconfirmed cancel
                 raise Timeout(
                     f"the lock {shared.key.name!r} was not acquired within {timeout_s:g} s; "
-                    "GET /lock shows who holds it"
+                    + (cluster.disk_full or "GET /lock shows who holds it")
                 )
             done, _ = await asyncio.wait([future], timeout=min(left_s, shared.renew_s))
             if not done:

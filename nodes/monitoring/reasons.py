@@ -95,7 +95,7 @@ def describe_groups(groups: list[int]) -> str:
 
 
 def disk_full(node: str) -> Reason:
-    step = "free some space, then restart the node"
+    step = "free some space; the node then resumes by itself"
     return Reason(Cause.DISK_FULL, f"the disk of {node} is full", step)
 
 

@@ -37,10 +37,11 @@ from ..monitoring.reasons import Reason, disk_full
 from ..plugins import installed
 from ..ports import http_socket
 from ..storage.data_directory import open_storage
-from ..storage.disk import DiskFull, disk_error
+from ..storage.disk import disk_error
 from ..storage.disk_thread import DiskThread
 from ..storage.log_writer import LogWriter
 from ..storage.maintenance import DiskMaintenance
+from ..storage.space import SpaceMonitor
 from ..stores.dispatcher import Store, StoreDispatcher
 from ..system import monotonic_s, processor_s, resident_bytes
 from .gc_policy import Collector
@@ -77,7 +78,6 @@ class NodeProcess:
         self._durable = 0
         self._leaving_until: float | None = None
         self._redirect_until = 0.0
-        self._disk_full: Failure | None = None
         self._counters = Counters()
         self._began_s = monotonic_s()
 
@@ -116,13 +116,22 @@ class NodeProcess:
         )
         self._sender = Sender(self._codec, self._sockets, self._counters)
         self._disk_thread = DiskThread(loop.call_soon_threadsafe)
+        self._space = SpaceMonitor(
+            storage.disk,
+            storage.log,
+            storage.snapshots,
+            execute=self._disk_thread.execute,
+            call_later=loop.call_later,
+            on_change=self._on_space_changed,
+            on_failed=self._on_write_failed,
+        )
         self._maintenance = DiskMaintenance(
             storage.snapshots,
             storage.log,
             execute=self._disk_thread.execute,
             clock=monotonic_s,
             schedule=self._schedule,
-            on_full=self._on_disk_full,
+            on_full=self._space.on_full,
             on_failed=self._on_write_failed,
         )
         self._writer = LogWriter(
@@ -130,7 +139,7 @@ class NodeProcess:
             self._on_durable,
             loop.call_soon_threadsafe,
             on_failed=self._on_write_failed,
-            on_full=self._on_disk_full,
+            on_full=self._space.on_full,
             on_long=self._maintenance.on_long,
         )
         self._storing = StoreDispatcher(self._open_store(), loop, self._schedule)
@@ -270,11 +279,11 @@ class NodeProcess:
         self._maintenance.deliver(self.engine)
         self._storing.deliver(self.engine)
         slow_disk = DISK_IS_SLOW if self._writer.backlog > BACKLOG_RECORDS else None
-        self.engine.refusing = self._disk_full or slow_disk
+        self.engine.refusing = self._space.failure or slow_disk
         operations = self._receiver.receive(self.engine, began)
         if self._leaving_until is not None:
             self._transfer_and_stop(began, self._leaving_until)
-        if self._disk_full is not None or self._writer.hangs:
+        if self._space.failure is not None or self._writer.hangs:
             self._maintenance.hand_over(self.engine)
         self._execute(self.engine.end())
         self._maintenance.work(monotonic_s())
@@ -349,12 +358,11 @@ class NodeProcess:
         # Send nothing more: a response could depend on data that is not on disk.
         os._exit(EXIT_DISK)
 
-    def _on_disk_full(self, error: DiskFull) -> None:
-        """Release the reserved space, which is enough to transfer leadership and refuse
-        requests."""
-        logs.log(logs.error, "disk full", reason=error)
-        self._disk_full = Failure(Code.DISK_FULL, str(error))
-        self._storage.disk.release_reserve()
+    def _on_space_changed(self, failure: Failure | None) -> None:
+        if failure is None:
+            logs.log(logs.info, "disk has space")
+        else:
+            logs.log(logs.error, "disk full", reason=failure.text)
         self._schedule()
 
     def _on_parent(self, parent: int) -> None:
@@ -396,7 +404,7 @@ class NodeProcess:
                 "memory_bytes": resident_bytes(),
                 "cpu_s": round(processor_s(), 3),
                 "durability": self.configuration.durability,
-                "disk_full": self._disk_full is not None,
+                "disk_full": self._space.failure is not None,
                 "insecure": self.configuration.insecure,
                 "client_endpoint": self._sockets.clients_endpoint,
                 **self._counters.status(),
@@ -414,7 +422,7 @@ class NodeProcess:
 
     def _process_reasons(self) -> Iterator[Reason]:
         """The health problems that Raft's state does not show."""
-        if self._disk_full is not None:
+        if self._space.failure is not None:
             yield disk_full(self._node)
 
     def _dropped(self) -> dict[str, int]:

@@ -2,7 +2,8 @@
 
 Writes are durable only after `sync`. Creating, renaming and removing are durable on return. A
 failed write or sync is never retried, because the kernel may drop the data and then report success
-(Rebello et al., "Can Applications Recover from fsync Failures?", USENIX ATC 2020).
+(Rebello et al., "Can Applications Recover from fsync Failures?", USENIX ATC 2020). The one
+exception is a write refused for lack of space, which drops nothing.
 """
 
 from __future__ import annotations
@@ -20,6 +21,9 @@ from ..files import sync_directory
 MIB = 1 << 20
 _BLOCK = bytes(MIB)
 _LOCK, _RESERVE = "lock", "reserve"
+
+RETRY_FULL_S = 0.5
+"""The interval between attempts on a full disk."""
 
 
 class DiskError(Exception):
@@ -47,7 +51,9 @@ class DiskFull(DiskError):
     """The disk is full. `room` is the number of bytes the log can still take."""
 
     code = Code.DISK_FULL
-    advice = "Free some space on the disk of the data directory, then restart the node"
+    advice = "Free some space on the disk of the data directory"
+    snapshot_bytes = 0
+    """The size that a snapshot had reached when it failed."""
 
     def __init__(self, operation: str, cause: OSError, room: int = 0) -> None:
         super().__init__(operation, cause)
@@ -69,7 +75,7 @@ class DirectoryInUse(Exception):
 
 def disk_error(operation: str, cause: OSError) -> DiskError:
     """Convert an OSError to a typed error."""
-    if cause.errno in (errno.ENOSPC, errno.EDQUOT):
+    if cause.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
         return DiskFull(operation, cause)
     return DiskFailed(operation, cause)
 
@@ -135,15 +141,21 @@ class FileDisk:
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.directory.chmod(0o700)
         self._files: dict[str, int] = {}
+        self._released_bytes = 0
         self._lock = self._hold() if hold else -1
         try:
             sync_directory(self.directory.parent)
-            self._set_aside(reserve_bytes)
+            try:
+                self._set_aside(reserve_bytes)
+            except OSError as error:  # run without a reserve; the log detects a full disk itself
+                if not isinstance(disk_error("reserve", error), DiskFull):
+                    raise
         except BaseException:
             self.close()
             raise
 
     def create(self, name: str, size: int) -> None:
+        self._check_space(size)
         # Write real zeros. With fallocate, the first write to each block would update metadata and
         # make fdatasync cost a second write.
         path = self.directory / name
@@ -208,10 +220,15 @@ class FileDisk:
     def release_reserve(self) -> bool:
         """Free the reserved space. Returns False if there is none."""
         try:
+            self._released_bytes = (self.directory / _RESERVE).stat().st_size
             self.remove(_RESERVE)
         except FileNotFoundError:
             return False
         return True
+
+    def restore_reserve(self) -> None:
+        """Take back the space that `release_reserve` freed. Raises OSError."""
+        self._set_aside(self._released_bytes)
 
     def close(self) -> None:
         """Close the files and unlock the directory. Idempotent."""
@@ -240,6 +257,7 @@ class FileDisk:
         path = self.directory / _RESERVE
         if not size or (path.exists() and path.stat().st_size >= size):
             return  # a smaller file is left over from a crash
+        self._check_space(size)
         file = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             if sys.platform == "darwin":
@@ -247,12 +265,18 @@ class FileDisk:
                     _write(file, start, _BLOCK[: size - start])
             else:
                 os.posix_fallocate(file, 0, size)
-        except OSError as error:
-            path.unlink()  # run without a reserve; the log detects a full disk itself
-            if not isinstance(disk_error("reserve", error), DiskFull):
-                raise
+        except OSError:
+            path.unlink()
+            raise
         finally:
             os.close(file)
+
+    def _check_space(self, size: int) -> None:
+        """Fail early, so that retries do not keep taking the last free blocks from others."""
+        stats = os.statvfs(self.directory)
+        free = stats.f_bavail if os.geteuid() else stats.f_bfree
+        if stats.f_blocks and size > free * stats.f_frsize:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def _file(self, name: str) -> int:
         file = self._files.get(name)

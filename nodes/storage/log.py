@@ -2,7 +2,7 @@
 
 In "fsync" mode records are durable when `write` returns. In "relaxed" mode only changes of term,
 vote or snapshot are synced, and a log that was not closed is `unclean`: its node must rejoin as a
-learner. Nothing is written after a failed write or sync.
+learner. Nothing is written after a failed write or sync, unless it only lacked space: see `resume`.
 
 Each segment starts with every group's state and snapshot record, so old segments can be deleted
 once their entries are superseded. `pinning` names the groups that prevent this, `release` records
@@ -11,7 +11,8 @@ which segments are obsolete, and `remove_released` deletes them.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
 from typing import Literal, NamedTuple, TypeAlias
 
 import msgspec
@@ -28,7 +29,7 @@ from ...protocols.records import (
     StateRecord,
 )
 from . import wal
-from .disk import MIB, Disk, DiskError, disk_error
+from .disk import MIB, Disk, DiskError, DiskFull, disk_error
 from .log_index import ENTRY_BYTES, LogIndex, Region, Terms
 from .replay import Replay
 from .segments import Segments, segment_name
@@ -77,6 +78,11 @@ class Log:
         """True after `open` if acknowledged writes of a relaxed log may be missing."""
         self.torn_bytes = 0
         """How many bytes of a torn write `open` cut off."""
+        self.stalled = False
+        """True from a write that found no space until `resume` completes it."""
+        self._unwritten: deque[tuple[Batch, bool, int]] = deque()
+        self._framed: tuple[wal.Batch, int, bytes] | None = None
+        """The first unwritten batch with its file position and bytes, once it has a place."""
         self._disk = disk
         self._segments = Segments(disk, segment_bytes, first_segment_bytes)
         self._states: dict[GroupId, StateRecord] = {}
@@ -142,11 +148,6 @@ class Log:
         self._append(self.encode(()), sync=True, kind=wal.CLOSED)
         self.unclean = False
 
-    def _relax(self) -> None:
-        """Record that the following batches are not synced."""
-        if self._segment is not None and not self._segment.relaxed:
-            self._append(self.encode(()), sync=True, kind=wal.RELAXED)
-
     def _check_owner(self, header: wal.Header) -> None:
         if (header.node, header.incarnation) != (self.node, self.incarnation):
             raise wal.ForeignLog(
@@ -161,31 +162,62 @@ class Log:
 
     def write(self, batch: Batch) -> None:
         """Write a batch and, by the mode, sync it. Blocks. Raises `DiskFull` or `DiskFailed`;
-        from then on every call raises the same."""
+        from then on every call raises the same, until a stalled log is resumed."""
+        if self._error is not None:
+            raise self._error
         records = self._terms.admit(batch.records)
         if records is not batch.records:
             batch = self.encode(records)
         sync = self.mode == "fsync" or self._must_sync(records)
-        if not sync:
-            self._relax()
+        if not sync and self._segment is not None and not self._segment.relaxed:
+            self._unwritten.append((self.encode(()), True, wal.RELAXED))
         self._append(batch, sync)
 
     def _append(self, batch: Batch, sync: bool, kind: int = wal.RECORDS) -> None:
         if self._error is not None:
             raise self._error
+        self._unwritten.append((batch, sync, kind))
+        self._flush()
+
+    def resume(self) -> None:
+        """Complete the write that stalled the log. Raises like `write`."""
+        assert self.stalled
+        self._error = None
+        self._flush()
+        self.stalled = False
+
+    def _flush(self) -> None:
         try:
+            while self._unwritten:
+                self._write_batch(*self._unwritten[0])
+                self._unwritten.popleft()
+        except OSError as error:
+            self._error, self.stalled = disk_error("writing the log", error), False
+            raise self._error from error
+
+    def _write_batch(self, batch: Batch, sync: bool, kind: int) -> None:
+        # Framing advances the CRC chain, so a retry must write the same bytes at the same place.
+        if self._framed is None:
             segment, batch = self._place(batch)
-            before = segment.offset, segment.crc
-            where, data = segment.append(kind, len(batch.records), batch.payload)
-            number = segment.header.number
-            self._disk.write(segment_name(number), where, data)
-            if sync:
-                self._segments.sync(number)
+            placed = wal.Batch(segment.header.number, segment.offset, segment.crc, batch.records)
+            self._framed = (placed, *segment.append(kind, len(batch.records), batch.payload))
+        placed, where, data = self._framed
+        self._repeatable(lambda: self._disk.write(segment_name(placed.segment), where, data))
+        self._framed = None
+        if sync:
+            self._segments.sync(placed.segment)
+        assert self._segment is not None
+        self._index.extent(placed.segment, self._segment.seed, self._segment.offset)
+        self._track(placed)
+
+    def _repeatable(self, step: Callable[[], None]) -> None:
+        """Run a step that is safe to repeat, and stall the log if it finds no space."""
+        try:
+            step()
         except OSError as error:
             self._error = disk_error("writing the log", error)
+            self.stalled = isinstance(self._error, DiskFull)
             raise self._error from error
-        self._index.extent(number, segment.seed, segment.offset)
-        self._track(wal.Batch(number, *before, batch.records))
 
     def _place(self, batch: Batch) -> tuple[wal.Segment, Batch]:
         """Choose the segment for a batch. A segment's first batch also gets the group states."""
@@ -204,6 +236,7 @@ class Log:
         """Start a segment with room for `payload` bytes."""
         last = self._segment
         if last is not None:
+            self._repeatable(lambda: self._segments.allocate(last.header.number + 1, payload))
             # In relaxed mode only the last segment may be incomplete.
             self._segments.sync(last.header.number)
         self._segment = self._segments.roll(self.node, self.incarnation, last, payload)

@@ -5,6 +5,7 @@ A second thread creates and deletes segments, so that writes do not wait for tha
 
 from __future__ import annotations
 
+import contextlib
 import threading
 import time
 from collections import deque
@@ -13,13 +14,16 @@ from queue import Empty, SimpleQueue
 from typing import Any, TypeAlias
 
 from ...protocols.records import GroupId, Record, WriteNumber
-from .disk import DiskError, DiskFull
+from .disk import RETRY_FULL_S, DiskError, DiskFull
 from .log import Log
 
 Write: TypeAlias = tuple[WriteNumber, Sequence[Record]]
 
 HANGS_S = 5.0
 """A node transfers its leaderships when a write takes longer than this."""
+
+STALLED_RECORDS_MAX = 1_000_000
+"""The writer fails when more records than this wait for space."""
 
 COMPACTION_RETRY_S = 1.0
 """The interval between compaction requests for the same segment."""
@@ -32,7 +36,8 @@ class LogWriter:
 
     - `on_durable(n)`: all writes up to n are durable.
     - `on_failed(error)`: called once; nothing more is written.
-    - `on_full(error)`: no new segment fits; `error.room` bytes remain.
+    - `on_full(error)`: no new segment fits; `error.room` bytes remain. A write that does not
+      fit waits for space.
     - `on_long(groups)`: these groups need compaction (`Log.pinning`).
 
     Submissions are never rejected, because Raft already relies on them. The backlog is bounded
@@ -61,6 +66,7 @@ class LogWriter:
         self._last_request: tuple[int, float] = (0, 0.0)
         self._call = call_soon_threadsafe
         self._queue: SimpleQueue[Write | None] = SimpleQueue()
+        self._closing = threading.Event()
         self._submitted = 0
         self._written = 0
         self._times: deque[float] = deque(maxlen=1024)
@@ -96,6 +102,7 @@ class LogWriter:
 
     def close(self) -> None:
         """Write what is queued, close the log, end the thread. Idempotent."""
+        self._closing.set()
         self._queue.put(None)
         self._thread.join()
 
@@ -128,14 +135,33 @@ class LogWriter:
             records = [record for _, records in writes for record in records]
             if records:
                 self._began = began = time.perf_counter()
-                self._log.write(self._log.encode(records))
+                try:
+                    self._log.write(self._log.encode(records))
+                except DiskFull as error:
+                    if not self._wait_for_space(error):
+                        return False
                 self._began = float("inf")
                 self._times.append(time.perf_counter() - began)
                 self._written += len(records)
             self._call(self._on_durable, writes[-1][0])
             self._request_compaction()
-            self._maintain_segments()
+            try:
+                self._maintain_segments()
+            except DiskFull as error:
+                return self._wait_for_space(error) and go_on
         return go_on
+
+    def _wait_for_space(self, error: DiskFull) -> bool:
+        """Retry a stalled write until it succeeds. Returns False if the writer closes first."""
+        if self._on_full is not None:
+            self._call(self._on_full, error)
+        while self._log.stalled and self.backlog <= STALLED_RECORDS_MAX:
+            if self._closing.wait(RETRY_FULL_S):
+                return False
+            with contextlib.suppress(DiskFull):
+                self._log.resume()
+                return True
+        raise error
 
     def _request_compaction(self) -> None:
         """Request compaction when the oldest segment changes, then once per second."""

@@ -80,6 +80,11 @@ class Segments:
             self._segment = wal.Segment(*wal.decode_header(number, sector))
         return self._segment
 
+    def allocate(self, number: int, payload: int) -> None:
+        """Create the file that `roll` needs. A failure leaves the log as it was."""
+        with self._making:
+            self._made = (number, self._make(number, wal.size_for(payload)))
+
     def _make(self, number: int, least: int) -> int:
         """Create the segment's file unless it was preallocated, and return its size."""
         made, self._made = self._made, None
@@ -87,6 +92,10 @@ class Segments:
             if made[1] >= least:
                 return made[1]
             self._disk.remove(segment_name(number))
+        return self._create(number, least)
+
+    def _create(self, number: int, least: int = 0) -> int:
+        """Create a segment's file, a small one if space is short, and return its size."""
         size = max(least, self._size(number))
         try:
             self._disk.create(segment_name(number), size)
@@ -110,13 +119,12 @@ class Segments:
                 return  # a write was quicker
             number = segment.header.number + 1
             try:
-                self._disk.create(segment_name(number), self._size(number))
+                self._made = (number, self._create(number))
             except OSError as error:
                 failure = disk_error("making a segment of the log", error)
                 if isinstance(failure, DiskFull):
                     failure.room = segment.header.size - wal.position(segment.offset)
                 raise failure from error
-            self._made = (number, self._size(number))
 
     def sync(self, number: int) -> None:
         """Sync a segment. ENOSPC here means written data was lost, so it is reported as EIO."""

@@ -250,6 +250,7 @@ class SnapshotTasks:
         if save in self._pulled:
             self._pulled.remove(save)
         self._run(lambda: self._abandon(save), _ignore)
+        error.snapshot_bytes = save.size
         self._receiver.on_full(error)
 
     def _append(self, save: _Save, block: bytes) -> None:

@@ -107,6 +107,12 @@ class SnapshotStore:
         if sync:
             self._disk.sync(name)
 
+    def probe(self, size: int) -> None:
+        """Raise OSError unless a file of this size fits."""
+        name = f"probe{_UNFINISHED}"
+        self._disk.create(name, size)
+        self._disk.remove(name)
+
     def abandon(self, name: str) -> None:
         """Delete a temporary file if it exists."""
         with contextlib.suppress(FileNotFoundError):

@@ -20,6 +20,9 @@ G = TypeVar("G")
 ReadKey = tuple[GroupId, int, bytes]
 Response = tuple[NodeId, Message]
 
+HELD_TURNS_MAX = 16_384
+"""While the disk stalls, older responses are dropped, as the network might drop them."""
+
 
 class Turn(Generic[G]):
     """Batches the writes and heartbeats of all groups (of type `G`).
@@ -48,7 +51,7 @@ class Turn(Generic[G]):
         self.touched: list[G] = []
         self.writing: list[G] = []
         self.promotable: Callable[[GroupId, NodeId], bool] = lambda _, node: node in self.configured
-        self.held: deque[tuple[WriteNumber, list[Response]]] = deque()
+        self.held: deque[tuple[WriteNumber, list[Response]]] = deque(maxlen=HELD_TURNS_MAX)
         self.written: WriteNumber = 0
         self.durable: WriteNumber = 0
         self.windows: dict[NodeId, Window] = {}

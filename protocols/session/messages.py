@@ -30,6 +30,7 @@ class Located(Result, frozen=True, tag=1):
     partitions: int = 0
     supported: tuple[tuple[str, int], ...] = ()
     """The newest versions this node can run. Empty means 1 for all."""
+    disk_full: bool = False
 
 
 class OpenSession(Operation, frozen=True, tag=2):

@@ -6,7 +6,7 @@ checks again when the entry is applied.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
@@ -69,6 +69,7 @@ class SessionPlugin(Checking):
     def __init__(self) -> None:
         super().__init__()
         self.supported: Versions = ()
+        self.disk_full: Callable[[], bool] = lambda: False
         self._led_at = -1.0
         self._led_here: tuple[tuple[int, int, int], ...] = ()
 
@@ -243,6 +244,7 @@ class SessionPlugin(Checking):
             members=tuple(port.members()),
             settled=cluster != 0,
             supported=self.supported,
+            disk_full=self.disk_full(),
             led=self._led(),
             partitions=self._partitions(),
         )

@@ -113,6 +113,7 @@ def test_full_disks_do_not_hand_each_other_the_leadership_for_ever(
     monkeypatch.setattr(sim.cluster, "on_full", lambda node: None)
     for node in sim.nodes.values():
         error: Any = disk_error("writing", OSError(errno.ENOSPC, "No space left on device"))
+        error.snapshot_bytes, node.storage.snapshot_disk.room = 1, 0
         node.on_full(error)
     before = sim.until_led().engine
     assert before is not None

@@ -20,7 +20,6 @@ from typing import NamedTuple, TypeAlias
 from ....clients.errors import CoterieError
 from ....nodes.local.cluster import NodeNotRunning
 from ....nodes.server.main import EXIT_DATA
-from ....nodes.server.process import EXIT_DISK
 from .client_pool import ClientPool
 from .cluster import RUNNER, ChaosCluster
 from .log import now
@@ -307,7 +306,7 @@ def _await_replicated(cluster: ChaosCluster, without: int) -> None:
 
 
 def full(testbed: Testbed, source: random.Random) -> Iterator[float]:
-    """Fill one node's disk. The node may exit, and is restarted afterwards."""
+    """Fill one node's disk. The node must keep running."""
     index = testbed.take(source)
     if index is None:
         return
@@ -319,11 +318,8 @@ def full(testbed: Testbed, source: random.Random) -> Iterator[float]:
         testbed.cluster.drain(index)
         noticed = testbed.cluster.count_in_log(index, FULL) > before
         if not testbed.cluster.running(index):
-            if testbed.cluster.exit_code(index) != EXIT_DISK:
-                raise Broken(f"on a full disk: {testbed.cluster.log_tail(index)}")
-            noticed = True
+            raise Broken(f"on a full disk: {testbed.cluster.log_tail(index)}")
         testbed.events["full disk noticed" if noticed else "full disk not met"] += 1
-        testbed.restart(index)
     finally:
         testbed.release(index)
 

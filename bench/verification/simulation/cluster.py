@@ -1,7 +1,7 @@
 """The simulated nodes and their supervisor, which does what a node's error message advises.
 
 A stopped node is restarted. A node that rejects its disk gets an empty one; that is a violation
-unless a fault damaged the disk. A full disk is cleared and its node restarted.
+unless a fault damaged the disk. A full disk is cleared after a while.
 """
 
 from __future__ import annotations
@@ -135,15 +135,8 @@ class Cluster:
         self.restart(node)
 
     def on_full(self, node: SimulatedNode) -> None:
-        """Free space after a while, then restart the node."""
-        life = node.life
-
-        def make_room() -> None:
-            self._clear(node)
-            if node.life == life and node.up:
-                node.leave()
-
-        self.scheduler.at(self.scheduler.now + self.random.random() * FULL_MAX_S, make_room)
+        """Free space after a while."""
+        self.scheduler.at(self.scheduler.now + self.random.random() * FULL_MAX_S, self._clear, node)
 
     def _clear(self, node: SimulatedNode) -> None:
         for disk in node.storage.disks:
@@ -158,7 +151,7 @@ class Cluster:
             node.fail_in = ""
             node.clock.heal(self.scheduler.now)
             node.resume()
-            if node.up and (storage.suspect or node.disk_full is not None):
+            if node.up and storage.suspect:
                 node.crash()
             if node.up:
                 node.run_at(node.clock.rate)

@@ -146,9 +146,13 @@ class SimulatedDisk:
         self._calls.append(("remove", file, name))
 
     def release_reserve(self) -> None:
-        """Free the space reserved for a full disk. Works once."""
+        """Free the space reserved for a full disk."""
         if self.room is not None:
             self.room, self._reserve = self.room + self._reserve, 0
+
+    def restore_reserve(self) -> None:
+        self._take_room(RESERVE_BYTES - self._reserve)
+        self._reserve = RESERVE_BYTES
 
     def _take_room(self, size: int) -> None:
         if self.room is not None:

@@ -22,8 +22,8 @@ from ....nodes.server.receiver import report_foreign
 from ....nodes.server.sender import by_topic
 from ....nodes.storage.disk import DiskError, DiskFull
 from ....nodes.storage.maintenance import DiskMaintenance
+from ....nodes.storage.space import SpaceMonitor
 from ....nodes.storage.wal import CorruptLog
-from ....protocols.errors import Code
 from ....protocols.plugin import CONTROL, Failure, Request
 from ....protocols.raft.settings import Settings
 from ....protocols.records import GroupId, GroupState, Identity, Member, Record, StateRecord
@@ -176,6 +176,15 @@ class SimulatedNode:
         storage.mark_verified()
         self.engine = engine
         self._health, self._health_due = HealthMonitor(engine.log), 0.0
+        self._space = SpaceMonitor(
+            storage.disk,
+            storage.log,
+            storage.snapshots,
+            execute=storage.execute,
+            call_later=storage.call_later,
+            on_change=self._on_space_changed,
+            on_failed=self.on_disk_error,
+        )
         self._maintenance = DiskMaintenance(
             storage.snapshots,
             storage.log,
@@ -282,11 +291,12 @@ class SimulatedNode:
         self._maintenance.on_long(groups)
 
     def on_full(self, error: DiskFull) -> None:
-        """Release the reserve, which suffices to transfer leaderships and refuse requests."""
-        assert self.engine is not None
-        self.engine.refusing = self.disk_full = Failure(Code.DISK_FULL, str(error))
-        self.storage.disk.release_reserve()
+        self._space.on_full(error)
         self.host.on_full(self)
+
+    def _on_space_changed(self, failure: Failure | None) -> None:
+        assert self.engine is not None
+        self.engine.refusing = self.disk_full = failure
         self._schedule(self.scheduler.now)
 
     # Turns

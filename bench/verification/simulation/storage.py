@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from typing import Any, Protocol
 
-from ....nodes.storage.disk import DiskError, DiskFull, disk_error
+from ....nodes.storage.disk import RETRY_FULL_S, DiskError, DiskFull, disk_error
 from ....nodes.storage.log import Log
 from ....nodes.storage.log_writer import COMPACTION_RETRY_S
 from ....nodes.storage.snapshots import SnapshotStore
@@ -198,14 +198,47 @@ class Storage:
         writes, self._writes = self._writes, []
         self._writing = True
         records = self.in_flight = [record for write in writes for record in write[1]]
-        self.log.write(self.log.encode(records))
+        try:
+            self.log.write(self.log.encode(records))
+        except DiskFull as error:
+            self._wait_for_space(error, writes[-1][0])
+        else:
+            self._sync(writes[-1][0])
+
+    def _wait_for_space(self, error: DiskFull, number: int) -> None:
+        """Retry the stalled write, as `LogWriter` does."""
+
+        def retry() -> None:
+            assert self.log is not None
+            try:
+                self.log.resume()
+            except DiskFull as again:
+                self._wait_for_space(again, number)
+            except DiskError as failure:
+                self.node.on_disk_error(failure)
+            else:
+                self._sync(number)
+
+        self._writing = True
+        self.node.on_full(error)
+        self.call_later(RETRY_FULL_S, retry)
+
+    def call_later(self, seconds: float, callback: Callable[[], None]) -> None:
+        """Set a timer that ends with the process."""
+        life = self.node.life
+
+        def fire() -> None:
+            if life == self.node.life and self.log is not None:
+                callback()
+
+        self.scheduler.at(self.scheduler.now + seconds, fire)
+
+    def _sync(self, number: int) -> None:
         draw = self.random.random()
         seconds = self.sync_s * (0.5 + draw)
         if draw < 0.01 or self.scheduler.now < self.slow_until_s:
             seconds += self.random.random() * 0.5
-        self.scheduler.at(
-            self.scheduler.now + seconds, self._written, self.node.life, writes[-1][0]
-        )
+        self.scheduler.at(self.scheduler.now + seconds, self._written, self.node.life, number)
 
     def _written(self, life: int, number: int) -> None:
         if life != self.node.life or self.log is None:
@@ -218,6 +251,8 @@ class Storage:
             self._maintain_segments()
             if self._writes:
                 self._write()
+        except DiskFull as error:
+            self._wait_for_space(error, number)
         except DiskError as error:
             self.node.on_disk_error(error)
 

@@ -89,7 +89,7 @@ class ControlRetries:
             if heard_at <= limit:
                 text = nodes.silence(now - max(call.submitted_at, heard_at), limit)
             else:
-                text = (
+                text = nodes.disk_full(now) or (
                     f"no response for {now - call.submitted_at:.1f} s, though the leader "
                     f"({nodes.leader}) answers others; check that it runs plugin {call.plugin!r}"
                 )

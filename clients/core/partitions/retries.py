@@ -151,7 +151,7 @@ class PartitionRetries:
         if group.heard_at <= limit and not responsive:
             waited = now - max(call.submitted_at, group.heard_at)
             return nodes.silence(waited, limit, f"leader of partition {group.number}")
-        return (
+        return nodes.disk_full(now) or (
             f"no response for {now - call.submitted_at:.1f} s, though the leader of partition "
             f"{group.number} ({group.leader}) answers others; "
             f"check that it runs plugin {call.plugin!r}"

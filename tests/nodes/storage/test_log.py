@@ -489,27 +489,56 @@ def test_a_failed_write_is_told_once_and_nothing_is_written_after() -> None:
 
 
 class SmallDisk(MemoryDisk):
-    """Has room for one segment."""
+    """Has room for one segment, until `full` is cleared."""
+
+    full = True
 
     def create(self, name: str, size: int) -> None:
-        if self.files:
+        if self.files and self.full:
             raise OSError(errno.ENOSPC, "No space left on device")
         super().create(name, size)
 
 
-def test_a_full_disk_is_told_before_and_when_the_room_is_used_up() -> None:
+@pytest.mark.parametrize("freed", [False, True])
+def test_a_full_disk_is_reported_early_and_then_writes_wait(freed: bool) -> None:
     async def run() -> None:
         disk = SmallDisk()
         driver = Driver(disk)
         number = 0
-        while not driver.errors:
+        while not driver.log.stalled:
             number += 1
             driver.writer.submit(number, [entry(number)])
-            await driver.until(lambda: driver.durable[-1:] == [number] or driver.errors)  # noqa: B023
-        assert len(driver.full) == 1
+            await driver.until(lambda: driver.durable[-1:] == [number] or driver.log.stalled)  # noqa: B023
         assert 0 < driver.full[0].room <= 1024
-        assert [type(error) for error in driver.errors] == [DiskFull]
+        driver.writer.submit(number + 1, [entry(number + 1)])
+        disk.full = not freed
+        last = number + 1 if freed else number - 1
+        await driver.until(lambda: driver.durable[-1] == last)
         driver.writer.close()
-        assert indexes(make(disk.crash(lambda name, at: True)).open()) == list(range(1, number))
+        assert driver.writer.failed is None
+        assert indexes(make(disk.crash(lambda name, at: True)).open()) == list(range(1, last + 1))
 
     asyncio.run(run())
+
+
+@pytest.mark.parametrize("mode", ["fsync", "relaxed"])
+def test_a_stalled_write_resumes_but_a_failed_sync_does_not(mode: str) -> None:
+    resumed = set()
+    for at in range(1, 40):
+        memory = MemoryDisk()
+        disk = FailingDisk(memory, at, code=errno.ENOSPC, late=False)
+        log = make(disk, segment_bytes=1024, mode=mode)
+        try:
+            log.open()
+            for index in range(1, 12):
+                try:
+                    log.write(log.encode([entry(index, size=200), state(1)]))
+                except DiskError:
+                    if not log.stalled:
+                        raise
+                    resumed.add(disk.failed)
+                    log.resume()
+        except DiskError:
+            continue
+        assert indexes(make(memory.crash(lambda name, at: True)).open()) == list(range(1, 12))
+    assert resumed == {"create", "write"}
