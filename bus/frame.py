@@ -69,14 +69,11 @@ class Malformed(ValueError):
 
 
 class VersionMismatch(Malformed):
-    """A frame of another wire version. `advice` names both versions."""
+    """A frame of another wire version. `difference` names both versions."""
 
     def __init__(self, theirs: int) -> None:
-        self.advice = (
-            f"speaks wire version {theirs}, but this program speaks version {VERSION}; "
-            "upgrade the older side"
-        )
-        super().__init__("version", f"the sender {self.advice}")
+        self.difference = f"speaks wire version {theirs}, but this program speaks version {VERSION}"
+        super().__init__("version", f"the sender {self.difference}")
 
 
 class Header(NamedTuple):

@@ -225,7 +225,7 @@ class Core:
             )
         except Malformed as error:
             if isinstance(error, VersionMismatch):
-                self.nodes.mismatch = (now, f"{endpoint} {error.advice}")
+                self.nodes.mismatch = (now, f"{endpoint} {error.difference}")
             self.dropped += 1
             return
         self.nodes.answered_at[endpoint] = now

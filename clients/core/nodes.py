@@ -123,7 +123,7 @@ class Nodes:
     def silence(self, seconds: float, since: float, what: str = "leader") -> str:
         """Build the error text for a caller that waited `seconds` for `what`."""
         if self.mismatch is not None and self.mismatch[0] >= since:
-            return f"no {what} for {seconds:.1f} s; {self.mismatch[1]}"
+            return f"no {what} for {seconds:.1f} s; {self.mismatch[1]}; upgrade the older side"
         known = self.distinct()
         answering = [e for e in known if self.answered_at.get(e, since - 1.0) >= since]
         verb = "answers" if len(answering) == 1 else "answer"

@@ -11,7 +11,7 @@ import zmq
 
 from ...bus.bundle import unbundle
 from ...bus.codec import Answer, Codec, Vocabulary
-from ...bus.frame import PEER_FRAME_BYTES, Kind, Malformed
+from ...bus.frame import PEER_FRAME_BYTES, Kind, Malformed, VersionMismatch
 from ...bus.options import new_socket
 from ...protocols.placement.messages import (
     AddMember,
@@ -68,6 +68,8 @@ class NodeProbe:
         )
         self._client = random.SystemRandom().getrandbits(63) | 1
         self._sequence = 0
+        self.mismatches: dict[str, str] = {}
+        """The endpoints whose last response had another wire version, and the difference."""
 
     def __enter__(self) -> NodeProbe:
         return self
@@ -143,8 +145,11 @@ class NodeProbe:
         for frame in unbundle(part):
             try:
                 _, _, answer = self._codec.decode(frame, 0, (Kind.ANSWER,), first_contact=True)
-            except Malformed:
+            except Malformed as error:
+                if isinstance(error, VersionMismatch):
+                    self.mismatches[endpoint] = error.difference
                 continue
+            self.mismatches.pop(endpoint, None)
             assert isinstance(answer, Answer)
             for sequence, result in zip(answer.sequences, answer.results, strict=True):
                 if sequence == self._sequence:

@@ -14,7 +14,8 @@ import msgspec
 
 from ...protocols.plugin import Result
 from ...protocols.session.messages import Describe, Described, Locate
-from ..monitoring.reasons import Cause
+from ...protocols.versions import CLUSTER
+from ..monitoring.reasons import Cause, version_mismatch
 from .diagnosis import Diagnosis, Node, diagnose
 from .probe import NodeProbe, await_leader, located, members_known
 
@@ -108,6 +109,9 @@ class Observer:
             serving = await_leader(probe, [endpoint for _, endpoint, _ in nodes], deadline)
             leader = serving.node if serving is not None else ""
         diagnosis = diagnose(nodes, leader != "", self._baseline)
+        if mismatches := [version_mismatch(*item) for item in probe.mismatches.items()]:
+            others = diagnosis.problems if answering else ()
+            diagnosis = diagnosis._replace(problems=[*mismatches, *others])
         # Give lagging replicas a fixed goal: under load they never reach a moving one.
         if not self._baseline or all(p.code != Cause.BEHIND for p in diagnosis.problems):
             self._baseline = [node for node in nodes if node[2]]
@@ -164,6 +168,7 @@ def to_json(status: Status) -> dict[str, Any]:
         "quorum": status.quorum,
         "leader": status.leader,
         "ok": status.ok,
+        "cluster_version": _cluster_version(status),
         "failures_tolerated": status.diagnosis.tolerates,
         "problems": msgspec.to_builtins(status.diagnosis.problems),
         "nodes": nodes,
@@ -233,10 +238,31 @@ def summary(status: Status) -> str:
     diagnosis = status.diagnosis
     if status.ok:
         lines.append(tolerance(diagnosis))
+        lines.append(_version_line(status))
     for problem in diagnosis.problems:
         level = "error" if problem in diagnosis.errors else "warning"
         lines += [f"{level}: {problem.message}", f"  next: {problem.next_step}"]
     return "\n".join(lines)
+
+
+def _cluster_version(status: Status) -> int | None:
+    reports = [report["raft"] for _, _, report in status.nodes if report]
+    return max((report.get("cluster_version", 1) for report in reports), default=None)
+
+
+def _version_line(status: Status) -> str:
+    """The cluster version, and the nodes that each pending upgrade waits for."""
+    reports: dict[str, Any] = {
+        name: report["raft"] if report else {} for name, _, report in status.nodes
+    }
+    supported = {name: report.get("supported_versions", {}) for name, report in reports.items()}
+    newest = dict(sorted(pair for versions in supported.values() for pair in versions.items()))
+    parts = [f"{CLUSTER} {_cluster_version(status)}"]
+    for what, version in newest.items():
+        behind = [name for name, versions in supported.items() if versions.get(what, 1) < version]
+        if behind and all(r.get("versions", {}).get(what, 1) < version for r in reports.values()):
+            parts.append(f"{what} {version} waits for an upgrade of {', '.join(behind)}")
+    return "; ".join(parts)
 
 
 def tolerance(diagnosis: Diagnosis) -> str:

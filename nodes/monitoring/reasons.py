@@ -105,3 +105,7 @@ def foreign_cluster(node: str, ours: int, peer: str, theirs: int) -> Reason:
         f"{node} is in cluster {ours:016x}, but {peer} is in cluster {theirs:016x}",
         "delete nothing, find out which cluster holds your data and stop the other one",
     )
+
+
+def version_mismatch(who: str, difference: str) -> Reason:
+    return Reason(Cause.VERSION_MISMATCH, f"{who} {difference}", "upgrade the older side")

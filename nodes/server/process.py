@@ -33,7 +33,7 @@ from ..engine.engine import Effects, Engine
 from ..monitoring import logs
 from ..monitoring.counters import Counters
 from ..monitoring.health import HealthMonitor
-from ..monitoring.reasons import Reason, disk_full
+from ..monitoring.reasons import Reason, disk_full, version_mismatch
 from ..plugins import installed
 from ..ports import http_socket
 from ..storage.data_directory import open_storage
@@ -422,6 +422,8 @@ class NodeProcess:
 
     def _process_reasons(self) -> Iterator[Reason]:
         """The health problems that Raft's state does not show."""
+        if mismatch := self._receiver.version_mismatch():
+            yield version_mismatch(f"a peer of {self._node}", mismatch)
         if self._space.failure is not None:
             yield disk_full(self._node)
 

@@ -68,7 +68,7 @@ class Receiver:
                 )
             except Malformed as malformed:
                 if isinstance(malformed, VersionMismatch):
-                    self._mismatch = (monotonic_s() + MISMATCH_S, f"a peer {malformed.advice}")
+                    self._mismatch = (monotonic_s() + MISMATCH_S, malformed.difference)
                 self._drop(malformed.reason)
                 if malformed.reason == "cluster":
                     report_foreign(self._codec, engine, frame)

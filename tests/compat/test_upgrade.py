@@ -10,7 +10,7 @@ import pytest
 
 import coterie
 from coterie.nodes.admin.administration import Administration
-from coterie.nodes.admin.status import collect
+from coterie.nodes.admin.status import collect, summary
 from coterie.nodes.ports import find_free
 from coterie.protocols.versions import CLUSTER_VERSION
 
@@ -162,6 +162,9 @@ def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(old, source
             until(compared, f"digest comparisons with node{n}", 120)
             expected = {1 if n < 2 else CLUSTER_VERSION}
             until(lambda e=expected: nodes.cluster_versions() == e, f"cluster version {expected}")
+            if n == 1:
+                line = f"cluster version {CLUSTER_VERSION} waits for an upgrade of node2"
+                until(lambda line=line: line in summary(collect(nodes.endpoints)), line)
         assert all(int(finish(load)) > 0 for load in loads)
         old.application("check", nodes.endpoints)
         nodes.check()
@@ -266,3 +269,17 @@ def test_a_second_cluster_beside_a_released_node_is_logged_and_not_backed_up(old
         refused = save()
         assert refused.returncode == 1 and "different clusters" in refused.stderr
         assert not (tmp_path / "backup").exists()
+
+
+def test_another_wire_version_is_named_to_clients_and_peers(tmp_path):
+    today, future = Installation(tmp_path / "today"), Installation(tmp_path / "future")
+    future.customize("import coterie.bus.frame; coterie.bus.frame.VERSION = 9")
+    both = "speaks wire version 9, but this program speaks version 1"
+    with contextlib.closing(Nodes(tmp_path, 2)) as nodes:
+        nodes.start(0, today)
+        nodes.start(1, future)
+        ours, theirs = nodes.endpoints
+        until(lambda: f"a peer of node0 {both}" in summary(collect([ours])), "the peer's report")
+        until(lambda: f"{theirs} {both}" in summary(collect([theirs])), "the report of status")
+        with coterie.Client(theirs, timeout=2) as c, pytest.raises(coterie.Unavailable, match=both):
+            c.cache("c").get("k")

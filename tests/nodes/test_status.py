@@ -56,7 +56,10 @@ def test_status_row() -> None:
 def test_a_silent_node_is_shown_as_silent() -> None:
     status = Status([("a", "tcp://a:7001", None), node("b", role="leader")], "b", True)
     assert rows(status)[0][:4] == ["a", "tcp://a:7001", "silent", "-"]
-    assert summary(status) == "b leads; 1 of 2 nodes answer\ntolerates 0 more node failures"
+    assert (
+        summary(status)
+        == "b leads; 1 of 2 nodes answer\ntolerates 0 more node failures\ncluster version 1"
+    )
     lost = status._replace(leader="", quorum=False)
     assert summary(lost).startswith("no quorum: 1 of 2 nodes answer")
 
@@ -70,7 +73,7 @@ def test_errors_fail_the_status_and_warnings_do_not() -> None:
 
 def test_the_table_of_a_pipe_is_plain_and_aligned() -> None:
     status = Status([node("a", role="leader"), ("b", "tcp://b:7001", None)], "a", True)
-    header, first, second, empty, last, _ = to_text(status).splitlines()
+    header, first, second, empty, last, _, _ = to_text(status).splitlines()
     assert header.index("ROLE") == first.index("leader") == second.index("silent")
     assert (empty, last) == ("", "a leads; 1 of 2 nodes answer")
     assert "\x1b" not in to_text(status)

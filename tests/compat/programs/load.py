@@ -20,6 +20,7 @@ with coterie.Client(endpoints, timeout=30, session_ttl=60) as c, c.lock(f"held/{
             token = grant.token
         assert not c.lock(f"held/{name}").acquire(blocking=False)
         cache[str(rounds)] = b"%d" % rounds
+        cache.set_many({f"all partitions {rounds % 9} {n}": b"" for n in range(12)})
         queue.put_many([b"%d" % (2 * rounds), b"%d" % (2 * rounds + 1)])
         with queue.get(timeout=60) as message:
             assert int(message.body) == rounds
