@@ -30,8 +30,8 @@ class LogPort(Port, Protocol):
         """A proposal of a plugin was applied."""
         ...
 
-    def changed(self, group: GroupId) -> None:
-        """The group applied entries or replaced its replica."""
+    def changed(self, group: GroupId, plugin: str | None = None) -> None:
+        """The group's state changed: by a command of `plugin`, or else in any way."""
         ...
 
     def readable(self, plugin: str, group: GroupId, token: Any) -> None:

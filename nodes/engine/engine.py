@@ -43,7 +43,7 @@ from ...protocols.plugin import (
     WriteNumber,
 )
 from ...protocols.records import Identity, Member, Record, Snapshot
-from ...protocols.replica import Replica
+from ...protocols.replica import SESSIONS, Replica
 from .scheduler import FOREVER, Scheduler
 from .version_gate import VersionGate, select
 
@@ -111,7 +111,7 @@ class Engine:
         }
         self._routes: OrderedDict[ClientId, Any] = OrderedDict()
         self._write_number = 0
-        self._effects = _no_effects()
+        self._effects = Effects()
         self._scheduler = Scheduler(self._others)
         self._wanted_at = 0.0
         self._seed = seed
@@ -155,7 +155,7 @@ class Engine:
             or self.log.recorded_incarnation(sender) not in (None, 0, incarnation)
         )
         if receiver is not self.log:
-            self._scheduler.called(receiver)
+            self._scheduler.wake(plugin)
         for message in messages:
             if stranger and not isinstance(message, self._introductions):
                 self._drop("stranger")
@@ -190,7 +190,7 @@ class Engine:
             self.ask(select(request, [n for n in range(len(request.operations)) if n not in gated]))
             return
         else:
-            self._scheduler.called(plugin)
+            self._scheduler.wake(request.plugin)
             plugin.on_request(request)
             return
         self._effects.answers.append((request, [failure] * len(request.operations)))
@@ -220,9 +220,8 @@ class Engine:
 
     def called(self, name: str) -> Plugin:
         """Return the named plugin and schedule it for the end of the turn."""
-        plugin = self._plugins[name]
-        self._scheduler.called(plugin)
-        return plugin
+        self._scheduler.wake(name)
+        return self._plugins[name]
 
     def end(self) -> Effects:
         """End the turn: run due deadlines, flush the plugins and return the effects."""
@@ -240,7 +239,7 @@ class Engine:
         self._wanted_at = self._scheduler.deadline()
         if own is not None and own < self._wanted_at:
             self._wanted_at = own
-        effects, self._effects = self._effects, _no_effects()
+        effects, self._effects = self._effects, Effects()
         return effects
 
     def deadline(self) -> float | None:
@@ -364,8 +363,12 @@ class EnginePort:
     def applied(self, plugin: str, group: GroupId, token: Any, results: Sequence[Result]) -> None:
         self._engine.called(plugin).on_applied(group, token, results)
 
-    def changed(self, group: GroupId) -> None:
-        self._engine._scheduler.changed(group)
+    def changed(self, group: GroupId, plugin: str | None = None) -> None:
+        # The end of a session releases what it held in every other state machine.
+        if plugin is None or plugin == SESSIONS:
+            self._engine._scheduler.wake_all()
+        else:
+            self._engine._scheduler.wake(plugin)
 
     def readable(self, plugin: str, group: GroupId, token: Any) -> None:
         self._engine.called(plugin).on_read(group, token)
@@ -417,18 +420,3 @@ def machines_of(plugins: Sequence[Plugin], group: GroupId) -> dict[str, StateMac
         if machine is not None:
             machines[plugin.name] = machine
     return machines
-
-
-def _no_effects() -> Effects:
-    return Effects(
-        records=[],
-        messages={},
-        answers=[],
-        hints={},
-        published=[],
-        led=[],
-        introduced=[],
-        notes=[],
-        disk_tasks=[],
-        store_tasks=[],
-    )

@@ -7,9 +7,7 @@ bodies are small, every wait is bounded, and a disconnect cancels the request.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
-import resource
 import socket
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -50,7 +48,6 @@ ACCEPTED = 64
 """Connections accepted per loop iteration, so that a flood does not stall the node."""
 
 UNGUARDED = ("health", "live")
-DESCRIPTORS = 8_192
 
 HEADERS = {
     "Content-Type": "application/json",
@@ -123,7 +120,6 @@ class Gateway:
         self._listener: Listener | None = None
 
     async def start(self, listening: socket.socket) -> None:
-        _allow_descriptors()
         loop = asyncio.get_running_loop()
         self._listener = Listener(self._handle, self._failed, loop, CONNECTIONS_MAX)
         self._server = await loop.create_server(self._listener, sock=listening, backlog=ACCEPTED)
@@ -272,12 +268,3 @@ async def _deliver(
             request.transport.abort()
     finally:
         confirm(written)
-
-
-def _allow_descriptors() -> None:
-    """Raise the soft limit on file descriptors, within the hard limit."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = DESCRIPTORS if hard == resource.RLIM_INFINITY else min(DESCRIPTORS, hard)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        with contextlib.suppress(ValueError, OSError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))

@@ -12,6 +12,7 @@ import contextlib
 import json
 import os
 import signal
+import socket
 import sys
 from collections import Counter
 from collections.abc import Iterator
@@ -43,7 +44,7 @@ from ..storage.log_writer import LogWriter
 from ..storage.maintenance import DiskMaintenance
 from ..storage.space import SpaceMonitor
 from ..stores.dispatcher import Store, StoreDispatcher
-from ..system import monotonic_s, processor_s, resident_bytes
+from ..system import monotonic_s, processor_s, raise_descriptor_limit, resident_bytes
 from .gc_policy import Collector
 from .peers import PeerLinks
 from .receiver import Receiver
@@ -62,6 +63,9 @@ BACKLOG_RECORDS = 16_384
 DISK_IS_SLOW = Failure(Code.BUSY, "the leader's disk cannot keep up; retry later")
 
 SWITCH_S = 0.0005
+
+TIMER_S = 0.001
+"""The resolution of the loop's timers."""
 
 
 class NodeProcess:
@@ -205,6 +209,7 @@ class NodeProcess:
         # The log thread must not wait the default 5 ms for the GIL after a sync: that costs a third
         # of the throughput at 128 clients.
         sys.setswitchinterval(SWITCH_S)
+        raise_descriptor_limit()
         collector = Collector(loop)
         collector.begin()
         try:
@@ -219,7 +224,7 @@ class NodeProcess:
                 insecure=self.configuration.insecure,
             )
             self._changes.begin()
-            if self._http is None:
+            if self._http is None or not await self._http_is_needed(self._http):
                 return await self._stopped
             # Imported in a thread so that Raft starts at once; HTTP connections queue meanwhile.
             gateway = await asyncio.to_thread(import_module, "..gateway.server", __package__)
@@ -230,6 +235,18 @@ class NodeProcess:
             collector.end()
             await self._storing.close()
             self.close()
+
+    async def _http_is_needed(self, listening: socket.socket) -> bool:
+        """A node of a local cluster waits for its first HTTP connection, because the gateway's
+        imports are over a third of its start-up. Others load it at once: their package may be
+        upgraded on disk while they run."""
+        if self.configuration.parent_pipe is not None:
+            wake = asyncio.Event()
+            self._stopped.add_done_callback(lambda _: wake.set())
+            self._loop.add_reader(listening.fileno(), wake.set)
+            await wake.wait()
+            self._loop.remove_reader(listening.fileno())
+        return not self._stopped.done()
 
     def close(self) -> None:
         """Stop the log's thread after its last write, close the sockets and the directory."""
@@ -301,19 +318,26 @@ class NodeProcess:
             at = min(at or resume, resume)
         if self._leaving_until is not None:
             at = min(at or self._leaving_until, self._leaving_until, now + 0.01)
-        if at is None or at == self._timer_at:
+        if at is None:
             return
-        # Keep an earlier timer: an idle turn is cheaper than re-arming.
-        if at > self._timer_at and self._timer_at > now:
+        if at <= now:
+            self._schedule()
+            return
+        # Keep an earlier timer: most deadlines move again before it fires.
+        if at >= self._timer_at:
             return
         if self._timer is not None:
             self._timer.cancel()
         self._timer_at = at
-        self._timer = self._loop.call_later(max(0.0, at - now), self._on_timer)
+        # uvloop rounds to the nearest millisecond, and would spin through the rest of a wait.
+        self._timer = self._loop.call_later(max(TIMER_S, at - now), self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer_at = float("inf")
-        self._schedule()
+        if self._leaving_until is not None:
+            self._schedule()
+        else:
+            self._set_timer(monotonic_s())
 
     # Effects
 

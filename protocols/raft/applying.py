@@ -29,7 +29,6 @@ def apply_committed(group: Group, left: int, snapshots: Snapshots, digests: Dige
         replication.advance_commit(group)
     replica = group.replica
     if replica.applied < group.commit:
-        group.turn.port.changed(group.group)
         while left > 0 and replica.applied < group.commit:
             entry = group.log.get(replica.applied + 1)
             left -= _apply(group, entry, digests)
@@ -46,10 +45,17 @@ def apply_committed(group: Group, left: int, snapshots: Snapshots, digests: Dige
 def _apply(group: Group, entry: Entry, digests: Digests) -> int:
     """Apply one entry and return its cost: its number of operations plus one."""
     commands, tokens = group.proposed.pop(entry.index, _NOTHING)
+    port = group.turn.port
+    if entry.kind == COMMANDS:
+        commands = commands or group.replica.codec.decode(entry.payload)
+        for command in commands:
+            port.changed(group.group, command.plugin)
+    else:
+        port.changed(group.group)
     replies = group.replica.apply(entry, commands)
     if group.replica.number >= group.replica.digest_at:
         digests.begin(group)
-    hints, port, operations = group.replica.take_hints(), group.turn.port, 1
+    hints, operations = group.replica.take_hints(), 1
     for reply in replies:
         operations += len(reply)
     if tokens:

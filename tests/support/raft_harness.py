@@ -249,7 +249,7 @@ class Port:
         self.note(f"answers {token}: {len(results)} applied")
         self.applied_results[token] = results
 
-    def changed(self, group: int) -> None:
+    def changed(self, group: int, plugin: str | None = None) -> None:
         """Here every plugin is looked at in every turn."""
 
     def readable(self, plugin: str, group: int, token: Any) -> None:
