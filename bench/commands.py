@@ -2,6 +2,7 @@
 
 import click
 
+from .compare.command import compare
 from .workloads.cache import cache
 from .workloads.failover import failover
 from .workloads.http import http
@@ -11,6 +12,8 @@ from .workloads.recovery import recovery
 from .workloads.snapshot import snapshot
 
 
-@click.group(commands=[cache, failover, http, lock, queue, recovery, snapshot, transactions])
+@click.group(
+    commands=[cache, compare, failover, http, lock, queue, recovery, snapshot, transactions]
+)
 def bench() -> None:
     """Measure throughput, latency and recovery."""

@@ -1,0 +1,1 @@
+"""`coterie bench compare`: the same workloads on coterie and on other servers."""

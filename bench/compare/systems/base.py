@@ -1,0 +1,76 @@
+"""What a compared system provides, and the processes of its servers."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import subprocess
+import tempfile
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
+from pathlib import Path
+
+from ..workloads import WAIT_S
+
+HOST = "127.0.0.1"
+
+
+class System(ABC):
+    """Has a method per workload, plain or async, that takes the seconds and returns the figure.
+
+    Each method opens its own client, so that none runs in another system's turn. Closing `stack`
+    stops the servers and deletes their data.
+    """
+
+    durability: str
+    version = ""
+
+    def __init__(self, stack: ExitStack) -> None:
+        self.stack = stack
+        self._servers: list[tuple[subprocess.Popen[bytes], Path]] = []
+
+    @abstractmethod
+    async def start(self) -> None:
+        """Start the servers and store the data that workloads read."""
+
+    def spawn(self, command: str) -> None:
+        """Run a server in a temporary directory."""
+        directory = self.stack.enter_context(tempfile.TemporaryDirectory(prefix="coterie-compare-"))
+        log = Path(directory, "server.log")
+        with log.open("wb") as output:
+            process = subprocess.Popen(
+                command.split(),
+                cwd=directory,
+                env={"PATH": os.environ.get("PATH", os.defpath)},  # etcd reads settings from it
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+            )
+        self.stack.callback(process.wait)
+        self.stack.callback(process.kill)
+        self._servers.append((process, log))
+
+    async def wait_until_ready(self, attempt: Callable[[], Awaitable[object]]) -> None:
+        """Repeat `attempt` until it does not raise. Raises RuntimeError if a server exits."""
+        deadline = time.monotonic() + WAIT_S
+        while True:
+            try:
+                await attempt()
+                return
+            except Exception as error:
+                for process, log in self._servers:
+                    if process.poll() is not None:
+                        output = log.read_text(errors="replace")[-1000:].strip()
+                        raise RuntimeError(f"the server exited: {output}") from error
+                if time.monotonic() > deadline:
+                    raise RuntimeError(f"not ready after {WAIT_S:g} s: {error!r}") from error
+            await asyncio.sleep(0.05)
+
+
+def version_of(program: str) -> str:
+    run = subprocess.run([program, "--version"], capture_output=True, text=True, timeout=WAIT_S)
+    found = re.search(r"\d+\.\d+\.\d+", run.stdout)
+    return found[0] if found else "unknown"

@@ -1,0 +1,83 @@
+"""Three etcd members, through gRPC (aetcd) to the leader. Reads are linearizable."""
+
+from __future__ import annotations
+
+from functools import partial, partialmethod
+from itertools import cycle
+from typing import Any
+
+import aetcd  # type: ignore[import-untyped,unused-ignore]
+import aiohttp
+
+from ....nodes.ports import find_free
+from .. import workloads as w
+from .base import HOST, System, version_of
+
+TRANSACTION_MAX = 128
+
+
+class Etcd(System):
+    durability = "3 members, fsync on a majority before each response"
+
+    async def start(self) -> None:
+        self.version = version_of("etcd")
+        ports = find_free(6)
+        urls = [f"http://{HOST}:{port}" for port in ports]
+        members = ",".join(f"m{n}={url}" for n, url in enumerate(urls[3:]))
+        for n, (url, peer) in enumerate(zip(urls[:3], urls[3:], strict=True)):
+            self.spawn(
+                f"etcd --name m{n} --initial-cluster {members}"
+                f" --listen-client-urls {url} --advertise-client-urls {url}"
+                f" --listen-peer-urls {peer} --initial-advertise-peer-urls {peer}"
+            )
+        await self.wait_until_ready(partial(self._find_leader, ports[:3]))
+        async with self._client() as client:
+            puts = [client.transactions.put(key.encode(), w.VALUE) for key in w.KEYS]
+            for first in range(0, len(puts), TRANSACTION_MAX):
+                await client.transaction([], puts[first : first + TRANSACTION_MAX], [])
+
+    async def _find_leader(self, ports: list[int]) -> None:
+        async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(5)) as session:
+            for port in ports:
+                async with session.get(f"http://{HOST}:{port}/metrics") as response:
+                    if "\netcd_server_is_leader 1" in await response.text():
+                        self.port = port
+                        return
+        raise RuntimeError("no member is the leader")
+
+    def _client(self) -> Any:
+        return aetcd.Client(HOST, self.port, options={"grpc.enable_http_proxy": 0})
+
+    async def get(self, seconds: float, tasks: int = 1) -> float:
+        async with self._client() as client:
+            keys = cycle(w.zipf_keys())
+            return await w.task_rate([lambda: client.get(next(keys).encode())] * tasks, seconds)
+
+    async def get_many(self, seconds: float, tasks: int = 1) -> float:
+        async def once() -> None:
+            gets = [client.transactions.get(key.encode()) for key in next(batches)]
+            await client.transaction([], gets, [])
+
+        async with self._client() as client:
+            batches = cycle(w.zipf_batches())
+            return await w.task_rate([once] * tasks, seconds)
+
+    async def set(self, seconds: float) -> float:
+        async with self._client() as client:
+            keys = cycle(w.zipf_keys())
+            return await w.task_rate([lambda: client.put(next(keys).encode(), w.VALUE)], seconds)
+
+    async def lock(self, seconds: float, tasks: int = 1) -> float:
+        # aetcd's own lock takes a new lease for each acquire, which would be a third commit.
+        async def once(name: bytes) -> None:
+            steps = client.transactions
+            await client.transaction([steps.create(name) == 0], [steps.put(name, b"", lease)], [])
+            await client.delete(name)
+
+        async with self._client() as client:
+            lease = await client.lease(round(seconds + w.WAIT_S))
+            return await w.task_rate([partial(once, b"lock%d" % n) for n in range(tasks)], seconds)
+
+    get_tasks = partialmethod(get, tasks=w.TASKS)
+    get_many_tasks = partialmethod(get_many, tasks=w.TASKS)
+    lock_tasks = partialmethod(lock, tasks=w.LOCK_TASKS)

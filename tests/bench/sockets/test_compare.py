@@ -1,0 +1,84 @@
+"""`coterie bench compare`, against real servers."""
+
+import asyncio
+import contextlib
+import importlib.util
+import json
+import os
+import shutil
+import subprocess
+import sys
+
+import pytest
+from click.testing import CliRunner
+
+from coterie.bench.compare import command, report
+from coterie.bench.compare.workloads import WORKLOADS
+
+MISSING = [name for name in ("redis-server", "etcd", "nats-server") if not shutil.which(name)]
+MISSING += [name for name in ("hiredis", "aetcd", "nats") if not importlib.util.find_spec(name)]
+NEEDS_RIVALS = pytest.mark.skipif(bool(MISSING), reason=f"not installed: {MISSING}")
+
+
+@pytest.mark.slow
+@NEEDS_RIVALS
+def test_every_workload_runs_on_all_its_systems(tmp_path):
+    page = tmp_path / "report.html"
+    arguments = ["--seconds", "0.1", "--pairs", "1", "--json", "--report", page]
+    run = subprocess.run(
+        [sys.executable, "-m", "coterie", "bench", "compare", *arguments],
+        cwd="/",
+        env={**os.environ, "TMPDIR": str(tmp_path)},
+        capture_output=True,
+        text=True,
+        timeout=240,
+    )
+    assert run.returncode == 0 and "Traceback" not in run.stderr, run.stderr
+    found = json.loads(run.stdout)
+    for name, workload in WORKLOADS.items():
+        row = found["workloads"][name]
+        assert list(row["medians"]) == ["coterie", *workload.rivals]
+        assert row["ratios"] and f"] {name}: " in run.stderr
+        assert workload.title in page.read_text()
+    assert "appendfsync always" in found["systems"]["redis"]["durability"]
+    assert list(tmp_path.iterdir()) == [page]
+
+
+@pytest.mark.slow
+@NEEDS_RIVALS
+def test_a_server_that_exits_is_reported_with_its_output(tmp_path, monkeypatch):
+    (tmp_path / "redis-server").write_text("#!/bin/sh\necho out of memory\nexit 1\n")
+    (tmp_path / "redis-server").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with contextlib.ExitStack() as stack, pytest.raises(RuntimeError, match="out of memory"):
+        asyncio.run(command.load("redis")(stack).start())
+
+
+def test_ratios_are_medians_of_pairs(capsys):
+    row = report.summarize("get", {"coterie": [10, 20, 90], "redis": [100, 40, 300]})
+    assert (row.medians, row.ratios) == ({"coterie": 20, "redis": 100}, {"redis": 0.3})
+    systems = {name: {"version": "1", "durability": "fsync"} for name in row.runs}
+    result = report.Comparison("a machine", 1, 3, systems, {"etcd": "<why>"}, {"get": row})
+    report.show(result)
+    assert "100 (0.30)" in capsys.readouterr().out
+    assert '<rect width="33.3%"' in report.html(result) and "&lt;why&gt;" in report.html(result)
+
+
+def test_a_missing_rival_is_skipped(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    classes, skipped = command.select_systems(["lock_tasks"], ())
+    assert (list(classes), list(skipped)) == (["coterie", "bare"], ["redis", "etcd"])
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [
+        ("--rival etcd", "etcd is not on PATH"),
+        ("--rival nats --only get", "nats runs none of the selected workloads"),
+        ("--report missing/report.html", "cannot write in missing"),
+    ],
+)
+def test_bad_arguments_are_refused_before_anything_starts(arguments, text, tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    run = CliRunner().invoke(command.compare, arguments)
+    assert run.exit_code and text in run.output and "starting" not in run.output
