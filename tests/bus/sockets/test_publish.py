@@ -307,8 +307,10 @@ def test_strangers_are_not_heard_and_losses_are_counted() -> None:
 
 def test_a_client_hears_the_topics_it_wants() -> None:
     async def test() -> None:
-        async with founded(1) as (node,), listening(node, [b"a/"]) as listener:
+        async with founded(1) as (node,), listening(node, []) as listener:
             node.cry(b"a/1", "lost: nobody has subscribed yet")
+            await eventually(lambda: not node.cries, "the first publication")
+            listener.want([b"a/"])
             await eventually(lambda: heard(listener, node, b"a/1", "joined"), "its subscription")
             node.cry(b"b/1", "not wanted")
             await eventually(
