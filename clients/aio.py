@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ..protocols.plugin import Message, Operation, Query
-from .arguments import check_key
+from .arguments import Duration, check_key
 from .cache.cache import AsyncCache
 from .cache.requests import Consistency
 from .codecs import Codec
@@ -55,8 +55,8 @@ class AsyncClient:
         endpoints: str | Sequence[str] | None = None,
         *,
         name: str | None = None,
-        session_ttl: float = 10.0,
-        timeout: float = 5.0,
+        session_ttl: Duration = 10.0,
+        timeout: Duration = 5.0,
         keys: Any = None,
     ) -> None:
         self._driver = Driver(settings(endpoints, name, session_ttl, timeout, keys))
@@ -79,8 +79,8 @@ class AsyncClient:
         name: str,
         *,
         shared: bool = False,
-        timeout: float | None = None,
-        lock_delay: float = 0.0,
+        timeout: Duration | None = None,
+        lock_delay: Duration = 0.0,
     ) -> AsyncLock:
         """Return an exclusive or shared lock. See `Client.lock` for the arguments."""
         return AsyncLock(self._channel, name, shared, timeout, lock_delay)
@@ -116,11 +116,12 @@ class AsyncClient:
         """Return a semaphore that raises ValueError if released more often than acquired."""
         return AsyncSemaphore(self._channel, name, value, True)
 
-    def event(self, name: str) -> AsyncEvent:
-        """Return an event. It resets once every session that used it has ended."""
-        return AsyncEvent(self._channel, name)
+    def event(self, name: str, *, durable: bool = False) -> AsyncEvent:
+        """Return an event. It resets once every session that used it has ended, unless it was set
+        through a `durable` object: then it stays set until `clear`."""
+        return AsyncEvent(self._channel, name, durable)
 
-    def barrier(self, name: str, parties: int, *, timeout: float | None = None) -> AsyncBarrier:
+    def barrier(self, name: str, parties: int, *, timeout: Duration | None = None) -> AsyncBarrier:
         """Return a barrier for `parties` waiters. `timeout` is the default for `wait`."""
         return AsyncBarrier(self._channel, name, parties, timeout)
 
@@ -140,15 +141,16 @@ class AsyncClient:
         self,
         name: str,
         *,
-        visibility: float = 30.0,
+        visibility: Duration = 30.0,
         max_deliveries: int = 20,
         max_length: int | None = None,
         max_bytes: int | None = None,
         on_full: OnFull = "reject",
+        codec: Codec = None,
     ) -> AsyncQueue:
         """Return a durable queue. See `Client.queue` for the settings."""
         defaults = settings_of(visibility, max_deliveries, max_length, max_bytes, on_full)
-        return AsyncQueue(self._channel, name, defaults)
+        return AsyncQueue(self._channel, name, defaults, codec=codec)
 
     @on_loop()
     async def queues(self) -> list[dict[str, Any]]:

@@ -4,9 +4,14 @@ from __future__ import annotations
 
 import inspect
 import threading
+from datetime import timedelta
+from typing import TypeAlias
 
 from ..protocols.lock.plugin import name_is_good
 from .errors import BadName
+
+Duration: TypeAlias = float | timedelta
+"""Seconds, or a `timedelta`."""
 
 SECONDS_MAX = 366 * 86_400.0
 LEASE_MIN_S, LEASE_MAX_S = 0.001, 12 * 3_600.0
@@ -33,43 +38,54 @@ def check_key(key: str) -> None:
         raise BadName(f"{key!r} is not a valid key: it cannot be encoded as UTF-8") from None
 
 
-def check_timeout(blocking: bool, timeout: float) -> None:
-    """Validate arguments as `threading.Lock.acquire` does."""
-    if not blocking and timeout != -1:
+def to_seconds(duration: Duration) -> float:
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
+def check_timeout(blocking: bool, timeout: Duration) -> float:
+    """Validate arguments as `threading.Lock.acquire` does, and return the seconds."""
+    if timeout == -1:  # only the number means "no limit"
+        return -1
+    if not blocking:
         raise ValueError("can't specify a timeout for a non-blocking call")
-    if timeout > threading.TIMEOUT_MAX:
-        raise OverflowError("timeout value is too large")
-    if timeout != -1 and not timeout >= 0:
+    seconds = to_seconds(timeout)
+    if seconds > threading.TIMEOUT_MAX:
+        raise OverflowError(f"timeout value is too large; the limit is {threading.TIMEOUT_MAX} s")
+    if not seconds >= 0:
         raise ValueError("timeout value must be a non-negative number")
+    return seconds
 
 
-def timeout_limit(timeout: float | None) -> float:
+def timeout_limit(timeout: Duration | None) -> float:
     """Normalize a timeout: None becomes -1 (no limit) and a negative value becomes 0, as in
     `threading.Event.wait`. Raises OverflowError."""
-    if timeout is None:
-        return -1
-    check_timeout(True, max(timeout, 0.0))
-    return max(timeout, 0.0)
+    return -1 if timeout is None else check_timeout(True, max(to_seconds(timeout), 0.0))
 
 
-def check_seconds(what: str, seconds: float) -> None:
-    """Require a duration from 0 seconds to a year."""
+def check_seconds(what: str, duration: Duration) -> float:
+    """Require a duration from 0 seconds to a year, and return the seconds."""
+    seconds = to_seconds(duration)
     if not 0 <= seconds <= SECONDS_MAX:
-        raise ValueError(f"{what} must be a number of seconds from 0 to {SECONDS_MAX:g}")
+        limit = f"{SECONDS_MAX:.0f} (366 days)"
+        raise ValueError(f"{what} must be a number of seconds from 0 to {limit}, not {duration!r}")
+    return seconds
 
 
-def check_lease(what: str, seconds: float) -> None:
+def check_lease(what: str, duration: Duration) -> float:
+    seconds = to_seconds(duration)
     if not LEASE_MIN_S <= seconds <= LEASE_MAX_S:
-        raise ValueError(f"{what} must be from {LEASE_MIN_S:g} s to 12 hours, not {seconds!r}")
+        raise ValueError(f"{what} must be from {LEASE_MIN_S:g} s to 12 hours, not {duration!r}")
+    return seconds
 
 
-def wait_of(block: bool, timeout: float | None) -> float | None:
+def wait_of(block: bool, timeout: Duration | None) -> float | None:
     """Return how long `queue.Queue` would wait; None means no limit."""
     if not block:
         return 0.0
-    if timeout is not None and not timeout >= 0:
+    seconds = None if timeout is None else to_seconds(timeout)
+    if seconds is not None and not seconds >= 0:
         raise ValueError("'timeout' must be a non-negative number")
-    return timeout
+    return seconds
 
 
 def refuse_awaitable(result: object, whose: str) -> None:

@@ -30,18 +30,19 @@ class CustomCodec(Protocol):
 
 
 Codec: TypeAlias = Literal["json", "msgpack"] | CustomCodec | None
+Loads: TypeAlias = Callable[[bytes], Any]
 
 
 class Encoder:
-    """A codec with a size limit. `loads` is None when values are raw bytes."""
+    """A resolved codec. `dumps` is `encode` with a size limit; `loads` is None for raw bytes."""
 
-    def __init__(self, dumps: Callable[[Any], bytes], loads: Callable[[bytes], Any] | None) -> None:
-        self._dumps = dumps
+    def __init__(self, dumps: Callable[[Any], bytes], loads: Loads | None) -> None:
+        self.encode = dumps
         self.loads = loads
 
     def dumps(self, value: Any) -> bytes:
         """Encode a value. Raises `TooLarge` or the codec's own error."""
-        data = self._dumps(value)
+        data = self.encode(value)
         if len(data) > VALUE_BYTES_MAX:
             text = f"the value has {len(data)} bytes; the limit is {VALUE_BYTES_MAX}"
             raise TooLarge(f"{text}. Split it across several keys")

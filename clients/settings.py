@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from ..bus.loop_socket import has_port
+from .arguments import Duration, to_seconds
 
 DEFAULT_ENDPOINT = "tcp://127.0.0.1:7001"
 ENDPOINT = re.compile(r"(tcp://(\[[^\]]+\]|[^:\[\]\s]+):\d{1,5}|ipc://\S+)")
@@ -31,8 +32,8 @@ class Settings(msgspec.Struct, frozen=True):
 def settings(
     endpoints: str | Sequence[str] | None,
     name: str | None,
-    session_ttl: float,
-    timeout: float,
+    session_ttl: Duration,
+    timeout: Duration,
     keys: Any,
 ) -> Settings:
     """Check the arguments of a client. Raises ValueError, TypeError or NotImplementedError."""
@@ -40,6 +41,7 @@ def settings(
         raise NotImplementedError(
             "keys are not supported yet; leave keys out and use nodes on loopback addresses"
         )
+    session_ttl, timeout = to_seconds(session_ttl), to_seconds(timeout)
     if not TTL_MIN_S <= session_ttl <= TTL_MAX_S:
         raise ValueError(f"session_ttl must be from 1 second to 1 hour, not {session_ttl!r}")
     if not (timeout > 0 and math.isfinite(timeout)):

@@ -10,6 +10,7 @@ from types import TracebackType
 from typing import Any, TypeVar
 
 from .aio import AsyncClient
+from .arguments import Duration
 from .cache.cache import Cache
 from .cache.requests import Consistency
 from .codecs import Codec
@@ -52,8 +53,8 @@ class Client:
         endpoints: str | Sequence[str] | None = None,
         *,
         name: str | None = None,
-        session_ttl: float = 10.0,
-        timeout: float = 5.0,
+        session_ttl: Duration = 10.0,
+        timeout: Duration = 5.0,
         keys: Any = None,
     ) -> None:
         self._impl = AsyncClient(
@@ -86,8 +87,8 @@ class Client:
         name: str,
         *,
         shared: bool = False,
-        timeout: float | None = None,
-        lock_delay: float = 0.0,
+        timeout: Duration | None = None,
+        lock_delay: Duration = 0.0,
     ) -> Lock:
         """Return a cluster-wide lock, without acquiring it.
 
@@ -131,11 +132,12 @@ class Client:
         """Return a semaphore that raises ValueError if released more often than acquired."""
         return Semaphore(self._impl.bounded_semaphore(name, value))
 
-    def event(self, name: str) -> Event:
-        """Return an event. It resets once every session that used it has ended."""
-        return Event(self._impl.event(name))
+    def event(self, name: str, *, durable: bool = False) -> Event:
+        """Return an event. It resets once every session that used it has ended, unless it was set
+        through a `durable` object: then it stays set until `clear`."""
+        return Event(self._impl.event(name, durable=durable))
 
-    def barrier(self, name: str, parties: int, *, timeout: float | None = None) -> Barrier:
+    def barrier(self, name: str, parties: int, *, timeout: Duration | None = None) -> Barrier:
         """Return a barrier for `parties` waiters. `timeout` is the default for `wait`."""
         return Barrier(self._impl.barrier(name, parties, timeout=timeout))
 
@@ -180,11 +182,12 @@ class Client:
         self,
         name: str,
         *,
-        visibility: float = 30.0,
+        visibility: Duration = 30.0,
         max_deliveries: int = 20,
         max_length: int | None = None,
         max_bytes: int | None = None,
         on_full: OnFull = "reject",
+        codec: Codec = None,
     ) -> Queue:
         """Return a durable queue.
 
@@ -197,9 +200,10 @@ class Client:
             max_length: Limit on the number of ready and delayed messages.
             max_bytes: Limit on their total size.
             on_full: What a put does at a limit: "reject", "drop_oldest" or "block".
+            codec: Encodes bodies, as for `cache`. It belongs to this object and is not stored.
         """
         defaults = settings_of(visibility, max_deliveries, max_length, max_bytes, on_full)
-        return Queue(self._channel, name, defaults)
+        return Queue(self._channel, name, defaults, codec=codec)
 
     queues = blocking(AsyncClient.queues)
     _replicas = blocking(AsyncClient._replicas)

@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 from ...protocols.mesi import messages as mesi
 from ...protocols.mesi.eviction import Line, LruCache
 from ...protocols.plugin import Message
-from ..arguments import check_name
+from ..arguments import Duration, check_name
 from ..codecs import Codec, encoder_of
 from ..core.cache import PLUGIN, WriteRequest, near_read, node_read, node_read_many, partition_key
 from ..core.core import Call
@@ -106,12 +106,12 @@ class AsyncCache:
         found = {key: self.value_of(line, ABSENT) for key, line in lines.items()}
         return {key: value for key, value in found.items() if value is not ABSENT}
 
-    async def set(self, key: str, value: Any, *, ttl: float | None = None) -> int:
+    async def set(self, key: str, value: Any, *, ttl: Duration | None = None) -> int:
         """Store a value and return its version. It expires after `ttl` seconds, if given."""
         write = mesi.Set(self.name, key, self._encoder.dumps(value), ttl_us(ttl))
         return (await self._write(write, mesi.Written)).version
 
-    async def set_many(self, mapping: Mapping[str, Any], *, ttl: float | None = None) -> None:
+    async def set_many(self, mapping: Mapping[str, Any], *, ttl: Duration | None = None) -> None:
         """Store several values, not atomically.
 
         If some writes fail, the first error is raised with a note that names their keys.
@@ -121,7 +121,7 @@ class AsyncCache:
             [mesi.Set(self.name, key, dumps(value), ttl_us(ttl)) for key, value in mapping.items()]
         )
 
-    async def add(self, key: str, value: Any, *, ttl: float | None = None) -> bool:
+    async def add(self, key: str, value: Any, *, ttl: Duration | None = None) -> bool:
         """Store a value only if the key is absent. Return whether it was stored."""
         add = mesi.Add(self.name, key, self._encoder.dumps(value), ttl_us(ttl))
         return (await self._write(add, mesi.Written)).done
@@ -135,17 +135,19 @@ class AsyncCache:
         written = await self._write(cas, mesi.Written)
         return int(written.version) if written.done else None
 
-    async def incr(self, key: str, by: int = 1) -> int:
+    async def incr(self, key: str, by: int = 1, *, ttl: Duration | None = None) -> int:
         """Atomically add `by` to a decimal value and return the sum. An absent key counts as 0.
 
+        `ttl` applies only if the key has no expiry yet, so later increments do not extend it.
         Raises `CoterieError` if the value is not an integer, or TypeError if the codec does not
         encode integers as decimal text.
         """
         if self._encoder.loads is not None and self._encoder.dumps(7) != b"7":
             raise TypeError("incr needs a cache without a codec, or with codec='json'")
-        return (await self._write(mesi.Increment(self.name, key, by), mesi.Incremented)).value
+        increment = mesi.Increment(self.name, key, by, ttl_us=ttl_us(ttl))
+        return (await self._write(increment, mesi.Incremented)).value
 
-    async def touch(self, key: str, ttl: float | None) -> bool:
+    async def touch(self, key: str, ttl: Duration | None) -> bool:
         """Set a key's time to live; None removes it. Return False if the key is absent."""
         return (await self._write(mesi.Touch(self.name, key, ttl_us(ttl)), mesi.Written)).done
 
@@ -184,7 +186,7 @@ class AsyncCache:
     async def _states(self, key: str) -> tuple[dict[str, str], dict[str, Any]]:
         return await line_states(self._channel.driver, self.name, key)
 
-    def memoize(self, ttl: float | None = None) -> Callable[[F], F]:
+    def memoize(self, ttl: Duration | None = None) -> Callable[[F], F]:
         """Return a decorator that caches a function's results for `ttl` seconds.
 
         The decorated function must be awaited. Otherwise it works like `Cache.memoize`.
@@ -341,7 +343,7 @@ class AsyncCache:
         self.bring_near()
         return self._write_call(operation)
 
-    def set_of(self, key: str, value: Any, ttl: float | None) -> Call:
+    def set_of(self, key: str, value: Any, ttl: Duration | None) -> Call:
         """Low level: build the call for `set`."""
         return self.writing(mesi.Set(self.name, key, self._encoder.dumps(value), ttl_us(ttl)))
 
@@ -417,7 +419,7 @@ class Cache(MutableMapping[str, Any]):
     __hash__ = object.__hash__
     __eq__ = object.__eq__
 
-    def memoize(self, ttl: float | None = None) -> Callable[[F], F]:
+    def memoize(self, ttl: Duration | None = None) -> Callable[[F], F]:
         """Return a decorator that caches a function's results for `ttl` seconds.
 
         Results are keyed by the function's name and `coterie.key` of its arguments. Only one caller

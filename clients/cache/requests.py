@@ -8,6 +8,7 @@ from typing import Any, Literal, NamedTuple, TypeAlias
 
 from ...protocols.mesi import messages as mesi
 from ...protocols.plugin import Failure, Message
+from ..arguments import Duration, to_seconds
 from ..core.cache import PLUGIN
 from ..core.core import Call
 from ..errors import Indeterminate, Unavailable, error_of, expect
@@ -145,10 +146,11 @@ def all_written(keys: Iterable[str], results: Iterable[Any]) -> None:
         raise first
 
 
-def ttl_us(ttl: float | None) -> int:
+def ttl_us(ttl: Duration | None) -> int:
     """Convert a ttl to its wire form, where 0 means no expiry. Raises ValueError."""
     if ttl is None:
         return 0
+    ttl = to_seconds(ttl)
     if not 0 < ttl <= TTL_MAX_S:
         raise ValueError(
             f"ttl={ttl!r} must be positive and at most 10 years, or None for no expiry"

@@ -20,7 +20,7 @@ from ...protocols.coordination.messages import (
 )
 from ...protocols.errors import Code
 from ...protocols.plugin import Failure, Message
-from ..arguments import check_name, timeout_limit
+from ..arguments import Duration, check_name, timeout_limit
 from ..core.calls import RESPONSE_GRACE_S
 from ..core.core import Call
 from ..errors import BrokenBarrier, Indeterminate, expect, unexpected
@@ -37,7 +37,7 @@ class AsyncBarrier:
     A party that times out or loses its session breaks the barrier until `reset`.
     """
 
-    def __init__(self, channel: Channel, name: str, parties: int, timeout: float | None) -> None:
+    def __init__(self, channel: Channel, name: str, parties: int, timeout: Duration | None) -> None:
         check_name(name, "barrier")
         if parties < 1:
             raise ValueError("parties must be > 0")
@@ -60,7 +60,7 @@ class AsyncBarrier:
         return self._broken()
 
     @on_loop()
-    async def wait(self, timeout: float | None = None) -> int:
+    async def wait(self, timeout: Duration | None = None) -> int:
         """Wait for all parties and return a distinct index from 0 to `parties - 1`.
 
         Raises `BrokenBarrier` if the barrier breaks or `timeout` (by default the barrier's)

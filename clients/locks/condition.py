@@ -14,7 +14,7 @@ from typing import TypeVar
 from ...protocols.coordination.messages import Notified, NotifyCondition, WaitCondition
 from ...protocols.errors import Code
 from ...protocols.plugin import Failure
-from ..arguments import check_name, timeout_limit
+from ..arguments import Duration, check_name, timeout_limit, to_seconds
 from ..core.core import Call
 from ..errors import CoterieError, Timeout, expect
 from ..runtime.channel import Channel
@@ -37,7 +37,7 @@ class AsyncCondition:
         self._channel = channel
         self._lock = lock
 
-    async def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
+    async def acquire(self, blocking: bool = True, timeout: Duration = -1) -> bool:
         """Acquire the underlying lock. See `Lock.acquire`."""
         return await self._lock.acquire(blocking, timeout)
 
@@ -49,7 +49,7 @@ class AsyncCondition:
         """Return whether any client holds the underlying lock."""
         return await self._lock.locked()
 
-    async def wait(self, timeout: float | None = None) -> bool:
+    async def wait(self, timeout: Duration | None = None) -> bool:
         """Release the lock, wait for a notification, and reacquire the lock.
 
         Returns False if `timeout` seconds pass first. An expired session counts as a notification,
@@ -88,9 +88,9 @@ class AsyncCondition:
             raise
         return notified
 
-    async def wait_for(self, predicate: Callable[[], T], timeout: float | None = None) -> T:
+    async def wait_for(self, predicate: Callable[[], T], timeout: Duration | None = None) -> T:
         """Wait up to `timeout` seconds for `predicate()` to be true. Return its last value."""
-        until = None if timeout is None else time.monotonic() + timeout
+        until = None if timeout is None else time.monotonic() + to_seconds(timeout)
         result = predicate()
         while not result:
             left = None if until is None else until - time.monotonic()

@@ -16,7 +16,7 @@ from ...protocols.coordination.messages import (
 from ...protocols.coordination.plugin import VALUE_BYTES_MAX
 from ...protocols.errors import Code
 from ...protocols.plugin import Failure
-from ..arguments import check_name, timeout_limit
+from ..arguments import Duration, check_name, timeout_limit
 from ..core.core import Call
 from ..errors import CoterieError, Timeout, TooLarge, expect, result_of, unexpected
 from ..runtime.channel import Channel, on_loop
@@ -48,7 +48,7 @@ class AsyncElection:
         """The grant that each thread's or task's `with` received."""
 
     @on_loop(undo=lambda self, grant: self._undo_campaign(grant))
-    async def campaign(self, value: bytes = b"", timeout: float | None = None) -> Grant:
+    async def campaign(self, value: bytes = b"", timeout: Duration | None = None) -> Grant:
         """Wait in line to become leader and return the grant. Observers see `value`.
 
         Raises:
@@ -58,7 +58,7 @@ class AsyncElection:
         """
         return await self._campaign(value, timeout)
 
-    async def _campaign(self, value: bytes, timeout: float | None) -> Grant:
+    async def _campaign(self, value: bytes, timeout: Duration | None) -> Grant:
         if not isinstance(value, bytes):
             raise TypeError(f"an election's value must be bytes, not {value!r}")
         if len(value) > VALUE_BYTES_MAX:

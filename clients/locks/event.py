@@ -1,4 +1,4 @@
-"""Cluster-wide events. An event exists as long as a session that used it."""
+"""Cluster-wide events."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ...protocols.coordination.messages import (
     WaitEvent,
 )
 from ...protocols.plugin import Message
-from ..arguments import check_name, timeout_limit
+from ..arguments import Duration, check_name, timeout_limit
 from ..core.core import Call
 from ..errors import Timeout, expect
 from ..runtime.channel import Channel
@@ -21,10 +21,11 @@ from ..runtime.sync_api import blocking
 class AsyncEvent:
     """A cluster-wide `asyncio.Event`, from `AsyncClient.event`."""
 
-    def __init__(self, channel: Channel, name: str) -> None:
+    def __init__(self, channel: Channel, name: str, durable: bool = False) -> None:
         check_name(name, "event")
         self.name = name
         self._channel = channel
+        self._durable = bool(durable)
 
     async def is_set(self) -> bool:
         """Return whether the event is set."""
@@ -32,13 +33,13 @@ class AsyncEvent:
 
     async def set(self) -> None:
         """Set the event. All current waiters wake, even if it is cleared right away."""
-        await self._state(SetEvent(self.name))
+        await self._state(SetEvent(self.name, self._durable))
 
     async def clear(self) -> None:
         """Unset the event, so that later calls to `wait` block."""
         await self._state(ClearEvent(self.name))
 
-    async def wait(self, timeout: float | None = None) -> bool:
+    async def wait(self, timeout: Duration | None = None) -> bool:
         """Wait until the event is set. Return False if `timeout` seconds pass first."""
         limit = timeout_limit(timeout)
         if limit == 0:

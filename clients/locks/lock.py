@@ -28,7 +28,7 @@ from ...protocols.lock.messages import (
     Upgrade,
 )
 from ...protocols.plugin import Failure
-from ..arguments import check_name, check_timeout, timeout_limit
+from ..arguments import Duration, check_name, check_timeout, timeout_limit, to_seconds
 from ..core.records import Call
 from ..errors import CoterieError, Timeout, expect, unexpected
 from ..runtime.channel import Channel
@@ -52,12 +52,13 @@ class AsyncLock:
         channel: Channel,
         name: str,
         shared: bool = False,
-        timeout: float | None = None,
-        lock_delay: float = 0.0,
+        timeout: Duration | None = None,
+        lock_delay: Duration = 0.0,
     ) -> None:
         check_name(name)
         if timeout is not None:
-            check_timeout(True, timeout)
+            timeout = check_timeout(True, timeout)
+        lock_delay = to_seconds(lock_delay)
         if not 0 <= lock_delay <= LOCK_DELAY_MAX_S:
             raise ValueError(f"lock_delay must be from 0 seconds to 1 hour, not {lock_delay!r}")
         self.name = name
@@ -93,15 +94,13 @@ class AsyncLock:
         """Call `callback()` if the current grant is lost. See `Grant.on_lost`."""
         self._current().on_lost(callback)
 
-    async def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
+    async def acquire(self, blocking: bool = True, timeout: Duration = -1) -> bool:
         """Acquire the lock. Return False after `timeout` seconds, or at once if not `blocking`.
 
         A blocking call waits through cluster outages; a non-blocking one raises `Unavailable`.
         Raises `Busy` if the client or cluster has too many requests.
         """
-        if timeout != -1 or not blocking:
-            check_timeout(blocking, timeout)
-        return await self._acquire(blocking, timeout) is not None
+        return await self._acquire(blocking, check_timeout(blocking, timeout)) is not None
 
     async def release(self) -> None:
         """Release the lock. Raises RuntimeError if it is not held, or `LockLost` if it was lost.
@@ -120,7 +119,7 @@ class AsyncLock:
         if future is not None and type(result := await future) is not Released:
             raise released_error(grant, result)
 
-    async def upgrade(self, timeout: float | None = None) -> Grant:
+    async def upgrade(self, timeout: Duration | None = None) -> Grant:
         """Make the current shared grant exclusive, ahead of all waiters, and return it.
 
         Raises:

@@ -19,7 +19,7 @@ from ...protocols.coordination.messages import (
 )
 from ...protocols.errors import Code, definite
 from ...protocols.plugin import Failure
-from ..arguments import check_name, timeout_limit
+from ..arguments import Duration, check_name, timeout_limit
 from ..core.core import Call
 from ..core.records import Session
 from ..errors import CoterieError, LockLost, Timeout, expect, result_of, unexpected
@@ -59,7 +59,7 @@ class AsyncSemaphore:
         self._bounded = bounded
 
     @on_loop(undo=lambda self, acquired: self._undo_acquire(acquired))
-    async def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
+    async def acquire(self, blocking: bool = True, timeout: Duration | None = None) -> bool:
         """Acquire a permit. Return False after `timeout` seconds, or at once if not `blocking`.
 
         Raises `SettingsDiffer` if the semaphore exists with another value or kind.

@@ -30,7 +30,7 @@ from ...protocols.lock.messages import (
     GrantedAll,
 )
 from ...protocols.plugin import Failure
-from ..arguments import check_name, refuse_awaitable, timeout_limit
+from ..arguments import Duration, check_name, refuse_awaitable, timeout_limit
 from ..core.core import Call
 from ..core.records import Session
 from ..errors import CoterieError, Deadlock, LockLost, Timeout, result_of, unexpected
@@ -74,7 +74,9 @@ class AsyncTransaction:
         return self._number
 
     @on_loop()
-    async def lock(self, name: str, *, shared: bool = False, timeout: float | None = None) -> Grant:
+    async def lock(
+        self, name: str, *, shared: bool = False, timeout: Duration | None = None
+    ) -> Grant:
         """Acquire a lock until the transaction ends, upgrading it if it is already held shared.
 
         Raises:
@@ -104,7 +106,7 @@ class AsyncTransaction:
         raise self._error_for(result, name, limit)
 
     async def lock_all(
-        self, names: Iterable[str], *, shared: bool = False, timeout: float | None = None
+        self, names: Iterable[str], *, shared: bool = False, timeout: Duration | None = None
     ) -> list[Grant]:
         """Acquire all of the locks or none, and return their grants in order.
 
@@ -115,7 +117,7 @@ class AsyncTransaction:
 
     @on_loop()
     async def _lock_all(
-        self, wanted: list[str], shared: bool, timeout: float | None
+        self, wanted: list[str], shared: bool, timeout: Duration | None
     ) -> list[Grant]:
         for name in wanted:
             check_name(name)

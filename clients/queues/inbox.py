@@ -8,6 +8,7 @@ from typing import Any
 
 from ...protocols.errors import Code
 from ...protocols.plugin import Failure
+from ..codecs import Loads
 from ..core.queues.records import Lease, Receiver
 from ..errors import Empty, unexpected
 from ..runtime.channel import Channel
@@ -22,7 +23,10 @@ _thread = threading.local()
 class Inbox:
     """Turns leases into messages of `message_type`."""
 
-    def __init__(self, channel: Channel, message_type: type[BaseMessage]) -> None:
+    def __init__(
+        self, channel: Channel, message_type: type[BaseMessage], loads: Loads | None = None
+    ) -> None:
+        self._loads = loads
         self.channel = channel
         self._message_type = message_type
         self._caller = channel.caller if message_type is AsyncMessage else _thread_marker
@@ -50,7 +54,7 @@ class Inbox:
         try:
             caller = self._caller()
             for lease in leases:
-                message = self._message_type(self.channel, lease, unacked)
+                message = self._message_type(self.channel, lease, unacked, self._loads)
                 messages.append(message)
                 unacked[message] = caller
             while len(unacked) > UNACKED_MAX:

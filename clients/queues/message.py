@@ -8,7 +8,8 @@ from types import TracebackType
 from typing import Any
 
 from ...protocols.queue.messages import ACK, EXTEND, NACK, REJECTED, RELEASE, Settlement
-from ..arguments import check_lease, check_seconds
+from ..arguments import Duration, check_lease, check_seconds
+from ..codecs import Loads
 from ..core.queues.records import Lease, SettleRequest
 from ..core.records import Call
 from ..errors import Busy, CoterieError, StaleLease, result_of
@@ -26,18 +27,48 @@ INTERRUPTS = (KeyboardInterrupt, GeneratorExit)
 class BaseMessage:
     """The state of a message. Both APIs inherit it, which saves a wrapper object per message."""
 
-    __slots__ = ("_channel", "_lease", "_settled", "_unacked", "body", "deliveries", "id", "token")
+    __slots__ = (
+        "_body",
+        "_channel",
+        "_lease",
+        "_loads",
+        "_settled",
+        "_unacked",
+        "deliveries",
+        "id",
+        "token",
+    )
 
-    def __init__(self, channel: Channel, lease: Lease, unacked: dict[Any, object]) -> None:
+    def __init__(
+        self, channel: Channel, lease: Lease, unacked: dict[Any, object], loads: Loads | None = None
+    ) -> None:
         delivery = lease.delivery
         self._channel = channel
         self._lease = lease
         self._unacked = unacked
         self._settled = False
-        self.body: bytes = delivery.body
+        self._body: Any = delivery.body
+        self._loads = loads
         self.id: str = str(delivery.id)
         self.deliveries: int = delivery.deliveries
         self.token: int = delivery.token
+
+    @property
+    def body(self) -> Any:
+        """The payload. A codec decodes it on first access, so a malformed body raises in the
+        handler, where the message can still be settled."""
+        if (loads := self._loads) is not None:
+            self.body = loads(self.raw)
+        return self._body
+
+    @body.setter
+    def body(self, body: Any) -> None:
+        self._body, self._loads = body, None
+
+    @property
+    def raw(self) -> bytes:
+        """The payload as stored, without decoding."""
+        return self._lease.delivery.body
 
     @property
     def headers(self) -> dict[str, str]:
@@ -106,7 +137,6 @@ class AsyncMessage(BaseMessage):
     raises `StaleLease`. An interrupted settlement continues in the background.
 
     Attributes:
-        body (bytes): The payload.
         id (str): The id that `put` returned.
         deliveries (int): How often it has been delivered, including this time.
         token (int): Identifies this lease, and increases with each delivery.
@@ -122,9 +152,9 @@ class AsyncMessage(BaseMessage):
         """
         await self._settle(ACK)
 
-    async def nack(self, delay: float = 0.0) -> None:
+    async def nack(self, delay: Duration = 0.0) -> None:
         """Report a failed attempt. The message is redelivered after at least `delay` seconds."""
-        check_seconds("delay", delay)
+        delay = check_seconds("delay", delay)
         await self._settle(NACK, round(delay * 1e6))
 
     async def release(self) -> None:
@@ -139,9 +169,9 @@ class AsyncMessage(BaseMessage):
             raise ValueError(f"reason must be at most {REASON_BYTES_MAX} bytes")
         await self._settle(REJECTED, 0, reason)
 
-    async def extend(self, seconds: float) -> None:
+    async def extend(self, seconds: Duration) -> None:
         """Make the lease expire `seconds` from now (at most 12 hours)."""
-        check_lease("seconds", seconds)
+        seconds = check_lease("seconds", seconds)
         await self._settle(EXTEND, round(seconds * 1e6))
 
     async def __aenter__(self) -> AsyncMessage:
@@ -175,7 +205,6 @@ class Message(BaseMessage):
     raises `StaleLease`. An interrupted settlement continues in the background.
 
     Attributes:
-        body (bytes): The payload.
         id (str): The id that `put` returned.
         deliveries (int): How often it has been delivered, including this time.
         token (int): Identifies this lease, and increases with each delivery.

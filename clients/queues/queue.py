@@ -32,7 +32,8 @@ from ...protocols.queue.messages import (
     Settlement,
     Standing,
 )
-from ..arguments import check_name, wait_of
+from ..arguments import Duration, check_name, wait_of
+from ..codecs import Codec, encoder_of
 from ..core.core import Call
 from ..core.queues.records import (
     PLUGIN,
@@ -43,7 +44,7 @@ from ..core.queues.records import (
     Subscription,
     is_missing,
 )
-from ..errors import Full, expect, result_of, unexpected
+from ..errors import Full, TooLarge, expect, result_of, unexpected
 from ..runtime.channel import Channel, on_loop
 from ..runtime.clock import now
 from ..runtime.sync_api import blocking
@@ -65,6 +66,22 @@ def _parse_id(text: str) -> int:
         raise ValueError(f"{text!r} is not a message id") from None
 
 
+def _put_error(name: str, settings: QueueSettings | None, result: object) -> BaseException:
+    """Add the queue's limits to a refusal. Its own text is replicated state and omits them."""
+    if type(result) is not Failure or result.code not in (Code.FULL, Code.TOO_LARGE):
+        return unexpected(result)
+    text = result.text or "limit reached"
+    if settings is not None and (settings.max_length or settings.max_bytes):
+        length, size = settings.max_length or None, settings.max_bytes or None
+        text += f" (last known limits: max_length={length}, max_bytes={size})"
+    if result.code is Code.TOO_LARGE:
+        return TooLarge(f"the put is too large for the queue {name!r}: {text}")
+    return Full(
+        f"the queue {name!r} is full: {text}; "
+        "add consumers, or configure(max_length=…, on_full='block')"
+    )
+
+
 class AsyncQueue:
     """A durable, at-least-once queue, from `AsyncClient.queue`.
 
@@ -78,24 +95,28 @@ class AsyncQueue:
         name: str,
         defaults: QueueSettings,
         message_type: type[BaseMessage] = AsyncMessage,
+        codec: Codec = None,
     ) -> None:
         check_name(name, "queue")
         self.name = name
         self._channel = channel
         self._defaults = defaults
-        self._inbox = Inbox(channel, message_type)
+        encoder = encoder_of(codec)
+        self._encode = None if codec is None else encoder.encode
+        self._loads = encoder.loads
+        self._inbox = Inbox(channel, message_type, self._loads)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r}>"
 
     async def put(
         self,
-        body: bytes,
+        body: Any,
         block: bool = True,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
         *,
-        delay: float = 0.0,
-        ttl: float | None = None,
+        delay: Duration = 0.0,
+        ttl: Duration | None = None,
         priority: int = 0,
         dedup_id: str | None = None,
         group: str | None = None,
@@ -104,7 +125,7 @@ class AsyncQueue:
         """Enqueue a message and return its id once a majority of replicas has it on disk.
 
         Args:
-            body: The payload, at most 1 MiB.
+            body: Bytes, or a value for the queue's codec. At most 1 MiB when encoded.
             block: Wait for room if the queue is full and has `on_full="block"`.
             timeout: Seconds to wait for room; None waits indefinitely.
             delay: Seconds before the message can be received.
@@ -120,24 +141,30 @@ class AsyncQueue:
             Unavailable: The message was not enqueued.
             Indeterminate: The message may have been enqueued.
         """
+        if self._encode is not None:
+            body = self._encode(body)
         row = make_row(body, delay, ttl, priority, dedup_id, group, headers)
-        return str(self._ids(await self._put((row,), block, timeout, False))[0])
+        return str((await self._put((row,), block, timeout, False))[0])
 
-    async def put_nowait(self, /, body: bytes, **same: Unpack[PutOptions]) -> str:
+    async def put_nowait(self, /, body: Any, **same: Unpack[PutOptions]) -> str:
         """Enqueue a message without waiting for room. Takes the options of `put`."""
         same["block"] = False
         return await self.put(body, **same)
 
-    async def put_many(self, /, bodies: Iterable[bytes], **same: Unpack[PutOptions]) -> list[str]:
+    async def put_many(self, /, bodies: Iterable[Any], **same: Unpack[PutOptions]) -> list[str]:
         """Enqueue all of the messages or none, and return their ids.
 
         The options of `put` apply to each. Raises `TooLarge` above 10,000 messages or 4 MiB.
         """
         block, timeout = same.pop("block", True), same.pop("timeout", None)
-        result = await self._put(make_rows(bodies, dict(same)), block, timeout, True)
-        return [str(number) for number in self._ids(result)]
+        if self._encode is not None:
+            if isinstance(bodies, str | bytes | Mapping):
+                raise TypeError("put_many takes a list of bodies; use put for a single one")
+            bodies = map(self._encode, bodies)
+        ids = await self._put(make_rows(bodies, dict(same)), block, timeout, True)
+        return [str(number) for number in ids]
 
-    async def get(self, block: bool = True, timeout: float | None = None) -> AsyncMessage:
+    async def get(self, block: bool = True, timeout: Duration | None = None) -> AsyncMessage:
         """Lease and return the next message. Acknowledge it, or it will be redelivered.
 
         Raises `Empty` after `timeout` seconds, or at once if not `block`.
@@ -148,7 +175,7 @@ class AsyncQueue:
         """Lease and return the next message, or raise `Empty` if none is ready."""
         return await self.get(False)
 
-    async def get_many(self, n: int, timeout: float | None = None) -> list[AsyncMessage]:
+    async def get_many(self, n: int, timeout: Duration | None = None) -> list[AsyncMessage]:
         """Wait for a message, then return up to `n` (at most 1,000) that are ready.
 
         Raises `Empty` after `timeout` seconds.
@@ -313,7 +340,7 @@ class AsyncQueue:
             raise ValueError("n must be 1 or more")
         peek = Peek(self.name, min(count, PEEK_MAX), dead)
         found = await self._request(peek, Peeked, Peeked(()))
-        return [peeked(seen) for seen in found.messages]
+        return [peeked(seen, self._loads) for seen in found.messages]
 
     async def _request(self, request: Request, kind: type[Any], missing: Any = None) -> Any:
         """Return a result of type `kind`, or `missing` if the queue does not exist."""
@@ -322,9 +349,9 @@ class AsyncQueue:
             return missing
         return expect(result, kind)
 
-    def _put(
-        self, rows: tuple[Row, ...], block: bool, timeout: float | None, whole: bool
-    ) -> Awaitable[object]:
+    async def _put(
+        self, rows: tuple[Row, ...], block: bool, timeout: Duration | None, whole: bool
+    ) -> tuple[int, ...]:
         limit = wait_of(block, timeout)
         deadline = None if limit is None or not block else now() + limit
         request = PutRequest(
@@ -335,18 +362,10 @@ class AsyncQueue:
             deadline=deadline,
             whole=whole,
         )
-        return self._channel.request(request, True)
-
-    def _ids(self, result: object) -> tuple[int, ...]:
+        result = await self._channel.request(request, True)
         if type(result) is tuple:
             return result
-        if type(result) is Failure and result.code is Code.FULL:
-            raise Full(
-                self._channel.driver.disk_full
-                or f"the queue {self.name!r} is full: {result.text or 'limit reached'}; "
-                "add consumers, or configure(max_length=…, on_full='block')"
-            )
-        raise unexpected(result)
+        raise _put_error(self.name, request.queue.settings, result)
 
     def _receive(self, count: int, limit: float | None) -> Awaitable[list[AsyncMessage]]:
         receiver = Receiver(
@@ -376,8 +395,8 @@ class AsyncQueue:
     # For the HTTP gateway, which builds rows itself and keeps no message objects.
 
     async def _put_rows(self, rows: tuple[Row, ...]) -> list[str]:
-        result = await self._put(rows, False, None, len(rows) > 1)
-        return [str(number) for number in self._ids(result)]
+        ids = await self._put(rows, False, None, len(rows) > 1)
+        return [str(number) for number in ids]
 
     async def _settle(
         self, message: int, token: int, verb: int, argument_us: int, reason: str
@@ -394,9 +413,11 @@ class Queue:
     messages are handled, and ends when the client closes.
     """
 
-    def __init__(self, channel: Channel, name: str, defaults: QueueSettings) -> None:
+    def __init__(
+        self, channel: Channel, name: str, defaults: QueueSettings, codec: Codec = None
+    ) -> None:
         self.name = name
-        self._impl = AsyncQueue(channel, name, defaults, Message)
+        self._impl = AsyncQueue(channel, name, defaults, Message, codec)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r}>"
@@ -411,7 +432,7 @@ class Queue:
 
     # Spelled out because their return type differs from the async one.
 
-    def get(self, block: bool = True, timeout: float | None = None) -> Message:
+    def get(self, block: bool = True, timeout: Duration | None = None) -> Message:
         """Lease and return the next message. Acknowledge it, or it will be redelivered.
 
         Raises `Empty` after `timeout` seconds, or at once if not `block`.
@@ -422,7 +443,7 @@ class Queue:
         """Lease and return the next message, or raise `Empty` if none is ready."""
         return self.get(False)
 
-    def get_many(self, n: int, timeout: float | None = None) -> list[Message]:
+    def get_many(self, n: int, timeout: Duration | None = None) -> list[Message]:
         """Wait for a message, then return up to `n` (at most 1,000) that are ready.
 
         Raises `Empty` after `timeout` seconds.

@@ -11,7 +11,7 @@ from operator import index
 from typing import Any, Literal, TypedDict
 
 from ...protocols.queue.messages import BLOCK, DROP_OLDEST, REJECT, QueueSettings, Row
-from ..arguments import check_lease, check_seconds
+from ..arguments import Duration, check_lease, check_seconds
 from ..errors import TooLarge
 
 OnFull = Literal["reject", "drop_oldest", "block"]
@@ -31,9 +31,9 @@ class PutOptions(TypedDict, total=False):
     """The optional arguments of `put`."""
 
     block: bool
-    timeout: float | None
-    delay: float
-    ttl: float | None
+    timeout: Duration | None
+    delay: Duration
+    ttl: Duration | None
     priority: int
     dedup_id: str | None
     group: str | None
@@ -41,14 +41,14 @@ class PutOptions(TypedDict, total=False):
 
 
 def settings_of(
-    visibility: float,
+    visibility: Duration,
     max_deliveries: int,
     max_length: int | None,
     max_bytes: int | None,
     on_full: str,
 ) -> QueueSettings:
     """Convert queue settings to their wire form. Raises ValueError or TypeError."""
-    check_lease("visibility", visibility)
+    visibility = check_lease("visibility", visibility)
     if max_deliveries < 1:
         raise ValueError("max_deliveries must be 1 or more")
     for name, limit in (("max_length", max_length), ("max_bytes", max_bytes)):
@@ -67,8 +67,8 @@ def settings_of(
 
 def make_row(
     body: bytes,
-    delay: float = 0.0,
-    ttl: float | None = None,
+    delay: Duration = 0.0,
+    ttl: Duration | None = None,
     priority: int = 0,
     dedup_id: str | None = None,
     group: str | None = None,
@@ -85,9 +85,9 @@ def make_row(
     plain = ttl is None and dedup_id is None and group is None and headers is None
     if plain and not delay and not priority:
         return Row(body, wall_us=wall_us)
-    check_seconds("delay", delay)
+    delay = check_seconds("delay", delay)
     if ttl is not None:
-        check_seconds("ttl", ttl)
+        ttl = check_seconds("ttl", ttl)
         if not ttl > 0:
             raise ValueError("ttl must be more than 0 seconds, or None for no expiry")
     if not -128 <= priority <= 127:
@@ -126,7 +126,9 @@ def make_rows(bodies: Iterable[bytes], options: dict[str, Any]) -> tuple[Row, ..
 def _bytes_of(body: object) -> bytes:
     if isinstance(body, bytearray | memoryview):
         return bytes(body)
-    raise TypeError(f"a body must be bytes, not {type(body).__name__}; encode it first")
+    raise TypeError(
+        f"a body must be bytes, not {type(body).__name__}; encode it first, or use codec='json'"
+    )
 
 
 def _identifier(what: str, text: str | None) -> str:

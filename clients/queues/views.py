@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from typing import Any, NamedTuple
 
 from ...protocols.placement.messages import DescribeRing, Ring
@@ -15,6 +16,7 @@ from ...protocols.queue.messages import (
     Seen,
     Standing,
 )
+from ..codecs import Loads
 from ..core.core import Call
 from ..core.queues.records import PLUGIN
 from ..errors import expect
@@ -30,7 +32,7 @@ class PeekedMessage(NamedTuple):
     """A message that was read without a lease. `reason` says why it is a dead letter."""
 
     id: str
-    body: bytes
+    body: Any
     headers: dict[str, str]
     deliveries: int
     enqueued_at: float
@@ -39,10 +41,14 @@ class PeekedMessage(NamedTuple):
     reason: str
 
 
-def peeked(seen: Seen) -> PeekedMessage:
+def peeked(seen: Seen, loads: Loads | None) -> PeekedMessage:
+    body = seen.body
+    if loads is not None:
+        with contextlib.suppress(Exception):  # malformed dead letters must stay listable
+            body = loads(body)
     return PeekedMessage(
         str(seen.id),
-        seen.body,
+        body,
         dict(seen.headers),
         seen.deliveries,
         seen.wall_us / 1e6,

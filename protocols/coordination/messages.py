@@ -12,6 +12,7 @@ the outcome. A finished wait, a permit or a leadership stays until the client se
 from __future__ import annotations
 
 from ..plugin import Failure, Hint, Internal, Message, Operation, Query, Result
+from ..versions import since
 
 
 class Waiting(Result, frozen=True, tag=0):
@@ -104,10 +105,13 @@ class SemaphoreState(Result, frozen=True, tag=10):
     waiting: int = 0
 
 
+@since(2, "durable")
 class SetEvent(Operation, frozen=True, tag=11):
-    """Set an event and wake all waiters; returns `EventState`."""
+    """Set an event and wake all waiters; returns `EventState`. With `durable` it stays set until
+    it is cleared, even if no session uses it."""
 
     name: str
+    durable: bool = False
 
 
 class ClearEvent(Operation, frozen=True, tag=12):

@@ -41,6 +41,8 @@ from .store import (
 )
 from .waiters import WAITS_PER_PRIMITIVE_MAX, WOULD_BLOCK, Waiters, row_of, settings_differ
 
+DURABLE_EVENTS_MAX = 100_000
+
 BROKEN = -1
 """The token of a wait at a barrier that broke."""
 
@@ -136,25 +138,38 @@ class Signals:
         self._waiters = waiters
 
     def set_event(self, moment: Moment, operation: SetEvent) -> Result:
-        return self._flag_event(moment, operation.name, True)
+        name, durable = operation.name, self._store.durable_events
+        if operation.durable and name not in durable and len(durable) >= DURABLE_EVENTS_MAX:
+            text = f"the limit of {DURABLE_EVENTS_MAX} set durable events is reached; clear some"
+            return Failure(Code.NO_ROOM, text)
+        result = self._flag_event(moment, name, True)
+        if operation.durable and not isinstance(result, Failure):
+            durable[name] = None
+        return result
 
     def clear_event(self, moment: Moment, operation: ClearEvent) -> Result:
         return self._flag_event(moment, operation.name, False)
 
+    def _join_event(self, moment: Moment, name: str) -> Primitive | Failure:
+        new = Primitive(EVENT, name, flag=name in self._store.durable_events)
+        return self._waiters.join(moment, (EVENT, name), new)
+
     def _flag_event(self, moment: Moment, name: str, flag: bool) -> Result:
         key = (EVENT, name)
-        primitive = self._waiters.join(moment, key, Primitive(EVENT, name))
+        primitive = self._join_event(moment, name)
         if isinstance(primitive, Failure):
             return primitive
         if primitive.flag != flag:
             self._store.primitives[key] = replace(primitive, flag=flag)
             if flag:
                 self._due(moment, key, moment.number)
+            else:
+                self._store.durable_events.pop(name, None)
         return self.event_state(key)
 
     def wait_event(self, moment: Moment, operation: WaitEvent) -> Result:
         key = (EVENT, operation.name)
-        primitive = self._waiters.join(moment, key, Primitive(EVENT, operation.name))
+        primitive = self._join_event(moment, operation.name)
         if isinstance(primitive, Failure):
             return primitive
         if primitive.flag or not operation.wait:
@@ -163,7 +178,8 @@ class Signals:
 
     def event_state(self, key: Key) -> EventState:
         primitive = self._store.primitives.get(key)
-        return EventState(primitive is not None and primitive.flag, self._store.waiting(key))
+        is_set = key[1] in self._store.durable_events if primitive is None else primitive.flag
+        return EventState(is_set, self._store.waiting(key))
 
     def wait_condition(self, moment: Moment, operation: WaitCondition) -> Result:
         key = (CONDITION, operation.name)

@@ -1,7 +1,7 @@
 """Stores coordination primitives, the sessions that use them, and their waits and holders.
 
-`primitives`, `rows`, `uses` and `fences` are replicated state. The indexes are derived, and have
-the same order on every replica.
+`primitives`, `rows`, `uses`, `fences` and `durable_events` are replicated state. The indexes are
+derived, and have the same order on every replica.
 """
 
 from __future__ import annotations
@@ -68,6 +68,8 @@ class PrimitiveStore:
         """By session: the primitives it uses, with its number of rows in each."""
         self.fences: dict[str, int] = {}
         """The highest token seen."""
+        self.durable_events: dict[str, None] = {}
+        """Events that stay set without a user."""
         self.users: dict[Key, dict[SessionId, None]] = {}
         self.queues: dict[Key, dict[int, Row]] = {}
         """Waits in arrival order."""
@@ -80,7 +82,7 @@ class PrimitiveStore:
     def release(self) -> list[Any]:
         return [
             self.primitives, self.rows, self.uses, self.users, self.queues, self.held, self.pending,
-            self.fences,
+            self.fences, self.durable_events,
         ]  # fmt: skip
 
     def waiting(self, key: Key) -> int:
@@ -165,12 +167,13 @@ class PrimitiveStore:
     # Snapshots
 
     def parts(self) -> list[Sequence[object]]:
-        """A shallow copy of the state: primitives, uses, rows, fences."""
+        """A shallow copy of the state: primitives, uses, rows, fences, durable events."""
         return [
             list(self.primitives.values()),
             [(session, *key) for session, keys in self.uses.items() for key in keys],
             [row for rows in self.rows.values() for row in rows.values()],
             list(self.fences.items()),
+            list(self.durable_events.items()),
         ]
 
     def restore(self, chunk: bytes) -> None:
@@ -186,8 +189,10 @@ class PrimitiveStore:
             elif part == 2:
                 number, session = row[:2]
                 self.rows.setdefault(session, {})[number] = Row(*row)
-            else:
+            elif part == 3:
                 self.fences[row[0]] = row[1]
+            else:
+                self.durable_events[row[0]] = None
 
     def finish_restore(self) -> None:
         """Build the indexes after the last chunk."""

@@ -3,7 +3,7 @@
 Waits are served in FIFO order. When a session ends, its permits, leaderships and waits are
 released, and any barrier it waited at breaks. Until that cleanup, its waits are not overtaken. A
 primitive is deleted with the last session that used it; a condition or election with its last wait
-or leader; a fence never.
+or leader; a fence never. A durable event's flag outlives its primitive.
 
 One command wakes at most `STEP` waits, and the leader proposes `GoOn` for the rest. Failure texts
 returned by `apply` are replicated state and must not be reworded.
@@ -174,7 +174,7 @@ class CoordinationTable:
         """Records in the state."""
         store = self.store
         rows = sum(map(len, store.rows.values())) + sum(map(len, store.uses.values()))
-        return len(store.primitives) + rows + len(store.fences)
+        return len(store.primitives) + rows + len(store.fences) + len(store.durable_events)
 
     def election_state(self, name: str) -> ElectionState:
         waiting = self.store.waiting((ELECTION, name))
@@ -250,6 +250,8 @@ class CoordinationTable:
         fresh.finish_restore()
         for name in ("primitives", "rows", "uses", "fences", "users", "queues", "held"):
             assert getattr(self.store, name) == getattr(fresh, name), name
+        assert store.durable_events == fresh.durable_events
+        assert all(self.signals.event_state((EVENT, name)).is_set for name in store.durable_events)
         assert all(list(queue) == sorted(queue) for queue in store.queues.values())
         for session in (*store.uses, *store.rows):
             assert session in alive or session in ending

@@ -239,6 +239,8 @@ class CacheMachine:
     def _increment(self, moment: Moment, operation: Increment) -> Result:
         name = (operation.cache, operation.key)
         row = self.look(name)
+        if operation.ttl_us and row is not None and 0 < row.deadline_us <= moment.time_us:
+            row = None  # its `Expire` is still on the way; this increment opens the next window
         number = parse_number(row.value) if row is not None else 0
         if number is None or not -INTEGER_MAX - 1 <= number + operation.by <= INTEGER_MAX:
             return NO_NUMBER
@@ -247,7 +249,10 @@ class CacheMachine:
         failure = self._no_room(row, value)
         if failure is not None:
             return failure
-        self._put(name, Row(moment.number, value, row.deadline_us if row is not None else 0))
+        deadline_us = row.deadline_us if row is not None else 0
+        if operation.ttl_us and not deadline_us:
+            deadline_us = moment.time_us + operation.ttl_us
+        self._put(name, Row(moment.number, value, deadline_us))
         return Incremented(number, moment.number)
 
     def _touch(self, moment: Moment, operation: Touch) -> Result:

@@ -13,6 +13,7 @@ from __future__ import annotations
 from typing import TypeAlias
 
 from ..plugin import Failure, Hint, Internal, Message, Operation, Query, Result
+from ..versions import since
 
 Name: TypeAlias = tuple[str, str]
 """A line's name: (cache, key). Key "" stands for all keys of the cache."""
@@ -119,13 +120,16 @@ class Take(Operation, frozen=True, tag=8):
     number: int = 0
 
 
+@since(2, "ttl_us")
 class Increment(Operation, frozen=True, tag=9):
-    """Add `by` to a signed 64-bit decimal (0 if absent), keeping its expiry; else MALFORMED."""
+    """Add `by` to a signed 64-bit decimal (0 if absent), keeping its expiry; else MALFORMED.
+    `ttl_us` applies only if the key has no expiry."""
 
     cache: str
     key: str
     by: int = 1
     number: int = 0
+    ttl_us: int = 0
 
 
 class Touch(Operation, frozen=True, tag=10):

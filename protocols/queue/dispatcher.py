@@ -14,7 +14,7 @@ import msgspec
 from ..errors import Code
 from ..plugin import Command, Failure, GroupId, Internal, Port, Result
 from ..replica import MEMORYLESS
-from .consumers import CONSUMER_TTL_S, Consumer, ConsumerRegistry, Share
+from .consumers import CONSUMER_TTL_S, CONSUMERS_MAX, Consumer, ConsumerRegistry, Share
 from .messages import Attending, Delivered, Delivery, Lease, Leased
 from .queue import Queue
 from .records import LEASE_BYTES, STEP, Record, size
@@ -26,7 +26,9 @@ DISPATCH_MAX = 4_096
 RECONNECT_GRACE_S = 3.0
 """Time for consumers to reach a new leader before their prefetched messages are recalled."""
 
-_MANY_CONSUMERS = Failure(Code.BUSY, "too many consumers at this partition; retry later")
+_MANY_CONSUMERS = Failure(
+    Code.BUSY, f"this partition has its limit of {CONSUMERS_MAX} consumers; retry later"
+)
 
 
 class LeaseProposal(msgspec.Struct):

@@ -98,7 +98,10 @@ class Puts:
             return
         put.size = size_of(put.rows)
         if self._count >= PUTS_MAX or self._bytes + put.size > BYTES_MAX:
-            raise Busy("too many puts are pending in this client; wait for some to complete")
+            raise Busy(
+                f"too many puts are pending in this client (limits: {PUTS_MAX} puts, "
+                f"{BYTES_MAX >> 20} MiB); wait for some to complete"
+            )
         self._count += 1
         self._number = put.number = self._number + 1
         self._bytes += put.size

@@ -56,7 +56,9 @@ class Receivers:
     def submit(self, receiver: Receiver, now: float) -> None:
         """Add a receiver to its stream. Raises `Busy`."""
         if self._count >= RECEIVERS_MAX:
-            raise Busy("too many receivers are waiting in this client; let some of them finish")
+            raise Busy(
+                f"{RECEIVERS_MAX} receivers are waiting in this client; let some of them finish"
+            )
         stream = receiver.stream
         receiver.submitted_at = now
         self._count += 1

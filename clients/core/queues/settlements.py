@@ -40,7 +40,9 @@ class Settlements:
         """Accept a caller's settlement. Raises `Busy`."""
         if self._count >= SETTLING_MAX:
             _stop_extending(request)
-            raise Busy("too many messages are being settled by this client; wait for some of them")
+            raise Busy(
+                f"{SETTLING_MAX} messages are being settled by this client; wait for some of them"
+            )
         self._count += 1
         queue = request.queue
         queue.settlements.append(request)

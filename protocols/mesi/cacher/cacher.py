@@ -32,7 +32,7 @@ from ..messages import (
     Written,
 )
 from ..timing import BOUNDED_S, LEASE_S, TTL_SHARE
-from .fetches import WAITERS_MAX, FetchTable, Flight, Sample, Waiter
+from .fetches import FLIGHTS_MAX, WAITERS_MAX, FetchTable, Flight, Sample, Waiter
 from .invalidation import Invalidator
 from .lines import LineTable
 
@@ -50,7 +50,11 @@ scans, so that scanning cannot take all the time."""
 ROWS_MAX = 1_000
 """Fetches and acknowledgements in one `Wants`."""
 
-BUSY = Failure(Code.BUSY, "too many cache misses are pending; retry later")
+BUSY = Failure(
+    Code.BUSY,
+    f"too many cache misses are pending (limits: {FLIGHTS_MAX} keys, {WAITERS_MAX} readers); "
+    "retry later",
+)
 SILENT = Failure(Code.BUSY, "the leader of the key's partition does not answer; retry")
 
 

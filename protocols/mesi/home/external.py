@@ -55,7 +55,10 @@ UNSAVED_BYTES_MAX = 256 << 20
 PROBE_S = 1.0
 """While lines are cached, check this often that the store has not lost its data."""
 
-BACKLOG = Failure(Code.BUSY, "too many writes are waiting for the cache's store; retry later")
+BACKLOG = Failure(
+    Code.BUSY,
+    f"the limit of {UNSAVED_BYTES_MAX >> 20} MiB of writes is waiting for the store; retry later",
+)
 
 
 @dataclass(slots=True)

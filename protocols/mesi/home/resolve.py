@@ -71,6 +71,6 @@ def resolve(operation: Any, row: Kept | None) -> Resolve | Failure:
         return NO_NUMBER
     number += operation.by
     if row is None or row.ttl_us < 0:
-        return keeps(b"%d" % number, 0, INCREMENTED, amount=number)
+        return keeps(b"%d" % number, operation.ttl_us, INCREMENTED, amount=number)
     left_us = max(1, row.ttl_us)
     return keeps(b"%d" % number, SAME_END, INCREMENTED, amount=number, left_us=left_us)

@@ -24,7 +24,9 @@ WRITES_MAX = 20_000
 
 LATENCIES_MAX = 1_000
 
-BUSY = Failure(Code.BUSY, "too many writes are pending in this partition; retry later")
+BUSY = Failure(
+    Code.BUSY, f"the limit of {WRITES_MAX} writes is pending in this partition; retry later"
+)
 
 
 class WriteBatch:

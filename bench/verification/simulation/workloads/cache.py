@@ -145,6 +145,8 @@ class CacheWorkload(Workload):
         value = f"{self.client.name}/{self._number}".encode()
         if key == EXPIRING:
             ttl_us = round(self.random.random() * 2e6) + 1
+            if draw > 0.8:
+                return Increment(CACHE, key, ttl_us=ttl_us)
             return Touch(CACHE, key, ttl_us) if draw < 0.2 else Set(CACHE, key, value, ttl_us)
         if draw < 0.05:
             for each in KEYS:
