@@ -248,4 +248,4 @@ def test_the_type_checker_sees_the_same_public_names() -> None:
         if isinstance(node, ast.ImportFrom) and node.level
         for alias in node.names
     }
-    assert seen == set(coterie._HOMES.items())
+    assert seen == set(coterie._MODULES.items())

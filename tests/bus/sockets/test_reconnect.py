@@ -160,7 +160,8 @@ def test_survives_a_reset_with_a_heartbeat_behind_a_full_queue(role):
         deliver(connection, MESSAGE * (raw.rcvhwm - 1))
         deliver(connection, b"", then=MESSAGE * 10 + PING)
         reset(connection)
-        time.sleep(0.02)  # noqa: ASYNC251 (the loop stays blocked past the next check)
+        while time.monotonic() < rig.link._monitor.check_at:
+            time.sleep(0.002)  # noqa: ASYNC251 (the loop stays blocked until the next check)
         rig.link.needs_poll = True
         assert rig.link.receive(20_000) == []
         await eventually(lambda: raw.closed, "the socket replaced")
