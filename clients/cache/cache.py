@@ -83,6 +83,10 @@ class AsyncCache:
 
     async def get(self, key: str, default: Any = None) -> Any:
         """Return the value of `key`, or `default` if it is absent."""
+        if not self._near:
+            check_name(key, "cache key")
+            entry = expect(await self._channel.request(self._read_call(key), True), mesi.Entry)
+            return self.decoded(entry.value) if entry.version else default
         line = self._hit((self.name, key)) if self._hit is not None else None
         return self.value_of(line or await self._line(key), default)
 
@@ -101,10 +105,16 @@ class AsyncCache:
 
     async def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
         """Return a dict of the keys that are present, in the order given."""
-        wanted = list(dict.fromkeys(keys))
-        lines = dict(zip(wanted, await self._lines(wanted), strict=True))
-        found = {key: self.value_of(line, ABSENT) for key, line in lines.items()}
-        return {key: value for key, value in found.items() if value is not ABSENT}
+        lines: dict[str, Any] = dict.fromkeys(keys)
+        if self._near:
+            lines = dict(zip(lines, await self._lines(list(lines)), strict=True))
+        else:
+            await self._read_into(lines)
+        found = {
+            key: one.value for key, one in lines.items() if one.version and one.value is not None
+        }
+        loads = self._encoder.loads
+        return found if loads is None else {key: loads(value) for key, value in found.items()}
 
     async def set(self, key: str, value: Any, *, ttl: Duration | None = None) -> int:
         """Store a value and return its version. It expires after `ttl` seconds, if given."""
@@ -300,8 +310,6 @@ class AsyncCache:
 
     async def _lines(self, keys: list[str]) -> list[Line | mesi.Entry]:
         """Read keys in order, batching the near-cache misses."""
-        if not self._near:
-            return await self._lines_of_node(keys)
         if self._near_is_closed():
             await self._open_near()
         found = [self._lookup(key) for key in keys]
@@ -311,25 +319,30 @@ class AsyncCache:
             one if isinstance(one, Line) else expect(next(fetched), mesi.Entry) for one in found
         ]
 
-    async def _lines_of_node(self, keys: list[str]) -> list[Line | mesi.Entry]:
-        calls = node_read_many(self.name, keys, self._bounded)
-        found: list[mesi.Entry | None] = []
-        for result in await request_all(self._channel, calls, MANY_AT_ONCE):
-            found += expect(result, mesi.Entries).entries
-        omitted = [key for key, entry in zip(keys, found, strict=True) if entry is None]
+    def _read_call(self, key: str) -> Call:
+        plugin = self._channel.driver.cache_plugin
+        return (plugin.home_read if plugin else node_read)(self.name, key, self._bounded)
+
+    async def _read_into(self, lines: dict[str, Any]) -> None:
+        """Set each key of `lines` to its entry, without a near cache."""
+        plugin = self._channel.driver.cache_plugin
+        build = plugin.home_read_many if plugin else node_read_many
+        calls: list[Any] = build(self.name, list(lines), self._bounded)
+        results = await request_all(self._channel, calls, MANY_AT_ONCE)
+        for call, result in zip(calls, results, strict=True):
+            entries = expect(result, mesi.Entries).entries
+            lines.update(zip(call.operation.keys, entries, strict=True))
+        if all(lines.values()):
+            return
+        omitted = [key for key, entry in lines.items() if entry is None]
         # Fetch the rest in batches as large as one response held, because a node loads every key it
         # is asked for. If no entry came back, size was not the cause.
-        step = (len(keys) - len(omitted)) // max(1, len(calls)) or AT_ONCE
-        rest: list[mesi.Entry] = []
+        step = (len(lines) - len(omitted)) // len(calls) or AT_ONCE
         for start in range(0, len(omitted), step):
-            some = [
-                node_read(self.name, key, self._bounded) for key in omitted[start : start + step]
-            ]
-            rest += [
-                expect(result, mesi.Entry) for result in await request_all(self._channel, some)
-            ]
-        left = iter(rest)
-        return [next(left) if entry is None else entry for entry in found]
+            keys = omitted[start : start + step]
+            results = await request_all(self._channel, [self._read_call(key) for key in keys])
+            for key, result in zip(keys, results, strict=True):
+                lines[key] = expect(result, mesi.Entry)
 
     # Unused here, but released under public names.
 

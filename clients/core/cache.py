@@ -96,6 +96,26 @@ class CacheClientPlugin:
     def _group_of(self, name: Name) -> GroupId:
         return self._core.group_of(partition_key(name))
 
+    # For any thread
+
+    def home_read(self, cache: str, key: str, bounded: bool) -> ReadRequest:
+        """Build a read at the key's home if that is possible, or else at a node's cache."""
+        home, query = self._reads.homes.route(cache, key, bounded)
+        return ReadRequest(operation=query, home=home)
+
+    def home_read_many(self, cache: str, keys: Sequence[str], bounded: bool) -> list[ReadRequest]:
+        """As `home_read`, with one read per node and `READS_MAX` keys."""
+        route = self._reads.homes.route_many
+        return [
+            ReadRequest(operation=query, home=home)
+            for start in range(0, len(keys), READS_MAX)
+            for home, query in route(cache, keys[start : start + READS_MAX], bounded)
+        ]
+
+    def endpoint_for(self, call: ReadRequest) -> str | None:
+        """Return where a read would be sent, or None if it must go through `submit`."""
+        return self._reads.endpoint_for(call) if call.name is None else None
+
     # Calls
 
     def submit(self, call: Call, now: float) -> None:

@@ -66,6 +66,8 @@ class Core:
         self.closing = False
         self.dropped = 0
         """The number of malformed frames received."""
+        self.leader_handlers: list[Callable[[str, Sequence[tuple[int, int, int]], int], None]] = []
+        """Called with a node's endpoint, the groups that it leads and the partition count."""
         self._codec = codec
         self._node_handlers: dict[str, NodeHandler] = {}
         self._capacity = CALLS_MAX
@@ -110,6 +112,7 @@ class Core:
         # Methods of the parts that belong to the core's interface, bound to save a call layer.
         self.undo = self._control_calls.undo
         self.locate = discovery.locate
+        self.probe = discovery.probe
         self.group_of = routes.group_of
         self.primary = routes.primary
         self.log_time_us = routes.log_time_us
@@ -255,6 +258,8 @@ class Core:
     ) -> None:
         """Update the routes. Stop discovery if only partitions needed it and all are found."""
         self._partitions.on_leaders(endpoint, led, count, now)
+        for handler in self.leader_handlers:
+            handler(endpoint, led, count)
         uses_partitions = self._partition_calls.active or self._plugins.by_name
         if self._discovery.missing:
             self._discovery.resume(now)

@@ -31,6 +31,10 @@ class Discovery:
         """Broadcast now, and repeat until `stop`."""
         self._sent_at = now
         self.next_at = now + self._random.uniform(0.05, 0.15)
+        self.probe()
+
+    def probe(self) -> None:
+        """Broadcast once."""
         self._recent = (self._broadcast(), self._recent[0])
 
     def start(self, now: float) -> None:

@@ -1,19 +1,22 @@
 """Reads that any node can serve, with sticky routing and hedging.
 
-Reads go to one node so that its cache stays warm. A read has no side effects, so a slow one is also
-sent to another node, and an unresponsive node is replaced. Each read completes once, within
-`timeout_s`.
+A read with a `home` is tried there first. All others go to one node, so that its cache stays warm.
+A read has no side effects, so a slow one is also sent to another node, and an unresponsive node is
+replaced. Each read completes once, within `timeout_s`.
 """
 
 from __future__ import annotations
 
 import random
+from collections import defaultdict
 from collections.abc import Sequence
 
 from ...protocols.errors import Code
+from ...protocols.mesi.messages import Get, GetMany, Read, ReadMany
 from ...protocols.plugin import Failure, Result
 from ..errors import CLOSED, Busy, CoterieError, Unavailable
 from .core import Core
+from .homes import HomeMap
 from .records import DONE, SENT, Call
 
 READS_MAX = 65_536
@@ -26,15 +29,20 @@ CHECK_S = 0.1
 BACKOFF_S = (0.005, 0.05)
 BATCH = 1_000
 
+RETRIED = (Code.BUSY, Code.NOT_LEADER, Code.UNSUPPORTED)
+"""The last two come from a former home, or from a cluster that is partly upgraded."""
+
 
 class ReadRequest(Call, eq=False, kw_only=True):
     """A cache read. If `name` is set, the near cache serves that line; otherwise a node does.
-    `node` pins the read to one endpoint, with no failover."""
+    `node` pins the read to one endpoint, with no failover. `home` is where a `Get` or `GetMany`
+    goes."""
 
     plugin: str = "mesi"
     name: tuple[str, str] | None = None
     bounded: bool = False
     node: str = ""
+    home: str = ""
 
 
 class NodeReads:
@@ -48,6 +56,7 @@ class NodeReads:
         source: random.Random,
         timeout_s: float,
     ) -> None:
+        self.homes = HomeMap(core)
         self._core = core
         self._plugin = plugin
         self._endpoints = tuple(endpoints)
@@ -69,6 +78,11 @@ class NodeReads:
         call.submitted_at = now
         self._unsent.append(call)
 
+    def endpoint_for(self, call: ReadRequest) -> str | None:
+        if call.home:
+            return call.home
+        return self._node if self.homes.settled and not call.node else None
+
     def flush(self, now: float) -> None:
         if not self._unsent:
             return
@@ -77,15 +91,14 @@ class NodeReads:
             self._heard_at = now
         calls, self._unsent = self._unsent, []
         new_sequence, opened = self._core.new_sequence, self._open
-        sticky: list[ReadRequest] = []
+        by_node: defaultdict[str, list[ReadRequest]] = defaultdict(list)
         for call in calls:
             call.sequence = new_sequence()
             opened[call.sequence] = call
-            if call.node:
-                self._send(call.node, [call], now)
-            else:
-                sticky.append(call)
-        self._send(self._node, sticky, now)
+            by_node[call.home or call.node or self._node].append(call)
+        self.homes.search(now)
+        for node, share in by_node.items():
+            self._send(node, share, now)
         self._check_at = min(self._check_at, now + CHECK_S)
 
     def _send(self, node: str, calls: Sequence[ReadRequest], now: float) -> None:
@@ -107,7 +120,10 @@ class NodeReads:
             call = opened.get(sequence)
             if call is None:
                 continue  # served by another node, or cancelled
-            if type(result) is Failure and result.code is Code.BUSY and not call.node:
+            if type(result) is Failure and result.code in RETRIED and not call.node:
+                if result.code is not Code.BUSY:
+                    self.homes.forget(endpoint)
+                _detach_from_home(call)
                 self._retries.append(call)
                 self._retry_at = min(self._retry_at, now + self._random.uniform(*BACKOFF_S))
             else:
@@ -139,12 +155,20 @@ class NodeReads:
         self._fail_timed_out(now)
         self._check_at = now + CHECK_S if self._open else float("inf")
         late = [c for c in self._open.values() if not c.node and c.sent_at <= now - HEDGE_S]
-        if not late:
-            return
-        other = self._other_node()
-        if self._heard_at <= now - HEDGE_S:
+        by_node: defaultdict[str, list[ReadRequest]] = defaultdict(list)
+        for call in late:
+            assert self._node is not None
+            by_node[call.home or self._node].append(call)
+            _detach_from_home(call)
+        for node, calls in by_node.items():
+            self._hedge(node, calls, now)
+
+    def _hedge(self, slow: str, calls: Sequence[ReadRequest], now: float) -> None:
+        self.homes.forget(slow)
+        other = self._other_node(slow)
+        if slow == self._node and self._heard_at <= now - HEDGE_S:
             self._node, self._heard_at = other, now
-        self._send(other, late, now)
+        self._send(other, calls, now)
 
     def _fail_timed_out(self, now: float) -> None:
         for sequence, call in list(self._open.items()):
@@ -156,9 +180,9 @@ class NodeReads:
             text = self._core.nodes.silence(now - call.submitted_at, call.submitted_at, "answer")
             self._core.complete(call, Unavailable(text))
 
-    def _other_node(self) -> str:
+    def _other_node(self, slow: str) -> str:
         """Pick another known node, or a configured one if there is none."""
-        others = [node for node in self._core.nodes.distinct() if node != self._node]
+        others = [node for node in self._core.nodes.distinct() if node != slow]
         return self._random.choice(others or self._endpoints)
 
     def close(self) -> None:
@@ -169,3 +193,12 @@ class NodeReads:
         self._check_at = self._retry_at = float("inf")
         for call in calls:
             self._core.complete(call, CoterieError(CLOSED))
+
+
+def _detach_from_home(call: ReadRequest) -> None:
+    """Turn a read at a home into one that any node of any version serves."""
+    get, call.home = call.operation, ""
+    if type(get) is Get:
+        call.operation = Read(get.cache, get.key, get.bounded)
+    elif type(get) is GetMany:
+        call.operation = ReadMany(get.cache, get.keys, get.bounded)

@@ -193,6 +193,11 @@ class Driver:
         assert self.core is not None
         return self.core
 
+    @property
+    def cache_plugin(self) -> CacheClientPlugin | None:
+        """The cache plugin, once it is in use. For any thread."""
+        return self._caches
+
     def caches(self) -> CacheClientPlugin:
         """Return the client-side cache plugin, adding it on first use."""
         if self._caches is None:

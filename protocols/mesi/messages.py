@@ -28,6 +28,9 @@ LINEAR, GLANCE, SAMPLE = 0, 1, 2
 
 MODIFIED, EXCLUSIVE, SHARED, INVALID = "M", "E", "S", "I"
 
+EMBEDDED, EXTERNAL = 1, 2
+"""Plugin versions. Group 0 records them, so they also identify the backend."""
+
 READS_MAX = 1_000
 """Keys of one `ReadMany`, keys of one `KeyList`."""
 
@@ -381,9 +384,32 @@ class Reported(Result, frozen=True, tag=34):
     status: bytes
 
 
+@since(2)
+class Get(Query, frozen=True, tag=35):
+    """A `Read` for the node that is the key's home. Others refuse it with NOT_LEADER.
+
+    `group` is the key's partition. The frame goes to group 0, so that it can span partitions.
+    """
+
+    cache: str
+    key: str
+    group: int
+    bounded: bool = False
+
+
+@since(2)
+class GetMany(Query, frozen=True, tag=36):
+    """A `ReadMany` for the node that is the home of all its keys, as `Get`."""
+
+    cache: str
+    keys: tuple[str, ...]
+    groups: tuple[int, ...]
+    bounded: bool = False
+
+
 MESSAGES: tuple[type[Message], ...] = (
     Read, Entry, ReadMany, Entries, Set, Add, Cas, Delete, Take, Increment, Touch, Clear, Written,
     Taken, Incremented, Cleared, Size, Sized, ListKeys, KeyList, Attend, Attended, Given, Want,
     Give, Redirect, Invalidate, Inspect, Inspected, Expire, Stepped, Resolve, Saved,
-    Report, Reported,
+    Report, Reported, Get, GetMany,
 )  # fmt: skip

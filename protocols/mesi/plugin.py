@@ -1,7 +1,7 @@
 """The cache plugin of a node: one cacher, and a home for each partition that the node leads.
 
-Reads go to any node's cacher and writes to the home. A home lasts for one term. The cacher and
-local homes exchange messages by direct calls within the turn.
+Writes go to the home, and reads to the home or any node's cacher. A home lasts for one term. The
+cacher and local homes exchange messages by direct calls within the turn.
 """
 
 from __future__ import annotations
@@ -33,8 +33,12 @@ from .home.external import ExternalBackend
 from .home.home import Home, ReadRound
 from .machine import CacheMachine
 from .messages import (
+    EMBEDDED,
+    EXTERNAL,
     MESSAGES,
     Attend,
+    Get,
+    GetMany,
     Give,
     Given,
     Grants,
@@ -53,7 +57,7 @@ from .messages import (
     Wants,
     topic,
 )
-from .reads import NodeReads
+from .reads import HomeReads, NodeReads
 from .replies import Replies, part
 from .routes import Routes
 from .status import summary
@@ -65,10 +69,7 @@ READ_TIMEOUT_S = 2.0
 ROUNDS_MAX = 8
 """Exchanges between the cacher and local homes per turn."""
 
-EMBEDDED, EXTERNAL = 1, 2
-"""Plugin versions. Group 0 records them, so they also identify the backend."""
-
-_QUERIES = (Attend, Size, ListKeys, Read, ReadMany)
+_QUERIES = (Attend, Size, ListKeys, Read, ReadMany, Get, GetMany)
 
 _WRONG_GROUP = Failure(Code.MALFORMED, "read at group 0 of any node; write at the key's partition")
 
@@ -100,6 +101,7 @@ class MesiPlugin:
         self.cacher = Cacher(name, port.clock, self._group_of, READ_TIMEOUT_S)
         self.lru = self.cacher.open_lru("", self._lines, self._eviction)
         self._reads = NodeReads(self.cacher, self.lru, self._replies)
+        self._home_reads = HomeReads(port, {} if self._external else self.homes, self._reads)
         self._routes = Routes(port)
 
     def machine(self, group: GroupId) -> CacheMachine | None:
@@ -126,12 +128,19 @@ class MesiPlugin:
     def _on_reads(self, request: Request) -> None:
         """Hot path: answer all hits of a frame in one response."""
         now, reading = self.port.now(), self._reads
+        homes = self._home_reads
+        homes.begin_frame()
         entries = len(request.operations)
         positions: list[int] = []
         results: list[Result] = []
         for position, operation in enumerate(request.operations):
             kind = type(operation)
-            if kind is Read:
+            if type(operation) is Get:
+                result = homes.get(request, position, operation)
+            elif type(operation) is GetMany:
+                result = homes.get_many(request, position, operation)
+                entries += len(operation.keys)
+            elif kind is Read:
                 result = reading.read(request, position, operation, now)  # type: ignore[arg-type]
             elif kind is ReadMany:
                 result = reading.read_many(request, position, operation, now)  # type: ignore[arg-type]
@@ -145,7 +154,8 @@ class MesiPlugin:
             if result is not None:
                 positions.append(position)
                 results.append(result)
-        if entries * self.lru.longest > ANSWERS_BYTES:  # Always measuring would double the cost.
+        # Always measuring would double the cost.
+        if homes.frame_bytes + entries * self.lru.longest > ANSWERS_BYTES:
             results = answers(results, lambda result: result)
         if len(positions) == len(request.operations):
             self.port.reply(request, results)
@@ -341,4 +351,4 @@ class MesiPlugin:
             home.check()
 
     def status(self) -> dict[str, Any]:
-        return summary(self.cacher, list(self.homes.values()))
+        return summary(self.cacher, list(self.homes.values()), self._home_reads.count)

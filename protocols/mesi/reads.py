@@ -1,4 +1,4 @@
-"""Serves clients' reads from this node's cacher.
+"""Serves clients' reads from this node's cacher or its homes.
 
 A hit never waits for a miss in the same frame. Its lease is checked against a fresh clock reading,
 because the process may have been paused since the turn began.
@@ -6,18 +6,28 @@ because the process may have been paused since the turn began.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from ..plugin import Failure, Request, Result
+from ..checking import name_is_good
+from ..errors import Code
+from ..plugin import Failure, GroupId, Port, Request, Result
 from .cacher import Cacher
 from .eviction import Line, LruCache
-from .messages import Entries, Entry, Name, Read, ReadMany
+from .home.home import Home
+from .messages import READS_MAX, Entries, Entry, Get, GetMany, Name, Read, ReadMany
 from .replies import Replies
+from .timing import ROUND_S
 from .validation import validate
 
 ENTRIES_BYTES = 4 << 20
 """Limit on the values in one `ReadMany` response."""
+
+RENEW_S = 0.8 * ROUND_S
+"""While reads arrive, homes start a read round this often, so that no read waits for one."""
+
+_NOT_HOME = Failure(Code.NOT_LEADER, "this node cannot serve the key as its home; send a Read")
+_BAD_GROUPS = Failure(Code.MALFORMED, f"send at most {READS_MAX} keys, and one group for each")
 
 
 class PendingReadMany:
@@ -47,7 +57,7 @@ class NodeReads:
         self._lru = lru
         self._replies = replies
 
-    def read(self, request: Request, position: int, read: Read, now: float) -> Result | None:
+    def read(self, request: Request, position: int, read: Read | Get, now: float) -> Result | None:
         """Return the result of a hit. A miss returns None and is answered later."""
         name = (read.cache, read.key)
         line = self._lru.hit_bounded(name) if read.bounded else self._lru.hit(name)
@@ -60,8 +70,14 @@ class NodeReads:
         return None
 
     def read_many(
-        self, request: Request, position: int, read: ReadMany, now: float
+        self,
+        request: Request,
+        position: int,
+        read: ReadMany | GetMany,
+        now: float,
+        known: Sequence[Entry | None] = (),
     ) -> Result | None:
+        """As `read`. `known` has the entries that are already read, in key order."""
         failure = validate(read)
         if failure is not None:
             return failure
@@ -69,8 +85,9 @@ class NodeReads:
         hit = self._lru.hit_bounded if read.bounded else self._lru.hit
         cache, many = read.cache, PendingReadMany(request, position, len(read.keys))
         for place, key in enumerate(read.keys):
-            line = hit((cache, key))
-            if line is not None:
+            if known and (entry := known[place]) is not None:
+                many.put(place, entry)
+            elif (line := hit((cache, key))) is not None:
                 many.put(place, Entry(line.version, line.value or b"", line.state))
             else:
                 many.missing += 1
@@ -98,3 +115,70 @@ class NodeReads:
         if not many.missing:
             entries = Entries(tuple(many.entries), many.failure)
             self._replies.add(many.request, many.position, entries)
+
+
+class HomeReads:
+    """Serves `Get` and `GetMany` from the homes' state. Keys that must wait go to the cacher.
+
+    Only absent names are validated: a stored name was validated when it was written.
+    """
+
+    def __init__(self, port: Port, homes: Mapping[GroupId, Home], fallback: NodeReads) -> None:
+        self.count = 0
+        self.frame_bytes = 0
+        self._port = port
+        self._homes = homes
+        self._fallback = fallback
+        self._clock = self._renew_at = 0.0
+
+    def begin_frame(self) -> None:
+        self._clock = self._port.clock()
+        self.frame_bytes = 0
+
+    def get(self, request: Request, position: int, get: Get) -> Result | None:
+        """Return the result, or None if it is sent later."""
+        home = self._homes.get(get.group)
+        if home is None:
+            return _NOT_HOME
+        if self._clock >= self._renew_at:
+            self._renew()
+        entry = home.read_now(get.cache, get.key, self._clock)
+        if entry is None or not (entry.version or _is_valid(get.cache, get.key)):
+            return self._fallback.read(request, position, get, self._port.now())
+        self.count += 1
+        self.frame_bytes += len(entry.value)
+        return entry
+
+    def get_many(self, request: Request, position: int, get: GetMany) -> Result | None:
+        if not len(get.keys) == len(get.groups) <= READS_MAX:
+            return _BAD_GROUPS
+        homes, cache, clock = self._homes, get.cache, self._clock
+        if clock >= self._renew_at:
+            self._renew()
+        entries: list[Entry | None] = []
+        size = unread = 0
+        for key, group in zip(get.keys, get.groups, strict=True):
+            if group not in homes:
+                return _NOT_HOME
+            entry = homes[group].read_now(cache, key, clock)
+            entries.append(entry)
+            if entry is not None and (entry.version or _is_valid(cache, key)):
+                size += len(entry.value)
+            else:
+                unread += 1
+        self.count += len(entries) - unread
+        self.frame_bytes += size
+        if unread or size > ENTRIES_BYTES:
+            return self._fallback.read_many(request, position, get, self._port.now(), entries)
+        return Entries(tuple(entries))
+
+    def _renew(self) -> None:
+        """Start all homes' rounds together, so that they share frames."""
+        self._renew_at = self._clock + RENEW_S
+        for home in self._homes.values():
+            if home.serving:
+                home.read_barrier(lambda confirmed: None)
+
+
+def _is_valid(cache: str, key: str) -> bool:
+    return name_is_good(cache) and name_is_good(key)

@@ -14,9 +14,10 @@ _TOTALS = (
 )  # fmt: skip
 
 
-def summary(cacher: Cacher, homes: Sequence[Home]) -> dict[str, Any]:
+def summary(cacher: Cacher, homes: Sequence[Home], home_reads: int) -> dict[str, Any]:
     """Report this node's cacher and the totals of its homes."""
     held = cacher.status()
+    held["hits"] += home_reads  # also served from memory, with no fetch
     reads = held["hits"] + sum(held["misses"].values())
     waits = sorted(wait for home in homes for wait in home.writes.latencies)
     statuses = [home.status() for home in homes]
@@ -25,6 +26,7 @@ def summary(cacher: Cacher, homes: Sequence[Home]) -> dict[str, Any]:
         "homes": {
             "groups": [home.group for home in homes if home.serving],
             "silent": [home.group for home in homes if not home.serving],
+            "reads": home_reads,
             **{name: sum(status[name] for status in statuses) for name in _TOTALS},
             "write_wait_ms_p50": _percentile_ms(waits, 0.50),
             "write_wait_ms_p99": _percentile_ms(waits, 0.99),

@@ -7,7 +7,7 @@ from typing import Any
 from ..checking import BAD_NAME, name_is_good
 from ..errors import Code
 from ..plugin import Failure
-from .messages import READS_MAX, Attend, Clear, ListKeys, ReadMany, Size
+from .messages import READS_MAX, Attend, Clear, GetMany, ListKeys, ReadMany, Size
 
 VALUE_BYTES_MAX = 1 << 20
 TTL_MAX_US = 10 * 365 * 86_400 * 1_000_000
@@ -31,7 +31,7 @@ def validate(operation: Any) -> Failure | None:
     kind = type(operation)
     if kind in (Clear, Size, ListKeys):
         return None
-    if kind is ReadMany:
+    if kind is ReadMany or kind is GetMany:
         if len(operation.keys) > READS_MAX:
             return _TOO_MANY
         return None if all(map(name_is_good, operation.keys)) else BAD_NAME

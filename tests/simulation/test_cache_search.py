@@ -16,6 +16,7 @@ from coterie.protocols.mesi.eviction import LruCache
 from coterie.protocols.mesi.home.directory import Directory
 from coterie.protocols.mesi.home.home import Home
 from coterie.protocols.mesi.home.writes import WriteBatch
+from coterie.protocols.mesi.messages import Entry
 from coterie.protocols.mesi.timing import HOME_LEASE_S
 
 search: Any = importlib.import_module("support.cache_search")
@@ -102,12 +103,23 @@ def last_answer(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Directory, "record", forget)
 
 
+def read_during_write(patch: pytest.MonkeyPatch) -> None:
+    """A home serves a value that is applied but not yet invalidated."""
+
+    def read_now(self: Home, cache: str, key: str, clock: float) -> Entry:
+        row = self.machine.look((cache, key))
+        return Entry(row.version if row else 0)
+
+    patch.setattr(Home, "read_now", read_now)
+
+
 @pytest.mark.parametrize(
     ("rule", "name"),
     [
         (no_seal, "orders"),
         (no_floor, "orders"),
         (no_wait, "orders"),
+        (read_during_write, "direct"),
         (no_lease, "leases"),
         (no_silence, "homes"),
         (no_withholding, "renewals"),

@@ -261,6 +261,13 @@ class CacheHarness:
         self.ended(waiter, entry)
         return entry
 
+    def read_at_home(self, term: int, key: str = "k") -> Entry | None:
+        """A `Get` at the home of a term. None if it would go through the node's cacher."""
+        name, entry = (CACHE, key), self.peek_home(term).read_now(CACHE, key, self.now)
+        if entry is not None:
+            self.ended((name, f"home{term}", self.known.get(name, 0), False), entry)
+        return entry
+
     def ended(self, waiter: Any, entry: Any) -> None:
         name, reader, known, bounded = waiter
         if isinstance(entry, Failure):

@@ -46,6 +46,7 @@ class Scenario(NamedTuple):
     - `lingering`: a deposed home and its readers learn of the election later.
     - `near`: readers also write; their names are client ids.
     - `replaced`: the first election happens at the start.
+    - `direct`: the current home also serves any number of `Get`s.
     """
 
     name: str
@@ -66,6 +67,7 @@ class Scenario(NamedTuple):
     external: bool = False
     replaced: bool = False
     tick_s: float = TICK_S
+    direct: bool = False
 
 
 A, AB = ("a",), ("a", "b")
@@ -87,6 +89,7 @@ SMALL = (
     Scenario("restarts", reads=1, writes=1, restarts=1, readers=AB, warm=AB),
     Scenario("clears", reads=1, writes=1, clears=1, readers=ONE, warm=ONE, near=True),
     Scenario("writers", reads=1, writes=2, readers=ONE, warm=(), near=True),
+    Scenario("direct", reads=1, writes=1, clears=1, readers=A, warm=A, direct=True),
     STORES,
 )
 LARGE = (
@@ -135,6 +138,7 @@ def begin(scenario: Scenario) -> CacheHarness:
     harness.reads.clear()
     harness.single, harness.lingering = True, scenario.lingering  # type: ignore[attr-defined]
     harness.near, harness.tick_s = scenario.near, scenario.tick_s  # type: ignore[attr-defined]
+    harness.direct = scenario.direct  # type: ignore[attr-defined]
     for number in range(scenario.clears):
         harness.clear(20 + number)
         if scenario.external:
@@ -175,6 +179,8 @@ def events(harness: Any) -> Iterator[Event]:
     if left[READS]:
         for reader in harness.readers:
             yield ("read", reader)
+    if harness.direct:
+        yield ("get",)
     if left[WRITES]:
         for writer in harness.readers if harness.near else ("",):
             yield ("write", writer)
@@ -222,6 +228,9 @@ def happen(harness: Any, event: Event) -> None:
     elif kind == "read":
         left[READS] -= 1
         harness.read(event[1])
+    elif kind == "get":
+        home = harness.home  # Thawed: a shared copy would refer to another state's values.
+        harness.read_at_home(home.term)
     elif kind == "write":
         left[WRITES] -= 1
         value, sequence = b"%d" % left[WRITES], 10 + left[WRITES]

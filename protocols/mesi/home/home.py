@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from ...errors import Code
 from ...plugin import Failure, GroupId, Port, Request, Result
 from ..machine import CacheMachine
-from ..messages import LINEAR, Add, Attended, Cas, Fill, Grants, Name, Set, Wants, Written
+from ..messages import LINEAR, Add, Attended, Cas, Entry, Fill, Grants, Name, Set, Wants, Written
 from ..replies import Replies
 from ..timing import HOME_LEASE_S, ROUND_S, TAKEOVER_S, TTL_SHARE
 from .backend import Backend, Fetch, Host, Write
@@ -31,6 +31,7 @@ FETCHES_MAX = 100_000
 SWEEP_S = 0.5
 """Interval between scans for expired leases."""
 
+ABSENT = Entry(0)
 LOST = Failure(Code.LEADER_LOST, "the partition's leader changed during the request; retry")
 
 
@@ -99,6 +100,20 @@ class Home:
 
     def write(self, request: Request, position: int) -> None:
         self.writes.submit(request, position, not self.serving)
+
+    def read_now(self, cache: str, key: str, clock: float) -> Entry | None:
+        """Read the embedded store without granting a line. None if a fetch would have to wait.
+
+        `clock` must have been read after the request arrived.
+        """
+        if not self.serving or clock >= self.until:
+            return None
+        # A value may be applied while holders still serve the previous one.
+        writing = self.writes.batches
+        if writing and ((cache, key) in writing or (cache, "") in writing):
+            return None
+        row = self.machine.look((cache, key))
+        return ABSENT if row is None else Entry(row.version, row.value)
 
     def query(self, request: Request, position: int) -> None:
         """Accept a `Size` or `ListKeys`."""

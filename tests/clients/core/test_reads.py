@@ -22,11 +22,13 @@ from coterie.clients.core.cache import (
     partition_key,
 )
 from coterie.clients.core.core import Call, Core
+from coterie.clients.core.homes import HOT_KEYS, WINDOW
 from coterie.clients.errors import Busy, CoterieError, Unavailable
 from coterie.clients.runtime.wire_codec import codec_for
+from coterie.protocols import versions
 from coterie.protocols.errors import Code
 from coterie.protocols.mesi.cacher import Cacher
-from coterie.protocols.mesi.messages import Entries, Entry, Read, Set, Written, topic
+from coterie.protocols.mesi.messages import Entries, Entry, Get, Read, ReadMany, Set, Written, topic
 from coterie.protocols.plugin import Failure, Result
 
 CLUSTER = 77
@@ -60,7 +62,9 @@ class Reader:
             plugin, _, ask = self.core._codec.decode(frame, CLUSTER, (Kind.ASK,))
             if plugin == "mesi":
                 assert isinstance(ask, Ask) and ask.group == 0 and ask.client == self.core.client
-                leaving.append((endpoint, ask.sequences, [read.key for read in ask.operations]))
+                leaving.append(
+                    (endpoint, ask.sequences, [getattr(read, "key", "") for read in ask.operations])
+                )
         self.asked += leaving
         self.done += self.core.take_completed()
         return leaving
@@ -290,3 +294,69 @@ def test_of_large_values_few_are_written_at_once() -> None:
     small = [Call("mesi", Set("c", f"k{n}", b"v")) for n in range(AT_ONCE + 1)]
     assert [len(part) for part in parts(small, AT_ONCE)] == [AT_ONCE, 1]
     assert [call for part in parts(large, AT_ONCE) for call in part] == large
+
+
+CURRENT = {versions.CLUSTER: 2, "mesi": 1}
+KEYS = [f"k{number}" for number in range(HOT_KEYS + 1)]
+
+
+def located(supported=CURRENT):
+    """A reader that knows that NODES[group % 3] leads each of 12 partitions."""
+    reader = Reader()
+    for index, node in enumerate(NODES):
+        reader.core.nodes.supported[node] = (0, supported)
+        led = [(group, 1, 0) for group in range(13) if group % 3 == index]
+        reader.core._on_leaders(node, led, 12, reader.now)
+    return reader
+
+
+def test_reads_go_to_their_homes_in_one_frame_per_node():
+    reader = located()
+    homes = {key: NODES[reader.core.group_of(partition_key(("c", key))) % 3] for key in KEYS}
+    singles = [reader.caches.home_read("c", key, False) for key in KEYS]
+    batches = reader.caches.home_read_many("c", KEYS, False)
+    assert [reader.caches.endpoint_for(call) for call in singles] == list(homes.values())
+    assert {key: call.home for call in batches for key in call.operation.keys} == homes
+    for call in singles + batches:
+        reader.caches.submit(call, reader.now)
+    assert len(batches) == 3 and sorted(node for node, _, _ in reader.flush()) == NODES
+
+
+@pytest.mark.parametrize("supported", [{}, {**CURRENT, "mesi": 2}], ids=["version 1", "redis"])
+def test_nodes_that_cannot_serve_as_homes_get_plain_reads(supported):
+    caches = located(supported).caches
+    assert caches.home_read("c", "k", True).operation == Read("c", "k", True)
+    [call] = caches.home_read_many("c", KEYS, True)
+    assert call.operation == ReadMany("c", tuple(KEYS), True)
+
+
+@pytest.mark.parametrize("code", [Code.NOT_LEADER, Code.UNSUPPORTED, None])
+def test_a_home_that_refuses_or_is_silent_is_avoided_until_it_is_found_again(code):
+    reader = located()
+    calls = [reader.caches.home_read("c", "k", True), *reader.caches.home_read_many("c", "k", True)]
+    group = calls[0].operation.group
+    for call in calls:
+        reader.caches.submit(call, reader.now)
+    [(home, sequences, _)] = reader.flush()
+    if code is not None:
+        reader.answer(home, sequences, Failure(code), Failure(code))
+    reader.pass_time(0.7 if code is None else 0.06)
+    [_, (other, again, _)] = reader.asked
+    assert again == sequences and (code is not None or other != home)
+    assert [call.operation for call in calls] == [Read("c", "k", True), ReadMany("c", ("k",), True)]
+
+    later = reader.caches.home_read("c", "k", False)
+    assert reader.caches.endpoint_for(later) is None
+    reader.caches.submit(later, reader.now)
+    assert len(reader.core.flush(reader.now)) == 1 + len(NODES), "the read, and a Locate each"
+    reader.core._on_leaders(other, [(group, 2, 0)], 12, reader.now)
+    reader.core._on_leaders(home, [(group, 1, 0)], 12, reader.now)
+    assert reader.caches.home_read("c", "k", False).home == other
+
+
+def test_a_few_hot_keys_are_read_at_one_nodes_cache():
+    caches = located().caches
+    kinds = [type(caches.home_read("c", "k", False).operation) for _ in range(WINDOW)]
+    assert (kinds[0], kinds[-1]) == (Get, Read)
+    assert len(caches.home_read_many("c", KEYS[:32], False)) == 1
+    assert len(caches.home_read_many("c", KEYS, False)) == 3

@@ -11,10 +11,13 @@ import pytest
 from coterie.protocols.errors import Code
 from coterie.protocols.mesi.cacher import Cacher
 from coterie.protocols.mesi.eviction import FOREVER, Lease, Line
-from coterie.protocols.mesi.messages import SHARED, Entries, Entry, Read, ReadMany
+from coterie.protocols.mesi.messages import SHARED, Entries, Entry, Get, GetMany, Read, ReadMany
 from coterie.protocols.mesi.plugin import READ_TIMEOUT_S, MesiPlugin
 from coterie.protocols.mesi.replies import Replies
+from coterie.protocols.mesi.timing import ROUND_S
 from coterie.protocols.plugin import ANSWERS_BYTES, CONTROL, Failure, Query, Request, Result
+
+from support.cache_harness import CacheHarness
 
 MIB = 1 << 20
 READS = 100
@@ -110,3 +113,89 @@ def test_timeout_scans_slow_down_with_many_fetches() -> None:
         cacher.flush(now)
         looks += 1
     assert looks < 20
+
+
+class HomeNode(Port):
+    """A node whose home has the key "k", which the cacher "a" holds."""
+
+    def __init__(self, value=b"v", external=False):
+        super().__init__()
+        self.harness = harness = CacheHarness()
+        harness.set(value, 1)
+        harness.run()
+        harness.read("a")
+        harness.run()
+        self.now = self.clock = harness.clock
+        self.plugin = MesiPlugin(external=external)
+        self.plugin.start(self)
+        self.plugin.homes[1] = harness.home
+
+    def partitions(self):
+        return 1
+
+    def ask(self, *queries):
+        """Return the first query's result, or None if it waits."""
+        self.answered.clear()
+        self.plugin.on_request(request(*queries))
+        return self.answered.get(0)
+
+
+GET, GET_MANY = Get("c", "k", 1), GetMany("c", ("k", "absent"), (1, 1))
+
+
+def test_reads_at_a_home_cache_nothing_and_count_as_hits():
+    node = HomeNode()
+    assert node.ask(GET) == Entry(1, b"v")
+    assert node.ask(GET_MANY) == Entries((Entry(1, b"v"), Entry(0)))
+    status = node.plugin.status()
+    assert status["homes"]["reads"] == status["cacher"]["hits"] == 3
+    assert not node.plugin.lru.lines
+
+
+@pytest.mark.parametrize("query", [GET, GET_MANY])
+@pytest.mark.parametrize("cause", ["set", "clear", "unconfirmed", "suspended"])
+def test_a_home_defers_a_read_that_could_be_stale(query, cause):
+    node = HomeNode()
+    harness = node.harness
+    harness.cut_off = ("a",)
+    {
+        "set": lambda: harness.set(b"new", 2),
+        "clear": lambda: harness.clear(2),
+        "unconfirmed": lambda: harness.tick(ROUND_S, wake=False),
+        "suspended": harness.home.suspend,
+    }[cause]()
+    harness.run()
+    assert node.ask(query) is None and node.plugin.cacher.flights
+
+
+@pytest.mark.parametrize("query", [GET, GET_MANY])
+def test_steady_reads_never_wait_for_a_round(query):
+    node, rounds = HomeNode(), 0
+    for _ in range(100):
+        assert isinstance(node.ask(query), Entry | Entries)
+        rounds += len(node.harness.home.port.reads)
+        node.harness.confirm()
+        node.harness.now += ROUND_S / 10
+    assert rounds < 15
+
+
+@pytest.mark.parametrize("query", [GET, GET_MANY])
+def test_responses_of_a_home_are_bounded_per_frame(query):
+    node = HomeNode(bytes(MIB))
+    node.ask(*[query] * READS)
+    check(node.answered)
+
+
+def test_a_home_omits_entries_that_do_not_fit():
+    result = HomeNode(bytes(MIB)).ask(GetMany("c", ("k",) * 6, (1,) * 6))
+    assert [entry is None for entry in result.entries] == [False] * 4 + [True] * 2
+
+
+def test_a_node_refuses_bad_reads_and_those_for_other_homes():
+    node = HomeNode()
+    assert node.ask(Get("c", "k", 2)).code is Code.NOT_LEADER
+    assert node.ask(GetMany("c", ("k", "l"), (1, 2))).code is Code.NOT_LEADER
+    assert HomeNode(external=True).ask(GET).code is Code.NOT_LEADER
+    assert node.ask(GetMany("c", ("k",), ())).code is Code.MALFORMED
+    bad_name = node.ask(Read("c", ""))
+    assert node.ask(Get("c", "", 1)) == node.ask(GetMany("c", ("k", ""), (1, 1))) == bad_name

@@ -1,4 +1,4 @@
-"""Cache workload: writes, and reads through a node or a near cache."""
+"""Cache workload: writes, and reads at a home, through a node or through a near cache."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from .....protocols.mesi.messages import (
     Clear,
     Cleared,
     Delete,
+    Entries,
     Entry,
     Increment,
     Incremented,
@@ -78,7 +79,10 @@ class CacheWorkload(Workload):
         if self.client.finishing:
             self.client.ended()
         elif self.random.random() < self.reads:
-            self._read()
+            if self.lru is None and self.random.random() < 0.2:
+                self._read_many()
+            else:
+                self._read()
         else:
             self._write()
 
@@ -98,7 +102,8 @@ class CacheWorkload(Workload):
             self._next()
 
         if self.lru is None:
-            reading = node_read(CACHE, key, bounded)
+            build = self.random.choice((node_read, self.caches.home_read))
+            reading = build(CACHE, key, bounded)
         else:
             self.checker.counts["near"] += 1
             line = self.lru.hit_bounded(name) if bounded else self.lru.hit(name)
@@ -109,6 +114,23 @@ class CacheWorkload(Workload):
             reading = near_read(name, bounded)
         reading.future = lambda call: ended(call.result)
         self.caches.submit(reading, self.client.now())
+
+    def _read_many(self) -> None:
+        floors = {key: self.checker.floor((CACHE, key)) for key in KEYS}
+        pending = self.caches.home_read_many(CACHE, KEYS, False)
+
+        def ended(call: Any) -> None:
+            if type(call.result) is Entries:
+                for key, entry in zip(call.operation.keys, call.result.entries, strict=True):
+                    if entry is not None:
+                        self.checker.read(self.client.name, (CACHE, key), floors[key], entry)
+            pending.remove(call)
+            if not pending:
+                self._next()
+
+        for call in pending:
+            call.future = ended
+            self.caches.submit(call, self.client.now())
 
     # Writes
 
