@@ -105,7 +105,7 @@ async def delivery_ms(
     Puts start on schedule, whether or not earlier ones have returned. Acks run in the background.
     """
     clock = time.perf_counter
-    warm_up = round(RATE * WARM_UP_S)
+    warm_up = RATE  # a whole second, since prefetch buffers adapt to the rate
     count = warm_up + round(RATE * seconds)
     latencies = []
 
