@@ -290,9 +290,9 @@ class NodeProcess:
         began = monotonic_s()
         self._sockets.attended = True
         self.engine.begin(began)
-        if self._durable:
+        if self._writer.durable > self._durable:
+            self._durable = self._writer.durable
             self.engine.durable(self._durable)
-            self._durable = 0
         self._maintenance.deliver(self.engine)
         self._storing.deliver(self.engine)
         slow_disk = DISK_IS_SLOW if self._writer.backlog > BACKLOG_RECORDS else None
@@ -352,6 +352,9 @@ class NodeProcess:
             logs.log(logs.info, "note", text=note)
         for event, reason in effects.warnings:
             logs.log(logs.warning, event, reason=reason)
+        self._writer.notify = self.engine.log.awaits_disk()
+        if self._writer.notify:
+            self._on_durable(self._writer.durable)
         # Submitting the write before sending gives 16 % more throughput at 128 tasks.
         if effects.records:
             self._writer.submit(effects.write_number, effects.records)
@@ -371,8 +374,8 @@ class NodeProcess:
     # Callbacks from the disk, signals and the parent process
 
     def _on_durable(self, write_number: int) -> None:
-        self._durable = write_number
-        self._schedule()
+        if write_number > self._durable:
+            self._schedule()
 
     def _on_write_failed(self, error: Exception) -> None:
         """Exit on a disk error. After a failed write or sync the contents are unknown, so it is

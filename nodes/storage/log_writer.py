@@ -58,6 +58,9 @@ class LogWriter:
         self.failed: Exception | None = None
         self.full = False
         """True while the disk has no space for the next segment."""
+        self.durable: WriteNumber = 0
+        self.notify = True
+        """Whether to call `on_durable`. After setting it, read `durable` to miss no write."""
         self._log = log
         self._on_durable = on_durable
         self._on_failed = on_failed
@@ -143,7 +146,9 @@ class LogWriter:
                 self._began = float("inf")
                 self._times.append(time.perf_counter() - began)
                 self._written += len(records)
-            self._call(self._on_durable, writes[-1][0])
+            self.durable = writes[-1][0]
+            if self.notify:
+                self._call(self._on_durable, self.durable)
             self._request_compaction()
             try:
                 self._maintain_segments()

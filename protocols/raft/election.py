@@ -70,6 +70,10 @@ def on_request_pre_vote(group: Group, sender: NodeId, message: RequestPreVote) -
     granted = granted and guard_permits(group, message.last_term, message.last_index)
     term = message.term if granted else group.term
     group.respond(sender, PreVoted(group.group, term, granted, group.incarnation))
+    behind = message.last_term == group.log.last_term and message.last_index < group.log.last_index
+    if behind and group.leader is not None and group.settings.hedge_s:
+        # A standby noticed the leader's silence first, but cannot win. Campaign in its place.
+        group.deadline = group.turn.port.now()
 
 
 def on_pre_voted(group: Group, sender: NodeId, message: PreVoted) -> None:
@@ -133,6 +137,7 @@ def start_transfer(group: Group, target: NodeId) -> bool:
     if group.role is not Role.LEADER or peer is None or not peer.voter:
         return False
     group.transferee = target
+    group.send_pending = True  # it may be a standby
     settings = group.settings
     group.transfer_deadline = group.turn.port.now() + settings.election_timeout_max_s
     send_timeout_now(group)

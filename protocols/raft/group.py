@@ -93,7 +93,9 @@ class Group:
         self.role = Role.FOLLOWER
         self.leader: NodeId | None = None
         self.commit = max(base, min(state.commit, self.log.last_index))
-        self.deadline = FOREVER  # of the election timer
+        self.deadline = FOREVER  # of the election timer; on a leader, of the standbys' release
+        self.deferred_commit = 0  # known to be committed in our log; see `adopt_commit`
+        self.deferred_bytes = 0  # received since it was last adopted
         self.timeout_s = 0.0
         self.elections = 0  # terms started since a leader was last known
         self.heard_at = self.append_heard_at = -FOREVER
@@ -115,6 +117,8 @@ class Group:
         # Leader state.
         self.peers: dict[NodeId, Progress] = {}
         self.voting_peers: list[Progress] = []
+        self.standbys: list[Progress] = []
+        self.standby_since = 0, 0  # the log's last index and size when they were chosen
         self.first_of_term = 0  # index of the no-op that opened our term
         self.acknowledged = False  # a match index rose: recompute the commit index
         self.heartbeat_due = False
@@ -277,7 +281,7 @@ class Group:
         for node, peer in self.peers.items():
             if peers.get(node) is not peer:
                 peer.forget()
-        self.peers = peers
+        self.peers, self.standbys = peers, []
         self.voting_peers = [peer for peer in peers.values() if self.in_quorum(peer)]
 
     def quorum_value(self, own: int, of: Callable[[Progress], int]) -> int:
@@ -285,7 +289,7 @@ class Group:
 
         `own` counts only if we vote. A voter without a recorded incarnation has reached nothing.
         """
-        reached = [of(peer) for peer in self.voting_peers]
+        reached = list(map(of, self.voting_peers))
         if self.voting:
             reached.append(own)
         reached.sort()
@@ -315,6 +319,7 @@ class Group:
             self.turn.port.failed(plugin, self.group, token, failure)
 
     def forget_leader(self) -> None:
+        self.adopt_commit()
         self.turn.unsettled = True
         if self.leader is not None:
             self.leader = None
@@ -362,7 +367,7 @@ class Group:
         """Clear the leader state and return the requests to fail. Committed ones still complete."""
         for peer in self.peers.values():
             peer.forget()
-        self.peers, self.voting_peers = {}, []
+        self.peers, self.voting_peers, self.standbys = {}, [], []
         self.transferee = None
         self.heartbeat_due = self.acknowledged = self.send_pending = False
         lost: list[tuple[Token, Failure]] = []
@@ -401,8 +406,15 @@ class Group:
         self.hear_time(self.term, entries[-1].time_us)
         self._record(entries)
 
+    def adopt_commit(self) -> None:
+        """Let a follower apply what appends have committed. No client waits for that, so it is
+        done in batches and after the acknowledgement, for which one does wait."""
+        self.commit = max(self.commit, self.deferred_commit)
+        self.deferred_commit = self.deferred_bytes = 0
+
     def truncate(self, index: int) -> None:
         """Drop the entries from `index` on, and configurations among them."""
+        self.adopt_commit()
         assert index > self.commit, f"group {self.group}: {index} is committed"
         self.log.truncate(index)
         self.checked = min(self.checked, index - 1)

@@ -26,7 +26,7 @@ from ..records import (
 )
 from ..replica import Replicas
 from ..versions import Versions, check_support, cluster_version
-from . import applying, election, inspection, membership, replication
+from . import applying, election, inspection, membership, replication, standby
 from .admission import Admission
 from .bootstrap import Bootstrap
 from .catch_up import Fetches
@@ -285,6 +285,18 @@ class Raft:
             self._joined(cluster)
         self._send_responses(responses)
 
+    def awaits_disk(self) -> bool:
+        turn = self.turn
+        if turn.held or not turn.writing:
+            return True
+        for group in turn.writing:
+            if group.role is not Role.LEADER or group.voters == 1:
+                return True
+            for peer in group.voting_peers:
+                if peer.match > group.commit:
+                    return True
+        return False
+
     def _send_responses(self, responses: Sequence[tuple[NodeId, Message]]) -> None:
         for node, message in responses:
             if node == self.identity.node:
@@ -365,8 +377,10 @@ class Raft:
         if self.more:
             return self.port.now()
         turn = self.turn
-        found = min([group.deadline for group in self.groups.values()], default=FOREVER)
-        found = min(found, self.bootstrap.deadline, turn.next_beat if turn.leading else FOREVER)
+        found = min(self.bootstrap.deadline, turn.next_beat if turn.leading else FOREVER)
+        for group in self.groups.values():
+            if group.deadline < found:
+                found = group.deadline
         return found if found < FOREVER else None
 
     def on_deadline(self) -> None:
@@ -380,7 +394,10 @@ class Raft:
         for group in list(self.groups.values()):
             if now >= group.deadline:
                 group.touch()
-                election.on_election_timeout(group)
+                if group.role is Role.LEADER:
+                    standby.release(group)
+                else:
+                    election.on_election_timeout(group)
         if turn.leading and now >= turn.next_beat:
             turn.beat += 1
             turn.next_beat = now + self.settings.heartbeat_s
@@ -403,7 +420,8 @@ class Raft:
             if group.commands:
                 applying.append_proposals(group)
         self.snapshots.advance()
-        self._write()
+        if turn.touched or turn.records or turn.responses:
+            self._write()
         touched, turn.touched = turn.touched, []
         for group in touched:
             group.touched = False
@@ -411,6 +429,8 @@ class Raft:
                 replication.send(group)
                 if group.voters == 1:
                     applying.release_reads(group)
+            elif group.acknowledged and group.role is Role.FOLLOWER:
+                replication.after_acknowledging(group)
             if group.commands or group.reads.arrived or group.replica.applied < group.commit:
                 group.touch()
         self.more = bool(turn.touched)

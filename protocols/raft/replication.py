@@ -10,7 +10,7 @@ from __future__ import annotations
 from operator import attrgetter
 
 from ..plugin import NodeId
-from . import catch_up, election, membership
+from . import catch_up, election, membership, standby
 from .group import Group, Role
 from .log import size
 from .messages import Appended, AppendEntries, Heard, Heartbeat, Rejected, SnapshotReceived
@@ -64,9 +64,10 @@ def on_append_entries(group: Group, sender: NodeId, message: AppendEntries) -> N
         entries = entries[log.known(entries) :]
     if entries:
         group.follow(entries)
-    commit = min(message.commit, matched)
-    if commit > group.commit:
-        group.commit = commit
+        group.deferred_bytes += sum(map(size, entries))
+    group.deferred_commit = max(group.deferred_commit, min(message.commit, matched))
+    if not (entries and group.settings.follower_apply_bytes):
+        group.adopt_commit()
     group.turn.send_when_durable(
         sender, Appended(group.group, group.term, matched, message.round, group.incarnation)
     )
@@ -112,6 +113,8 @@ def on_heartbeat(group: Group, sender: NodeId, message: Heartbeat) -> None:
     if not accept_leader(group, sender, message.term):
         return
     group.leader_commit = max(group.leader_commit, message.commit)
+    if group.deferred_commit:
+        group.adopt_commit()
     log = group.log
     # Our log is a prefix of the leader's only if it ends in the leader's term. The leader's match
     # index may stem from an earlier replica on this node.
@@ -122,6 +125,14 @@ def on_heartbeat(group: Group, sender: NodeId, message: Heartbeat) -> None:
     group.hear_time(message.term, message.time_us)
     _check_own_log(group, message.commit)
     group.respond(sender, Heard(group.group, group.term, message.round, group.incarnation))
+
+
+def after_acknowledging(group: Group) -> None:
+    """Have a follower's next turn apply a full batch, or one that no append may follow."""
+    group.acknowledged = False
+    full = group.deferred_bytes >= group.settings.follower_apply_bytes
+    if full or group.deferred_commit == group.log.last_index:
+        group.adopt_commit()
 
 
 # --- leader -------------------------------------------------------------------------------------
@@ -142,7 +153,8 @@ def _responding_peer(
     if message.round <= peer.since_round:
         return None
     peer.heard_beat = group.turn.beat
-    group.send_pending = True
+    if peer.probing or peer.match < group.log.last_index or type(message) is not Heard:
+        group.send_pending = True
     if message.round > peer.round:
         peer.round = message.round
     return peer
@@ -225,6 +237,7 @@ def advance_commit(group: Group) -> None:
     if index > group.commit and log.term_at(index) == group.term:
         for position in range(group.commit + 1, index + 1):
             group.uncommitted_bytes -= size(log.get(position))
+        standby.on_commit(group, index)
         group.commit = index
         membership.on_committed(group)
 
@@ -246,13 +259,17 @@ def has_quorum(group: Group) -> bool:
 def send(group: Group) -> None:
     """Send the leader's appends and heartbeats for this turn, starting a round if needed."""
     reads, beat = group.reads, group.heartbeat_due
-    group.send_pending = False
     asked = bool(reads.arrived)
+    if group.standbys:
+        standby.review(group, urgent=beat or asked)
+    group.send_pending = False
     if beat or asked:
         reads.start_round(max(group.commit, group.first_of_term))
         group.heartbeat_due = False
     time_us = group.clock() if beat or asked else 0
     for peer in group.peers.values():
+        if peer in group.standbys:
+            continue
         if beat or (asked and peer.voter and not _sendable(group, peer)):
             commit = min(group.commit, peer.match)
             heartbeat = Heartbeat(group.group, group.term, commit, time_us, reads.round)

@@ -22,6 +22,11 @@ class Settings(msgspec.Struct, frozen=True):
     - `restart_grace`: election timeouts that a restarted replica waits for unreachable voters
       (`vote_guard.py`). 0 turns the guard off.
     - `append_bytes`, `append_entries`: limits of one append.
+    - `hedge_s`: how long an entry waits for its quorum before standbys get it too (`standby.py`).
+      0 sends every entry to all followers at once.
+    - `standby_entries`, `standby_bytes`: limits of what is held back from a standby.
+    - `follower_apply_bytes`: a follower applies entries after it has received and acknowledged
+      this much, and at each heartbeat. 0 applies them at once.
     - `copy_entries`: the most entries that are rewritten in the WAL instead of snapshotted.
     - `promotion_entries`: the largest lag at which a learner is promoted.
     - `tail_bytes`: how much of each log stays in memory.
@@ -49,6 +54,10 @@ class Settings(msgspec.Struct, frozen=True):
     entry_bytes: int = MIB
     append_bytes: int = MIB
     append_entries: int = 4_096
+    hedge_s: float = 0.005
+    standby_entries: int = 32
+    standby_bytes: int = 32 * 1024
+    follower_apply_bytes: int = 1024
     copy_entries: int = 4_096
     window_messages: int = 64
     window_bytes: int = 4 * MIB

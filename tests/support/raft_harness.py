@@ -351,12 +351,17 @@ class RaftCluster:
         settings: Settings | None = None,
         learners: Sequence[str] = (),
         guarded: bool = False,
+        batched: bool = False,
     ) -> None:
         self.seed = seed
         self.time = 1000.0
         self.settings = settings or Settings()
         if not guarded:  # all nodes start from a disk here, and tests script their elections
             self.settings = msgspec.structs.replace(self.settings, restart_grace=0)
+        if not batched:  # most tests script each message as the paper sends it
+            self.settings = msgspec.structs.replace(
+                self.settings, hedge_s=0, follower_apply_bytes=0
+            )
         self.groups = groups
         self.wire: list[Packet] = []
         self.disks: dict[str, Disk] = {}
@@ -482,6 +487,7 @@ class RaftCluster:
     def _unsettled(raft: Raft) -> bool:
         return any(
             (group.role is Role.LEADER and (group.acknowledged or group.heartbeat_due))
+            or (group.role is Role.FOLLOWER and group.acknowledged and group.deferred_commit)
             or group.replica.applied < group.commit
             for group in raft.groups.values()
         )

@@ -285,7 +285,8 @@ class SimulatedNode:
     def durable(self, write_number: int, records: Sequence[Record]) -> None:
         self.observer.durable(self, records)
         self._durable = write_number
-        self._schedule(self.scheduler.now)
+        if self.engine is None or self.engine.log.awaits_disk():
+            self._schedule(self.scheduler.now)
 
     def on_long(self, groups: list[GroupId]) -> None:
         self._maintenance.on_long(groups)

@@ -174,6 +174,9 @@ def draw_settings(source: random.Random, groups: int) -> Settings:
         uncommitted_bytes=source.choice((500, 5_000)),
         apply_operations=source.choice((1, 8)),
         promotion_entries=4,
+        hedge_s=0.04,
+        standby_entries=4,
+        follower_apply_bytes=200,
         **snapshots,
     )
 

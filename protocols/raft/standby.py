@@ -1,0 +1,62 @@
+"""Batches appends to the followers that the quorum does not need.
+
+The first entry after a heartbeat goes to all followers. If it commits quickly, the slower ones
+become *standbys*, which get the following entries in one append and sync them once. They get them
+with the next heartbeat or read, when the batch is full, or when an entry has waited `hedge_s` for
+its quorum. Then all followers compete again.
+
+This only delays messages, which Raft tolerates. The commit rule is unchanged.
+"""
+
+from __future__ import annotations
+
+from operator import attrgetter
+
+from .group import FOREVER, Group
+
+_match = attrgetter("match")
+
+
+def on_commit(group: Group, index: int) -> None:
+    """Choose the standbys, just before the commit index rises to `index`."""
+    if group.standbys:
+        group.send_pending = True  # moves the hedge deadline
+    elif (
+        group.voting
+        and group.durable_index >= index
+        and group.commit >= group.first_of_term
+        and _waited_s(group) < group.settings.hedge_s
+    ):
+        slower = sorted(group.voting_peers, key=_match, reverse=True)[group.voters // 2 :]
+        # A follower that is catching up is not held back.
+        last = group.log.last_index
+        group.standbys = [peer for peer in slower if peer.next > last and not peer.probing]
+        group.standby_since = last, group.log.bytes
+
+
+def review(group: Group, urgent: bool) -> None:
+    """Before sending: release the standbys, or else set the time at which to do so."""
+    log, settings = group.log, group.settings
+    index, size = group.standby_since
+    if (
+        urgent
+        or group.transferee is not None
+        or index < log.base
+        or log.last_index - index >= settings.standby_entries
+        or not 0 <= log.bytes - size < settings.standby_bytes
+    ):
+        release(group)
+    elif group.commit < log.last_index:
+        group.deadline = group.turn.port.now() + settings.hedge_s - _waited_s(group)
+    else:
+        group.deadline = FOREVER
+
+
+def release(group: Group) -> None:
+    """Send the standbys their entries at the end of this turn."""
+    group.standbys, group.deadline, group.send_pending = [], FOREVER, True
+
+
+def _waited_s(group: Group) -> float:
+    """The age of the oldest uncommitted entry."""
+    return (group.clock() - group.log.get(group.commit + 1).time_us) / 1e6
