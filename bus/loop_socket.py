@@ -212,7 +212,7 @@ class LoopSocket:
 
     def send(self, *frames: bytes) -> bool:
         """Send now, or keep them in the outbox if there is one; False if any was dropped."""
-        return all(self._send_or_keep(message) for message in messages(frames))
+        return all(map(self._send_or_keep, messages(frames)))
 
     def _send_or_keep(self, frames: Sequence[bytes]) -> bool:
         if self._connected and not self._outbox:

@@ -113,7 +113,10 @@ class NodeSockets(SocketSet):
         self._announced = False
         frames: list[tuple[bytes, bytes]] = []
         for node in list(self._peers):
-            received = self._peers[node][1].receive(limit - len(frames))
+            subscriber = self._peers[node][1]
+            if not (subscriber.readable or subscriber.needs_poll):
+                continue
+            received = subscriber.receive(limit - len(frames))
             if received:
                 self._peers[node] = self._peers.pop(node)  # the next call begins with another
                 self._published_traffic.received(received)

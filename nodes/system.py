@@ -5,16 +5,15 @@ from __future__ import annotations
 import contextlib
 import resource
 import time
+from functools import partial
 from pathlib import Path
 
 DESCRIPTORS = 8_192
 
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
-
-def monotonic_s() -> float:
-    """Seconds, monotonic; on Linux time spent suspended counts too."""
-    return time.clock_gettime(_CLOCK)
+monotonic_s = partial(time.clock_gettime, _CLOCK)
+"""Seconds, monotonic; on Linux time spent suspended counts too."""
 
 
 def resident_bytes() -> int:

@@ -146,6 +146,18 @@ class Dispatcher:
             for client, number in queue.store.holders:
                 self.registry.recalls[name, client, number] = due_s
 
+    def has_supply(self, table: QueueTable) -> bool:
+        """Whether a changed queue has both consumers and messages to lease."""
+        for name in (*self.dirty, *table.dirty):
+            queue = table.queues.get(name)
+            if queue is not None and name in self.registry.queues and self._supply(queue) > 0:
+                return True
+        return False
+
+    def _supply(self, queue: Queue) -> int:
+        coming = self.incoming.get(queue.name, 0) + self._expected.get(queue.name, 0)
+        return min(queue.store.available + coming, queue.leases_left, DISPATCH_MAX)
+
     def dispatch(self, table: QueueTable, names: Iterable[str], backoff: bool) -> None:
         """Propose leases in one command. During `backoff`, only mark the queues for later."""
         shares: list[Share] = []
@@ -160,9 +172,7 @@ class Dispatcher:
                 self.dirty[name] = None
                 continue
             incoming = self.incoming.get(name, 0)
-            supply = queue.store.available + incoming + self._expected.get(name, 0)
-            supply = min(supply, queue.leases_left, DISPATCH_MAX)
-            found = self.registry.share(name, supply, now, STEP)
+            found = self.registry.share(name, self._supply(queue), now, STEP)
             for share in found:
                 consumer, count = share.consumer, share.count
                 leases.append(Lease(name, consumer.client, consumer.number, count, share.begun))

@@ -58,6 +58,9 @@ EXPIRIES_MAX = 256
 RECALLS_MAX = 16
 """Recalls proposed in one entry."""
 
+SCAN_S = 0.04
+"""How often partitions that this node only follows are checked for garbage."""
+
 FOREVER = float("inf")
 
 _FULL = Failure(
@@ -98,6 +101,7 @@ class QueuePlugin(Checking):
         """Memory used by all groups, cached for the turn."""
         self._refused_for_memory = False
         self._garbage = False
+        self._scan_at = 0.0
 
     def machine(self, group: GroupId) -> QueueTable | None:
         return QueueTable() if group != CONTROL else None
@@ -136,8 +140,8 @@ class QueuePlugin(Checking):
     def memory(self) -> int:
         """Estimate the memory that queues use on this node, including proposed puts."""
         if self._stored_bytes is None:
-            tables = (self._table(group) for group in self.port.groups() if group != CONTROL)
-            self._stored_bytes = sum(table.shared.bytes for table in tables)
+            tables: Iterable[Any] = map(self.port.machine, filter(None, self.port.groups()))
+            self._stored_bytes = sum([table.shared.bytes for table in tables])
         return self._stored_bytes + self._proposed_bytes
 
     def _submit(self, request: Request, command: Command, token: Any) -> None:
@@ -225,13 +229,15 @@ class QueuePlugin(Checking):
     # --- the turn ends --------------------------------------------------------------------------
 
     def flush(self) -> None:
+        dispatchers, machine, now = self._dispatchers, self.port.machine, self.port.now()
+        groups: Iterable[GroupId] = dispatchers
+        if self._garbage or now >= self._scan_at:
+            groups, self._scan_at = self.port.groups(), now + SCAN_S
         self._garbage = False
-        dispatchers, machine = self._dispatchers, self.port.machine
-        for group in self.port.groups():
+        for group in groups:
             if group != CONTROL:
                 table: Any = machine(group)
                 dispatcher = dispatchers.get(group)
-                # This runs every turn, and most turns do not touch queues.
                 if (
                     table.dirty
                     or table.has_garbage
@@ -286,7 +292,7 @@ class QueuePlugin(Checking):
         """When this partition next needs a turn."""
         table, wanted = self._table(group), FOREVER
         if (dispatcher.dirty or table.dirty) and (
-            dispatcher.registry.queues or dispatcher.registry.waits
+            dispatcher.registry.waits or dispatcher.has_supply(table)
         ):
             wanted = max(now, self._retry_at(group))
             if wanted <= now:
@@ -299,7 +305,7 @@ class QueuePlugin(Checking):
                 if dispatcher.registry.recalls
                 else FOREVER
             )
-            deadline_us = table.next_deadline_us()
+            deadline_us = table.next_deadline_us() if table.queues else None
             if deadline_us is not None:
                 # Log time can lag the clock; an early wake-up just reschedules.
                 left_us = deadline_us - self.port.log_time_us(group)
