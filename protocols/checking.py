@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import unicodedata
 from collections.abc import Callable, Mapping, Sequence
+from itertools import repeat
 from typing import Any, ClassVar, TypeAlias
 
 import msgspec
@@ -94,7 +95,7 @@ class Checking(Replicated):
                 refused[position] = failure
         if refused and len(refused) == len(operations):
             self.port.reply(request, list(refused.values()))
-        elif any(isinstance(operation, Query) for operation in operations):
+        elif any(map(isinstance, operations, repeat(Query))):
             super().on_request(request)
         elif refused:
             self._propose_rest(request, refused)
