@@ -6,14 +6,22 @@ application's own codec does it.
 
 from __future__ import annotations
 
+import dataclasses
+import ipaddress
 import json
+import re
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
-from datetime import date, time, timedelta
+from datetime import date, time, timedelta, timezone
 from decimal import Decimal
+from enum import Enum
 from fractions import Fraction
 from hashlib import blake2b
+from pathlib import PurePath
+from types import MappingProxyType, SimpleNamespace
 from typing import Any, Literal, Protocol, TypeAlias
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 from .errors import TooLarge
 
@@ -107,6 +115,11 @@ def _as_bytes(data: bytes | str) -> bytes:
 PLAIN = (str, bytes, int, float, complex, date, time, timedelta, Decimal, Fraction, UUID)
 """Types whose `repr` identifies the value in every process. `date` includes `datetime`."""
 
+IP_TYPES = (
+    ipaddress.IPv4Address, ipaddress.IPv4Interface, ipaddress.IPv4Network,
+    ipaddress.IPv6Address, ipaddress.IPv6Interface, ipaddress.IPv6Network,
+)  # fmt: skip
+
 
 def key(*args: Any, **kwargs: Any) -> str:
     """Build a cache key from arguments. It is the same in every process and run.
@@ -114,8 +127,11 @@ def key(*args: Any, **kwargs: Any) -> str:
     Types matter: `1`, `1.0`, `True` and `"1"` give different keys. Raises TypeError for a value
     with no stable representation.
     """
-    parts = [_stable_repr(value) for value in args]
-    parts += [f"{name}={_stable_repr(kwargs[name])}" for name in sorted(kwargs)]
+    try:
+        parts = [_stable_repr(value) for value in args]
+        parts += [f"{name}={_stable_repr(kwargs[name])}" for name in sorted(kwargs)]
+    except RecursionError:
+        raise TypeError("no stable key can be built from a value that contains itself") from None
     text = f"({','.join(parts)})"
     data = text.encode("utf-8", "backslashreplace")
     if len(data) <= KEY_BYTES_MAX and text.isprintable():
@@ -140,4 +156,51 @@ def _stable_repr(value: Any) -> str:
         text = f"{type(value).__module__}.{type(value).__qualname__}:{value!r}:{plain}"
         if " at 0x" not in text:
             return text
-    raise TypeError(f"no stable key can be built from {value!r}; use numbers, text or bytes")
+    kind = type(value)
+    # pathlib's module name differs between Python versions.
+    name = kind.__name__ if isinstance(value, PurePath) else qualified_name(kind)
+    return f"<{name} {_stable_repr(_state(value))}>"
+
+
+def _state(value: Any) -> object:
+    """Reduce a value to simpler ones that identify it among its type."""
+    kind = type(value)
+    if isinstance(value, Enum):
+        return value.name or value.value  # an empty flag has no name
+    if isinstance(value, PurePath) or kind in IP_TYPES:
+        return str(value)
+    if kind in (range, bytearray, timezone) or (kind is ZoneInfo and value.key):
+        return repr(value)
+    if kind is re.Pattern:
+        return value.pattern, value.flags
+    if kind is deque or is_named_tuple(kind):
+        return list(value), getattr(value, "__dict__", None)
+    if kind is OrderedDict:
+        return list(value.items())
+    if kind in (Counter, MappingProxyType):
+        return dict(value)
+    if kind is defaultdict:
+        return dict(value), value.default_factory
+    if kind is SimpleNamespace:
+        return vars(value)
+    if dataclasses.is_dataclass(kind):
+        return attributes(value)
+    if isinstance(value, type) and "<locals>" not in value.__qualname__:
+        return qualified_name(value)
+    raise TypeError(f"no stable key can be built from {value!r:.100}; use numbers, text or bytes")
+
+
+def qualified_name(named: Any) -> str:
+    # A spawned multiprocessing child imports the main script under another name.
+    module = "__main__" if named.__module__ == "__mp_main__" else named.__module__
+    return f"{module}.{named.__qualname__}"
+
+
+def is_named_tuple(kind: type) -> bool:
+    return issubclass(kind, tuple) and hasattr(kind, "_fields")
+
+
+def attributes(instance: Any) -> dict[str, Any]:
+    """A dataclass's fields, and whatever else `__post_init__` or a subclass has set."""
+    fields = {field.name: getattr(instance, field.name) for field in dataclasses.fields(instance)}
+    return {**getattr(instance, "__dict__", {}), **fields}

@@ -6,7 +6,6 @@ near-cache hit takes no lock and stays on the calling thread.
 
 from __future__ import annotations
 
-import functools
 from collections.abc import (
     AsyncIterator,
     Callable,
@@ -30,7 +29,7 @@ from ..errors import expect, result_of
 from ..runtime.channel import Channel, on_loop
 from ..runtime.loop_thread import LoopThread
 from ..runtime.sync_api import BlockingIterator, blocking
-from .memoize import AsyncMemoizer, Memoizer
+from .memoize import AsyncMemoizer, Decorator, Memoizer, decorator
 from .requests import (
     AT_ONCE,
     NEAR_MAX,
@@ -46,7 +45,6 @@ from .requests import (
 )
 from .stats import cluster_stats, line_states
 
-F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
 ABSENT = object()
 MANY_AT_ONCE = 5
@@ -76,7 +74,6 @@ class AsyncCache:
         self._lru: LruCache | None = None
         self._hit: Callable[[mesi.Name], Line | None] | None = None
         """Thread-safe near-cache lookup, set once the near cache is open."""
-        self._memoizer = AsyncMemoizer(self, self._encoder, channel)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r}>"
@@ -196,13 +193,14 @@ class AsyncCache:
     async def _states(self, key: str) -> tuple[dict[str, str], dict[str, Any]]:
         return await line_states(self._channel.driver, self.name, key)
 
-    def memoize(self, ttl: Duration | None = None) -> Callable[[F], F]:
+    def memoize(
+        self, ttl: Duration | None = None, *, key: Callable[..., Any] | None = None
+    ) -> Decorator:
         """Return a decorator that caches a function's results for `ttl` seconds.
 
-        The decorated function must be awaited. Otherwise it works like `Cache.memoize`.
+        Await the decorated function and its `invalidate`. Otherwise it works like `Cache.memoize`.
         """
-        ttl_us(ttl)
-        return functools.partial(self._memoizer.wrapped, ttl=ttl)  # type: ignore[return-value]
+        return decorator(AsyncMemoizer, self, ttl, key)
 
     async def __aiter__(self) -> AsyncIterator[str]:
         async for keys in self._pages():
@@ -394,7 +392,6 @@ class Cache(MutableMapping[str, Any]):
         self._loads = impl._encoder.loads
         self._hit: Callable[[mesi.Name], Line | None] | None = None
         self._channel = channel
-        self._memoizer = Memoizer(self, impl._encoder, channel)
 
     def get(self, key: str, default: Any = None) -> Any:
         """Return the value of `key`, or `default` if it is absent."""
@@ -432,14 +429,22 @@ class Cache(MutableMapping[str, Any]):
     __hash__ = object.__hash__
     __eq__ = object.__eq__
 
-    def memoize(self, ttl: Duration | None = None) -> Callable[[F], F]:
+    def memoize(
+        self, ttl: Duration | None = None, *, key: Callable[..., Any] | None = None
+    ) -> Decorator:
         """Return a decorator that caches a function's results for `ttl` seconds.
 
-        Results are keyed by the function's name and `coterie.key` of its arguments. Only one caller
-        in the cluster computes a missing result. None is cached; exceptions are not.
+        Only one caller in the cluster computes a missing result. None is cached; exceptions are
+        not. A result that cannot be stored is returned with a `RuntimeWarning`.
+        `function.invalidate(*args, **kwargs)` deletes the result of one call.
+
+        Args:
+            ttl: How long a result is kept; None means until it is invalidated.
+            key: Takes the call's arguments and returns a value that identifies the call,
+                including any mutable object that the function captured. The default is
+                `coterie.key` of the arguments.
         """
-        ttl_us(ttl)
-        return functools.partial(self._memoizer.wrapped, ttl=ttl)  # type: ignore[return-value]
+        return decorator(Memoizer, self._impl, ttl, key)
 
     def __repr__(self) -> str:
         return f"<Cache {self.name!r}>"

@@ -9,80 +9,58 @@ waits on the cluster lock, so that deadlock detection sees it.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import inspect
+import os
 import threading
+import warnings
 from collections.abc import Callable
 from hashlib import blake2b
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
-from ..codecs import PLAIN, Encoder, key, msgpack_encoder
-from ..errors import Deadlock, LockLost
+from ..arguments import Duration, refuse_awaitable
+from ..codecs import Encoder
+from ..errors import CoterieError, Deadlock
 from ..locks.lock import AsyncLock, Lock
 from ..runtime.channel import Channel
 from ..runtime.grant import Grant
+from ..runtime.sync_api import blocking
+from .call_keys import CallKeys
+from .requests import ttl_us
+
+R_co = TypeVar("R_co", covariant=True)
+R = TypeVar("R")
 
 ABSENT = object()
 LOCK_PREFIX = "coterie.memoize/"
+EXTENDED = "+"
+"""Ends the key of a result that is not plain MessagePack, which older clients would misread."""
+
+
+class Memoized(Protocol[R_co]):
+    """A memoized function or method."""
+
+    __name__: str
+
+    def __call__(self, *args: Any, **kwargs: Any) -> R_co: ...
+    def invalidate(self, *args: Any, **kwargs: Any) -> Any: ...
+
+
+class Decorator(Protocol):
+    def __call__(self, function: Callable[..., R], /) -> Memoized[R]: ...
 
 
 class Store(Protocol):
-    """What a memoizer needs from `Cache` or `AsyncCache`."""
+    """What a memoizer needs from `AsyncCache`."""
 
     name: str
+    _channel: Channel
+    _encoder: Encoder
 
-    def get(self, key: str, default: Any) -> Any: ...
-    def _get_latest(self, key: str, default: Any) -> Any: ...
-    def set(self, key: str, value: Any, *, ttl: float | None) -> Any: ...
-
-
-class ResultCodec:
-    """Encodes results with the cache's codec, or with MessagePack if it has none."""
-
-    def __init__(self, encoder: Encoder) -> None:
-        self._fallback = None if encoder.loads is not None else msgpack_encoder()
-        self._encoder = self._fallback or encoder
-
-    def encode(self, result: Any) -> tuple[Any, Any]:
-        """Return the value to store and its decoded copy, so that a miss returns what a hit
-        will."""
-        data = self._encoder.dumps(result)
-        assert self._encoder.loads is not None
-        return (result if self._fallback is None else data), self._encoder.loads(data)
-
-    def decode(self, value: Any) -> Any:
-        if self._fallback is None or value is ABSENT:
-            return value
-        assert self._fallback.loads is not None
-        return self._fallback.loads(value)
-
-
-def name_of(function: Callable[..., Any]) -> str:
-    """Identify a function across processes by its name and the plain values now in its closure.
-    Raises TypeError for a lambda."""
-    name = f"{function.__module__}.{function.__qualname__}"
-    if name.endswith("<lambda>"):
-        raise TypeError("cannot memoize a lambda: results are keyed by function name; use def")
-    closed: list[tuple[str, Any]] = []
-    layer: Any = function
-    while layer is not None:  # include functions wrapped by decorators
-        names = layer.__code__.co_freevars if hasattr(layer, "__code__") else ()
-        for variable, cell in zip(names, getattr(layer, "__closure__", None) or (), strict=False):
-            with contextlib.suppress(ValueError):  # empty cell
-                value = cell.cell_contents
-                if value is None or type(value) in (bool, *PLAIN):
-                    closed.append((variable, value))
-        layer = getattr(layer, "__wrapped__", None)
-    return name + key(*closed) if closed else name
-
-
-def key_of(function: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
-    """Return a call's cache key. Raises TypeError for unsupported arguments."""
-    called = f"{function}{key(*args, **kwargs)}"
-    if len(called.encode("utf-8", "backslashreplace")) <= 255 and called.isprintable():
-        return called
-    return key(called)
+    async def get(self, key: str, default: Any) -> Any: ...
+    async def _get_latest(self, key: str, default: Any) -> Any: ...
+    async def set(self, key: str, value: Any, *, ttl: Duration | None) -> int: ...
+    async def delete_many(self, keys: list[str]) -> int: ...
 
 
 def holds_application_locks(held_locks: list[Grant]) -> bool:
@@ -90,44 +68,100 @@ def holds_application_locks(held_locks: list[Grant]) -> bool:
     return any(not grant.name.startswith(LOCK_PREFIX) for grant in held_locks)
 
 
-def lock_name(cache: str, name: str) -> str:
-    """Name the lock that guards a key's computation, avoiding application names."""
-    digest = blake2b(f"{cache}\0{name}".encode(), digest_size=20).hexdigest()
-    return LOCK_PREFIX + digest
+class Results:
+    """The stored results of one function, in the cache's codec or else in `ResultCodec`."""
+
+    def __init__(self, cache: Store, keys: CallKeys, ttl: Duration | None) -> None:
+        from .results import ResultCodec  # loads msgpack, which most programs never need
+
+        self.keys = keys
+        self.channel = cache._channel
+        self._cache = cache
+        self._ttl = ttl
+        self._codec = ResultCodec()
+        self._loads = cache._encoder.loads
+        self._marks = ("", EXTENDED)
+        """The order of lookups: the kind of result seen last comes first."""
+
+    def lock(self, name: str) -> AsyncLock:
+        """The lock that guards a key's computation."""
+        digest = blake2b(f"{self._cache.name}\0{name}".encode(), digest_size=20).hexdigest()
+        return AsyncLock(self.channel, LOCK_PREFIX + digest)
+
+    async def load(self, name: str, latest: bool = False) -> Any:
+        """Return the stored result, or `ABSENT`."""
+        get = self._cache._get_latest if latest else self._cache.get
+        if self._loads is not None:
+            return await get(name, ABSENT)
+        for mark in self._marks:
+            data = await get(name + mark, None)
+            if data is not None:
+                self._marks = (EXTENDED, "") if mark else ("", EXTENDED)
+                try:
+                    return self._codec.loads(data, bool(mark))
+                except (LookupError, TypeError, ValueError, AttributeError):
+                    continue  # its class has changed or is not loaded, so compute it again
+        return ABSENT
+
+    async def store(self, name: str, result: Any) -> Any:
+        """Store a result and return its decoded copy, so that a miss returns what a hit will."""
+        try:
+            if self._loads is not None:
+                value, copy = result, self._loads(self._cache._encoder.dumps(result))
+            else:
+                value, extended = self._codec.dumps(result)
+                copy = self._codec.loads(value, extended)
+                name += EXTENDED if extended else ""
+            await self._cache.set(name, value, ttl=self._ttl)
+        except Exception as error:  # a custom codec may raise anything
+            text = f"the result of {self.keys.function_name} was returned but not cached: {error}"
+            warnings.warn(text, RuntimeWarning, stacklevel=1)
+            return result
+        return copy
+
+    async def invalidate(self, /, *args: Any, **kwargs: Any) -> bool:
+        """Delete the result for these arguments, and return whether there was one. Waits for a
+        running computation, which may have read outdated data."""
+        name = self.keys.of(args, kwargs)
+        lock, names = self.lock(name), [name, name + EXTENDED]
+        if any(grant.name == lock.name for grant in self.channel.held_locks()):
+            return bool(await self._cache.delete_many(names))  # called by that computation
+        async with lock:
+            return bool(await self._cache.delete_many(names))
 
 
 class AsyncMemoizer:
-    """Memoizes for tasks."""
+    """Memoizes one function, which may be a plain one, for tasks."""
 
-    def __init__(self, cache: Store, encoder: Encoder, channel: Channel) -> None:
-        self._cache = cache
-        self._codec = ResultCodec(encoder)
-        self._channel = channel
-        self._flights: dict[str, asyncio.Future[Any]] = {}
+    def __init__(self, function: Callable[..., Any], results: Results) -> None:
+        self._function = function
+        self._results = results
+        self._flights: dict[object, asyncio.Future[Any]] = {}
+        self.invalidate = results.invalidate
 
-    def wrapped(self, function: Callable[..., Any], ttl: float | None) -> Callable[..., Any]:
-        """`function` may be a coroutine function or a plain one."""
-        called = name_of(function)
+    def wrapper(self) -> Any:
+        results = self._results
 
-        @functools.wraps(function)
         async def call(*args: Any, **kwargs: Any) -> Any:
-            name = key_of(called, args, kwargs)
+            name = results.keys.of(args, kwargs)
             while True:
-                found = self._codec.decode(await self._cache.get(name, ABSENT))
+                found = await results.load(name)
                 if found is not ABSENT:
                     return found
-                flight = self._flights.get(name)
+                loop = asyncio.get_running_loop()
+                slot = (loop, name)  # a flight of an earlier loop, or of the parent's, never ends
+                flight = self._flights.get(slot)
                 if flight is None:
                     break
-                if self._channel.held_locks():  # the flight may need a lock that this task holds
-                    return await self._compute(name, ttl, function, args, kwargs)
+                if results.channel.held_locks():  # the flight may need a lock that this task holds
+                    return await self._compute(name, args, kwargs)
                 await asyncio.wait([flight])
                 if not flight.cancelled() and (error := flight.exception()) is not None:
                     raise error
-            flight = self._flights[name] = asyncio.get_running_loop().create_future()
+            flight = self._flights[slot] = loop.create_future()
             flight.add_done_callback(_retrieve_exception)
             try:
-                result = await self._compute(name, ttl, function, args, kwargs)
+                result = await self._compute(name, args, kwargs)
                 flight.set_result(None)
                 return result
             except Exception as error:
@@ -137,30 +171,21 @@ class AsyncMemoizer:
                 flight.cancel()  # the next waiter computes
                 raise
             finally:
-                del self._flights[name]
+                del self._flights[slot]
 
         return call
 
-    async def _compute(
-        self,
-        name: str,
-        ttl: float | None,
-        function: Callable[..., Any],
-        args: tuple[Any, ...],
-        kwargs: dict[str, Any],
-    ) -> Any:
+    async def _compute(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         async def compute() -> Any:
-            result = function(*args, **kwargs)
+            result = self._function(*args, **kwargs)
             if inspect.isawaitable(result):
                 result = await result
-            written, returned = self._codec.encode(result)
-            await self._cache.set(name, written, ttl=ttl)
-            return returned
+            return await self._results.store(name, result)
 
-        must_raise, found = holds_application_locks(self._channel.held_locks()), ABSENT
+        must_raise, found = holds_application_locks(self._results.channel.held_locks()), ABSENT
         try:
-            async with AsyncLock(self._channel, lock_name(self._cache.name, name)):
-                found = self._codec.decode(await self._cache._get_latest(name, ABSENT))
+            async with self._results.lock(name):
+                found = await self._results.load(name, latest=True)
                 must_raise = True
                 if found is ABSENT:
                     found = await compute()
@@ -168,7 +193,7 @@ class AsyncMemoizer:
             if must_raise:
                 raise
             return await compute()  # mutual recursion: compute without the lock
-        except LockLost:
+        except CoterieError:  # a failed release does not spoil the result
             if found is ABSENT:
                 raise
         return found
@@ -189,61 +214,56 @@ class Flight:
 
 
 class Memoizer:
-    """Memoizes for threads."""
+    """Memoizes one function for threads."""
 
-    def __init__(self, cache: Store, encoder: Encoder, channel: Channel) -> None:
-        self._cache = cache
-        self._codec = ResultCodec(encoder)
-        self._channel = channel
-        self._flights: dict[str, Flight] = {}
+    def __init__(self, function: Callable[..., Any], results: Results) -> None:
+        self._function = function
+        self._impl = results
+        self._flights: dict[object, Flight] = {}
 
-    def wrapped(self, function: Callable[..., Any], ttl: float | None) -> Callable[..., Any]:
-        called = name_of(function)
+    _load = blocking(Results.load)
+    _store = blocking(Results.store)
+    invalidate = blocking(Results.invalidate)
 
-        @functools.wraps(function)
+    def wrapper(self) -> Any:
         def call(*args: Any, **kwargs: Any) -> Any:
-            name = key_of(called, args, kwargs)
-            mine = Flight()
+            name = self._impl.keys.of(args, kwargs)
+            found = self._load(name)
+            if found is not ABSENT:
+                return found
+            mine, slot = Flight(), (os.getpid(), name)  # a flight inherited by fork never ends
             try:
-                while True:
-                    found = self._codec.decode(self._cache.get(name, ABSENT))
-                    if found is not ABSENT:
-                        return found
-                    flight = self._flights.setdefault(name, mine)
-                    if flight is mine or self._channel.held_locks():  # see AsyncMemoizer
-                        return self._compute(name, ttl, function, args, kwargs)
+                while found is ABSENT:
+                    flight = self._flights.setdefault(slot, mine)
+                    if flight is mine or self._impl.channel.held_locks():  # see AsyncMemoizer
+                        return self._compute(name, args, kwargs)
                     flight.done.wait()
-                    if self._flights.get(name) is flight:  # its cleanup was interrupted
-                        self._flights.pop(name, None)
+                    if self._flights.get(slot) is flight:  # its cleanup was interrupted
+                        self._flights.pop(slot, None)
                     if flight.error is not None:
                         raise flight.error
+                    found = self._load(name)
+                return found
             except Exception as error:
                 mine.error = error
                 raise
             finally:
                 mine.done.set()
-                if self._flights.get(name) is mine:
-                    self._flights.pop(name, None)
+                if self._flights.get(slot) is mine:
+                    self._flights.pop(slot, None)
 
         return call
 
-    def _compute(
-        self,
-        name: str,
-        ttl: float | None,
-        function: Callable[..., Any],
-        args: tuple[Any, ...],
-        kwargs: dict[str, Any],
-    ) -> Any:
+    def _compute(self, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         def compute() -> Any:
-            written, returned = self._codec.encode(function(*args, **kwargs))
-            self._cache.set(name, written, ttl=ttl)
-            return returned
+            result = self._function(*args, **kwargs)
+            refuse_awaitable(result, "a memoized function")
+            return self._store(name, result)
 
-        must_raise, found = holds_application_locks(self._channel.held_locks()), ABSENT
+        must_raise, found = holds_application_locks(self._impl.channel.held_locks()), ABSENT
         try:
-            with Lock(AsyncLock(self._channel, lock_name(self._cache.name, name))):
-                found = self._codec.decode(self._cache._get_latest(name, ABSENT))
+            with Lock(self._impl.lock(name)):
+                found = self._load(name, latest=True)
                 must_raise = True
                 if found is ABSENT:
                     found = compute()
@@ -251,7 +271,56 @@ class Memoizer:
             if must_raise:
                 raise
             return compute()  # mutual recursion: compute without the lock
-        except LockLost:  # the lock only saves work
+        except CoterieError:  # a failed release does not spoil the result
             if found is ABSENT:
                 raise
         return found
+
+
+class _Method(functools.partial[Any]):
+    """A memoized method. Unlike a plain function, it also binds the instance to `invalidate`."""
+
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        call: Any = self.func
+        if instance is None:
+            return call
+        bound: Any = functools.partial(call, instance)
+        bound.__name__, bound.__doc__ = call.__name__, call.__doc__
+        bound.invalidate = functools.partial(_invalidate, call, instance)
+        return bound
+
+
+def _invalidate(call: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Looks `invalidate` up late, so that a bound method can be pickled."""
+    return call.invalidate(*args, **kwargs)
+
+
+def _is_method(function: Callable[..., Any]) -> bool:
+    if not inspect.isfunction(function):
+        return False
+    scope = function.__qualname__.rpartition(".")[0]
+    if not scope or scope.endswith("<locals>"):
+        return False
+    return next(iter(inspect.signature(function).parameters), "") in ("self", "cls")
+
+
+def decorator(
+    kind: type[Memoizer | AsyncMemoizer],
+    cache: Store,
+    ttl: Duration | None,
+    key: Callable[..., Any] | None,
+) -> Decorator:
+    """Check the arguments of `memoize` and return its decorator."""
+    if callable(ttl):
+        raise TypeError("memoize needs parentheses: write @cache.memoize()")
+    if key is not None and not callable(key):
+        raise TypeError(f"key must be a function of the call's arguments, not {key!r}")
+    ttl_us(ttl)
+
+    def decorate(function: Callable[..., Any]) -> Any:
+        memoizer = kind(function, Results(cache, CallKeys(function, key), ttl))
+        call: Any = functools.update_wrapper(memoizer.wrapper(), function)
+        call.invalidate = memoizer.invalidate
+        return functools.update_wrapper(_Method(call), call) if _is_method(function) else call
+
+    return decorate

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 import coterie
-from coterie.clients.cache.memoize import key_of, name_of
+from coterie.clients.cache.call_keys import CallKeys
 from coterie.clients.codecs import KEY_BYTES_MAX, VALUE_BYTES_MAX, encoder_of
 from coterie.protocols.lock.plugin import name_is_good
 
@@ -101,14 +101,19 @@ def test_what_has_no_stable_key_is_refused(value: object) -> None:
 
 
 def test_a_memoized_call_has_the_name_of_its_function() -> None:
-    odd = name_of(Odd)
-    key = key_of(odd, (1,), {})
-    assert key.endswith("Odd(1)") and name_is_good(key)
-    long = key_of(odd, ("x" * 180,), {"y" * 100: 1})
-    assert name_is_good(long) and long != key_of(odd, ("x" * 180,), {"y" * 100: 2})
+    def odd(*args, **kwargs): ...
+
+    key_of = CallKeys(odd, None).of
+    key = key_of((1,), {})
+    assert ".odd(" in key and key.endswith("(1)") and name_is_good(key)
+    long = key_of(("x" * 180,), {"y" * 100: 1})
+    assert name_is_good(long) and long != key_of(("x" * 180,), {"y" * 100: 2})
 
 
 def test_functions_that_close_over_other_numbers_are_others() -> None:
+    def name_of(function):
+        return CallKeys(function, None).of((1,), {})
+
     def times(factor: int) -> Any:
         def multiplied(x: int) -> int:
             return x * factor

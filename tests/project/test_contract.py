@@ -183,7 +183,7 @@ def test_a_cache_is_as_the_page_says_and_a_mapping_for_threads() -> None:
         )
         assert inspect.getdoc(sync[name]) and inspect.getdoc(asynchronous[name])
         if name == "memoize":
-            assert "`@cache.memoize(ttl=None)`" in PAGE
+            assert "`@cache.memoize(ttl=None, *, key=None)`" in PAGE
         else:
             assert listed(inspect.signature(sync[name])) == page_signature(name, section="Cache")
     assert sorted(set(sync) - asked) == sorted(set(mapping) - {"get", "clear"})

@@ -1,0 +1,212 @@
+"""Cache keys for the calls of a memoized function.
+
+A key covers the function's name, its arguments, and what it captured: its instance, closure and
+defaults. Immutable captures count by value. Any other object gets a random token, so only
+functions that captured the very same object share results.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import enum
+import functools
+import inspect
+import logging
+import secrets
+from collections.abc import Callable, Hashable
+from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
+from typing import Any
+from weakref import WeakValueDictionary
+
+from ...protocols.checking import NAME_BYTES_MAX
+from ..codecs import key, qualified_name
+
+_SYNCHRONIZATION = ("_thread", "threading", "asyncio.locks", "multiprocessing.synchronize")
+
+
+class _Argument(enum.Enum):
+    DEFAULT = 0
+
+
+class _Token:
+    def __init__(self, target: object) -> None:
+        self.target = target  # keeps its id from being reused
+        self.text = secrets.token_hex(16)
+
+
+_tokens: WeakValueDictionary[int, _Token] = WeakValueDictionary()
+
+
+class _Identity:
+    """Names a function together with its captures. `complete` is false if one is unassigned."""
+
+    def __init__(self, function: Any, use_tokens: bool) -> None:
+        self.tokens: list[_Token] = []
+        self.complete = True
+        self._use_tokens = use_tokens
+        self._seen: list[object] = []
+        self.name = self._function(function)
+
+    def _function(self, function: Any) -> str:
+        for position, seen in enumerate(self._seen):
+            if seen is function:
+                return str(position)
+        self._seen.append(function)
+        name, captured = _display_name(function), list[tuple[str, Any]]()
+        if isinstance(function, functools.partial):
+            captured = [("", function.func), ("*", function.args), *function.keywords.items()]
+        elif isinstance(function, MethodType):
+            captured = [("", function.__func__), ("self", function.__self__)]
+        elif isinstance(function, BuiltinMethodType):
+            captured = [("self", function.__self__)]
+        elif _is_transparent(function):
+            return self._function(function.__wrapped__)
+        elif isinstance(function, FunctionType):
+            captured = self._captures(function)
+        elif not _is_global_class(function):
+            return name + key(self._object(function))
+        parts = [(variable, self._value(value)) for variable, value in captured]
+        return name + key(*parts) if parts else name
+
+    def _captures(self, function: FunctionType) -> list[tuple[str, Any]]:
+        code, captured = function.__code__, list((function.__kwdefaults__ or {}).items())
+        if function.__defaults__:
+            captured.append(("*", function.__defaults__))
+        if code.co_flags & inspect.CO_NESTED or code.co_name == "<lambda>":
+            captured.append(("@", code.co_firstlineno))  # two branches may define the same name
+        if code.co_name == "<lambda>":
+            captured.append(("", code))
+        for variable, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+            try:
+                captured.append((variable, cell.cell_contents))
+            except ValueError:
+                self.complete = False
+        return captured
+
+    def _value(self, value: Any) -> object:
+        if (
+            isinstance(value, FunctionType | MethodType | BuiltinMethodType | functools.partial)
+            or _is_transparent(value)
+            or _is_global_class(value)
+        ):
+            return ["function", self._function(value)]
+        if type(value) is tuple:
+            return tuple(map(self._value, value))
+        return self._object(value)
+
+    def _object(self, value: Any) -> object:
+        kind = type(value)
+        if _is_constant(value):
+            return value
+        if isinstance(value, ModuleType):
+            return ["module", value.__name__]
+        if isinstance(value, logging.Logger):
+            return ["logger", value.name]
+        if kind.__module__ in _SYNCHRONIZATION and hasattr(kind, "acquire"):
+            return ["lock"]
+        if kind.__module__.startswith("coterie.clients."):
+            with contextlib.suppress(AttributeError):
+                impl = getattr(value, "_impl", value)
+                name = vars(impl).get("name") if hasattr(impl, "__dict__") else impl.name
+                if name or kind.__name__.endswith("Client"):
+                    return [kind.__name__, name, impl._channel.driver.settings.endpoints]
+        if not self._use_tokens:
+            return ["object"]
+        self.tokens.append(_tokens.setdefault(id(value), _Token(value)))
+        return ["object", self.tokens[-1].text]
+
+
+def _display_name(function: Any) -> str:
+    named = function if hasattr(function, "__qualname__") else type(function)
+    return qualified_name(named)
+
+
+def _is_global_class(value: object) -> bool:
+    return isinstance(value, type) and "<locals>" not in value.__qualname__
+
+
+def _is_transparent(value: object) -> bool:
+    """Whether `memoize`, `functools.cache` or `staticmethod` made it. None changes the result."""
+    if isinstance(value, FunctionType):
+        return value.__globals__.get("__package__") == __package__ and hasattr(value, "__wrapped__")
+    return isinstance(value, functools._lru_cache_wrapper | staticmethod)
+
+
+def _is_constant(value: Any) -> bool:
+    if not isinstance(value, Hashable):
+        return False
+    if dataclasses.is_dataclass(value) and not value.__dataclass_params__.frozen:  # type: ignore[union-attr]
+        return False
+    try:
+        hash(value)  # fails if a part of it is mutable
+        key(value)
+    except TypeError:
+        return False
+    return True
+
+
+@functools.lru_cache(1_024)
+def _warn_once(function: str, kind: str) -> None:
+    logging.getLogger("coterie").warning(
+        "%s captures a %s, which other processes cannot identify, so they neither share nor "
+        "invalidate its memoized results. Pass key= to memoize() to share them",
+        function,
+        kind,
+    )
+
+
+class CallKeys:
+    """Builds the keys of one function. `custom` is the `key=` argument of `memoize`."""
+
+    def __init__(self, function: Callable[..., Any], custom: Callable[..., Any] | None) -> None:
+        self.function_name = _display_name(function)
+        if not callable(function):
+            raise TypeError(
+                f"cannot memoize {function!r}: put @memoize() directly above the def, below "
+                "@classmethod or @property"
+            )
+        if self.function_name.endswith("<lambda>"):
+            raise TypeError("cannot memoize a lambda: results are keyed by function name; use def")
+        self._function = function
+        self._custom = custom
+        self._identity = self._identify()
+        try:
+            self._signature = inspect.signature(function, follow_wrapped=False)
+        except ValueError:  # some built-in functions have none
+            self._signature = inspect.signature(lambda *args, **kwargs: None)
+        parameters = self._signature.parameters.values()
+        positional = all(p.kind <= p.POSITIONAL_OR_KEYWORD for p in parameters)
+        self._opaque_defaults = [
+            p for p in parameters if p.default is not p.empty and not _is_constant(p.default)
+        ]
+        self._arity = len(parameters) if positional and not self._opaque_defaults else -1
+
+    def _identify(self) -> _Identity:
+        identity = _Identity(self._function, use_tokens=self._custom is None)
+        if identity.tokens:
+            _warn_once(self.function_name, type(identity.tokens[0].target).__name__)
+        return identity
+
+    def of(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+        """Return a call's key. Raises TypeError for unsupported arguments."""
+        if not self._identity.complete:
+            self._identity = self._identify()
+        if self._custom is not None:
+            args, kwargs = (), {"": self._custom(*args, **kwargs)}
+        elif kwargs or len(args) != self._arity:  # f(1) and f(x=1) are the same call
+            bound = self._signature.bind(*args, **kwargs)
+            bound.apply_defaults()
+            for parameter in self._opaque_defaults:  # the identity covers these
+                if bound.arguments[parameter.name] is parameter.default:
+                    bound.arguments[parameter.name] = _Argument.DEFAULT
+            args, kwargs = bound.args, bound.kwargs
+        try:
+            name = self._identity.name + key(*args, **kwargs)
+        except TypeError as error:
+            raise TypeError(
+                f"cannot memoize this call of {self.function_name}: {error}. Say what identifies "
+                "a call with key=, as in memoize(key=lambda self, n: (self.id, n))"
+            ) from None
+        fits = name.isprintable() and len(name.encode()) < NAME_BYTES_MAX  # leaves room for a mark
+        return name if fits else key(name)

@@ -1,0 +1,257 @@
+"""Memoization: which calls share a result, invalidation, and the types it keeps."""
+
+import asyncio
+import collections
+import dataclasses
+import datetime
+import enum
+import functools
+import inspect
+import ipaddress
+import pathlib
+import threading
+import types
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from decimal import Decimal
+from fractions import Fraction
+
+import msgpack
+import pytest
+
+import coterie
+from coterie.clients.cache.call_keys import CallKeys
+from coterie.clients.cache.results import ResultCodec
+
+from support.processes import DEADLINE_S, until
+
+
+@pytest.fixture(scope="module")
+def client(cluster):
+    with cluster.client() as client:
+        yield client
+
+
+@pytest.fixture
+def cache(client):
+    return client.cache(f"memoize/{uuid.uuid4()}")
+
+
+class Tenant:
+    def __init__(self, name):
+        self.name = name
+
+    def __call__(self, number):
+        return self.name
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Price:
+    amount: object
+
+
+Point = collections.namedtuple("Point", "x y")
+Access = enum.Flag("Access", "READ WRITE")
+Level = enum.IntEnum("Level", "LOW")
+
+
+def echo(value):
+    return value
+
+
+def memoized_for(cache, name):
+    """One function for each way to capture a tenant."""
+    tenant, settings, price = Tenant(name), {}, Price(name)
+
+    class Local:
+        owner = name
+
+        @classmethod
+        def read(cls, n):
+            return cls.owner
+
+    def of_object(n):
+        return tenant.name
+
+    def of_dict(n):
+        return settings["name"]
+
+    def of_dataclass(n):
+        return price.amount
+
+    def of_function(n):
+        return of_object(n)
+
+    def of_default(n, who=name):
+        return who
+
+    def of_keyword(n, *, who=tenant):
+        return who.name
+
+    def of_later(n):
+        return later
+
+    functions = [
+        tenant,
+        tenant.__call__,
+        {7: name}.get,
+        Local.read,
+        functools.partial(Tenant.__call__, tenant),
+        functools.cache(of_default),
+        of_object,
+        of_dict,
+        of_dataclass,
+        of_function,
+        of_default,
+        of_keyword,
+        of_later,
+    ]
+    memoized = [cache.memoize()(function) for function in functions]
+    later = settings["name"] = name
+    return memoized
+
+
+def test_tenants_never_share_results(cache):
+    for name in ("north", "south"):
+        for function in memoized_for(cache, name):
+            assert function(7) == name, function
+
+
+def test_equal_immutable_captures_share_results(cluster):
+    def key(name):
+        with cluster.client() as client:
+            captured = (Price(1), client, client.cache(name), threading.Lock(), echo, uuid)
+
+        def function():
+            return captured
+
+        return CallKeys(function, None).of((), {})
+
+    assert key("a") == key("a") != key("b")
+
+
+VALUES = [
+    (1, [2, (3,)]), {1, 2}, frozenset([3]), {(1, 2): 3}, 2**64, -(2**70), 1 + 2j, range(1, 9, 2),
+    Decimal("9.90"), Fraction(1, 3), uuid.UUID(int=1), pathlib.Path("/a"), datetime.date.max,
+    datetime.datetime(2024, 3, 1, fold=1), datetime.datetime(2024, 3, 1, tzinfo=datetime.UTC),
+    datetime.time(1, 2, 3, 4), datetime.timedelta(-1, 2, 3), ipaddress.ip_network("10.0.0.0/8"),
+    collections.OrderedDict(b=1, a=2), collections.Counter("aab"), collections.deque([1], 3),
+    collections.defaultdict(list, a=[1]), types.SimpleNamespace(a=1), Point(1, 2), Point(2, 1),
+    Price(Decimal(1)), Price(1), Access.READ | Access.WRITE, Access(0), Level.LOW, None, b"",
+]  # fmt: skip
+
+
+def test_standard_types_as_arguments_and_results(cache):
+    calls = []
+
+    def counted(value):
+        calls.append(value)
+        return value
+
+    for function in (cache.memoize()(counted), cache.memoize()(counted)):
+        assert [repr(function(value)) for value in VALUES] == list(map(repr, VALUES))
+    assert calls == VALUES
+
+
+def test_released_keys_and_entries_are_unchanged(cache):
+    assert coterie.key((1,), {2: [b""]}, d=Decimal(1)) == "((1,),{2:[b'',]:},d=Decimal('1'))"
+    cache[f"{__name__}.echo(1)"] = msgpack.packb("stored earlier")
+    function = cache.memoize()(echo)
+    assert function(1) == "stored earlier"
+    assert function((1,)) == (1,) and f"{__name__}.echo((1,))" not in cache
+
+
+def test_a_result_of_a_changed_class_is_computed_again(cache):
+    function = cache.memoize()(echo)
+    function(Price(1))
+    [(name, data)] = cache.items()
+    cache[name] = data.replace(b"amount", b"before")
+    assert function(Price(1)) == Price(1) and cache[name] == data
+
+
+@pytest.mark.parametrize("name", ["echo", "Tenant"])
+def test_decoding_calls_nothing_that_the_data_names(name):
+    data = msgpack.packb([msgpack.ExtType(67, f"{__name__}:{name}".encode()), {}])
+    with pytest.raises(TypeError):
+        ResultCodec().loads(data, True)
+
+
+@pytest.mark.parametrize("codec", [None, "json"])
+def test_an_unstorable_result_is_returned_with_a_warning(client, cache, codec):
+    function = client.cache(cache.name, codec=codec).memoize(key=lambda value: 0)(echo)
+    cyclic = []
+    cyclic.append(cyclic)
+    for value in ("x" * 1_200_000, object(), cyclic, iter([1])):
+        with pytest.warns(RuntimeWarning, match="echo was returned but not cached"):
+            assert function(value) is value
+    assert len(cache) == 0
+
+
+def test_methods(cache):
+    class Billed(Tenant):
+        @cache.memoize(key=lambda self, n: (self.name, n))
+        def invoice(self, n):
+            return self.name, uuid.uuid4()
+
+        @cache.memoize()
+        def unkeyed(self): ...
+
+    north, south = Billed("north").invoice(1), Billed("south").invoice(1)
+    assert (north[0], south[0]) == ("north", "south") and Billed("north").invoice(n=1) == north
+    assert Billed("north").invoice.invalidate(1)
+    assert Billed("north").invoice(1) != north and Billed("south").invoice(1) == south
+    assert Billed.invoice.invalidate(Billed("south"), 1)
+    with pytest.raises(TypeError, match="key="):
+        Billed("north").unkeyed()
+
+
+def test_recursion(cache):
+    @cache.memoize()
+    def fibonacci(n):
+        fibonacci.invalidate(n)  # must not wait for this computation
+        return n if n < 2 else fibonacci(n - 1) + fibonacci(n - 2)
+
+    assert fibonacci(6) == 8 and len(cache) == 7
+
+
+def test_invalidate_covers_a_running_computation(client, cache):
+    begun, finish = threading.Event(), threading.Event()
+
+    @cache.memoize()
+    def slow():
+        begun.set()
+        return finish.wait(DEADLINE_S)
+
+    with ThreadPoolExecutor() as pool:
+        pool.submit(slow)
+        assert begun.wait(DEADLINE_S)
+        invalidated = pool.submit(slow.invalidate)
+        until(lambda: invalidated.done() or client.wait_graph(), "invalidate waits")
+        finish.set()
+    assert invalidated.result() and len(cache) == 0
+
+
+def test_async_invalidate_matches_any_spelling_of_the_call(cluster, cache):
+    async def main():
+        async with cluster.async_client() as client:
+
+            @client.cache(cache.name).memoize()
+            async def draw(a, b=2):
+                return uuid.uuid4()
+
+            assert inspect.iscoroutinefunction(draw)
+            first = await draw(1)
+            assert await draw(b=2, a=1) == first
+            assert await draw.invalidate(1, 2) and not await draw.invalidate(1)
+            assert await draw(1) != first
+
+    asyncio.run(main())
+
+
+def test_misuse_is_refused(cache):
+    with pytest.raises(TypeError, match="parentheses"):
+        cache.memoize(echo)
+    with pytest.raises(TypeError, match="key must be a function"):
+        cache.memoize(key="a")
+    with pytest.raises(TypeError, match="AsyncClient"):
+        cache.memoize()(asyncio.sleep)(0)
