@@ -15,6 +15,8 @@ from dataclasses import asdict, dataclass, field
 from statistics import median
 from typing import Any
 
+from ..nodes.system import tool_output
+
 
 @dataclass(frozen=True)
 class Figures:
@@ -122,13 +124,14 @@ async def loop_paced(
 
 
 def cpu_seconds(pid: int) -> float:
-    """CPU seconds a process has used, all threads (proc(5), fields 14 and 15); 0.0 where there is
-    no /proc, or no such process any more."""
+    """CPU seconds a process has used, all threads (proc(5), fields 14 and 15); 0.0 if it has
+    ended. Without /proc, `ps` gives [hours:]minutes:seconds."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as stat:
             fields = stat.read().rpartition(b")")[2].split()
     except OSError:
-        return 0.0
+        parts = (tool_output("ps", "-o", "time=", "-p", str(pid)) or "0").split(":")
+        return sum(float(part) * 60.0**place for place, part in enumerate(reversed(parts)))
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 

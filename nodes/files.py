@@ -1,7 +1,29 @@
-"""Durable updates of small files."""
+"""Portable flushing, and durable updates of small files."""
 
+import errno
+import fcntl
 import os
 from pathlib import Path
+
+
+def sync_file(file: int) -> None:
+    """Make a file durable. On macOS, `fsync` alone leaves the data in the drive's cache."""
+    if hasattr(fcntl, "F_FULLFSYNC"):
+        try:
+            fcntl.fcntl(file, fcntl.F_FULLFSYNC)
+            return
+        except OSError as error:  # some file systems lack it; an I/O error must not be retried
+            if error.errno not in (errno.ENOTSUP, errno.EINVAL, errno.ENOTTY):
+                raise
+    os.fsync(file)
+
+
+def sync_data(file: int) -> None:
+    """Like `sync_file`, but skips metadata such as timestamps where the system can."""
+    if hasattr(os, "fdatasync") and not hasattr(fcntl, "F_FULLFSYNC"):
+        os.fdatasync(file)
+    else:
+        sync_file(file)
 
 
 def replace_file(path: Path, text: str) -> None:
@@ -10,7 +32,7 @@ def replace_file(path: Path, text: str) -> None:
     with open(temporary, "w", encoding="utf-8") as file:
         file.write(text)
         file.flush()
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
     os.replace(temporary, path)
     sync_directory(path.parent)
 
@@ -19,7 +41,7 @@ def sync_directory(directory: Path) -> None:
     """Make changes to the directory's entries durable."""
     file = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(file)
+        sync_file(file)
     finally:
         os.close(file)
 

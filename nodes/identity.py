@@ -11,6 +11,7 @@ import json
 import os
 import secrets
 import shutil
+import time
 from pathlib import Path
 from typing import Any
 
@@ -19,9 +20,13 @@ import msgspec
 from ..protocols.errors import Code
 from ..protocols.records import Identity
 from .files import replace_file, version_mismatch
+from .system import monotonic_s, tool_output
 
 VERSION = 1
 """Of `node.json` and the layout of its directory. A file without a version has version 1."""
+
+DRIFT_S = 1.0
+"""Without a boot id, a larger step of the wall clock counts as a reboot."""
 
 FILE, BOOT = "node.json", "boot"
 ASIDE = ".aside"
@@ -100,15 +105,21 @@ def renewed(directory: Path, identity: Identity) -> Identity:
 
 def same_boot(directory: Path) -> bool:
     """True if the machine has not rebooted since `note_boot`, so unsynced writes survived."""
-    noted, boot = directory / BOOT, _boot()
-    return bool(boot) and noted.exists() and noted.read_text(encoding="ascii") == boot
+    try:
+        noted = (directory / BOOT).read_text(encoding="ascii")
+        if boot := _boot():
+            return noted == boot
+        wall_s, uptime_s = map(float, noted.split())
+    except (FileNotFoundError, ValueError):
+        return False
+    # A reboot resets the uptime, which then lags behind the wall clock.
+    elapsed_s = monotonic_s() - uptime_s
+    return elapsed_s >= 0 and abs(time.time() - wall_s - elapsed_s) < min(DRIFT_S, uptime_s)
 
 
 def note_boot(directory: Path) -> None:
-    """Record the machine's boot id, if it has one."""
-    boot = _boot()
-    if boot:
-        (directory / BOOT).write_text(boot, encoding="ascii")
+    """Record the machine's boot id or, if it has none, the time and the uptime."""
+    (directory / BOOT).write_text(_boot() or f"{time.time()} {monotonic_s()}", encoding="ascii")
 
 
 def forget_boot(directory: Path, error: Exception) -> None:
@@ -123,7 +134,7 @@ def _boot() -> str:
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii")
     except OSError:
-        return ""  # not Linux
+        return tool_output("/usr/sbin/sysctl", "-n", "kern.bootsessionuuid")  # macOS
 
 
 def set_aside(log: Path) -> None:

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from ..bus.loop_socket import AddressInUse, BindFailed
+from .system import tool_output
 
 if TYPE_CHECKING:
     from .config.configuration import NodeConfiguration
@@ -84,14 +85,17 @@ def command_of(pid: int) -> str:
     """The command line of a process, cut to 120 characters; "?" where it cannot be read."""
     try:
         words = Path(f"/proc/{pid}/cmdline").read_bytes().rstrip(b"\0").split(b"\0")
+        text = b" ".join(words).decode(errors="replace")
     except OSError:
-        return "?"
-    text = b" ".join(words).decode(errors="replace")
+        text = tool_output("ps", "-ww", "-o", "command=", "-p", str(pid)) or "?"
     return text if len(text) <= 120 else text[:119] + "…"
 
 
 def holder(port: int) -> Holder | None:
     """The process listening on a TCP port; None if there is none or it is not visible."""
+    if not Path("/proc/net/tcp").exists():
+        pids = tool_output("lsof", "-nP", "-t", f"-iTCP:{port}", "-sTCP:LISTEN").split()
+        return Holder(int(pids[0]), command_of(int(pids[0]))) if pids else None
     inodes = _listening_inodes(port)
     if not inodes:
         return None

@@ -22,6 +22,7 @@ from typing import IO
 import msgspec
 import zmq
 
+from ...nodes.files import sync_data, sync_file
 from ..figures import CpuMeter, Figures, Recorder, loop_closed
 
 FRAMES_PER_TURN = 256
@@ -98,7 +99,7 @@ class Disk:
         self.storage = tempfile.TemporaryFile(prefix="coterie-bare-")  # noqa: SIM115
         self.file = self.storage.fileno()
         os.pwrite(self.file, bytes(LOG_BYTES), 0)
-        os.fsync(self.file)
+        sync_file(self.file)
         self.sync = durability != "relaxed"
         self.offset = 0
         self.on_durable = on_durable
@@ -129,7 +130,7 @@ class Disk:
             self.offset += len(batch)
             if self.sync:
                 # macOS has no fdatasync.
-                getattr(os, "fdatasync", os.fsync)(self.file)
+                sync_data(self.file)
             self.loop.call_soon_threadsafe(self.written, index)
 
     def written(self, index: int) -> None:

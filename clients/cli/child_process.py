@@ -7,12 +7,11 @@ once. A signal that arrives before the command starts ends the wait for the lock
 from __future__ import annotations
 
 import os
-import select
 import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from types import FrameType
 
 import click
@@ -98,19 +97,28 @@ class Guard:
         )
 
     def _wait(self) -> int:
-        assert self._pid is not None
-        with self._woken_by_signals() as woken:
-            # Do not reap yet: the pid must not be reused while another thread signals it.
-            while os.waitid(os.P_PID, self._pid, os.WEXITED | os.WNOWAIT | os.WNOHANG) is None:
-                select.select([woken], [], [])
-                os.read(woken, 4096)
-        with self._mutex:
-            self._ended.set()
-            _, status = os.waitpid(self._pid, 0)
+        try:
+            with self._woken_by_signals() as woken:
+                while (status := self._reap(os.WNOHANG)) is None:
+                    os.read(woken, 4096)
+        finally:
+            if not self._ended.is_set():  # the lock must not be freed while the command runs
+                self._kill(signal.SIGKILL)
+                self._reap(0)
         if self._lost.is_set():
             return LOST
         code = os.waitstatus_to_exitcode(status)
         return code if code >= 0 else 128 - code
+
+    def _reap(self, options: int) -> int | None:
+        """Return the wait status, or None while the command runs. The mutex keeps other threads
+        from signalling a pid that is free for reuse."""
+        assert self._pid is not None
+        with self._mutex:
+            pid, status = os.waitpid(self._pid, options)
+            if pid:
+                self._ended.set()
+        return status if pid else None
 
     @contextmanager
     def _woken_by_signals(self) -> Iterator[int]:
@@ -129,7 +137,7 @@ class Guard:
             os.close(waker)
 
     def _kill(self, number: int) -> None:
-        with self._mutex:
+        with self._mutex, suppress(ProcessLookupError):  # a handler can interrupt `_reap`
             if self._pid is not None and not self._ended.is_set():
                 os.kill(self._pid, number)
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import click
 
 from ..admin.administration import Administration
-from ..files import sync_directory
+from ..files import sync_directory, sync_file
 from ..storage import backup
 from ..storage.restore import restore_backup
 from ..storage.verify import BackupReport, verify_backup
@@ -62,7 +62,7 @@ def _save(file: Path, endpoints: str, force: bool) -> BackupReport:
                 raise click.ClickException(text)
             backup.write(opened, range(partitions + 1), cluster.state)
             opened.flush()
-            os.fsync(descriptor)
+            sync_file(descriptor)
         found = verify_backup(unfinished)
         if directory is None:
             with open(unfinished, "rb") as saved:

@@ -162,7 +162,10 @@ class Launcher:
         """SIGSTOP, and wait until it has stopped."""
         process = self._running(index)
         process.send_signal(signal.SIGSTOP)
-        os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+        if index not in self._paused:  # a stop is reported only once
+            _, status = os.waitpid(process.pid, os.WUNTRACED)
+            if not os.WIFSTOPPED(status):
+                process.returncode = os.waitstatus_to_exitcode(status)
         self._paused.add(index)
 
     def resume(self, index: int) -> None:

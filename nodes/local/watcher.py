@@ -34,7 +34,8 @@ def kill_group() -> None:
     if os.fork():
         os._exit(0)
     os.setsid()
-    with contextlib.suppress(ProcessLookupError):  # the last node ended meanwhile
+    # The last node may have ended meanwhile. macOS reports EPERM for a group of zombies.
+    with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(group, signal.SIGKILL)
 
 

@@ -11,12 +11,11 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
-import sys
 from pathlib import Path
 from typing import Protocol
 
 from ...protocols.errors import Code
-from ..files import sync_directory
+from ..files import sync_data, sync_directory, sync_file
 
 MIB = 1 << 20
 _BLOCK = bytes(MIB)
@@ -163,8 +162,8 @@ class FileDisk:
         try:
             for start in range(0, size, MIB):
                 _write(file, start, _BLOCK[: size - start])
-                _data_sync(file)  # in steps, so that concurrent WAL syncs do not stall
-            _full_sync(file)
+                sync_data(file)  # in steps, so that concurrent WAL syncs do not stall
+            sync_file(file)
             sync_directory(self.directory)
         except BaseException:
             os.close(file)
@@ -180,12 +179,12 @@ class FileDisk:
         _write(file, os.fstat(file).st_size, data)
 
     def sync(self, name: str) -> None:
-        _data_sync(self._file(name))
+        sync_data(self._file(name))
 
     def refresh(self, name: str) -> None:
         file = self._file(name)
-        _data_sync(file)
-        if sys.platform != "darwin":
+        sync_data(file)
+        if hasattr(os, "posix_fadvise"):
             os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)
 
     def rename(self, name: str, to: str) -> None:
@@ -260,7 +259,7 @@ class FileDisk:
         self._check_space(size)
         file = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
         try:
-            if sys.platform == "darwin":
+            if not hasattr(os, "posix_fallocate"):
                 for start in range(0, size, MIB):
                     _write(file, start, _BLOCK[: size - start])
             else:
@@ -289,17 +288,3 @@ def _write(file: int, offset: int, data: bytes) -> None:
     written = os.pwrite(file, data, offset)
     while written < len(data):
         written += os.pwrite(file, data[written:], offset + written)
-
-
-def _data_sync(file: int) -> None:
-    if sys.platform == "darwin":
-        fcntl.fcntl(file, fcntl.F_FULLFSYNC)
-    else:
-        os.fdatasync(file)
-
-
-def _full_sync(file: int) -> None:
-    if sys.platform == "darwin":
-        fcntl.fcntl(file, fcntl.F_FULLFSYNC)
-    else:
-        os.fsync(file)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import resource
 import sys
 import time
 import traceback
@@ -12,6 +11,7 @@ from typing import Any, NoReturn
 
 import click
 
+from ....nodes.system import peak_resident_bytes
 from .targets import TARGETS, Target
 
 SHARES = {"frame": 10, "request": 4, "log": 4, "snapshot": 2}
@@ -43,15 +43,10 @@ def feed(name: str, count: int, seed: int) -> Counter[str]:
             sys.exit(1)
         if number % 1024 == 0 and time.monotonic() - told > COMPACTION_RETRY_S:
             told = time.monotonic()
-            click.echo(f"{name}: {number} inputs, {memory_bytes() >> 20} MiB", err=True)
-            if memory_bytes() > MEMORY_BYTES_MAX:
+            click.echo(f"{name}: {number} inputs, {peak_resident_bytes() >> 20} MiB", err=True)
+            if peak_resident_bytes() > MEMORY_BYTES_MAX:
                 sys.exit(f"{name}: more memory than {MEMORY_BYTES_MAX >> 20} MiB")
     return found
-
-
-def memory_bytes() -> int:
-    """Peak resident memory."""
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
 
 
 def drive(name: str, arguments: list[str]) -> NoReturn:
@@ -89,4 +84,6 @@ def main(count: int, seed: int, target: str | None, driven: str | None, **rest: 
         told = ", ".join(f"{number} {what}" for what, number in sorted(found.items()))
         click.echo(f"{name:<9}{own:>9} inputs: {told}")
     seconds = time.monotonic() - began
-    click.echo(f"{total} inputs in {seconds:.0f} s, at most {memory_bytes() >> 20} MiB: no crash")
+    click.echo(
+        f"{total} inputs in {seconds:.0f} s, at most {peak_resident_bytes() >> 20} MiB: no crash"
+    )
