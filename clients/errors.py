@@ -139,13 +139,26 @@ CLASSES: dict[Code, type[CoterieError]] = {
     Code.UNSUPPORTED: Unsupported,
 }
 
+REWORDED = {
+    "this partition's cache takes no more; delete some, or set a ttl": (
+        "the cache partition has reached its limit of 1 GiB; delete keys, or set a ttl"
+    ),
+    "too many unfinished operations; wait for some": (
+        "the client has reached its limit of 65536 unfinished operations; wait for some"
+    ),
+    "too many clients at this partition; retry later": (
+        "the partition has reached its limit of 65536 clients; retry later"
+    ),
+}
+"""Refusals that omit their limit. Nodes cannot reword them, because they are replicated state."""
+
 CLOSED = "the client is closed; make a new one"
 FORKED = "this client was made before fork(); make a new one in the child process"
 
 
 def error_of(failure: Failure) -> CoterieError:
     """Return the public exception for a failure response."""
-    text = failure.text or f"the cluster answered {failure.code.name}"
+    text = REWORDED.get(failure.text) or failure.text or f"the cluster answered {failure.code.name}"
     if failure.code is Code.DEADLOCK:
         edges = zip(*[iter(failure.detail)] * 3, strict=True)
         cycle = [(int(waiter), int(holder), name) for waiter, holder, name in edges]

@@ -340,7 +340,9 @@ class Plugin(Protocol):
 ANSWERS_BYTES = 4 << 20
 """Once the responses to a frame exceed this, its remaining queries must be retried."""
 
-_ASK_AGAIN = Failure(Code.BUSY, "the responses to one frame are too large; retry the rest")
+_ASK_AGAIN = Failure(
+    Code.BUSY, f"the responses to one frame exceed {ANSWERS_BYTES >> 20} MiB; retry the rest"
+)
 _encode = msgspec.msgpack.Encoder().encode
 
 

@@ -20,11 +20,11 @@ LINE_BYTES_MAX = 4_096
 FIELD_BYTES_MAX = 8_190
 FIELDS_MAX = 64
 
-_FULL = b'{"error":"Busy","message":"the node has too many connections; retry later"}\n'
-FULL = (
+_FULL = b'{"error":"Busy","message":"the node has its limit of %d connections; retry later"}\n'
+_FULL_HEAD = (
     b"HTTP/1.1 503 Service Unavailable\r\nServer: coterie\r\nRetry-After: 1\r\n"
     b"Content-Type: application/json\r\nConnection: close\r\nContent-Length: %d\r\n\r\n"
-) % len(_FULL) + _FULL
+)
 
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 Failed = Callable[[int, str], web.StreamResponse]
@@ -89,7 +89,8 @@ class Listener(web.Server):
         super().connection_made(handler, transport)
         if len(self._all) >= self._limit and not self._evict():
             self.refused += 1
-            transport.write(FULL)
+            body = _FULL % self._limit
+            transport.write(_FULL_HEAD % len(body) + body)
             transport.close()
             return
         self._all.add(handler)

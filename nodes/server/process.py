@@ -60,7 +60,9 @@ REDIRECT_S = 0.1
 BACKLOG_RECORDS = 16_384
 """More records than this waiting for the disk: clients' operations are refused as BUSY."""
 
-DISK_IS_SLOW = Failure(Code.BUSY, "the leader's disk cannot keep up; retry later")
+DISK_IS_SLOW = Failure(
+    Code.BUSY, f"the leader's disk cannot keep up: over {BACKLOG_RECORDS} records wait; retry later"
+)
 
 SWITCH_S = 0.0005
 

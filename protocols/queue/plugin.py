@@ -63,12 +63,6 @@ SCAN_S = 0.04
 
 FOREVER = float("inf")
 
-_FULL = Failure(
-    Code.FULL,
-    "the node's memory for queues is used up (queue_memory_bytes); take messages out and retry",
-    (NOT_REMEMBERED,),
-)
-
 
 class _Admitted(msgspec.Struct):
     """Wraps the `token` of a proposal that reserved `weight` bytes of memory."""
@@ -132,7 +126,11 @@ class QueuePlugin(Checking):
             return None  # proposing will fail with NOT_LEADER
         if self.memory() + self._weight + weight > self._memory_bytes:
             self._refused_for_memory = True
-            return _FULL
+            text = (
+                "the node's memory for queues is used up "
+                f"(queue_memory_bytes={self._memory_bytes}); take messages out and retry"
+            )
+            return Failure(Code.FULL, text, (NOT_REMEMBERED,))
         self._weight += weight
         dispatcher.on_put(operation.queue, len(operation.rows))
         return None

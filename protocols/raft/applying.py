@@ -15,9 +15,11 @@ from .group import Group, Role, Token
 from .log import size
 from .snapshots import Snapshots
 
-BUSY = Failure(Code.BUSY, "too many uncommitted entries or pending reads; retry later")
-
 _NOTHING: tuple[list[Command] | None, list[Token]] = (None, [])
+
+
+def busy(limit: int, what: str = "uncommitted bytes") -> Failure:
+    return Failure(Code.BUSY, f"the leader has reached its limit of {limit} {what}; retry later")
 
 
 def apply_committed(group: Group, left: int, snapshots: Snapshots, digests: Digests) -> int:
@@ -91,6 +93,6 @@ def append_proposals(group: Group) -> None:
             pieces.append((commands[:half], tokens[:half]))
         elif group.uncommitted_bytes > settings.uncommitted_bytes:
             for plugin, token in tokens:
-                group.turn.port.failed(plugin, group.group, token, BUSY)
+                group.turn.port.failed(plugin, group.group, token, busy(settings.uncommitted_bytes))
         else:
             group.proposed[group.lead(COMMANDS, payload)] = (commands, tokens)

@@ -314,7 +314,7 @@ class Raft:
             failure = Failure(Code.NOT_LEADER, "leadership is being transferred; retry")
             self.port.failed(plugin, group, token, failure)
         elif found.uncommitted_bytes > self.settings.uncommitted_bytes:
-            self.port.failed(plugin, group, token, applying.BUSY)
+            self.port.failed(plugin, group, token, applying.busy(self.settings.uncommitted_bytes))
         else:
             found.touch()
             found.commands.append(command)
@@ -324,7 +324,12 @@ class Raft:
         found = self._leading(plugin, group, token)
         if found is not None:
             if found.reads.count >= self.settings.waiting_reads:
-                self.port.failed(plugin, group, token, applying.BUSY)
+                self.port.failed(
+                    plugin,
+                    group,
+                    token,
+                    applying.busy(self.settings.waiting_reads, "pending reads"),
+                )
             else:
                 found.touch()
                 found.reads.add((plugin, token))

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from coterie.protocols.coordination import plugin as plugins
-from coterie.protocols.coordination import table, waiters
+from coterie.protocols.coordination import primitives, table, waiters
 from coterie.protocols.coordination.messages import (
     BarrierState,
     BreakBarrier,
@@ -242,6 +242,19 @@ class TestEvents:
             port.commit()
             woken += [wait for wait, _ in env.told()]
         assert woken == waits and later not in woken
+
+    def test_a_durable_one_stays_set_until_cleared(self, env, monkeypatch):
+        monkeypatch.setattr(primitives, "DURABLE_EVENTS_MAX", 1)
+        env.ask(0, SetEvent("e", True))
+        assert code(env.ask(0, SetEvent("f", True))) is Code.NO_ROOM
+        assert env.ask(0, SetEvent("e", True)).is_set
+        env.end(0)
+        assert env.query(InspectEvent("e")).is_set
+        assert env.ask(1, WaitEvent("e")) == EventState(True)
+        env.end(1)
+        env.ask(2, ClearEvent("e"))
+        env.end(2)
+        assert not env.query(InspectEvent("e")).is_set and env.table.size() == 0
 
     def test_it_is_unset_when_its_last_user_is_gone(self, env: Harness) -> None:
         env.ask(0, SetEvent("e"))

@@ -129,7 +129,7 @@ def any_coordination(world: Twins) -> Any:
         things.TakePermit(name, 3, name == "a", wait): 25,
         things.GivePermits(name, 3, name == "a", pick.randint(1, 6), named): 11,
         things.WaitEvent(name): 8,
-        things.SetEvent(name): 3,
+        things.SetEvent(name, name == "a"): 3,
         things.ClearEvent(name): 3,
         things.WaitCondition(name): 7,
         things.NotifyCondition(name, pick.randint(0, 6)): 4,

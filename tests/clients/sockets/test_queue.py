@@ -653,3 +653,28 @@ def test_two_clients_that_configure_at_once_lose_nothing(q: coterie.Queue) -> No
         thread.join(DEADLINE_S)
     settings = q.stats()["settings"]
     assert settings["max_length"] == settings["max_deliveries"] == 20
+
+
+@pytest.mark.parametrize("codec", ["json", "msgpack"])
+def test_a_codec_decodes_bodies_and_survives_a_malformed_one(client, name, codec):
+    jobs = client.queue(name, codec=codec, max_deliveries=1)
+    jobs.put({"a": 1})
+    jobs.put_many([None, "ü"])
+    with pytest.raises(TypeError):
+        jobs.put_many([1, object()])
+    client.queue(name, max_deliveries=1).put(b"\xc1")
+    assert [seen.body for seen in jobs.peek(9)] == [{"a": 1}, None, "ü", b"\xc1"]
+    assert [jobs.get().body for _ in range(3)] == [{"a": 1}, None, "ü"]
+    with pytest.raises(ValueError), next(iter(jobs)) as malformed:
+        _ = malformed.body
+    assert [seen.body for seen in jobs.dead_letters()] == [malformed.raw]
+
+
+def test_a_refused_put_names_the_limit(client, name):
+    jobs = client.queue(name, max_length=2, max_bytes=5_000, on_full="block")
+    with pytest.raises(coterie.TooLarge, match="max_bytes=5000"):
+        jobs.put(bytes(6_000))
+    jobs.put_many([b"", b""])
+    for timeout in (0, 0.2):
+        with pytest.raises(coterie.Full, match="max_length=2"):
+            jobs.put(b"", timeout=timeout)

@@ -1,0 +1,39 @@
+"""An increment's ttl opens a fixed window, on both stores."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from coterie.protocols.mesi.home.resolve import resolve
+from coterie.protocols.mesi.machine import CacheMachine
+from coterie.protocols.mesi.messages import Expire, Increment
+from coterie.protocols.mesi.store import SAME_END, Kept
+from coterie.protocols.versions import unsupported
+
+COUNT = Increment("c", "k", ttl_us=100)
+
+
+def test_the_embedded_store():
+    machine = CacheMachine()
+    for time_us, operation, expected in [
+        (1, Increment("c", "k"), (b"1", 0)),
+        (10, COUNT, (b"2", 110)),
+        (109, COUNT, (b"3", 110)),
+        (110, COUNT, (b"1", 210)),
+        (111, Expire((("c", "k", 110),)), (b"1", 210)),
+    ]:
+        machine.apply(SimpleNamespace(number=time_us, time_us=time_us), operation)
+        machine.check()
+        row = machine.look(("c", "k"))
+        assert (row.value, row.deadline_us) == expected
+
+
+@pytest.mark.parametrize(
+    ("row", "ttl_us"), [(None, 100), (Kept(1, b"1"), 100), (Kept(1, b"1", 5), SAME_END)]
+)
+def test_an_external_store(row, ttl_us):
+    assert resolve(COUNT, row).ttl_us == ttl_us
+
+
+def test_only_the_ttl_needs_an_upgraded_cluster():
+    assert unsupported("mesi", COUNT, {}) and not unsupported("mesi", Increment("c", "k"), {})
