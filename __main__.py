@@ -27,6 +27,7 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
     "resume": (".nodes.cli.commands", "resume", "Resume a paused node (SIGCONT)."),
     "restart": (".nodes.cli.commands", "restart", "Restart a node of a local cluster."),
     "node": (".nodes.cli.commands", "node", "Run one node in this process."),
+    "config": (".nodes.cli.config", "config", "Check a node's settings."),
     "status": (".nodes.cli.status", "status", "Show the nodes, partitions and queues."),
     "member": (".nodes.cli.members", "member", "List, add and remove nodes."),
     "leader": (".nodes.cli.members", "leader", "Transfer leadership."),

@@ -10,7 +10,7 @@ import functools
 import os
 import shlex
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -20,10 +20,13 @@ from ...clients.cli.common import WrongUsage
 from .common import DATA, PORT, data_option
 
 if TYPE_CHECKING:
+    from ..config.configuration import NodeConfiguration
+    from ..config.sources import Sources
     from ..local.layout import NodePlan
 
 
 @click.command()
+@click.option("--config", help="TOML file. Its keys are these options, with underscores.")
 @click.option("--name", help="Name of this node among --peers [node1].")
 @click.option("--peers", help="All nodes: NAME=HOST:PORT[:PEERS[:PUB]],… (peers +100, PUB +200).")
 @click.option(
@@ -38,7 +41,7 @@ if TYPE_CHECKING:
 @click.option("--election-timeout", help="MIN-MAX in milliseconds [150-300].")
 @click.option("--heartbeat", help="Heartbeat interval in milliseconds [50].")
 @click.option("--insecure", is_flag=True, help="Allow unauthenticated non-loopback addresses.")
-@click.option("--segment-bytes", help="Size of one log segment file [16777216].")
+@click.option("--segment-bytes", help="Size of one log segment file [16MiB].")
 @click.option("--queue-memory-bytes", help="Memory for queues, beyond which puts are refused.")
 @click.option("--keys", help="Reserved; not supported.")
 @click.option("--log-level", help="debug, info, warning or error [info].")
@@ -53,33 +56,41 @@ if TYPE_CHECKING:
 @click.option("--cache-eviction", help="Eviction policy: lru or sieve [lru].")
 @click.option("--deaf", hidden=True)
 @click.option("--parent-pipe", hidden=True)
-def node(insecure: bool, join: str | None, **flags: str | None) -> NoReturn:
+def node(**flags: str | None) -> NoReturn:
     """Run one node in this process, until SIGTERM or SIGINT.
 
     Nodes started with the same --peers bootstrap a cluster together. To add a node later, give it
     --name, --join and its own address (--bind or --advertise).
 
-    Every option can also be set as COTERIE_<OPTION> in the environment.
+    Every option can also be set as COTERIE_<OPTION> in the environment, or in the --config file.
+    A flag overrides the environment, which overrides the file.
     """
-    from ..config.configuration import ConfigurationError, NodeConfiguration
     from ..server.main import run
 
-    lifted = "yes" if insecure else None
+    sys.exit(run(configure(flags)[0]))
+
+
+def configure(
+    options: Mapping[str, str | None], dry_run: bool = False
+) -> tuple[NodeConfiguration, Sources]:
+    """The settings for the options of `node`. Carries out `--join`, except in a dry run."""
+    from ..config.configuration import ConfigurationError, NodeConfiguration, sources
+
+    flags = {**options, "insecure": "yes" if options["insecure"] else None}
+    config, join, peers = flags.pop("config"), flags.pop("join"), flags.pop("peers")
 
     def configured(peers: str | None) -> NodeConfiguration:
-        given = {**flags, "peers": peers}
-        try:
-            return NodeConfiguration.from_options(os.environ, insecure=lifted, **given)
-        except ConfigurationError as error:
-            raise WrongUsage(str(error)) from None
+        return NodeConfiguration.from_options(found, peers=peers, **flags)
 
-    peers = flags["peers"]
-    joined = join or (None if peers else os.environ.get("COTERIE_JOIN"))
-    if joined:
-        from .members import joined_peers
+    try:
+        found = sources(os.environ, config)
+        if target := found.join_target(join, peers):
+            from .members import joined_peers
 
-        peers = joined_peers(joined, flags, configured)
-    sys.exit(run(configured(peers)))
+            peers = joined_peers(",".join(target), found, flags, configured, dry_run)
+        return configured(peers), found
+    except ConfigurationError as error:
+        raise WrongUsage(str(error)) from None
 
 
 @click.command()

@@ -9,14 +9,13 @@ from __future__ import annotations
 import contextlib
 import json
 import math
-import os
 import time
 from collections.abc import Callable, Iterator, Mapping
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import click
 
+from ...bus import parsing
 from ...bus.loop_socket import is_loopback
 from ...clients.cli.common import Failed, NoQuorum, NotInTime, WrongUsage
 from ...clients.errors import Busy, CoterieError, Unavailable
@@ -26,6 +25,7 @@ from ..admin.administration import Administration
 from ..admin.diagnosis import Diagnosis
 from ..admin.status import Observer, aligned, tolerance
 from ..config.configuration import own_address, parse_address, parse_name
+from ..config.sources import ConfigurationError, Sources
 from ..monitoring.reasons import WAIT
 from ..server.join import join_cluster, saved_peers
 from .common import endpoints_option, json_option, listed
@@ -61,25 +61,35 @@ def administration(endpoints: str) -> Iterator[Administration]:
         raise WrongUsage(str(error)) from None
 
 
-def joined_peers(join: str, flags: Mapping[str, str | None], check: Callable[[str], object]) -> str:
+def joined_peers(
+    join: str,
+    sources: Sources,
+    flags: Mapping[str, str | None],
+    check: Callable[[str], object],
+    dry_run: bool,
+) -> str:
     """The `--peers` value for a node started with `--join`. A new node is added to the cluster, but
     only after `check` has accepted its other settings."""
 
     def given(option: str) -> str | None:
-        return flags[option] or os.environ.get(f"COTERIE_{option.upper()}")
+        return sources.given(option, flags[option])
 
-    name = given("name")
-    if given("peers") or name is None:
+    name = parsing.clean(given("name") or "")
+    if not name:
         raise WrongUsage("--join: requires --name and cannot be combined with --peers")
-    directory = Path(given("data") or f"coterie-data/{name}")
+    directory = sources.data_dir(flags["data"], name)
     known = saved_peers(directory)
     if known is not None:
         return known
     try:
         address = own_address(given("bind"), given("advertise"))
         check(f"{parse_name(name)}={address}")
+        if dry_run:
+            return f"{name}={address}"
         with administration(join) as cluster:
             return join_cluster(cluster, parse_name(name), address, directory)
+    except ConfigurationError:
+        raise
     except ValueError as error:
         raise WrongUsage(f"--join: {error}") from None
     except OSError as error:

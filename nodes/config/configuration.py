@@ -1,4 +1,4 @@
-"""Node settings, from flags, then `COTERIE_*` variables, then defaults.
+"""Node settings, from flags, then `COTERIE_*` variables, then a TOML file, then defaults.
 
 An invalid value is rejected before anything is opened, in one line that names its flag or variable
 and the accepted form.
@@ -6,20 +6,23 @@ and the accepted form.
 
 from __future__ import annotations
 
+import inspect
 import re
-from collections.abc import Callable, Mapping
+import socket
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 
+from ...bus import parsing
 from ...bus.loop_socket import is_loopback
 from ...protocols.mesi.eviction import Eviction
 from ...protocols.queue.plugin import MEMORY_BYTES
 from ...protocols.records import Member
 from . import parsers
-from .parsers import BootstrapMode, Detection, Durability, InvalidSecret, LogFormat, LogLevel
-
-T = TypeVar("T")
+from .parsers import BootstrapMode, Detection, Durability, LogFormat, LogLevel
+from .sources import ConfigurationError as ConfigurationError
+from .sources import Sources
 
 PORT = 7001
 PEER_OFFSET, PUBLISH_OFFSET = 100, 200
@@ -30,20 +33,10 @@ HTTP_OFFSET = 1000
 NODES_MAX = 64
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
-_HOST = r"(?:tcp://)?(?P<host>\[[0-9A-Fa-f:.%a-z]+\]|[A-Za-z0-9*][A-Za-z0-9._*-]*)"
+_HOST = r"(?P<host>\[[0-9A-Fa-f:.%a-z]+\]|[A-Za-z0-9*][A-Za-z0-9._*-]*)"
 _PORTS = r":(?P<client>\d{1,5})(?::(?P<peer>\d{1,5})(?::(?P<publish>\d{1,5}))?)?"
 _ADDRESS = re.compile(_HOST + _PORTS)
 _BIND = re.compile(_HOST + f"(?:{_PORTS})?")
-
-
-class ConfigurationError(ValueError):
-    """An invalid setting. `setting` is the flag or variable; the command line exits 64."""
-
-    def __init__(self, setting: str, value: str | None, text: str) -> None:
-        given = "" if value is None else f" {value!r}:"
-        super().__init__(f"{setting}:{given} {text}")
-        self.setting = setting
-        self.value = value
 
 
 class Peer(NamedTuple):
@@ -115,7 +108,7 @@ class NodeConfiguration:
     @classmethod
     def from_options(
         cls,
-        environ: Mapping[str, str],
+        environ: Mapping[str, str] | Sources,
         *,
         name: str | None = None,
         data: str | None = None,
@@ -143,18 +136,18 @@ class NodeConfiguration:
         cache_eviction: str | None = None,
         deaf: str | None = None,
     ) -> NodeConfiguration:
-        """Flags as given (None: not given), else the environment, else the defaults.
+        """Flags as given (None: not given), else the environment, the file or the defaults.
 
         Raises `ConfigurationError`."""
-        options = _Options(environ)
-        node = options.read("name", name, parse_name, "node1")
+        options = environ if isinstance(environ, Sources) else sources(environ)
+        node = options.read("name", name, lambda text: parse_name(parsing.clean(text)), "node1")
         default_peers = f"{node}=127.0.0.1:7001"
         configured = options.read("peers", peers, parse_peers, default_peers)
         own = next((peer for peer in configured if peer.name == node), None)
         if own is None:
             known = ", ".join(peer.name for peer in configured)
             raise options.wrong("name", name, f"is not one of the configured nodes ({known})")
-        allow_remote = options.read("insecure", insecure, parsers.flag, "no")
+        allow_remote = options.read("insecure", insecure, parsing.boolean, "no")
         binds = options.read("bind", bind, lambda text: _bind(text, own), _own_bind(own))
         for endpoint in binds:
             if not allow_remote and not is_loopback(endpoint):
@@ -175,7 +168,7 @@ class NodeConfiguration:
         reached = (advertised, *(peer.client_endpoint for peer in configured))
         return cls(
             name=node,
-            data_dir=options.read("data", data, parsers.path, f"coterie-data/{node}"),
+            data_dir=options.data_dir(data, node),
             client_bind=binds[0],
             peer_bind=binds[1],
             publish_bind=binds[2],
@@ -205,34 +198,15 @@ class NodeConfiguration:
             store=options.read("store", store, parsers.store_urls, parsers.EMBEDDED),
             cache_lines=options.read("cache_lines", cache_lines, parsers.lines, "100"),
             cache_eviction=options.read("cache_eviction", cache_eviction, parsers.eviction, "lru"),
-            deaf=options.read("deaf", deaf, parsers.flag, "no"),
+            deaf=options.read("deaf", deaf, parsing.boolean, "no"),
             http_hosts=named | {_host_of(known).strip("[]").lower() for known in reached},
         )
 
 
-class _Options:
-    """Reads a setting from its flag or variable, and names that source in errors."""
-
-    def __init__(self, environ: Mapping[str, str]) -> None:
-        self._environ = environ
-
-    def _source(self, setting: str, flag: str | None) -> tuple[str, str | None]:
-        variable = f"COTERIE_{setting.upper()}"
-        if flag is None and (value := self._environ.get(variable)):
-            return variable, value
-        return f"--{setting.replace('_', '-')}", flag
-
-    def read(self, setting: str, flag: str | None, parse: Callable[[str], T], default: str) -> T:
-        source, value = self._source(setting, flag)
-        try:
-            return parse(default if value is None else value)
-        except InvalidSecret as error:
-            raise ConfigurationError(source, None, str(error)) from None
-        except ValueError as error:
-            raise ConfigurationError(source, value, str(error)) from None
-
-    def wrong(self, setting: str, flag: str | None, text: str) -> ConfigurationError:
-        return ConfigurationError(*self._source(setting, flag), text)
+def sources(environ: Mapping[str, str], config: str | None = None) -> Sources:
+    """The environment and the file named by `config` or COTERIE_CONFIG."""
+    flags = inspect.getfullargspec(NodeConfiguration.from_options).kwonlyargs
+    return Sources(environ, config, {*flags, "join"} - {"deaf", "parent_pipe"})
 
 
 def endpoint(host: str, port: int) -> str:
@@ -242,7 +216,10 @@ def endpoint(host: str, port: int) -> str:
 
 def parse_address(text: str) -> tuple[str, str, str]:
     """The client, peer and PUB endpoints of HOST:PORT[:PEERS[:PUB]]. Raises ValueError."""
-    match = _ADDRESS.fullmatch(text)
+    try:
+        match = _ADDRESS.fullmatch(parsing.address(text))
+    except ValueError as error:
+        raise ValueError(f"{text!r} {error}") from None
     if match is None or "*" in match["host"]:
         raise ValueError(f"{text!r} is not HOST:PORT[:PEERS[:PUB]], as in 127.0.0.1:7001")
     return _endpoints(match)
@@ -258,7 +235,7 @@ def parse_name(text: str) -> str:
 def parse_peers(text: str) -> tuple[Peer, ...]:
     """The nodes of `--peers`, sorted by name. Raises ValueError."""
     peers: dict[str, Peer] = {}
-    for part in filter(None, (part.strip() for part in text.split(","))):
+    for part in parsing.items(re.sub(r"\s*=\s*", "=", text)):
         name, equals, address = part.partition("=")
         if not equals:
             raise ValueError(f"{part!r} is not NAME=HOST:PORT, as in node1=127.0.0.1:7001")
@@ -290,8 +267,8 @@ def _endpoints(match: re.Match[str]) -> tuple[str, str, str]:
 def own_address(bind: str | None, advertise: str | None) -> str:
     """The HOST:PORT:PEERS:PUB at which peers reach a joining node. Raises ValueError if `bind` and
     `advertise` do not determine it."""
-    bound = _BIND.fullmatch(bind or "127.0.0.1")
-    told = _ADDRESS.fullmatch(advertise) if advertise else None
+    bound = _BIND.fullmatch(parsing.address(bind or "127.0.0.1"))
+    told = _ADDRESS.fullmatch(parsing.address(advertise)) if advertise else None
     if bound is None:
         raise ValueError(f"{bind!r} is not HOST[:PORT[:PEERS[:PUB]]], as in 10.0.0.4:7001")
     host = told["host"] if told else bound["host"]
@@ -306,13 +283,17 @@ def own_address(bind: str | None, advertise: str | None) -> str:
 
 
 def _own_bind(own: Peer) -> str:
-    """The default bind address: this node's entry in `--peers`."""
+    """The default bind address: this node's entry in `--peers`. A host name may not resolve
+    yet, or to another address than the peers see, so it stands for all addresses."""
+    host = _host_of(own.client_endpoint)
+    if host != "localhost" and not parsing.is_ip(host):
+        host = "[::]" if socket.has_dualstack_ipv6() else "0.0.0.0"
     ports = ":".join(known.rpartition(":")[2] for known in own[1:])
-    return f"{own.client_endpoint.rpartition(':')[0]}:{ports}"
+    return f"{host}:{ports}"
 
 
 def _bind(text: str, own: Peer) -> tuple[str, str, str]:
-    match = _BIND.fullmatch(text)
+    match = _BIND.fullmatch(parsing.address(text))
     if match is None:
         raise ValueError("is not HOST[:PORT[:PEERS[:PUB]]], as in 0.0.0.0 or 0.0.0.0:7001")
     host = "127.0.0.1" if match["host"] == "localhost" else match["host"]
@@ -340,14 +321,14 @@ def _http_port(client_bind: str) -> str:
 
 
 def _host(text: str) -> str:
-    match = re.fullmatch(_HOST, text)
-    if match is None or text.startswith("tcp://"):
-        raise ValueError("is not an address to listen on, as in 127.0.0.1 or 0.0.0.0")
-    return "0.0.0.0" if text == "*" else text
+    host = parsing.address(f"[{text}]" if "::" in text and "[" not in text else text)
+    if not re.fullmatch(_HOST, host) or "://" in text:
+        raise ValueError("is not an address without a port, as in 127.0.0.1 or 0.0.0.0")
+    return "0.0.0.0" if host == "*" else host
 
 
 def _advertised(text: str) -> str:
-    match = _ADDRESS.fullmatch(text)
+    match = _ADDRESS.fullmatch(parsing.address(text))
     if match is None or match["peer"] or match["host"] in ("*", "0.0.0.0", "[::]"):
         raise ValueError("is not the HOST:PORT by which clients reach this node")
-    return endpoint(match["host"], int(match["client"]))
+    return parsing.endpoint(match[0])

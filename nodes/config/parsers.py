@@ -1,12 +1,13 @@
-"""Parsers for option parsers. Errors state the accepted form and never show a secret."""
+"""Parsers for node settings. Errors state the accepted form and never show a secret."""
 
 from __future__ import annotations
 
 import math
 import re
-from pathlib import Path
-from typing import Literal, TypeAlias, cast
+from typing import Literal, TypeAlias, cast, get_args
+from urllib.parse import urlsplit
 
+from ...bus import parsing
 from ...protocols.mesi.eviction import Eviction
 
 Durability: TypeAlias = Literal["fsync", "relaxed"]
@@ -29,87 +30,86 @@ class InvalidSecret(ValueError):
 
 
 def port(text: str) -> int:
-    if not (text.isascii() and text.isdigit() and int(text) <= 65535):
-        raise ValueError("is not a port (0: HTTP is not served)")
-    return int(text)
+    return parsing.integer(text, 65535, "is not a port (0: HTTP is not served)")
 
 
 def token(text: str) -> str:
+    text = text.strip()
     if text and not re.fullmatch(r"[\x21-\x7e]{16,256}", text):
         raise InvalidSecret("a token has 16 to 256 printable ASCII characters, no spaces")
     return text
 
 
 def host_names(text: str) -> frozenset[str]:
-    names = [part.strip().lower() for part in text.split(",")]
-    for name in filter(None, names):
+    names = parsing.items(text.lower())
+    for name in names:
         if not re.fullmatch(r"[a-z0-9_-][a-z0-9._-]*", name):
             raise ValueError(f"{name!r} is not a host name")
-    return frozenset(filter(None, names))
+    return frozenset(names)
 
 
 def durability(text: str) -> Durability:
-    if text not in ("fsync", "relaxed"):
-        raise ValueError("is neither fsync nor relaxed")
-    return cast(Durability, text)
+    return cast(
+        Durability, parsing.choice(text, get_args(Durability), "is neither fsync nor relaxed")
+    )
 
 
 def log_level(text: str) -> LogLevel:
-    if text.lower() not in ("debug", "info", "warning", "error"):
-        raise ValueError("is not one of debug, info, warning, error")
-    return cast(LogLevel, text.lower())
+    levels = (*get_args(LogLevel), "warn")
+    level = parsing.choice(text, levels, "is not one of debug, info, warning, error")
+    return cast(LogLevel, "warning" if level == "warn" else level)
 
 
 def log_format(text: str) -> LogFormat:
-    if text not in ("logfmt", "json"):
-        raise ValueError("is neither logfmt nor json")
-    return cast(LogFormat, text)
+    return cast(LogFormat, parsing.choice(text, get_args(LogFormat), "is neither logfmt nor json"))
 
 
 def bootstrap(text: str) -> BootstrapMode:
-    if text not in ("majority", "all"):
-        raise ValueError("is not one of all (wait for every peer), majority (after 30 s)")
-    return cast(BootstrapMode, text)
+    return cast(
+        BootstrapMode,
+        parsing.choice(
+            text,
+            get_args(BootstrapMode),
+            "is not one of all (wait for every peer), majority (after 30 s)",
+        ),
+    )
 
 
 def detection(text: str) -> Detection:
-    if text not in ("both", "enqueue", "sweep"):
-        raise ValueError("is not one of both, enqueue (when a wait begins), sweep (every 5 s)")
-    return cast(Detection, text)
+    return cast(
+        Detection,
+        parsing.choice(
+            text,
+            get_args(Detection),
+            "is not one of both, enqueue (when a wait begins), sweep (every 5 s)",
+        ),
+    )
 
 
 def eviction(text: str) -> Eviction:
-    if text not in ("lru", "sieve"):
-        raise ValueError("is neither lru nor sieve")
-    return cast(Eviction, text)
+    return cast(Eviction, parsing.choice(text, get_args(Eviction), "is neither lru nor sieve"))
 
 
 def milliseconds(text: str) -> float:
     try:
-        value = float(text)
+        value = parsing.duration(text, "ms")
     except ValueError:
         value = math.nan
-    if not 1 <= value <= 60_000:  # also refuses nan
-        raise ValueError("is not a number of milliseconds from 1 to 60000")
-    return value / 1000
+    if not 0.001 <= value <= 60:  # also refuses nan
+        raise ValueError("is not a number of milliseconds from 1 to 60000, as in 50, 50ms or 1s")
+    return value
 
 
 def range_ms(text: str) -> tuple[float, float]:
-    least, dash, most = text.partition("-")
+    least, dash, most = re.sub(r"\u2013|\.\.| to ", "-", parsing.clean(text)).partition("-")
     if not dash:
         raise ValueError("is not MIN-MAX in milliseconds, as in 150-300")
+    if least.strip()[-1:].isdigit():  # 1-2s
+        least += most.lstrip("0123456789._ ")
     low, high = milliseconds(least), milliseconds(most)
     if high <= low:
         raise ValueError("the second must be greater, to avoid split votes")
     return low, high
-
-
-def flag(text: str) -> bool:
-    if text.lower() in ("1", "true", "yes", "on"):
-        return True
-    if text.lower() in ("0", "false", "no", "off"):
-        return False
-    raise ValueError("is neither yes nor no")
 
 
 def segment_bytes(text: str) -> int:
@@ -121,17 +121,10 @@ def memory_bytes(text: str) -> int:
 
 
 def _bytes(text: str, least: int, most: int) -> int:
-    if not text.isascii() or not text.isdigit():
-        raise ValueError("is not a number of bytes")
-    if not least <= int(text) <= most:
-        raise ValueError(f"is not within {least} and {most} bytes")
-    return int(text)
-
-
-def path(text: str) -> Path:
-    if "\0" in text:
-        raise ValueError("is not a path")
-    return Path(text)
+    size = parsing.size(text)
+    if not least <= size <= most:
+        raise ValueError(f"is {size} bytes, not within {least >> 20}MiB and {most >> 30}GiB")
+    return size
 
 
 def no_keys(text: str) -> None:
@@ -147,19 +140,23 @@ def descriptor(text: str) -> int | None:
 
 def store_urls(text: str) -> tuple[str, ...]:
     """The URLs of a store; empty for "embedded". Errors never include a password."""
-    if text == EMBEDDED:
+    text = parsing.clean(text)
+    if text.lower() == EMBEDDED:
         return ()
-    urls = tuple(part.strip() for part in text.split(","))
+    urls = tuple(re.sub(r"^\w+", lambda s: s[0].lower(), url.strip()) for url in text.split(","))
     for url in urls:
         if url.partition("://")[0] not in ("redis", "rediss", "unix"):
             raise InvalidSecret(
                 "is neither embedded nor redis://HOST:PORT/DATABASE (rediss:// for TLS, "
                 "unix://PATH; several nodes of a Redis Cluster with commas)"
             )
+        try:
+            _ = urlsplit(url).port
+        except ValueError:
+            text = "has an invalid host or port; percent-encode special characters in a password"
+            raise InvalidSecret(text) from None
     return urls
 
 
 def lines(text: str) -> int:
-    if not (text.isascii() and text.isdigit() and int(text) <= LINES_MAX):
-        raise ValueError(f"is not a number of lines from 0 to {LINES_MAX}")
-    return int(text)
+    return parsing.integer(text, LINES_MAX, f"is not a number of lines from 0 to {LINES_MAX}")

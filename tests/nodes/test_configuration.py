@@ -67,10 +67,12 @@ def test_bind_and_advertise() -> None:
     assert node.peers[0].client_endpoint == "tcp://127.0.0.1:7001"
 
 
-def test_a_host_name_among_the_peers_needs_an_address_to_listen_on() -> None:
+def test_a_host_name_among_the_peers_listens_on_all_addresses() -> None:
     peers = "node1=db1.example:7001"
-    with pytest.raises(ConfigurationError, match=r"^--bind: .*--bind 0\.0\.0\.0"):
+    with pytest.raises(ConfigurationError, match=r"^--bind: .*--insecure"):
         configured(peers=peers)
+    bound = configured(peers=peers, insecure="yes").client_bind
+    assert bound in ("tcp://[::]:7001", "tcp://0.0.0.0:7001")
     assert configured(peers=peers, bind="127.0.0.1").advertised_endpoint == "tcp://db1.example:7001"
 
 
@@ -166,7 +168,7 @@ def test_a_token_is_not_repeated() -> None:
 
 @pytest.mark.parametrize(
     "flags",
-    [{"http_port": "65536"}, {"http_port": "x"}, {"http_listen": "a b"}, {"http_hosts": "a b"},
+    [{"http_port": "65536"}, {"http_port": "x"}, {"http_listen": "a b"}, {"http_hosts": "a/b"},
      {"http_listen": "tcp://127.0.0.1"}],
 )  # fmt: skip
 def test_wrong_settings_of_http_are_refused(flags: dict[str, str]) -> None:

@@ -1,0 +1,93 @@
+"""Reads files that users supply, which may be compressed or saved by a Windows editor."""
+
+from __future__ import annotations
+
+import codecs
+import contextlib
+import importlib
+import io
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+TEXT_BYTES_MAX = 1 << 20
+
+_MAGIC = {
+    rb"\x1f\x8b": "gzip",
+    rb"BZh[1-9]": "bz2",
+    rb"\xfd7zXZ": "lzma",
+    rb"PK\x03\x04": "zip",
+    rb"\x28\xb5\x2f\xfd": "zstd",
+    rb"7z\xbc\xaf": "7z",
+    rb"(?s).{257}ustar[\0 ]": "tar",
+}
+
+
+class UnreadableFile(ValueError):
+    """The text continues a sentence that begins with the file's name."""
+
+
+def packing(head: bytes) -> str | None:
+    """The compression or archive format of a file that begins with `head`."""
+    return next((name for magic, name in _MAGIC.items() if re.match(magic, head)), None)
+
+
+def unpacked(file: io.BufferedReader) -> Iterator[bytes]:
+    """The decompressed content in chunks. Raises `UnreadableFile`."""
+    kind = packing(file.peek(512))
+    if kind is None:
+        yield from iter(lambda: file.read(1 << 16), b"")
+        return
+    try:
+        with contextlib.ExitStack() as stack:
+            if kind == "zip":
+                import zipfile
+
+                archive = stack.enter_context(zipfile.ZipFile(file))
+                names = [n for n in archive.namelist() if not re.search("^__MACOSX/|/$", n)]
+                if len(names) != 1:
+                    raise UnreadableFile(f"is a zip archive of {len(names)} files; unpack it first")
+                stream = stack.enter_context(archive.open(names[0]))
+            elif kind in ("gzip", "bz2", "lzma"):
+                stream = stack.enter_context(importlib.import_module(kind).open(file))
+            else:
+                stream = file
+            chunk = stream.read(1 << 16)
+            if inner := packing(chunk):
+                raise UnreadableFile(f"is a {inner} archive; unpack it first")
+            while chunk:
+                yield chunk
+                chunk = stream.read(1 << 16)
+    except UnreadableFile:
+        raise
+    except Exception as error:  # each decompressor has its own error types
+        raise UnreadableFile(f"is a truncated, damaged or encrypted {kind} file") from error
+
+
+def read_text(path: Path) -> str:
+    """A small text file, with plain line ends. Raises `UnreadableFile`."""
+    data = b""
+    try:
+        with open(path, "rb") as file:
+            for chunk in unpacked(file):
+                data += chunk
+                if len(data) > TEXT_BYTES_MAX:
+                    raise UnreadableFile("is larger than 1 MiB; is it the right file?")
+    except OSError as error:
+        raise UnreadableFile(f"cannot be read: {error.strerror}") from None
+    for encoding in _encodings(data):
+        with contextlib.suppress(UnicodeError):
+            text = data.decode(encoding).lstrip("\ufeff").rstrip("\x1a")
+            if "\0" not in text:
+                return re.sub(r"\r\r?\n|\r", "\n", text)
+    raise UnreadableFile("is not a text file; save it as UTF-8")
+
+
+def _encodings(data: bytes) -> list[str]:
+    if data.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
+        return ["utf-32"]
+    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return ["utf-16"]
+    if 0 in data[:2]:
+        return ["utf-16-le" if data[0] else "utf-16-be"]
+    return ["utf-8", "cp1252"]
