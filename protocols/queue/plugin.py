@@ -31,6 +31,7 @@ from . import admission
 from .consumers import CONSUMER_TTL_S
 from .dispatcher import Dispatcher, LeaseProposal
 from .messages import (
+    BEGIN,
     MESSAGES,
     ROOM,
     Attend,
@@ -43,6 +44,7 @@ from .messages import (
     Looked,
     Put,
     Recall,
+    Settle,
 )
 from .queue import Queue
 from .records import MESSAGE_BYTES
@@ -58,6 +60,10 @@ EXPIRIES_MAX = 256
 RECALLS_MAX = 16
 """Recalls proposed in one entry."""
 
+LINGER_S = 0.002
+"""How long a report that messages were begun waits to share an entry with the next request, which
+is usually their acknowledgement. No caller waits for it."""
+
 SCAN_S = 0.04
 """How often partitions that this node only follows are checked for garbage."""
 
@@ -69,6 +75,11 @@ class _Admitted(msgspec.Struct):
 
     token: Any
     weight: int
+
+
+def _only_begins(request: Request) -> bool:
+    only = request.operations[0] if len(request.operations) == 1 else None
+    return type(only) is Settle and {row.verb for row in only.rows} == {BEGIN}
 
 
 class QueuePlugin(Checking):
@@ -96,6 +107,7 @@ class QueuePlugin(Checking):
         self._refused_for_memory = False
         self._garbage = False
         self._scan_at = 0.0
+        self._lingering: dict[GroupId, tuple[float, Request]] = {}
 
     def machine(self, group: GroupId) -> QueueTable | None:
         return QueueTable() if group != CONTROL else None
@@ -103,6 +115,14 @@ class QueuePlugin(Checking):
     # --- requests -------------------------------------------------------------------------------
 
     def on_request(self, request: Request) -> None:
+        if request.group in self._lingering:
+            self._serve(self._lingering.pop(request.group)[1])
+        elif request.group in self._dispatchers and _only_begins(request):
+            self._lingering[request.group] = self.port.now() + LINGER_S, request
+            return
+        self._serve(request)
+
+    def _serve(self, request: Request) -> None:
         dispatcher = self._dispatchers.get(request.group)
         if (
             dispatcher is not None
@@ -282,6 +302,8 @@ class QueuePlugin(Checking):
         if self._garbage:
             return now
         wanted = FOREVER
+        for until, _ in self._lingering.values():
+            wanted = min(wanted, until)
         for group, dispatcher in self._dispatchers.items():
             wanted = min(wanted, self._partition_deadline(group, dispatcher, now))
         return wanted if wanted < FOREVER else None
@@ -314,6 +336,9 @@ class QueuePlugin(Checking):
 
     def on_deadline(self) -> None:
         now = self.port.now()
+        while self._lingering:  # even if not due, so that no expiry or recall overtakes them
+            _, (_, request) = self._lingering.popitem()
+            self._serve(request)
         for group, dispatcher in self._dispatchers.items():
             if now >= dispatcher.registry.sweep_at and (
                 dispatcher.registry.count or dispatcher.registry.waiting

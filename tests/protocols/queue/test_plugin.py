@@ -12,6 +12,8 @@ from coterie.protocols.queue import consumers, dispatcher, plugin
 from coterie.protocols.queue import queue as queue_module
 from coterie.protocols.queue.messages import (
     ACK,
+    BEGIN,
+    DONE,
     DRAINED,
     EXTEND,
     NACK,
@@ -696,10 +698,31 @@ def test_status_tells_of_queues(env: Harness) -> None:
     assert 0 < status["memory_bytes"] < status["memory_bytes_max"]
 
 
+def test_a_begin_shares_an_entry_with_the_ack_that_follows(env: Harness) -> None:
+    env.ask(put(b"a"))
+    come(env, 1, hungry=0, begun=False)
+    (held,) = env.table.queues["q"].store.leased.values()
+    for verb in (BEGIN, ACK):
+        env.send(Settle("q", (Settlement(held.id, held.token, verb),)))
+        env.turn()
+    assert env.kinds() == ["Settle", "Settle"]
+    assert [list(results) for _, results in env.port.answers] == [[Settled((DONE,))]] * 2
+
+
+def test_a_delivery_that_empties_the_queue_needs_no_further_turn(env: Harness) -> None:
+    come(env, credit=5)
+    env.ask(put(b"a"))
+    assert env.told() == [(7, 1, [b"a"])]
+    assert env.plugin.deadline() > env.port.clock
+
+
 def test_a_recall_is_looked_at_again(env: Harness) -> None:
     env.ask(put(b"a"))
     come(env, 1, hungry=0, begun=False)
     (held,) = env.table.queues["q"].store.leased.values()
-    env.ask(Settle("q", (Settlement(held.id, held.token, 5),)))
+    env.send(Settle("q", (Settlement(held.id, held.token, BEGIN),)))
+    env.pass_time(plugin.LINGER_S)
+    env.turn()
+    assert env.port.answered() == [Settled((DONE,))]
     result = env.table.apply(env.group.replica.moment, Recall("q", 7, 1, held.token))
     assert result.count == 0  # type: ignore[attr-defined]
