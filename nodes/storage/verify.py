@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import msgpack  # type: ignore[import-untyped]
 import msgspec
 
-from ...protocols.mesi.plugin import EXTERNAL
+from ...protocols.mesi.messages import EXTERNAL
 from ...protocols.records import Configuration, EntryRecord, GroupId, GroupState, Snapshot
 from ...protocols.snapshot import HEADER, DamagedSnapshot, Header, Reader
 from . import backup, wal

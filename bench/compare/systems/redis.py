@@ -35,7 +35,7 @@ class Redis(System):
         return redis.Redis(host=HOST, port=self.port)
 
     def _async_client(self) -> Any:
-        return redis.asyncio.Redis(host=HOST, port=self.port, max_connections=10_000, retry=None)
+        return redis.asyncio.Redis(host=HOST, port=self.port, max_connections=10_000)
 
     def get(self, seconds: float) -> float:
         with self._client() as client:

@@ -82,6 +82,26 @@ def test_all_published_frames_lost_costs_no_truth(
     assert dropped.get("deaf", 0) > 0, "there was something to be lost"
 
 
+@pytest.mark.slow
+def test_reads_find_their_homes_again_after_a_failover(own, clients):
+    cache, values = clients[0].cache("homes"), {f"k{n}": b"%d" % n for n in range(200)}
+    cache.set_many(values)
+
+    def home_reads():
+        return sum(node["homes"]["reads"] for node in cache.stats()["nodes"].values())
+
+    def read_at_homes():
+        before = home_reads()
+        for _ in range(5):
+            assert list(cache.get_many(["absent", *values]).items()) == list(values.items())
+        return home_reads() - before > 3.5 * len(values)  # more than two of three nodes serve
+
+    until(read_at_homes, "reads at all homes")
+    assert cache["k1"] == b"1" and cache.get_with_meta("k1").state in "ES"
+    own.kill(home(own, "homes", "k0"))
+    until(read_at_homes, "reads at the new homes", 60)
+
+
 def test_a_killed_home_is_replaced_and_nothing_goes_back(
     own: coterie.LocalCluster, clients: list[coterie.Client]
 ) -> None:
