@@ -19,6 +19,7 @@ nav:
       - runbook.md
       - membership.md
   - Reference:
+      - clients.md
       - api.md
       - reference.md
       - http.md

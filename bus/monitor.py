@@ -19,6 +19,7 @@ from collections.abc import Callable
 import zmq
 
 from .options import RawSocket
+from .unpatched import unpatched
 
 STUCK_S = 0.1
 """A reset connection that libzmq has not closed after this long is stuck."""
@@ -62,7 +63,7 @@ class Monitor:
         self._pair.set(zmq.RCVHWM, 0)
         self._pair.connect(address)
         self._descriptor = int(self._pair.get(zmq.FD))
-        self._poller = select.poll()
+        self._poller = unpatched("select", "poll")()
         self._poller.register(self._descriptor, select.POLLIN)
         loop.add_reader(self._descriptor, self._read_events)
         self._read_events()  # the descriptor signals only after a read has found nothing
@@ -109,7 +110,7 @@ class Monitor:
         if self._pair.closed:
             return
         self._loop.remove_reader(self._descriptor)
-        self._poller = select.poll()
+        self._poller = unpatched("select", "poll")()
         # In this order: ZeroMQ's I/O thread blocks on an event that has no receiver.
         with contextlib.suppress(zmq.ZMQError):
             self.raw.monitor(None, 0)

@@ -29,9 +29,9 @@ from .locks.transaction import AsyncTransaction, run
 from .queues.queue import AsyncQueue
 from .queues.requests import OnFull, settings_of
 from .queues.views import all_queues, replicas
-from .runtime.channel import Channel, on_loop
+from .runtime.channel import on_loop
 from .runtime.clock import now
-from .runtime.driver import Driver
+from .runtime.handle import Handle
 from .settings import settings
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ STATUS_S = 0.5
 
 
 class AsyncClient:
-    """A cluster client for one asyncio event loop.
+    """A cluster client for asyncio, used by one event loop at a time.
 
     It has the arguments and methods of `Client`; those that contact the cluster are awaited. It
     connects on the first awaited call. Blocking the loop for longer than `session_ttl` loses the
@@ -59,14 +59,20 @@ class AsyncClient:
         timeout: Duration = 5.0,
         keys: Any = None,
     ) -> None:
-        self._driver = Driver(settings(endpoints, name, session_ttl, timeout, keys))
+        self.__setstate__(Handle(settings(endpoints, name, session_ttl, timeout, keys), False))
+
+    def __getstate__(self) -> Handle:
+        return self._channel
+
+    def __setstate__(self, handle: Handle) -> None:
+        self._channel = handle
+        self._driver = handle.driver
         self._third_party: dict[str, Plugin] | None = None
-        self._channel: Channel = self._driver
 
     @property
     def name(self) -> str:
         """The client's display name."""
-        return self._driver.settings.name
+        return self._driver.name
 
     @property
     def session_id(self) -> int | None:
@@ -88,11 +94,7 @@ class AsyncClient:
     def rlock(self, name: str) -> AsyncRLock:
         """Return a lock that its owning task may acquire again. Each name has one object per
         client."""
-        found = self._driver.rlocks.get(name)
-        if found is None:
-            found = self._driver.rlocks.setdefault(name, AsyncRLock(self._channel, name))
-        assert isinstance(found, AsyncRLock)
-        return found
+        return AsyncRLock._named(self._channel, name)
 
     def transaction(self) -> AsyncTransaction:
         """Return a new transaction: a set of locks that are released together.

@@ -153,7 +153,6 @@ REWORDED = {
 """Refusals that omit their limit. Nodes cannot reword them, because they are replicated state."""
 
 CLOSED = "the client is closed; make a new one"
-FORKED = "this client was made before fork(); make a new one in the child process"
 
 
 def error_of(failure: Failure) -> CoterieError:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import os
 import re
-import socket
 from collections.abc import Sequence
 from typing import Any
 
@@ -24,7 +23,7 @@ class Settings(msgspec.Struct, frozen=True):
     """The validated arguments of `Client` and `AsyncClient`."""
 
     endpoints: tuple[str, ...]
-    name: str
+    name: str | None
     session_ttl: float
     timeout: float
 
@@ -46,11 +45,9 @@ def settings(
         raise ValueError(f"session_ttl must be from 1 second to 1 hour, not {session_ttl!r}")
     if not (timeout > 0 and math.isfinite(timeout)):
         raise ValueError(f"timeout must be a positive number of seconds, not {timeout!r}")
-    if name is None:
-        name = f"{socket.gethostname()}-{os.getpid()}"
-    elif not isinstance(name, str):
+    if not isinstance(name, str | None):
         raise TypeError(f"name must be a string, not {name!r}")
-    if not name.isprintable() or len(name.encode()) > NAME_BYTES_MAX:
+    if name and (not name.isprintable() or len(name.encode()) > NAME_BYTES_MAX):
         raise ValueError(f"name must be printable and at most {NAME_BYTES_MAX} bytes long")
     return Settings(_endpoints(endpoints), name, float(session_ttl), float(timeout))
 

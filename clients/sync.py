@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import threading
 import time
-import warnings
 from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
 from typing import Any, TypeVar
@@ -26,8 +24,9 @@ from .locks.semaphore import Semaphore
 from .locks.transaction import AsyncTransaction, Transaction, run_blocking
 from .queues.queue import Queue
 from .queues.requests import OnFull, settings_of
-from .runtime.loop_thread import LoopThread
+from .runtime.handle import Handle
 from .runtime.sync_api import BlockingIterator, blocking
+from .settings import settings
 
 T = TypeVar("T")
 
@@ -36,7 +35,8 @@ class Client:
     """A thread-safe, blocking cluster client.
 
     It connects on first use, and a background thread keeps its session alive. Use `with`, or call
-    `close`. Methods that take a name raise `BadName` for an invalid one.
+    `close`. After a fork or unpickling, the copy connects by itself and holds nothing.
+    Methods that take a name raise `BadName` for an invalid one.
 
     Args:
         endpoints: Node addresses, as a sequence or a comma-separated string. Defaults to
@@ -57,20 +57,16 @@ class Client:
         timeout: Duration = 5.0,
         keys: Any = None,
     ) -> None:
-        self._impl = AsyncClient(
-            endpoints, name=name, session_ttl=session_ttl, timeout=timeout, keys=keys
-        )
-        self._driver = self._impl._driver
-        self._channel = LoopThread(self._driver)
-        self._impl._channel = self._channel
-        self._rlock_mutex = threading.RLock()
+        self.__setstate__(Handle(settings(endpoints, name, session_ttl, timeout, keys), True))
 
-    def __del__(self) -> None:
-        # Only warn: its locks and queues may still be in use.
-        channel = getattr(self, "_channel", None)  # missing if __init__ raised
-        if channel is not None and channel.is_open():
-            text = f"client {self.name!r} was not closed: it keeps its locks until the process ends"
-            warnings.warn(text, ResourceWarning, source=self, stacklevel=2)
+    def __getstate__(self) -> Handle:
+        return self._channel
+
+    def __setstate__(self, handle: Handle) -> None:
+        assert handle.thread is not None
+        self._channel, self._driver, self._thread = handle, handle.driver, handle.thread
+        self._impl = AsyncClient.__new__(AsyncClient)
+        self._impl.__setstate__(handle)
 
     @property
     def name(self) -> str:
@@ -103,8 +99,7 @@ class Client:
     def rlock(self, name: str) -> RLock:
         """Return a lock that its owning thread may acquire again. Each name has one object per
         client."""
-        with self._rlock_mutex:  # two objects for one name would be separate owners
-            return RLock._wrap(self._impl.rlock(name))
+        return RLock._wrap(self._impl.rlock(name))
 
     def transaction(self) -> Transaction:
         """Return a new transaction: a set of locks that are released together.
@@ -223,7 +218,7 @@ class Client:
 
     def close(self) -> None:
         """End the session and free its locks at once. Idempotent."""
-        self._channel.close()
+        self._thread.close()
 
     def __enter__(self) -> Client:
         return self

@@ -27,7 +27,7 @@ from ..core.cache import PLUGIN, WriteRequest, near_read, node_read, node_read_m
 from ..core.core import Call
 from ..errors import expect, result_of
 from ..runtime.channel import Channel, on_loop
-from ..runtime.loop_thread import LoopThread
+from ..runtime.pickling import Named
 from ..runtime.sync_api import BlockingIterator, blocking
 from .memoize import AsyncMemoizer, Decorator, Memoizer, decorator
 from .requests import (
@@ -51,7 +51,7 @@ MANY_AT_ONCE = 5
 """Concurrent batch reads of 1,000 keys each, limited so that the node can serve other clients."""
 
 
-class AsyncCache:
+class AsyncCache(Named):
     """A coherent, cluster-wide cache, from `AsyncClient.cache`.
 
     Keys are strings; values are bytes unless a codec is set. `async for` yields the keys.
@@ -379,14 +379,14 @@ class AsyncCache:
         return [result_of(result) for result in await self.asked_everywhere(operation)]
 
 
-class Cache(MutableMapping[str, Any]):
+class Cache(Named, MutableMapping[str, Any]):
     """A coherent, cluster-wide cache, from `Client.cache`. Thread-safe.
 
     It is a mutable mapping from strings to bytes, or to the codec's values. Unlike a dict it is
     always true, hashable, and equal only to itself.
     """
 
-    def __init__(self, channel: LoopThread, impl: AsyncCache) -> None:
+    def __init__(self, channel: Channel, impl: AsyncCache) -> None:
         self.name = impl.name
         self._impl = impl
         self._loads = impl._encoder.loads

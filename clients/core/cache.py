@@ -272,6 +272,7 @@ class CacheClientPlugin:
         if self.cacher is not None:
             for lru in self._lrus.values():
                 lru.lines.clear()
+                lru.capacity = 0  # cache objects then open a new one
             self.cacher.drop()
 
 

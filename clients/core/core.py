@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, TypeAlias
 
 from ...bus.codec import Answer, Codec, Tell
-from ...bus.frame import Kind, Malformed, VersionMismatch
+from ...bus.frame import Kind, Malformed, VersionMismatch, unpack
 from ...protocols.plugin import GroupId, Message, Query
 from ..errors import CLOSED, Busy, CoterieError
 from .calls import AbandonedCalls, Completions, Deadlines
@@ -31,6 +31,7 @@ from .partitions.retries import PartitionRetries
 from .partitions.routing import PartitionMap
 from .policy import LONG_AGO, NEVER, NOT_AFTER_US
 from .records import DONE, UNSENT, Call, Session
+from .replacement import ReplacementDetector
 from .subscriptions import Subscriptions
 
 __all__ = ["Call", "ClientPlugin", "Core"]
@@ -62,6 +63,7 @@ class Core:
         self.client = source.getrandbits(64) or 1
         self.nodes = nodes = Nodes(endpoints)
         self.subscriptions = Subscriptions()
+        self.replacement = ReplacementDetector(nodes, session_ttl)
         self.not_after_us = NOT_AFTER_US
         self.closing = False
         self.dropped = 0
@@ -229,6 +231,8 @@ class Core:
         except Malformed as error:
             if isinstance(error, VersionMismatch):
                 self.nodes.mismatch = (now, f"{endpoint} {error.difference}")
+            elif error.reason == "cluster" and unpack(frame).cluster:
+                self.replacement.on_foreign_response(endpoint, now)
             self.dropped += 1
             return
         self.nodes.answered_at[endpoint] = now

@@ -36,6 +36,8 @@ class Nodes:
         self.mismatch: tuple[float, str] | None = None
         """The time and description of the last response in another wire version."""
         self._disk_full: tuple[float, str] | None = None
+        self.foreign: dict[str, int] = {}
+        """Responses from another cluster, per endpoint, since ours last reported a leader."""
         self._endpoint_of: dict[str, str] = {}
         self._reached_at: dict[str, str] = {}
 
@@ -82,6 +84,7 @@ class Nodes:
         leader = self.endpoint_of(located.leader)
         if leader is None:
             return False
+        self.foreign.clear()
         self.leader, self.term = leader, located.term
         return True
 

@@ -163,9 +163,11 @@ class Outbox:
         self._emit(endpoint, plugin, 0, 0, 0, sequences, queries)
 
     def locate(self) -> int:
-        """Send `Locate` to every node. Return its sequence number."""
+        """Send `Locate` to every node, of whichever cluster. Return its sequence number."""
         sequence = self.new_sequence()
-        for frame in self._encode("session", 0, 0, 0, [sequence], [Locate()]):
+        for frame in self.codec.encode_ask(
+            "session", 0, self.client, 0, 0, 0, 0, [sequence], [Locate()]
+        ):
             for endpoint in self.nodes.endpoints:
                 self.frames.append((endpoint, frame))
         return sequence

@@ -165,6 +165,7 @@ class NodeReads:
 
     def _hedge(self, slow: str, calls: Sequence[ReadRequest], now: float) -> None:
         self.homes.forget(slow)
+        self._core.probe()  # notices a replaced cluster
         other = self._other_node(slow)
         if slow == self._node and self._heard_at <= now - HEDGE_S:
             self._node, self._heard_at = other, now

@@ -103,6 +103,7 @@ class Session(msgspec.Struct, eq=False):
     - `revoked`, `aborted`: grants and owners lost while the session is alive.
     - `restarts`: for each restarted transaction, the sequence number of its restart.
     - `watched`: loss callbacks by grant.
+    - `held`: the owner of each unreleased grant, by plugin and number.
     """
 
     number: int
@@ -117,12 +118,17 @@ class Session(msgspec.Struct, eq=False):
     aborted: dict[int, None] = {}
     restarts: dict[int, int] = {}
     watched: dict[tuple[str, int], tuple[Watched, list[Callable[[], object]]]] = {}
+    held: dict[tuple[str, int], int] = {}
 
     def is_lost(self, now: float) -> bool:
         """Return True once `lost_at` has passed, and from then on."""
         if now >= self.lost_at:
             self.lost = True
         return self.lost
+
+    def has_grants(self) -> bool:
+        held = self.held.copy().items()  # other threads acquire and release
+        return any(n not in self.revoked and owner not in self.aborted for (_, n), owner in held)
 
     def renew(self, sent_at: float, part: float) -> None:
         """Extend the session's lease to the fraction `part` of the ttl after `sent_at`."""

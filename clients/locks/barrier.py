@@ -25,13 +25,14 @@ from ..core.calls import RESPONSE_GRACE_S
 from ..core.core import Call
 from ..errors import BrokenBarrier, Indeterminate, expect, unexpected
 from ..runtime.channel import Channel, on_loop
+from ..runtime.pickling import Named
 from ..runtime.sync_api import blocking
 
 BREAK_S = 1.0
 """How long after its timeout a waiter waits to learn the outcome. The barrier breaks either way."""
 
 
-class AsyncBarrier:
+class AsyncBarrier(Named):
     """A cluster-wide `asyncio.Barrier`, from `AsyncClient.barrier`.
 
     A party that times out or loses its session breaks the barrier until `reset`.

@@ -20,6 +20,7 @@ from ..errors import CoterieError, Timeout, expect
 from ..runtime.channel import Channel
 from ..runtime.clock import now
 from ..runtime.grant import Grant
+from ..runtime.pickling import Named
 from ..runtime.sync_api import blocking
 from .lock import AsyncLock
 
@@ -28,7 +29,7 @@ ALL = 0
 COUNT_MAX = 1_000_000
 
 
-class AsyncCondition:
+class AsyncCondition(Named):
     """A cluster-wide `asyncio.Condition`, from `AsyncClient.condition`."""
 
     def __init__(self, channel: Channel, lock: AsyncLock, name: str | None) -> None:

@@ -23,7 +23,8 @@ from ..runtime.channel import Channel, on_loop
 from ..runtime.clock import now
 from ..runtime.driver import LINGER_US
 from ..runtime.grant import Grant, end, lost_error
-from ..runtime.loop_thread import LoopThread, holder
+from ..runtime.loop_thread import holder
+from ..runtime.pickling import Named
 from ..runtime.sync_api import BlockingIterator, blocking
 
 
@@ -35,7 +36,7 @@ class Leader(NamedTuple):
     token: int
 
 
-class AsyncElection:
+class AsyncElection(Named):
     """A leader election, from `AsyncClient.election`. `async with` campaigns, then resigns."""
 
     def __init__(self, channel: Channel, name: str) -> None:
@@ -182,7 +183,7 @@ def _leader(state: ElectionState) -> Leader | None:
 class Election:
     """A leader election, from `Client.election`. `with` campaigns, then resigns."""
 
-    def __init__(self, channel: LoopThread, impl: AsyncElection) -> None:
+    def __init__(self, channel: Channel, impl: AsyncElection) -> None:
         self._channel = channel
         self.name = impl.name
         self._impl = impl

@@ -15,10 +15,11 @@ from ..core.core import Call
 from ..errors import Timeout, expect
 from ..runtime.channel import Channel
 from ..runtime.clock import now
+from ..runtime.pickling import Named
 from ..runtime.sync_api import blocking
 
 
-class AsyncEvent:
+class AsyncEvent(Named):
     """A cluster-wide `asyncio.Event`, from `AsyncClient.event`."""
 
     def __init__(self, channel: Channel, name: str, durable: bool = False) -> None:

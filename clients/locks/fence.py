@@ -9,6 +9,7 @@ from ..arguments import check_name
 from ..core.records import Call
 from ..errors import StaleToken, expect
 from ..runtime.channel import Channel
+from ..runtime.pickling import Named
 from ..runtime.sync_api import blocking
 
 
@@ -37,7 +38,7 @@ class Fence:
         return f"Fence({self.name!r}, highest={self._highest})"
 
 
-class AsyncClusterFence:
+class AsyncClusterFence(Named):
     """Protects a shared resource from stale lock holders. From `AsyncClient.fence`."""
 
     def __init__(self, channel: Channel, name: str) -> None:

@@ -8,7 +8,6 @@ wait-for graph, so the cluster detects deadlocks between threads and tasks.
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Callable
 from types import TracebackType
 from typing import Any, Literal
@@ -34,13 +33,14 @@ from ..errors import CoterieError, Timeout, expect, unexpected
 from ..runtime.channel import Channel
 from ..runtime.clock import now
 from ..runtime.grant import Grant, converted_error, end, lost_error, released_error, timeout_error
+from ..runtime.pickling import Named
 from ..runtime.sync_api import blocking
 
 LOCK_DELAY_MAX_S = 3_600.0
 OWNER_GONE = (Code.NOT_HELD, Code.SESSION_EXPIRED)
 
 
-class AsyncLock:
+class AsyncLock(Named):
     """A cluster-wide lock, from `AsyncClient.lock`.
 
     It has the methods of `Lock`; those that contact the cluster are awaited. `async with` yields
@@ -71,7 +71,6 @@ class AsyncLock:
         self._trying = Acquire(name, bool(shared), False, 0, delay_us)
         self._held: dict[object, list[Grant]] = {}
         """Grants by thread or task, oldest first. No list is empty."""
-        self._mutex = threading.RLock()
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r}>"
@@ -237,7 +236,7 @@ class AsyncLock:
         owner = acquire.owner or number
         grant = Grant(self.name, mode, granted.token, number, session, notify, owner, held_locks)
         if holder in self._held:
-            with self._mutex:  # another thread may be dropping the holder's last grant
+            with self._driver.mutex:  # another thread may be dropping the holder's last grant
                 self._held[holder] = [*self._held.get(holder, ()), grant]
         else:
             self._held[holder] = [grant]
@@ -273,7 +272,7 @@ class AsyncLock:
     def _drop(self, grant: Grant) -> None:
         """Forget a grant. Raises RuntimeError if another thread or task already did."""
         holder, held = self._channel.caller(), self._held
-        with self._mutex:
+        with self._driver.mutex:
             if grant not in held.get(holder, ()):
                 holders = [other for other, grants in list(held.items()) if grant in grants]
                 if not holders:
@@ -290,7 +289,7 @@ class AsyncLock:
     def _convert(self, grant: Grant, shared: bool, token: int) -> Grant:
         """Replace every record of a grant with a copy in the given mode."""
         converted = replace(grant, mode="shared" if shared else "exclusive", token=token)
-        with self._mutex:
+        with self._driver.mutex:
             for grants in (*self._held.values(), grant._nest or []):
                 for index, held in enumerate(grants):
                     if held._ended is grant._ended:

@@ -11,6 +11,7 @@ from typing import Any
 
 from ...protocols.lock.messages import Granted
 from ..core.records import Call
+from ..runtime.channel import Channel
 from ..runtime.grant import Grant
 from ..runtime.sync_api import blocking
 from .lock import AsyncLock, Lock
@@ -25,6 +26,17 @@ class AsyncRLock(AsyncLock):
 
     _wrapper: object = None
     """The `RLock` around this lock, which must live as long as it does."""
+
+    @classmethod
+    def _named(cls, channel: Channel, name: str) -> AsyncRLock:
+        """Return the client's one object for a name. Two would be separate owners."""
+        known = channel.driver.rlocks
+        with channel.driver.mutex:
+            lock: AsyncRLock = known.get(name) or known.setdefault(name, cls(channel, name))
+        return lock
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._named, (self._channel, self.name)
 
     async def release(self) -> None:
         """Undo one acquire; the last one releases the lock.
@@ -112,6 +124,10 @@ class RLock(Lock):
 
     @classmethod
     def _wrap(cls, impl: AsyncRLock) -> RLock:
-        if not isinstance(impl._wrapper, RLock):
-            impl._wrapper = cls(impl)
-        return impl._wrapper
+        with impl._driver.mutex:
+            if not isinstance(impl._wrapper, RLock):
+                impl._wrapper = cls(impl)
+            return impl._wrapper
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._wrap, (self._impl,)

@@ -26,6 +26,7 @@ from ..errors import CoterieError, LockLost, Timeout, expect, result_of, unexpec
 from ..runtime.channel import Channel, on_loop
 from ..runtime.clock import now
 from ..runtime.loop_thread import holder
+from ..runtime.pickling import Named
 from ..runtime.sync_api import blocking
 
 RELEASE_MAX = 1_000
@@ -35,14 +36,14 @@ TOO_MANY = "Semaphore released too many times"
 
 
 class Permit(NamedTuple):
-    """A held permit. `holder` is the thread or task that acquired it."""
+    """A held permit. `holder` is the thread or task that acquired it; None if inherited."""
 
     session: Session
     number: int
     holder: object
 
 
-class AsyncSemaphore:
+class AsyncSemaphore(Named):
     """A cluster-wide `asyncio.Semaphore`, from `AsyncClient.semaphore` or `bounded_semaphore`.
 
     Permits are freed when the session that acquired them ends.
@@ -133,7 +134,8 @@ class AsyncSemaphore:
         May be empty, since an unbounded semaphore can be released without an acquire."""
         held = self._driver.permits.get(self.name, [])
         caller = holder()
-        own = [permit for permit in held if permit.holder == caller] or held
+        own = [permit for permit in held if permit.holder == caller]
+        own = own or [permit for permit in held if permit.holder is not None] or held
         found = [permit for permit in own if permit.session is own[0].session][:limit]
         numbers = {permit.number for permit in found}
         self._driver.permits[self.name] = [one for one in held if one.number not in numbers]

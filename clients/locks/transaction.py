@@ -37,6 +37,7 @@ from ..errors import CoterieError, Deadlock, LockLost, Timeout, result_of, unexp
 from ..runtime.channel import Channel, on_loop
 from ..runtime.clock import now
 from ..runtime.grant import Grant, end, forced_error, timeout_error
+from ..runtime.pickling import refuse_pickling
 from ..runtime.sync_api import blocking
 
 T = TypeVar("T")
@@ -53,6 +54,8 @@ class AsyncTransaction:
 
     `async with` commits, or aborts on an exception.
     """
+
+    __reduce__ = refuse_pickling
 
     def __init__(self, channel: Channel, first: int = 0) -> None:
         self._channel = channel

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import os
 import threading
 from collections.abc import Callable
 from types import TracebackType
@@ -15,7 +16,7 @@ from typing import Any
 
 from ..arguments import refuse_awaitable
 from ..core.queues.records import Receiver, Subscription, Unsubscribe
-from ..errors import CLOSED, CoterieError, Empty
+from ..errors import CLOSED, CoterieError, Empty, Unavailable
 from ..runtime.sync_api import blocking
 from .inbox import Inbox
 from .message import AsyncMessage, Message, is_cancelled
@@ -35,14 +36,18 @@ class AsyncMessages:
 
     async def __anext__(self) -> AsyncMessage:
         sub = self._subscription
-        receiver = Receiver(key=sub.name, defaults=sub.defaults, subscription=sub, waits=True)
-        try:
-            message: AsyncMessage = (await self._inbox.receive(receiver))[0]
-        except CoterieError as error:
-            if type(error) is Empty or str(error) == CLOSED:
-                raise StopAsyncIteration from None
-            raise
-        return message
+        while True:
+            receiver = Receiver(key=sub.name, defaults=sub.defaults, subscription=sub, waits=True)
+            try:
+                message: AsyncMessage = (await self._inbox.receive(receiver))[0]
+            except CoterieError as error:
+                if type(error) is Empty or str(error) == CLOSED:
+                    raise StopAsyncIteration from None
+                core = self._inbox.channel.driver.core
+                if type(error) is Unavailable and core and receiver.queue.client != core.client:
+                    continue  # the cluster was replaced, which the driver has logged
+                raise
+            return message
 
     def _end(self) -> None:
         sub = self._subscription
@@ -161,9 +166,12 @@ class Consumer:
         _check(concurrency)
         self.handler = handler
         self._messages = messages
+        self._pid = os.getpid()
+        # Not Thread.join: before Python 3.13, interrupting it marks a running thread as ended.
+        self._ended = [threading.Event() for _ in range(concurrency)]
         self._threads = [
-            threading.Thread(target=self._work, name=f"coterie-worker-{number}", daemon=True)
-            for number in range(concurrency)
+            threading.Thread(None, self._run, f"coterie-worker-{number}", (ended,), daemon=True)
+            for number, ended in enumerate(self._ended)
         ]
         for thread in self._threads:
             thread.start()
@@ -181,8 +189,23 @@ class Consumer:
         if called from a handler."""
         if threading.current_thread() in self._threads:
             raise RuntimeError("a handler cannot wait for itself; let another thread join")
-        for thread in self._threads:
-            thread.join()
+        if os.getpid() != self._pid:
+            return  # the workers stayed in the parent
+        before_close = self._messages._inbox.channel.driver.before_close
+        before_close.pop(self._finish, None)
+        stopping = self._messages._subscription.ended
+        try:
+            for ended in self._ended:
+                ended.wait()
+        except KeyboardInterrupt:
+            if not stopping:  # a second Ctrl-C leaves at once
+                before_close[self._finish] = None
+            raise
+
+    def _finish(self) -> None:
+        self.stop()
+        if threading.current_thread() not in self._threads:
+            self.join()
 
     def __enter__(self) -> Consumer:
         return self
@@ -195,6 +218,12 @@ class Consumer:
     ) -> None:
         self.stop()
         self.join()
+
+    def _run(self, ended: threading.Event) -> None:
+        try:
+            self._work()
+        finally:
+            ended.set()
 
     def _work(self) -> None:
         for message in Messages(self._messages):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import threading
 from typing import Any
 
 from ...protocols.errors import Code
@@ -12,12 +11,11 @@ from ..codecs import Loads
 from ..core.queues.records import Lease, Receiver
 from ..errors import Empty, unexpected
 from ..runtime.channel import Channel
+from ..runtime.threads import current_caller
 from .message import AsyncMessage, BaseMessage
 
 UNACKED_MAX = 10_000
 """Unsettled messages that `task_done` remembers per queue object."""
-
-_thread = threading.local()
 
 
 class Inbox:
@@ -29,7 +27,7 @@ class Inbox:
         self._loads = loads
         self.channel = channel
         self._message_type = message_type
-        self._caller = channel.caller if message_type is AsyncMessage else _thread_marker
+        self._caller = channel.caller if message_type is AsyncMessage else current_caller
         self._unacked: dict[BaseMessage, object] = {}
 
     async def receive(self, receiver: Receiver) -> list[Any]:
@@ -73,12 +71,3 @@ class Inbox:
             if receiver is caller:
                 return message
         raise ValueError("task_done() called too many times")
-
-
-def _thread_marker() -> object:
-    """Identify this thread. Its id will not do: a later thread may reuse it."""
-    try:
-        return _thread.marker
-    except AttributeError:
-        _thread.marker = object()
-        return _thread.marker

@@ -16,6 +16,7 @@ from ..errors import Busy, CoterieError, StaleLease, result_of
 from ..runtime.channel import Channel
 from ..runtime.clock import now
 from ..runtime.driver import Driver
+from ..runtime.pickling import refuse_pickling
 from ..runtime.sync_api import blocking
 
 NACK_S, NACK_MAX_S = 1.0, 60.0
@@ -38,6 +39,8 @@ class BaseMessage:
         "id",
         "token",
     )
+
+    __reduce__ = refuse_pickling
 
     def __init__(
         self, channel: Channel, lease: Lease, unacked: dict[Any, object], loads: Loads | None = None

@@ -47,6 +47,7 @@ from ..core.queues.records import (
 from ..errors import Full, TooLarge, expect, result_of, unexpected
 from ..runtime.channel import Channel, on_loop
 from ..runtime.clock import now
+from ..runtime.pickling import Named
 from ..runtime.sync_api import blocking
 from .consumer import AsyncConsumer, AsyncMessages, Consumer, Messages
 from .inbox import Inbox
@@ -82,7 +83,7 @@ def _put_error(name: str, settings: QueueSettings | None, result: object) -> Bas
     )
 
 
-class AsyncQueue:
+class AsyncQueue(Named):
     """A durable, at-least-once queue, from `AsyncClient.queue`.
 
     Methods that `asyncio.Queue` also has behave alike. `async for message in queue` prefetches at

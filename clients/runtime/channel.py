@@ -22,6 +22,10 @@ class Channel(Protocol):
     def driver(self) -> Driver:
         """The driver. Use its core only from code started by `run`."""
 
+    @property
+    def closed(self) -> bool:
+        """Whether `close` was called."""
+
     async def request(self, call: Call, cancel: bool = False) -> Any:
         """Submit a call and return its result, which may be a `Failure` or an exception.
 
@@ -30,7 +34,7 @@ class Channel(Protocol):
         """
 
     def attach(self) -> object:
-        """Connect on first use. Raises `CoterieError` in a forked child."""
+        """Connect on first use."""
 
     def future(self) -> Any:
         """Create an awaitable for `Call.future`."""

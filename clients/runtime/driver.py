@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import operator
 import os
 import random
+import socket
 import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
@@ -23,23 +25,26 @@ from ...bus.bundle import unbundle
 from ...bus.client_sockets import ClientSockets
 from ...bus.frame import PEER_FRAME_BYTES
 from ...bus.options import new_socket
-from ...protocols.plugin import Plugin
+from ...protocols.coordination.messages import ClearEvent, GivePermits, SetEvent
+from ...protocols.plugin import Plugin, Query
 from ..core.cache import CacheClientPlugin, WriteRequest
 from ..core.core import CONTROL_PLUGINS, Call, Core
 from ..core.operations import ACQUIRING
 from ..core.queues.plugin import QueueClientPlugin
-from ..core.queues.records import QueueRequest
+from ..core.queues.records import JoinRequest, QueueRequest, Receiver
 from ..core.reads import ReadRequest
 from ..core.records import Session
-from ..errors import CLOSED, FORKED, CoterieError, Unavailable
+from ..errors import CLOSED, CoterieError, Indeterminate, Unavailable
 from ..settings import Settings
 from . import lifecycle
 from .clock import now
 from .grant import Grant, run_callback
+from .threads import OsThread, os_thread_id
 from .wire_codec import codec_for
 
 T = TypeVar("T")
 MESSAGES_PER_TURN = 256
+SIGNALLED_MAX = 1_000
 BATCH_MIN, BATCH_MAX = 64, 512
 """A turn flushes early once it has batched half of the calls in flight, within these bounds.
 Without that, client and cluster would alternate instead of working in parallel (the early flush
@@ -54,15 +59,18 @@ CLOSE_S = 2.0
 EXIT_S = 0.7
 """The same limit at interpreter exit."""
 
+DROPPED_S = 1.0
+"""How often a dropped client checks whether it still holds anything."""
+
 
 class Driver:
     """Owns a core, its sockets and its timer. It is also the `Channel` of the async API."""
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
-        self.core: Core | None = None
         self.run_callbacks: Callable[[list[Callable[[], object]]], None] = self._call_soon
         self.at_exit: Callable[[], None] = self.close_without_loop
+        self.close_dropped: Callable[[], None] = self._close_in_background
         self._held_locks: WeakKeyDictionary[object, list[Grant]] = WeakKeyDictionary()
         self.rlocks: WeakValueDictionary[str, Any] = WeakValueDictionary()
         self.rlocks_held: dict[str, object] = {}
@@ -70,15 +78,30 @@ class Driver:
         """Permits held, by semaphore name, oldest first."""
         self.read_at: tuple[str, ...] = ()
         """Endpoints for cache reads. Empty means any configured endpoint."""
+        self.closed = False
+        self._plugins: list[Plugin] = []
+        self._reset()
+        lifecycle.on_fork(self)
+
+    def _reset(self) -> None:
+        """Set the state that belongs to one process."""
+        name = self.settings.name
+        self.name = f"{socket.gethostname()}-{os.getpid()}" if name is None else name
+        self.mutex = threading.RLock()
+        """Guards short updates by application threads."""
+        self.before_close: dict[Callable[[], None], None] = {}
+        """What a sync client runs before it closes."""
+        self.core: Core | None = None
         self._caches: CacheClientPlugin | None = None
         self._queues: QueueClientPlugin | None = None
-        self._plugins: list[Plugin] = []
-        self._pid = os.getpid()
+        self._signalled: set[tuple[type, str]] = set()
+        """Events set and semaphores raised here, which the end of the session could reset."""
+        self._dropped = False
+        self._thread_id = 0
         self._loop: asyncio.AbstractEventLoop | None = None
         self._context: zmq.Context[Any] | None = None
         self._sockets: ClientSockets | None = None
         self._connected: set[str] = set()
-        self._closed = False
         self._flush_scheduled = False
         self._batched = 0
         self._batch_limit = BATCH_MIN
@@ -92,19 +115,19 @@ class Driver:
     def future(self) -> asyncio.Future[Any]:
         """Create a future, connecting on first use. Raises `CoterieError`."""
         loop = self._loop
-        # get_running_loop() costs a system call, and asyncio itself rejects a future from another
-        # loop.
-        if loop is None or not loop.is_running():
-            loop = asyncio.get_running_loop()
-            if loop is not self._loop:
-                self._start(loop)
+        # Cheaper than get_running_loop(), which makes a system call.
+        if loop is None or not loop.is_running() or os_thread_id() != self._thread_id:
+            loop = self.attach()
         return loop.create_future()
 
     def caller(self) -> object:
-        return asyncio.current_task(self._loop)
+        loop = self._loop
+        if loop is None or not loop.is_running():
+            loop = asyncio._get_running_loop()
+        return loop and asyncio.current_task(loop)
 
     def held_locks(self) -> list[Grant]:
-        task = asyncio.current_task(self._loop)
+        task = self.caller()
         if task is None:
             return []
         held = self._held_locks.get(task)
@@ -140,17 +163,23 @@ class Driver:
         """The error text if full disks block writes. Thread-safe."""
         return self.core.nodes.disk_full(now()) if self.core is not None else None
 
-    def attach(self) -> None:
+    def attach(self) -> asyncio.AbstractEventLoop:
         """Bind to the running loop. Raises `CoterieError`."""
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
-            self._start(loop)
+            lifecycle.check_fork()
+            with self.mutex:
+                self._start(loop)
+        self._thread_id = os_thread_id()
+        return loop
 
     def submit(self, call: Call) -> None:
         """Start a call; its `future` completes later. Raises `CoterieError`."""
         core = self.core
         if core is None or self._loop is None:
-            raise self._unusable()
+            raise CoterieError(CLOSED)
+        if call.plugin == "coordination":
+            self._track_signal(call.operation)
         handler = core if type(call) is Call else self._handler_for(call)
         handler.submit(call, now())
         self._batched += 1
@@ -160,6 +189,15 @@ class Driver:
         elif not self._flush_scheduled:
             self._flush_scheduled = True
             self._loop.call_soon(self._flush)
+
+    def _track_signal(self, operation: object) -> None:
+        if type(operation) is ClearEvent:
+            self._signalled.discard((SetEvent, operation.name))
+        elif type(operation) is SetEvent or (
+            type(operation) is GivePermits and not operation.permits
+        ):
+            overflow = len(self._signalled) >= SIGNALLED_MAX
+            self._signalled.add((type(operation), "" if overflow else operation.name))
 
     def submit_all(self, calls: Sequence[Call]) -> None:
         for call in calls:
@@ -180,6 +218,8 @@ class Driver:
 
     def cancel(self, call: Call) -> None:
         """Withdraw a call and give back anything it acquired."""
+        if isinstance(call, QueueRequest) and self.core and call.queue.client != self.core.client:
+            return  # submitted to an earlier core
         if self.core is not None and self._loop is not None and not self._loop.is_closed():
             self._in_flight -= type(call) is ReadRequest and not call.completed  # never will
             self._handler_for(call).cancel(call, now())
@@ -268,32 +308,81 @@ class Driver:
         return True
 
     async def close(self, grace_s: float = CLOSE_S) -> None:
-        """End the session and close the sockets. Idempotent; a no-op in a forked child."""
-        self._closed = True
-        if self.core is None or self._loop is None:
-            return
-        if self._loop.is_closed():
-            if self._context is not None:
-                self.close_without_loop()
-                self._teardown()
+        """End the session and close the sockets. Idempotent."""
+        if self._context is not None:
+            self.attach()
+        self.closed = True
+        if self.core is None or self._context is None:
             return
         self.core.close(now(), grace_s)
         self._schedule_flush()
         await self.until(lambda: self._context is None, grace_s + 1.0)
 
     def after_fork(self) -> None:
-        """Disable this copy in a forked child, without touching the parent's sockets."""
-        self._loop = None
-        self._closed = True
+        """Start over in a forked child. What the parent holds counts as lost here."""
+        if self.core is not None:
+            lifecycle.inherited.append(vars(self).copy())
+            if self.core.session is not None:
+                self.core.session.lost = True
         if self._caches is not None:
             self._caches.forget()
-        if self.core is not None and self.core.session is not None:
-            self.core.session.lost = True
+        for lock in list(self.rlocks.values()):
+            lock._held.clear()
+        for permits in self.permits.values():
+            permits[:] = [permit._replace(holder=None) for permit in permits]
+        self._reset()
+        self.rlocks_held.clear()
+
+    def drop(self) -> None:
+        """Close as soon as nothing is held, because the program has let go. Thread-safe."""
+        self._dropped = True
+        if self._loop is not None:
+            try:
+                self._loop.call_soon_threadsafe(self._close_when_idle)
+            except RuntimeError:
+                self.close_if_dropped()
+
+    def close_if_dropped(self) -> None:
+        """Finish a `drop` whose loop has closed. Thread-safe."""
+        if self._dropped and self._loop and self._loop.is_closed() and not self._holds_anything():
+            self.close_dropped()
+
+    def _close_when_idle(self) -> None:
+        if self._loop is not None and self._holds_anything():
+            self._loop.call_later(DROPPED_S, self._close_when_idle)
+        else:
+            self.close_dropped()
+
+    def _holds_anything(self) -> bool:
+        session = self.core.session if self.core is not None else None
+        if session is None or session.is_lost(now()):
+            return False
+        permits = any(one.session is session for held in self.permits.values() for one in held)
+        return permits or session.has_grants() or bool(self._signalled)
+
+    def _close_in_background(self) -> None:
+        """Close on a thread: a client is often dropped just before its loop ends."""
+        with self.mutex:
+            if self.closed:
+                return
+            self.closed = True
+        self._leave_loop()
+        self._loop = None
+
+        def close() -> None:
+            try:
+                self.close_without_loop()
+            finally:
+                self._teardown()
+
+        with contextlib.suppress(RuntimeError):  # no new threads during shutdown
+            thread = OsThread("coterie-close", close)
+            self.at_exit = lambda: thread.join(CLOSE_S)
 
     def close_without_loop(self) -> None:
         """End the session when no event loop is left, as at interpreter exit."""
         core, context = self.core, self._context
-        if core is None or context is None or os.getpid() != self._pid:
+        if core is None or context is None:
             return
         core.close(now(), EXIT_S)
         sockets: dict[str, zmq.Socket[Any]] = {}
@@ -305,36 +394,65 @@ class Driver:
             for raw in sockets.values():
                 raw.close(0)
 
-    def _unusable(self) -> CoterieError:
-        if os.getpid() != self._pid:
-            return CoterieError(FORKED)
-        return CoterieError(CLOSED)
-
     def _start(self, loop: asyncio.AbstractEventLoop) -> None:
-        if self._closed or os.getpid() != self._pid:
-            raise self._unusable()
-        if self._loop is not None:
+        """Connect, or move here from a loop that has stopped. The session carries over."""
+        if self.closed and self._context is None:
+            raise CoterieError(CLOSED)
+        if self._loop is not None and self._loop.is_running():
             raise CoterieError(
-                "a client belongs to the event loop that first used it; create one per loop"
+                "this client is in use on another running event loop; create one per loop"
             )
+        if self._context is None:
+            try:
+                self._context = zmq.Context()
+            except zmq.ZMQError as error:
+                raise Unavailable(f"this process has no file descriptor left: {error}") from error
+            self.core = self._new_core()
+            lifecycle.register(self)
+        self._leave_loop()
+        self._loop, self._turn_ended = loop, asyncio.Event()
+        self._sockets = ClientSockets(self._context, loop, self._on_readable)
+        self._schedule_flush()
+
+    def _leave_loop(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_at, self._flush_scheduled = float("inf"), False
+        sockets, self._sockets = self._sockets, None
+        if sockets is not None:
+            sockets.close()
+        self._connected.clear()
+
+    def _new_core(self) -> Core:
         settings = self.settings
-        try:
-            context = zmq.Context()
-        except zmq.ZMQError as error:
-            raise Unavailable(f"this process has no file descriptor left: {error}") from error
-        self.core = Core(
+        return Core(
             settings.endpoints,
             codec_for(self._plugins),
             random.Random(random.SystemRandom().getrandbits(128)),
             plugins=("session", *CONTROL_PLUGINS, *(plugin.name for plugin in self._plugins)),
-            name=settings.name,
+            name=self.name,
             session_ttl=settings.session_ttl,
             timeout=settings.timeout,
         )
-        self._loop = loop
-        self._context = context
-        self._sockets = ClientSockets(context, loop, self._on_readable)
-        lifecycle.register(self)
+
+    def _replace_core(self, old: Core) -> None:
+        """Fail every call, because another cluster serves the endpoints, and start over."""
+        text, session = old.replacement.describe(), old.session
+        logging.getLogger("coterie.client").warning("client %r: %s", self.name, text)
+        old.close(now(), 0.0)
+        old.on_deadline(now())
+        self.core, self._caches, self._queues = self._new_core(), None, None
+        if not old.replacement.certain:
+            self.core.nodes.cluster = old.nodes.cluster
+            self.core.nodes.endpoints = old.nodes.distinct()
+        calls = old.take_completed()
+        for call in calls:
+            harmless = isinstance(call, Receiver | JoinRequest) or isinstance(call.operation, Query)
+            harmless = harmless or type(call.operation) in ACQUIRING
+            call.result = Unavailable(text) if harmless else Indeterminate(text)
+        self._resolve(calls)
+        if session is not None:
+            self.notify_lost(session)
 
     def _on_readable(self) -> None:
         sockets, core = self._sockets, self.core
@@ -347,6 +465,8 @@ class Driver:
             for topic, frame in sockets.receive_published(MESSAGES_PER_TURN):
                 core.receive_published(topic, frame, at)
         self._complete(core)
+        if core.replacement.endpoints and not core.closing:
+            self._replace_core(core)
         # The flush runs after the callers just woken, so their next calls share a frame.
         self._schedule_flush()
 
@@ -395,15 +515,22 @@ class Driver:
             return  # out of descriptors: retry with the next frame
         self._connected.add(endpoint)
 
-    def _complete(self, core: Core) -> None:
-        for call in core.take_completed():
+    def _resolve(self, calls: list[Call]) -> None:
+        for call in calls:
             future = call.future
-            if future is not None:
-                self._in_flight -= 1
-                if not future.done():
-                    future.set_result(call.result)
-            if call.queued is not None and not call.queued.done():
-                call.queued.set_result(None)
+            try:
+                if future is not None:
+                    self._in_flight -= 1
+                    if not future.done():
+                        future.set_result(call.result)
+                if call.queued is not None and not call.queued.done():
+                    call.queued.set_result(None)
+            except RuntimeError:  # its task was left behind on a closed loop
+                self.cancel(call)
+
+    def _complete(self, core: Core) -> None:
+        if calls := core.take_completed():
+            self._resolve(calls)
         for call in core.take_queued():
             if not call.queued.done():
                 call.queued.set_result(None)
@@ -442,15 +569,11 @@ class Driver:
             self._flush()
 
     def _teardown(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        sockets, self._sockets = self._sockets, None
+        self._leave_loop()
         context, self._context = self._context, None
-        if sockets is not None:
-            sockets.close()
         if context is not None:  # term() blocks on pending sends, so keep it off the loop
             with contextlib.suppress(RuntimeError):  # no new threads during shutdown
-                threading.Thread(target=context.term, name="coterie-term", daemon=True).start()
+                OsThread("coterie-term", context.term)
         lifecycle.unregister(self)
         self._turn_ended.set()
 

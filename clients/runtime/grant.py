@@ -15,6 +15,7 @@ import msgspec
 from ..core.records import Session, pop_all
 from ..errors import CoterieError, LockLost, SessionExpired, Timeout, result_of, unexpected
 from .clock import now
+from .pickling import refuse_pickling
 
 
 class Grant(msgspec.Struct, frozen=True, eq=False):
@@ -39,6 +40,11 @@ class Grant(msgspec.Struct, frozen=True, eq=False):
     _plugin: str = "lock"
     _ended: list[None] = []
     """Non-empty once released. Shared with the grant's upgraded and downgraded copies."""
+
+    __reduce__ = refuse_pickling
+
+    def __post_init__(self) -> None:
+        self._session.held[self._plugin, self._number] = self._owner
 
     def __repr__(self) -> str:
         return f"Grant(name={self.name!r}, mode={self.mode!r}, token={self.token})"
@@ -92,6 +98,7 @@ class Grant(msgspec.Struct, frozen=True, eq=False):
 def end(grant: Grant) -> None:
     """Mark a grant as released."""
     grant._ended.append(None)
+    grant._session.held.pop((grant._plugin, grant._number), None)
 
 
 _callback_tasks: set[asyncio.Future[Any]] = set()
@@ -110,7 +117,10 @@ def run_callback(callback: Callable[[], object]) -> None:
 def lost_error(grant: Grant) -> LockLost:
     session = grant._session
     if session.lost:
-        reason = "its session has ended: it was not kept alive in time, or its client was closed"
+        reason = (
+            "its session has ended: it was not kept alive in time, its client was closed, "
+            "or this is a forked child"
+        )
     elif grant._owner in session.aborted:
         reason = "its owner was chosen to break a deadlock"
     else:

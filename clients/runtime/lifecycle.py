@@ -1,7 +1,7 @@
 """Process exit and fork hooks.
 
 At exit, open sessions are closed so that their locks are freed at once. A forked child leaves the
-parent's sessions and sockets alone.
+parent's sessions and sockets alone, and its clients connect anew on first use.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import sys
 import threading
 from collections.abc import Callable
 from typing import Any, Protocol
+from weakref import WeakSet
 
 
 class Started(Protocol):
@@ -19,9 +20,18 @@ class Started(Protocol):
 
     at_exit: Callable[[], None]
 
+    def close_if_dropped(self) -> None: ...
+
+
+class Forkable(Protocol):
     def after_fork(self) -> None: ...
 
 
+inherited: list[object] = []
+"""A child's copies of its parent's loops and sockets, kept so that their finalizers never run."""
+
+_pid = os.getpid()
+_forkable: WeakSet[Forkable] = WeakSet()
 _started: set[Started] = set()
 _finalized = 0
 """PID of the multiprocessing child that has the exit hook installed."""
@@ -30,6 +40,8 @@ _finalized = 0
 def register(client: Started) -> None:
     """Close `client` when the process exits."""
     global _finalized
+    for other in list(_started):
+        other.close_if_dropped()
     _started.add(client)
     process: Any = sys.modules.get("multiprocessing.process")
     if process is None or process.parent_process() is None or _finalized == os.getpid():
@@ -46,6 +58,7 @@ def unregister(client: Started) -> None:
 
 
 def _at_exit() -> None:
+    check_fork()
     for client in list(_started):
         client.at_exit()
     _started.clear()
@@ -59,11 +72,21 @@ def _at_child_exit() -> None:
     _at_exit()
 
 
-def _after_fork() -> None:
-    for client in list(_started):
-        client.after_fork()
-    _started.clear()
+def on_fork(target: Forkable) -> None:
+    """Call `target.after_fork()` in each forked child, for as long as `target` lives."""
+    check_fork()
+    _forkable.add(target)
 
 
-os.register_at_fork(after_in_child=_after_fork)
+def check_fork() -> None:
+    """Reset everything if this is a new process. Servers that fork in C may skip Python's hooks."""
+    global _pid
+    if _pid != os.getpid():
+        for target in list(_forkable):
+            target.after_fork()
+        _started.clear()
+        _pid = os.getpid()
+
+
+os.register_at_fork(after_in_child=check_fork)
 atexit.register(_at_exit)

@@ -6,40 +6,29 @@ through `LoopThread._post` and blocks in `Waiter.wait`. A burst of calls wakes t
 
 from __future__ import annotations
 
-import _thread
 import asyncio
 import contextlib
-import os
-import signal
+import selectors
 import threading
 from collections import deque
-from collections.abc import Callable, Coroutine, Generator, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextvars import ContextVar, copy_context
 from typing import Any, Generic, TypeVar
 
-from ..arguments import refuse_awaitable
+from ...bus.unpatched import unpatched
 from ..core.core import Call
 from ..core.operations import ACQUIRING
-from ..errors import CLOSED, FORKED, CoterieError
-from .driver import EXIT_S, Driver
+from ..errors import CLOSED, CoterieError
+from . import lifecycle
+from .driver import CLOSE_S, EXIT_S, Driver
 from .grant import Grant
+from .threads import OsThread, Waiter, current_caller, os_thread_id, run_callbacks
 
 T = TypeVar("T")
-WORKERS_MAX = 8
 ORDINARY_ERRORS = (CoterieError, RuntimeError, ValueError, TypeError)
 """What a release itself raises. Any other exception is taken to come from a signal handler."""
 
 _caller: ContextVar[object] = ContextVar("the thread for which a coroutine runs")
-
-
-class _ThreadState(threading.local):
-    """Lets `sync_api.blocking` finish an interrupted release exactly once."""
-
-    commits = 0
-    stop_at_commit = False
-
-
-this_thread = _ThreadState()
 
 
 def holder() -> object:
@@ -47,34 +36,12 @@ def holder() -> object:
     return _caller.get(None) or asyncio.current_task()
 
 
-class Waiter:
-    """A future for threads. Awaiting it blocks the thread and never suspends the coroutine."""
+class _Selector(selectors.PollSelector):
+    """Uses poll(): gevent removes epoll and kqueue, and a forked child would share their state."""
 
-    __slots__ = ("_lock", "_result", "_waiting", "submitted")
-
-    def __init__(self) -> None:
-        self._lock = _thread.allocate_lock()
-        self._lock.acquire()
-        self._waiting = True
-        self._result: Any = None
-        self.submitted = False
-
-    def done(self) -> bool:
-        return not self._waiting
-
-    def set_result(self, result: Any) -> None:
-        self._result = result
-        self._waiting = False
-        self._lock.release()
-
-    def wait(self) -> Any:
-        """Block for the result. A signal handler may raise meanwhile."""
-        self._lock.acquire()
-        return self._result
-
-    def __await__(self) -> Generator[None, None, Any]:
-        yield from ()
-        return self.wait()
+    @staticmethod
+    def _selector_cls() -> Any:
+        return unpatched("select", "poll")()
 
 
 class Job(Generic[T]):
@@ -130,19 +97,29 @@ class LoopThread:
 
     def __init__(self, driver: Driver) -> None:
         self.driver = driver
-        self._pid = os.getpid()
-        self._local = threading.local()
+        self._closed = False
+        self._grace_s = CLOSE_S
+        driver.run_callbacks = run_callbacks
+        driver.at_exit = lambda: self.close(EXIT_S)
+        driver.close_dropped = self._stop
+        self._reset()
+        lifecycle.on_fork(self)
+
+    def _reset(self) -> None:
         self._mutex = threading.RLock()  # a signal handler may close the client too
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._thread: threading.Thread | None = None
+        self._thread: OsThread | None = None
         self._thread_id: int | None = None
-        self._closed = False
         self._inbox: deque[tuple[Callable[..., None], Any]] = deque()
         self._woken = False
         self._waking: set[int] = set()
         """Threads about to wake the loop. A signal handler or finalizer that makes a call on one of
         them must wake the loop itself, or it would block forever."""
-        driver.run_callbacks = run_callbacks
+
+    def after_fork(self) -> None:
+        if self._loop is not None:
+            lifecycle.inherited.append(vars(self).copy())
+        self._reset()
 
     async def request(self, call: Call, cancel: bool = False) -> Any:
         self.attach()
@@ -172,7 +149,8 @@ class LoopThread:
         self._post(self._submit, *calls)
 
     def submit_soon(self, call: Call) -> None:
-        if os.getpid() == self._pid:
+        lifecycle.check_fork()
+        if self._loop is not None:
             self._post(self.driver.submit_quietly, call)
 
     def cancel(self, call: Call) -> None:
@@ -182,7 +160,8 @@ class LoopThread:
         self._post(self.driver.set_deadline, call, deadline)
 
     def commit(self, step: Callable[..., object], /, *args: Any) -> None:
-        this_thread.commits += 1
+        caller = current_caller()
+        caller.commits += 1
         try:
             step(*args)
         except ORDINARY_ERRORS:
@@ -191,7 +170,7 @@ class LoopThread:
             with contextlib.suppress(*ORDINARY_ERRORS):  # the first run may have finished
                 step(*args)
             raise
-        if this_thread.stop_at_commit:
+        if caller.stop_at_commit:
             raise GeneratorExit
 
     async def run(
@@ -220,48 +199,41 @@ class LoopThread:
         raise outcome
 
     def can_wait(self) -> bool:
-        return threading.get_ident() != self._thread_id
+        return os_thread_id() != self._thread_id
 
     def caller(self) -> object:
         return threading.get_ident()
 
     def held_locks(self) -> list[Grant]:
-        held: list[Grant] | None = getattr(self._local, "held", None)
-        if held is None:
-            held = self._local.held = []
-        return held
+        return current_caller().held_locks.setdefault(self, [])
 
-    def close(self, grace_s: float | None = None) -> None:
-        """End the session and stop the thread. Idempotent; a no-op in a forked child."""
-        if os.getpid() != self._pid:
-            return
+    def close(self, grace_s: float = CLOSE_S) -> None:
+        """End the session and stop the thread. Idempotent."""
+        lifecycle.check_fork()
+        if not self.can_wait():
+            raise RuntimeError("close the client from another thread than its own loop's")
+        try:
+            for step in list(self.driver.before_close):
+                step()
+        finally:
+            self._grace_s = grace_s
+            self._stop()
+            if self._thread is not None:
+                self._thread.join(grace_s + 2.0)
+
+    def _stop(self) -> None:
         with self._mutex:
-            loop, thread = self._loop, self._thread
             self._closed = True
-            if loop is None or thread is None:
-                return
-            if not self.can_wait():
-                raise RuntimeError("close the client from another thread than its own loop's")
-            self._loop = None
-            try:
-                closing = self.driver.close() if grace_s is None else self.driver.close(grace_s)
-                asyncio.run_coroutine_threadsafe(closing, loop).result()
-            finally:
+            loop, self._loop = self._loop, None
+            if loop is not None:
                 loop.call_soon_threadsafe(loop.stop)
-                thread.join(1.0)
-                self._reject_pending()
 
     @property
     def closed(self) -> bool:
         return self._closed
 
-    def is_open(self) -> bool:
-        """Whether the thread was started by this process and is still running."""
-        return self._loop is not None and os.getpid() == self._pid
-
     def attach(self) -> asyncio.AbstractEventLoop:
-        if os.getpid() != self._pid:
-            raise CoterieError(FORKED)
+        lifecycle.check_fork()
         loop = self._loop
         if loop is None:
             loop = self._start()
@@ -277,38 +249,32 @@ class LoopThread:
             if self._closed:
                 raise CoterieError(CLOSED)
             if self._loop is None:
-                loop = asyncio.new_event_loop()
-                thread = threading.Thread(
-                    target=self._run, args=(loop,), name="coterie-client", daemon=True
-                )
-                thread.start()
-                self.driver.at_exit = lambda: self.close(EXIT_S)
-                number = thread.ident
+                loop = asyncio.SelectorEventLoop(_Selector())
+                thread = OsThread("coterie-client", lambda: self._run(loop))
                 if self._loop is None:
-                    self._thread, self._thread_id, self._loop = thread, number, loop
+                    self._thread, self._thread_id, self._loop = thread, thread.id, loop
                 else:  # a signal handler started one first
                     loop.call_soon_threadsafe(loop.stop)
             return self._loop
 
     def _run(self, loop: asyncio.AbstractEventLoop) -> None:
-        # A signal delivered to this thread would not wake the main thread, which runs the handlers.
-        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-        asyncio.set_event_loop(loop)
         try:
             loop.run_forever()
-            # `close` may have been interrupted before it ended the session.
-            if self._thread is threading.current_thread():
-                loop.run_until_complete(self.driver.close(EXIT_S))
+            if not self.can_wait():  # otherwise this is the spare thread of `_start`
+                loop.run_until_complete(self.driver.close(self._grace_s))
             if tasks := asyncio.all_tasks(loop):  # threads are waiting for them
                 for task in tasks:
                     task.cancel()
                 loop.run_until_complete(asyncio.wait(tasks))
         finally:
             loop.close()
+            if not self.can_wait():
+                self._thread_id = None  # a later thread may get the same id
+                self._reject_pending()
 
     def _post(self, step: Callable[..., None], *args: Any) -> None:
         self._inbox.append((step, args))
-        loop, here = self._loop, threading.get_ident()
+        loop, here = self._loop, os_thread_id()
         if loop is not None and (not self._woken or here in self._waking):
             self._waking.add(here)
             self._woken = True
@@ -321,7 +287,7 @@ class LoopThread:
                 raise
             finally:
                 self._waking.discard(here)
-        if self._loop is None:
+        if self._closed:
             self._reject_pending()
 
     def _drain(self) -> None:
@@ -373,25 +339,3 @@ def _fail(call: Call, error: Exception) -> None:
     for waiter in (call.future, call.queued):
         if waiter is not None and not waiter.done():
             waiter.set_result(error)
-
-
-def run_callbacks(callbacks: list[Callable[[], object]]) -> None:
-    """Run callbacks on worker threads, so that one that blocks does not delay the others."""
-    waiting = deque(callbacks)
-    for _ in range(min(WORKERS_MAX, len(waiting))):
-        threading.Thread(target=_work, args=(waiting,), name="coterie-worker", daemon=True).start()
-
-
-def _work(waiting: deque[Callable[[], object]]) -> None:
-    # Child processes started by a callback would inherit the loop thread's signal mask.
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, signal.valid_signals())
-    while True:
-        try:
-            callback = waiting.popleft()
-        except IndexError:
-            return
-        try:
-            refuse_awaitable(callback(), "an on_lost callback")
-        except Exception as error:
-            details = (type(error), error, error.__traceback__, threading.current_thread())
-            threading.excepthook(threading.ExceptHookArgs(details))

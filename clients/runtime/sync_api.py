@@ -21,7 +21,9 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from ..errors import CoterieError
-from .loop_thread import ORDINARY_ERRORS, LoopThread, this_thread
+from .channel import Channel
+from .loop_thread import ORDINARY_ERRORS
+from .threads import current_caller
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -42,8 +44,9 @@ def blocking(
 
     @functools.wraps(method)
     def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        commits = releases and this_thread.commits
+        commits = None
         try:
+            commits = releases and current_caller().commits
             if (
                 fast_path
                 and (result := fast_path(self._impl, *args, **kwargs)) is not NotImplemented
@@ -55,7 +58,7 @@ def blocking(
         except ORDINARY_ERRORS:
             raise
         except BaseException:
-            if releases and this_thread.commits == commits:
+            if releases and commits in (None, current_caller().commits):
                 _run_until_commit(method(self._impl, *args, **kwargs))
             raise
         raise RuntimeError(f"{method.__qualname__} awaited something other than its channel")
@@ -64,12 +67,13 @@ def blocking(
 
 
 def _run_until_commit(coroutine: Coroutine[Any, Any, Any]) -> None:
+    caller = current_caller()
     try:
-        this_thread.stop_at_commit = True
+        caller.stop_at_commit = True
         with contextlib.suppress(GeneratorExit, Exception):  # the caller raises the interrupt
             coroutine.send(None)
     finally:
-        this_thread.stop_at_commit = False
+        caller.stop_at_commit = False
 
 
 async def _anext(iterator: AsyncIterator[Any]) -> Any:
@@ -79,7 +83,7 @@ async def _anext(iterator: AsyncIterator[Any]) -> Any:
 class BlockingIterator(Iterator[T]):
     """The blocking form of an async iterator. Once started, it ends when the client closes."""
 
-    def __init__(self, channel: LoopThread, impl: AsyncIterator[T]) -> None:
+    def __init__(self, channel: Channel, impl: AsyncIterator[T]) -> None:
         self._channel = channel
         self._impl = impl
         self._started = False

@@ -6,6 +6,8 @@ every installed distribution.
 
 from __future__ import annotations
 
+import functools
+
 from ...bus.codec import Codec, Vocabulary
 from ...protocols.coordination.messages import MESSAGES as COORDINATION
 from ...protocols.lock.messages import MESSAGES as LOCK
@@ -18,6 +20,15 @@ from ...protocols.session.messages import MESSAGES as SESSION
 
 def codec_for(plugins: list[Plugin]) -> Codec:
     """Return a codec for the built-in plugins and `plugins`."""
+    return _build(plugins) if plugins else _builtin()
+
+
+@functools.cache
+def _builtin() -> Codec:
+    return _build([])
+
+
+def _build(plugins: list[Plugin]) -> Codec:
     # Imported late because the registry loads the state machines.
     from ...protocols.registry import vocabulary
 

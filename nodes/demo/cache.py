@@ -85,7 +85,7 @@ def _run(
     cache_run.check_read(near, b"1.10")
     write(f"  1.10 is written in {cache_run.write_s * 1000:.1f} ms; the reader is invalidated\n")
     # Stall the reader's loop: it receives no invalidation and renews no lease.
-    loop = reader._channel.attach()
+    loop = reader._thread.attach()
     loop.call_soon_threadsafe(time.sleep, STALL_S)
     write(f"  now the reader stalls for {STALL_S:g} s, and 1.20 is written …\n")
     cache_run.stalled_write_s = seconds(lambda: prices.set("apple", b"1.20"))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -235,6 +236,8 @@ class FakeDriver:
         self.client = client
         self.permits: dict[str, Any] = {}
         self.leader: str | None = None
+        self.mutex = threading.RLock()
+        self.disk_full = None
         self.driver = self
         self._loop = None
         self._held_locks: dict[object, Any] = {}

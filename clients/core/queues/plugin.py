@@ -99,6 +99,8 @@ class QueueClientPlugin:
             if queue.get_stream is None:
                 queue.get_stream = self._streams.open(queue, begun=True)
             return queue.get_stream
+        if subscription.client != self._registry.core.client:  # after a fork, or a new cluster
+            subscription.client, subscription.stream = self._registry.core.client, None
         if subscription.stream is None and not subscription.ended:
             subscription.stream = self._streams.open(
                 queue, begun=False, auto_extend=subscription.auto_extend
@@ -108,7 +110,7 @@ class QueueClientPlugin:
     def _unsubscribe(self, request: Unsubscribe) -> None:
         subscription = request.subscription
         subscription.ended = True
-        if subscription.stream is not None:
+        if subscription.stream is not None and subscription.client == self._registry.core.client:
             self._receivers.end(subscription.stream)
         self._registry.finish(request, None)
 

@@ -26,6 +26,7 @@ class QueueState(msgspec.Struct, eq=False):
     - `blocked`: puts waiting for space, in order. `unblocking`: how many are being retried.
     - `get_stream`: the stream that all callers of `get` share.
     - `in_flight`, `put_bytes`: calls, and bytes of puts, awaiting a response.
+    - `client`: the id of the core that this belongs to.
     """
 
     name: str
@@ -47,6 +48,7 @@ class QueueState(msgspec.Struct, eq=False):
     in_flight: int = 0
     lingering_since: float | None = None
     put_bytes: int = 0
+    client: int = 0
 
     @property
     def idle(self) -> bool:
@@ -119,6 +121,8 @@ class Subscription(msgspec.Struct, eq=False):
     auto_extend: bool = False
     stream: Stream | None = None
     ended: bool = False
+    client: int = 0
+    """The id of the core that `stream` belongs to."""
 
 
 class Unsubscribe(QueueRequest, eq=False, kw_only=True):

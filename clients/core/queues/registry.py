@@ -33,7 +33,7 @@ class QueueRegistry:
         if found is None:
             if len(self.queues) >= QUEUES_MAX:
                 self._evict_idle()
-            found = self.queues[name] = QueueState(name)
+            found = self.queues[name] = QueueState(name, client=self.core.client)
         return found
 
     def _evict_idle(self) -> None:

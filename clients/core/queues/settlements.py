@@ -25,6 +25,11 @@ STALE = Failure(
     "the message was delivered again or removed, so this lease no longer counts. If the work "
     "takes longer than the visibility timeout, call extend() or consume with auto_extend",
 )
+INHERITED = Failure(
+    Code.STALE_LEASE,
+    "the message was received before fork(), or from a cluster that has since been replaced; "
+    "it cannot be settled here",
+)
 
 
 class Settlements:
@@ -38,6 +43,9 @@ class Settlements:
 
     def submit(self, request: SettleRequest) -> None:
         """Accept a caller's settlement. Raises `Busy`."""
+        if request.lease is not None and request.lease.queue.client != request.queue.client:
+            self._registry.finish(request, INHERITED)
+            return
         if self._count >= SETTLING_MAX:
             _stop_extending(request)
             raise Busy(

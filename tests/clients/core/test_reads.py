@@ -59,7 +59,9 @@ class Reader:
         """(node, sequences, keys) of the frames of reads that leave now."""
         leaving = []
         for endpoint, frame in self.core.flush(self.now):
-            plugin, _, ask = self.core._codec.decode(frame, CLUSTER, (Kind.ASK,))
+            plugin, _, ask = self.core._codec.decode(
+                frame, CLUSTER, (Kind.ASK,), first_contact=True
+            )
             if plugin == "mesi":
                 assert isinstance(ask, Ask) and ask.group == 0 and ask.client == self.core.client
                 leaving.append(
@@ -232,7 +234,10 @@ def test_a_write_near_that_is_answered_after_the_client_closed_reaches_its_calle
     client.caches.submit(write, client.now)
     client.caches.submit(near_read(("c", "other"), False), client.now)
     codec = client.core._codec
-    asks = [codec.decode(frame, CLUSTER, (Kind.ASK,))[2] for _, frame in client.core.flush(100.0)]
+    asks = [
+        codec.decode(frame, CLUSTER, (Kind.ASK,), first_contact=True)[2]
+        for _, frame in client.core.flush(100.0)
+    ]
     [ask] = [ask for ask in asks if isinstance(ask, Ask) and type(ask.operations[0]) is Set]
     monkeypatch.setattr("coterie.clients.core.core.CALLS_MAX", 1)
     client.core.close(client.now, 2.0)

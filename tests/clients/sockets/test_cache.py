@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import threading
 from collections.abc import Callable, Iterator
 from itertools import count
@@ -384,24 +383,6 @@ def holders(client: coterie.Client, cache: str, key: str) -> tuple[str, ...]:
     inspected = asyncio.run(client._channel.request(asked))
     assert isinstance(inspected, Inspected) and inspected.term
     return inspected.holders
-
-
-@pytest.mark.skipif(not hasattr(os, "fork"), reason="no fork here")
-def test_a_forked_child_has_no_lines(client: coterie.Client, name: str) -> None:
-    near = client.cache(name, near=10)
-    near["k"] = b"v"
-    assert near["k"] == b"v"
-    child = os.fork()
-    if not child:
-        code = 1
-        try:
-            near.get("k")
-        except coterie.CoterieError as error:
-            code = 0 if "fork" in str(error) else 2
-        finally:
-            os._exit(code)
-    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
-    assert near["k"] == b"v"
 
 
 # --- memoize ----------------------------------------------------------------------------------

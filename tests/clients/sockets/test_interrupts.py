@@ -205,7 +205,7 @@ def test_a_finalizer_may_ask_while_its_thread_is_waking_the_loop(
     """The collector runs anywhere: here amid a call, and it closes a generator that has a lock."""
     event = client.event(name)
     assert not event.is_set()
-    loop: Any = client._channel._loop
+    loop: Any = client._thread._loop
     wake, nested = loop.call_soon_threadsafe, []
 
     def interrupted(*arguments: Any, **named: Any) -> Any:
@@ -226,14 +226,14 @@ def test_a_signals_handler_may_be_the_first_to_use_a_client(
 ) -> None:
     """It interrupts the program, which is just about to be the first."""
     with cluster.client() as client:
-        make = asyncio.new_event_loop
+        make = asyncio.SelectorEventLoop
 
-        def interrupted() -> asyncio.AbstractEventLoop:
+        def interrupted(selector) -> asyncio.AbstractEventLoop:
             monkeypatch.undo()
             client.event(name).set()
-            return make()
+            return make(selector)
 
-        monkeypatch.setattr(asyncio, "new_event_loop", interrupted)
+        monkeypatch.setattr(asyncio, "SelectorEventLoop", interrupted)
         assert client.event(name).is_set()
         with client.lock(name) as grant:
             assert not grant.lost

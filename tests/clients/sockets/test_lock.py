@@ -363,15 +363,6 @@ def test_a_condition_ends_for_a_task_cancelled_again_and_again(
     asyncio.run(test())
 
 
-def test_a_client_that_was_not_closed_warns(cluster: coterie.LocalCluster) -> None:
-    client = cluster.client()
-    runner = client._channel
-    client.locks()
-    with pytest.warns(ResourceWarning, match="was not closed"):
-        del client
-    runner.close()
-
-
 def test_a_watch_ends_with_the_client(cluster: coterie.LocalCluster, name: str) -> None:
     with cluster.client() as client, cluster.client() as other:
         events = client.watch_locks(name)

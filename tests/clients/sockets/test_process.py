@@ -231,43 +231,6 @@ def test_an_exit_without_a_cluster_takes_no_longer_than_a_second(
         process.kill()
 
 
-def test_a_forked_child_raises_and_ends_nothing(
-    cluster: coterie.LocalCluster, watcher: coterie.Client, name: str
-) -> None:
-    source = """
-unused = coterie.Client()
-grant = lock.__enter__()
-child = os.fork()
-if not child:
-    refused = 0
-    for use in (lock.acquire, c.locks, unused.locks, unused.lock("x").acquire):
-        try:
-            use()
-        except coterie.CoterieError as error:
-            refused += "fork" in str(error)
-    c.close()
-    unused.close()
-    mine = coterie.Client()
-    other = mine.lock(lock_name + "/child").acquire()
-    mine.close()
-    sys.exit(10 * refused + 1 if grant.lost and other else 99)
-code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
-grant.ensure_held()
-print(code, lock.locked(), flush=True)
-sys.stdin.readline()
-lock.release()
-"""
-    process = program(cluster, source, name)
-    try:
-        assert line(process) == "41 True"
-        assert claims(watcher, name) == (1, 0)
-        code, _, complaints = ended_after(process, "\n")
-        assert code == 0, complaints
-        assert claims(watcher, name) == (0, 0)
-    finally:
-        process.kill()
-
-
 def test_a_killed_program_frees_its_locks_when_its_session_expires(
     cluster: coterie.LocalCluster, watcher: coterie.Client, name: str
 ) -> None:
@@ -375,7 +338,7 @@ def test_a_handler_may_use_the_same_client(whole: coterie.LocalCluster, name: st
 def test_a_sync_call_on_the_loops_thread_raises(cluster: coterie.LocalCluster) -> None:
     with cluster.client() as client:
         client.locks()
-        loop = client._channel._loop
+        loop = client._thread._loop
         assert loop is not None
         raised: list[BaseException] = []
         done = threading.Event()
@@ -406,8 +369,8 @@ def test_a_generator_that_is_closed_on_the_loops_thread_gives_its_locks_back(
     with cluster.client() as client, cluster.client() as other:
         generator: Any = rows()
         next(generator)
-        assert client._channel._loop is not None
-        client._channel._loop.call_soon_threadsafe(generator.close)
+        assert client._thread._loop is not None
+        client._thread._loop.call_soon_threadsafe(generator.close)
         for lock in (name, f"{name}/t"):
             assert other.lock(lock).acquire(timeout=DEADLINE_S)
         assert other.semaphore(name).acquire(timeout=DEADLINE_S)

@@ -259,40 +259,6 @@ def test_an_interrupt_wherever_python_looks_for_signals(
     assert q.get(timeout=10).deliveries == 1
 
 
-def test_a_forked_child_raises_and_gives_nothing_back(
-    cluster: coterie.LocalCluster, q: coterie.Queue
-) -> None:
-    source = """
-message = q.get()
-reading = iter(q)
-child = os.fork()
-if not child:
-    refused = 0
-    uses = (lambda: q.put(b"b"), q.get, q.qsize, message.ack, lambda: next(reading))
-    for use in uses:
-        try:
-            use()
-        except coterie.CoterieError as error:
-            refused += "fork" in str(error)
-    c.close()
-    mine = coterie.Client()
-    mine.queue(q.name).put(b"child")
-    mine.close()
-    sys.exit(refused)
-print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), flush=True)
-message.ack()
-with q.get() as message:
-    print(message.body.decode(), flush=True)
-"""
-    q.put(b"a")
-    with program(cluster, q, source) as process:
-        assert line(process) == "5"
-        assert line(process) == "child"
-        code, _, complaints = ended_after(process, "")
-        assert code == 0, complaints
-    assert standing(q) == (0, 0, 0, 0)
-
-
 @pytest.mark.parametrize(
     "source",
     [

@@ -1,0 +1,15 @@
+"""Access to standard-library functions that gevent may have replaced."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from typing import Any
+
+
+def unpatched(module: str, name: str) -> Any:
+    """Return `module.name` as it was before monkey patching."""
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is not None:
+        return monkey.get_original(module, name)
+    return getattr(importlib.import_module(module), name)

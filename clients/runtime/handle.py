@@ -1,0 +1,61 @@
+"""The application's reference to a channel: it decides when a client is dropped, and pickles it."""
+
+from __future__ import annotations
+
+import secrets
+import sys
+import warnings
+from typing import Any
+
+from ..settings import Settings
+from .channel import Channel
+from .driver import Driver
+from .loop_thread import LoopThread
+
+COPIES_MAX = 16
+
+_copies: dict[bytes, Handle] = {}
+"""Recently unpickled clients, so that a pool worker connects once and not once per task."""
+
+
+class Handle:
+    """A `Channel` shared by a client and its named objects. The loop and its thread do not refer to
+    it, so it is collected with the last of them."""
+
+    def __init__(self, settings: Settings, blocking: bool) -> None:
+        self._id = secrets.token_bytes(16)
+        self.driver = Driver(settings)
+        self.thread = LoopThread(self.driver) if blocking else None
+        channel: Channel = self.thread or self.driver
+        # Bound once, so that the handle adds no call layer.
+        self.request, self.run, self.commit = channel.request, channel.run, channel.commit
+        self.submit, self.submit_all = channel.submit, channel.submit_all
+        self.submit_soon, self.cancel = channel.submit_soon, channel.cancel
+        self.attach, self.future, self.can_wait = channel.attach, channel.future, channel.can_wait
+        self.caller, self.held_locks = channel.caller, channel.held_locks
+        self.set_deadline = channel.set_deadline
+
+    @property
+    def closed(self) -> bool:
+        return (self.thread or self.driver).closed
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _copy, (self._id, self.driver.settings, self.thread is not None)
+
+    def __del__(self) -> None:
+        driver = getattr(self, "driver", None)  # missing if __init__ was interrupted
+        if driver is None or driver.core is None or self.closed or sys.is_finalizing():
+            return
+        driver.drop()
+        text = f"client {driver.name!r} was not closed; it stays connected while it holds anything"
+        warnings.warn(text, ResourceWarning, stacklevel=2)
+
+
+def _copy(original: bytes, settings: Settings, blocking: bool) -> Handle:
+    handle = _copies.pop(original, None)
+    if handle is None or handle.closed:
+        handle = Handle(settings, blocking)
+    _copies[original] = handle
+    for oldest in list(_copies)[:-COPIES_MAX]:
+        _copies.pop(oldest, None)
+    return handle

@@ -1,0 +1,167 @@
+"""Blocking, per-caller state and worker threads, with or without gevent.
+
+Under gevent, callers are greenlets but the driver keeps an OS thread, so a busy greenlet cannot
+delay keepalives. gunicorn patches after it has loaded the application, so nothing here is decided
+at import.
+"""
+
+from __future__ import annotations
+
+import _thread
+import os
+import signal
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Generator
+from importlib import import_module
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from ...bus.unpatched import unpatched
+from ..arguments import refuse_awaitable
+from .grant import Grant
+
+WORKERS_MAX = 8
+
+os_thread_id: Callable[[], int] = unpatched("_thread", "get_ident")
+_local = unpatched("_thread", "_local")()
+_hub: Any = None
+"""The gevent hub that runs callbacks: the main thread's, if that has made a call."""
+
+
+def uses_gevent() -> bool:
+    """Whether threads are greenlets now."""
+    return _thread.get_ident is not os_thread_id and "gevent" in sys.modules
+
+
+class Caller:
+    """The state of one application thread or greenlet."""
+
+    def __init__(self) -> None:
+        self.held_locks: WeakKeyDictionary[object, list[Grant]] = WeakKeyDictionary()
+        """By channel."""
+        # These two let `sync_api.blocking` finish an interrupted release exactly once.
+        self.commits = 0
+        self.stop_at_commit = False
+
+
+def current_caller() -> Caller:
+    owner = sys.modules["gevent"].getcurrent() if uses_gevent() else _local
+    try:
+        caller: Caller = owner.coterie_caller
+    except AttributeError:
+        caller = owner.coterie_caller = Caller()
+    return caller
+
+
+# A forked child is a new caller: `task_done` must not pick its parent's messages.
+os.register_at_fork(after_in_child=lambda: vars(_local).clear())
+
+
+class _GreenletLock:
+    """A held lock that one greenlet waits for and any OS thread releases."""
+
+    def __init__(self) -> None:
+        global _hub
+        self._hub = import_module("gevent").get_hub()
+        self._event = import_module("gevent.event").Event()
+        if _hub is None or self._hub.main_hub:
+            _hub = self._hub
+
+    def acquire(self) -> None:
+        while not self._event.wait(3_600):  # without a timer, an idle hub raises LoopExit
+            pass
+
+    def release(self) -> None:
+        if (loop := self._hub.loop) is not None:
+            loop.run_callback_threadsafe(self._event.set)
+
+
+class Waiter:
+    """A future for threads. Awaiting it blocks the thread and never suspends the coroutine."""
+
+    __slots__ = ("_lock", "_result", "_waiting", "submitted")
+
+    def __init__(self) -> None:
+        self._lock: _GreenletLock | _thread.LockType
+        if uses_gevent():
+            self._lock = _GreenletLock()
+        else:
+            self._lock = _thread.allocate_lock()
+            self._lock.acquire()
+        self._waiting = True
+        self._result: Any = None
+        self.submitted = False
+
+    def done(self) -> bool:
+        return not self._waiting
+
+    def set_result(self, result: Any) -> None:
+        self._result = result
+        self._waiting = False
+        self._lock.release()
+
+    def wait(self) -> Any:
+        """Block for the result. A signal handler may raise meanwhile."""
+        self._lock.acquire()
+        return self._result
+
+    def __await__(self) -> Generator[None, None, Any]:
+        yield from ()
+        return self.wait()
+
+
+class OsThread:
+    """Starts a daemon thread that takes no signals and is never a greenlet."""
+
+    def __init__(self, name: str, target: Callable[[], object]) -> None:
+        self._running = True
+        self._thread: threading.Thread | None = None
+        if uses_gevent():
+            self.id = unpatched("_thread", "start_new_thread")(self._run, (target,))
+        else:
+            self._thread = threading.Thread(None, self._run, name, (target,), daemon=True)
+            self._thread.start()
+            self.id = self._thread.ident
+
+    def _run(self, target: Callable[[], object]) -> None:
+        # A signal delivered to this thread would not wake the main thread, which runs the handlers.
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        try:
+            target()
+        finally:
+            self._running = False
+
+    def join(self, seconds: float) -> None:
+        end = time.monotonic() + seconds
+        if self._thread is not None and not uses_gevent():
+            self._thread.join(seconds)
+        while self._running and time.monotonic() < end:
+            time.sleep(0.001)
+
+
+def run_callbacks(callbacks: list[Callable[[], object]]) -> None:
+    """Run callbacks on workers, so that one that blocks does not delay the others."""
+    waiting = deque(callbacks)
+    for _ in range(min(WORKERS_MAX, len(waiting))):
+        if _hub is not None and _hub.loop is not None:
+            _hub.loop.run_callback_threadsafe(sys.modules["gevent"].spawn, _work, waiting)
+        else:
+            OsThread("coterie-worker", lambda: _work(waiting))
+
+
+def _work(waiting: deque[Callable[[], object]]) -> None:
+    # Child processes started by a callback would inherit the signal mask.
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, signal.valid_signals())
+    while True:
+        try:
+            callback = waiting.popleft()
+        except IndexError:
+            return
+        try:
+            refuse_awaitable(callback(), "an on_lost callback")
+        except Exception as error:
+            details = (type(error), error, error.__traceback__, threading.current_thread())
+            threading.excepthook(threading.ExceptHookArgs(details))

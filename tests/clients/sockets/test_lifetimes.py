@@ -1,0 +1,230 @@
+"""Clients across forks, pickling, event loops, garbage collection and a replaced cluster."""
+
+import asyncio
+import gc
+import json
+import pickle
+import shutil
+import signal
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import coterie
+
+from support.processes import DEADLINE_S, ended, line, until, user_program
+
+
+@pytest.fixture
+def name(request):
+    return request.node.name
+
+
+@pytest.fixture
+def client(cluster):
+    with cluster.client() as client:
+        yield client
+
+
+FORK = """
+def raises(kind, function):
+    try:
+        function()
+    except kind:
+        return True
+
+lock, rlock, semaphore = c.lock(name), c.rlock(name + "/r"), c.semaphore(name, 2)
+cache, queue, unused = c.cache(name, near=10), c.queue(name), coterie.Client()
+grant = lock.__enter__()
+rlock.acquire(), semaphore.acquire()
+cache["k"] = b"old"
+assert cache["k"] == cache["k"]
+queue.put_many([b"parent", b"child"])
+message, session, parent = queue.get(), c.session_id, c.name
+other = c.queue(name + "/iterated")
+other.put(b"")
+messages = iter(other)
+next(messages).ack()
+child = fork()
+if not child:
+    unused.cache(name)["k"] = b"new"
+    assert cache["k"] == b"new" and grant.lost and c.name != parent
+    assert raises(coterie.LockLost, lock.release) and raises(coterie.StaleLease, message.ack)
+    assert not lock.acquire(False) and not rlock.acquire(False)
+    with semaphore:
+        assert c.session_id != session
+    assert raises(coterie.LockLost, semaphore.release)
+    assert queue.get().body == b"child"
+    queue.task_done()
+    other.put(b"")
+    next(messages).ack()
+    c.lock(name + "/child").acquire()
+    sys.exit()
+del messages
+assert os.waitpid(child, 0)[1] == 0
+assert c.lock(name + "/child").acquire(timeout=10) and cache["k"] == b"new"
+assert semaphore.acquire(False) and not semaphore.acquire(False)
+message.ack(), lock.release(), rlock.release()
+"""
+
+POOL = """
+import multiprocessing, operator
+cache = c.cache(name, near=10, codec="json")
+cache["n"] = 0
+with c.lock(name), multiprocessing.get_context("spawn").Pool(1) as pool:
+    assert pool.map(cache.incr, "nnn", 1) == [1, 2, 3]
+    assert not pool.apply(c.lock(name).acquire, (False,))
+    [session] = set(pool.map(operator.attrgetter("session_id"), [c, c], 1))
+    assert session not in (None, c.session_id)
+"""
+
+ASYNC_FORK = """
+a = coterie.AsyncClient()
+lock = a.lock(name)
+asyncio.run(lock.acquire())
+if not os.fork():
+    sys.exit(asyncio.run(a.lock(name).acquire(False)))
+assert os.wait()[1] == 0
+asyncio.run(lock.release())
+"""
+
+
+@pytest.mark.parametrize("source", [FORK, ASYNC_FORK, POOL], ids=["fork", "async", "pool"])
+def test_a_child_has_its_own_session_and_leaves_the_parents_alone(cluster, name, source):
+    source = f"from os import fork\nname = {name!r}\n{source}"
+    code, _, errors = ended(user_program(cluster.endpoints, source))
+    assert code == 0 and "Traceback" not in errors, errors
+
+
+@pytest.mark.parametrize("kind", [coterie.Client, coterie.AsyncClient])
+def test_named_objects_can_be_pickled(kind):
+    client = kind("tcp://127.0.0.1:1", name="web")
+    methods = ("rlock", "lock", "semaphore", "event", "election", "fence", "queue")
+    objects = [getattr(client, method)("a") for method in methods]
+    objects += [client.barrier("a", 2), client.condition(objects[1]), client.cache("a", codec=json)]
+    copy, *copies = pickle.loads(pickle.dumps([client, *objects]))  # noqa: S301
+    assert [(type(one), one.name) for one in copies] == [(type(one), "a") for one in objects]
+    assert copy.name == "web" and copy.rlock("a") is copies[0] is not objects[0]
+
+
+def test_what_is_held_cannot_be_pickled(client, name):
+    client.queue(name).put(b"")
+    with client.lock(name) as grant, client.queue(name).get() as message:
+        for held in (grant, message, client.transaction()):
+            with pytest.raises(TypeError, match="belongs to this process"):
+                pickle.dumps(held)
+
+
+def test_a_dropped_client_closes_with_its_last_named_object(cluster, name):
+    lock = cluster.client().lock(name)
+    with lock:
+        driver, thread = lock._impl._driver, lock._impl._channel.thread._thread
+        context = driver._context
+    with pytest.warns(ResourceWarning, match="was not closed"):
+        del lock
+    until(lambda: context.closed and not thread._running, "its sockets and thread are gone")
+
+
+@pytest.mark.parametrize(
+    ("kind", "method"),
+    [("lock", "acquire"), ("semaphore", "acquire"), ("election", "campaign"), ("event", "set")],
+)
+def test_a_dropped_client_keeps_what_it_holds(cluster, name, kind, method):
+    dropped = cluster.client()
+    thread, checked = dropped._thread, threading.Event()
+    getattr(getattr(dropped, kind)(name), method)()
+    with pytest.warns(ResourceWarning):
+        del dropped
+        until(lambda: gc.collect() < 0 or thread.driver._dropped, "it is collected")
+    thread.attach().call_soon_threadsafe(checked.set)
+    assert checked.wait(DEADLINE_S) and not thread.closed
+    thread.driver.core.session.lost = True
+    thread.driver.drop()
+    until(lambda: thread.closed, "it closes once it holds nothing")
+
+
+@pytest.mark.parametrize("outlives_loop", [False, True])
+def test_a_dropped_async_client_closes(cluster, name, outlives_loop):
+    async def use():
+        client = cluster.async_client()
+        async with client.lock(name):
+            return client._driver._context, outlives_loop and client
+
+    with pytest.warns(ResourceWarning):
+        context = asyncio.run(use())[0]
+        gc.collect()
+    until(lambda: context.closed, "its sockets are closed")
+
+
+def test_an_async_client_moves_from_loop_to_loop(cluster, client, name):
+    moving, stopped = cluster.async_client(), asyncio.new_event_loop()
+    lock = moving.lock(name)
+    asyncio.run(lock.acquire())
+    assert stopped.run_until_complete(lock.locked())
+    with ThreadPoolExecutor() as pool:
+        pool.submit(asyncio.run, lock.release()).result()
+
+    async def share():
+        await lock.acquire()
+        with pytest.raises(coterie.CoterieError, match="one per loop"):
+            await asyncio.to_thread(asyncio.run, lock.locked())
+
+    stopped.run_until_complete(share())
+    stopped.close()
+    asyncio.run(moving.close())
+    assert not client.lock(name).locked()
+
+
+@pytest.mark.parametrize("block", ["with c, consumer", "with c", "if True"])
+def test_ctrl_c_lets_a_running_handler_finish(cluster, client, name, block):
+    source = f"""
+def handle(message):
+    while "join" not in [f.name for f in traceback.extract_stack(sys._current_frames()[main])[:-1]]:
+        time.sleep(0.01)
+    print("begun", flush=True)
+    while not consumer._messages._subscription.ended:
+        time.sleep(0.01)
+    time.sleep(0.1)
+import traceback
+main = threading.get_ident()
+consumer = c.queue({name!r}).consume(handle)
+{block}:
+    consumer.join()
+"""
+    client.queue(name).put(b"")
+    process = user_program(cluster.endpoints, source)
+    assert line(process) == "begun"
+    process.send_signal(signal.SIGINT)
+    assert "KeyboardInterrupt" in ended(process)[2]
+    assert client.queue(name).stats()["acked"] == 1
+
+
+@pytest.mark.slow
+def test_a_replaced_cluster_fails_waits_and_serves_later_calls(caplog):
+    handled, lost = [], threading.Event()
+    with coterie.LocalCluster(1) as own, ThreadPoolExecutor() as pool, own.client() as client:
+        cache, lock, queue = client.cache("c", near=10), client.lock("a"), client.queue("q")
+        reader = own.client()
+        cache["k"] = reader.cache("c")["k"] = b"old"
+        assert cache["k"] == b"old"
+        queue.put(b"old")
+        message = queue.get()
+        lock.__enter__().on_lost(lost.set)
+        waits = [pool.submit(wait) for wait in (queue.get, queue.join, client.lock("a").acquire)]
+        client.queue("jobs").consume(handled.append)
+        own.kill(0)
+        shutil.rmtree(own.data_dir / "node1")
+        own.restart(0)
+        for wait in [*waits, pool.submit(reader.cache("c").get, "k")]:
+            with pytest.raises(coterie.Unavailable, match="different cluster"):
+                wait.result(DEADLINE_S)
+        reader.close()
+        assert lost.wait(DEADLINE_S) and "replaced or restored" in caplog.text
+        assert cache.get("k") is None
+        queue.put(b"new")
+        queue.get()
+        with pytest.raises(coterie.StaleLease, match="replaced"):
+            message.ack()
+        client.queue("jobs").put(b"")
+        until(lambda: handled, "the consumer carries on")
