@@ -32,6 +32,9 @@ PEER_FRAME_BYTES = 8 * 1024 * 1024
 CLIENT_FRAME_BYTES = 5 * 1024 * 1024
 """The largest client frame: a 4 MiB `put_many` of 10,000 messages plus their metadata."""
 
+DIRECT_ROUTE = b"direct"
+"""A client socket whose routing id starts with this gets responses but no notifications."""
+
 Reason: TypeAlias = Literal[
     "short", "magic", "version", "kind", "plugin", "cluster", "body", "role", "oversize"
 ]

@@ -14,16 +14,17 @@ from typing import Any, TypeAlias
 from ...bus.codec import Answer, Codec, Tell
 from ...bus.frame import Kind, Malformed, VersionMismatch, unpack
 from ...protocols.plugin import GroupId, Message, Query
-from ..errors import CLOSED, Busy, CoterieError
+from ..errors import CLOSED, Busy, CoterieError, Indeterminate
 from .calls import AbandonedCalls, Completions, Deadlines
 from .control.calls import SESSION_ENDED, ControlCalls
 from .control.channel import ControlChannel
 from .control.retries import ControlRetries
 from .control.sessions import SessionManager
+from .direct import Attempt, DirectRequests
 from .discovery import Discovery
 from .nodes import Nodes
 from .operations import ALWAYS_ADMITTED
-from .outbox import Outbox
+from .outbox import UNRESERVED, Outbox
 from .partitions.calls import PartitionCalls
 from .partitions.channel import PartitionChannel
 from .partitions.plugins import ClientPlugin, PluginHost
@@ -111,6 +112,8 @@ class Core:
             abandoned,
         )
 
+        self.direct = DirectRequests(outbox, self._control_calls, self._partition_calls, routes)
+
         # Methods of the parts that belong to the core's interface, bound to save a call layer.
         self.undo = self._control_calls.undo
         self.locate = discovery.locate
@@ -163,6 +166,26 @@ class Core:
             self._partition_calls.unrouted.append(call)
         else:
             self._control_calls.add(call)
+
+    def adopt(self, attempt: Attempt, submit: Callable[[Call, float], None], now: float) -> None:
+        """Take over a direct write. `submit` must pass exactly its operation to `Core.submit`."""
+        call = attempt.call
+        self._outbox.reserved = UNRESERVED
+        if self.closing:
+            raise CoterieError(CLOSED)
+        if attempt.client != self.client:
+            raise Indeterminate("the cluster was replaced while the request was in flight")
+        self._capacity = max(1, self._capacity)  # `Busy` would promise that it was not applied
+        if attempt.session is None:
+            submit(call, now)
+        elif attempt.session is not self.session:  # what it acquired ended with that session
+            submit(call, now)
+            return
+        elif call.deadline is not None:
+            self._deadlines.set(call, call.deadline)
+        self.direct.adopt(attempt, now)
+        if attempt.response:
+            self.receive(attempt.endpoint, attempt.response, now)
 
     def _recount(self) -> None:
         self._capacity = CALLS_MAX - self._control_calls.count() - self._partition_calls.count()

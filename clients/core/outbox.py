@@ -7,6 +7,7 @@ frame per plugin and partition.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterable, Sequence
 
 from ...bus.codec import Answer, Codec, TooLarge
@@ -40,6 +41,9 @@ PREVALIDATED = frozenset(
 """Hot-path operations whose argument types are checked where they are built. A frame with any other
 operation is decoded before sending, because a node drops a malformed frame whole."""
 
+UNSENDABLE = (TooLarge, Malformed, OverflowError, TypeError, UnicodeError)
+UNRESERVED = 1 << 64
+
 
 class Outbox:
     """Collects a turn's outgoing (endpoint, frame) pairs."""
@@ -49,6 +53,10 @@ class Outbox:
         self.client = client
         self.nodes = nodes
         self.next_sequence = 1
+        """No call will be numbered below this."""
+        self.reserved = UNRESERVED
+        """The number of a direct write in progress, which the cluster must not forget yet."""
+        self._numbers = itertools.count(1)  # atomic, for `reserve`
         self.frames: list[tuple[str, bytes]] = []
         self.rejected: list[tuple[str, Answer[Message]]] = []
         """(plugin, failure response) for each request that could not be encoded. The rest of its
@@ -61,26 +69,30 @@ class Outbox:
         return frames
 
     def new_sequence(self) -> int:
-        sequence = self.next_sequence
+        sequence = next(self._numbers)
         self.next_sequence = sequence + 1
+        return sequence
+
+    def reserve(self) -> int:
+        """Take a sequence number from another thread."""
+        self.reserved = sequence = next(self._numbers)
         return sequence
 
     def send(self, plugin: str, calls: Iterable[Call], session: Session, now: float) -> None:
         """Number a session's calls and send them to the leader, skipping cancelled ones."""
-        sequence, table = self.next_sequence, session.open
+        numbers, table = self._numbers, session.open
         outgoing: list[Call] = []
         for call in calls:
             if call.state == DONE:
                 continue
             call.state = SENT
-            call.sequence = sequence
+            call.sequence = sequence = next(numbers)
             call.session = session
             call.sent_at = now
             call.copies = 1
             table[sequence] = call
             outgoing.append(call)
-            sequence += 1
-        self.next_sequence = sequence
+            self.next_sequence = sequence + 1
         if outgoing:
             self._batch(plugin, outgoing, session)
 
@@ -119,13 +131,13 @@ class Outbox:
     def send_partition(self, group: Partition, not_after_us: int, now: float) -> None:
         """Number a partition's unsent calls and send them to its leader."""
         calls, group.unsent = group.unsent, []
-        sequence, table, queries = self.next_sequence, group.open, group.queries
+        numbers, table, queries = self._numbers, group.open, group.queries
         outgoing: list[Call] = []
         for call in calls:
             if call.state == DONE:
                 continue
             call.state = SENT
-            call.sequence = sequence
+            call.sequence = sequence = next(numbers)
             call.sent_at = now
             call.copies = 1
             if IS_QUERY[type(call.operation)]:
@@ -134,8 +146,7 @@ class Outbox:
                 call.not_after_us = not_after_us
                 table[sequence] = call
             outgoing.append(call)
-            sequence += 1
-        self.next_sequence = sequence
+            self.next_sequence = sequence + 1
         self._batch_partition(group, outgoing)
 
     def resend_partition(self, group: Partition, calls: Iterable[Call], now: float) -> None:
@@ -195,7 +206,7 @@ class Outbox:
         return keepalives
 
     def _done_below(self, session: Session) -> int:
-        return next(iter(session.open), self.next_sequence)
+        return min(next(iter(session.open), self.next_sequence), self.reserved)
 
     def _batch(self, plugin: str, calls: Sequence[Call], session: Session) -> None:
         done_below = self._done_below(session)
@@ -215,7 +226,7 @@ class Outbox:
         leader = group.leader
         if leader is None:
             return
-        done_below = next(iter(group.open), self.next_sequence)
+        done_below = min(next(iter(group.open), self.next_sequence), self.reserved)
         frames: dict[tuple[str, int], list[Call]] = {}
         for call in calls:
             frames.setdefault((call.plugin, call.not_after_us), []).append(call)
@@ -319,6 +330,35 @@ class Outbox:
             self.query_node(endpoint, "session", [self.new_sequence()], [Locate()])
         return kept
 
+    def encode(
+        self,
+        plugin: str,
+        session: int,
+        done_below: int,
+        not_after_us: int,
+        sequences: Sequence[int],
+        operations: Sequence[object],
+        principals: Sequence[int] = (),
+        group: GroupId = CONTROL,
+    ) -> list[bytes]:
+        """Thread-safe. Raises one of `UNSENDABLE`."""
+        frames = self.codec.encode_ask(
+            plugin,
+            self.nodes.cluster,
+            self.client,
+            session,
+            group,
+            done_below,
+            not_after_us,
+            sequences,
+            operations,
+            principals,
+        )
+        if not PREVALIDATED.issuperset(map(type, operations)):
+            for frame in frames:
+                self.codec.decode(frame, self.nodes.cluster, (Kind.ASK,), first_contact=True)
+        return frames
+
     def _encode(
         self,
         plugin: str,
@@ -331,23 +371,10 @@ class Outbox:
         group: GroupId = CONTROL,
     ) -> list[bytes]:
         try:
-            frames = self.codec.encode_ask(
-                plugin,
-                self.nodes.cluster,
-                self.client,
-                session,
-                group,
-                done_below,
-                not_after_us,
-                sequences,
-                operations,
-                principals,
+            return self.encode(
+                plugin, session, done_below, not_after_us, sequences, operations, principals, group
             )
-            if not PREVALIDATED.issuperset(map(type, operations)):
-                for frame in frames:
-                    self.codec.decode(frame, self.nodes.cluster, (Kind.ASK,), first_contact=True)
-            return frames
-        except (TooLarge, Malformed, OverflowError, TypeError, UnicodeError) as error:
+        except UNSENDABLE as error:
             if len(operations) == 1:
                 rejected: Answer[Message] = Answer(
                     group, list(sequences), [_unsendable(operations[0], error)]

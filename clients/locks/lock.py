@@ -254,8 +254,10 @@ class AsyncLock(Named):
 
     def _start_release(self, grant: Grant, call: Call) -> None:
         grant._session.unwatch(grant)
-        self._channel.submit(call)
-        self._drop(grant)
+        try:
+            self._drop(grant)  # first, because `submit` may complete the release
+        finally:
+            self._channel.submit(call)
 
     def _current(self) -> Grant:
         """Return the caller's latest grant, or else the latest of any thread or task."""

@@ -29,6 +29,7 @@ from ...protocols.coordination.messages import ClearEvent, GivePermits, SetEvent
 from ...protocols.plugin import Plugin, Query
 from ..core.cache import CacheClientPlugin, WriteRequest
 from ..core.core import CONTROL_PLUGINS, Call, Core
+from ..core.direct import Attempt
 from ..core.operations import ACQUIRING
 from ..core.queues.plugin import QueueClientPlugin
 from ..core.queues.records import JoinRequest, QueueRequest, Receiver
@@ -92,14 +93,14 @@ class Driver:
         self.before_close: dict[Callable[[], None], None] = {}
         """What a sync client runs before it closes."""
         self.core: Core | None = None
-        self._caches: CacheClientPlugin | None = None
-        self._queues: QueueClientPlugin | None = None
+        self.cache_plugin: CacheClientPlugin | None = None
+        self.queue_plugin: QueueClientPlugin | None = None
         self._signalled: set[tuple[type, str]] = set()
         """Events set and semaphores raised here, which the end of the session could reset."""
         self._dropped = False
         self._thread_id = 0
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._context: zmq.Context[Any] | None = None
+        self.context: zmq.Context[Any] | None = None
         self._sockets: ClientSockets | None = None
         self._connected: set[str] = set()
         self._flush_scheduled = False
@@ -190,10 +191,19 @@ class Driver:
             self._flush_scheduled = True
             self._loop.call_soon(self._flush)
 
+    def adopt(self, attempt: Attempt) -> None:
+        """As `submit`, for a call that its thread has already sent."""
+        core = self.core
+        assert core is not None
+        submit = core.submit if type(attempt.call) is Call else self.queues().submit_alone
+        core.adopt(attempt, submit, now())
+        self._in_flight += 1
+        self._schedule_flush()
+
     def _track_signal(self, operation: object) -> None:
         if type(operation) is ClearEvent:
             self._signalled.discard((SetEvent, operation.name))
-        elif type(operation) is SetEvent or (
+        elif (type(operation) is SetEvent and not operation.durable) or (
             type(operation) is GivePermits and not operation.permits
         ):
             overflow = len(self._signalled) >= SIGNALLED_MAX
@@ -233,29 +243,24 @@ class Driver:
         assert self.core is not None
         return self.core
 
-    @property
-    def cache_plugin(self) -> CacheClientPlugin | None:
-        """The cache plugin, once it is in use. For any thread."""
-        return self._caches
-
     def caches(self) -> CacheClientPlugin:
         """Return the client-side cache plugin, adding it on first use."""
-        if self._caches is None:
+        if self.cache_plugin is None:
             core, settings = self.core, self.settings
             assert core is not None
             source = random.Random(core.client)
             read_at = self.read_at or settings.endpoints
-            self._caches = CacheClientPlugin(core, now, read_at, source, settings.timeout)
-            core.add_plugin(self._caches)
-        return self._caches
+            self.cache_plugin = CacheClientPlugin(core, now, read_at, source, settings.timeout)
+            core.add_plugin(self.cache_plugin)
+        return self.cache_plugin
 
     def queues(self) -> QueueClientPlugin:
         """Return the client-side queue plugin, adding it on first use."""
-        if self._queues is None:
+        if self.queue_plugin is None:
             assert self.core is not None
-            self._queues = QueueClientPlugin(self.core)
-            self.core.add_plugin(self._queues)
-        return self._queues
+            self.queue_plugin = QueueClientPlugin(self.core)
+            self.core.add_plugin(self.queue_plugin)
+        return self.queue_plugin
 
     async def request(self, call: Call, cancel: bool = False) -> Any:
         """See `Channel.request`."""
@@ -309,14 +314,14 @@ class Driver:
 
     async def close(self, grace_s: float = CLOSE_S) -> None:
         """End the session and close the sockets. Idempotent."""
-        if self._context is not None:
+        if self.context is not None:
             self.attach()
         self.closed = True
-        if self.core is None or self._context is None:
+        if self.core is None or self.context is None:
             return
         self.core.close(now(), grace_s)
         self._schedule_flush()
-        await self.until(lambda: self._context is None, grace_s + 1.0)
+        await self.until(lambda: self.context is None, grace_s + 1.0)
 
     def after_fork(self) -> None:
         """Start over in a forked child. What the parent holds counts as lost here."""
@@ -324,8 +329,8 @@ class Driver:
             lifecycle.inherited.append(vars(self).copy())
             if self.core.session is not None:
                 self.core.session.lost = True
-        if self._caches is not None:
-            self._caches.forget()
+        if self.cache_plugin is not None:
+            self.cache_plugin.forget()
         for lock in list(self.rlocks.values()):
             lock._held.clear()
         for permits in self.permits.values():
@@ -381,7 +386,7 @@ class Driver:
 
     def close_without_loop(self) -> None:
         """End the session when no event loop is left, as at interpreter exit."""
-        core, context = self.core, self._context
+        core, context = self.core, self.context
         if core is None or context is None:
             return
         core.close(now(), EXIT_S)
@@ -396,22 +401,22 @@ class Driver:
 
     def _start(self, loop: asyncio.AbstractEventLoop) -> None:
         """Connect, or move here from a loop that has stopped. The session carries over."""
-        if self.closed and self._context is None:
+        if self.closed and self.context is None:
             raise CoterieError(CLOSED)
         if self._loop is not None and self._loop.is_running():
             raise CoterieError(
                 "this client is in use on another running event loop; create one per loop"
             )
-        if self._context is None:
+        if self.context is None:
             try:
-                self._context = zmq.Context()
+                self.context = zmq.Context()
             except zmq.ZMQError as error:
                 raise Unavailable(f"this process has no file descriptor left: {error}") from error
             self.core = self._new_core()
             lifecycle.register(self)
         self._leave_loop()
         self._loop, self._turn_ended = loop, asyncio.Event()
-        self._sockets = ClientSockets(self._context, loop, self._on_readable)
+        self._sockets = ClientSockets(self.context, loop, self._on_readable)
         self._schedule_flush()
 
     def _leave_loop(self) -> None:
@@ -441,7 +446,7 @@ class Driver:
         logging.getLogger("coterie.client").warning("client %r: %s", self.name, text)
         old.close(now(), 0.0)
         old.on_deadline(now())
-        self.core, self._caches, self._queues = self._new_core(), None, None
+        self.core, self.cache_plugin, self.queue_plugin = self._new_core(), None, None
         if not old.replacement.certain:
             self.core.nodes.cluster = old.nodes.cluster
             self.core.nodes.endpoints = old.nodes.distinct()
@@ -570,7 +575,7 @@ class Driver:
 
     def _teardown(self) -> None:
         self._leave_loop()
-        context, self._context = self._context, None
+        context, self.context = self.context, None
         if context is not None:  # term() blocks on pending sends, so keep it off the loop
             with contextlib.suppress(RuntimeError):  # no new threads during shutdown
                 OsThread("coterie-term", context.term)

@@ -1,25 +1,26 @@
 """The sync client's background thread, and the channel that application threads use to reach it.
 
-The thread runs the driver, so keepalives continue while the application blocks. Every call enters
-through `LoopThread._post` and blocks in `Waiter.wait`. A burst of calls wakes the loop once.
+The thread runs the driver, so keepalives continue while the application blocks. A call that
+`DirectPath` does not complete enters through `LoopThread._post` and blocks in `Waiter.wait`. A
+burst of calls wakes the loop once.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import selectors
 import threading
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextvars import ContextVar, copy_context
 from typing import Any, Generic, TypeVar
 
-from ...bus.unpatched import unpatched
 from ..core.core import Call
 from ..core.operations import ACQUIRING
+from ..core.reads import ReadRequest
 from ..errors import CLOSED, CoterieError
 from . import lifecycle
+from .direct import DirectPath, Selector
 from .driver import CLOSE_S, EXIT_S, Driver
 from .grant import Grant
 from .threads import OsThread, Waiter, current_caller, os_thread_id, run_callbacks
@@ -34,14 +35,6 @@ _caller: ContextVar[object] = ContextVar("the thread for which a coroutine runs"
 def holder() -> object:
     """Within an `on_loop` method, return the thread id or task that called it."""
     return _caller.get(None) or asyncio.current_task()
-
-
-class _Selector(selectors.PollSelector):
-    """Uses poll(): gevent removes epoll and kqueue, and a forked child would share their state."""
-
-    @staticmethod
-    def _selector_cls() -> Any:
-        return unpatched("select", "poll")()
 
 
 class Job(Generic[T]):
@@ -111,6 +104,7 @@ class LoopThread:
         self._thread: OsThread | None = None
         self._thread_id: int | None = None
         self._inbox: deque[tuple[Callable[..., None], Any]] = deque()
+        self._direct = DirectPath(self.driver, self._inbox)
         self._woken = False
         self._waking: set[int] = set()
         """Threads about to wake the loop. A signal handler or finalizer that makes a call on one of
@@ -123,9 +117,13 @@ class LoopThread:
 
     async def request(self, call: Call, cancel: bool = False) -> Any:
         self.attach()
+        if type(call) is ReadRequest:
+            self._direct.read((call,))
+            if call.completed:
+                return call.result
         waiter = call.future = Waiter()
         try:
-            self._post(self._submit, call)
+            self.submit(call)
             return waiter.wait()
         except BaseException:
             if cancel or type(call.operation) in ACQUIRING:
@@ -137,16 +135,31 @@ class LoopThread:
         return Waiter()
 
     def submit(self, call: Call) -> None:
-        if call.future is None:
+        waiter = call.future
+        if waiter is None:
             self.submit_soon(call)
-        else:
+            return
+        try:
+            if not waiter.started:  # `commit` may submit a call twice
+                waiter.started = True
+                if self._direct.write(call):
+                    waiter.set_result(call.result)
+                    return
             self._post(self._submit, call)
+        except BaseException:
+            self._post(self._adopt)
+            raise
 
     def submit_all(self, calls: Sequence[Call]) -> None:
         self.attach()
+        if calls and type(calls[0]) is ReadRequest:
+            self._direct.read(calls)
         for call in calls:
             call.future = Waiter()
-        self._post(self._submit, *calls)
+            if call.completed:
+                call.future.set_result(call.result)
+        if rest := [call for call in calls if not call.completed]:
+            self._post(self._submit, *rest)
 
     def submit_soon(self, call: Call) -> None:
         lifecycle.check_fork()
@@ -249,10 +262,12 @@ class LoopThread:
             if self._closed:
                 raise CoterieError(CLOSED)
             if self._loop is None:
-                loop = asyncio.SelectorEventLoop(_Selector())
+                selector = Selector()
+                loop = asyncio.SelectorEventLoop(selector)
                 thread = OsThread("coterie-client", lambda: self._run(loop))
                 if self._loop is None:
                     self._thread, self._thread_id, self._loop = thread, thread.id, loop
+                    self._direct.selector = selector
                 else:  # a signal handler started one first
                     loop.call_soon_threadsafe(loop.stop)
             return self._loop
@@ -270,6 +285,7 @@ class LoopThread:
             loop.close()
             if not self.can_wait():
                 self._thread_id = None  # a later thread may get the same id
+                self._direct.close()
                 self._reject_pending()
 
     def _post(self, step: Callable[..., None], *args: Any) -> None:
@@ -293,7 +309,20 @@ class LoopThread:
     def _drain(self) -> None:
         self._woken = False
         for step, args in self._pop_inbox():
+            if self._direct.unfinished is not None:
+                self._adopt()
             step(*args)
+
+    def _adopt(self) -> None:
+        attempt = self._direct.unfinished
+        if attempt is not None:
+            try:
+                self.driver.adopt(attempt)
+                attempt.call.future.submitted = True
+            except CoterieError as error:
+                _fail(attempt.call, error)
+            finally:
+                self._direct.unfinished = None
 
     def _reject_pending(self) -> None:
         """Fail the calls left in the inbox of a closed client."""

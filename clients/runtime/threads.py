@@ -82,7 +82,7 @@ class _GreenletLock:
 class Waiter:
     """A future for threads. Awaiting it blocks the thread and never suspends the coroutine."""
 
-    __slots__ = ("_lock", "_result", "_waiting", "submitted")
+    __slots__ = ("_lock", "_result", "_waiting", "started", "submitted")
 
     def __init__(self) -> None:
         self._lock: _GreenletLock | _thread.LockType
@@ -93,6 +93,7 @@ class Waiter:
             self._lock.acquire()
         self._waiting = True
         self._result: Any = None
+        self.started = False
         self.submitted = False
 
     def done(self) -> bool:

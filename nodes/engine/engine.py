@@ -22,6 +22,7 @@ from typing import Any
 
 import msgspec
 
+from ...bus.frame import DIRECT_ROUTE
 from ...protocols.errors import Code
 from ...protocols.log_plugin import LogPlugin
 from ...protocols.placement.machine import PlacementTable
@@ -164,7 +165,8 @@ class Engine:
 
     def ask(self, request: Request) -> None:
         """Deliver a client request."""
-        if request.client and request.route is not None:
+        direct = type(request.route) is bytes and request.route.startswith(DIRECT_ROUTE)
+        if request.client and request.route is not None and not direct:
             self._routes[request.client] = request.route
             self._routes.move_to_end(request.client)
             if len(self._routes) > ROUTES_MAX:

@@ -263,8 +263,8 @@ def test_running_out_of_descriptors_raises_unavailable() -> None:
         nodes = ["tcp://127.0.0.1:1", "tcp://127.0.0.1:2"]
         async with coterie.AsyncClient(nodes, timeout=0.1) as client, asyncio.timeout(10):
             client._driver.attach()
-            assert client._driver._context is not None
-            client._driver._context.set(zmq.MAX_SOCKETS, 1)
+            assert client._driver.context is not None
+            client._driver.context.set(zmq.MAX_SOCKETS, 1)
             with pytest.raises(coterie.Unavailable):
                 await client.queue("jobs").put(b"a")
 

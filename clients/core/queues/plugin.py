@@ -17,6 +17,7 @@ from ....protocols.queue.messages import (
     Attending,
     Came,
     Delivered,
+    Put,
     QueueSettings,
     Settle,
     Settlement,
@@ -80,6 +81,28 @@ class QueueClientPlugin:
             # settlement may be submitted again.
             request.completed = type(request) is not SettleRequest
             raise
+
+    def direct_operation(self, request: Call) -> Put | Settle | None:
+        """Return a request's operation if it need not wait behind another. For any thread."""
+        queue = self._registry.queues.get(request.key or "")
+        if queue is None or not queue.declared:
+            return None
+        if queue.unsent_puts or queue.blocked or queue.settlements or queue.automatic:
+            return None
+        if type(request) is PutRequest and request.rows:
+            return Put(queue.name, request.rows, request.whole)
+        if type(request) is SettleRequest and request.lease and request.lease.queue is queue:
+            return Settle(queue.name, (request.row,))
+        return None
+
+    def submit_alone(self, request: Call, now: float) -> None:
+        """Submit a request's `direct_operation` at once, for `Core.adopt`."""
+        assert isinstance(request, PutRequest | SettleRequest) and request.key is not None
+        request.queue = self._registry.queue(request.key)
+        if isinstance(request, PutRequest):
+            self._puts.submit_alone(request, now)
+        else:
+            self._settlements.submit_alone(request, now)
 
     def _dispatch(self, request: QueueRequest, queue: QueueState, now: float) -> None:
         if type(request) is PutRequest:

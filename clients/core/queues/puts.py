@@ -102,18 +102,26 @@ class Puts:
                 f"too many puts are pending in this client (limits: {PUTS_MAX} puts, "
                 f"{BYTES_MAX >> 20} MiB); wait for some to complete"
             )
-        self._count += 1
-        self._number = put.number = self._number + 1
-        self._bytes += put.size
+        self._admit(put)
         queue = put.queue
-        if put.deadline is not None:
-            self._registry.deadlines.set(put, put.deadline)
         if queue.blocked and put.waits:
             put.blocked = True
             queue.blocked.append(put)
         else:
             queue.unsent_puts.append(put)
             self._pending[queue.name] = queue
+
+    def submit_alone(self, put: PutRequest, now: float) -> None:
+        put.size = size_of(put.rows)
+        self._admit(put)
+        self._send(put.queue, [put], now)
+
+    def _admit(self, put: PutRequest) -> None:
+        self._count += 1
+        self._number = put.number = self._number + 1
+        self._bytes += put.size
+        if put.deadline is not None:
+            self._registry.deadlines.set(put, put.deadline)
 
     def cancel(self, put: PutRequest) -> None:
         """Drop a put that is unsent. One that was sent no longer blocks if the queue is full."""

@@ -56,6 +56,10 @@ class Settlements:
         queue.settlements.append(request)
         self._pending[queue.name] = queue
 
+    def submit_alone(self, request: SettleRequest, now: float) -> None:
+        self._count += 1
+        self._send(request.queue, [request], now)
+
     def automatic(self, lease: Lease, verb: int, argument_us: int = 0) -> None:
         """Queue a begin, release or extend that no caller waits for."""
         queue = lease.queue

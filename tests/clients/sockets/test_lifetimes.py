@@ -120,7 +120,7 @@ def test_a_dropped_client_closes_with_its_last_named_object(cluster, name):
     lock = cluster.client().lock(name)
     with lock:
         driver, thread = lock._impl._driver, lock._impl._channel.thread._thread
-        context = driver._context
+        context = driver.context
     with pytest.warns(ResourceWarning, match="was not closed"):
         del lock
     until(lambda: context.closed and not thread._running, "its sockets and thread are gone")
@@ -149,7 +149,7 @@ def test_a_dropped_async_client_closes(cluster, name, outlives_loop):
     async def use():
         client = cluster.async_client()
         async with client.lock(name):
-            return client._driver._context, outlives_loop and client
+            return client._driver.context, outlives_loop and client
 
     with pytest.warns(ResourceWarning):
         context = asyncio.run(use())[0]

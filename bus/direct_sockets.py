@@ -1,0 +1,58 @@
+"""Blocking request-response sockets, for use by one thread at a time.
+
+Each has at most one request outstanding and is closed if that goes unanswered. No queue can fill
+and no stale response can arrive, so they need none of the care in `monitor.py` and `reconnect.py`.
+"""
+
+from __future__ import annotations
+
+import secrets
+from typing import Any
+
+import zmq
+from zmq.backend import Socket, zmq_poll
+
+from .frame import DIRECT_ROUTE, PEER_FRAME_BYTES
+from .options import RawContext, RawSocket, new_socket
+
+_NOBLOCK, _POLLIN = int(zmq.NOBLOCK), int(zmq.POLLIN)
+_send: Any = Socket.send  # without pyzmq's Python wrapper
+
+
+class DirectSockets:
+    """A DEALER per node. Nodes send no notifications to them. Methods raise `zmq.ZMQError`."""
+
+    def __init__(self) -> None:
+        self.open: dict[str, RawSocket] = {}
+        self.unanswered = 0
+        """Call `close` before the next exchange if this is not 0."""
+
+    def connect(self, context: RawContext, endpoint: str) -> None:
+        self.unanswered += 1  # in case this is interrupted
+        raw = new_socket(context, zmq.DEALER, endpoint, max_bytes=PEER_FRAME_BYTES)
+        self.open[endpoint] = raw
+        raw.set(zmq.ROUTING_ID, DIRECT_ROUTE + secrets.token_bytes(16))
+        raw.set(zmq.RECONNECT_IVL_MAX, 1_000)
+        raw.connect(endpoint)
+        self.unanswered -= 1
+
+    def send(self, endpoint: str, frame: bytes) -> None:
+        self.unanswered += 1
+        _send(self.open[endpoint], frame, _NOBLOCK)
+
+    def receive(self, endpoint: str, timeout_ms: int) -> bytes:
+        """Return the response, or b"" on timeout."""
+        raw = self.open[endpoint]
+        # Not RCVTIMEO, which starts again after every signal.
+        if not zmq_poll([(raw, _POLLIN)], timeout_ms):
+            return b""
+        frame: bytes = raw.recv(_NOBLOCK)
+        self.unanswered -= 1
+        return frame
+
+    def close(self) -> None:
+        """Close all sockets. They may be connected again."""
+        self.unanswered += 1  # in case this is interrupted
+        for raw in self.open.values():
+            raw.close(0)
+        self.open, self.unanswered = {}, 0

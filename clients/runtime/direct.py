@@ -1,0 +1,220 @@
+"""Lets a thread that is alone in the client exchange a request with a node itself.
+
+That saves two thread switches and two turns of the loop. A signal handler can raise or block at any
+point on the calling thread, so it never runs the core and holds nothing that the loop waits for: it
+has its own sockets and handles only an immediate success. Anything else goes to the loop, which
+also still receives all notifications and invalidations.
+"""
+
+from __future__ import annotations
+
+import itertools
+import selectors
+from collections.abc import Sequence, Sized
+from typing import Any
+
+import zmq
+
+from ...bus.direct_sockets import DirectSockets
+from ...bus.frame import Kind, Malformed
+from ...bus.unpatched import unpatched
+from ...protocols.lock.messages import Acquire, Queued, Release
+from ...protocols.plugin import Failure, Message
+from ...protocols.queue import messages as queue
+from ...protocols.versions import CLUSTER
+from ..core.core import Core
+from ..core.direct import Attempt
+from ..core.outbox import UNRESERVED
+from ..core.queues.records import PutRequest, SettleRequest
+from ..core.records import DONE, IS_QUERY, Call
+from .clock import now
+from .driver import Driver
+from .threads import uses_gevent
+
+PATIENCE_MS = 50
+"""How long the caller waits before the loop takes over. Less than `RESPONSE_GRACE_S`, so that no
+deadline is missed."""
+
+WARM_UP = 16
+"""Calls made through the loop first, so that a short-lived client opens no extra connections."""
+
+PAUSE = 256
+"""Calls made through the loop after a timeout, or after two threads met here: it batches them."""
+
+FRAME_BYTES_MAX = 64 * 1024
+"""A larger request gains little and would be costly to send twice."""
+
+_RESPONSES = (Kind.ANSWER,)
+_NO_SUCCESS = object()
+
+
+class Selector(selectors.PollSelector):
+    """Tells other threads whether the loop has run. Uses poll(), because gevent removes epoll and
+    kqueue and a forked child would share their state."""
+
+    sleep: object = None
+    """A new object for each sleep, and None while the loop runs."""
+
+    @staticmethod
+    def _selector_cls() -> Any:
+        return unpatched("select", "poll")()
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        self.sleep = object()
+        ready = super().select(timeout)
+        self.sleep = None
+        return ready
+
+
+class DirectPath:
+    """`read` and `write` complete the calls they can, and leave the others to be submitted.
+
+    Their `finally` blocks restore the state before making any call, so no interrupt can stop that.
+    """
+
+    def __init__(self, driver: Driver, inbox: Sized) -> None:
+        self.selector: Selector | None = None
+        self.unfinished: Attempt | None = None
+        """A write that may have been sent. The loop must adopt it before its next step."""
+        self._driver = driver
+        self._inbox = inbox
+        self._sockets = DirectSockets()
+        self._user: dict[int, object] = {}
+        """A try-lock that records its holder, under the key 0, in the same atomic step."""
+        self._skip = WARM_UP
+        self._read_numbers = itertools.count(1 << 62)
+        self._closed = False
+
+    def read(self, calls: Sequence[Any]) -> None:
+        """Make cache reads in parallel, at most one per node."""
+        core, caches, user = self._driver.core, self._driver.cache_plugin, self._user
+        if core is None or caches is None or calls[0].name is not None:
+            return
+        try:
+            if not self._enter(calls):
+                return
+            by_node: dict[str, Call] = {}
+            for call in calls:
+                endpoint = caches.endpoint_for(call)
+                if endpoint is None or endpoint in by_node or not self._connect(core, endpoint):
+                    return
+                by_node[endpoint] = call
+            numbers, sockets = [next(self._read_numbers)], self._sockets
+            for endpoint, call in by_node.items():
+                if not (frame := core.direct.encode_read(call, numbers)):
+                    return
+                sockets.send(endpoint, frame)
+            for endpoint, call in by_node.items():
+                result = self._decode(core, sockets.receive(endpoint, PATIENCE_MS), numbers)
+                if result is None:
+                    return
+                if type(result) is not Failure:
+                    call.result, call.completed = result, True
+        except (zmq.ZMQError, Malformed):
+            self._pause()
+        finally:
+            if 0 in user and user[0] is calls:
+                del user[0]
+                if self._closed:
+                    self.close()
+
+    def write(self, call: Call) -> bool:
+        """Make a write, unless it could overtake a pending one. Return whether it succeeded."""
+        core, selector, user, sent = self._driver.core, self.selector, self._user, None
+        if core is None or selector is None or not _is_direct_write(call):
+            return False
+        try:
+            if not self._enter(call) or (sleep := selector.sleep) is None or self._inbox:
+                return False
+            attempt = self._prepare(core, call)
+            if attempt is None or selector.sleep is not sleep or core.closing:
+                return False
+            frame = core.direct.encode(attempt)
+            if not 0 < len(frame) <= FRAME_BYTES_MAX or not self._connect(core, attempt.endpoint):
+                return False
+            sent = attempt
+            self._sockets.send(attempt.endpoint, frame)
+            frame = self._sockets.receive(attempt.endpoint, PATIENCE_MS)
+            if (result := self._decode(core, frame, [attempt.sequence])) is None:
+                return False
+            attempt.response = frame
+            if (result := _success(result)) is not _NO_SUCCESS:
+                call.session, call.group = attempt.session, attempt.group
+                call.sequence, call.state = attempt.sequence, DONE
+                call.result, call.completed, call.future.submitted = result, True, True
+                return True
+        except (zmq.ZMQError, Malformed):
+            self._pause()
+        finally:
+            if 0 in user and user[0] is call:
+                if sent is not None and not call.completed:
+                    self.unfinished = sent
+                elif self.unfinished is None:
+                    core.direct.outbox.reserved = UNRESERVED
+                del user[0]
+                if self._closed:
+                    self.close()
+        return False
+
+    def close(self) -> None:
+        """Close the sockets, or leave that to the thread that is using them."""
+        self._closed, mine = True, object()
+        if self._user.setdefault(0, mine) is mine:
+            self._sockets.close()
+
+    def _enter(self, holder: object) -> bool:
+        if self._skip > 0:
+            self._skip -= 1
+            return False
+        if uses_gevent() or self._user.setdefault(0, holder) is not holder:
+            self._skip = PAUSE
+            return False
+        if self._sockets.unanswered:
+            self._sockets.close()
+        return self.unfinished is None
+
+    def _prepare(self, core: Core, call: Call) -> Attempt | None:
+        operation: Message | None = call.operation
+        if type(call) is not Call:
+            queues = self._driver.queue_plugin
+            operation = queues.direct_operation(call) if queues else None
+        return None if operation is None else core.direct.prepare(call, operation, now())
+
+    def _connect(self, core: Core, endpoint: str) -> bool:
+        if endpoint not in self._sockets.open:
+            _, versions = core.nodes.supported.get(endpoint, (0, {}))
+            if (context := self._driver.context) is None or versions.get(CLUSTER, 1) < 2:
+                return False  # an older node would send its notifications to this socket
+            self._sockets.connect(context, endpoint)
+        return True
+
+    def _decode(self, core: Core, frame: bytes, sequences: list[int]) -> object:
+        """Return the result, or None if the expected response did not arrive."""
+        if frame:
+            answer: Any = core.direct.outbox.codec.decode(frame, core.nodes.cluster, _RESPONSES)[2]
+            if answer.sequences == sequences:
+                return answer.results[0]
+        self._pause()
+        return None
+
+    def _pause(self) -> None:
+        self._skip = PAUSE
+        self._sockets.close()
+
+
+def _is_direct_write(call: Call) -> bool:
+    if type(call) is not Call:
+        return type(call) is PutRequest or type(call) is SettleRequest
+    kind = type(call.operation)
+    if call.plugin == "lock":
+        return kind is Acquire or kind is Release
+    return call.plugin == "mesi" and call.key is not None and not IS_QUERY[kind]
+
+
+def _success(result: object) -> object:
+    """Return what the core would complete the call with, if it would do nothing else."""
+    if type(result) is queue.Stored:
+        return result.ids or _NO_SUCCESS
+    if type(result) is queue.Settled:
+        return None if result.outcomes[0] == queue.DONE else _NO_SUCCESS
+    return _NO_SUCCESS if type(result) is Failure or type(result) is Queued else result
