@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import itertools
 import json
 import os
 import signal
@@ -11,7 +13,11 @@ from pathlib import Path
 import pytest
 
 from coterie.bench.verification.chaos.faults import KINDS
+from coterie.bench.verification.chaos.log import Log
 from coterie.bench.verification.chaos.namespaces import missing
+from coterie.bench.verification.chaos.workloads import queue
+from coterie.bench.verification.chaos.workloads.base import ClientConfig, Work
+from coterie.bench.verification.histories.history import decode
 
 from support.processes import coterie, running, until
 
@@ -68,6 +74,25 @@ def test_a_lost_or_outdated_disk_loses_nothing(tmp_path, fault):
     assert code == 0, f"{report}\n{output}"
     assert report["faults"][fault] >= 1 and report["undecided"] == 0
     assert report["messages"]["acknowledged"] > 0
+
+
+def test_a_slow_drain_does_not_report_grouped_messages_as_lost(cluster, tmp_path, monkeypatch):
+    clock = itertools.count(step=int(queue.STALL_S * 1e9 / 10))
+    monkeypatch.setattr(queue, "now", lambda: next(clock))
+    path, workload = tmp_path / "history", queue.QueueWorkload()
+    config = ClientConfig("drain", "queue", 0, 1, 0, True, 1, cluster.endpoints, str(path), 1, 10.0)
+
+    async def fill_and_drain():
+        async with cluster.async_client() as client:
+            work = Work(config, client, Log(config.file), 0)
+            for number in range(15):
+                await queue._put(work, number)
+            await workload.finish(work)
+
+    asyncio.run(fill_and_drain())
+    result = workload.check(decode(path.read_bytes().splitlines(keepends=True)))
+    assert [title for title, _, _ in result.failures] == []
+    assert result.messages["acknowledged"] == result.messages["put"] >= 15
 
 
 def offspring(pid: int) -> list[int]:

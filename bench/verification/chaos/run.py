@@ -31,7 +31,7 @@ OPERATIONS_AFTER = 3
 COMPACTION_RETRY_S = 50.0
 """The minimum interval between progress lines."""
 
-FINISH_S = 90.0
+FINISH_S = 300.0
 """Time limit for a workload's final step. After it the result is undecided."""
 
 

@@ -22,7 +22,7 @@ from .checking import FAILURES_MAX, outcomes
 VISIBILITY_S = 3.0
 MANY = 5
 WAIT_S = 1.0
-EMPTY_WAIT_S = 60.0
+STALL_S = 60.0
 COUNTED = (
     "put", "unknown", "delivered", "redelivered", "acknowledged", "remaining", "out_of_order",
 )  # fmt: skip
@@ -40,16 +40,19 @@ class QueueWorkload:
             await work.rest(0.03)
 
     async def finish(self, work: Work) -> None:
-        """Consume until nothing is ready, delayed or leased."""
+        """Consume until nothing is ready, delayed or leased, or until deliveries stall.
+
+        A slow drain must go on: `peek` shows only the head of each message group, so the messages
+        behind it would count as lost.
+        """
         queue, key = _queue(work), _key(work)
-        until = now() + int(EMPTY_WAIT_S * 1e9)
-        number = 0
+        until = now() + int(STALL_S * 1e9)
         while now() < until:
-            number += 1
             stats = await queue.stats()
             if not any(stats[state] for state in ("ready", "delayed", "leased")):
                 break
-            await _take(work, settle=True)
+            if await _take(work, settle=True):
+                until = now() + int(STALL_S * 1e9)
         # Record the remaining messages, so that they do not count as lost.
         asked = work.begin(key, "remaining")
         dead = await queue.dead_letters(10_000)
@@ -104,18 +107,18 @@ async def _get(work: Work, number: int) -> None:
     await _take(work, settle=False)
 
 
-async def _take(work: Work, *, settle: bool) -> None:
-    """Receive one message and handle it at random. With `settle`, always ack it."""
+async def _take(work: Work, *, settle: bool) -> bool:
+    """Handle one message at random, or with `settle` ack it. Return whether one arrived."""
     source, key = work.source, _key(work)
     asked = work.begin(key, "get")
     try:
         message = await _queue(work).get(timeout=WAIT_S)
     except Empty:
         work.log.done(asked)
-        return
+        return False
     except CoterieError as error:
         work.log.failed(asked, error)
-        return
+        return False
     body, token = message.body.decode(), message.token
     told = {"body": body, "id": message.id, "token": token, "deliveries": message.deliveries}
     work.log.done(asked, told)
@@ -129,6 +132,7 @@ async def _take(work: Work, *, settle: bool) -> None:
     elif draw < 0.95:
         await _act(work, message.release, "release", body, token)
     # Otherwise abandon it, so that its lease expires.
+    return True
 
 
 async def _act(work: Work, action: Any, name: str, body: str, token: int) -> None:
