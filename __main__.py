@@ -26,6 +26,8 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
     "pause": (".nodes.cli.commands", "pause", "Suspend a node's process (SIGSTOP)."),
     "resume": (".nodes.cli.commands", "resume", "Resume a paused node (SIGCONT)."),
     "restart": (".nodes.cli.commands", "restart", "Restart a node of a local cluster."),
+    "init": (".nodes.cli.keys", "init", "Create the keys and settings of a secure cluster."),
+    "keys": (".nodes.cli.keys", "keys", "Rotate the cluster key or the admin key."),
     "node": (".nodes.cli.commands", "node", "Run one node in this process."),
     "config": (".nodes.cli.config", "config", "Check a node's settings."),
     "status": (".nodes.cli.status", "status", "Show the nodes, partitions and queues."),
@@ -67,7 +69,19 @@ class LazyGroup(click.Group):
         command = getattr(importlib.import_module(module, __package__), attribute)
         if not isinstance(command, click.Command):
             raise TypeError(f"{module}.{attribute} is not a click command")
+        from .clients.cli.common import add_keys_option
+
+        add_keys_option(command)
         return command
+
+    def invoke(self, ctx: click.Context) -> object:
+        from .clients.cli.common import Denied
+        from .clients.errors import PermissionDenied
+
+        try:
+            return super().invoke(ctx)
+        except PermissionDenied as error:
+            raise Denied(str(error)) from None
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
@@ -79,7 +93,8 @@ class LazyGroup(click.Group):
 def cli() -> None:
     """Locks, queues and a cache, replicated by Raft over a few ZeroMQ nodes.
 
-    A client finds its cluster in COTERIE_ENDPOINTS (default tcp://127.0.0.1:7001).
+    A client finds its cluster in COTERIE_ENDPOINTS (default tcp://127.0.0.1:7001), and its key
+    file in COTERIE_KEYS.
     """
 
 

@@ -13,7 +13,9 @@ from functools import partial
 import zmq
 
 from .bundle import unbundle
+from .credentials import Credentials
 from .frame import PEER_FRAME_BYTES
+from .keys import KeyFile
 from .loop_socket import LoopSocket, SocketSet, has_port
 from .options import RawContext, RawSocket, new_socket
 from .reconnect import Connector, out_of_descriptors
@@ -27,6 +29,9 @@ SUBSCRIPTIONS_QUEUED = 10_000
 LINGER_MS = 500
 """How long a closed client still tries to send its last frames (the end of its session)."""
 
+REFUSAL_WAIT_S = 1.0
+"""How long a refusal waits for nodes that have neither accepted nor failed the connection."""
+
 
 class ClientSockets(SocketSet):
     """All sockets of one client. After a fork, recreate both this and the context."""
@@ -36,8 +41,14 @@ class ClientSockets(SocketSet):
         context: RawContext,
         loop: asyncio.AbstractEventLoop,
         on_readable: Callable[[], None],
+        keys: KeyFile | None = None,
+        on_refused: Callable[[str], None] = lambda _: None,
     ) -> None:
-        super().__init__(context, loop, on_readable)
+        """`on_refused` gets the cause when a node refuses the keys and no other is connected."""
+        super().__init__(context, loop, on_readable, Credentials(context, keys))
+        self.secure = self.credentials.secure
+        self._on_refused = on_refused
+        self._attempts: dict[str, bool] = {}
         self._links: dict[str, LoopSocket] = {}
         self._publishers: dict[str, LoopSocket] = {}
         self._invalid: set[str] = set()
@@ -69,9 +80,22 @@ class ClientSockets(SocketSet):
                 raise
             raise ValueError(f"cannot connect to {endpoint!r}: {error}") from error
 
+    def on_attempt(self, endpoint: str, connected: bool) -> None:
+        if endpoint in self._links:
+            self._attempts[endpoint] = connected
+            if self.credentials.refusals:
+                undecided = len(self._attempts) < len(self._links)
+                self.loop.call_later(REFUSAL_WAIT_S if undecided else 0, self._report_refusal)
+
+    def _report_refusal(self) -> None:
+        causes = [text for e, text in self.credentials.refusals.items() if e in self._links]
+        if causes and not any(self._attempts.values()):
+            self._on_refused(causes[0])
+
     def disconnect(self, endpoint: str) -> None:
         """Close the connection to a node; sends what ZeroMQ holds for up to 500 ms. Idempotent."""
         link = self._links.pop(endpoint, None)
+        self._attempts.pop(endpoint, None)
         if link is not None:
             link.close(LINGER_MS)
 
@@ -97,6 +121,8 @@ class ClientSockets(SocketSet):
     def listen(self, publishers: Mapping[str, None], topics: Mapping[bytes, None]) -> None:
         """Set the publishers and topic prefixes to subscribe to. Frames published before a
         connection is up are lost. An invalid endpoint acts as a silent one."""
+        if self.credentials.keys is not None:
+            return  # with keys, only nodes subscribe
         wanted: Mapping[str, None] = publishers if topics else {}
         if self._invalid:
             self._invalid.intersection_update(wanted)

@@ -21,8 +21,11 @@ import msgspec
 import zmq
 from zmq.utils import z85
 
+from . import parsing
+from .input_files import UnreadableFile, read_text
+
 VERSION = 1
-FILE_BYTES_MAX = 64 * 1024
+KEY_LENGTH = 40
 VARIABLE = "COTERIE_KEYS"
 
 KeyPath: TypeAlias = str | os.PathLike[str]
@@ -30,10 +33,6 @@ KeyPath: TypeAlias = str | os.PathLike[str]
 
 class KeyFileError(ValueError):
     """A key file cannot be used. The text never quotes its content."""
-
-
-class ExposedKeyFile(KeyFileError):
-    """Other users of this machine have access to the file."""
 
 
 @dataclass(frozen=True)
@@ -48,6 +47,8 @@ class Keys:
     """In a node's file, the public keys that have the admin role without being users."""
     next_secret: str = field(default="", repr=False)
     """Replaces `secret` in the second step of a rotation."""
+    endpoints: tuple[str, ...] = ()
+    """Where a client connects if it is given no endpoints."""
 
     @functools.cached_property
     def public(self) -> str:
@@ -58,14 +59,14 @@ class Keys:
 
     def issue(self, name: str) -> Keys:
         """A new client key for the same cluster, which does not know it yet."""
-        return Keys(name, new_secret(), self.cluster)
+        return Keys(name, new_secret(), self.cluster, endpoints=self.endpoints)
 
 
 class KeyFile:
     """A key file that may be replaced while it is in use. Raises `KeyFileError`."""
 
     def __init__(self, path: KeyPath) -> None:
-        self.path = Path(os.path.expanduser(path)).absolute()
+        self.path = parsing.path(path).absolute()
         self._stamp = self._read_stamp()
         self.current = load(self.path)
 
@@ -73,6 +74,9 @@ class KeyFile:
         return str(self.path)
 
     __str__ = __fspath__
+
+    def __reduce__(self) -> tuple[type[KeyFile], tuple[Path]]:
+        return KeyFile, (self.path,)  # a pickled client must not carry the secret
 
     def reload(self) -> None:
         """Read the file if it changed. An invalid change raises once and leaves `current` as is."""
@@ -99,10 +103,10 @@ class KeyFile:
 def find(path: KeyPath | None) -> KeyFile | None:
     """The given key file, or for None the one in COTERIE_KEYS. An empty path means no keys."""
     if path is None:
-        path = os.environ.get(VARIABLE, "")
+        path = os.environ.get(VARIABLE, "").strip()
     if not isinstance(path, str | os.PathLike):
         raise TypeError(f"keys must be the path of a key file, not {type(path).__name__}")
-    if "\n" in os.fspath(path):
+    if "\n" in os.fspath(path).strip():
         raise KeyFileError("keys must be the path of a key file, not its content")
     return KeyFile(path) if path else None
 
@@ -127,31 +131,31 @@ def load(path: KeyPath) -> Keys:
     if not zmq.has("curve"):
         raise KeyFileError("this libzmq was built without CURVE; install pyzmq from a wheel")
     try:
-        with open(path, "rb") as file:
-            mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
-            data = file.read(FILE_BYTES_MAX)
+        mode = stat.S_IMODE(os.stat(path).st_mode)
+        text = read_text(Path(path))
+    except UnreadableFile as error:
+        raise KeyFileError(f"the key file {path} {error}") from None
     except OSError as error:
         raise KeyFileError(f"cannot read the key file {path}: {error.strerror}") from None
-    keys = _parse(data, path)
+    keys = _parse(text, path)
     # The group may read: Kubernetes mounts a Secret that way for a non-root user.
     if mode & (stat.S_IROTH | stat.S_IWOTH | stat.S_IWGRP):
-        raise ExposedKeyFile(
+        raise KeyFileError(
             f"other users have access to the key file (mode {mode:04o}); run: chmod 600 {path}"
         )
     return keys
 
 
-def _parse(data: bytes, path: KeyPath) -> Keys:
-    encoding = "utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig"
+def _parse(text: str, path: KeyPath) -> Keys:
     try:
-        fields = tomllib.loads(data.decode(encoding))
+        fields = tomllib.loads(text)
         if (version := msgspec.convert(fields["version"], int)) == VERSION:
             keys = msgspec.convert(fields, Keys)
             for key in (keys.secret, keys.next_secret or keys.secret, *keys.cluster, *keys.admins):
-                if len(key) != 40 or len(z85.decode(key)) != 32 or not keys.cluster:
+                if len(key) != KEY_LENGTH or len(z85.decode(key)) != 32 or not keys.cluster:
                     raise ValueError
             return keys
-    except (ValueError, KeyError, struct.error, msgspec.ValidationError):
+    except (ValueError, KeyError, RecursionError, struct.error, msgspec.ValidationError):
         raise KeyFileError(
             f"{path} is damaged or is not a key file; "
             "use one written by 'coterie init' or 'coterie user add'"

@@ -13,9 +13,11 @@ import ipaddress
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from time import monotonic
+from typing import Any
 
 import zmq
 
+from .credentials import Credentials
 from .monitor import Monitor
 from .options import RawContext, RawSocket
 
@@ -57,7 +59,7 @@ class NotLoopback(BindFailed):
         super().__init__(
             endpoint,
             "anyone who can reach it could control the node; "
-            "bind a loopback address, or accept that with --insecure",
+            "use --keys (see 'coterie init'), or accept that with --insecure",
         )
 
 
@@ -114,10 +116,14 @@ class LoopSocket:
     def __init__(
         self, owner: SocketSet, monitor: Monitor, *, prefixed: bool, outbox: int = 0
     ) -> None:
-        self.raw, self._monitor = monitor.raw, monitor
+        self.raw, self.monitor = monitor.raw, monitor
         self.readable = False
         self.needs_poll = True
         self.on_close: Callable[[], None] = lambda: None
+        self.on_message: Callable[[int], None] | None = None
+        """Called with the connection's descriptor for each prefixed message."""
+        self.authenticated = False
+        """Whether the sender's public key is appended to each prefix."""
         self._connected = True
         self._unread: list[tuple[bytes, bytes]] = []
         self._writable = False
@@ -145,15 +151,19 @@ class LoopSocket:
         unread, self._unread, self.needs_poll = self._unread, [], True
         self._unread = unread + self.receive(UNREAD_FRAMES_MAX - len(unread))
         self._owner.loop.remove_reader(self._descriptor)
-        self._monitor.close()
-        self.raw, self._monitor, self._mid_message = monitor.raw, monitor, False
+        self.monitor.close()
+        self.raw, self.monitor, self._mid_message = monitor.raw, monitor, False
         self._descriptor = int(self.raw.get(zmq.FD))
         self._owner.loop.add_reader(self._descriptor, self._on_descriptor)
         self.set_connected(False)
 
+    def discard_unread(self) -> None:
+        """Drop the input that `replace` kept."""
+        self._unread.clear()
+
     def _stuck(self) -> bool:
         """True if the socket must not be read until it is replaced (see `monitor.py`)."""
-        if self._monitor.check():
+        if self.monitor.check():
             return False
         self._owner.loop.remove_reader(self._descriptor)
         self.readable = self.needs_poll = self._writable = False
@@ -165,7 +175,7 @@ class LoopSocket:
 
     def look(self) -> bool:
         """Poll EVENTS and flush the outbox. Returns True if the socket is readable."""
-        if monotonic() >= self._monitor.check_at and self._stuck():
+        if monotonic() >= self.monitor.check_at and self._stuck():
             return False
         self.needs_poll = False
         try:
@@ -252,7 +262,7 @@ class LoopSocket:
         frames: list[tuple[bytes, bytes]] = []
         if not (self.readable or self.needs_poll):
             return frames
-        if monotonic() >= self._monitor.check_at and self._stuck():
+        if monotonic() >= self.monitor.check_at and self._stuck():
             return frames
         if self._unread:
             frames, self._unread = self._unread[:limit], self._unread[limit:]
@@ -263,7 +273,11 @@ class LoopSocket:
             for _ in range(limit):
                 frame = receive(NOBLOCK)
                 if self._prefixed and not self._mid_message:
-                    self._prefix, frame = frame, receive(NOBLOCK) if get(RCVMORE) else b""
+                    self._prefix = frame
+                    if self.authenticated or self.on_message:
+                        frame = self._receive_with_origin()
+                    else:
+                        frame = receive(NOBLOCK) if get(RCVMORE) else b""
                 self._taken = self._taken + 1 if self._mid_message else 1
                 self._mid_message = bool(get(RCVMORE))
                 if self._taken > MESSAGE_FRAMES_MAX:
@@ -284,6 +298,16 @@ class LoopSocket:
         except zmq.ZMQError as error:
             self._failed(error)
         return frames
+
+    def _receive_with_origin(self) -> bytes:
+        """Receive the part after a routing id. The key is read from every message, because a
+        routing id can pass to another connection."""
+        part: Any = self.raw.recv(NOBLOCK, copy=False)
+        if self.authenticated:
+            self._prefix += part.get(b"User-Id").encode()
+        if self.on_message is not None:
+            self.on_message(part.get(zmq.SRCFD))
+        return bytes(part.bytes)
 
     def _emptied(self) -> None:
         """The socket is drained. Only a non-empty outbox needs another poll."""
@@ -308,7 +332,7 @@ class LoopSocket:
         self._owner.remove(self)
         self._owner.loop.remove_reader(self._descriptor)
         self._outbox.clear()
-        self._monitor.close(linger_ms if self._connected else 0)
+        self.monitor.close(linger_ms if self._connected else 0)
 
 
 class SendOnly(LoopSocket):
@@ -346,8 +370,10 @@ class SocketSet:
         context: RawContext,
         loop: asyncio.AbstractEventLoop,
         on_readable: Callable[[], None],
+        credentials: Credentials,
     ) -> None:
         self.loop = loop
+        self.credentials = credentials
         self.counters: Counter[str] = Counter()
         self._context = context
         self._on_readable = on_readable
@@ -364,6 +390,9 @@ class SocketSet:
     def remove(self, socket: LoopSocket) -> None:
         if socket in self._sockets:
             self._sockets.remove(socket)
+
+    def on_attempt(self, endpoint: str, connected: bool) -> None:
+        """Called when an outgoing connection is established, fails or ends."""
 
     def announce(self) -> None:
         """Call `on_readable`, unless it was called since the last receive."""
@@ -396,3 +425,4 @@ class SocketSet:
         self._closed = True
         for socket in list(self._sockets):
             socket.close()
+        self.credentials.close()

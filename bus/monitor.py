@@ -12,9 +12,11 @@ import asyncio
 import contextlib
 import itertools
 import select
+import socket
 import struct
 import time
 from collections.abc import Callable
+from typing import NamedTuple
 
 import zmq
 
@@ -31,7 +33,51 @@ _OPENED = int(zmq.EVENT_ACCEPTED | zmq.EVENT_CONNECTED)
 _EVENTS = (
     _OPENED | zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED
 )
+HANDSHAKE_FAILED = int(
+    zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+    | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+    | zmq.EVENT_HANDSHAKE_FAILED_AUTH
+)
 _serial = itertools.count()
+
+
+class HandshakeFailure(NamedTuple):
+    address: str
+    zap_status: int
+    """0 unless the listening side's ZAP handler refused."""
+
+    @classmethod
+    def of(cls, event: int, value: int, address: str) -> HandshakeFailure:
+        return cls(address, value if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH else 0)
+
+
+def open_events(raw: RawSocket, events: int) -> RawSocket:
+    """A socket for `read_event`. Closes `raw` and raises when out of file descriptors."""
+    address = f"inproc://monitor-{next(_serial)}"
+    try:
+        raw.monitor(address, events)
+        pair: RawSocket = raw.context.socket(zmq.PAIR)
+    except zmq.ZMQError:
+        raw.close(0)
+        raise
+    # Three events per connection. A full queue would block ZeroMQ's I/O thread.
+    pair.set(zmq.RCVHWM, 0)
+    pair.connect(address)
+    return pair
+
+
+def read_event(pair: RawSocket) -> tuple[int, int, str]:
+    """The next event, its value and its endpoint. Raises `zmq.Again`."""
+    head, address = pair.recv_multipart(zmq.NOBLOCK)
+    event, value = struct.unpack("=HI", head)
+    return event, value, address.decode()
+
+
+def close_events(raw: RawSocket, pair: RawSocket) -> None:
+    # In this order: ZeroMQ's I/O thread blocks on an event that has no receiver.
+    with contextlib.suppress(zmq.ZMQError):
+        raw.monitor(None, 0)
+    pair.close(0)
 
 
 class Monitor:
@@ -51,17 +97,9 @@ class Monitor:
         """From this monotonic time on, call `check()` before reading `raw` or its EVENTS."""
         self._loop, self._on_stuck, self._on_connected = loop, on_stuck, on_connected
         self._stuck = False
-        self._connections = 0
-        address = f"inproc://monitor-{next(_serial)}"
-        try:
-            raw.monitor(address, _EVENTS)
-            self._pair: RawSocket = raw.context.socket(zmq.PAIR)
-        except zmq.ZMQError:
-            raw.close(0)
-            raise
-        # Three events per connection. A full queue would block ZeroMQ's I/O thread.
-        self._pair.set(zmq.RCVHWM, 0)
-        self._pair.connect(address)
+        self._open: dict[int, int] = {}
+        self.on_handshake_failed: Callable[[HandshakeFailure], None] = lambda _: None
+        self._pair = open_events(raw, _EVENTS | HANDSHAKE_FAILED)
         self._descriptor = int(self._pair.get(zmq.FD))
         self._poller = unpatched("select", "poll")()
         self._poller.register(self._descriptor, select.POLLIN)
@@ -75,8 +113,22 @@ class Monitor:
             self._on_stuck()
         if self._stuck:
             return False
-        self.check_at = time.monotonic() + CHECK_S + self._connections * CHECK_PER_CONNECTION_S
+        self.check_at = time.monotonic() + CHECK_S + len(self._open) * CHECK_PER_CONNECTION_S
         return True
+
+    def connections(self) -> dict[int, int]:
+        """The open connections' descriptors, each with a number that is never reused."""
+        return dict(self._open)
+
+    def disconnect(self, descriptor: int, connection: int) -> None:
+        """Shut down one of `connections`. To libzmq it looks as if the other end had."""
+        with (
+            contextlib.suppress(OSError),
+            socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM) as duplicate,
+        ):
+            self._read_events()  # libzmq reports a disconnect before it frees the descriptor
+            if self._open.get(descriptor) == connection:
+                duplicate.shutdown(socket.SHUT_RDWR)
 
     def _find_stuck(self) -> bool:
         self._read_events()
@@ -92,16 +144,19 @@ class Monitor:
         ended: set[int] = set()
         while True:
             try:
-                event, descriptor = struct.unpack("=HI", self._pair.recv_multipart(zmq.NOBLOCK)[0])
+                event, descriptor, address = read_event(self._pair)
             except zmq.ZMQError:  # none left, or closed
                 return ended
+            if event & HANDSHAKE_FAILED:
+                self.on_handshake_failed(HandshakeFailure.of(event, descriptor, address))
+                continue
             if event & _OPENED:
                 self._poller.register(descriptor, 0)  # reports only errors and hang-ups
-                self._connections += 1
+                self._open[descriptor] = next(_serial)
                 continue
             if event == zmq.EVENT_DISCONNECTED:
                 self._poller.unregister(descriptor)
-                self._connections -= 1
+                del self._open[descriptor]
                 ended.add(descriptor)
             self._on_connected(event == zmq.EVENT_HANDSHAKE_SUCCEEDED)
 
@@ -111,8 +166,6 @@ class Monitor:
             return
         self._loop.remove_reader(self._descriptor)
         self._poller = unpatched("select", "poll")()
-        # In this order: ZeroMQ's I/O thread blocks on an event that has no receiver.
-        with contextlib.suppress(zmq.ZMQError):
-            self.raw.monitor(None, 0)
-        self._pair.close(0)
+        self._open.clear()
+        close_events(self.raw, self._pair)
         self.raw.close(linger_ms)

@@ -18,8 +18,11 @@ from functools import partial
 
 import zmq
 
+from .authenticator import CLIENTS, NODES, Authenticator
 from .bundle import bundle
+from .credentials import Credentials
 from .frame import CLIENT_FRAME_BYTES, PEER_FRAME_BYTES
+from .keys import KEY_LENGTH, KeyFile, Keys
 from .loop_socket import (
     LoopSocket,
     NotLoopback,
@@ -28,12 +31,16 @@ from .loop_socket import (
     is_loopback,
     messages,
 )
+from .message_limit import CHECK_S, MessageLimit
 from .options import RawContext, RawSocket, new_socket
 from .reconnect import Connector, Listener, out_of_descriptors
 from .traffic import Traffic
 
 SUBSCRIPTION_BYTES = 1024
 """A longer subscription disconnects its sender."""
+
+SUBSCRIBER_BYTES = 1024 * 1024
+"""The `MessageLimit` of all subscriptions of one connection."""
 
 
 class NodeSockets(SocketSet):
@@ -49,28 +56,33 @@ class NodeSockets(SocketSet):
         peers: str,
         publish: str,
         insecure: bool = False,
+        keys: KeyFile | None = None,
     ) -> None:
         """Bind the three endpoints (`tcp://host:port`, port `*` for any free one).
 
-        Raises `NotLoopback` unless `insecure`, `AddressInUse`, `BindFailed`; then nothing is bound.
+        Raises `BindFailed` (`NotLoopback` without `keys` or `insecure`); then nothing is bound.
         """
-        super().__init__(context, loop, on_readable)
+        super().__init__(context, loop, on_readable, Credentials(context, keys, reload=False))
         for endpoint in (clients, peers, publish):
-            if not insecure and not is_loopback(endpoint):
+            if keys is None and not insecure and not is_loopback(endpoint):
                 raise NotLoopback(endpoint)
         self._peers: dict[str, tuple[LoopSocket, LoopSocket]] = {}
         self._clients_traffic, self._peers_traffic = Traffic(), Traffic()
         self._published_traffic = Traffic()
         router = partial(LoopSocket, self, prefixed=True)
         publisher = partial(SendOnly, self, cause="subscriptions")
+        self._keys = keys
+        self.access = Authenticator(context, loop, keys)
+        self._limit_timer = loop.call_later(CHECK_S, self._check_limits)
         bound: list[Listener] = []
+        self._listeners = bound
         try:
-            for kind, endpoint, queue, limit, wrap in (
-                (zmq.ROUTER, clients, 1000, CLIENT_FRAME_BYTES, router),
-                (zmq.ROUTER, peers, 1000, PEER_FRAME_BYTES, router),
-                (zmq.XPUB, publish, 10_000, SUBSCRIPTION_BYTES, publisher),
+            for kind, endpoint, queue, limit, wrap, domain in (
+                (zmq.ROUTER, clients, 1000, CLIENT_FRAME_BYTES, router, CLIENTS),
+                (zmq.ROUTER, peers, 1000, PEER_FRAME_BYTES, router, NODES),
+                (zmq.XPUB, publish, 10_000, SUBSCRIPTION_BYTES, publisher, NODES),
             ):
-                create = partial(self._listening_socket, kind, endpoint, queue, limit)
+                create = partial(self._listening_socket, kind, endpoint, queue, limit, domain)
                 bound.append(Listener(self, endpoint, create, wrap))
         except BaseException:
             self.close()
@@ -81,9 +93,41 @@ class NodeSockets(SocketSet):
         self._client_router, self._peer_router, self._publisher = (
             listener.socket for listener in bound
         )
+        self._client_router.authenticated = keys is not None
+        self._limits = (
+            MessageLimit(self, self._client_router, CLIENT_FRAME_BYTES),
+            MessageLimit(self, self._peer_router, PEER_FRAME_BYTES),
+            MessageLimit(self, self._publisher, SUBSCRIBER_BYTES),
+        )
 
-    def _listening_socket(self, kind: int, endpoint: str, queue: int, limit: int) -> RawSocket:
+    def _check_limits(self) -> None:
+        delay_s = max(limit.check() for limit in self._limits)
+        self._limit_timer = self.loop.call_later(delay_s, self._check_limits)
+
+    def key_of(self, route: bytes) -> str:
+        """The authenticated public key of a route's client, or "" on a node without keys."""
+        return "" if self._keys is None else route[-KEY_LENGTH:].decode()
+
+    def reload_keys(self) -> Keys | None:
+        """Apply the key file and return its keys if they changed. Raises `KeyFileError`."""
+        if self._keys is None:
+            return None
+        old = self._keys.current
+        self._keys.reload()
+        new = self._keys.current
+        # A socket's key is fixed when it is bound, and keys are checked only in the handshake.
+        if new.secret != old.secret or set(old.cluster) - set(new.cluster):
+            for listener in self._listeners:
+                listener.restart()
+        elif set(old.admins) - set(new.admins):
+            self._listeners[0].restart()
+        return None if new == old else new
+
+    def _listening_socket(
+        self, kind: int, endpoint: str, queue: int, limit: int, domain: bytes
+    ) -> RawSocket:
         raw = new_socket(self._context, kind, endpoint, max_bytes=limit, send_queue=queue)
+        self.access.secure(raw, domain)
         if kind == zmq.ROUTER:
             raw.set(zmq.ROUTER_MANDATORY, 1)
         else:
@@ -140,6 +184,8 @@ class NodeSockets(SocketSet):
     def send_client(self, route: bytes, *frames: bytes) -> bool:
         """Returns False if the client is gone or not reading. Nothing is buffered: the client
         retries and gets the stored response."""
+        if self._keys is not None:
+            route = route[:-KEY_LENGTH]
         for message in messages(frames):
             if not self._client_router.send_to(route, bundle(message)):
                 return False
@@ -199,4 +245,6 @@ class NodeSockets(SocketSet):
 
     def close(self) -> None:
         self._peers.clear()
+        self._limit_timer.cancel()
         super().close()
+        self.access.close()

@@ -18,6 +18,8 @@ import zmq
 RawContext: TypeAlias = "zmq.Context[Any]"
 RawSocket: TypeAlias = "zmq.Socket[Any]"
 
+HANDSHAKE_S = 3
+
 
 def new_socket(
     context: RawContext,
@@ -40,7 +42,7 @@ def new_socket(
         (zmq.TCP_KEEPALIVE_INTVL, 1),
         (zmq.TCP_KEEPALIVE_CNT, 2),
         (zmq.TCP_MAXRT, 3000),  # likewise with unacknowledged data (Linux)
-        (zmq.HANDSHAKE_IVL, 3000),  # drop connections that stay silent
+        (zmq.HANDSHAKE_IVL, HANDSHAKE_S * 1000),  # drop connections that stay silent
         (zmq.CONNECT_TIMEOUT, 2000),
         (zmq.BACKLOG, 1024),  # everybody reconnects at once after a restart
         (zmq.IPV6, int("[" in endpoint)),

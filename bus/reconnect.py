@@ -17,7 +17,7 @@ from collections.abc import Callable
 import zmq
 
 from .loop_socket import BindFailed, LoopSocket, SocketSet, bind
-from .monitor import Monitor
+from .monitor import HandshakeFailure, Monitor
 from .options import RawSocket
 
 RETRY_MIN_S, RETRY_MAX_S = 0.05, 1.0
@@ -60,13 +60,17 @@ class Connector:
         """Raises `zmq.ZMQError` for an invalid endpoint or when out of file descriptors."""
         self._owner, self._endpoint, self._create = owner, endpoint, create
         self._backoff = _Backoff(owner.loop)
+        self._handshake_failed = False
         self.socket = wrap(self._open())
         self.socket.set_connected(False)
         self.socket.on_close = self._backoff.cancel
 
     def _open(self) -> Monitor:
         monitor = Monitor(self._owner.loop, self._create(), self._on_stuck, self._on_connected)
+        monitor.on_handshake_failed = self._on_handshake_failed
+        self._handshake_failed = False
         try:
+            self._owner.credentials.begin(monitor.raw, self._endpoint)
             monitor.raw.set(zmq.RECONNECT_IVL, _NEVER_MS)
             monitor.raw.connect(self._endpoint)
         except zmq.ZMQError:
@@ -78,8 +82,16 @@ class Connector:
         self._owner.counters["socket_replaced"] += 1
         self._on_connected(False)
 
+    def _on_handshake_failed(self, failure: HandshakeFailure) -> None:
+        if not self._handshake_failed:
+            self._handshake_failed = True
+            self._owner.credentials.on_failure(self._endpoint, failure)
+
     def _on_connected(self, connected: bool) -> None:
         self.socket.set_connected(connected)
+        if not self._handshake_failed:
+            self._owner.credentials.reset(self._endpoint)
+        self._owner.on_attempt(self._endpoint, connected)
         if connected:
             self._backoff.delay_s = RETRY_MIN_S
         else:
@@ -111,6 +123,12 @@ class Listener:
         self._owner.counters["socket_replaced"] += 1
         self._backoff.delay_s = RETRY_MIN_S / 10
         self._backoff.schedule(self._replace)
+
+    def restart(self) -> None:
+        """Close all connections, drop their input, and listen with a newly created socket."""
+        self._backoff.delay_s = RETRY_MIN_S / 10
+        self._replace()
+        self.socket.discard_unread()
 
     def _replace(self) -> None:
         try:

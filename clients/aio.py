@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from ..bus.keys import KeyPath
 from ..protocols.plugin import Message, Operation, Query
 from .arguments import Duration, check_key
 from .cache.cache import AsyncCache
@@ -57,7 +58,7 @@ class AsyncClient:
         name: str | None = None,
         session_ttl: Duration = 10.0,
         timeout: Duration = 5.0,
-        keys: Any = None,
+        keys: KeyPath | None = None,
     ) -> None:
         self.__setstate__(Handle(settings(endpoints, name, session_ttl, timeout, keys), False))
 

@@ -6,10 +6,10 @@ import math
 import os
 import re
 from collections.abc import Sequence
-from typing import Any
 
 import msgspec
 
+from ..bus.keys import KeyFile, KeyPath, find
 from ..bus.loop_socket import has_port
 from .arguments import Duration, to_seconds
 
@@ -26,6 +26,7 @@ class Settings(msgspec.Struct, frozen=True):
     name: str | None
     session_ttl: float
     timeout: float
+    keys: KeyFile | None = None
 
 
 def settings(
@@ -33,13 +34,12 @@ def settings(
     name: str | None,
     session_ttl: Duration,
     timeout: Duration,
-    keys: Any,
+    keys: KeyPath | None,
 ) -> Settings:
-    """Check the arguments of a client. Raises ValueError, TypeError or NotImplementedError."""
-    if keys is not None:
-        raise NotImplementedError(
-            "keys are not supported yet; leave keys out and use nodes on loopback addresses"
-        )
+    """Check the arguments of a client. Raises ValueError or TypeError."""
+    key_file = find(keys)
+    if endpoints is None and key_file is not None and not os.environ.get("COTERIE_ENDPOINTS"):
+        endpoints = key_file.current.endpoints or None
     session_ttl, timeout = to_seconds(session_ttl), to_seconds(timeout)
     if not TTL_MIN_S <= session_ttl <= TTL_MAX_S:
         raise ValueError(f"session_ttl must be from 1 second to 1 hour, not {session_ttl!r}")
@@ -49,7 +49,7 @@ def settings(
         raise TypeError(f"name must be a string, not {name!r}")
     if name and (not name.isprintable() or len(name.encode()) > NAME_BYTES_MAX):
         raise ValueError(f"name must be printable and at most {NAME_BYTES_MAX} bytes long")
-    return Settings(_endpoints(endpoints), name, float(session_ttl), float(timeout))
+    return Settings(_endpoints(endpoints), name, float(session_ttl), float(timeout), key_file)
 
 
 def _endpoints(given: str | Sequence[str] | None) -> tuple[str, ...]:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import TypeVar
 
+from ..bus.keys import KeyPath
 from .aio import AsyncClient
 from .arguments import Duration
 from .cache.cache import Cache
@@ -45,7 +46,8 @@ class Client:
         session_ttl: Seconds without contact after which the cluster frees this client's locks.
         timeout: Seconds without a response after which a call raises `Unavailable` or
             `Indeterminate`. Waiting calls, such as `acquire`, use their own timeout instead.
-        keys: Reserved; must be None.
+        keys: The path of a key file. The default is `COTERIE_KEYS`; "" means none. Calls raise
+            `PermissionDenied` if the cluster refuses it.
     """
 
     def __init__(
@@ -55,7 +57,7 @@ class Client:
         name: str | None = None,
         session_ttl: Duration = 10.0,
         timeout: Duration = 5.0,
-        keys: Any = None,
+        keys: KeyPath | None = None,
     ) -> None:
         self.__setstate__(Handle(settings(endpoints, name, session_ttl, timeout, keys), True))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import sys
 from base64 import b64encode
 from collections.abc import Callable, Iterator, Sequence
@@ -12,7 +13,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 
 import click
 
-from ..errors import CoterieError, LockLost, Unavailable
+from ..errors import CoterieError, LockLost, PermissionDenied, Unavailable
 
 if TYPE_CHECKING:
     from ..sync import Client
@@ -41,6 +42,58 @@ class Lost(Failed):
     exit_code = 76
 
 
+class Denied(Failed):
+    exit_code = 77
+
+
+@contextmanager
+def exported(variable: str, value: str) -> Iterator[None]:
+    """Set an environment variable for a while."""
+    before = os.environ.get(variable)
+    os.environ[variable] = value
+    try:
+        yield
+    finally:
+        if before is None:
+            del os.environ[variable]
+        else:
+            os.environ[variable] = before
+
+
+def add_keys_option(command: click.Command) -> None:
+    """Give `--keys` to each command in this tree that has `--endpoints`."""
+    names = {option.name for option in command.params}
+    if "endpoints" in names and "keys" not in names:
+        click.option(
+            "--keys",
+            metavar="FILE",
+            envvar="COTERIE_KEYS",
+            is_eager=True,
+            expose_value=False,
+            callback=_use_keys,
+            help="Key file, for a cluster with keys. Also COTERIE_KEYS.",
+        )(command)
+    for subcommand in getattr(command, "commands", {}).values():
+        add_keys_option(subcommand)
+
+
+def _use_keys(context: click.Context, _: click.Parameter, path: str | None) -> None:
+    """Make the file the default of every connection that the command or its children open."""
+    if path is None:
+        return
+    from ...bus import keys
+
+    try:
+        found = keys.find(path)
+    except ValueError as error:
+        raise WrongUsage(str(error)) from None
+    context.with_resource(exported(keys.VARIABLE, str(found or "")))
+    # A benchmark without endpoints starts its own cluster, and must not load the key's instead.
+    own_cluster = context.find_root().invoked_subcommand == "bench"
+    if found and not own_cluster and not os.environ.get("COTERIE_ENDPOINTS"):
+        context.with_resource(exported("COTERIE_ENDPOINTS", ",".join(found.current.endpoints)))
+
+
 def standard_input() -> BinaryIO:
     if sys.stdin is None:
         raise WrongUsage("standard input is closed: '-' has nothing to read")
@@ -61,6 +114,8 @@ def connected(timeout: float = TIMEOUT_S) -> Iterator[Client]:
             yield client
         except Unavailable as error:
             raise NoQuorum(str(error)) from error
+        except PermissionDenied as error:
+            raise Denied(str(error)) from error
         except LockLost as error:
             raise Lost(str(error)) from error
         except (CoterieError, ValueError, OverflowError) as error:

@@ -35,7 +35,7 @@ from ..core.queues.plugin import QueueClientPlugin
 from ..core.queues.records import JoinRequest, QueueRequest, Receiver
 from ..core.reads import ReadRequest
 from ..core.records import Session
-from ..errors import CLOSED, CoterieError, Indeterminate, Unavailable
+from ..errors import CLOSED, CoterieError, Indeterminate, PermissionDenied, Unavailable
 from ..settings import Settings
 from . import lifecycle
 from .clock import now
@@ -98,6 +98,7 @@ class Driver:
         self._signalled: set[tuple[type, str]] = set()
         """Events set and semaphores raised here, which the end of the session could reset."""
         self._dropped = False
+        self._refusal: PermissionDenied | None = None
         self._thread_id = 0
         self._loop: asyncio.AbstractEventLoop | None = None
         self.context: zmq.Context[Any] | None = None
@@ -302,12 +303,16 @@ class Driver:
             self._schedule_flush()
 
     async def until(self, condition: Callable[[], bool], seconds: float) -> bool:
-        """Wait for a condition on the core's state. Return False on timeout."""
+        """Wait for a condition on the core's state. Return False on timeout. Raises
+        `PermissionDenied`."""
+        earlier = self._refusal
         try:
             async with asyncio.timeout(seconds):
                 while not condition():
                     self._turn_ended.clear()
                     await self._turn_ended.wait()
+                    if self._refusal is not earlier:
+                        raise PermissionDenied(str(self._refusal))
         except TimeoutError:
             return condition()
         return True
@@ -414,9 +419,16 @@ class Driver:
                 raise Unavailable(f"this process has no file descriptor left: {error}") from error
             self.core = self._new_core()
             lifecycle.register(self)
-        self._leave_loop()
         self._loop, self._turn_ended = loop, asyncio.Event()
-        self._sockets = ClientSockets(self.context, loop, self._on_readable)
+        self._reopen_sockets()
+
+    def _reopen_sockets(self) -> None:
+        assert self.context is not None and self._loop is not None
+        self._leave_loop()
+        self._sockets = ClientSockets(
+            self.context, self._loop, self._on_readable, self.settings.keys, self._on_refused
+        )
+        self.secure = self._sockets.secure
         self._schedule_flush()
 
     def _leave_loop(self) -> None:
@@ -442,8 +454,19 @@ class Driver:
 
     def _replace_core(self, old: Core) -> None:
         """Fail every call, because another cluster serves the endpoints, and start over."""
-        text, session = old.replacement.describe(), old.session
+        text = old.replacement.describe()
         logging.getLogger("coterie.client").warning("client %r: %s", self.name, text)
+        self._fail_all(old, Unavailable, text)
+
+    def _on_refused(self, cause: str) -> None:
+        """Fail every call, because the nodes refuse the keys. The next call connects anew."""
+        if self.core is not None and not self.core.closing:
+            self._refusal = PermissionDenied(cause)
+            self._reopen_sockets()
+            self._fail_all(self.core, PermissionDenied, cause)
+
+    def _fail_all(self, old: Core, error: type[CoterieError], text: str) -> None:
+        session = old.session
         old.close(now(), 0.0)
         old.on_deadline(now())
         self.core, self.cache_plugin, self.queue_plugin = self._new_core(), None, None
@@ -454,7 +477,8 @@ class Driver:
         for call in calls:
             harmless = isinstance(call, Receiver | JoinRequest) or isinstance(call.operation, Query)
             harmless = harmless or type(call.operation) in ACQUIRING
-            call.result = Unavailable(text) if harmless else Indeterminate(text)
+            harmless = harmless or not old.nodes.answered_at  # no leader was ever found
+            call.result = error(text) if harmless else Indeterminate(text)
         self._resolve(calls)
         if session is not None:
             self.notify_lost(session)
@@ -590,6 +614,7 @@ class Driver:
         for endpoint, frame in core.flush(now()):
             if endpoint not in sockets:
                 raw = new_socket(context, zmq.DEALER, endpoint, max_bytes=PEER_FRAME_BYTES)
+                self.secure(raw, endpoint)
                 raw.connect(endpoint)
                 sockets[endpoint] = raw
             with contextlib.suppress(zmq.Again):

@@ -12,6 +12,7 @@ from itertools import count
 from random import SystemRandom
 from typing import Any
 
+from ...bus.keys import KeyPath
 from ...clients.errors import Unavailable, error_of
 from ...protocols.errors import Code
 from ...protocols.placement.messages import (
@@ -52,12 +53,14 @@ class Administration:
     long, another `CoterieError` if it refuses, and ValueError for an invalid endpoint.
     """
 
-    def __init__(self, endpoints: Sequence[str], wait_s: float = WAIT_S) -> None:
+    def __init__(
+        self, endpoints: Sequence[str], wait_s: float = WAIT_S, *, keys: KeyPath | None = None
+    ) -> None:
         if not endpoints:
             raise ValueError("no node given; use tcp://HOST:PORT,…")
         self._given = list(endpoints)
         self._wait_s = wait_s
-        self._probe = NodeProbe()
+        self._probe = NodeProbe(keys)
 
     def __enter__(self) -> Administration:
         return self

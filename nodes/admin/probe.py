@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import math
 import random
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import zmq
 
 from ...bus.bundle import unbundle
 from ...bus.codec import Answer, Codec, Vocabulary
+from ...bus.credentials import Credentials
 from ...bus.frame import PEER_FRAME_BYTES, Kind, Malformed, VersionMismatch
+from ...bus.keys import KeyPath, find
+from ...bus.monitor import HANDSHAKE_FAILED, HandshakeFailure, close_events, open_events, read_event
 from ...bus.options import new_socket
+from ...bus.reconnect import RETRY_MIN_S
+from ...clients.errors import PermissionDenied
 from ...protocols.placement.messages import (
     AddMember,
     Changed,
@@ -50,8 +56,15 @@ CONNECT_S = 1.0
 class NodeProbe:
     """Blocking connections to some nodes. A context manager; not thread-safe."""
 
-    def __init__(self) -> None:
+    def __init__(self, keys: KeyPath | None = None) -> None:
+        """`keys` is as for `Client`."""
+        key_file = find(keys)
         self._context: zmq.Context[Any] = zmq.Context()
+        self._credentials = Credentials(self._context, key_file)
+        self._accepted = False
+        self._failures: dict[str, zmq.Socket[Any]] = {}
+        """By endpoint, the socket that reports failed handshakes."""
+        self._retry_at: dict[str, float] = {}
         self._sockets: dict[str, zmq.Socket[Any]] = {}
         self._created: dict[str, float] = {}
         self._codec = Codec(
@@ -81,6 +94,7 @@ class NodeProbe:
         """Close all connections. Idempotent."""
         for endpoint in list(self._sockets):
             self._drop(endpoint)
+        self._credentials.close()
         self._context.term()
 
     def ask(
@@ -96,40 +110,62 @@ class NodeProbe:
     ) -> dict[str, Result]:
         """Send `query` to every endpoint and return the responses (failures too) by endpoint.
 
-        `enough` ends the wait early, so that a dead or paused node costs no time.
+        `enough` ends the wait early, so that a dead or paused node costs no time. Raises
+        `PermissionDenied` if a node refuses the keys and none has accepted them.
         """
         self._sequence += 1
         frame = self._codec.encode_ask(
             plugin, cluster, self._client, 0, group, self._sequence, 0, [self._sequence], [query]
         )[0]
-        waiting = list(dict.fromkeys(endpoints))
-        poller = zmq.Poller()
-        sent: dict[Any, str] = {}
-        for endpoint in waiting:
-            socket = self._socket(endpoint)
-            sent[socket] = endpoint
-            poller.register(socket, zmq.POLLOUT)  # it may still be connecting
+        waiting = dict.fromkeys(endpoints, zmq.POLLOUT)  # a socket may still be connecting
+        asked, refusals = list(waiting), self._credentials.refusals
         answers: dict[str, Result] = {}
         deadline = time.monotonic() + timeout_s
-        while poller.sockets and len(answers) < len(waiting):
-            left_ms = int((deadline - time.monotonic()) * 1000)
-            if left_ms < 0:
-                break
-            for socket, event in poller.poll(left_ms):
-                if event & zmq.POLLOUT:
+        while waiting and time.monotonic() <= deadline:
+            for endpoint, socket in self._poll(waiting, deadline):
+                if socket is self._failures[endpoint]:
+                    self._on_handshake_failed(endpoint)
+                    if endpoint in refusals or waiting[endpoint] == zmq.POLLIN:
+                        del waiting[endpoint]
+                elif waiting[endpoint] == zmq.POLLOUT:
                     self._send(socket, frame)
-                    poller.modify(socket, zmq.POLLIN)
+                    waiting[endpoint] = zmq.POLLIN
                 else:
-                    self._receive(socket, sent[socket], answers)
+                    self._receive(socket, endpoint, answers)
                     if socket.get(zmq.RCVMORE):  # no node sends this, and reading on can abort
-                        poller.unregister(socket)
-                        self._drop(sent[socket])
+                        self._drop(endpoint)
+                    if endpoint in answers or endpoint not in self._sockets:
+                        del waiting[endpoint]
                     if enough is not None and enough(answers):
                         return answers
         for endpoint in waiting:
-            if endpoint not in answers:
-                self._drop(endpoint)  # discards a late response and a pending reconnect
+            self._drop(endpoint)  # discards a late response and a pending reconnect
+        if not self._accepted and (causes := [refusals[e] for e in asked if e in refusals]):
+            raise PermissionDenied(causes[0])
         return answers
+
+    def _poll(self, waiting: Mapping[str, int], deadline: float) -> Iterable[tuple[str, Any]]:
+        """Wait for each endpoint's event or failed handshake. Return the sockets that are ready."""
+        poller, endpoints = zmq.Poller(), {}
+        for endpoint, event in waiting.items():
+            if (retry_at := self._retry_at.get(endpoint, 0.0)) > time.monotonic():
+                deadline = min(deadline, retry_at)
+                continue
+            socket = self._socket(endpoint) if event == zmq.POLLOUT else self._sockets[endpoint]
+            poller.register(socket, event)
+            poller.register(self._failures[endpoint], zmq.POLLIN)
+            endpoints[socket] = endpoints[self._failures[endpoint]] = endpoint
+        left_s = max(0.0, deadline - time.monotonic())
+        if not endpoints:
+            time.sleep(left_s)
+        ready = poller.poll(math.ceil(left_s * 1000))
+        return {endpoints[socket]: socket for socket, _ in ready}.items()
+
+    def _on_handshake_failed(self, endpoint: str) -> None:
+        failure = HandshakeFailure.of(*read_event(self._failures[endpoint]))
+        self._credentials.on_failure(endpoint, failure)
+        self._retry_at[endpoint] = time.monotonic() + RETRY_MIN_S
+        self._drop(endpoint)
 
     def _send(self, socket: Any, frame: bytes) -> None:
         try:
@@ -150,6 +186,8 @@ class NodeProbe:
                     self.mismatches[endpoint] = error.difference
                 continue
             self.mismatches.pop(endpoint, None)
+            self._credentials.reset(endpoint)
+            self._accepted = True
             assert isinstance(answer, Answer)
             for sequence, result in zip(answer.sequences, answer.results, strict=True):
                 if sequence == self._sequence:
@@ -165,13 +203,17 @@ class NodeProbe:
             socket.set(zmq.IMMEDIATE, 1)  # an abandoned request must not be sent later
             socket.set(zmq.RECONNECT_IVL, PAUSE_MS)
             socket.set(zmq.RECONNECT_IVL_MAX, 0)  # no backoff: find a starting node at once
+            self._credentials.begin(socket, endpoint)
+            failures = open_events(socket, HANDSHAKE_FAILED)
             try:
                 socket.connect(endpoint)
             except zmq.ZMQError as error:
+                close_events(socket, failures)
                 socket.close(0)
                 raise ValueError(f"{endpoint!r} is not an endpoint such as tcp://127.0.0.1:7001: "
                                  f"{error}") from None  # fmt: skip
             self._sockets[endpoint] = socket
+            self._failures[endpoint] = failures
             self._created[endpoint] = time.monotonic()
         return socket
 
@@ -182,6 +224,7 @@ class NodeProbe:
         self._created.pop(endpoint, None)
         socket = self._sockets.pop(endpoint, None)
         if socket is not None:
+            close_events(socket, self._failures.pop(endpoint))
             socket.close(0)
 
 

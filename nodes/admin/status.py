@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
+from ...bus.keys import KeyPath
 from ...protocols.plugin import Result
 from ...protocols.session.messages import Describe, Described, Locate
 from ...protocols.versions import CLUSTER
@@ -61,12 +62,12 @@ class Status(NamedTuple):
 class Observer:
     """Polls a cluster. A context manager; not thread-safe."""
 
-    def __init__(self, endpoints: Sequence[str]) -> None:
+    def __init__(self, endpoints: Sequence[str], keys: KeyPath | None = None) -> None:
         """Raises ValueError if `endpoints` is empty."""
         if not endpoints:
             raise ValueError("no node given; use tcp://HOST:PORT,…")
         self._given = list(dict.fromkeys(endpoints))
-        self._probe = NodeProbe()
+        self._probe = NodeProbe(keys)
         self._baseline: Sequence[Node] = ()
 
     def __enter__(self) -> Observer:
@@ -118,11 +119,11 @@ class Observer:
         return Status(nodes, leader, leader != "", diagnosis)
 
 
-def collect(endpoints: Sequence[str]) -> Status:
+def collect(endpoints: Sequence[str], keys: KeyPath | None = None) -> Status:
     """Poll until passing problems are gone, for at most about `SETTLE_S`. Raises ValueError for an
     invalid endpoint."""
     deadline = time.monotonic() + SETTLE_S
-    with Observer(endpoints) as observer:
+    with Observer(endpoints, keys) as observer:
         while True:
             status = observer.sample()
             settled = all(problem.code in LASTING for problem in status.diagnosis.problems)

@@ -43,10 +43,10 @@ if TYPE_CHECKING:
 @click.option("--insecure", is_flag=True, help="Allow unauthenticated non-loopback addresses.")
 @click.option("--segment-bytes", help="Size of one log segment file [16MiB].")
 @click.option("--queue-memory-bytes", help="Memory for queues, beyond which puts are refused.")
-@click.option("--keys", help="Reserved; not supported.")
+@click.option("--keys", help="The node.key from `coterie init`. Encrypts, and requires keys.")
 @click.option("--log-level", help="debug, info, warning or error [info].")
 @click.option("--log-format", help="logfmt or json [logfmt].")
-@click.option("--http-listen", help="HTTP listen address [as --bind].")
+@click.option("--http-listen", help="HTTP listen address [as --bind; loopback with --keys].")
 @click.option("--http-port", help="HTTP port; 0 disables HTTP [client port + 1000].")
 @click.option("--http-token", help="Bearer token required over HTTP. Prefer COTERIE_HTTP_TOKEN.")
 @click.option("--http-hosts", help="Extra names accepted in the Host header: NAME,…")
@@ -192,6 +192,7 @@ def _check_configuration(
             http_port=str(plan.http),
             durability=durability,
             store=store,
+            keys="",
         )
     except ConfigurationError as error:
         raise WrongUsage(str(error)) from None

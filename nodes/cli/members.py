@@ -15,10 +15,11 @@ from typing import Any, NamedTuple
 
 import click
 
+from ...bus import keys as key_files
 from ...bus import parsing
 from ...bus.loop_socket import is_loopback
-from ...clients.cli.common import Failed, NoQuorum, NotInTime, WrongUsage
-from ...clients.errors import Busy, CoterieError, Unavailable
+from ...clients.cli.common import Denied, Failed, NoQuorum, NotInTime, WrongUsage
+from ...clients.errors import Busy, CoterieError, PermissionDenied, Unavailable
 from ...protocols.placement.messages import MemberRow, Ring
 from ...protocols.plugin import CONTROL
 from ..admin.administration import Administration
@@ -48,13 +49,15 @@ timeout_option = click.option(
 
 
 @contextlib.contextmanager
-def administration(endpoints: str) -> Iterator[Administration]:
+def administration(endpoints: str, keys: str | None = None) -> Iterator[Administration]:
     """Connect to a cluster and map its errors to exit codes."""
     try:
-        with Administration([endpoint_of(part) for part in listed(endpoints)]) as found:
+        with Administration([endpoint_of(part) for part in listed(endpoints)], keys=keys) as found:
             yield found
     except Unavailable as error:
         raise NoQuorum(str(error)) from None
+    except PermissionDenied as error:
+        raise Denied(str(error)) from None
     except Busy as error:
         raise NotInTime(str(error)) from None
     except (CoterieError, ValueError, OverflowError) as error:
@@ -86,7 +89,7 @@ def joined_peers(
         check(f"{parse_name(name)}={address}")
         if dry_run:
             return f"{name}={address}"
-        with administration(join) as cluster:
+        with administration(join, given("keys")) as cluster:
             return join_cluster(cluster, parse_name(name), address, directory)
     except ConfigurationError:
         raise
@@ -152,8 +155,9 @@ def add(
     elif row.state == "joining":
         given = endpoints.replace("tcp://", "")
         click.echo(f"{name} may join; start it on its machine:")
-        insecure = "" if is_loopback(where[0]) else " --insecure"
-        click.echo(f"  coterie node --name {name} --join {given} --bind {address}{insecure}")
+        access = "" if is_loopback(where[0]) else " --insecure"
+        access = " --keys node.key" if key_files.find(None) else access
+        click.echo(f"  coterie node --name {name} --join {given} --bind {address}{access}")
     elif wait:
         click.echo(f"{name} has joined and holds its share: {len(row.holds)} partitions")
     else:

@@ -74,3 +74,5 @@ class NewCluster:
             click.echo("copy each directory to its machine, then there:")
             command = f"coterie node --name NAME --data {data}/NAME --peers {self._peers_option}"
             click.echo(f"  {command}{insecure}{store}")
+            if insecure:
+                click.echo("to require keys, replace --insecure with --keys node.key")

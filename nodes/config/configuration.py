@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import NamedTuple, cast
 
 from ...bus import parsing
+from ...bus.keys import KeyFile
 from ...bus.loop_socket import is_loopback
 from ...protocols.mesi.eviction import Eviction
 from ...protocols.queue.plugin import MEMORY_BYTES
@@ -56,7 +57,7 @@ class NodeConfiguration:
     - `advertised_endpoint`: where clients are told to reach this node.
     - `election_timeout_s`: (minimum, maximum).
     - `parent_pipe`: an inherited descriptor; the node exits when its other end closes.
-    - `keys`: reserved, always None.
+    - `keys`: the node's key file; None turns encryption and authentication off.
     - `http_port`: 0 disables HTTP. `http_hosts`: accepted Host header names.
     - `store`: URLs of the cache's backing store; empty if values are replicated.
     - `deaf`: drop all published frames, to test that their loss only costs time.
@@ -75,7 +76,7 @@ class NodeConfiguration:
     heartbeat_s: float = 0.050
     insecure: bool = False
     segment_bytes: int = parsers.SEGMENT_BYTES
-    keys: None = None
+    keys: KeyFile | None = None
     log_level: LogLevel = "info"
     log_format: LogFormat = "logfmt"
     deadlock_detection: Detection = "both"
@@ -148,11 +149,13 @@ class NodeConfiguration:
             known = ", ".join(peer.name for peer in configured)
             raise options.wrong("name", name, f"is not one of the configured nodes ({known})")
         allow_remote = options.read("insecure", insecure, parsing.boolean, "no")
+        key_file = options.read("keys", keys, parsers.node_keys, "")
         binds = options.read("bind", bind, lambda text: _bind(text, own), _own_bind(own))
         for endpoint in binds:
-            if not allow_remote and not is_loopback(endpoint):
+            if key_file is None and not allow_remote and not is_loopback(endpoint):
                 text = f"{endpoint} is not a loopback address, so anybody who reaches it could "
-                raise options.wrong("bind", bind, text + "control the node; allow with --insecure")
+                text += "control the node; use --keys (see 'coterie init') or allow with --insecure"
+                raise options.wrong("bind", bind, text)
         timeout = options.read("election_timeout", election_timeout, parsers.range_ms, "150-300")
         beat = options.read("heartbeat", heartbeat, parsers.milliseconds, "50")
         if beat * 2 > timeout[0]:
@@ -160,7 +163,10 @@ class NodeConfiguration:
             raise options.wrong("heartbeat", heartbeat, f"{text}, {timeout[0] * 1000:g} ms")
         advertised = options.read("advertise", advertise, _advertised, own.client_endpoint)
         token = options.read("http_token", http_token, parsers.token, "")
-        listen = options.read("http_listen", http_listen, _host, _host_of(binds[0]))
+        # Keys do not encrypt HTTP, so exposing it is a separate decision.
+        exposed = key_file is not None and not is_loopback(binds[0])
+        http_host = "127.0.0.1" if exposed else _host_of(binds[0])
+        listen = options.read("http_listen", http_listen, _host, http_host)
         if not allow_remote and not token and not is_loopback(f"tcp://{listen}:0"):
             text = f"{listen} is not a loopback address; set --http-token, or allow "
             raise options.wrong("http_listen", http_listen, text + "anybody with --insecure")
@@ -182,7 +188,7 @@ class NodeConfiguration:
             segment_bytes=options.read(
                 "segment_bytes", segment_bytes, parsers.segment_bytes, str(parsers.SEGMENT_BYTES)
             ),
-            keys=options.read("keys", keys, parsers.no_keys, ""),
+            keys=key_file,
             log_level=options.read("log_level", log_level, parsers.log_level, "info"),
             log_format=options.read("log_format", log_format, parsers.log_format, "logfmt"),
             deadlock_detection=options.read(

@@ -7,7 +7,7 @@ import re
 from typing import Literal, TypeAlias, cast, get_args
 from urllib.parse import urlsplit
 
-from ...bus import parsing
+from ...bus import keys, parsing
 from ...protocols.mesi.eviction import Eviction
 
 Durability: TypeAlias = Literal["fsync", "relaxed"]
@@ -127,9 +127,16 @@ def _bytes(text: str, least: int, most: int) -> int:
     return size
 
 
-def no_keys(text: str) -> None:
-    if text:
-        raise ValueError("keys are not supported; bind loopback, or any address with --insecure")
+def node_keys(text: str) -> keys.KeyFile | None:
+    if "\n" in text.strip():
+        raise InvalidSecret("must be the path of a key file, not its content")
+    found = keys.find(text)
+    if found is not None and not found.current.is_node(found.current.public):
+        raise ValueError(
+            "is a client's key; a node needs the node.key from 'coterie init' "
+            "(COTERIE_KEYS overrides the config file)"
+        )
+    return found
 
 
 def descriptor(text: str) -> int | None:

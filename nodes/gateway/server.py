@@ -74,6 +74,7 @@ async def serve(
         tuple(dict.fromkeys((own, *others))),
         configuration.http_token,
         configuration.http_hosts,
+        keys=str(configuration.keys or ""),
     )
     gateway = Gateway(options, status)
     try:
@@ -90,6 +91,7 @@ class GatewayOptions(msgspec.Struct, frozen=True):
     endpoints: Sequence[str]
     token: str = ""
     names: frozenset[str] = frozenset()
+    keys: str = ""
 
 
 class Gateway:
@@ -97,7 +99,7 @@ class Gateway:
 
     def __init__(self, options: GatewayOptions, status: Callable[[], dict[str, Any]]) -> None:
         self._options = options
-        self._cluster = cluster = Cluster(options.endpoints, f"http@{options.node}")
+        self._cluster = cluster = Cluster(options.endpoints, f"http@{options.node}", options.keys)
         sessions = SessionRoutes(cluster, options.node, options.token)
         about = About(status, cluster.answering)
         resources: list[Resource] = [

@@ -67,7 +67,8 @@ class LocalCluster:
     Use it in a `with` block, or call `start()` and `close()`. Data in `data_dir` is kept and
     reused; without it, a temporary directory is deleted on close. `store` is where cache values
     live: "embedded", a Redis URL, or comma-separated URLs of Redis Cluster nodes. `env` adds
-    environment variables for the nodes.
+    environment variables for the nodes. With `keys`, the nodes require keys, and `client()` uses
+    the admin's unless it is given another.
 
     Nodes are indexed from 0 and named node1, node2, …. Each keeps its data in `data_dir/NAME` and
     its output in `data_dir/NAME.log`. The index of a removed node is never reused.
@@ -82,6 +83,7 @@ class LocalCluster:
         data_dir: str | os.PathLike[str] | None = None,
         store: str = "embedded",
         env: Mapping[str, str] | None = None,
+        keys: bool = False,
     ) -> None:
         if not 1 <= nodes <= NODES_MAX:
             raise ValueError(f"nodes={nodes}: must be from 1 to {NODES_MAX}")
@@ -90,6 +92,7 @@ class LocalCluster:
         except ValueError as error:  # its text has no password
             raise ValueError(f"store: {error}") from None
         self._nodes = nodes
+        self._use_keys = keys
         self._given = None if data_dir is None else Path(data_dir).absolute()
         self._env = {**(env or {}), "COTERIE_STORE": store}
         self._launch: Launcher | None = None
@@ -122,6 +125,8 @@ class LocalCluster:
         for attempt in range(1, START_ATTEMPTS + 1):
             launch = self._new_launch()
             try:
+                if self._use_keys:
+                    launch.use_keys()
                 for index in self._indexes(launch):
                     launch.start(index)
                 self._await_start(launch, deadline)
@@ -159,17 +164,22 @@ class LocalCluster:
         """The directory that holds one directory for each node."""
         return self._running.directory
 
+    @property
+    def keys(self) -> str:
+        """The path of the admin's key file, or "" for a cluster without keys."""
+        return self._running.keys
+
     def client(self, **kw: Any) -> Client:
         """A `Client` of this cluster; takes the keywords of `Client`."""
         from ...clients.sync import Client
 
-        return Client(self.endpoints, **kw)
+        return Client(self.endpoints, **{"keys": self.keys, **kw})
 
     def async_client(self, **kw: Any) -> AsyncClient:
         """An `AsyncClient` of this cluster; takes the keywords of `AsyncClient`."""
         from ...clients.aio import AsyncClient
 
-        return AsyncClient(self.endpoints, **kw)
+        return AsyncClient(self.endpoints, **{"keys": self.keys, **kw})
 
     def leader(self, group: GroupId = CONTROL) -> int:
         """The index of a group's leader; waits for an election to finish.
@@ -179,7 +189,7 @@ class LocalCluster:
         launch = self._running
         names = [plan.name for plan in launch.plans]
         deadline = time.monotonic() + START_WAIT_S
-        with Administration(self.endpoints) as cluster:
+        with Administration(self.endpoints, keys=self.keys) as cluster:
             while time.monotonic() < deadline:
                 found = cluster.leader(group)
                 if found in names:
@@ -243,7 +253,7 @@ class LocalCluster:
         if len(self._indexes(launch)) >= NODES_MAX:
             raise ValueError(f"{NODES_MAX} nodes is the limit of a local cluster")
         plan = self._next_plan(len(launch.plans) + 1)
-        with Administration(self.endpoints, START_WAIT_S) as cluster:
+        with Administration(self.endpoints, START_WAIT_S, keys=self.keys) as cluster:
             index = launch.add(plan)
             try:
                 cluster.add(plan.name, plan.endpoint, *plan.peer_endpoints)
@@ -270,7 +280,7 @@ class LocalCluster:
             raise ValueError(f"node {i} is the last one; close() ends the cluster")
         name = launch.plans[index].name
         others = [plan.endpoint for plan in launch.plans if not plan.removed and plan.name != name]
-        with Administration(others, START_WAIT_S) as cluster:
+        with Administration(others, START_WAIT_S, keys=self.keys) as cluster:
             cluster.remove(name)
             deadline = time.monotonic() + LEAVE_WAIT_S
             while cluster.member(name) is not None:
@@ -336,19 +346,19 @@ class LocalCluster:
             return all(launch.running(index) for index in self._indexes(launch))
 
         endpoints = [plan.endpoint for plan in launch.plans if not plan.removed]
-        with NodeProbe() as probe:
+        with NodeProbe(launch.keys) as probe:
             if (
                 await_leader(probe, endpoints, deadline, everybody=True, keep_waiting=all_run)
                 is None
             ):
                 raise Unavailable(f"the cluster did not start; {self._reports(launch)}")
-        collect(endpoints)  # waits for the partitions, so that /health is 200 on return
+        collect(endpoints, launch.keys)  # waits for the partitions, so that /health is 200
 
     @staticmethod
     def _await_answer(launch: Launcher, index: int) -> None:
         endpoint = launch.plans[index].endpoint
         deadline = time.monotonic() + START_WAIT_S
-        with NodeProbe() as probe:
+        with NodeProbe(launch.keys) as probe:
             while time.monotonic() < deadline and launch.running(index):
                 if located(probe.ask([endpoint], Locate())):
                     return

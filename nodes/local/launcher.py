@@ -15,6 +15,7 @@ import weakref
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from ...bus import keys as key_files
 from . import watcher
 from .layout import NodePlan, peers_option
 
@@ -57,7 +58,9 @@ class Launcher:
         self._remove = remove
         self._options = tuple(options)
         self._program = tuple(program)
-        self._environ = environment(env)
+        self.keys = (env or {}).get(key_files.VARIABLE, "")
+        """A key file with the admin role, or "". An inherited COTERIE_KEYS is another cluster's."""
+        self._environ = {**environment(env), key_files.VARIABLE: self.keys}
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
         self._paused: set[int] = set()
         self._log_begins: dict[int, int] = {}
@@ -76,6 +79,14 @@ class Launcher:
             process_group=0,
         )
         _launched.add(self)
+
+    def use_keys(self) -> None:
+        """Start nodes with the directory's keys, creating them if there are none."""
+        paths = node, admin = self.directory / "node.key", self.directory / "admin.key"
+        if not node.exists():
+            for path, keys in zip(paths, key_files.new_cluster(), strict=True):
+                key_files.save(path, keys)
+        self._environ[key_files.VARIABLE], self.keys = str(node), str(admin)
 
     def add(self, plan: NodePlan) -> int:
         """Register a node without starting it, and return its index."""

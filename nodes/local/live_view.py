@@ -23,7 +23,7 @@ def live_view(endpoints: Sequence[str]) -> Iterator[Callable[[], None] | None]:
 
     console = Console(highlight=False)
     with (
-        Observer(endpoints) as observer,
+        Observer(endpoints, keys="") as observer,
         Live(console=console, auto_refresh=False, transient=True) as live,
     ):
 

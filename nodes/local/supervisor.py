@@ -104,12 +104,12 @@ class Supervisor:
             running = sum(map(self.launch.running, range(len(endpoints))))
             return not self._leaving and running >= majority
 
-        with NodeProbe() as probe:
+        with NodeProbe(self.launch.keys) as probe:
             deadline = time.monotonic() + START_WAIT_S
             leader = await_leader(probe, endpoints, deadline, keep_waiting=keep_waiting)
         self._ready = leader is not None
         if self._ready:
-            collect(endpoints)  # waits for the partitions, so that /health is 200 on return
+            collect(endpoints, self.launch.keys)  # waits for the partitions: /health is then 200
         self._save_state()
         return leader
 
@@ -187,7 +187,7 @@ class Supervisor:
     def _started(self, index: int) -> bool:
         """Whether a node that was just started responds, or is still running at the timeout."""
         endpoint, deadline = self.launch.plans[index].endpoint, time.monotonic() + RESTART_WAIT_S
-        with NodeProbe() as probe:
+        with NodeProbe(self.launch.keys) as probe:
             while self.launch.running(index) and time.monotonic() < deadline:
                 if probe.ask([endpoint], Locate(), timeout_s=0.1):
                     return True

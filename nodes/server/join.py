@@ -41,13 +41,13 @@ def join_cluster(cluster: Administration, name: str, address: str, directory: Pa
         for row in cluster.members()
     }
     members[name] = own
-    peers = ",".join(f"{node}={_address(*where)}" for node, where in sorted(members.items()))
+    peers = ",".join(f"{node}={peer_address(*where)}" for node, where in sorted(members.items()))
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     replace_file(directory / PEERS_FILE, peers)
     return peers
 
 
-def _address(client: str, peer: str, publish: str) -> str:
+def peer_address(client: str, peer: str, publish: str) -> str:
     """The address in `--peers` form. It uses the peer host, which may differ from the clients'."""
     host = peer.removeprefix("tcp://").rpartition(":")[0]
     ports = (endpoint.rpartition(":")[2] for endpoint in (client, peer, publish))

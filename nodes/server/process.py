@@ -46,6 +46,7 @@ from ..storage.space import SpaceMonitor
 from ..stores.dispatcher import Store, StoreDispatcher
 from ..system import monotonic_s, processor_s, raise_descriptor_limit, resident_bytes
 from .gc_policy import Collector
+from .key_watcher import KeyWatcher
 from .peers import PeerLinks
 from .receiver import Receiver
 from .sender import Sender
@@ -108,6 +109,7 @@ class NodeProcess:
                 peers=configuration.peer_bind,
                 publish=configuration.publish_bind,
                 insecure=configuration.insecure,
+                keys=configuration.keys,
             )
             undo.callback(self._sockets.close)
             self._http = http_socket(configuration)
@@ -121,6 +123,7 @@ class NodeProcess:
             self._codec, self._sockets, self._counters, deaf=configuration.deaf
         )
         self._sender = Sender(self._codec, self._sockets, self._counters)
+        self._key_watcher = KeyWatcher(self._sockets)
         self._disk_thread = DiskThread(loop.call_soon_threadsafe)
         self._space = SpaceMonitor(
             storage.disk,
@@ -255,6 +258,7 @@ class NodeProcess:
         if self._timer is not None:
             self._timer.cancel()
         self._changes.end()
+        self._key_watcher.close()
         self._sockets.close()
         self._writer.close()
         self._maintenance.close()

@@ -160,8 +160,8 @@ def test_wrong_settings_are_refused_at_once(wrong: dict[str, Any]) -> None:
         coterie.Client(**wrong)
 
 
-def test_keys_are_refused_until_they_exist() -> None:
-    with pytest.raises(NotImplementedError, match="keys are not supported yet"):
+def test_a_missing_key_file_is_refused() -> None:
+    with pytest.raises(ValueError, match="cannot read the key file"):
         coterie.Client(keys="directory")
 
 

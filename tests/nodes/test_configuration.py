@@ -110,7 +110,7 @@ WRONG = [
     ({"segment_bytes": "1k"}, "--segment-bytes", "bytes"),
     ({"segment_bytes": "10"}, "--segment-bytes", "within"),
     ({"queue_memory_bytes": "1000"}, "--queue-memory-bytes", "within"),
-    ({"keys": "keys.toml"}, "--keys", "not supported"),
+    ({"keys": "keys.toml"}, "--keys", "cannot read the key file"),
     ({"log_level": "loud"}, "--log-level", "debug"),
     ({"parent_pipe": "-1"}, "--parent-pipe", "descriptor"),
     ({"data": "a\0b"}, "--data", "path"),

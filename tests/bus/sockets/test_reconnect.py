@@ -160,7 +160,7 @@ def test_survives_a_reset_with_a_heartbeat_behind_a_full_queue(role):
         deliver(connection, MESSAGE * (raw.rcvhwm - 1))
         deliver(connection, b"", then=MESSAGE * 10 + PING)
         reset(connection)
-        while time.monotonic() < rig.link._monitor.check_at:
+        while time.monotonic() < rig.link.monitor.check_at:
             time.sleep(0.002)  # noqa: ASYNC251 (the loop stays blocked until the next check)
         rig.link.needs_poll = True
         assert rig.link.receive(20_000) == []
@@ -188,7 +188,7 @@ def test_ordinary_resets_leave_other_connections_open(monkeypatch):
         bystander = await rig.connection()
         for _ in range(50):
             reset(await rig.connection())
-            assert rig.link._monitor.check()
+            assert rig.link.monitor.check()
         await rig.assert_works(bystander)
 
     run("clients", test)

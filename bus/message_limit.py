@@ -1,0 +1,94 @@
+"""Closes connections that send a message without end.
+
+libzmq limits the size of a part and the number of messages, but not the parts of a message, and
+delivers nothing before the last one. So we compare the kernel's count of a connection's bytes with
+the messages delivered from it. Only Linux has that count; elsewhere nothing is closed.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import socket
+import struct
+import sys
+import termios
+from dataclasses import dataclass
+
+from .loop_socket import LoopSocket, SocketSet
+
+WATCH_BYTES = 1024 * 1024
+"""A connection is watched each time it has sent this much. Until then, messages cost nothing."""
+
+CHECK_S, CHECK_PER_CONNECTION_S = 0.02, 0.000_5
+"""Time between checks. It grows with the connections, as the cost of a check does."""
+
+_BYTES_RECEIVED = struct.Struct("=128xQ")  # tcpi_bytes_received in struct tcp_info
+
+
+@dataclass
+class _Watch:
+    connection: int
+    exceeded_at: int | None = None
+    """The socket's message count when the connection was first seen above the limit."""
+
+
+class MessageLimit:
+    """Guards one bound socket. An XPUB reports no messages, which makes `limit` a bound on all
+    that a connection sends; libzmq keeps every subscription."""
+
+    def __init__(self, owner: SocketSet, guarded: LoopSocket, limit: int) -> None:
+        self._owner, self._socket, self._limit = owner, guarded, limit + WATCH_BYTES
+        self._marks: dict[int, int] = {}
+        """By connection, the bytes it had sent when it was last put under watch."""
+        self._watched: dict[int, _Watch] = {}
+        """By descriptor, the connections that have completed no message since their mark."""
+        self._messages = 0
+
+    def check(self) -> float:
+        """Close the connections above the limit. Return the seconds until the next check."""
+        connections = self._socket.monitor.connections()
+        self._marks = {number: self._marks.get(number, 0) for number in connections.values()}
+        self._watched = {
+            d: watch for d, watch in self._watched.items() if connections.get(d) == watch.connection
+        }
+        for descriptor, connection in connections.items():
+            sent = _bytes_read(descriptor) - self._marks[connection]
+            watch = self._watched.get(descriptor)
+            if watch is None:
+                if sent > WATCH_BYTES:
+                    self._marks[connection] += sent
+                    self._watched[descriptor] = _Watch(connection)
+            elif sent > self._limit and self._has_no_message(watch, len(connections)):
+                self._socket.monitor.disconnect(descriptor, connection)
+                self._owner.counters["message_too_long"] += 1
+        self._socket.on_message = self._on_message if self._watched else None
+        return CHECK_S + len(connections) * CHECK_PER_CONNECTION_S
+
+    def _has_no_message(self, watch: _Watch, connections: int) -> bool:
+        """Rule out a backlog of complete messages. libzmq reads its connections in turn."""
+        if watch.exceeded_at is None:
+            watch.exceeded_at = self._messages
+        self._owner.touch()
+        return not self._socket.look() or self._messages > watch.exceeded_at + 2 * connections
+
+    def _on_message(self, descriptor: int) -> None:
+        self._messages += 1
+        self._watched.pop(descriptor, None)
+        if not self._watched:
+            self._socket.on_message = None
+
+
+def _bytes_read(descriptor: int) -> int:
+    """How much libzmq has read from a TCP connection, or 0 if that is unknown."""
+    if sys.platform != "linux":
+        return 0
+    try:
+        borrowed = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, descriptor)
+        try:
+            info = borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_RECEIVED.size)
+        finally:
+            borrowed.detach()
+        unread = fcntl.ioctl(descriptor, termios.FIONREAD, bytes(4))
+        return int(_BYTES_RECEIVED.unpack(info)[0]) - int.from_bytes(unread, sys.byteorder)
+    except (OSError, struct.error):
+        return 0

@@ -1,0 +1,117 @@
+"""`coterie init` and `coterie keys`. They work on files and contact no node."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import shlex
+import shutil
+import tempfile
+from pathlib import Path
+
+import click
+
+from ...bus import keys as key_files
+from ...bus import parsing
+from ...clients.cli.common import Failed, WrongUsage
+from ..admin import rotation
+from ..config.configuration import Peer, parse_peers
+from ..files import replace_file, sync_directory
+from ..server.join import peer_address
+
+ADMIN_KEY, NODE_KEY, CONFIG = "admin.key", "node.key", "coterie.toml"
+
+
+@click.command()
+@click.option("--peers", required=True, help="All nodes: NAME=HOST:PORT[:PEERS[:PUB]],…")
+@click.option(
+    "--out", type=parsing.path, default="cluster", help="New or empty directory [cluster]."
+)
+def init(peers: str, out: Path) -> None:
+    """Create the keys of a new cluster, and a folder with the key and settings of each node."""
+    try:
+        nodes = parse_peers(peers)
+    except ValueError as error:
+        raise WrongUsage(f"--peers: {error}") from None
+    try:
+        out.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if any(out.iterdir()):
+            raise Failed(f"{out} is not empty, and keys are never overwritten; give another --out")
+        staging = Path(tempfile.mkdtemp(dir=out))
+        try:
+            _write_cluster(staging, nodes)
+            for entry in list(staging.iterdir()):
+                entry.rename(out / entry.name)
+        finally:
+            shutil.rmtree(staging)
+        sync_directory(out)
+    except OSError as error:
+        raise Failed(f"--out: cannot write to {out}: {error.strerror}") from None
+    except key_files.KeyFileError as error:
+        raise Failed(str(error)) from None
+    click.echo("Copy each node's folder to its host, and start it there:")
+    for node in nodes:
+        click.echo(f"  coterie node --config {shlex.quote(str(out / node.name / CONFIG))}")
+    click.echo("Then create a key for each application:")
+    click.echo(
+        f"  COTERIE_KEYS={shlex.quote(str(out / ADMIN_KEY))} "
+        "coterie user add web --allow 'queue:jobs*:write' --out web.key"
+    )
+    click.echo(f"Keep {out} private and backed up: each key in it controls the cluster.")
+
+
+def _write_cluster(directory: Path, nodes: tuple[Peer, ...]) -> None:
+    node_keys, admin = key_files.new_cluster()
+    endpoints = tuple(node.client_endpoint for node in nodes)
+    key_files.save(directory / ADMIN_KEY, dataclasses.replace(admin, endpoints=endpoints))
+    peers = ",".join(f"{node.name}={peer_address(*node[1:])}" for node in nodes)
+    for node in nodes:
+        folder = directory / node.name
+        folder.mkdir(mode=0o700)
+        key_files.save(folder / NODE_KEY, dataclasses.replace(node_keys, endpoints=endpoints))
+        settings = {
+            "name": node.name,
+            "peers": peers,
+            "bootstrap": "all",
+            "keys": NODE_KEY,
+            "data": "data",
+        }
+        lines = ["# See 'coterie node --help'. Paths are relative to this file.\n"]
+        lines += [f"{name} = {json.dumps(value)}\n" for name, value in settings.items()]
+        replace_file(folder / CONFIG, "".join(lines))
+
+
+@click.group()
+def keys() -> None:
+    """Rotate the cluster key and the initial admin's key."""
+
+
+@keys.command()
+@click.argument("step", type=click.Choice(list(rotation.NEXT_ACTION), case_sensitive=False))
+@click.argument("paths", nargs=-1, required=True, type=parsing.path)
+@click.option("--admin", is_flag=True, help="Rotate admin.key in place of the cluster key.")
+def rotate(step: str, paths: tuple[Path, ...], admin: bool) -> None:
+    """Take the next step of a key rotation: prepare, then switch, then finish.
+
+    PATHS are the directory written by `coterie init` and the users' key files. After each step,
+    copy the changed files to where they are used; nodes and clients reload them. A step can be
+    repeated, for instance with a file that was left out.
+    """
+    found = [
+        file
+        for path in paths
+        for file in (
+            sorted([*path.glob(ADMIN_KEY), *path.glob(NODE_KEY), *path.glob(f"*/{NODE_KEY}")])
+            if path.is_dir()
+            else [path]
+        )
+    ]
+    try:
+        before = {file: key_files.load(file) for file in found}
+        for file, after in rotation.rotate(step, before, admin=admin).items():
+            if after != before[file]:
+                key_files.save(file, after, replace=True)
+                click.echo(f"changed {file}")
+    except ValueError as error:
+        raise WrongUsage(str(error)) from None
+    click.echo(rotation.NEXT_ACTION[step] + (" --admin" if admin and step != "finish" else ""))
