@@ -7,6 +7,8 @@ from typing import Any, TypeAlias
 
 import click
 
+from ..clients.cli.values import Seconds
+
 Option: TypeAlias = Callable[[Callable[..., None]], Callable[..., None]]
 
 
@@ -15,16 +17,19 @@ def integer(flag: str, default: Any, low: int, high: int | None, text: str) -> O
 
 
 def real(flag: str, default: Any, low: float, high: float | None, text: str) -> Option:
-    return _option(flag, default, click.FloatRange(low, high), text)
+    kind = Seconds if flag == "--seconds" else click.FloatRange
+    return _option(flag, default, kind(low, high), text)
 
 
 def choice(flag: str, default: Any, choices: Sequence[str], text: str) -> Option:
-    return _option(flag, default, click.Choice(choices), text)
+    return _option(flag, default, click.Choice(choices, case_sensitive=False), text)
 
 
 def only(workloads: Sequence[str]) -> Option:
     text = "Run only this workload; may be repeated."
-    return click.option("--only", multiple=True, type=click.Choice(workloads), help=text)
+    return click.option(
+        "--only", multiple=True, type=click.Choice(workloads, case_sensitive=False), help=text
+    )
 
 
 def _option(flag: str, default: Any, kind: Any, text: str) -> Option:

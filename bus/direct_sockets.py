@@ -12,8 +12,9 @@ from typing import Any
 import zmq
 from zmq.backend import Socket, zmq_poll
 
+from . import resolver
 from .frame import DIRECT_ROUTE, PEER_FRAME_BYTES
-from .options import RawContext, RawSocket, new_socket
+from .options import RawContext, RawSocket, connect, new_socket
 
 _NOBLOCK, _POLLIN = int(zmq.NOBLOCK), int(zmq.POLLIN)
 _send: Any = Socket.send  # without pyzmq's Python wrapper
@@ -33,7 +34,9 @@ class DirectSockets:
         self.open[endpoint] = raw
         raw.set(zmq.ROUTING_ID, DIRECT_ROUTE + secrets.token_bytes(16))
         raw.set(zmq.RECONNECT_IVL_MAX, 1_000)
-        raw.connect(endpoint)
+        if not (found := resolver.addresses(endpoint)):
+            raise zmq.ZMQError(zmq.EHOSTUNREACH)
+        connect(raw, found[0])
         self.unanswered -= 1
 
     def send(self, endpoint: str, frame: bytes) -> None:

@@ -49,3 +49,9 @@ def new_socket(
     ):
         raw.set(option, value)
     return raw
+
+
+def connect(raw: RawSocket, address: str) -> None:
+    """Connect to an address from `resolver.addresses`."""
+    raw.set(zmq.IPV6, int("[" in address))
+    raw.connect(address)

@@ -16,11 +16,15 @@ from collections.abc import Callable
 
 import zmq
 
+from . import resolver
 from .loop_socket import BindFailed, LoopSocket, SocketSet, bind
 from .monitor import HandshakeFailure, Monitor
-from .options import RawSocket
+from .options import RawSocket, connect
 
 RETRY_MIN_S, RETRY_MAX_S = 0.05, 1.0
+
+RECHECK_S = 2.0
+"""How often a connection checks that its host name still has its address."""
 
 _NEVER_MS = 1 << 30
 """libzmq's own reconnect interval. With -1 it would discard a half-read message, and abort."""
@@ -44,9 +48,12 @@ class _Backoff:
         self._timer: asyncio.TimerHandle | None = None
 
     def schedule(self, retry: Callable[[], None]) -> None:
-        self.cancel()
-        self._timer = self._loop.call_later(self.delay_s * _jitter.uniform(0.75, 1), retry)
+        self.after(self.delay_s * _jitter.uniform(0.75, 1), retry)
         self.delay_s = min(2 * self.delay_s, RETRY_MAX_S)
+
+    def after(self, delay_s: float, retry: Callable[[], None]) -> None:
+        self.cancel()
+        self._timer = self._loop.call_later(delay_s, retry)
 
     def cancel(self) -> None:
         if self._timer is not None:
@@ -61,6 +68,7 @@ class Connector:
         self._owner, self._endpoint, self._create = owner, endpoint, create
         self._backoff = _Backoff(owner.loop)
         self._handshake_failed = False
+        self._address = endpoint
         self.socket = wrap(self._open())
         self.socket.set_connected(False)
         self.socket.on_close = self._backoff.cancel
@@ -72,11 +80,33 @@ class Connector:
         try:
             self._owner.credentials.begin(monitor.raw, self._endpoint)
             monitor.raw.set(zmq.RECONNECT_IVL, _NEVER_MS)
-            monitor.raw.connect(self._endpoint)
+            self._connect(monitor.raw)
         except zmq.ZMQError:
             monitor.close()
             raise
         return monitor
+
+    def _connect(self, raw: RawSocket) -> None:
+        if found := resolver.addresses(self._endpoint):
+            self._address = found[0]
+            connect(raw, self._address)
+        else:
+            self._backoff.after(resolver.POLL_S, self._await_address)
+
+    def _await_address(self) -> None:
+        if resolver.addresses(self._endpoint):
+            self._reconnect()
+        else:
+            delay_s = resolver.POLL_S if resolver.pending(self._endpoint) else resolver.FRESH_S
+            self._backoff.after(delay_s, self._await_address)
+
+    def _recheck(self) -> None:
+        """The old address of a host that moved may still accept connections."""
+        found = resolver.addresses(self._endpoint)
+        if found and self._address not in found:
+            self._reconnect()
+        else:
+            self._backoff.after(RECHECK_S, self._recheck)
 
     def _on_stuck(self) -> None:
         self._owner.counters["socket_replaced"] += 1
@@ -94,7 +124,10 @@ class Connector:
         self._owner.on_attempt(self._endpoint, connected)
         if connected:
             self._backoff.delay_s = RETRY_MIN_S
+            if self._address != self._endpoint:
+                self._backoff.after(RECHECK_S, self._recheck)
         else:
+            resolver.demote(self._endpoint, self._address)
             self._backoff.schedule(self._reconnect)
 
     def _reconnect(self) -> None:

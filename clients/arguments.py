@@ -7,11 +7,12 @@ import threading
 from datetime import timedelta
 from typing import TypeAlias
 
+from ..bus import parsing
 from ..protocols.lock.plugin import name_is_good
 from .errors import BadName
 
-Duration: TypeAlias = float | timedelta
-"""Seconds, or a `timedelta`."""
+Duration: TypeAlias = float | timedelta | str
+"""Seconds, a `timedelta`, or a string with a unit such as "50ms"."""
 
 SECONDS_MAX = 366 * 86_400.0
 LEASE_MIN_S, LEASE_MAX_S = 0.001, 12 * 3_600.0
@@ -39,6 +40,11 @@ def check_key(key: str) -> None:
 
 
 def to_seconds(duration: Duration) -> float:
+    if isinstance(duration, str):
+        try:
+            return parsing.duration(duration, unit=None)
+        except ValueError as error:  # `threading` raises TypeError for a string
+            raise TypeError(f"{duration!r} {error}; give seconds as a number") from None
     return duration.total_seconds() if isinstance(duration, timedelta) else duration
 
 

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import math
 import os
-import re
 from collections.abc import Sequence
 
 import msgspec
 
+from ..bus import parsing
 from ..bus.keys import KeyFile, KeyPath, find
-from ..bus.loop_socket import has_port
 from .arguments import Duration, to_seconds
 
 DEFAULT_ENDPOINT = "tcp://127.0.0.1:7001"
-ENDPOINT = re.compile(r"(tcp://(\[[^\]]+\]|[^:\[\]\s]+):\d{1,5}|ipc://\S+)")
 TTL_MIN_S, TTL_MAX_S = 1.0, 3_600.0
 NAME_BYTES_MAX = 255
 
@@ -55,12 +53,4 @@ def settings(
 def _endpoints(given: str | Sequence[str] | None) -> tuple[str, ...]:
     if given is None:
         given = os.environ.get("COTERIE_ENDPOINTS") or DEFAULT_ENDPOINT
-    listed = given.split(",") if isinstance(given, str) else list(given)
-    endpoints = tuple(endpoint.strip() for endpoint in listed if endpoint.strip())
-    if not endpoints:
-        raise ValueError("name at least one endpoint, such as tcp://127.0.0.1:7001")
-    for endpoint in endpoints:
-        port_is_good = has_port(endpoint) or not endpoint.startswith("tcp:")
-        if not (ENDPOINT.fullmatch(endpoint) and port_is_good):
-            raise ValueError(f"{endpoint!r} is not a valid endpoint; use tcp://host:port")
-    return endpoints
+    return parsing.endpoints(given)

@@ -60,7 +60,10 @@ def http_socket(configuration: NodeConfiguration) -> socket.socket | None:
     address = host.strip("[]")
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     try:
-        return socket.create_server((address, port), family=family, backlog=BACKLOG)
+        both = address == "::" and socket.has_dualstack_ipv6()  # as ZeroMQ does
+        return socket.create_server(
+            (address, port), family=family, backlog=BACKLOG, dualstack_ipv6=both
+        )
     except OSError as error:
         endpoint = f"http://{host}:{port}"
         if error.errno == errno.EADDRINUSE:

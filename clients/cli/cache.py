@@ -14,10 +14,12 @@ from .common import (
     connected,
     echo_bytes,
     echo_json,
+    endpoints_option,
     json_option,
     read_argument,
     table,
 )
+from .values import Seconds
 
 if TYPE_CHECKING:
     from ..cache.cache import Cache
@@ -36,6 +38,7 @@ def cache() -> None:
 
 
 @cache.command()
+@endpoints_option
 @click.argument("name")
 @click.argument("key")
 @json_option("Print the value, version and state as JSON.")
@@ -55,10 +58,11 @@ def get(name: str, key: str, as_json: bool) -> None:
 
 
 @cache.command()
+@endpoints_option
 @click.argument("name")
 @click.argument("key")
 @click.argument("value")
-@click.option("--ttl", type=float, metavar="S", help="Expire after S seconds.")
+@click.option("--ttl", type=Seconds(), metavar="S", help="Expire after S seconds.")
 @click.option("--if-version", type=click.IntRange(min=0), help="Required version (0: absent).")
 def set(name: str, key: str, value: str, ttl: float | None, if_version: int | None) -> None:
     """Store VALUE under KEY and print its version.
@@ -80,6 +84,7 @@ def set(name: str, key: str, value: str, ttl: float | None, if_version: int | No
 
 
 @cache.command()
+@endpoints_option
 @click.argument("name")
 @click.argument("keys", nargs=-1, required=True)
 def delete(name: str, keys: tuple[str, ...]) -> None:
@@ -92,6 +97,7 @@ def delete(name: str, keys: tuple[str, ...]) -> None:
 
 
 @cache.command()
+@endpoints_option
 @click.argument("name")
 @json_option("Print the full statistics as JSON.")
 def stats(name: str, as_json: bool) -> None:
@@ -122,11 +128,12 @@ def _row(node: str, cacher: dict[str, Any], homes: dict[str, Any]) -> tuple[str,
 
 
 @cache.command()
+@endpoints_option
 @click.argument("name")
 @click.argument("key")
 @click.option(
     "--seconds",
-    type=float,
+    type=Seconds(),
     default=0.0,
     metavar="S",
     help="Stop after S seconds [default: run until Ctrl-C].",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import os
+import re
 import sys
 from base64 import b64encode
 from collections.abc import Callable, Iterator, Sequence
@@ -13,13 +14,20 @@ from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
 
 import click
 
+from ...bus import parsing
 from ..errors import CoterieError, LockLost, PermissionDenied, Unavailable
+from .values import Seconds
 
 if TYPE_CHECKING:
     from ..sync import Client
 
 F = TypeVar("F", bound=Callable[..., Any])
 TIMEOUT_S = 5.0
+INPUT_BYTES_MAX = 1 << 20
+"""The limit of both message bodies and cache values."""
+
+_CONTROLS = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
+"""Characters that command a terminal, break a line or reorder it."""
 
 
 class Failed(click.ClickException):
@@ -100,15 +108,46 @@ def standard_input() -> BinaryIO:
     return sys.stdin.buffer
 
 
+def check_input_size(size: int, what: str) -> None:
+    if size > INPUT_BYTES_MAX:
+        raise Failed(
+            f"{what} exceeds the limit of 1 MiB ({INPUT_BYTES_MAX} bytes); "
+            "store it elsewhere and send a reference"
+        )
+
+
+def _parse_endpoints(context: click.Context, _: click.Parameter, value: str) -> str:
+    try:
+        found = context.meta["endpoints"] = ",".join(parsing.endpoints(value))
+    except ValueError as error:
+        from_variable = value == os.environ.get("COTERIE_ENDPOINTS")
+        source = "COTERIE_ENDPOINTS" if from_variable else "--endpoints"
+        raise WrongUsage(f"{source}: {error}") from None
+    return found
+
+
+def endpoints_option(command: F, expose_value: bool = False) -> F:
+    """Add --endpoints, which `connected` uses."""
+    return click.option(
+        "--endpoints",
+        envvar="COTERIE_ENDPOINTS",
+        default="tcp://127.0.0.1:7001",
+        show_default=True,
+        callback=_parse_endpoints,
+        expose_value=expose_value,
+        help="Nodes to contact: HOST:PORT,… One is enough. Also COTERIE_ENDPOINTS.",
+    )(command)
+
+
 @contextmanager
 def connected(timeout: float = TIMEOUT_S) -> Iterator[Client]:
-    """Yield a client for COTERIE_ENDPOINTS and map its errors to exit codes."""
+    """Yield a client for --endpoints and map its errors to exit codes."""
     from ..sync import Client
 
     try:
-        client = Client(timeout=timeout)
+        client = Client(click.get_current_context().meta.get("endpoints"), timeout=timeout)
     except ValueError as error:
-        raise WrongUsage(f"COTERIE_ENDPOINTS: {error}") from error
+        raise WrongUsage(str(error)) from error
     with client:
         try:
             yield client
@@ -135,19 +174,28 @@ def _check_timeout(context: click.Context, _: click.Parameter, value: float | No
 
 timeout_option = click.option(
     "--timeout",
-    type=float,
+    type=Seconds(),
     metavar="S",
     callback=_check_timeout,
     help="Give up after S seconds and exit 75.",
 )
 
 
+def escaped(text: str, keep: str = "") -> str:
+    """Replace control characters, except those in `keep`, with backslash escapes."""
+    return _CONTROLS.sub(lambda c: c[0] if c[0] in keep else ascii(c[0])[1:-1], text)
+
+
 def echo_json(value: object) -> None:
-    click.echo(json.dumps(value, ensure_ascii=False))
+    text = json.dumps(value, ensure_ascii=False)
+    click.echo(_CONTROLS.sub(lambda c: f"\\u{ord(c[0]):04x}", text))
 
 
 def echo_bytes(data: bytes, newline: bool = False) -> None:
-    """Write `data` unchanged, adding a newline on request or on a terminal."""
+    """Write `data` unchanged to a pipe or file. A terminal gets escaped text and a newline."""
+    if sys.stdout.isatty():
+        text = data.decode(errors="backslashreplace").replace("\r\n", "\n")
+        data = escaped(text, keep="\n\t").encode()
     sys.stdout.buffer.write(data)
     if newline or sys.stdout.isatty():
         sys.stdout.buffer.write(b"\n")
@@ -156,7 +204,11 @@ def echo_bytes(data: bytes, newline: bool = False) -> None:
 
 def read_argument(text: str) -> bytes:
     """Return an argument's bytes, or standard input for `-`."""
-    return standard_input().read() if text == "-" else text.encode("utf-8", "surrogateescape")
+    if text != "-":
+        return text.encode("utf-8", "surrogateescape")
+    data = standard_input().read(INPUT_BYTES_MAX + 1)
+    check_input_size(len(data), "standard input")
+    return data
 
 
 def bytes_field(name: str, content: bytes) -> dict[str, str]:
@@ -168,7 +220,12 @@ def bytes_field(name: str, content: bytes) -> dict[str, str]:
 
 
 def table(head: tuple[str, ...], rows: Sequence[tuple[str, ...]]) -> None:
-    widths = [max(len(row[column]) for row in (head, *rows)) for column in range(len(head))]
+    from rich.cells import cell_len
+
+    rows = [tuple(map(escaped, row)) for row in rows]
+    widths = [max(cell_len(row[column]) for row in (head, *rows)) for column in range(len(head))]
     for row in (head, *rows):
-        cells = (cell.ljust(width) for cell, width in zip(row, widths, strict=True))
+        cells = (
+            cell + " " * (width - cell_len(cell)) for cell, width in zip(row, widths, strict=True)
+        )
         click.echo("  ".join(cells).rstrip())

@@ -15,6 +15,8 @@ from .common import (
     NotInTime,
     connected,
     echo_json,
+    endpoints_option,
+    escaped,
     json_option,
     table,
     timeout_option,
@@ -27,6 +29,7 @@ if TYPE_CHECKING:
 
 
 @click.command()
+@endpoints_option
 @click.argument("name")
 @click.option("--shared", is_flag=True, help="Hold it together with other shared holders.")
 @timeout_option
@@ -88,6 +91,7 @@ def locks() -> None:
 
 
 @locks.command()
+@endpoints_option
 @click.argument("prefix", default="")
 @json_option("Print a JSON list.")
 def ls(prefix: str, as_json: bool) -> None:
@@ -105,6 +109,7 @@ def ls(prefix: str, as_json: bool) -> None:
 
 
 @locks.command()
+@endpoints_option
 @click.argument("prefix", default="")
 @json_option("Print one JSON object per line.")
 def watch(prefix: str, as_json: bool) -> None:
@@ -120,11 +125,12 @@ def watch(prefix: str, as_json: bool) -> None:
             else:
                 who = f"{event.client or '?'}#{event.number}"
                 token = f"token {event.token}" if event.token else ""
-                click.echo(f"{event.kind:10}  {event.name}  {who}  {token}".rstrip())
+                click.echo(escaped(f"{event.kind:10}  {event.name}  {who}  {token}".rstrip()))
             sys.stdout.flush()
 
 
 @locks.command()
+@endpoints_option
 @click.argument("name")
 def release(name: str) -> None:
     """Revoke the lock NAME and grant it to the next waiter.
@@ -138,6 +144,7 @@ def release(name: str) -> None:
 
 
 @locks.command()
+@endpoints_option
 @json_option("Print a JSON list.")
 @click.option("--dot", "as_dot", is_flag=True, help="Print a Graphviz DOT graph.")
 def graph(as_json: bool, as_dot: bool) -> None:
@@ -166,8 +173,8 @@ def _named(owner: Owner) -> str:
 
 def _quoted(text: str) -> str:
     """Quote a string for DOT."""
-    escaped = text.replace("\\", "\\\\").replace('"', '\\"')
-    return f'"{escaped}"'
+    quoted = escaped(text).replace("\\", "\\\\").replace('"', '\\"')
+    return f'"{quoted}"'
 
 
 def _edge(edge: Wait, names: dict[int, str]) -> tuple[str, str, str]:

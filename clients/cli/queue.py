@@ -6,6 +6,8 @@ message is stored.
 
 from __future__ import annotations
 
+import codecs
+import itertools
 import os
 import sys
 import time
@@ -15,21 +17,26 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from ...bus.input_files import packing
 from ..errors import Empty, Full
 from .common import (
     Failed,
     NoQuorum,
     NotInTime,
+    WrongUsage,
     bytes_field,
+    check_input_size,
     connected,
     echo_bytes,
     echo_json,
+    endpoints_option,
     json_option,
     read_argument,
     standard_input,
     table,
     timeout_option,
 )
+from .values import Seconds
 
 if TYPE_CHECKING:
     from ..queues.message import Message
@@ -66,11 +73,12 @@ def queue() -> None:
 
 
 @queue.command()
+@endpoints_option
 @click.argument("name")
 @click.argument("body", nargs=-1, required=True)
 @click.option("--lines", is_flag=True, help="Each line of standard input is a message.")
-@click.option("--delay", type=float, default=0.0, metavar="S", help="Deliver after S seconds.")
-@click.option("--ttl", type=float, metavar="S", help="Drop the message after S seconds.")
+@click.option("--delay", type=Seconds(), default=0.0, metavar="S", help="Deliver after S seconds.")
+@click.option("--ttl", type=Seconds(), metavar="S", help="Drop the message after S seconds.")
 @click.option("--priority", type=int, default=0, help="-128 to 127, higher first.")
 @click.option("--group", help="Deliver this group's messages in order, one at a time.")
 @click.option("--dedup-id", help="Ignore repeats of this id for five minutes.")
@@ -108,6 +116,7 @@ def put(
 
 
 @queue.command()
+@endpoints_option
 @click.argument("name")
 @timeout_option
 @click.option("-n", "--count", type=click.IntRange(min=1), default=1, help="Number of messages.")
@@ -131,6 +140,7 @@ def get(name: str, timeout: float | None, count: int, as_json: bool) -> None:
 
 
 @queue.command()
+@endpoints_option
 @click.argument("name")
 @click.option("-n", "--count", type=click.IntRange(min=1), default=10, help="Number of messages.")
 @click.option("--dead", is_flag=True, help="Show dead letters and their reasons.")
@@ -153,6 +163,7 @@ def peek(name: str, count: int, dead: bool, as_json: bool) -> None:
 
 
 @queue.command()
+@endpoints_option
 @click.argument("name")
 @json_option("Print a JSON object.")
 def stats(name: str, as_json: bool) -> None:
@@ -174,6 +185,7 @@ def stats(name: str, as_json: bool) -> None:
 
 
 @queue.command()
+@endpoints_option
 @click.argument("name")
 def purge(name: str) -> None:
     """Delete the ready and delayed messages of the queue NAME and print their count."""
@@ -182,6 +194,18 @@ def purge(name: str) -> None:
 
 
 @queue.command()
+@endpoints_option
+@click.argument("name")
+def delete(name: str) -> None:
+    """Delete the queue NAME with all its messages and settings. Exits 1 if it does not exist."""
+    with opened(name) as found:
+        if not found.delete():
+            raise Failed(f"there is no queue {name!r}; 'coterie queue ls' lists the queues")
+    click.echo(f"deleted the queue {name!r}")
+
+
+@queue.command()
+@endpoints_option
 @click.argument("name")
 @click.argument("ids", nargs=-1)
 def redrive(name: str, ids: tuple[str, ...]) -> None:
@@ -191,6 +215,7 @@ def redrive(name: str, ids: tuple[str, ...]) -> None:
 
 
 @queue.command()
+@endpoints_option
 @json_option("Print a JSON list.")
 def ls(as_json: bool) -> None:
     """List queues with their partition, primary, replicas and message counts."""
@@ -234,20 +259,35 @@ def _bodies(given: Sequence[str], lines: bool) -> Iterator[bytes | None]:
             yield read_argument(body)
 
 
+def _text_chunks() -> Iterator[bytes]:
+    """Yield standard input as it arrives. Text with a byte order mark becomes plain UTF-8."""
+    descriptor = standard_input().fileno()
+    rest = iter(lambda: os.read(descriptor, READ_BYTES), b"")
+    first = next(rest, b"")
+    if b"\0" in first and (kind := packing(first)):
+        raise WrongUsage(f"standard input is {kind} data, not lines; unpack it first")
+    chunks = itertools.chain([first.removeprefix(codecs.BOM_UTF8)], rest)
+    if first.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        encoding = "utf-32" if first.startswith(codecs.BOM_UTF32_LE) else "utf-16"
+        try:
+            yield from (text.encode() for text in codecs.iterdecode(chunks, encoding))
+        except UnicodeError:
+            raise WrongUsage(f"standard input is not valid {encoding}; save it as UTF-8") from None
+    else:
+        yield from chunks
+
+
 def _lines() -> Iterator[bytes | None]:
     """Yield the lines of standard input, and None after each chunk."""
-    begun: list[bytes] = []
-    descriptor = standard_input().fileno()
-    while chunk := os.read(descriptor, READ_BYTES):
-        first, *more = chunk.split(b"\n")
-        begun.append(first)
-        if more:
-            for line in (b"".join(begun), *more[:-1]):
-                yield line.rstrip(b"\r")
-            begun = more[-1:]
-            yield None
-    if any(begun):
-        yield b"".join(begun).rstrip(b"\r")
+    begun, count = b"", 0
+    for chunk in _text_chunks():
+        *lines, begun = (begun + chunk).split(b"\n")
+        yield from (line.rstrip(b"\r") for line in lines)
+        yield None
+        count += len(lines)
+        check_input_size(len(begun.removesuffix(b"\r")), f"line {count + 1} of standard input")
+    if begun:
+        yield begun.rstrip(b"\r")
 
 
 def _batches(bodies: Iterable[bytes | None]) -> Iterator[list[bytes]]:

@@ -44,7 +44,7 @@ class Nodes:
     def learn(self, members: Sequence[Member]) -> None:
         """Add the members' advertised endpoints."""
         if members:
-            publish = [member.publish_endpoint for member in members[:ENDPOINTS_MAX]]
+            publish = [self._publisher(member) for member in members[:ENDPOINTS_MAX]]
             self.publishers = dict.fromkeys(filter(None, publish))
         for member in members:
             endpoint = member.client_endpoint
@@ -56,6 +56,14 @@ class Nodes:
                 self._endpoint_of[member.node] = endpoint
                 if endpoint not in self.endpoints and len(self.endpoints) < ENDPOINTS_MAX:
                     self.endpoints.append(endpoint)
+
+    def _publisher(self, member: Member) -> str:
+        """A node that advertises another host than its peers use has its PUB port there too."""
+        host, _, port = member.publish_endpoint.rpartition(":")
+        if not host.startswith("tcp:") or member.client_endpoint.rpartition(":")[0] in ("", host):
+            return member.publish_endpoint
+        reached = self._reached_at.get(member.node, member.client_endpoint)
+        return f"{reached.rpartition(':')[0]}:{port}"
 
     def endpoint_of(self, node: str) -> str | None:
         """Return the endpoint at which a node responded, or else its advertised one."""

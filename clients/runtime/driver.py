@@ -21,10 +21,11 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import zmq
 
+from ...bus import resolver
 from ...bus.bundle import unbundle
 from ...bus.client_sockets import ClientSockets
 from ...bus.frame import PEER_FRAME_BYTES
-from ...bus.options import new_socket
+from ...bus.options import connect, new_socket
 from ...protocols.coordination.messages import ClearEvent, GivePermits, SetEvent
 from ...protocols.plugin import Plugin, Query
 from ..core.cache import CacheClientPlugin, WriteRequest
@@ -613,9 +614,11 @@ class Driver:
         core.on_deadline(now())
         for endpoint, frame in core.flush(now()):
             if endpoint not in sockets:
+                if not (found := resolver.addresses(endpoint)):
+                    continue
                 raw = new_socket(context, zmq.DEALER, endpoint, max_bytes=PEER_FRAME_BYTES)
                 self.secure(raw, endpoint)
-                raw.connect(endpoint)
+                connect(raw, found[0])
                 sockets[endpoint] = raw
             with contextlib.suppress(zmq.Again):
                 sockets[endpoint].send(frame, zmq.NOBLOCK)

@@ -10,13 +10,14 @@ from typing import Any
 
 import zmq
 
+from ...bus import resolver
 from ...bus.bundle import unbundle
 from ...bus.codec import Answer, Codec, Vocabulary
 from ...bus.credentials import Credentials
 from ...bus.frame import PEER_FRAME_BYTES, Kind, Malformed, VersionMismatch
 from ...bus.keys import KeyPath, find
 from ...bus.monitor import HANDSHAKE_FAILED, HandshakeFailure, close_events, open_events, read_event
-from ...bus.options import new_socket
+from ...bus.options import connect, new_socket
 from ...bus.reconnect import RETRY_MIN_S
 from ...clients.errors import PermissionDenied
 from ...protocols.placement.messages import (
@@ -140,6 +141,8 @@ class NodeProbe:
                         return answers
         for endpoint in waiting:
             self._drop(endpoint)  # discards a late response and a pending reconnect
+            if waiting[endpoint] == zmq.POLLOUT and (tried := resolver.addresses(endpoint)):
+                resolver.demote(endpoint, tried[0])
         if not self._accepted and (causes := [refusals[e] for e in asked if e in refusals]):
             raise PermissionDenied(causes[0])
         return answers
@@ -150,6 +153,9 @@ class NodeProbe:
         for endpoint, event in waiting.items():
             if (retry_at := self._retry_at.get(endpoint, 0.0)) > time.monotonic():
                 deadline = min(deadline, retry_at)
+                continue
+            if endpoint not in self._sockets and not resolver.addresses(endpoint):
+                deadline = min(deadline, time.monotonic() + resolver.POLL_S)
                 continue
             socket = self._socket(endpoint) if event == zmq.POLLOUT else self._sockets[endpoint]
             poller.register(socket, event)
@@ -206,7 +212,9 @@ class NodeProbe:
             self._credentials.begin(socket, endpoint)
             failures = open_events(socket, HANDSHAKE_FAILED)
             try:
-                socket.connect(endpoint)
+                # The best address of each family. IMMEDIATE skips one that does not connect.
+                for address in {"[" in a: a for a in resolver.addresses(endpoint)[::-1]}.values():
+                    connect(socket, address)
             except zmq.ZMQError as error:
                 close_events(socket, failures)
                 socket.close(0)

@@ -19,6 +19,7 @@ from ...bus import keys as key_files
 from ...bus import parsing
 from ...bus.loop_socket import is_loopback
 from ...clients.cli.common import Denied, Failed, NoQuorum, NotInTime, WrongUsage
+from ...clients.cli.values import Seconds
 from ...clients.errors import Busy, CoterieError, PermissionDenied, Unavailable
 from ...protocols.placement.messages import MemberRow, Ring
 from ...protocols.plugin import CONTROL
@@ -42,7 +43,7 @@ COLUMNS = ("NODE", "ENDPOINT", "STATE", "VOTE IN 0", "SHOULD HOLD", "HOLDS")
 wait_option = click.option("--wait", is_flag=True, help="Wait until all partitions have moved.")
 timeout_option = click.option(
     "--timeout",
-    type=click.FloatRange(0),
+    type=Seconds(0),
     metavar="S",
     help="Exit 75 after S seconds. The change itself continues.",
 )
@@ -52,7 +53,7 @@ timeout_option = click.option(
 def administration(endpoints: str, keys: str | None = None) -> Iterator[Administration]:
     """Connect to a cluster and map its errors to exit codes."""
     try:
-        with Administration([endpoint_of(part) for part in listed(endpoints)], keys=keys) as found:
+        with Administration(listed(endpoints), keys=keys) as found:
             yield found
     except Unavailable as error:
         raise NoQuorum(str(error)) from None
@@ -97,11 +98,6 @@ def joined_peers(
         raise WrongUsage(f"--join: {error}") from None
     except OSError as error:
         raise Failed(f"--data: {error}") from None
-
-
-def endpoint_of(text: str) -> str:
-    """HOST:PORT as an endpoint."""
-    return text if "://" in text else f"tcp://{text}"
 
 
 @click.group()
@@ -204,7 +200,7 @@ def wait_for_replication(endpoints: str, timeout: float | None, as_json: bool) -
     exits 69 if `coterie status` would fail, and otherwise 75.
     """
     deadline = time.monotonic() + (math.inf if timeout is None else timeout)
-    addresses = [endpoint_of(part) for part in listed(endpoints)]
+    addresses = listed(endpoints)
     with (
         administration(endpoints) as cluster,
         Observer(addresses) as observer,

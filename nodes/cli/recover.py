@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 
 from ...clients.cli.common import WrongUsage
+from ...clients.cli.values import ShellPath
 from ...protocols.plugin import CONTROL
 from ...protocols.snapshot import DamagedSnapshot
 from ..admin.status import aligned
@@ -26,7 +27,7 @@ COLUMNS = ("GROUP", "FROM", "TERM", "LAST ENTRY", "UNCOMMITTED")
     "survivors",
     nargs=-1,
     required=True,
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    type=ShellPath(exists=True, file_okay=False),
     metavar="SURVIVOR_DIR...",
 )
 @new_cluster_options

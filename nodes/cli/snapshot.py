@@ -15,6 +15,7 @@ from pathlib import Path
 
 import click
 
+from ...clients.cli.values import ShellPath
 from ..admin.administration import Administration
 from ..files import sync_directory, sync_file
 from ..storage import backup
@@ -29,7 +30,7 @@ STANDARD_OUTPUT = Path("-")
 
 
 @snapshot.command()
-@click.argument("file", type=click.Path(path_type=Path), metavar="FILE")
+@click.argument("file", type=ShellPath(), metavar="FILE")
 @endpoints_option
 @click.option("--force", is_flag=True, help="Replace FILE if it exists.")
 @json_option
@@ -108,7 +109,7 @@ def _publish(unfinished: Path, file: Path) -> None:
 
 
 @snapshot.command()
-@click.argument("file", type=click.Path(path_type=Path), metavar="FILE")
+@click.argument("file", type=ShellPath(), metavar="FILE")
 @new_cluster_options
 def restore(file: Path, data: Path, nodes: int | None, port: int | None, peers: str | None) -> None:
     """Create the data directories of a new cluster from the backup FILE (- for standard input).

@@ -7,14 +7,15 @@ from __future__ import annotations
 
 import contextlib
 import json
-import shutil
-import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
 import click
 
+from ...bus.input_files import UnreadableFile, packing, unpacked
+from ...clients.cli.common import standard_input
+from ...clients.cli.values import ShellPath
 from ...protocols.records import GroupState
 from ...protocols.snapshot import DamagedSnapshot, UnknownFormat
 from ..admin.status import aligned
@@ -49,6 +50,8 @@ def reading(what: Path) -> Iterator[None]:
         yield
     except (CorruptLog, ForeignLog, UnknownFormat) as error:
         raise Damaged(f"{what}: {error}") from None
+    except UnreadableFile as error:
+        raise Damaged(f"{what} {error}") from None
     except DamagedBackup as error:
         raise Damaged(f"{what} is damaged: {error}; take another backup") from None
     except DamagedSnapshot as error:
@@ -62,14 +65,17 @@ def reading(what: Path) -> Iterator[None]:
 
 @contextlib.contextmanager
 def given(file: Path) -> Iterator[Path]:
-    """Yield `file`, or a temporary copy of standard input for `-`."""
-    if str(file) != "-":
-        yield file
-        return
-    if sys.stdin is None:
-        raise click.UsageError("standard input is closed: '-' has nothing to read")
-    with tempfile.NamedTemporaryFile(prefix="coterie-") as copy:
-        shutil.copyfileobj(sys.stdin.buffer, copy)
+    """Yield `file`, or a plain temporary copy if it is compressed, a pipe, or `-` for stdin."""
+    with contextlib.ExitStack() as stack:
+        piped = str(file) == "-"
+        source = stack.enter_context(
+            open(standard_input().fileno() if piped else file, "rb", closefd=not piped)
+        )
+        if not piped and file.is_file() and not packing(source.peek(512)):
+            yield file
+            return
+        copy = stack.enter_context(tempfile.NamedTemporaryFile(prefix="coterie-"))
+        copy.writelines(unpacked(source))
         copy.flush()
         yield Path(copy.name)
 
@@ -80,7 +86,7 @@ def wal() -> None:
 
 
 @wal.command("verify")
-@click.argument("directory", type=click.Path(path_type=Path), metavar="DIR")
+@click.argument("directory", type=ShellPath(), metavar="DIR")
 @json_option
 def verify_wal(directory: Path, as_json: bool) -> None:
     """Check every record and checksum of the log in the data directory DIR.
@@ -98,7 +104,7 @@ def snapshot() -> None:
 
 
 @snapshot.command("verify")
-@click.argument("file", type=click.Path(path_type=Path), metavar="FILE")
+@click.argument("file", type=ShellPath(), metavar="FILE")
 @json_option
 def verify_file(file: Path, as_json: bool) -> None:
     """Check every record and checksum of FILE, a backup or a node's snapshot.

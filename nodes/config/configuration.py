@@ -288,12 +288,17 @@ def own_address(bind: str | None, advertise: str | None) -> str:
     return ":".join([host, default if told else ports[0], *ports[1:]])
 
 
+def _listen_host(host: str) -> str:
+    """A node's own host name may not resolve yet, or to another address than its peers see, so it
+    stands for all addresses."""
+    if host == "localhost" or parsing.is_ip(host):
+        return host
+    return "[::]" if socket.has_dualstack_ipv6() else "0.0.0.0"
+
+
 def _own_bind(own: Peer) -> str:
-    """The default bind address: this node's entry in `--peers`. A host name may not resolve
-    yet, or to another address than the peers see, so it stands for all addresses."""
-    host = _host_of(own.client_endpoint)
-    if host != "localhost" and not parsing.is_ip(host):
-        host = "[::]" if socket.has_dualstack_ipv6() else "0.0.0.0"
+    """The default bind address: this node's entry in `--peers`."""
+    host = _listen_host(_host_of(own.client_endpoint))
     ports = ":".join(known.rpartition(":")[2] for known in own[1:])
     return f"{host}:{ports}"
 
@@ -303,6 +308,8 @@ def _bind(text: str, own: Peer) -> tuple[str, str, str]:
     if match is None:
         raise ValueError("is not HOST[:PORT[:PEERS[:PUB]]], as in 0.0.0.0 or 0.0.0.0:7001")
     host = "127.0.0.1" if match["host"] == "localhost" else match["host"]
+    if host == _host_of(own.client_endpoint):
+        host = _listen_host(host)
     if host == "*":
         host = "0.0.0.0"
     if not host.startswith("[") and not re.fullmatch(r"[0-9.]+", host):

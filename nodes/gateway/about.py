@@ -14,6 +14,7 @@ import msgspec
 from ..monitoring import metrics
 from ..monitoring.reasons import Reason
 from .errors import HttpError
+from .headers import field, preference
 from .openapi import parameter, responses
 from .page import PAGE, POLICY
 from .routing import Request, Response, Route
@@ -112,15 +113,18 @@ class About:
 
     async def metrics(self, request: Request) -> Response:
         wanted = request.parameters("format").get("format")
+        wanted = wanted and wanted.lower()
         if wanted not in (None, "json", "prometheus"):
             raise HttpError(400, "BadRequest", "format must be json or prometheus")
-        if wanted is None and _prefers_text(request.headers.get("Accept", "")):
+        if wanted is None and _prefers_text(field(request.headers, "Accept") or ""):
             wanted = "prometheus"
         status = self._status()
         if wanted == "prometheus":
             text = metrics.prometheus(status) + _prometheus(self.figures())
-            return Response(text, headers={"Content-Type": metrics.CONTENT_TYPE})
-        return Response({**metrics.document(status), "http": self.figures()})
+            return Response(text, headers={"Content-Type": metrics.CONTENT_TYPE, "Vary": "Accept"})
+        return Response(
+            {**metrics.document(status), "http": self.figures()}, 200, {"Vary": "Accept"}
+        )
 
     async def openapi(self, request: Request) -> Response:
         request.parameters()
@@ -157,7 +161,8 @@ def _prometheus(figures: Mapping[str, Any]) -> bytes:
 
 
 def _prefers_text(accept: str) -> bool:
-    """Return whether `Accept` asks for Prometheus text or OpenMetrics. `*/*` gets JSON."""
-    kinds = [part.partition(";")[0].strip().lower() for part in accept.split(",")]
-    text = [k for k in kinds if k in ("text/plain", "application/openmetrics-text")]
-    return bool(text) and "application/json" not in kinds
+    """Return whether `Accept` ranks Prometheus text above JSON. A tie gets JSON."""
+    text = preference(accept, "text/plain")
+    if not text[1] and "application/openmetrics-text" in accept.lower():
+        text = max(text, preference(accept, "application/openmetrics-text"))
+    return text[0] > 0 and text > preference(accept, "application/json")

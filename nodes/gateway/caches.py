@@ -6,26 +6,27 @@ ETag is the key's version, so If-Match is a compare-and-set.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 
 import msgspec
 
+from ...bus import parsing
 from ...clients.cache.cache import AsyncCache
 from ...clients.cache.requests import ttl_us
-from ...protocols.mesi.messages import Add, Cas, Set, Written
+from ...clients.errors import Busy
+from ...protocols.mesi.messages import Cas, Set, Written
 from ...protocols.plugin import Operation
 from . import paths
 from .cluster import Cluster
 from .errors import HttpError
+from .headers import Preconditions, etag
 from .locks import NAME
 from .openapi import binary_body, parameter, responses
 from .routing import Request, Response, Route
 
 VALUE_BYTES_MAX = 1024 * 1024
-_ETAG = re.compile(r'"([1-9][0-9]{0,18})"')
-
-NOT_MET = "the key has changed or already exists; read it again and retry"
+BINARY = "application/octet-stream"
+ATTEMPTS = 16
 
 
 class KeyWritten(msgspec.Struct):
@@ -52,29 +53,32 @@ class CacheRoutes:
                 minLength=1, maxLength=255, pattern=NAME,
             ),
         ]  # fmt: skip
-        match = parameter("If-Match", "write only if the key has this ETag", place="header")
-        none = parameter(
-            "If-None-Match", "*: write only if the key is absent", place="header", enum=["*"]
-        )
+        named += [
+            parameter(
+                "If-Match", "only if the key has one of these ETags (*: any)", place="header"
+            ),
+            parameter(
+                "If-None-Match", "only if it has none of them (*: is absent)", place="header"
+            ),
+        ]
         ttl = parameter("ttl", "seconds until the key expires", place="query", type="number")
-        binary = "application/octet-stream"
         return [
             Route("GET", "/cache/{name}/{key}", self.get, {
                 "summary": "Read a value. ETag is its version, X-Coterie-State the MESI state of "
                 "its line at this node (I: not cached)",
                 "parameters": named,
-                **responses({200: binary}, 400, 404),
+                **responses({200: BINARY, 304: ""}, 400, 404, 412),
             }),
             Route("PUT", "/cache/{name}/{key}", self.put, {
                 "summary": "Store the request body as the key's value",
-                "parameters": [*named, match, none, ttl],
+                "parameters": [*named, ttl],
                 **binary_body("The value"),
-                **responses({200: KeyWritten}, 400, 408, 412, 413, 415, 417),
+                **responses({200: KeyWritten, 201: KeyWritten}, 400, 408, 412, 413, 415, 417),
             }, raw=True, body_bytes=VALUE_BYTES_MAX),
             Route("DELETE", "/cache/{name}/{key}", self.delete, {
                 "summary": "Remove a key",
                 "parameters": named,
-                **responses({200: KeyDeleted}, 400),
+                **responses({200: KeyDeleted}, 400, 412),
             }),
         ]  # fmt: skip
 
@@ -85,11 +89,15 @@ class CacheRoutes:
             entry = await cache.get_with_meta(key)
         except KeyError:
             raise HttpError(404, "NotFound", f"{key!r} is not in this cache") from None
+        conditions = Preconditions(request.headers)
+        if conditions.if_match(entry.version) and not conditions.if_none_match(entry.version):
+            return Response(b"", 304, {"ETag": etag(entry.version), "Content-Type": BINARY})
+        conditions.require(entry.version)
         return Response(
             entry.value,
             headers={
-                "Content-Type": "application/octet-stream",
-                "ETag": f'"{entry.version}"',
+                "Content-Type": BINARY,
+                "ETag": etag(entry.version),
                 "X-Coterie-State": entry.state,
             },
         )
@@ -98,46 +106,57 @@ class CacheRoutes:
         given = request.parameters("ttl")
         cache, key = self._line(request)
         life_us = _ttl_us(given.get("ttl"))
-        match, none = request.headers.get("If-Match"), request.headers.get("If-None-Match")
-        if match is not None and none is not None:
-            raise HttpError(400, "BadRequest", "give If-Match or If-None-Match, not both")
-        operation: Operation = Set(cache.name, key, request.body, life_us)
-        if match is not None:
-            operation = Cas(cache.name, key, request.body, _version(match), life_us)
-        elif none is not None:
-            if none.strip() != "*":
-                raise HttpError(400, "BadRequest", "If-None-Match can only be *")
-            operation = Add(cache.name, key, request.body, life_us)
-        written = await cache._write(operation, Written)
-        if not written.done:
-            raise HttpError(412, "PreconditionFailed", NOT_MET)
-        return Response(KeyWritten(written.version), headers={"ETag": f'"{written.version}"'})
+        if "Content-Range" in request.headers:
+            text = "Content-Range is not supported; PUT the whole value"
+            raise HttpError(400, "BadRequest", text)
+        conditions = Preconditions(request.headers)
+        version = (
+            await _version(cache, key) if conditions else int(await cache.get(key) is not None)
+        )
+        for _ in range(ATTEMPTS):
+            conditions.require(version)
+            operation: Operation = Set(cache.name, key, request.body, life_us)
+            if conditions or not version:
+                operation = Cas(cache.name, key, request.body, version, life_us)
+            written = await cache._write(operation, Written)
+            if written.done:
+                headers = {"ETag": etag(written.version)}
+                return Response(KeyWritten(written.version), 200 if version else 201, headers)
+            version = await _version(cache, key)
+        raise Busy("the key keeps changing and nothing was written; retry")
 
     async def delete(self, request: Request) -> Response:
         request.parameters()
-        if "If-Match" in request.headers:
-            raise HttpError(
-                400, "BadRequest", "DELETE does not support If-Match; PUT an empty value"
-            )
         cache, key = self._line(request)
-        return Response(KeyDeleted(await cache.delete(key)))
+        conditions = Preconditions(request.headers)
+        if conditions:
+            version = await _version(cache, key)
+            conditions.require(version)
+            if not version:
+                return Response(KeyDeleted(False))
+            if conditions.match != {"*"} or conditions.none_match:
+                text = "DELETE cannot compare ETags atomically; PUT an empty value with If-Match"
+                raise HttpError(400, "BadRequest", text)
+        deleted = await cache.delete(key)
+        if not deleted:
+            conditions.require(0)
+        return Response(KeyDeleted(deleted))
 
     def _line(self, request: Request) -> tuple[AsyncCache, str]:
         return self._cluster.cache(request.name), paths.name(request.message)
 
 
-def _version(etag: str) -> int:
-    """Parse one strong ETag. Raises `HttpError` for a weak ETag, a list or `*`."""
-    found = _ETAG.fullmatch(etag.strip())
-    if found is None:
-        raise HttpError(400, "BadRequest", 'If-Match must be one strong ETag, such as "42"')
-    return int(found[1])
+async def _version(cache: AsyncCache, key: str) -> int:
+    try:
+        return (await cache.get_with_meta(key)).version
+    except KeyError:
+        return 0
 
 
 def _ttl_us(text: str | None) -> int:
     if text is None:
         return 0
     try:
-        return ttl_us(float(text))
+        return ttl_us(parsing.duration(text))
     except ValueError:
         raise HttpError(400, "BadRequest", "ttl must be a number of seconds above 0") from None

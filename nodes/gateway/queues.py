@@ -10,11 +10,13 @@ from __future__ import annotations
 import base64
 import contextlib
 import math
+from codecs import BOM_UTF8
 from collections.abc import Sequence
 from typing import Annotated, Any
 
 import msgspec
 
+from ...bus import parsing
 from ...clients.arguments import LEASE_MAX_S, LEASE_MIN_S
 from ...clients.errors import Empty, StaleLease
 from ...clients.queues.message import AsyncMessage
@@ -24,6 +26,7 @@ from .cluster import Cluster
 from .errors import HttpError
 from .idempotency import IdempotencyCache, fingerprint
 from .locks import NAME, TOKEN_MAX, operation_number
+from .near_misses import has_stray_slash, is_mistyped_put
 from .openapi import binary_body, idempotency, json_body, parameter, responses
 from .routing import Request, Response, Route
 
@@ -179,13 +182,13 @@ class QueueRoutes:
                 "parameters": [named, *options],
                 **binary_body("The message, or a JSON list of them"),
                 "x-idempotency": idempotency(),
-                **responses({200: Put}, 400, 408, 413, 415, 417),
+                **responses({200: Put}, 400, 404, 408, 413, 415, 417),
             }, raw=True, body_bytes=PUT_BYTES_MAX),
             Route("POST", "/queue/{name}/receive", self.receive, {
                 "summary": "Receive and lease messages",
                 "parameters": [named],
                 **json_body(ReceiveBody),
-                **responses({200: ReceivedList}, 400, 408, 413, 415, 417),
+                **responses({200: ReceivedList}, 400, 404, 408, 413, 415, 417),
             }),
             *[
                 Route("POST", "/queue/{name}/{message}/" + verb, handler, {
@@ -209,6 +212,8 @@ class QueueRoutes:
     async def put(self, request: Request) -> Response:
         given = request.parameters("delay", "ttl", "priority", "group")
         queue, key = self._cluster.queue(request.name), request.idempotency_key()
+        if is_mistyped_put(request.target.rest or "", request.body):
+            await self._require_queue(request)
         delay, ttl = _number(given, "delay") or 0.0, _number(given, "ttl")
         priority = _number(given, "priority") or 0.0
         if priority % 1:
@@ -226,9 +231,21 @@ class QueueRoutes:
     async def receive(self, request: Request) -> Response:
         request.parameters()
         body = request.json(ReceiveBody)
+        if has_stray_slash(request.target.rest or ""):
+            await self._require_queue(request)
         return await self._idempotency.once(
             request, "receive", lambda: self._receive(request.name, body)
         )
+
+    async def _require_queue(self, request: Request) -> None:
+        """A path that looks mistyped may use a queue, but not create one."""
+        if await self._cluster.queue(request.name)._standing() is None:
+            text = (
+                f"there is no route or queue {request.name!r}. Use /queue/NAME, /queue/NAME/receive"
+                " or /queue/NAME/ID/ack (nack, extend, reject), in lower case and without a final"
+                " slash. To create a queue of this name, write its slashes as %2F"
+            )
+            raise HttpError(404, "NotFound", text)
 
     async def _receive(self, name: str, body: ReceiveBody) -> Response:
         queue = self._cluster.queue(name)
@@ -281,10 +298,11 @@ class QueueRoutes:
 def _bodies(request: Request) -> list[bytes]:
     """Return the message bodies in a request."""
     kind = request.headers.get("Content-Type", "").partition(";")[0].strip().lower()
-    if kind != "application/json" or not request.body.lstrip().startswith(b"["):
+    array = request.body.removeprefix(BOM_UTF8)
+    if kind != "application/json" or not array.lstrip().startswith(b"["):
         return [request.body]
     try:
-        items = msgspec.json.decode(request.body, type=list[msgspec.Raw])
+        items = msgspec.json.decode(array, type=list[msgspec.Raw])
         if len(items) > MANY_MAX:
             text = f"{len(items)} messages exceed the limit of {MANY_MAX}; split the request"
             raise HttpError(413, "TooLarge", text)
@@ -304,7 +322,7 @@ def _number(given: dict[str, str], name: str) -> float | None:
     if text is None:
         return None
     with contextlib.suppress(ValueError):
-        number = float(text)
+        number = float(text) if name == "priority" else parsing.duration(text)
         if math.isfinite(number):
             return number
     raise HttpError(400, "BadRequest", f"{name} must be a number, not {text[:40]!r}")

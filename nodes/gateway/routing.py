@@ -9,6 +9,7 @@ A name may contain slashes. Paths are matched before percent-decoding, so any na
 from __future__ import annotations
 
 import re
+from codecs import BOM_UTF8
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -57,9 +58,14 @@ class Request(NamedTuple):
     def json(self, kind: type[B]) -> B:
         """Decode the body, treating an empty one as `{}`. Raises `HttpError`."""
         try:
-            return msgspec.json.decode(self.body or b"{}", type=kind)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise HttpError(400, "BadRequest", f"invalid request body: {error}") from None
+            return msgspec.json.decode(self.body.removeprefix(BOM_UTF8) or b"{}", type=kind)
+        except msgspec.DecodeError as error:
+            cause = re.sub(r"`str` matching regex '\^\[ -~\].*'", "printable ASCII", str(error))
+        except UnicodeDecodeError:
+            cause = "it is not UTF-8"
+        except RecursionError:
+            cause = "it is nested too deeply"
+        raise HttpError(400, "BadRequest", f"invalid request body: {cause}")
 
     def idempotency_key(self) -> str:
         """Return the Idempotency-Key, or "" if absent. Raises `HttpError`."""

@@ -1,7 +1,8 @@
 """Keeps the peer sockets in step with cluster membership.
 
 Settings give the first addresses. Group 0's configuration overrides them, and a node's own
-introduction overrides both until the configuration changes.
+introduction overrides both until the configuration changes. A node whose own address has changed
+keeps the host names in its settings, because its peers may have moved with it.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
+from ...bus.parsing import is_ip
 from ...protocols.records import Configuration, Member, NodeId
 
 REMOVED_PEERS_MAX = 8
@@ -48,6 +50,11 @@ class PeerLinks:
         for member in configuration.members:
             if member.peer_endpoint:
                 wanted[member.node] = (member.peer_endpoint, member.publish_endpoint)
+        if wanted.get(self._node) != self._configured.get(self._node):
+            for node, endpoints in self._configured.items():
+                host = endpoints[0].partition("://")[2].rpartition(":")[0]
+                if host and not is_ip(host):
+                    wanted[node] = endpoints
         self._link(wanted)
 
     def on_introduction(self, member: Member) -> None:

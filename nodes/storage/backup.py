@@ -60,7 +60,10 @@ def is_backup(path: Path) -> bool:
 
 def _version(path: Path) -> int | None:
     with open(path, "rb") as file:
-        match = re.fullmatch(rb"coterie backup (\d+)\n", file.readline(32))
+        line = file.readline(64)
+    match = re.fullmatch(rb"coterie backup (\d+)\n", line)
+    if not match and re.match(rb"\W{0,3}coterie backup \d+[\r\n]", line.replace(b"\0", b"")):
+        raise DamagedBackup("it was converted as text, for example by PowerShell's > or by FTP")
     return int(match[1]) if match else None
 
 

@@ -17,6 +17,7 @@ from typing import NoReturn
 
 import click
 
+from ....clients.cli.values import Seconds, ShellPath
 from . import workloads
 from .faults import KINDS
 from .run import Options, Run
@@ -58,14 +59,14 @@ def _some(
     metavar="KIND,…",
     help=f"Faults to inject [all]: {', '.join(KINDS)}.",
 )
-@click.option("--round", "round_s", default=40.0, show_default=True, type=click.FloatRange(1.0),
+@click.option("--round", "round_s", default=40.0, show_default=True, type=Seconds(1.0),
               help="Seconds of faults between history checks.")  # fmt: skip
 @click.option("--clients", default=2, show_default=True, type=click.IntRange(1, 20),
               help="Client processes for each workload.")  # fmt: skip
-@click.option("--data", type=click.Path(file_okay=False, path_type=Path),
+@click.option("--data", type=ShellPath(file_okay=False),
               help="Directory for node data [tmpfs].")  # fmt: skip
 @click.option("--failures", default="chaos-failures", show_default=True,
-              type=click.Path(file_okay=False, path_type=Path),
+              type=ShellPath(file_okay=False),
               help="Where histories that fail are kept.")  # fmt: skip
 @click.option("--forget-syncs", default=0, type=click.IntRange(0, 1000),
               help="Self-test: power losses also drop this many syncs.")  # fmt: skip

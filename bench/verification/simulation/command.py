@@ -18,6 +18,7 @@ import click
 from rich.console import Console
 from rich.progress import track
 
+from ....clients.cli.values import Seconds
 from ....nodes.system import processor_s
 from .scenario import Options
 from .simulator import KINDS, Failed, Simulation, Summary
@@ -47,7 +48,7 @@ def _faults(context: click.Context, parameter: click.Parameter, value: str) -> s
 @click.option("--seeds", callback=_seeds, metavar="A..B", help="Run every seed in this range.")
 @click.option(
     "--seconds",
-    type=click.FloatRange(0.5),
+    type=Seconds(0.5),
     default=10.0,
     help="Simulated seconds of faults per run.",
 )

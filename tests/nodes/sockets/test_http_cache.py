@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 from urllib.parse import quote
 
@@ -37,7 +38,7 @@ def test_a_value_is_written_read_and_removed_at_any_node(
     assert missing.status == 404 and missing.error == "NotFound"
     value = bytes(range(256))
     written = put(cluster.http[0], where, value)
-    assert written.status == 200 and written.headers["etag"] == f'"{written.json["version"]}"'
+    assert written.status == 201 and written.headers["etag"] == f'"{written.json["version"]}"'
     for url in cluster.http:
         found = ask(url, "GET", where)
         assert found.status == 200 and found.body == value
@@ -81,13 +82,59 @@ def test_a_write_under_if_match_is_done_once(cluster: coterie.LocalCluster, name
         assert refused.status == 412 and refused.error == "PreconditionFailed"
     assert ask(url, "GET", where).body == b"2"
     assert put(url, where, b"x", **{"If-None-Match": "*"}).status == 412
-    assert put(url, path(name, "new"), b"x", **{"If-None-Match": "*"}).status == 200
+    assert put(url, path(name, "new"), b"x", **{"If-None-Match": "*"}).status == 201
     assert put(url, path(name, "none"), b"x", **{"If-Match": first}).status == 412
+
+
+@pytest.mark.parametrize(
+    ("method", "headers", "if_present", "if_absent"),
+    [
+        ("GET", {"If-None-Match": '"a,b", W/TAG'}, 304, 404),
+        ("HEAD", {"If-None-Match": "*"}, 304, 404),
+        ("GET", {"If-None-Match": '"0"'}, 200, 404),
+        ("GET", {"If-Match": '"0"', "If-None-Match": "TAG"}, 412, 404),
+        ("GET", {"Range": "bytes=0-0"}, 200, 404),
+        ("PUT", {}, 200, 201),
+        ("PUT", {"If-Match": "*"}, 200, 412),
+        ("PUT", {"If-Match": '"0", TAG'}, 200, 412),
+        ("PUT", {"If-Match": "W/TAG"}, 412, 412),
+        ("PUT", {"If-Match": '"9999999999999999999"'}, 412, 412),
+        ("PUT", {"If-Match": "7"}, 400, 400),
+        ("PUT", {"If-Match": "TAG", "If-None-Match": "*"}, 412, 412),
+        ("PUT", {"If-None-Match": "TAG"}, 412, 201),
+        ("PUT", {"Content-Range": "bytes 2-4/10"}, 400, 400),
+        ("DELETE", {"If-None-Match": "*"}, 412, 200),
+        ("DELETE", {"If-Match": "*"}, 200, 412),
+        ("DELETE", {"If-Match": '"0"'}, 412, 412),
+        ("DELETE", {"If-Match": "TAG"}, 400, 412),
+    ],
+)
+def test_preconditions(cluster, name, method, headers, if_present, if_absent):
+    url, where = cluster.http[0], path(name, "k")
+    tag = put(url, where, b"old").headers["etag"]
+    headers = {key: value.replace("TAG", tag) for key, value in headers.items()}
+    body = b"new" if method == "PUT" else None
+    assert ask(url, method, where, body, headers=headers).status == if_present
+    assert ask(url, method, where + "2", body, headers=headers).status == if_absent
+    changed = method in ("PUT", "DELETE") and if_present == 200
+    assert (ask(url, "GET", where).body != b"old") == changed
+
+
+def test_concurrent_writers_have_one_winner(cluster, name):
+    def race(**headers):
+        with ThreadPoolExecutor(6) as pool:
+            replies = pool.map(lambda url: put(url, where, b"v", **headers), cluster.http * 2)
+        return sorted(reply.status for reply in replies)
+
+    where = path(name, "k")
+    assert race() == [200] * 5 + [201]
+    tag = ask(cluster.http[0], "GET", where).headers["etag"]
+    assert race(**{"If-Match": tag}) == [200] + [412] * 5
 
 
 def test_a_value_written_with_a_ttl_ends(cluster: coterie.LocalCluster, name: str) -> None:
     url = cluster.http[0]
-    assert put(url, path(name, "k") + "?ttl=3600", b"v").status == 200
+    assert put(url, path(name, "k") + "?ttl=1h", b"v").status == 201
     with cluster.client() as client:
         cache = client.cache(name)
         assert cache["k"] == b"v" and cache.touch("k", None)
@@ -99,11 +146,6 @@ def test_a_value_written_with_a_ttl_ends(cluster: coterie.LocalCluster, name: st
         ("PUT", "/cache/c/k?ttl=0", {}, 400),
         ("PUT", "/cache/c/k?ttl=soon", {}, 400),
         ("PUT", "/cache/c/k?life=1", {}, 400),
-        ("PUT", "/cache/c/k", {"If-Match": "*"}, 400),
-        ("PUT", "/cache/c/k", {"If-Match": 'W/"1"'}, 400),
-        ("PUT", "/cache/c/k", {"If-Match": '"1"', "If-None-Match": "*"}, 400),
-        ("PUT", "/cache/c/k", {"If-None-Match": '"1"'}, 400),
-        ("DELETE", "/cache/c/k", {"If-Match": '"1"'}, 400),
         ("GET", "/cache/c/..", {}, 400),
         ("GET", "/cache/%00/k", {}, 400),
         ("GET", "/cache/c", {}, 404),
@@ -121,6 +163,6 @@ def test_invalid_cache_requests_are_rejected(
 
 def test_a_value_has_at_most_a_mebibyte(cluster: coterie.LocalCluster, name: str) -> None:
     url, where = cluster.http[1], path(name, "k")
-    assert put(url, where, b"x" * 1024 * 1024).status == 200
+    assert put(url, where, b"x" * 1024 * 1024).status == 201
     assert len(ask(url, "GET", where).body) == 1024 * 1024
     assert put(url, where, b"x" * (1024 * 1024 + 1)).status == 413

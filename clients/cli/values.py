@@ -1,0 +1,36 @@
+"""Click parameter types for the parsers in `bus.parsing`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import click
+
+from ...bus import parsing
+
+
+class Seconds(click.FloatRange):
+    """A number of seconds, or a duration with a unit."""
+
+    name = "duration"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        try:
+            return super().convert(parsing.duration(str(value)), param, ctx)
+        except ValueError as error:
+            self.fail(f"{value!r} {error}", param, ctx)
+
+    def _describe_range(self) -> str:
+        return "" if self.min is None else super()._describe_range()
+
+
+class ShellPath(click.Path):
+    def __init__(self, exists: bool = False, file_okay: bool = True) -> None:
+        super().__init__(exists=exists, file_okay=file_okay, path_type=Path)
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        try:
+            return super().convert(parsing.path(value), param, ctx)
+        except ValueError as error:
+            self.fail(f"{value!r} {error}", param, ctx)

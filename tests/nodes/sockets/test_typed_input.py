@@ -1,0 +1,131 @@
+"""Commands and HTTP requests as people type them."""
+
+import gzip
+import json
+import os
+import pty
+import sys
+import uuid
+
+import pytest
+
+from coterie.__main__ import cli, main
+from coterie.clients.cli import common
+
+from support.http_client import ask
+
+
+@pytest.fixture
+def queue(cluster):
+    with cluster.client() as client:
+        yield (found := client.queue(uuid.uuid4().hex))
+        found.delete()
+
+
+@pytest.fixture
+def run(cluster, tmp_path, monkeypatch):
+    """Runs a command in this process. Returns its exit code and the bytes of input it read."""
+    monkeypatch.setenv("COTERIE_ENDPOINTS", "overridden")
+    monkeypatch.setattr("signal.signal", lambda *_: None)
+
+    def run(*arguments, stdin=b""):
+        (tmp_path / "stdin").write_bytes(stdin)
+        port = cluster.endpoints[0].rpartition(":")[2]
+        where = [] if "verify" in arguments else ["--endpoints", f"LocalHost:{port}"]
+        with open(tmp_path / "stdin") as file, pytest.raises(SystemExit) as stopped:
+            monkeypatch.setattr(sys, "stdin", file)
+            try:
+                main([*arguments, *where])
+            finally:
+                read = os.lseek(file.fileno(), 0, os.SEEK_CUR)
+        return stopped.value.code, read
+
+    return run
+
+
+@pytest.mark.parametrize("name", ["lock", "locks", "queue", "cache", "member", "status", "top"])
+def test_client_commands_take_endpoints(name):
+    found = cli.get_command(None, name)
+    for command in getattr(found, "commands", {name: found}).values():
+        assert "endpoints" in [option.name for option in command.params]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_put_windows_lines_then_delete(run, queue, encoding):
+    lines = "ä\r\nb\r\n".encode(encoding)
+    assert run("queue", "put", queue.name, "-", "--lines", "--ttl", "1H", stdin=lines)[0] == 0
+    assert [message.body.decode() for message in queue.peek(9)] == ["ä", "b"]
+    assert [run("queue", "delete", queue.name)[0] for _ in range(2)] == [0, 1]
+
+
+@pytest.mark.parametrize("command", ["queue put Q -", "queue put Q - --lines", "cache set Q k -"])
+def test_oversized_input_is_not_read_whole(run, queue, command, capsys):
+    code, read = run(*command.replace("Q", queue.name).split(), stdin=b"x" * (8 << 20))
+    assert code == 1 and read < 2 << 20 and "1 MiB" in capsys.readouterr().err
+
+
+def test_compressed_and_converted_backups(run, tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    assert run("snapshot", "save", "~/backup")[0] == 0
+    saved = (tmp_path / "backup").read_bytes()
+    packed = gzip.compress(saved, 1)
+    assert run("snapshot", "verify", "-", stdin=packed)[0] == 0
+    for content, cause in ((packed[:-9], "truncated"), (saved.replace(b"\n", b"\r\n"), "as text")):
+        assert run("snapshot", "verify", "-", stdin=content)[0] == 65
+        assert cause in capsys.readouterr().err
+
+
+def test_a_terminal_gets_no_control_characters(monkeypatch):
+    text = "é\x1b]0;title\x07\x9b2J\u202e"
+    ours, theirs = pty.openpty()
+    with open(ours, encoding="utf-8") as screen, open(theirs, "w", encoding="utf-8") as terminal:
+        with monkeypatch.context() as patch:
+            patch.setattr(sys, "stdout", terminal)
+            common.echo_bytes(text.encode())
+            common.table(("A",), [(text,)])
+            common.echo_json(text)
+        body, _, cell, as_json = (screen.readline().strip() for _ in range(4))
+    assert body == cell == r"é\x1b]0;title\x07\x9b2J\u202e"
+    assert as_json.isprintable() and json.loads(as_json) == text
+
+
+@pytest.mark.parametrize(
+    "rest",
+    ["/", "/7/ack/", "/7/ACK", "/7/ack%20", "/ack", "/ack/7", "/7/done", "/receive/", "/recieve",
+     "/Receive", "/purge"],
+)  # fmt: skip
+def test_a_near_miss_creates_no_queue(cluster, queue, rest):
+    url, path = cluster.http[0], f"/queue/{queue.name}{rest}"
+    assert ask(url, "POST", path, {"token": 1}).status == 404
+    assert ask(url, "GET", path).status == 404
+
+
+def test_queues_with_such_names_stay_reachable(cluster, queue):
+    url, path = cluster.http[0], f"/queue/{queue.name}"
+    assert ask(url, "POST", path + "//receive", {}).status == 404
+    for rest in ("%2Fack", "/ack", "/rejected"):
+        assert ask(url, "POST", path + rest, ["m"]).status == 200
+    assert ask(url, "GET", path + "/ack").json["ready"] == 2
+
+
+@pytest.mark.parametrize(
+    ("accept", "kind"),
+    [
+        ("text/plain, application/json;q=0.1", "text"),
+        ("text/plain;Q=0, */*", "application"),
+        ("application/json;q=0, */*", "text"),
+        ("text/*", "text"),
+        ("text/plain, */*", "text"),
+        ("application/json, text/plain, */*", "application"),
+        ("application/openmetrics-text;version=1.0.0;q=0.5,*/*;q=0.2", "text"),
+    ],
+)
+def test_accept_weights(cluster, accept, kind):
+    reply = ask(cluster.http[0], "GET", "/metrics", headers={"Accept": accept})
+    assert reply.headers["content-type"].startswith(kind)
+
+
+def test_session_names(cluster):
+    assert ask(cluster.http[0], "POST", "/session", {"name": "worker one", "ttl": 1}).status == 200
+    refused = ask(cluster.http[0], "POST", "/session", {"name": "a\nb"})
+    assert "printable ASCII" in refused.json["message"]

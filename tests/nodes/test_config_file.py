@@ -1,0 +1,82 @@
+"""The TOML file and `coterie config check`."""
+
+import bz2
+import gzip
+import io
+import json
+import lzma
+import zipfile
+
+import pytest
+from click.testing import CliRunner
+
+from coterie.__main__ import cli
+from coterie.nodes.config.configuration import NodeConfiguration, sources
+
+TEXT = 'name = "a"\npeers = ["a=localhost:9001"]\ndata = "däta"\nheartbeat = "40ms"\n'
+
+
+def zipped(*contents):
+    with zipfile.ZipFile(buffer := io.BytesIO(), "w") as archive:
+        for number, content in enumerate(contents):
+            archive.writestr(str(number), content)
+    return buffer.getvalue()
+
+
+@pytest.fixture
+def check(tmp_path):
+    def run(content, *flags, **env):
+        (tmp_path / "coterie.toml").write_bytes(content)
+        return CliRunner().invoke(cli, ["config", "check", str(tmp_path), *flags], env=env)
+
+    return run
+
+
+def test_encodings_and_compression(tmp_path):
+    forms = [TEXT.replace("\n", "\r\n").encode(e) for e in ("utf-8-sig", "utf-16", "cp1252")]
+    forms += [pack(forms[1]) for pack in (gzip.compress, bz2.compress, lzma.compress, zipped)]
+    for content in forms:
+        (tmp_path / "c").write_bytes(content)
+        node = NodeConfiguration.from_options(sources({}, str(tmp_path / "c")))
+        assert (node.name, node.data_dir, node.heartbeat_s) == ("a", tmp_path / "däta", 0.04)
+
+
+def test_flag_over_environment_over_file(check):
+    def heartbeat(*flags, **env):
+        return json.loads(check(TEXT.encode(), "--json", *flags, **env).stdout)["heartbeat"]
+
+    assert heartbeat()["value"] == "40ms"
+    assert heartbeat(COTERIE_HEARTBEAT="30") == {"value": "30", "source": "COTERIE_HEARTBEAT"}
+    assert heartbeat("--heartbeat", "20", COTERIE_HEARTBEAT="30")["value"] == "20"
+
+
+def test_check_hides_secrets_and_does_not_join(check, tmp_path):
+    done = check(
+        b'name="b"\njoin="localhost:1"\nhttp_token="hunter2hunter2hunter2"\n'
+        b'store="redis://u:hunter2@h/0?password=hunter2"'
+    )
+    assert done.exit_code == 0 and "hunter2" not in done.output
+    assert [path.name for path in tmp_path.iterdir()] == ["coterie.toml"]
+
+
+WRONG = {
+    "did you mean 'heartbeat'": b"hartbeat = 5",
+    "top level": b"[node]\nname = 'a'",
+    "with the quotes": b"heartbeat = 50ms",
+    "coterie.toml: durability: 'lazy'": b"durability = 'lazy'",
+    "set twice": b"log-level = 'info'\nLOG_LEVEL = 'info'",
+    "forward slashes": b'data = "a\\temp"',
+    "not a directory": b'data = "coterie.toml/x"',
+    "string or a number": b"name = ['a']",
+    "combined": b"join = 'localhost:1'\npeers = 'a=localhost:2'",
+    "no settings": b"",
+    "truncated": gzip.compress(TEXT.encode())[:-9],
+    "1 MiB": gzip.compress(b"#" * (2 << 20)),
+    "2 files": zipped("", ""),
+}
+
+
+@pytest.mark.parametrize("cause", WRONG)
+def test_errors_name_the_cause(check, cause):
+    done = check(WRONG[cause])
+    assert done.exit_code == 64 and cause in done.stderr
