@@ -237,9 +237,9 @@ class CacheClientPlugin:
         """Never called, because this plugin sends no keepalives."""
 
     def deadline(self) -> float | None:
-        times = [self._reads.deadline()]
-        if self.cacher is not None:
-            times.append(self.cacher.deadline())
+        if self.cacher is None:
+            return self._reads.deadline()
+        times = (self._reads.deadline(), self.cacher.deadline())
         return min((time for time in times if time is not None), default=None)
 
     def on_deadline(self, now: float) -> None:

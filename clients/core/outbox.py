@@ -34,6 +34,7 @@ PREVALIDATED = frozenset(
         queue.Attend,
         queue.Settle,
         mesi.Read,
+        mesi.Get,
         mesi.Attend,
         mesi.Set,
     )

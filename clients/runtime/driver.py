@@ -81,6 +81,8 @@ class Driver:
         self.read_at: tuple[str, ...] = ()
         """Endpoints for cache reads. Empty means any configured endpoint."""
         self.closed = False
+        self.eager = False
+        """Flush without another loop iteration. For callers that are threads and not tasks."""
         self._plugins: list[Plugin] = []
         self._reset()
         lifecycle.on_fork(self)
@@ -497,8 +499,25 @@ class Driver:
         self._complete(core)
         if core.replacement.endpoints and not core.closing:
             self._replace_core(core)
-        # The flush runs after the callers just woken, so their next calls share a frame.
-        self._schedule_flush()
+        if self.eager and self._in_flight <= 1 and not self._flush_scheduled:
+            self.eager = False  # a flush may find more input: do not recurse
+            try:
+                self._flush()
+            finally:
+                self.eager = True
+        else:  # after the callers just woken, so that their next calls share a frame
+            self._schedule_flush()
+
+    def run_and_flush(self, work: Callable[[], None]) -> None:
+        """Run `work`. If little is in flight, send what it submits without a loop iteration."""
+        if self._flush_scheduled or self._in_flight > 1:
+            work()
+            return
+        self._flush_scheduled = True
+        try:
+            work()
+        finally:
+            self._flush()
 
     def _schedule_flush(self) -> None:
         if not self._flush_scheduled and self._loop is not None:

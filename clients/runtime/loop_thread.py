@@ -99,6 +99,7 @@ class LoopThread:
         lifecycle.on_fork(self)
 
     def _reset(self) -> None:
+        self.driver.eager = True
         self._mutex = threading.RLock()  # a signal handler may close the client too
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: OsThread | None = None
@@ -295,7 +296,7 @@ class LoopThread:
             self._waking.add(here)
             self._woken = True
             try:
-                loop.call_soon_threadsafe(self._drain)
+                loop.call_soon_threadsafe(self.driver.run_and_flush, self._drain)
             except RuntimeError:
                 pass  # the loop has closed; rejected below
             except BaseException:  # interrupted: the next call wakes the loop

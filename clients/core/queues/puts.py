@@ -167,6 +167,8 @@ class Puts:
 
     def deadline(self) -> float | None:
         """Return when a full queue's settings are next refreshed or a lingering batch is due."""
+        if not self._full_queues and not self._pending:
+            return None
         times = [queue.refreshed_at + SETTINGS_AGE_S for queue in self._full_queues.values()]
         if self._pending:
             times.append(self._send_at)

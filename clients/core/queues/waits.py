@@ -72,6 +72,8 @@ class QueueWaits:
                 waiting.at = AT_ONCE
 
     def deadline(self) -> float | None:
+        if not self._waiting:
+            return None
         return min((w.at for w in self._waiting.values() if not w.polling), default=None)
 
     def close(self) -> None:

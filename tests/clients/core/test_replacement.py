@@ -1,0 +1,45 @@
+"""When responses from another cluster mean that ours was replaced."""
+
+import pytest
+
+from support.client_harness import ENDPOINTS, Cluster, CoreClient
+
+
+def client_beside_foreign_nodes(count):
+    cluster = Cluster()
+    client, handle = CoreClient(cluster), cluster.handle
+    client.acquire("a")
+
+    def respond(endpoint, frame):
+        if endpoint not in ENDPOINTS[-count:]:
+            return handle(endpoint, frame)
+        responses = handle(endpoint, frame) if frame[8:16] == bytes(8) else []
+        return [one[:8] + b"another!" + one[16:] for one in responses]
+
+    cluster.handle = respond
+    return client
+
+
+def test_a_foreign_majority_is_a_replacement():
+    client = client_beside_foreign_nodes(2)
+    client.cluster.elect(None)
+    client.pass_time(2.0)
+    assert client.core.replacement.endpoints == ENDPOINTS[1:] and client.core.replacement.certain
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_foreign_nodes_are_ignored_while_our_cluster_has_a_leader(count):
+    client = client_beside_foreign_nodes(count)
+    for _ in range(15):
+        client.core.locate(client.now)
+        client.pass_time(1.0)
+    assert client.core.dropped >= 15 and not client.core.replacement.endpoints
+
+
+def test_a_foreign_minority_is_reported_after_the_session_ttl_but_not_followed():
+    client = client_beside_foreign_nodes(1)
+    client.cluster.dead = ENDPOINTS[:2]
+    client.pass_time(9.0)
+    assert not client.core.replacement.endpoints
+    client.pass_time(2.0)
+    assert client.core.replacement.endpoints and not client.core.replacement.certain
