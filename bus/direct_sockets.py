@@ -7,6 +7,7 @@ and no stale response can arrive, so they need none of the care in `monitor.py` 
 from __future__ import annotations
 
 import secrets
+from collections.abc import Callable
 from typing import Any
 
 import zmq
@@ -28,7 +29,9 @@ class DirectSockets:
         self.unanswered = 0
         """Call `close` before the next exchange if this is not 0."""
 
-    def connect(self, context: RawContext, endpoint: str) -> None:
+    def connect(
+        self, context: RawContext, endpoint: str, secure: Callable[[RawSocket, str], None]
+    ) -> None:
         self.unanswered += 1  # in case this is interrupted
         raw = new_socket(context, zmq.DEALER, endpoint, max_bytes=PEER_FRAME_BYTES)
         self.open[endpoint] = raw

@@ -185,7 +185,7 @@ class DirectPath:
             _, versions = core.nodes.supported.get(endpoint, (0, {}))
             if (context := self._driver.context) is None or versions.get(CLUSTER, 1) < 2:
                 return False  # an older node would send its notifications to this socket
-            self._sockets.connect(context, endpoint)
+            self._sockets.connect(context, endpoint, self._driver.secure)
         return True
 
     def _decode(self, core: Core, frame: bytes, sequences: list[int]) -> object:
