@@ -33,14 +33,13 @@ from ..errors import CoterieError, Timeout, expect, unexpected
 from ..runtime.channel import Channel
 from ..runtime.clock import now
 from ..runtime.grant import Grant, converted_error, end, lost_error, released_error, timeout_error
-from ..runtime.pickling import Named
 from ..runtime.sync_api import blocking
 
 LOCK_DELAY_MAX_S = 3_600.0
 OWNER_GONE = (Code.NOT_HELD, Code.SESSION_EXPIRED)
 
 
-class AsyncLock(Named):
+class AsyncLock:
     """A cluster-wide lock, from `AsyncClient.lock`.
 
     It has the methods of `Lock`; those that contact the cluster are awaited. `async with` yields
@@ -71,6 +70,11 @@ class AsyncLock(Named):
         self._trying = Acquire(name, bool(shared), False, 0, delay_us)
         self._held: dict[object, list[Grant]] = {}
         """Grants by thread or task, oldest first. No list is empty."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # Not `Named`, which costs time: programs create a lock object per acquisition.
+        shared, delay = self.mode == "shared", self._waiting.lock_delay_us / 1e6
+        return type(self), (self._channel, self.name, shared, self._timeout, delay)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name!r}>"

@@ -126,9 +126,9 @@ class Driver:
         return loop.create_future()
 
     def caller(self) -> object:
-        loop = self._loop
-        if loop is None or not loop.is_running():
-            loop = asyncio._get_running_loop()
+        if self._loop is not None and (task := asyncio.current_task(self._loop)) is not None:
+            return task
+        loop = asyncio._get_running_loop()  # not yet attached to it
         return loop and asyncio.current_task(loop)
 
     def held_locks(self) -> list[Grant]:

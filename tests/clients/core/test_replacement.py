@@ -43,3 +43,12 @@ def test_a_foreign_minority_is_reported_after_the_session_ttl_but_not_followed()
     assert not client.core.replacement.endpoints
     client.pass_time(2.0)
     assert client.core.replacement.endpoints and not client.core.replacement.certain
+
+
+def test_the_first_node_to_be_counted_after_a_long_outage_is_not_a_minority():
+    client = client_beside_foreign_nodes(3)
+    detector = client.core.replacement
+    for endpoint in ENDPOINTS * 5:
+        detector.on_foreign_response(endpoint, client.now + 60)
+        assert detector.certain or not detector.endpoints
+    assert detector.certain
