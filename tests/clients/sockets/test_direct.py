@@ -154,6 +154,15 @@ def test_threads_share_sequence_numbers_with_the_loop(client, name):
         assert sorted(pool.map(work, range(90))) == list(range(1, 91))
 
 
+@pytest.mark.slow
+def test_a_direct_call_survives_the_loss_of_its_leader(whole, client, name, monkeypatch):
+    monkeypatch.setattr(direct, "PATIENCE_MS", 50)
+    whole.pause(whole.leader())
+    with client.lock(name, timeout=DEADLINE_S):
+        assert [client.cache(name).incr(key) for key in "abcdef"] == [1] * 6
+    assert not client.locks(name)
+
+
 def test_an_older_node_gets_no_direct_connection(client, name, monkeypatch):
     monkeypatch.setattr(direct, "CLUSTER", "a version that no node reports")
     sockets = client._thread._direct._sockets

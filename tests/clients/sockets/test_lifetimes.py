@@ -46,7 +46,9 @@ other = c.queue(name + "/iterated")
 other.put(b"")
 messages = iter(other)
 next(messages).ack()
-child = fork()
+while not c._thread._direct._sockets.open:
+    c.cache(name).get("k")
+child = os.fork()
 if not child:
     unused.cache(name)["k"] = b"new"
     assert cache["k"] == b"new" and grant.lost and c.name != parent
@@ -92,7 +94,7 @@ asyncio.run(lock.release())
 
 @pytest.mark.parametrize("source", [FORK, ASYNC_FORK, POOL], ids=["fork", "async", "pool"])
 def test_a_child_has_its_own_session_and_leaves_the_parents_alone(cluster, name, source):
-    source = f"from os import fork\nname = {name!r}\n{source}"
+    source = f"name = {name!r}\n{source}"
     code, _, errors = ended(user_program(cluster.endpoints, source))
     assert code == 0 and "Traceback" not in errors, errors
 
