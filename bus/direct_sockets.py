@@ -35,6 +35,7 @@ class DirectSockets:
         self.unanswered += 1  # in case this is interrupted
         raw = new_socket(context, zmq.DEALER, endpoint, max_bytes=PEER_FRAME_BYTES)
         self.open[endpoint] = raw
+        secure(raw, endpoint)
         raw.set(zmq.ROUTING_ID, DIRECT_ROUTE + secrets.token_bytes(16))
         raw.set(zmq.RECONNECT_IVL_MAX, 1_000)
         if not (found := resolver.addresses(endpoint)):

@@ -1,0 +1,265 @@
+"""Who can connect to a node's sockets, and how much one connection can make it hold."""
+
+import asyncio
+import contextlib
+import dataclasses
+import random
+import socket
+import sys
+
+import pytest
+import zmq
+
+from coterie.bus import keys
+from coterie.bus.client_sockets import ClientSockets
+from coterie.bus.monitor import HANDSHAKE_FAILED, close_events, open_events, read_event
+from coterie.bus.node_sockets import NodeSockets
+
+from support.processes import eventually
+
+FREE = "tcp://127.0.0.1:*"
+NODE, ADMIN = keys.new_cluster()
+USER, STRANGER, FOREIGN = ADMIN.issue("web"), ADMIN.issue("stranger"), keys.new_cluster()[0]
+MIB = bytes(1 << 20)
+
+linux = pytest.mark.skipif(sys.platform != "linux", reason="needs TCP_INFO")
+
+
+class Rig:
+    """A node's sockets, and plain ZeroMQ sockets that connect to them."""
+
+    def __init__(self, directory, stack):
+        self.directory, self.stack, self.loop = directory, stack, asyncio.get_running_loop()
+        self.context = stack.enter_context(zmq.Context())
+        self.node = self.listen(NODE)
+        self.node.access.is_user = lambda key: key == USER.public
+
+    def file(self, key):
+        path = self.directory / f"{len(list(self.directory.iterdir()))}.key"
+        keys.save(path, key)
+        return keys.KeyFile(path)
+
+    def listen(self, key):
+        context = self.stack.enter_context(zmq.Context())
+        ports = {"clients": FREE, "peers": FREE, "publish": FREE}
+        node = NodeSockets(context, self.loop, lambda: None, **ports, keys=key and self.file(key))
+        self.stack.callback(node.close)
+        return node
+
+    def client(self, key, *endpoints):
+        causes = []
+        file = key and self.file(key)
+        client = ClientSockets(self.context, self.loop, lambda: None, file, causes.append)
+        self.stack.callback(client.close)
+        for endpoint in endpoints:
+            client.connect(endpoint)
+        return client, causes
+
+    async def connect(self, key, port="clients", **options):
+        """Returns the socket, or None if the handshake fails."""
+        raw = self.context.socket(zmq.XSUB if port == "publish" else zmq.DEALER)
+        self.stack.callback(raw.close, 0)
+        if key:
+            raw.curve_secretkey, raw.curve_publickey = key.secret.encode(), key.public.encode()
+            raw.curve_serverkey = key.cluster[0].encode()
+        for name, value in {"reconnect_ivl": 1 << 30, **options}.items():
+            setattr(raw, name, value)
+        events = open_events(raw, HANDSHAKE_FAILED | zmq.EVENT_HANDSHAKE_SUCCEEDED)
+        self.stack.callback(close_events, raw, events)
+        raw.connect(getattr(self.node, f"{port}_endpoint"))
+        await eventually(lambda: events.poll(0), "the end of the handshake")
+        return raw if read_event(events)[0] == zmq.EVENT_HANDSHAKE_SUCCEEDED else None
+
+    async def receive(self, count=1):
+        found = []
+        await eventually(
+            lambda: found.extend(self.node.receive_clients(8)) or len(found) >= count, "frames"
+        )
+        return found
+
+    async def assert_serves(self, raw):
+        raw.send(b"request")
+        ((route, frame),) = await self.receive()
+        assert frame == b"request" and self.node.send_client(route, b"response")
+        await eventually(lambda: raw.poll(0), "the response")
+        assert raw.recv() == b"response"
+        return self.node.key_of(route)
+
+
+def with_rig(test):
+    async def main(directory):
+        with contextlib.ExitStack() as stack:
+            await test(Rig(directory, stack))
+
+    def run(tmp_path):
+        asyncio.run(main(tmp_path))
+
+    return run
+
+
+@with_rig
+async def test_each_port_admits_only_its_keys(rig):
+    for port, admitted in ("clients", [NODE, ADMIN, USER]), ("peers", [NODE]), ("publish", [NODE]):
+        tried = None, FOREIGN, STRANGER, NODE, ADMIN, USER
+        assert [key for key in tried if await rig.connect(key, port)] == admitted
+
+
+@with_rig
+async def test_a_failing_or_stalled_handler_admits_nobody(rig):
+    connected = await rig.connect(USER)
+    rig.node.access.is_user = lambda key: 1 / 0
+    assert not await rig.connect(USER)
+    assert await rig.connect(ADMIN)
+    rig.loop.remove_reader(rig.node.access._raw.fileno())
+    assert not await rig.connect(ADMIN, handshake_ivl=100)
+    await rig.assert_serves(connected)
+
+
+@with_rig
+async def test_a_routing_id_gives_neither_responses_nor_identity(rig):
+    first = await rig.connect(ADMIN, routing_id=b"same")
+    assert await rig.assert_serves(first) == ADMIN.public
+    second = await rig.connect(USER, routing_id=b"same")
+    assert await rig.assert_serves(first) == ADMIN.public and not second.poll(0)
+    third = await rig.connect(USER, routing_id=ADMIN.public.encode())
+    assert await rig.assert_serves(third) == USER.public
+
+
+@with_rig
+async def test_a_withdrawn_admin_key_is_disconnected(rig):
+    admin = await rig.connect(ADMIN)
+    admin.send(b"unread")
+    await eventually(rig.node.pending, "the frame")
+    keys.save(rig.node.credentials.keys, dataclasses.replace(NODE, admins=()), replace=True)
+    assert rig.node.reload_keys()
+    user = await rig.connect(USER, reconnect_ivl=10) or await rig.connect(USER, reconnect_ivl=10)
+    assert not await rig.connect(ADMIN)
+    assert await rig.assert_serves(user) == USER.public
+
+
+@with_rig
+async def test_a_node_ignores_a_peer_without_the_cluster_key(rig):
+    others = rig.listen(FOREIGN), rig.listen(None)
+    for name, other in zip("ab", others, strict=True):
+        rig.node.connect_peer(name, other.peers_endpoint, other.publish_endpoint)
+
+    def refused():
+        for name, other in zip("ab", others, strict=True):
+            other.publish(b"topic", b"invalidation")
+            assert not rig.node.send_peer(name, b"entry") and not rig.node.receive_published(1)
+        return len(rig.node.credentials.refusals) == 4
+
+    await eventually(refused, "four refusals")
+
+
+@with_rig
+async def test_a_client_learns_why_it_is_refused(rig):
+    for key, node, text in (
+        (None, rig.node, "requires a key"),
+        (STRANGER, rig.node, "does not accept the key"),
+        (FOREIGN, rig.node, "has another cluster key"),
+        (USER, rig.listen(None), "runs without keys"),
+    ):
+        client, causes = rig.client(key, node.clients_endpoint)
+        client.send(node.clients_endpoint, b"request")
+        await eventually(causes.copy, text)
+        assert text in causes[0] and not node.receive_clients(1)
+
+
+@with_rig
+async def test_outages_and_one_refusing_node_are_no_refusal(rig):
+    attempts = []
+    rig.node.access.is_user = attempts.append  # None: not caught up
+    proxy = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1")
+    rig.stack.callback(proxy.close)
+    closing = f"tcp://127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
+    own = rig.node.clients_endpoint
+    rotating = dataclasses.replace(ADMIN, cluster=(FOREIGN.public, NODE.public))
+    clients = [
+        rig.client(USER, closing),
+        rig.client(None, closing),
+        rig.client(USER, own),
+        rig.client(ADMIN, own, rig.listen(None).clients_endpoint),
+        rig.client(rotating, own),
+    ]
+    await eventually(lambda: len(attempts) >= 5 and clients[-1][0].connected(own), "attempts")
+    assert [causes for _, causes in clients] == [[]] * 5
+
+
+@with_rig
+async def test_recorded_traffic_is_unreadable_and_cannot_be_replayed(rig):
+    address = "127.0.0.1", int(rig.node.clients_endpoint.rpartition(":")[2])
+    sent, received = bytearray(), bytearray()
+
+    async def copy(reader, writer, record):
+        rig.stack.callback(writer.close)
+        while data := await reader.read(4096):
+            record += data
+            writer.write(data)
+
+    async def relay(reader, writer):
+        back, forth = await asyncio.open_connection(*address)
+        await asyncio.gather(copy(reader, forth, sent), copy(back, writer, received))
+
+    proxy = await asyncio.start_server(relay, "127.0.0.1")
+    rig.stack.callback(proxy.close)
+    rig.node.clients_endpoint = f"tcp://127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
+    await rig.assert_serves(await rig.connect(USER))
+    assert b"CURVE" in sent and b"request" not in sent and b"response" not in received
+    reader, writer = await asyncio.open_connection(*address)
+    writer.write(sent)
+    with contextlib.closing(writer), contextlib.suppress(ConnectionError):
+        await reader.read()
+    assert not rig.node.receive_clients(1)
+
+
+@pytest.mark.slow
+@with_rig
+async def test_silent_connections_and_garbage_are_dropped(rig):
+    user = await rig.connect(USER)
+    garbage = [b"GET / HTTP/1.1\r\n\r\n", random.Random(1).randbytes(4096), *[b""] * 50]
+    for listener in rig.node._listeners:
+        for data in garbage:
+            address = "127.0.0.1", listener.endpoint.rpartition(":")[2]
+            rig.stack.enter_context(socket.create_connection(address)).sendall(data)
+    await rig.assert_serves(user)
+    await eventually(
+        lambda: sum(len(one.socket.monitor.connections()) for one in rig.node._listeners) == 1,
+        "the handshake timeout",
+    )
+    await rig.assert_serves(user)
+
+
+@linux
+@with_rig
+async def test_a_message_without_end_closes_only_its_connection(rig):
+    rig.node = rig.listen(None)
+    other = await rig.connect(None)
+    parts = (b"\x01\xff" + bytes(255)) * 2048
+    for listener, kind in zip(rig.node._listeners, (b"DEALER", b"DEALER", b"SUB"), strict=True):
+        port = listener.endpoint.rpartition(":")[2]
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"NULL".ljust(52, b"\0"))
+        await reader.readuntil(b"READY")
+        ready = b"\x05READY\x0bSocket-Type" + len(kind).to_bytes(4) + kind
+        writer.write(bytes([4, len(ready)]) + ready)
+        with contextlib.closing(writer), pytest.raises(ConnectionError):
+            for _ in range(128):  # 64 MiB
+                writer.write(parts)
+                await writer.drain()
+                await asyncio.sleep(0.005)
+    assert rig.node.counters["message_too_long"] >= 3
+    await rig.assert_serves(other)
+
+
+@linux
+@with_rig
+async def test_a_backlog_of_complete_messages_is_kept(rig):
+    user = await rig.connect(USER)
+    for count in 3, 20, 20:
+        for _ in range(count):
+            user.send(MIB, copy=False)
+        await asyncio.sleep(0.1)
+    assert len(await rig.receive(43)) == 43
+    await asyncio.sleep(0.05)
+    await rig.assert_serves(user)

@@ -1,0 +1,129 @@
+"""Key files and the steps of a rotation."""
+
+import gzip
+import itertools
+import pickle
+from pathlib import Path
+
+import pytest
+
+import coterie
+from coterie.bus import keys
+from coterie.nodes.admin.rotation import rotate
+from coterie.nodes.config.configuration import ConfigurationError, NodeConfiguration
+
+NODE, ADMIN = keys.new_cluster()
+FILES = {"n1": NODE, "n2": NODE, "admin": ADMIN, "web": ADMIN.issue("web")}
+
+
+@pytest.fixture
+def path(tmp_path):
+    keys.save(tmp_path / "node.key", NODE)
+    return tmp_path / "node.key"
+
+
+def test_a_saved_file_is_private_and_never_overwritten(path):
+    with pytest.raises(keys.KeyFileError, match="File exists"):
+        keys.save(path, ADMIN)
+    assert keys.load(path) == NODE
+    assert path.stat().st_mode & 0o777 == 0o600
+    assert list(path.parent.iterdir()) == [path]
+
+
+@pytest.mark.parametrize("mode", [0o644, 0o660, 0o602])
+def test_a_file_open_to_others_is_refused(path, mode):
+    path.chmod(mode)
+    with pytest.raises(keys.KeyFileError, match="chmod 600"):
+        keys.load(path)
+    path.chmod(0o440)
+    assert keys.load(path) == NODE
+
+
+def test_a_file_from_windows_or_compressed_is_read(path):
+    text = path.read_text().replace("\n", "\r\n")
+    for data in text.encode("utf-16"), text.encode("utf-8-sig"), gzip.compress(text.encode()):
+        path.write_bytes(data)
+        assert keys.load(path) == NODE
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        ("version = 1", "version = 2", "format version 2"),
+        ("version = 1", "", "not a key file"),
+        ('secret = "', "secret = ", "not a key file"),
+        ('secret = "', 'secret = "x', "not a key file"),
+        ('secret = "', f'secret = "{"#" * 40}" #', "not a key file"),
+        ('secret = "', f'secret = "{"é" * 40}" #', "not a key file"),
+        ("cluster = [", "cluster = [] #", "not a key file"),
+    ],
+)
+def test_a_damaged_file_is_named_but_not_quoted(path, old, new, message):
+    path.write_text(path.read_text().replace(old, new))
+    with pytest.raises(keys.KeyFileError, match=message) as caught:
+        keys.load(path)
+    assert NODE.secret not in str(caught.value)
+
+
+def test_the_secret_is_in_no_repr_pickle_or_error(path):
+    with coterie.Client(keys=path) as client:
+        assert NODE.secret.encode() not in pickle.dumps(client)
+    with pytest.raises(ConfigurationError, match="not its content") as caught:
+        NodeConfiguration.from_options({"COTERIE_KEYS": path.read_text()})
+    assert NODE.secret not in f"{NODE!r} {caught.value}"
+
+
+def test_keys_allow_any_address_but_leave_http_on_loopback(path):
+    node = NodeConfiguration.from_options({}, keys=str(path), bind="0.0.0.0")
+    assert (node.client_bind, node.http_listen) == ("tcp://0.0.0.0:7001", "127.0.0.1")
+    keys.save(path, ADMIN, replace=True)
+    with pytest.raises(ConfigurationError, match="a client's key"):
+        NodeConfiguration.from_options({}, keys=str(path))
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        Path.unlink,
+        lambda path: path.write_text(""),
+        lambda path: keys.save(path, ADMIN, replace=True),
+        lambda path: keys.save(path, keys.new_cluster()[0], replace=True),
+    ],
+)
+def test_a_node_keeps_its_keys_when_the_file_goes_wrong(path, change):
+    file = keys.KeyFile(path)
+    change(path)
+    with pytest.raises(keys.KeyFileError):
+        file.reload()
+    file.reload()
+    assert file.current == NODE
+
+
+@pytest.mark.parametrize("admin", [False, True])
+def test_neighbouring_steps_work_together_and_can_be_repeated(admin):
+    before = FILES
+    for step in "prepare", "switch", "finish":
+        changed = list(rotate(step, before, admin=admin).items())
+        after = before | dict(changed)
+        for written in range(1, len(changed) + 1):
+            assert before | rotate(step, before | dict(changed[:written]), admin=admin) == after
+        for one, other in itertools.product((before, after), repeat=2):
+            assert all(file.is_node(one["n1"].public) for file in other.values())
+            assert one["admin"].public in other["n1"].admins
+        before = after
+    assert after["web"].is_node(NODE.public) == after["n2"].is_node(NODE.public) == admin
+    assert (ADMIN.public in after["n2"].admins) != admin
+
+
+def test_steps_out_of_order_and_foreign_files_are_refused():
+    prepared = rotate("prepare", FILES, admin=False)
+    for step, files, message in (
+        ("switch", FILES, "'prepare' first"),
+        ("switch", prepared | {"n2": NODE}, "'prepare' first"),
+        ("finish", prepared, "'switch' first"),
+        ("prepare", rotate("switch", prepared, admin=False), "under way"),
+        ("prepare", FILES | {"web": keys.new_cluster()[1]}, "in common"),
+        ("prepare", {"admin": ADMIN}, "no node.key"),
+    ):
+        with pytest.raises(ValueError, match=message):
+            rotate(step, files, admin=False)
