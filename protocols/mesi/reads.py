@@ -35,12 +35,14 @@ class PendingReadMany:
 
     __slots__ = ("bytes", "entries", "failure", "missing", "position", "request")
 
-    def __init__(self, request: Request, position: int, count: int) -> None:
+    def __init__(
+        self, request: Request, position: int, entries: list[Entry | None], missing: int, size: int
+    ) -> None:
         self.request = request
         self.position = position
-        self.entries: list[Entry | None] = [None] * count
-        self.missing = 0
-        self.bytes = 0
+        self.entries = entries
+        self.missing = missing
+        self.bytes = size
         self.failure: Failure | None = None
 
     def put(self, place: int, entry: Entry) -> None:
@@ -78,21 +80,32 @@ class NodeReads:
         known: Sequence[Entry | None] = (),
     ) -> Result | None:
         """As `read`. `known` has the entries that are already read, in key order."""
+        if len(read.keys) > READS_MAX:
+            return validate(read)
+        hit: Callable[[Name], Line | None]
+        hit = self._lru.hit_bounded if read.bounded else self._lru.hit
+        cache, size = read.cache, 0
+        entries: list[Entry | None] = list(known) or [None] * len(read.keys)
+        missed = []
+        for place, key in enumerate(read.keys):
+            entry = entries[place]
+            if entry is None:
+                line = hit((cache, key))
+                if line is None:
+                    missed.append(place)
+                    continue
+                entry = Entry(line.version, line.value or b"", line.state)
+            size += len(entry.value)
+            entries[place] = entry if size <= ENTRIES_BYTES else None
+        if not missed:  # so all names are valid
+            return Entries(tuple(entries))
         failure = validate(read)
         if failure is not None:
             return failure
-        hit: Callable[[Name], Line | None]
-        hit = self._lru.hit_bounded if read.bounded else self._lru.hit
-        cache, many = read.cache, PendingReadMany(request, position, len(read.keys))
-        for place, key in enumerate(read.keys):
-            if known and (entry := known[place]) is not None:
-                many.put(place, entry)
-            elif (line := hit((cache, key))) is not None:
-                many.put(place, Entry(line.version, line.value or b"", line.state))
-            else:
-                many.missing += 1
-                self._cacher.read((cache, key), (many, place), now, bounded=read.bounded)
-        return Entries(tuple(many.entries)) if not many.missing else None
+        many = PendingReadMany(request, position, entries, len(missed), size)
+        for place in missed:
+            self._cacher.read((cache, read.keys[place]), (many, place), now, bounded=read.bounded)
+        return None
 
     def answer(self) -> None:
         """Answer the misses that the cacher has completed."""
@@ -161,11 +174,12 @@ class HomeReads:
             if group not in homes:
                 return _NOT_HOME
             entry = homes[group].read_now(cache, key, clock)
-            entries.append(entry)
             if entry is not None and (entry.version or _is_valid(cache, key)):
                 size += len(entry.value)
             else:
+                entry = None
                 unread += 1
+            entries.append(entry)
         self.count += len(entries) - unread
         self.frame_bytes += size
         if unread or size > ENTRIES_BYTES:
