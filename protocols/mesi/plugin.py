@@ -92,6 +92,12 @@ class MesiPlugin:
         self.homes: dict[GroupId, Home] = {}
         self._replies = Replies()
         self._again = False
+        self._changed = True
+        """Since the last flush, something happened other than reads answered at once."""
+        self._only_read = False
+        """The last flush was skipped, so `_deadline` still holds. Read rounds end such a run."""
+        self._flushed_reads = 0
+        self._deadline: float | None = None
         self._cleared: list[CacheMachine] = []
 
     def start(self, port: Port) -> None:
@@ -117,6 +123,7 @@ class MesiPlugin:
         if request.group == CONTROL:
             self._on_reads(request)
             return
+        self._changed = True
         home = self.homes.get(request.group)
         if home is None:
             failure = self._not_leader(request.group)
@@ -159,7 +166,9 @@ class MesiPlugin:
             results = answers(results, lambda result: result)
         if len(positions) == len(request.operations):
             self.port.reply(request, results)
-        elif positions:
+            return
+        self._changed = True
+        if positions:
             self.port.reply(part(request, positions), results)
 
     def _on_operation(self, home: Home, request: Request, position: int, operation: Any) -> None:
@@ -199,6 +208,7 @@ class MesiPlugin:
     # Other nodes
 
     def on_message(self, sender: NodeId, message: Message) -> None:
+        self._changed = True
         kind, now = type(message), self.port.now()
         if isinstance(message, Invalidate):
             self.cacher.invalidated(message)
@@ -225,6 +235,7 @@ class MesiPlugin:
     # The log
 
     def on_applied(self, group: GroupId, token: Any, results: Sequence[Result]) -> None:
+        self._changed = True
         if token.home.closed:
             return  # Its clients were already told to retry.
         token.done(results)
@@ -234,6 +245,7 @@ class MesiPlugin:
             self._settle(token.home)
 
     def on_read(self, group: GroupId, token: Any) -> None:
+        self._changed = True
         home = token.home
         if home.closed:
             home.refused(token, self._not_leader(group))
@@ -242,6 +254,7 @@ class MesiPlugin:
         self._settle(home)
 
     def on_failed(self, group: GroupId, token: Any, failure: Failure) -> None:
+        self._changed = True
         if type(token) is ReadRound:
             token.home.refused(token, failure)
         elif token.home.closed:
@@ -251,10 +264,12 @@ class MesiPlugin:
         self._settle(token.home)
 
     def on_stored(self, group: GroupId, token: Any, outcome: Any) -> None:
+        self._changed = True
         if not token.home.closed:
             token.done(outcome)
 
     def on_leader(self, group: GroupId, leader: NodeId | None, term: int) -> None:
+        self._changed = True
         if group == CONTROL:
             return
         home = self.homes.get(group)
@@ -320,14 +335,18 @@ class MesiPlugin:
     def deadline(self) -> float | None:
         if self._again or self._cleared:
             return self.port.now()
+        if self._only_read and not self._changed:
+            return self._deadline
         found = self.cacher.deadline()
         for home in self.homes.values():
             due = home.deadline()
             if due is not None and (found is None or due < found):
                 found = due
+        self._deadline = found
         return found
 
     def on_deadline(self) -> None:
+        self._changed = True
         self._again = False
         now = self.port.now()
         self.cacher.on_deadline(now)
@@ -339,6 +358,11 @@ class MesiPlugin:
     def flush(self) -> None:
         if self._cleared and self._cleared[-1].free():
             self._cleared.pop()
+        reads = self._home_reads.count
+        self._only_read = reads != self._flushed_reads and not self._changed
+        self._flushed_reads, self._changed = reads, False
+        if self._only_read:
+            return  # Visiting every home would cost more than the reads did.
         for home in self.homes.values():
             home.flush()
         self._exchange()

@@ -11,7 +11,16 @@ import pytest
 from coterie.protocols.errors import Code
 from coterie.protocols.mesi.cacher import Cacher
 from coterie.protocols.mesi.eviction import FOREVER, Lease, Line
-from coterie.protocols.mesi.messages import SHARED, Entries, Entry, Get, GetMany, Read, ReadMany
+from coterie.protocols.mesi.messages import (
+    SHARED,
+    Entries,
+    Entry,
+    Get,
+    GetMany,
+    Read,
+    ReadMany,
+    Set,
+)
 from coterie.protocols.mesi.plugin import READ_TIMEOUT_S, MesiPlugin
 from coterie.protocols.mesi.replies import Replies
 from coterie.protocols.mesi.timing import ROUND_S
@@ -199,3 +208,12 @@ def test_a_node_refuses_bad_reads_and_those_for_other_homes():
     assert node.ask(GetMany("c", ("k",), ())).code is Code.MALFORMED
     bad_name = node.ask(Read("c", ""))
     assert node.ask(Get("c", "", 1)) == node.ask(GetMany("c", ("k", ""), (1, 1))) == bad_name
+
+
+def test_a_write_is_proposed_in_a_turn_that_also_had_home_reads():
+    node = HomeNode()
+    node.plugin.flush()
+    node.plugin.on_request(Request("mesi", 1, 0, 1, 0, 0, [1], [Set("c", "other", b"")]))
+    assert node.ask(GET) == Entry(1, b"v")
+    node.plugin.flush()
+    assert node.harness.home.port.proposals
