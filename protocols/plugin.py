@@ -129,6 +129,8 @@ class Request(msgspec.Struct, gc=False, eq=False):
     route: Any = None
     principals: Sequence[ClientId] = ()
     received_s: float = 0.0
+    readable: Callable[[str], bool] | None = None
+    """Whether the user may read a name of this plugin, for listings. None: all names."""
 
 
 class Moment(msgspec.Struct, gc=False):

@@ -33,6 +33,7 @@ from .plugin import (
 )
 from .queue.plugin import MEMORY_BYTES, QueuePlugin
 from .session.plugin import SessionPlugin
+from .users.plugin import UsersPlugin
 
 ENTRY_POINT_GROUP = "coterie.protocols"
 """The entry point group under which a distribution offers plugin classes."""
@@ -172,6 +173,7 @@ def builtin(
         PlacementPlugin(),
         QueuePlugin(queue_memory_bytes),
         MesiPlugin(cache_lines, external, cache_eviction),
+        UsersPlugin(),
     ]
 
 

@@ -14,6 +14,7 @@ from typing import Any, TypeAlias
 from ...bus.codec import Answer, Codec, Tell
 from ...bus.frame import Kind, Malformed, VersionMismatch, unpack
 from ...protocols.plugin import GroupId, Message, Query
+from ...protocols.scopes import DELEGATED, delegated
 from ..errors import CLOSED, Busy, CoterieError, Indeterminate
 from .calls import AbandonedCalls, Completions, Deadlines
 from .control.calls import SESSION_ENDED, ControlCalls
@@ -60,8 +61,11 @@ class Core:
         name: str = "",
         session_ttl: float = 10.0,
         timeout: float = 5.0,
+        user: int = 0,
     ) -> None:
-        self.client = source.getrandbits(64) or 1
+        """With the node key, `user` is the id of the user to act as."""
+        drawn = source.getrandbits(64) % DELEGATED or 1
+        self.client = delegated(user, drawn) if user else drawn
         self.nodes = nodes = Nodes(endpoints)
         self.subscriptions = Subscriptions()
         self.replacement = ReplacementDetector(nodes, session_ttl)

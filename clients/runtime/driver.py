@@ -78,6 +78,8 @@ class Driver:
         self.rlocks_held: dict[str, object] = {}
         self.permits: dict[str, list[Any]] = {}
         """Permits held, by semaphore name, oldest first."""
+        self.user = 0
+        """The id of the user that a gateway acts as."""
         self.read_at: tuple[str, ...] = ()
         """Endpoints for cache reads. Empty means any configured endpoint."""
         self.closed = False
@@ -453,6 +455,7 @@ class Driver:
             name=self.name,
             session_ttl=settings.session_ttl,
             timeout=settings.timeout,
+            user=self.user,
         )
 
     def _replace_core(self, old: Core) -> None:

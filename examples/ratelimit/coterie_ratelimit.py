@@ -107,5 +107,9 @@ class RateLimit(Replicated):
     version = 1
     messages: Sequence[type[Message]] = (Take, Taken)
 
+    def resources(self, request: Take) -> list[str]:
+        """The names that a rule such as `ratelimit:api/*:write` must match."""
+        return [request.key]
+
     def machine(self, group: int) -> Buckets:
         return Buckets()

@@ -102,5 +102,9 @@ class Tallies(Replicated):
     messages: Sequence[type[Message]] = (Count, Look, Counted)
     placement: Literal["control", "partitioned"] = "partitioned"
 
+    def resources(self, request: Count | Look) -> list[str]:
+        """The names that a rule such as `tallies:web/*:write` must match."""
+        return [request.name]
+
     def machine(self, group: int) -> Totals:
         return Totals()

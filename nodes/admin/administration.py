@@ -5,6 +5,7 @@ Every change is idempotent, so it is retried across elections until a leader res
 
 from __future__ import annotations
 
+import contextlib
 import json
 import time
 from collections.abc import Iterator, Sequence
@@ -13,7 +14,7 @@ from random import SystemRandom
 from typing import Any
 
 from ...bus.keys import KeyPath
-from ...clients.errors import Unavailable, error_of
+from ...clients.errors import PermissionDenied, Unavailable, error_of
 from ...protocols.errors import Code
 from ...protocols.placement.messages import (
     AddMember,
@@ -31,6 +32,8 @@ from ...protocols.placement.messages import (
 )
 from ...protocols.plugin import CONTROL, Failure, GroupId, Operation, Query, Result
 from ...protocols.session.messages import Describe, Described
+from ...protocols.users.messages import PLUGIN as USERS
+from ...protocols.users.messages import AppliedRevision, ListUsers, Revision, UserList
 from .probe import PLACEMENT, NodeProbe, find_leader, find_leader_of, find_members, rounds
 
 WAIT_S = 5.0
@@ -99,6 +102,27 @@ class Administration:
         # -1 matches any addition of this name, including one still in flight.
         found = self._ask_leader(RemoveMember(name, row.added if row is not None else -1))
         assert isinstance(found, Changed)
+
+    def users(self) -> UserList:
+        """All users, in order of name."""
+        found = UserList((), 0)
+        while True:
+            page = self._ask_leader(ListUsers(found.users[-1].name if found.users else ""), USERS)
+            assert isinstance(page, UserList)
+            found = UserList(found.users + page.users, page.revision)
+            if not page.users:
+                return found
+
+    def change_users(self, operation: Operation) -> None:
+        """Commit a change, and give the reachable nodes a moment to apply it."""
+        changed = self._ask_leader(operation, USERS)
+        assert isinstance(changed, Revision)
+        with contextlib.suppress(PermissionDenied):  # an admin removed itself
+            for timeout_s in rounds(time.monotonic() + ANSWER_S):
+                endpoints = find_members(self._probe, self._given, timeout_s)
+                applied = self._probe.ask(endpoints, AppliedRevision(), plugin=USERS).values()
+                if all(a.revision >= changed.revision for a in applied if type(a) is Revision):
+                    return
 
     def hand_over(self, group: GroupId, name: str) -> None:
         """Start a leadership transfer; `leaders` shows whether it succeeded."""
@@ -203,7 +227,7 @@ class Administration:
         goal = max((group["commit"] for group in groups.values()), default=0)
         return name in groups and 0 < goal <= groups[name]["applied"] + CLOSE_ENTRIES
 
-    def _ask_leader(self, message: Query | Operation) -> Result:
+    def _ask_leader(self, message: Query | Operation, plugin: str = PLACEMENT) -> Result:
         failure: Failure | None = None
         for timeout_s in rounds(time.monotonic() + self._wait_s):
             endpoints = list(find_members(self._probe, self._given, timeout_s))
@@ -212,7 +236,7 @@ class Administration:
                 continue
             endpoint, leader = found
             answer = self._probe.ask(
-                [endpoint], message, plugin=PLACEMENT, cluster=leader.cluster, timeout_s=ANSWER_S
+                [endpoint], message, plugin=plugin, cluster=leader.cluster, timeout_s=ANSWER_S
             ).get(endpoint)
             if not isinstance(answer, Failure):
                 if answer is not None:

@@ -42,6 +42,7 @@ from ...protocols.session.messages import (
     Located,
     SessionList,
 )
+from ...protocols.users import messages as users
 
 SESSION, PLACEMENT = "session", "placement"
 ROUND_S = 0.25
@@ -73,6 +74,10 @@ class NodeProbe:
                 SESSION: Vocabulary(
                     asked=(Locate, Describe, ListSessions),
                     answered=(Located, Described, SessionList, Failure),
+                ),
+                users.PLUGIN: Vocabulary(
+                    asked=tuple(m for m in users.MESSAGES if issubclass(m, Operation | Query)),
+                    answered=(users.Revision, users.UserList, Failure),
                 ),
                 PLACEMENT: Vocabulary(
                     asked=(AddMember, RemoveMember, HandOver, ListMembers, DescribeRing, ReadState),

@@ -21,6 +21,8 @@ from ...protocols.records import CONFIGURATION, GroupId, GroupState, Identity, M
 from ...protocols.registry import Registry
 from ...protocols.replica import DIGEST_OPERATIONS, Replica, Replicas
 from ...protocols.session.plugin import SessionPlugin
+from ...protocols.users.permissions import third_party
+from ...protocols.users.plugin import UsersPlugin
 from ...protocols.versions import CLUSTER, CLUSTER_VERSION, Versions
 from .engine import Engine, machines_of
 
@@ -39,7 +41,9 @@ def replicas_of(plugins: Sequence[Plugin], digest_operations: int = DIGEST_OPERA
 
 def versions_of(plugins: Sequence[Plugin]) -> Versions:
     """The versions that a node with these plugins supports."""
-    return tuple(sorted([(CLUSTER, CLUSTER_VERSION), *((p.name, p.version) for p in plugins)]))
+    # Users came with cluster version 2, and have no version of their own.
+    versioned = [(p.name, p.version) for p in plugins if not isinstance(p, UsersPlugin)]
+    return tuple(sorted([(CLUSTER, CLUSTER_VERSION), *versioned]))
 
 
 def assemble(
@@ -74,6 +78,8 @@ def assemble(
         elif isinstance(plugin, SessionPlugin):
             plugin.supported = raft.supported
             plugin.disk_full = engine.disk_full
+        elif isinstance(plugin, UsersPlugin):
+            plugin.kinds += tuple(other.name for other in third_party(plugins))
     return engine
 
 

@@ -18,7 +18,7 @@ from __future__ import annotations
 import random
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
@@ -45,6 +45,7 @@ from ...protocols.plugin import (
 )
 from ...protocols.records import Identity, Member, Record, Snapshot
 from ...protocols.replica import SESSIONS, Replica
+from ...protocols.users.messages import PLUGIN as USERS
 from .scheduler import FOREVER, Scheduler
 from .version_gate import VersionGate, select
 
@@ -75,6 +76,14 @@ class Effects(msgspec.Struct):
     """Asynchronous `LogPort` calls as (name, arguments)."""
     store_tasks: list[tuple[str, GroupId, Any, Any]] = []
     """(plugin, group, task, token) for the store outside the cluster; see `Engine.stored`."""
+
+
+class Access(Protocol):
+    """Permission checks; see `nodes/access/control.py`."""
+
+    def admit(self, request: Request) -> Request | None: ...
+    def notification(self, client: ClientId, hint: Hint) -> Hint | None: ...
+    def finish(self, effects: Effects) -> None: ...
 
 
 class Engine:
@@ -120,6 +129,7 @@ class Engine:
         """Reads the current time within a turn. A driver with a real clock replaces it."""
         self.describe: Callable[[], dict[str, Any]] = self.status
         """Returns the node's status. The server replaces it to add process details."""
+        self.access: Access | None = None
         self.refusing: Failure | None = None
         """While set (full or slow disk), client operations fail with this. Queries still run."""
 
@@ -163,8 +173,12 @@ class Engine:
                 continue
             receiver.on_message(sender, message)
 
-    def ask(self, request: Request) -> None:
+    def ask(self, request: Request, admitted: bool = False) -> None:
         """Deliver a client request."""
+        if self.access is not None and not admitted:
+            if (permitted := self.access.admit(request)) is None:
+                return
+            request = permitted
         direct = type(request.route) is bytes and request.route.startswith(DIRECT_ROUTE)
         if request.client and request.route is not None and not direct:
             self._routes[request.client] = request.route
@@ -189,7 +203,8 @@ class Engine:
             failure = self.refusing
         elif gated := self.gate.failures(request.plugin, request.group, request.operations):
             self._effects.answers.append((select(request, list(gated)), list(gated.values())))
-            self.ask(select(request, [n for n in range(len(request.operations)) if n not in gated]))
+            rest = [n for n in range(len(request.operations)) if n not in gated]
+            self.ask(select(request, rest), admitted=True)
             return
         else:
             self._scheduler.wake(request.plugin)
@@ -242,6 +257,8 @@ class Engine:
         if own is not None and own < self._wanted_at:
             self._wanted_at = own
         effects, self._effects = self._effects, Effects()
+        if self.access is not None:
+            self.access.finish(effects)
         return effects
 
     def deadline(self) -> float | None:
@@ -258,6 +275,7 @@ class Engine:
     def status(self) -> dict[str, Any]:
         """The node's identity, counters and each plugin's status."""
         plugins = {name: plugin.status() for name, plugin in self._plugins.items()}
+        plugins.pop(USERS, None)  # has nothing to report
         return {
             "node": self.identity.node,
             "cluster": self.identity.cluster,
@@ -274,6 +292,10 @@ class Engine:
         if route is None:
             self._drop("hint_without_route")
             return
+        if self.access is not None:
+            if (shown := self.access.notification(client, hint)) is None:
+                return
+            hint = shown
         owner = self._hint_owner[type(hint)]
         self._effects.hints.setdefault((route, owner), []).append(hint)
 
@@ -367,7 +389,7 @@ class EnginePort:
 
     def changed(self, group: GroupId, plugin: str | None = None) -> None:
         # The end of a session releases what it held in every other state machine.
-        if plugin is None or plugin == SESSIONS:
+        if plugin is None or plugin in (SESSIONS, USERS):
             self._engine._scheduler.wake_all()
         else:
             self._engine._scheduler.wake(plugin)

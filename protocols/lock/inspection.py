@@ -24,6 +24,7 @@ from .messages import (
 )
 
 NameOf: TypeAlias = Callable[[SessionId], str]
+Readable: TypeAlias = Callable[[str], bool] | None
 
 LOCKS_MAX = 1_000
 """Locks in one response."""
@@ -40,11 +41,13 @@ EVENTS_MAX = 1_000
 """Events in one response."""
 
 
-def answer(index: ClaimIndex, log: EventLog, query: object, name_of: NameOf) -> Result:
+def answer(
+    index: ClaimIndex, log: EventLog, query: object, name_of: NameOf, readable: Readable = None
+) -> Result:
     if isinstance(query, Inspect):
         return inspect(index, log, query.name, name_of)
     if isinstance(query, ListLocks):
-        return list_locks(index, log, query, name_of)
+        return list_locks(index, log, query, name_of, readable)
     if isinstance(query, Watch):
         return watch(log, query, name_of)
     if isinstance(query, Graph):
@@ -59,7 +62,9 @@ def inspect(index: ClaimIndex, log: EventLog, name: str, name_of: NameOf) -> Loc
     return LockStates((_state(index, name, name_of),), revision=log.revision)
 
 
-def list_locks(index: ClaimIndex, log: EventLog, query: ListLocks, name_of: NameOf) -> LockStates:
+def list_locks(
+    index: ClaimIndex, log: EventLog, query: ListLocks, name_of: NameOf, readable: Readable = None
+) -> LockStates:
     """Return the next page of locks, ordered by name.
 
     Names are not kept sorted, because that would slow every acquire. Each page scans them all: 22
@@ -70,6 +75,8 @@ def list_locks(index: ClaimIndex, log: EventLog, query: ListLocks, name_of: Name
     names += [
         name for name in waits if name not in holders and name > after and name.startswith(prefix)
     ]
+    if readable is not None:
+        names = list(filter(readable, names))
     page = heapq.nsmallest(LOCKS_MAX, names)
     states: list[LockState] = []
     size = 0

@@ -7,11 +7,12 @@ checks again when the entry is applied.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, ClassVar
 
 from ..checking import BAD_NAME, Checking, Checks, name_is_good, refuse_name
 from ..errors import Code
-from ..plugin import CONTROL, Failure, GroupId, Internal, Message, NodeId
+from ..plugin import CONTROL, Failure, GroupId, Internal, Message, NodeId, answers
 from .messages import (
     MESSAGES,
     Acquire,
@@ -99,7 +100,8 @@ class LockPlugin(Checking):
         if len(token.operations) == 1 and type(query) is Watch and query.linger_us > 0:
             self._watchers.admit(self.port, self._table(), token, query)
         else:
-            super().on_read(group, token)
+            answer = partial(self._table().query, self.port.moment(group), readable=token.readable)
+            self.port.reply(token, answers(token.operations, answer))
 
     def on_leader(self, group: GroupId, leader: NodeId | None, term: int) -> None:
         super().on_leader(group, leader, term)

@@ -151,8 +151,8 @@ class LockTable:
             self.index.unshare(moment.session)
         return self._apply[type(operation)](moment, operation)
 
-    def query(self, moment: Moment, query: Any) -> Result:
-        return inspection.answer(self.index, self.events, query, self._sessions.name_of)
+    def query(self, moment: Moment, query: Any, readable: inspection.Readable = None) -> Result:
+        return inspection.answer(self.index, self.events, query, self._sessions.name_of, readable)
 
     def end_session(self, moment: Moment, session: SessionId, limit: int) -> int:
         index = self.index

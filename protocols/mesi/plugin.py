@@ -89,6 +89,8 @@ class MesiPlugin:
         self.version = EXTERNAL if external else EMBEDDED
         self._lines, self._eviction = lines, eviction
         self._external = external
+        self.private = False
+        """Set on a node with keys; see `InvalidationTracker.private`."""
         self.homes: dict[GroupId, Home] = {}
         self._replies = Replies()
         self._again = False
@@ -279,6 +281,7 @@ class MesiPlugin:
         if leader == self.port.node and group not in self.homes:
             backend = ExternalBackend if self._external else EmbeddedBackend
             home = Home(self.port, group, term, self._replies, self._grant, self._publish, backend)
+            home.invalidations.private = self.private
             self.homes[group] = home
         if leader is not None:
             self.cacher.led(group)

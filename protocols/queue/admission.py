@@ -27,6 +27,7 @@ from .messages import (
     Redrive,
     Row,
     Settle,
+    SettleOwn,
 )
 from .records import MESSAGE_BYTES, STEP
 
@@ -189,6 +190,7 @@ CHECKS: Mapping[type[Any], Callable[[Any], Failure | None]] = {
     Declare: _declare,
     Configure: _configure,
     Settle: _settle,
+    SettleOwn: _settle,
     Purge: _queue,
     DeleteQueue: _queue,
     Redrive: _redrive,

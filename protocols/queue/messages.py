@@ -13,6 +13,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from ..plugin import Failure, Hint, Internal, Message, Operation, Query, Result
+from ..versions import since
 
 PLACES = 1 << 14
 """Ids or tokens reserved per operation number."""
@@ -347,8 +348,14 @@ class Stepped(Result, frozen=True, tag=25):
     count: int
 
 
+@since(2)
+class SettleOwn(Settle, frozen=True, tag=26):
+    """A `Settle` for which other users' leases are STALE. A node with keys substitutes it, because
+    tokens can be guessed."""
+
+
 MESSAGES: tuple[type[Message], ...] = (
     Declare, Configure, Declared, Put, Stored, Settle, Settled, Attend, Attended, Delivered, Await,
     Awaited, Came, Purge, DeleteQueue, Redrive, Counted, Peek, Peeked, Look, Looked, Lease, Leased,
-    Expire, Recall, Stepped,
+    Expire, Recall, Stepped, SettleOwn,
 )  # fmt: skip

@@ -6,7 +6,7 @@ deadlines. It proposes what it finds, and the table checks again when the entry 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, ClassVar, Literal
 
@@ -79,7 +79,7 @@ class _Admitted(msgspec.Struct):
 
 def _only_begins(request: Request) -> bool:
     only = request.operations[0] if len(request.operations) == 1 else None
-    return type(only) is Settle and {row.verb for row in only.rows} == {BEGIN}
+    return isinstance(only, Settle) and {row.verb for row in only.rows} == {BEGIN}
 
 
 class QueuePlugin(Checking):
@@ -200,10 +200,13 @@ class QueuePlugin(Checking):
         self._answer(group, dispatcher, token)
 
     def _answer(self, group: GroupId, dispatcher: Dispatcher, request: Request) -> None:
-        answer = partial(self._answered, group, dispatcher, request.client)
+        answer = partial(self._answered, group, dispatcher, request)
         self.port.reply(request, answers(request.operations, answer))
 
-    def _answered(self, group: GroupId, dispatcher: Dispatcher, client: int, query: Any) -> Result:
+    def _answered(
+        self, group: GroupId, dispatcher: Dispatcher, request: Request, query: Any
+    ) -> Result:
+        client = request.client
         fault = self._fault_of_query(query)
         if fault is not None:
             return fault
@@ -215,7 +218,8 @@ class QueuePlugin(Checking):
         if type(query) is Look:
             time_us = self.port.log_time_us(group)
             consumers = {name: len(present) for name, present in dispatcher.registry.queues.items()}
-            return Looked(tuple(table.look(query, time_us, lambda name: consumers.get(name, 0))))
+            found = table.look(query, time_us, lambda n: consumers.get(n, 0), request.readable)
+            return Looked(tuple(found))
         if type(query) is Await:
             return self._await(dispatcher, table, client, query)
         return table.query(self.port.moment(group), query)
@@ -296,6 +300,14 @@ class QueuePlugin(Checking):
         self._dispatchers.pop(group, None)
         if leader == self.port.node and group != CONTROL:
             self._dispatchers[group] = Dispatcher(self.port, group)
+
+    def stop_deliveries(self, to: Callable[[int], bool]) -> None:
+        """Withdraw the credit of the selected clients' consumers."""
+        for dispatcher in self._dispatchers.values():
+            for consumers in dispatcher.registry.queues.values():
+                for consumer in consumers.values():
+                    if to(consumer.client):
+                        consumer.credit = 0
 
     def deadline(self) -> float | None:
         now = self.port.now()

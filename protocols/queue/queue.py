@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from ..errors import Code
 from ..plugin import Failure, Moment, Result
+from ..scopes import user_of
 from .dedup import DedupWindow
 from .garbage import free_all, free_ready
 from .messages import (
@@ -307,6 +308,19 @@ class Queue:
             else:
                 outcomes.append(self._settle(moment, record, row))
         return tuple(outcomes)
+
+    def settle_own(self, moment: Moment, rows: Sequence[Settlement]) -> tuple[int, ...]:
+        """Like `settle`, but a message last leased to another user counts as unknown."""
+        store, user, own = self.store, user_of(moment.client), []
+        for row in rows:
+            record = (
+                store.leased.get(row.id)
+                or store.waiting.get(row.id)
+                or store.delayed.get(row.id)
+                or store.dead.get(row.id)
+            )
+            own.append(row if record and user_of(record.client) == user else Settlement(0, 0, ACK))
+        return self.settle(moment, own)
 
     def _settle(self, moment: Moment, record: Record, row: Settlement) -> int:
         """Apply any verb but ACK to a current lease."""

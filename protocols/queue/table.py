@@ -42,6 +42,7 @@ from .messages import (
     Seen,
     Settle,
     Settled,
+    SettleOwn,
     Standing,
     Stepped,
 )
@@ -76,6 +77,7 @@ class QueueTable:
             Configure: self._configure,
             Put: self._put,
             Settle: self._settle,
+            SettleOwn: self._settle,
             Purge: self._purge,
             DeleteQueue: self._delete,
             Redrive: self._redrive,
@@ -156,6 +158,8 @@ class QueueTable:
         if queue is None:
             return Settled((STALE,) * len(operation.rows))
         self.dirty[queue.name] = None
+        if type(operation) is SettleOwn:
+            return Settled(queue.settle_own(moment, operation.rows))
         return Settled(queue.settle(moment, operation.rows))
 
     def _redrive(self, moment: Moment, operation: Redrive) -> Result:
@@ -300,7 +304,11 @@ class QueueTable:
     # --- inspection -----------------------------------------------------------------------------
 
     def look(
-        self, look: Look, time_us: int, consumers: Callable[[str], int] = lambda name: 0
+        self,
+        look: Look,
+        time_us: int,
+        consumers: Callable[[str], int] = lambda name: 0,
+        readable: Callable[[str], bool] | None = None,
     ) -> list[Standing]:
         """Return queue statistics in name order."""
         if look.exact:
@@ -308,7 +316,7 @@ class QueueTable:
         else:
             start = max(bisect_left(self.names, look.prefix), bisect_right(self.names, look.after))
             names = []
-            for name in islice(self.names, start, start + LOOK_MAX):
+            for name in islice(filter(readable, islice(self.names, start, None)), LOOK_MAX):
                 if not name.startswith(look.prefix):
                     break
                 names.append(name)

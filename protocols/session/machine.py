@@ -18,6 +18,7 @@ from ..commands import Window
 from ..errors import Code
 from ..plugin import ClientId, Failure, Moment, Result, SessionId
 from ..replica import NO_PRINCIPAL, Replica
+from ..scopes import user_of
 from .messages import (
     EmptySession,
     EndSession,
@@ -127,6 +128,17 @@ class SessionTable:
     def name_of(self, session: SessionId) -> str:
         found = self.sessions.get(session)
         return found.name if found is not None else ""
+
+    def expire_soon(self, moment: Moment, user: int) -> None:
+        """Leave a removed user's sessions one second, so that connected clients learn of the loss
+        before their locks pass to others."""
+        for number, session in self.sessions.items():
+            if user_of(session.client) == user:
+                deadline_us = min(session.deadline_us, moment.time_us + TTL_MIN_US)
+                self.sessions[number] = msgspec.structs.replace(
+                    session, ttl_us=TTL_MIN_US, deadline_us=deadline_us
+                )
+        self._rebuild_heap()
 
     def next_deadline_us(self) -> int | None:
         """The earliest deadline in log time; None without sessions."""

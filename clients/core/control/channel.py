@@ -151,7 +151,7 @@ class ControlChannel:
             self._on_leaders(endpoint, result.led, result.partitions, now)
         elif not isinstance(result, Failure):
             return
-        elif result.code is Code.SESSION_EXPIRED:
+        elif result.code in (Code.SESSION_EXPIRED, Code.PERMISSION_DENIED):
             self._sessions.lose(sent.session, now)
         elif result.code in (Code.NOT_LEADER, Code.LEADER_LOST, Code.UNKNOWN_GROUP):
             self._redirect(endpoint, result, now)

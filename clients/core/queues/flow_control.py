@@ -12,7 +12,7 @@ from ....protocols.plugin import GroupId
 from ....protocols.queue.messages import Attend, Attended, Attending, Delivered
 from .prefetch import credit, demand, resize_prefetch
 from .receivers import Receivers
-from .records import Lease, Stream
+from .records import Lease, Stream, is_denied
 from .registry import QueueRegistry
 from .settlements import Settlements
 from .streams import Streams
@@ -113,6 +113,9 @@ class FlowControl:
         return Attend(tuple(rows))
 
     def _needs_keepalive(self, stream: Stream, now: float) -> bool:
+        queue = stream.queue
+        if is_denied(queue.declare_error) or (queue.declaring and queue.settings is None):
+            return False  # one forbidden queue would get the whole keepalive denied
         if stream.buffer and not stream.receivers and now - stream.taken_at > HOLD_S:
             stream.prefetch = 0  # the next flush releases them
             self._streams.mark_changed(stream)
@@ -133,6 +136,13 @@ class FlowControl:
                 self._on_missing(stream, last_sent, now)
             else:
                 self._on_caught_up(stream, sent_at)
+
+    def on_denied(self, group: GroupId, sent_at: float) -> None:
+        """The user was removed. Declaring the queues again reports that to the receivers."""
+        for stream in self._keepalives.pop((group, sent_at), []):
+            stream.queue.declared = False
+            stream.allowance = stream.lingers = stream.prefetch = 0
+            self._streams.mark_changed(stream)
 
     def _on_missing(self, stream: Stream, last_sent: int, now: float) -> None:
         """Request a resend if a delivery has been missing for `LOST_S`."""

@@ -40,6 +40,7 @@ from .records import (
     SettleRequest,
     Stream,
     Unsubscribe,
+    is_denied,
 )
 from .registry import QueueRegistry
 from .settlements import Settlements
@@ -114,7 +115,7 @@ class QueueClientPlugin:
             self._receivers.submit(request, now)
         elif type(request) is JoinRequest:
             queue.joins.append(request)
-            self._waits.wait(queue, DRAINED, 1, 0, lambda: self._drained(queue))
+            self._waits.wait(queue, DRAINED, 1, 0, lambda result: self._drained(queue, result))
 
     def _stream_of(self, receiver: Receiver, queue: QueueState) -> Stream:
         subscription = receiver.subscription
@@ -153,10 +154,10 @@ class QueueClientPlugin:
             if not request.queue.joins:
                 self._waits.drop(request.queue, DRAINED)
 
-    def _drained(self, queue: QueueState) -> None:
+    def _drained(self, queue: QueueState, result: object) -> None:
         joins, queue.joins = queue.joins, []
         for request in joins:
-            self._registry.finish(request, None)
+            self._registry.finish(request, result if is_denied(result) else None)
 
     # Called by the core
 
@@ -178,6 +179,8 @@ class QueueClientPlugin:
     ) -> None:
         if type(result) is Attended:
             self._flow.on_keepalive(group, sent_at, result, now)
+        elif is_denied(result):
+            self._flow.on_denied(group, sent_at)
 
     def on_notification(self, hint: Hint, now: float) -> None:
         if type(hint) is Delivered:

@@ -312,7 +312,7 @@ class Puts:
             first = queue.blocked[0]
             count = len(first.rows)
             total = first.size - count * ROW_BYTES
-            self._waits.wait(queue, ROOM, count, total, lambda: self._unblock(queue))
+            self._waits.wait(queue, ROOM, count, total, lambda _: self._unblock(queue))
 
     def _on_settings(self, queue: QueueState, call: Call) -> None:
         result: Any = call.result

@@ -196,6 +196,10 @@ def _no_stream() -> Stream:
     return NO_STREAM
 
 
+def is_denied(result: object) -> bool:
+    return type(result) is Failure and result.code is Code.PERMISSION_DENIED
+
+
 def is_missing(result: object) -> bool:
     """Return whether the result says that the queue does not exist."""
     return type(result) is Failure and result.code is Code.NO_QUEUE

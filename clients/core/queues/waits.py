@@ -15,7 +15,7 @@ from ....protocols.plugin import GroupId
 from ....protocols.queue.messages import Await, Awaited, Came
 from ..policy import KEEPALIVE_S
 from ..records import Call
-from .records import QueueState, is_missing
+from .records import QueueState, is_denied, is_missing
 from .registry import QueueRegistry
 
 AT_ONCE = float("-inf")
@@ -28,7 +28,7 @@ class QueueWait(msgspec.Struct, eq=False):
     what: int
     size: int
     bytes: int
-    callback: Callable[[], None]
+    callback: Callable[[object], None]
     at: float = AT_ONCE
     polling: bool = False
 
@@ -41,10 +41,15 @@ class QueueWaits:
         self._waiting: dict[tuple[str, int], QueueWait] = {}
 
     def wait(
-        self, queue: QueueState, what: int, size: int, total: int, callback: Callable[[], None]
+        self,
+        queue: QueueState,
+        what: int,
+        size: int,
+        total: int,
+        callback: Callable[[object], None],
     ) -> None:
-        """Run `callback` in mid-turn once the condition holds. For space, `size` and `total` are
-        the number of messages and bytes needed."""
+        """Run `callback` in mid-turn once the condition holds or access is denied. For space,
+        `size` and `total` are the number of messages and bytes needed."""
         found = self._waiting.get((queue.name, what))
         if found is None:
             self._waiting[queue.name, what] = QueueWait(queue, what, size, total, callback)
@@ -90,6 +95,6 @@ class QueueWaits:
         key = (waiting.queue.name, waiting.what)
         result: Any = call.result
         met = is_missing(result) or (type(result) is Awaited and result.there)
-        if met and self._waiting.get(key) is waiting:
+        if (met or is_denied(result)) and self._waiting.get(key) is waiting:
             del self._waiting[key]
-            waiting.callback()
+            waiting.callback(result)

@@ -215,8 +215,11 @@ class Cacher:
 
     def refused(self, number: int, failure: Failure) -> None:
         """Fail the readers of a message that was refused for good."""
+        denied = failure.detail if failure.code is Code.PERMISSION_DENIED else ()
         for flight in list(self.flights.values()):
-            if 0 < flight.first <= number:
+            if denied and flight.name[0] not in denied:
+                self.fetches.resend(flight)  # It only shared a message with a forbidden cache.
+            elif 0 < flight.first <= number:
                 self._fail(flight, flight.take_answered(number, good=False), failure)
 
     def led(self, group: int) -> None:

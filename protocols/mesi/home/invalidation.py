@@ -37,6 +37,8 @@ class InvalidationTracker:
 
     def __init__(self, directory: Directory, outbox: Outbox) -> None:
         self.counts = dict.fromkeys(("invalidated", "acknowledged", "resent", "lease_waits"), 0)
+        self.private = False
+        """Clients get no broadcasts, and must hear only of caches that they have read."""
         self._directory = directory
         self._outbox = outbox
         self._active: dict[Name, Invalidation] = {}
@@ -51,10 +53,12 @@ class InvalidationTracker:
             holders = directory.live_holders(name, now)
         else:
             holders = [h for h in directory.holders.values() if h.rows and h.until > now]
+            if self.private:
+                holders = [h for h in holders if any(row[0] == cache for row in h.rows)]
         invalidation = self._active[name] = Invalidation(name, floor, holders)
         if not holders:
             return invalidation
-        many = len(holders) > UNICAST_MAX
+        many = len(holders) > UNICAST_MAX and not self.private
         for holder in holders:
             if not key:
                 directory.record_wipe(holder, cache, floor - 1)

@@ -1,0 +1,219 @@
+"""Checks every client request before its plugin sees it, and every response before it leaves.
+
+Nothing is decided per connection, so a change to the users applies to the next request.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from ...protocols import scopes
+from ...protocols.errors import Code
+from ...protocols.mesi.plugin import MesiPlugin
+from ...protocols.plugin import CONTROL, ClientId, Failure, Hint, Plugin, Query, Request, Result
+from ...protocols.queue.messages import Settle, SettleOwn
+from ...protocols.queue.plugin import QueuePlugin
+from ...protocols.raft.plugin import Raft
+from ...protocols.session.messages import Locate, Pulse, SessionList
+from ...protocols.users.messages import PLUGIN, User
+from ...protocols.users.permissions import ADMIN, ANY_USER, PERMISSIONS, permissions_of, third_party
+from ...protocols.users.rules import INITIAL_ADMIN, NODE, READ, Rights, Rule, governed_by
+from ...protocols.users.table import UserTable
+from ..engine.engine import Effects, Engine
+from ..engine.version_gate import select
+from .audit import Audit, Log
+from .freshness import Freshness
+from .redaction import REDACTIONS
+
+TICK_S = 0.05
+
+UNKNOWN_USER = Failure(
+    Code.PERMISSION_DENIED, "this user was removed or never added; see 'coterie user ls'"
+)
+OUT_OF_DATE = Failure(
+    Code.NOT_LEADER, "this node cannot check permissions until it catches up with group 0; retry"
+)
+
+_UNREPLICATED = {rights.user.id: rights for rights in (NODE, INITIAL_ADMIN)}
+_REMOVED = Rights(User("(removed)"))
+_REWRITTEN = frozenset((Pulse, Settle))
+
+
+class AccessControl:
+    """`key_of` gives the authenticated public key of a route. `trusted` recognizes the keys that
+    the node's key file lists."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        plugins: Sequence[Plugin],
+        key_of: Callable[[Any], str],
+        trusted: Callable[[str], Rights | None],
+        log: Log,
+    ) -> None:
+        assert isinstance(engine.log, Raft)
+        self.audit = Audit(log)
+        self._engine = engine
+        self._raft = engine.log
+        self._key_of = key_of
+        self._trusted = trusted
+        self._queues = next(plugin for plugin in plugins if isinstance(plugin, QueuePlugin))
+        next(plugin for plugin in plugins if isinstance(plugin, MesiPlugin)).private = True
+        self._permissions = dict(PERMISSIONS)
+        for plugin in third_party(plugins):
+            self._permissions |= permissions_of(plugin)
+        self._audited = {kind for kind, needed in PERMISSIONS.items() if needed is ADMIN}
+        self._redactions = {**REDACTIONS, SessionList: self._own_sessions}
+        self._freshness = Freshness(engine.identity.node)
+        self._tick_at = 0.0
+        self._removed_at = 0
+        self._refused: list[tuple[Request, Sequence[Result]]] = []
+
+    # For the sockets and the gateway
+
+    @property
+    def users(self) -> UserTable:
+        return self._engine.replicas[CONTROL].machines[PLUGIN]  # type: ignore[return-value]
+
+    def is_current(self) -> bool:
+        return self._engine.clock() < self._freshness.until
+
+    def is_user(self, key: str) -> bool | None:
+        """None if this node cannot tell yet."""
+        return key in self.users.by_key or (False if self.is_current() else None)
+
+    def rights_of(self, user: int) -> Rights | None:
+        return self.users.by_id.get(user) or _UNREPLICATED.get(user)
+
+    # Requests
+
+    def admit(self, request: Request) -> Request | None:
+        """Return the permitted part of a request, scoped to its user, and refuse the rest."""
+        key, users = self._key_of(request.route), self.users
+        rights = users.by_key.get(key) or self._trusted(key)
+        if rights is NODE and request.client >= scopes.DELEGATED:
+            rights = users.by_id.get(scopes.delegator(request.client))
+        current = self._engine.now < self._freshness.until
+        if rights is None:
+            return self._admit_unknown(request, key, current)
+        user = rights.user
+        if not current and user.id >= scopes.FIRST_USER and not self._is_harmless(request):
+            self._refused.append((request, [OUT_OF_DATE] * len(request.operations)))
+            return None
+        if not user.admin:
+            request = self._permitted(rights, request)
+            request.readable = partial(rights.allows, request.plugin, READ)
+        if not _REWRITTEN.isdisjoint(map(type, request.operations)):
+            request.operations = [self._scope(rights, o) for o in request.operations]
+        request.client = scopes.scoped(user.id, request.client)
+        if request.principals:
+            request.principals = [scopes.scoped(user.id, one) for one in request.principals]
+        if request.group != CONTROL:
+            request.session = 0  # only group 0 can verify it
+        return request
+
+    def _is_harmless(self, request: Request) -> bool:
+        """Discovery and `coterie status` must work without a quorum."""
+        return all(self._permissions.get(type(one)) is ANY_USER for one in request.operations)
+
+    def _admit_unknown(self, request: Request, key: str, current: bool) -> Request | None:
+        if _is_discovery(request):
+            # A removed user's client must find a leader to be refused by, or it would time out.
+            return replace(request, client=1)
+        if current:
+            self.audit.denied("", type(request.operations[0]).__name__, f"no user has key {key}")
+        failure = UNKNOWN_USER if current else OUT_OF_DATE
+        self._refused.append((request, [failure] * len(request.operations)))
+        return None
+
+    def _permitted(self, rights: Rights, request: Request) -> Request:
+        denied: dict[int, Failure] = {}
+        for position, operation in enumerate(request.operations):
+            kind, mode, names_of = self._permissions.get(type(operation), ADMIN)
+            names = names_of(operation)
+            if names is None:
+                if not rights.allows_all(kind, mode):
+                    denied[position] = self._deny(rights, operation, kind, mode, "*")
+                continue
+            for name in names:
+                if not rights.allows(kind, mode, name):
+                    denied[position] = self._deny(rights, operation, kind, mode, name[:255])
+                    break
+        if not denied:
+            return request
+        self._refused.append((select(request, list(denied)), list(denied.values())))
+        return select(request, [n for n in range(len(request.operations)) if n not in denied])
+
+    def _deny(self, rights: Rights, operation: object, kind: str, mode: str, name: str) -> Failure:
+        user, action = rights.user.name, type(operation).__name__
+        rule = Rule(*governed_by(kind, name), mode)
+        needs = f"the rule {str(rule)!r}" if kind else "the admin role"
+        self.audit.denied(user, action, f"needs {needs}")
+        advice = "see 'coterie user grant'" if kind else "use an admin's key"
+        return Failure(Code.PERMISSION_DENIED, f"user {user!r} needs {needs}; {advice}", (name,))
+
+    def _scope(self, rights: Rights, operation: Any) -> Any:
+        """Handle the requests that refer to a client other than through the frame's header."""
+        user, kind = rights.user, type(operation)
+        if kind is Settle and not user.admin:
+            return SettleOwn(operation.queue, operation.rows)
+        if kind is Pulse and operation.principals:
+            principals = tuple(scopes.scoped(user.id, one) for one in operation.principals)
+            return replace(operation, principals=principals)
+        return operation
+
+    # Responses
+
+    def notification(self, client: ClientId, hint: Hint) -> Hint | None:
+        """What a client may see of a notification."""
+        rights = self.rights_of(scopes.user_of(client))
+        return None if rights is None else self._redact(rights, hint)
+
+    def finish(self, effects: Effects) -> None:
+        """Filter a turn's responses and add its refusals."""
+        if effects.answers:
+            effects.answers = [(r, self._response(r, results)) for r, results in effects.answers]
+        if self._refused:
+            effects.answers += self._refused
+            self._refused = []
+        now, removed_at = self._engine.now, self.users.removed_at
+        if now >= self._tick_at or now >= self._freshness.until:
+            self._tick_at = now + TICK_S
+            self._freshness.update(self._raft.groups[CONTROL], now)
+            self.audit.tick(now)
+        if removed_at != self._removed_at:
+            self._removed_at = removed_at
+            self._queues.stop_deliveries(lambda client: not self.rights_of(scopes.user_of(client)))
+
+    def _response(self, request: Request, results: Sequence[Result]) -> Sequence[Result]:
+        user = scopes.user_of(request.client)
+        rights = self.rights_of(user)
+        if rights is None:
+            # Removed while the request waited. A write has happened, so it gets its response.
+            if user and isinstance(request.operations[0], Query):
+                return [UNKNOWN_USER] * len(results)
+            rights = _REMOVED
+        elif not rights.user.admin and self._redactions.keys().isdisjoint(map(type, results)):
+            return results
+        if not self._audited.isdisjoint(map(type, request.operations)):
+            for operation, result in zip(request.operations, results, strict=True):
+                if type(operation) in self._audited:
+                    self.audit.admin_action(rights.user.name, request.group, operation, result)
+        return results if rights.user.admin else [self._redact(rights, one) for one in results]
+
+    def _redact(self, rights: Rights, message: Any) -> Any:
+        redact = self._redactions.get(type(message))
+        return message if redact is None else redact(rights, message)
+
+    def _own_sessions(self, rights: Rights, found: SessionList) -> SessionList:
+        windows = self._engine.replicas[CONTROL].windows
+        own = {n for n, one in windows.items() if scopes.user_of(one.client) == rights.user.id}
+        return SessionList(tuple(row for row in found.sessions if row[0] in own))
+
+
+def _is_discovery(request: Request) -> bool:
+    return all(type(operation) is Locate for operation in request.operations)

@@ -1,0 +1,33 @@
+"""Tells whether this node's copy of the users is recent enough to act on.
+
+A node that is cut off from group 0 may still lead partitions. It would never learn of a removal.
+"""
+
+from __future__ import annotations
+
+from ...protocols.raft.group import Group
+
+STALE_S = 1.0
+"""With a near cache's lease of a second, this bounds a removal at two seconds."""
+
+
+class Freshness:
+    def __init__(self, node: str) -> None:
+        self.until = float("-inf")
+        self._node = node
+        self._goal: tuple[int, float] | None = None
+        """A commit index of the leader, and when it was heard."""
+
+    def update(self, group: Group, now: float) -> None:
+        self._check_goal(group)
+        if self._goal is not None or group.leader is None or group.guard is not None:
+            return
+        if group.log.term_at(group.commit) == group.term:
+            heard_at = now if group.leader == self._node else group.heard_at
+            self._goal = max(group.commit, group.leader_commit), heard_at
+            self._check_goal(group)
+
+    def _check_goal(self, group: Group) -> None:
+        if self._goal is not None and group.replica.applied >= self._goal[0]:
+            self.until = self._goal[1] + max(STALE_S, group.settings.election_timeout_max_s)
+            self._goal = None

@@ -1,0 +1,84 @@
+"""Removes the names that a user may not read from responses and notifications."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from ...protocols.errors import Code
+from ...protocols.lock.messages import AbortedLater, GraphEdges, LockEvents
+from ...protocols.plugin import Cancelled, Failure
+from ...protocols.session.messages import Described, Pulsed
+from ...protocols.users.permissions import BUILT_IN
+from ...protocols.users.rules import LOCK, QUEUE, READ, Rights
+
+HIDDEN = "<hidden>"
+"""Stands for a lock in a deadlock cycle, whose edges the client needs to find the victim."""
+
+
+def redact_status(rights: Rights, status: dict[str, Any]) -> dict[str, Any]:
+    """A node's status as this user may see it. Totals are kept."""
+    if rights.user.admin:
+        return status
+    shown = dict(status)
+    for name, section in status.items():
+        opaque = isinstance(section, dict) and name not in (*BUILT_IN, "process")
+        if opaque and not rights.allows_all(name, READ):
+            shown[name] = {}
+    queues = {n: q for n, q in status[QUEUE]["queues"].items() if rights.allows(QUEUE, READ, n)}
+    victims = [
+        {**victim, "cycle": [(*edge[:2], _lock(rights, edge[2])) for edge in victim["cycle"]]}
+        for victim in status[LOCK]["victims"]
+    ]
+    shown[QUEUE] = {**status[QUEUE], "queues": queues}
+    shown[LOCK] = {**status[LOCK], "victims": victims}
+    return shown
+
+
+def _lock(rights: Rights, name: str) -> str:
+    return name if rights.allows(LOCK, READ, name) else HIDDEN
+
+
+def _failure(rights: Rights, failure: Failure) -> Failure:
+    if failure.code is not Code.DEADLOCK:
+        return failure
+    detail = list(failure.detail)
+    detail[2::3] = [_lock(rights, name) for name in detail[2::3]]
+    return replace(failure, detail=tuple(detail))
+
+
+def _nested(rights: Rights, message: Cancelled | AbortedLater) -> Cancelled | AbortedLater:
+    return replace(message, failure=message.failure and _failure(rights, message.failure))
+
+
+def _keepalive(rights: Rights, pulsed: Pulsed) -> Pulsed:
+    return replace(pulsed, failures=tuple((n, _failure(rights, f)) for n, f in pulsed.failures))
+
+
+def _graph(rights: Rights, graph: GraphEdges) -> GraphEdges:
+    edges = tuple(edge for edge in graph.edges if rights.allows(LOCK, READ, edge[2]))
+    owners = {owner for edge in edges for owner in edge[:2]}
+    return GraphEdges(edges, tuple(owner for owner in graph.owners if owner[0] in owners))
+
+
+def _events(rights: Rights, found: LockEvents) -> LockEvents:
+    return replace(found, events=tuple(e for e in found.events if rights.allows(LOCK, READ, e[1])))
+
+
+def _status(rights: Rights, described: Described) -> Described:
+    status = redact_status(rights, msgspec.json.decode(described.status))
+    return Described(msgspec.json.encode(status))
+
+
+REDACTIONS: dict[type[Any], Callable[[Rights, Any], Any]] = {
+    Failure: _failure,
+    Cancelled: _nested,
+    AbortedLater: _nested,
+    Pulsed: _keepalive,
+    GraphEdges: _graph,
+    LockEvents: _events,
+    Described: _status,
+}

@@ -1,0 +1,35 @@
+"""Connects the permission checks to a node's sockets, key file and log."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from ...bus.keys import KeyFile
+from ...bus.node_sockets import NodeSockets
+from ...protocols.plugin import Plugin
+from ...protocols.users.rules import INITIAL_ADMIN, NODE, Rights
+from ..access.control import AccessControl
+from ..engine.engine import Engine
+from ..monitoring import logs
+
+
+def enforce(
+    engine: Engine, plugins: Sequence[Plugin], sockets: NodeSockets, keys: KeyFile | None
+) -> AccessControl | None:
+    """Make the engine check permissions, if the node has keys."""
+    if keys is None:
+        return None
+
+    def trusted(key: str) -> Rights | None:
+        if keys.current.is_node(key):
+            return NODE
+        return INITIAL_ADMIN if key in keys.current.admins else None
+
+    engine.access = access = AccessControl(engine, plugins, sockets.key_of, trusted, _log)
+    sockets.access.is_user = access.is_user
+    return access
+
+
+def _log(event: str, fields: dict[str, Any]) -> None:
+    logs.log(logs.warning if event == "denied" else logs.info, event, **fields)

@@ -1,0 +1,1 @@
+"""Users, their rules, and the permission that each request needs."""

@@ -1,0 +1,78 @@
+"""Wire messages of the users plugin. Positions in `MESSAGES` are wire codes: append only.
+
+Operations go to group 0 without a session. They are idempotent, and a delayed duplicate never
+undoes a later change.
+"""
+
+from __future__ import annotations
+
+from ..plugin import Message, Operation, Query, Result
+from ..versions import since
+
+PLUGIN = "_users"
+"""The underscore leaves the name "users" to third-party plugins."""
+
+
+class User(Message, frozen=True):
+    """`key` is a public key and `token_hash` the SHA-256 of a bearer token; either may be empty.
+    The cluster assigns `id`."""
+
+    name: str
+    rules: tuple[str, ...] = ()
+    admin: bool = False
+    key: str = ""
+    token_hash: bytes = b""
+    id: int = 0
+
+
+@since(2)
+class AddUser(Operation, frozen=True, tag=0):
+    """Fails with STALE_REQUEST if a user was removed after `revision` (from `UserList`)."""
+
+    user: User
+    revision: int
+
+
+@since(2)
+class GrantRules(Operation, frozen=True, tag=1):
+    """Add rules to a user. Rules are never taken away, so what a user holds stays permitted."""
+
+    name: str
+    id: int
+    rules: tuple[str, ...]
+
+
+@since(2)
+class RemoveUser(Operation, frozen=True, tag=2):
+    """Remove a user, if present. Its sessions expire within a second."""
+
+    name: str
+    id: int
+
+
+class Revision(Result, frozen=True, tag=3):
+    """The number of changes made to the users so far."""
+
+    revision: int
+
+
+@since(2)
+class ListUsers(Query, frozen=True, tag=4):
+    """Read a page of users in name order. An empty page is the last."""
+
+    after: str = ""
+
+
+class UserList(Result, frozen=True, tag=5):
+    users: tuple[User, ...]
+    revision: int
+
+
+@since(2)
+class AppliedRevision(Query, frozen=True, tag=6):
+    """Ask any node which `Revision` it enforces."""
+
+
+MESSAGES: tuple[type[Message], ...] = (
+    AddUser, GrantRules, RemoveUser, Revision, ListUsers, UserList, AppliedRevision,
+)  # fmt: skip

@@ -1,0 +1,59 @@
+"""The users plugin: validates changes before they are proposed. `nodes/access` enforces them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Any
+
+from ..checking import Checking
+from ..errors import Code
+from ..plugin import CONTROL, Failure, GroupId, Message, Request
+from .messages import MESSAGES, PLUGIN, AddUser, AppliedRevision, GrantRules, User
+from .rules import INITIAL_ADMIN, KINDS, NODE
+from .table import UserTable
+
+_NAME = re.compile(r"\w[\w.@-]{0,63}")
+
+
+class UsersPlugin(Checking):
+    name = PLUGIN
+    version = 1
+    messages: Sequence[type[Message]] = MESSAGES
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.kinds: tuple[str, ...] = KINDS
+        """What a rule may name. The node adds its third-party plugins."""
+
+    def machine(self, group: GroupId) -> UserTable | None:
+        return UserTable() if group == CONTROL else None
+
+    def on_request(self, request: Request) -> None:
+        if all(type(operation) is AppliedRevision for operation in request.operations):
+            self.on_read(CONTROL, request)
+        else:
+            super().on_request(request)
+
+    def _fault(self, request: Request, operation: Any) -> Failure | None:
+        if type(operation) is AddUser:
+            return _check_user(operation.user) or self._check_kinds(operation.user.rules)
+        return self._check_kinds(operation.rules) if type(operation) is GrantRules else None
+
+    def _check_kinds(self, rules: Sequence[str]) -> Failure | None:
+        for rule in rules:
+            if (kind := rule.partition(":")[0]) not in self.kinds:
+                text = f"a rule cannot begin with {kind[:40]!r}; use {', '.join(self.kinds)}"
+                return Failure(Code.MALFORMED, text)
+        return None
+
+
+def _check_user(user: User) -> Failure | None:
+    if not _NAME.fullmatch(user.name):
+        text = "a user name has 1 to 64 letters, digits and _ . @ -, and cannot begin with . @ -"
+        return Failure(Code.BAD_NAME, text)
+    if user.name in (NODE.user.name, INITIAL_ADMIN.user.name):
+        return Failure(Code.BAD_NAME, f"the name {user.name!r} is reserved; choose another")
+    if len(user.key) > 40 or len(user.token_hash) not in (0, 32):
+        return Failure(Code.MALFORMED, "give a Z85 public key and a SHA-256 token hash")
+    return None
