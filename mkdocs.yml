@@ -17,6 +17,7 @@ nav:
   - Running a cluster:
       - operations.md
       - runbook.md
+      - permissions.md
       - membership.md
   - Reference:
       - clients.md

@@ -18,6 +18,8 @@ from collections.abc import Callable
 from hashlib import blake2b
 from typing import Any, Protocol, TypeVar
 
+from ...protocols.checking import NAME_BYTES_MAX
+from ...protocols.scopes import MEMOIZE_PREFIX as LOCK_PREFIX
 from ..arguments import Duration, refuse_awaitable
 from ..codecs import Encoder
 from ..errors import CoterieError, Deadlock
@@ -32,7 +34,6 @@ R_co = TypeVar("R_co", covariant=True)
 R = TypeVar("R")
 
 ABSENT = object()
-LOCK_PREFIX = "coterie.memoize/"
 EXTENDED = "+"
 """Ends the key of a result that is not plain MessagePack, which older clients would misread."""
 
@@ -86,7 +87,10 @@ class Results:
     def lock(self, name: str) -> AsyncLock:
         """The lock that guards a key's computation."""
         digest = blake2b(f"{self._cache.name}\0{name}".encode(), digest_size=20).hexdigest()
-        return AsyncLock(self.channel, LOCK_PREFIX + digest)
+        lock = LOCK_PREFIX + digest
+        if self.channel.driver.settings.keys is not None:  # the cache's rules then cover the lock
+            lock = f"{lock}/{self._cache.name}".encode()[:NAME_BYTES_MAX].decode(errors="ignore")
+        return AsyncLock(self.channel, lock)
 
     async def load(self, name: str, latest: bool = False) -> Any:
         """Return the stored result, or `ABSENT`."""

@@ -49,6 +49,8 @@ if TYPE_CHECKING:
 @click.option("--http-listen", help="HTTP listen address [as --bind; loopback with --keys].")
 @click.option("--http-port", help="HTTP port; 0 disables HTTP [client port + 1000].")
 @click.option("--http-token", help="Bearer token required over HTTP. Prefer COTERIE_HTTP_TOKEN.")
+@click.option("--http-tls-cert", help="PEM certificate chain. Serves HTTPS in place of HTTP.")
+@click.option("--http-tls-key", help="PEM private key [in the certificate's file].")
 @click.option("--http-hosts", help="Extra names accepted in the Host header: NAME,…")
 @click.option("--deadlock-detection", help="both, enqueue or sweep [both].")
 @click.option("--store", help="Backing store of the cache: embedded or redis://… [embedded].")

@@ -136,7 +136,7 @@ def _rules(texts: Iterable[str]) -> tuple[str, ...]:
 
 def _find(cluster: Administration, name: str) -> User:
     if name == INITIAL_ADMIN.user.name:
-        raise WrongUsage("the initial admin is not a user; edit `admins` in each node's key file")
+        raise WrongUsage("the initial admin is not a user; see 'coterie keys rotate --admin'")
     found = next((one for one in cluster.users().users if one.name == name), None)
     if found is None:
         raise Failed(f"there is no user {name!r}; see 'coterie user ls'")

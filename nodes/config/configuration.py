@@ -20,7 +20,7 @@ from ...bus.loop_socket import is_loopback
 from ...protocols.mesi.eviction import Eviction
 from ...protocols.queue.plugin import MEMORY_BYTES
 from ...protocols.records import Member
-from . import parsers
+from . import parsers, tls
 from .parsers import BootstrapMode, Detection, Durability, LogFormat, LogLevel
 from .sources import ConfigurationError as ConfigurationError
 from .sources import Sources
@@ -86,6 +86,8 @@ class NodeConfiguration:
     http_port: int = 0
     http_token: str = field(default="", repr=False)
     http_hosts: frozenset[str] = frozenset()
+    http_tls_cert: Path | None = None
+    http_tls_key: Path | None = None
     store: tuple[str, ...] = field(default=(), repr=False)
     cache_lines: int = 100
     cache_eviction: Eviction = "lru"
@@ -132,6 +134,8 @@ class NodeConfiguration:
         http_port: str | None = None,
         http_token: str | None = None,
         http_hosts: str | None = None,
+        http_tls_cert: str | None = None,
+        http_tls_key: str | None = None,
         store: str | None = None,
         cache_lines: str | None = None,
         cache_eviction: str | None = None,
@@ -163,12 +167,17 @@ class NodeConfiguration:
             raise options.wrong("heartbeat", heartbeat, f"{text}, {timeout[0] * 1000:g} ms")
         advertised = options.read("advertise", advertise, _advertised, own.client_endpoint)
         token = options.read("http_token", http_token, parsers.token, "")
+        certificate, tls_key = _tls_files(options, http_tls_cert, http_tls_key)
         # Keys do not encrypt HTTP, so exposing it is a separate decision.
-        exposed = key_file is not None and not is_loopback(binds[0])
+        exposed = key_file is not None and certificate is None and not is_loopback(binds[0])
         http_host = "127.0.0.1" if exposed else _host_of(binds[0])
         listen = options.read("http_listen", http_listen, _host, http_host)
-        if not allow_remote and not token and not is_loopback(f"tcp://{listen}:0"):
+        protected = token or (key_file and certificate)
+        if not allow_remote and not protected and not is_loopback(f"tcp://{listen}:0"):
             text = f"{listen} is not a loopback address; set --http-token, or allow "
+            if key_file is not None:
+                text = f"{listen} is not a loopback address; set --http-tls-cert, or allow "
+                raise options.wrong("http_listen", http_listen, text + "plain HTTP with --insecure")
             raise options.wrong("http_listen", http_listen, text + "anybody with --insecure")
         named = options.read("http_hosts", http_hosts, parsers.host_names, "")
         reached = (advertised, *(peer.client_endpoint for peer in configured))
@@ -201,6 +210,8 @@ class NodeConfiguration:
             http_listen=listen,
             http_port=options.read("http_port", http_port, parsers.port, _http_port(binds[0])),
             http_token=token,
+            http_tls_cert=certificate,
+            http_tls_key=tls_key,
             store=options.read("store", store, parsers.store_urls, parsers.EMBEDDED),
             cache_lines=options.read("cache_lines", cache_lines, parsers.lines, "100"),
             cache_eviction=options.read("cache_eviction", cache_eviction, parsers.eviction, "lru"),
@@ -326,6 +337,21 @@ def _bind(text: str, own: Peer) -> tuple[str, str, str]:
 
 def _host_of(bound: str) -> str:
     return bound.removeprefix("tcp://").rpartition(":")[0]
+
+
+def _tls_files(
+    options: Sources, certificate: str | None, key: str | None
+) -> tuple[Path | None, Path | None]:
+    certificate_file = options.read("http_tls_cert", certificate, tls.pem_file, "")
+    key_file = options.read("http_tls_key", key, tls.pem_file, "")
+    if certificate_file is not None:
+        try:
+            tls.server_context(certificate_file, key_file)
+        except ValueError as error:
+            raise options.wrong("http_tls_cert", certificate, str(error)) from None
+    elif key_file is not None:
+        raise options.wrong("http_tls_key", key, "needs --http-tls-cert too")
+    return certificate_file, key_file
 
 
 def _http_port(client_bind: str) -> str:

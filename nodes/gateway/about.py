@@ -1,4 +1,4 @@
-"""Routes about the node itself: /health, /live, /metrics, /openapi.json and the page at /.
+"""Routes about the node itself: /health, /live, /metrics, /whoami, /openapi.json and /.
 
 They use the node's local state, so they work without a quorum.
 """
@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from ..access.redaction import redact_status
 from ..monitoring import metrics
 from ..monitoring.reasons import Reason
 from .errors import HttpError
@@ -46,6 +47,14 @@ class Live(msgspec.Struct):
     status: str = "live"
 
 
+class Caller(msgspec.Struct):
+    """An admin may do everything. Other users need one of their `rules`."""
+
+    user: str
+    admin: bool
+    rules: tuple[str, ...]
+
+
 class About:
     """`status` is `NodeProcess.status`; `answering` counts the members that answer."""
 
@@ -72,6 +81,9 @@ class About:
                 "summary": "Metrics as JSON or Prometheus text, selected by Accept or format",
                 "parameters": [kind],
                 **responses({200: "application/json text/plain"}, 400),
+            }),
+            Route("GET", "/whoami", self.whoami, {
+                "summary": "The caller's name, role and rules", **responses({200: Caller}, 400),
             }),
             Route("GET", "/openapi.json", self.openapi, {
                 "summary": "This document", **responses({200: "application/json"}, 400),
@@ -118,13 +130,18 @@ class About:
             raise HttpError(400, "BadRequest", "format must be json or prometheus")
         if wanted is None and _prefers_text(field(request.headers, "Accept") or ""):
             wanted = "prometheus"
-        status = self._status()
+        status = redact_status(request.rights, self._status())
         if wanted == "prometheus":
             text = metrics.prometheus(status) + _prometheus(self.figures())
             return Response(text, headers={"Content-Type": metrics.CONTENT_TYPE, "Vary": "Accept"})
         return Response(
             {**metrics.document(status), "http": self.figures()}, 200, {"Vary": "Accept"}
         )
+
+    async def whoami(self, request: Request) -> Response:
+        request.parameters()
+        user = request.rights.user
+        return Response(Caller(user.name, user.admin, user.rules))
 
     async def openapi(self, request: Request) -> Response:
         request.parameters()

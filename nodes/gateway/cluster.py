@@ -81,8 +81,9 @@ class Cluster:
     """The cluster operations that routes use. The first endpoint is the local node. Every method
     can raise `CoterieError`."""
 
-    def __init__(self, endpoints: Sequence[str], name: str, keys: str = "") -> None:
+    def __init__(self, endpoints: Sequence[str], name: str, keys: str = "", user: int = 0) -> None:
         self._driver = Driver(settings(list(endpoints), name, 10.0, 5.0, keys))
+        self._driver.user = user
         self._driver.read_at = tuple(endpoints[:1])
         self._acquiring: dict[_AcquireKey, _SharedAcquire] = {}
 

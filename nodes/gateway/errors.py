@@ -24,11 +24,13 @@ from ...clients.errors import (
     Unavailable,
     Unsupported,
 )
+from ...protocols.replica import NO_PRINCIPAL
 
 RETRY_AFTER_S = "1"
 """Sent with 429 and 503."""
 
 STATUSES: dict[type[CoterieError], int] = {
+    PermissionDenied: 403,
     Timeout: 408,
     Deadlock: 409,
     LockLost: 409,
@@ -62,8 +64,7 @@ class HttpError(Exception):
 
 
 def to_http_error(error: CoterieError) -> HttpError:
-    if isinstance(error, PermissionDenied):
-        # The cluster's response for an unknown HTTP session (`NO_PRINCIPAL`).
+    if isinstance(error, PermissionDenied) and str(error) == NO_PRINCIPAL.text:
         return HttpError(404, "SessionExpired", str(error))
     if isinstance(error, SessionExpired):
         # The gateway's own session expired, not the caller's.

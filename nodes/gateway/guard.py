@@ -11,7 +11,9 @@ import hmac
 import ipaddress
 from collections.abc import Collection, Sequence
 
-from .errors import HttpError
+from ...protocols.users.rules import NODE, Rights, hash_token
+from ..access.control import OUT_OF_DATE, AccessControl
+from .errors import RETRY_AFTER_S, HttpError
 
 BEARER = "bearer"
 
@@ -57,9 +59,35 @@ def check_origin(hosts: Sequence[str], origins: Sequence[str], names: Collection
 
 
 def check_token(authorizations: Sequence[str], token: str) -> None:
-    """Raise `HttpError` unless the bearer token matches. Compares in constant time."""
+    """Raise `HttpError` unless the bearer token is the node's own."""
+    if not _matches(_bearer(authorizations), token):
+        raise _unauthorized("the node's token", "--http-token, COTERIE_HTTP_TOKEN")
+
+
+def authenticate(authorizations: Sequence[str], token: str, access: AccessControl) -> Rights:
+    """Return the owner of the bearer token. `token` is the node's own, if any. Raises `HttpError`.
+
+    Users are found by hash, so the time that the lookup takes reveals nothing about a token.
+    """
+    given = _bearer(authorizations)
+    if token and _matches(given, token):
+        return NODE
+    if given and (rights := access.users.by_token.get(hash_token(given))) is not None:
+        return rights
+    if given and not access.is_current():
+        raise HttpError(503, "Unavailable", OUT_OF_DATE.text, {"Retry-After": RETRY_AFTER_S})
+    raise _unauthorized("a user's token", "coterie user add --token")
+
+
+def _bearer(authorizations: Sequence[str]) -> str:
     scheme, _, given = (authorizations[0] if len(authorizations) == 1 else "").partition(" ")
-    given = given.strip() if scheme.lower() == BEARER else ""
-    if not hmac.compare_digest(given.encode("utf-8", "replace"), token.encode()):
-        text = "send the node's token: 'Authorization: Bearer …' (--http-token, COTERIE_HTTP_TOKEN)"
-        raise HttpError(401, "PermissionDenied", text, {"WWW-Authenticate": "Bearer"})
+    return given.strip() if scheme.lower() == BEARER else ""
+
+
+def _matches(given: str, token: str) -> bool:
+    return hmac.compare_digest(given.encode("utf-8", "replace"), token.encode())
+
+
+def _unauthorized(what: str, source: str) -> HttpError:
+    text = f"send {what}: 'Authorization: Bearer …' ({source})"
+    return HttpError(401, "PermissionDenied", text, {"WWW-Authenticate": "Bearer"})

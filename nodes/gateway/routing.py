@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
+from ...protocols.users.rules import NODE, Rights
 from . import paths
 from .errors import HttpError
 
@@ -41,6 +42,8 @@ class Request(NamedTuple):
     headers: Mapping[str, str]
     body: bytes
     message: str = ""
+    rights: Rights = NODE
+    """The caller. It is the node itself without keys, or with the node's own token."""
 
     @property
     def name(self) -> str:
@@ -68,14 +71,14 @@ class Request(NamedTuple):
         raise HttpError(400, "BadRequest", f"invalid request body: {cause}")
 
     def idempotency_key(self) -> str:
-        """Return the Idempotency-Key, or "" if absent. Raises `HttpError`."""
+        """Return the Idempotency-Key scoped to the user, or "" if absent. Raises `HttpError`."""
         key = self.headers.get("Idempotency-Key")
         if key is None:
             return ""
         if not KEY.fullmatch(key):
             text = "Idempotency-Key must be 1 to 255 printable ASCII characters"
             raise HttpError(400, "BadRequest", text)
-        return key
+        return key if self.rights is NODE else f"{self.rights.user.id} {key}"
 
 
 Handler = Callable[[Request], Awaitable[Response]]

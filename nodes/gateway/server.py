@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import ssl
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from importlib.metadata import version
@@ -18,7 +19,11 @@ import msgspec
 from aiohttp import HttpVersion11, web
 
 from ...clients.errors import CoterieError
+from ...protocols.users.messages import User
+from ...protocols.users.rules import NODE, Rights
+from ..access.control import AccessControl
 from ..config.configuration import NodeConfiguration
+from ..config.tls import server_context
 from ..ports import BACKLOG
 from . import paths
 from .about import About
@@ -26,16 +31,20 @@ from .caches import CacheRoutes
 from .cluster import Cluster
 from .connections import CONNECTIONS_MAX, Listener
 from .errors import RETRY_AFTER_S, HttpError, to_http_error
-from .guard import check_origin, check_token
+from .guard import authenticate, check_origin, check_token
 from .locks import LockRoutes
 from .openapi import document
+from .permissions import PERMISSIONS, PUBLIC
 from .queues import QueueRoutes
 from .routing import Request, Resource, Response, Route
 from .sessions import SessionRoutes
 from .transactions import TransactionRoutes
+from .users import UserClients
 
 BODY_S = 10.0
 """Timeout for reading a request body."""
+
+HANDSHAKE_S = 3.0
 
 DELIVERY_S = 10.0
 """Timeout for writing a response that has a `confirm` callback."""
@@ -48,6 +57,7 @@ ACCEPTED = 64
 """Connections accepted per loop iteration, so that a flood does not stall the node."""
 
 UNGUARDED = ("health", "live")
+ANONYMOUS = Rights(User(""))
 
 HEADERS = {
     "Content-Type": "application/json",
@@ -65,6 +75,7 @@ async def serve(
     listening: socket.socket,
     status: Callable[[], dict[str, Any]],
     stopped: asyncio.Future[int],
+    access: AccessControl | None,
 ) -> int:
     """Serve HTTP until the node stops, and return its exit code."""
     own = client_endpoint.replace("//0.0.0.0:", "//127.0.0.1:").replace("//[::]:", "//[::1]:")
@@ -76,9 +87,11 @@ async def serve(
         configuration.http_hosts,
         keys=str(configuration.keys or ""),
     )
-    gateway = Gateway(options, status)
+    gateway = Gateway(options, status, access)
+    certificate = configuration.http_tls_cert
+    tls = server_context(certificate, configuration.http_tls_key) if certificate else None
     try:
-        await gateway.start(listening)
+        await gateway.start(listening, tls)
         return await stopped
     finally:
         await gateway.close()
@@ -97,34 +110,54 @@ class GatewayOptions(msgspec.Struct, frozen=True):
 class Gateway:
     """The HTTP server of one node."""
 
-    def __init__(self, options: GatewayOptions, status: Callable[[], dict[str, Any]]) -> None:
+    def __init__(
+        self,
+        options: GatewayOptions,
+        status: Callable[[], dict[str, Any]],
+        access: AccessControl | None = None,
+    ) -> None:
         self._options = options
-        self._cluster = cluster = Cluster(options.endpoints, f"http@{options.node}", options.keys)
-        sessions = SessionRoutes(cluster, options.node, options.token)
-        about = About(status, cluster.answering)
-        resources: list[Resource] = [
-            about,
-            sessions,
-            LockRoutes(cluster, sessions),
-            TransactionRoutes(cluster, sessions),
-            QueueRoutes(cluster),
-            CacheRoutes(cluster),
-        ]
-        routes = [route for each in resources for route in each.routes()]
+        self._access = access
+        self._users = UserClients(access, self._connect) if access is not None else None
+        self._cluster, proxied = self._connect(None)
+        self._proxied = {route.path for route in proxied}
+        about = About(status, self._cluster.answering)
+        routes = [*about.routes(), *proxied]
         # Longest paths first, or a verb would be read as part of the name.
         self._routes = sorted(routes, key=lambda route: -route.path.count("/"))
         about.figures = self.figures
-        about.document = lambda: document(routes, version("coterie"), bool(options.token))
+        about.document = lambda: document(routes, version("coterie"), bool(options.token or access))
         self._encode = msgspec.json.Encoder().encode
         self._in_flight = 0
         self._responses: Counter[int] = Counter()
         self._server: asyncio.Server | None = None
         self._listener: Listener | None = None
 
-    async def start(self, listening: socket.socket) -> None:
+    def _connect(self, user: User | None) -> tuple[Cluster, list[Route]]:
+        """A cluster client that acts as this user or as the node, and the routes that use it."""
+        options = self._options
+        name, number = f"http@{options.node}", user.id if user else 0
+        cluster = Cluster(options.endpoints, name, options.keys, number)
+        sessions = SessionRoutes(cluster, options.node, "" if user else options.token)
+        resources: list[Resource] = [
+            sessions,
+            LockRoutes(cluster, sessions),
+            TransactionRoutes(cluster, sessions),
+            QueueRoutes(cluster),
+            CacheRoutes(cluster),
+        ]
+        return cluster, [route for each in resources for route in each.routes()]
+
+    async def start(self, listening: socket.socket, tls: ssl.SSLContext | None = None) -> None:
         loop = asyncio.get_running_loop()
         self._listener = Listener(self._handle, self._failed, loop, CONNECTIONS_MAX)
-        self._server = await loop.create_server(self._listener, sock=listening, backlog=ACCEPTED)
+        self._server = await loop.create_server(
+            self._listener,
+            sock=listening,
+            backlog=ACCEPTED,
+            ssl=tls,
+            ssl_handshake_timeout=HANDSHAKE_S if tls else None,
+        )
         listening.listen(BACKLOG)  # asyncio uses one value for the backlog and the batch size
 
     async def close(self) -> None:
@@ -133,6 +166,8 @@ class Gateway:
             self._server.close()
         if self._listener is not None:
             await self._listener.shutdown(0.1)
+        if self._users is not None:
+            await self._users.close()
         await self._cluster.close()
 
     def figures(self) -> dict[str, Any]:
@@ -167,7 +202,7 @@ class Gateway:
         return response
 
     async def _dispatch(self, request: web.BaseRequest) -> Response:
-        headers, options = request.headers, self._options
+        headers, rights = request.headers, ANONYMOUS
         target = paths.split(request.raw_path)
         methods: dict[str, tuple[Route, str | None, str]] = {}
         for candidate in self._routes:
@@ -178,9 +213,7 @@ class Gateway:
             matched = methods.get("GET")
         route, rest, message = matched or (None, None, "")
         if route is None or target.resource not in UNGUARDED:
-            check_origin(headers.getall("Host", ()), headers.getall("Origin", ()), options.names)
-            if options.token and not (route is not None and route.open):
-                check_token(headers.getall("Authorization", ()), options.token)
+            rights = self._authorize(request, route)
             if self._in_flight > REQUESTS_MAX:
                 text = f"{REQUESTS_MAX} requests are in progress at this node; retry later"
                 raise HttpError(429, "Busy", text, {"Retry-After": RETRY_AFTER_S})
@@ -189,7 +222,33 @@ class Gateway:
         takes_body = route.method == "POST" or route.raw
         body = await _body(request, route) if takes_body else b""
         target = target._replace(rest=rest)
-        return await route.handler(Request(route.method, target, headers, body, message))
+        checked = Request(route.method, target, headers, body, message, rights)
+        if self._users is not None and rights is not NODE and route.path in self._proxied:
+            return await self._users.handle(route, checked)
+        return await route.handler(checked)
+
+    def _authorize(self, request: web.BaseRequest, route: Route | None) -> Rights:
+        """Return the caller. Raises `HttpError`."""
+        headers, options, access = request.headers, self._options, self._access
+        rights, tokens = ANONYMOUS, headers.getall("Authorization", ())
+        try:
+            check_origin(headers.getall("Host", ()), headers.getall("Origin", ()), options.names)
+            if access is None:
+                if options.token and not (route is not None and route.open):
+                    check_token(tokens, options.token)
+                return NODE
+            if route is None or PERMISSIONS.get(route.path) != PUBLIC:
+                rights = authenticate(tokens, options.token, access)
+            if route is not None and route.path not in PERMISSIONS and not rights.user.admin:
+                raise HttpError(403, "PermissionDenied", "this route needs the admin role")
+        except HttpError as error:
+            if access is not None and error.status != 503:
+                # The route's template, because the path may hold a session's secret id.
+                action = f"{route.method} {route.path}" if route else "HTTP"
+                reason = "missing or unknown token" if error.status == 401 else error
+                access.audit.denied(rights.user.name, action, f"{reason} (from {request.remote})")
+            raise
+        return rights
 
     def _response(
         self, content: object, status: int, headers: Mapping[str, str]

@@ -48,6 +48,7 @@ from ..system import monotonic_s, processor_s, raise_descriptor_limit, resident_
 from .gc_policy import Collector
 from .key_watcher import KeyWatcher
 from .peers import PeerLinks
+from .permissions import enforce
 from .receiver import Receiver
 from .sender import Sender
 
@@ -116,6 +117,7 @@ class NodeProcess:
             if self._http is not None:
                 undo.callback(self._http.close)
             self.engine = self._assemble(plugins)
+            self._access = enforce(self.engine, plugins, self._sockets, configuration.keys)
             # Raft has copied what it needs; free the rest of the recovered log.
             self._storage = storage = storage._replace(recovered={})
             undo.pop_all()
@@ -234,7 +236,9 @@ class NodeProcess:
             # Imported in a thread so that Raft starts at once; HTTP connections queue meanwhile.
             gateway = await asyncio.to_thread(import_module, "..gateway.server", __package__)
             own = self._sockets.clients_endpoint
-            serving = gateway.serve(self.configuration, own, self._http, self.status, self._stopped)
+            serving = gateway.serve(
+                self.configuration, own, self._http, self.status, self._stopped, self._access
+            )
             return int(await serving)
         finally:
             collector.end()

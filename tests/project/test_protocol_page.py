@@ -28,6 +28,7 @@ from coterie.protocols.plugin import (
 from coterie.protocols.queue.messages import MESSAGES as QUEUE
 from coterie.protocols.raft.messages import MESSAGES as RAFT
 from coterie.protocols.session.messages import MESSAGES as SESSION
+from coterie.protocols.users.messages import MESSAGES as USERS
 
 assert coterie.__file__ is not None
 PAGE = Path(coterie.__file__).parent / "docs" / "protocol.md"
@@ -61,6 +62,7 @@ def built(messages: tuple[type[Message], ...]) -> list[tuple[int, str, str, str]
         ("placement", PLACEMENT),
         ("coordination", COORDINATION),
         ("queue", QUEUE),
+        ("_users", USERS),
         ("Codes of every plugin", (Failure, Cancel, Cancelled)),
     ],
 )

@@ -65,6 +65,7 @@ def _faults(context: click.Context, parameter: click.Parameter, value: str) -> s
 @click.option(
     "--replace-disks", is_flag=True, help="Also wipe node after node, waiting only for /health."
 )
+@click.option("--users", is_flag=True, help="Enforce permissions, and add and remove users.")
 @click.option("--processes", type=click.IntRange(1), default=1, help="Worker processes.")
 @click.option("--trace", is_flag=True, help="Print every event (needs --seed).")
 def command(
@@ -75,6 +76,7 @@ def command(
     groups: int,
     faults: str,
     replace_disks: bool,
+    users: bool,
     processes: int,
     trace: bool,
 ) -> None:
@@ -89,7 +91,7 @@ def command(
         raise click.UsageError("--trace goes with --seed")
     if replace_disks and nodes < 3:
         raise click.UsageError("--replace-disks needs at least 3 nodes")
-    options = Options(seconds, nodes, groups, faults, replace_disks)
+    options = Options(seconds, nodes, groups, faults, replace_disks, users)
     gc.set_threshold(*GC_THRESHOLDS)
     if seed is not None:
         _run_one(seed, options, trace)

@@ -15,6 +15,7 @@ import msgspec
 
 from ....bus.codec import Ask, PeerFrame, Publish
 from ....bus.frame import Kind, Malformed
+from ....nodes.access.control import AccessControl
 from ....nodes.engine.assembly import assemble
 from ....nodes.engine.engine import Effects, Engine
 from ....nodes.monitoring.health import POLL_S, HealthMonitor
@@ -27,6 +28,7 @@ from ....nodes.storage.wal import CorruptLog
 from ....protocols.plugin import CONTROL, Failure, Request
 from ....protocols.raft.settings import Settings
 from ....protocols.records import GroupId, GroupState, Identity, Member, Record, StateRecord
+from ....protocols.users.rules import INITIAL_ADMIN
 from .clock import Clock
 from .disk import SimulatedDisk
 from .network import Frame, Network
@@ -159,9 +161,10 @@ class SimulatedNode:
             storage.in_flight = []
             identity = Identity(disk.cluster, self.name, storage.disk.incarnation)
             assert storage.log is not None and storage.snapshots is not None
+            plugins = self.scenario.plugins()
             engine = assemble(
                 identity,
-                self.scenario.plugins(),
+                plugins,
                 self._settings(),
                 self.host.configured_for(self),
                 recovered,
@@ -175,6 +178,15 @@ class SimulatedNode:
             return
         storage.mark_verified()
         self.engine = engine
+        if self.scenario.options.users:
+            trusted = dict.fromkeys(("admin", "operator", "raw"), INITIAL_ADMIN)
+            engine.access = AccessControl(
+                engine,
+                plugins,
+                lambda name: name.rstrip("0123456789"),
+                trusted.get,
+                lambda *_: None,
+            )
         self._health, self._health_due = HealthMonitor(engine.log), 0.0
         self._space = SpaceMonitor(
             storage.disk,

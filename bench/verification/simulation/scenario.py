@@ -34,6 +34,7 @@ class Options(msgspec.Struct, frozen=True):
     groups: int = 0
     faults: str = ""
     replace_disks: bool = False
+    users: bool = False
 
     def arguments(self) -> str:
         """The non-default options as arguments of `coterie simulate`."""

@@ -24,6 +24,7 @@ from .network import Network
 from .scenario import Options, Scenario
 from .scheduler import Scheduler
 from .trace import Trace
+from .users import Users
 from .violation import Violation
 from .workloads.pool import ClientPool
 
@@ -101,6 +102,7 @@ class Simulation:
         self.operator = Operator(cluster, "operator", raw_source)
         self.membership = Membership(cluster, self.operator, scenario.stream("membership"))
         self.clients = ClientPool(cluster, self.checkers, scenario.stream("clients"), raw_source)
+        self.users = Users(cluster) if scenario.options.users else None
         self.faults = Faults(scenario, cluster, self.membership, self.clients, KINDS)
 
     def describe(self) -> str:
@@ -138,6 +140,8 @@ class Simulation:
         for node in self.nodes.values():
             self.scheduler.at(source.random() * 0.3, node.start)
         self.clients.start()
+        if self.users is not None:
+            self.users.start()
         self.scheduler.at(0.5 + source.random(), self.faults.start)
         if self.scenario.options.replace_disks:
             DiskReplacer(self.faults, self.scenario.stream("replacement")).start()
@@ -152,6 +156,8 @@ class Simulation:
         if self.cluster.store is not None:
             self.cluster.store.heal()
         self.clients.finish()
+        if self.users is not None:
+            self.users.finishing = True
         unsettled = "not begun"
         while unsettled:
             if self.scheduler.now >= self.faults.end_s + LIVENESS_S:
@@ -161,6 +167,8 @@ class Simulation:
 
     def _deliver(self, sender: str, to: str, frame: Any) -> None:
         self.trace.note("frame", to, (sender, frame))
+        if self.users is not None and self.users.intercept(sender, to, frame):
+            return
         node = self.nodes.get(to)
         if node is not None:
             node.receive(sender, frame)

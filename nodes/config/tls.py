@@ -1,0 +1,39 @@
+"""Loads the certificate for HTTPS."""
+
+from __future__ import annotations
+
+import ssl
+import stat
+from pathlib import Path
+
+from ...bus import parsing
+
+
+def pem_file(text: str) -> Path | None:
+    """The path of a readable file, or None for "". Raises ValueError."""
+    if not text:
+        return None
+    path = parsing.path(text)
+    try:
+        path.open("rb").close()
+    except OSError as error:
+        raise ValueError(f"cannot be read: {error.strerror}") from None
+    return path
+
+
+def server_context(certificate: Path, key: Path | None) -> ssl.SSLContext:
+    """Without `key`, the certificate's file must hold it. Raises ValueError."""
+
+    def refuse_prompt() -> str:
+        raise ValueError("its private key is encrypted; decrypt it with 'openssl pkey'")
+
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    try:
+        context.load_cert_chain(certificate, key, refuse_prompt)
+    except OSError:
+        text = "needs a PEM certificate, and its own PEM private key in --http-tls-key"
+        raise ValueError(text) from None
+    secret = key or certificate
+    if secret.stat().st_mode & (stat.S_IROTH | stat.S_IWOTH):
+        raise ValueError(f"other users have access to its private key; run: chmod 600 {secret}")
+    return context

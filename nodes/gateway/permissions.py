@@ -1,0 +1,33 @@
+"""Who may call each HTTP path on a node with keys. A path that is not listed needs the admin role.
+
+A user's requests reach the cluster as that user (`users.py`), so the nodes apply the same rules as
+to its key. A route that answers from the node's own state must filter by `Request.rights`.
+"""
+
+from __future__ import annotations
+
+PUBLIC = "no token"
+ANY_USER = "any token"
+RULES = "the user's rules"
+
+PERMISSIONS = {
+    "/": PUBLIC,
+    "/health": PUBLIC,
+    "/live": PUBLIC,
+    "/metrics": ANY_USER,
+    "/openapi.json": ANY_USER,
+    "/whoami": ANY_USER,
+    "/session": ANY_USER,
+    "/session/{id}": ANY_USER,
+    "/transaction": ANY_USER,
+    "/transaction/{id}": ANY_USER,
+    "/lock": ANY_USER,
+    "/lock/{name}": RULES,
+    "/queue/{name}": RULES,
+    "/queue/{name}/receive": RULES,
+    "/queue/{name}/{message}/ack": RULES,
+    "/queue/{name}/{message}/nack": RULES,
+    "/queue/{name}/{message}/extend": RULES,
+    "/queue/{name}/{message}/reject": RULES,
+    "/cache/{name}/{key}": RULES,
+}

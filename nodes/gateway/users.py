@@ -1,0 +1,65 @@
+"""Serves each HTTP user through a cluster client of its own, which acts as that user.
+
+Users therefore share no sessions, leases or cached responses.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from ...protocols.users.messages import User
+from ..access.control import AccessControl
+from .cluster import Cluster
+from .errors import RETRY_AFTER_S, HttpError
+from .routing import Handler, Request, Response, Route
+
+CLIENTS_MAX = 128
+"""Beyond this, the least recently used idle client is closed."""
+
+
+@dataclass
+class _Client:
+    cluster: Cluster
+    handlers: dict[tuple[str, str], Handler]
+    in_flight: int = 0
+
+
+class UserClients:
+    def __init__(
+        self, access: AccessControl, connect: Callable[[User], tuple[Cluster, Sequence[Route]]]
+    ) -> None:
+        self._access = access
+        self._connect = connect
+        self._clients: dict[int, _Client] = {}
+        self._closing: set[asyncio.Task[None]] = set()
+
+    async def handle(self, route: Route, request: Request) -> Response:
+        user = request.rights.user
+        client = self._clients[user.id] = self._clients.pop(user.id, None) or self._open(user)
+        client.in_flight += 1
+        try:
+            return await client.handlers[route.method, route.path](request)
+        finally:
+            client.in_flight -= 1
+
+    def _open(self, user: User) -> _Client:
+        for idle in [number for number, client in self._clients.items() if not client.in_flight]:
+            if len(self._clients) >= CLIENTS_MAX or self._access.rights_of(idle) is None:
+                self._close(idle)
+        if len(self._clients) >= CLIENTS_MAX:
+            text = f"{CLIENTS_MAX} users have requests in progress at this node; retry later"
+            raise HttpError(429, "Busy", text, {"Retry-After": RETRY_AFTER_S})
+        cluster, routes = self._connect(user)
+        return _Client(cluster, {(route.method, route.path): route.handler for route in routes})
+
+    def _close(self, user: int) -> None:
+        task = asyncio.create_task(self._clients.pop(user).cluster.close())
+        self._closing.add(task)
+        task.add_done_callback(self._closing.discard)
+
+    async def close(self) -> None:
+        for user in list(self._clients):
+            self._close(user)
+        await asyncio.gather(*self._closing)

@@ -1,0 +1,259 @@
+"""Users on real nodes with keys: the commands, the client library and HTTP."""
+
+import asyncio
+import json
+import re
+import shutil
+import ssl
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from http.client import HTTPException, HTTPSConnection
+from itertools import count
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from coterie import LocalCluster, PermissionDenied
+from coterie.__main__ import cli
+from coterie.bus import keys
+from coterie.nodes.config.configuration import ConfigurationError, NodeConfiguration
+from coterie.nodes.gateway import permissions
+from coterie.nodes.gateway.server import Gateway, GatewayOptions
+
+from support.http_client import ask
+from support.processes import free_base, until
+
+pytestmark = pytest.mark.slow
+NUMBERS = count()
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with LocalCluster(3, keys=True) as running:
+        yield running
+
+
+def run(cluster, *arguments, key=None):
+    env = {"COTERIE_KEYS": str(key or cluster.keys), "COTERIE_ENDPOINTS": cluster.endpoints[0]}
+    return CliRunner().invoke(cli, list(map(str, arguments)), env=env, catch_exceptions=False)
+
+
+class User:
+    def __init__(self, cluster, *rules, admin=False):
+        self.cluster, self.name = cluster, f"user{next(NUMBERS)}"
+        self.key = cluster.data_dir / f"{self.name}.key"
+        options = [f"--allow={rule}" for rule in rules] + ["--admin"] * admin
+        added = run(cluster, "user", "add", self.name, "--out", self.key, "--token", *options)
+        assert added.exit_code == 0, added.output
+        self.token = added.stdout.strip()
+        self.headers = {"Authorization": f"Bearer {self.token}"}
+
+    def client(self):
+        return self.cluster.client(keys=self.key, timeout=30)
+
+    def http(self, method, path, body=None, node=0, **headers):
+        return ask(self.cluster.http[node], method, path, body, headers=self.headers | headers)
+
+
+def test_everyday_calls_need_only_the_obvious_rule(cluster):
+    user = User(cluster, "queue:jobs*:write", "cache:pages:write", "cache:ro:read", "lock:l:write")
+    with user.client() as client, cluster.client() as admin:
+        client.queue("jobs").put(b"a")
+        for message in client.queue("jobs"):
+            message.ack()
+            break
+        client.queue("jobs").join()
+        assert client.cache("pages").memoize()(lambda x: x + 1)(1) == 2
+        near = client.cache("ro", near=10)
+        for value in (b"1", b"2"):
+            admin.cache("ro").set("k", value)
+            assert near.get("k") == near.get("k") == value
+        admin.cache("ro").clear()
+        assert near.get("k") is None and "pages" not in repr(near.stats())
+        with client.lock("l"), client.semaphore("l"):
+            assert [lock.name for lock in client.locks()] == ["l"]
+        for call in (
+            lambda: near.set("k", b""),
+            lambda: client.cache("no").get("k"),
+            lambda: client.cache("no").get_many(["a", "b"]),
+            lambda: client.cache("no").memoize()(lambda: 1)(),
+            lambda: client.queue("no").put(b""),
+            lambda: next(iter(client.queue("no"))),
+            lambda: client.force_release("l"),
+            client.queue("no").get,
+            client.queue("no").get_nowait,
+            client.queue("no").join,
+            client.lock("no").acquire,
+            client.event("no").wait,
+        ):
+            with pytest.raises(PermissionDenied, match="needs the"):
+                call()
+        assert run(cluster, "user", "grant", user.name, "--allow", "queue:no:write").exit_code == 0
+        admin.queue("no").put(b"b")
+        assert client.queue("no").get(timeout=30).body == b"b"
+
+
+def test_a_denied_call_does_not_fail_those_batched_with_it(cluster):
+    async def main(key):
+        async with cluster.async_client(keys=key, timeout=30) as client:
+            caches = [client.cache(name, near=99) for name in ("yes", "no")]
+            reads = (cache.get(str(n)) for cache in caches for n in range(30))
+            return await asyncio.gather(*reads, return_exceptions=True)
+
+    results = asyncio.run(main(User(cluster, "cache:yes:read").key))
+    assert list(map(type, results)) == [type(None)] * 30 + [PermissionDenied] * 30
+
+
+def test_removal_reaches_every_open_connection(cluster):
+    user = User(cluster, "lock:gone*:write", "queue:gone*:write", "cache:gone:read")
+    with ThreadPoolExecutor(12) as pool, user.client() as client, cluster.client() as admin:
+        admin.lock("gone").acquire()
+        admin.queue("gone-full", max_length=1, on_full="block").put(b"")
+        admin.cache("gone").set("k", b"v")
+        client.lock("gone-held").acquire()
+        near = client.cache("gone", near=10)
+        assert near.get("k") == b"v"
+        calls = [
+            pool.submit(client.lock("gone").acquire),
+            pool.submit(client.event("gone").wait),
+            pool.submit(client.queue("gone").get),
+            pool.submit(list, client.queue("gone")),
+            pool.submit(client.queue("gone-full").join),
+            pool.submit(client.queue("gone-full").put, b""),
+            pool.submit(list, client.watch_locks("gone-quiet")),
+            pool.submit(until, lambda: not near.get("k"), "the near cache is refused"),
+        ]
+        paths = ("/lock/gone", "/queue/gone/receive")
+        polls = [pool.submit(user.http, "POST", path, {"timeout": 25}) for path in paths]
+        until(lambda: len(admin.locks("gone")[0].waiters) == 2, "both wait for the lock")
+        until(lambda: admin.queue("gone").stats()["consumers"] == 3, "all wait for a message")
+        assert run(cluster, "user", "remove", user.name).exit_code == 0
+        assert [type(call.exception(20)) for call in calls] == [PermissionDenied] * len(calls)
+        assert [poll.result().status for poll in polls] == [403, 403]
+        assert user.http("GET", "/metrics").status == 401
+        assert admin.lock("gone-held").acquire(timeout=20)
+
+
+def test_every_route_checks_the_token_the_origin_and_the_rules(cluster):
+    user = User(cluster)
+    session = user.http("POST", "/session").json["session"]
+    for route in Gateway(GatewayOptions("n", cluster.endpoints), dict)._routes:
+        needed, path = permissions.PERMISSIONS[route.path], re.sub(r"{\w+}", "1", route.path)
+        if needed == permissions.PUBLIC:
+            continue
+        assert ask(cluster.http[0], route.method, path).status == 401
+        assert user.http(route.method, path, Authorization="Bearer wrong").status == 401
+        assert user.http(route.method, path, Origin="http://other.example").status == 403
+        assert user.http(route.method, path, Host="other.example").status == 403
+        if needed == permissions.RULES:
+            body = {"token": 1} if "{message}" in route.path else None
+            body = {"token": 1, "seconds": 5} if path.endswith("extend") else body
+            path += f"?session={session}&token=1" * ((route.method, path) == ("DELETE", "/lock/1"))
+            reply = user.http(route.method, path, body)
+            assert reply.status == 403 and b"needs the rule" in reply.body, (route.path, reply)
+
+
+def test_http_users_share_no_sessions_leases_or_responses(cluster):
+    rules = ["lock:web/*:write", "queue:web:write"]
+    ann, bob, root = User(cluster, *rules), User(cluster, *rules), User(cluster, admin=True)
+    assert ann.http("GET", "/whoami").json == {"user": ann.name, "admin": False, "rules": rules}
+    release = "/lock/web/a?session={session}&token={token}".format(
+        **ann.http("POST", "/lock/web/a").json
+    )
+    assert bob.http("DELETE", release).status == 404
+    assert ann.http("DELETE", release, node=1).status == 200
+    same = {"Idempotency-Key": "same"}
+    ids = [user.http("POST", "/queue/web", b"x", **same).json["ids"] for user in (ann, ann, bob)]
+    assert ids[0] == ids[1] != ids[2]
+    (first,), (second,) = (
+        user.http("POST", "/queue/web/receive", {"timeout": 20}, **same).json["messages"]
+        for user in (ann, bob)
+    )
+    assert first["id"] != second["id"]
+    ack = ("POST", f"/queue/web/{first['id']}/ack", {"token": first["token"]})
+    assert (bob.http(*ack).status, ann.http(*ack, node=1).status) == (409, 200)
+    for path in ("/lock/secret", "/queue/secret"):
+        assert root.http("POST", path).status == 200
+    for path in ("/lock", "/metrics", "/metrics?format=prometheus"):
+        assert any(b"secret" in root.http("GET", path, node=n).body for n in range(3))
+        replies = [ann.http("GET", path, node=n) for n in range(3)]
+        assert all(reply.status == 200 and b"secret" not in reply.body for reply in replies)
+    for path in ("/lock/web/../secret", "/lock/web%2F..%2Fsecret"):
+        assert ann.http("GET", path).json.get("holders", []) == []
+
+
+def test_commands_and_the_audit_log(cluster, tmp_path):
+    user, out = User(cluster, "QUEUE:Cli*:Write", "cache:c:read"), tmp_path / "new.key"
+    assert user.key.stat().st_mode & 0o777 == 0o600
+    assert "queue:Cli*:write" in run(cluster, "user", "ls").output
+    for arguments, text in [
+        ((user.name, "--out", out), "exists"),
+        (("admin", "--out", out), "reserved"),
+        (("x", "--out", out, "--allow", "queues:a:read"), "use lock, queue, cache"),
+        (("x", "--out", out, "--allow", "queue:a"), "KIND:PATTERN"),
+        (("x", "--out", user.key), "exists"),
+        (("x",), "--out"),
+    ]:
+        failed = run(cluster, "user", "add", *arguments)
+        assert failed.exit_code and text in failed.output and not out.exists()
+    assert "no user 'x'" in run(cluster, "user", "remove", "x").output
+    for command in ("status", "queue ls", "member ls", "cache stats c"):
+        assert run(cluster, *command.split(), key=user.key).exit_code == 0, command
+    follower = f"node{(cluster.leader() + 1) % 3 + 1}"
+    for command in (
+        "user ls",
+        "member remove node3",
+        f"snapshot save {out}",
+        f"leader transfer {follower}",
+    ):
+        assert run(cluster, *command.split(), key=user.key).exit_code == 77, command
+    session = user.http("POST", "/session").json["session"]
+    user.http("PUT", f"/session/{session}", Authorization=f"Bearer {user.token}x")
+    logs = "".join(path.read_text() for path in cluster.data_dir.glob("*.log"))
+    assert f"user=admin action=AddUser group=0 target={user.name}" in logs
+    assert f"msg=denied user={user.name} action=ReadState" in logs
+    assert run(cluster, "snapshot", "save", out).exit_code == 0
+    stored = logs.encode() + out.read_bytes()
+    assert not any(s.encode() in stored for s in (user.token, session, keys.load(user.key).secret))
+
+
+@pytest.fixture
+def tls(tmp_path):
+    if shutil.which("openssl") is None:
+        pytest.skip("needs openssl")
+    command = (
+        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test "
+        "-addext subjectAltName=IP:127.0.0.1 -out cert -keyout key"
+    )
+    subprocess.run(command.split(), cwd=tmp_path, check=True, capture_output=True)
+    return {f"COTERIE_HTTP_TLS_{name.upper()}": str(tmp_path / name) for name in ("cert", "key")}
+
+
+def test_a_restored_cluster_knows_the_token_and_serves_https(cluster, tmp_path, tls):
+    user, backup, data = User(cluster), tmp_path / "backup", tmp_path / "data"
+    assert run(cluster, "snapshot", "save", backup).exit_code == 0
+    options = ("--data", data, "--nodes", 1, "--port", free_base(1))
+    assert run(cluster, "snapshot", "restore", backup, *options).exit_code == 0
+    with LocalCluster(1, data_dir=data, keys=True, env=tls) as restored:
+        address = restored.http[0].partition("//")[2]
+        with pytest.raises((OSError, HTTPException)):
+            ask(f"http://{address}", "GET", "/live")
+        context = ssl.create_default_context(cafile=tls["COTERIE_HTTP_TLS_CERT"])
+        connection = HTTPSConnection(address, context=context, timeout=30)
+        connection.request("GET", "/whoami", headers=user.headers)
+        assert json.load(connection.getresponse())["user"] == user.name
+        connection.close()
+
+
+def test_tls_settings_are_checked_before_the_node_starts(tls):
+    cert, key = tls.values()
+    Path(key).chmod(0o644)
+    for flags, text in [
+        ({"http_tls_cert": cert + "x"}, "cannot be read"),
+        ({"http_tls_cert": cert}, "private key"),
+        ({"http_tls_key": key}, "needs --http-tls-cert"),
+        ({"http_tls_cert": cert, "http_tls_key": key}, "chmod 600"),
+    ]:
+        with pytest.raises(ConfigurationError, match=text):
+            NodeConfiguration.from_options({}, name="n", peers="n=127.0.0.1:7001", **flags)

@@ -1,0 +1,361 @@
+"""Permissions on one engine. A request's route stands for its authenticated key."""
+
+import json
+
+import pytest
+
+from coterie.bench.verification.simulation import counter
+from coterie.nodes.access.audit import DENIALS_PER_S
+from coterie.nodes.access.control import AccessControl
+from coterie.nodes.engine.assembly import assemble, replicas_of
+from coterie.nodes.gateway import permissions as http
+from coterie.nodes.gateway.server import Gateway, GatewayOptions
+from coterie.protocols import scopes
+from coterie.protocols.coordination import messages as coordination
+from coterie.protocols.errors import Code
+from coterie.protocols.lock import inspection
+from coterie.protocols.lock import messages as lock
+from coterie.protocols.mesi import messages as mesi
+from coterie.protocols.placement import messages as placement
+from coterie.protocols.plugin import Cancel, Operation, Query, Request
+from coterie.protocols.queue import messages as queue
+from coterie.protocols.queue import table as queue_table
+from coterie.protocols.raft.membership import encode
+from coterie.protocols.raft.settings import Settings
+from coterie.protocols.records import Identity, Member
+from coterie.protocols.registry import builtin
+from coterie.protocols.restoring import restore
+from coterie.protocols.session import messages as session
+from coterie.protocols.users import messages as users
+from coterie.protocols.users.permissions import ADMIN, ANY_USER, BUILT_IN, PERMISSIONS
+from coterie.protocols.users.rules import INITIAL_ADMIN, NODE, Rights, parse_rule
+
+REQUESTS = [m for p in builtin() for m in p.messages if issubclass(m, Operation | Query)]
+OPEN = ("lock:open*:write", "queue:open*:write", "cache:open*:write")
+
+
+class Node:
+    """Every user has the client id 7 unless a test gives another."""
+
+    def __init__(self, extra=None):
+        plugins = [*builtin(), extra or counter.Counter()]
+        self.owner = {m: p.name for p in plugins for m in p.messages} | {Cancel: "lock"}
+        members = [Member("n", 0, True)]
+        self.engine = assemble(Identity(0, "n", 1), plugins, Settings(partitions=1), members, {}, 1)
+        self.log, self.results, self.hints, self.sessions = [], {}, {}, {}
+        trusted = {"admin": INITIAL_ADMIN, "node": NODE}.get
+        self.engine.access = self.access = AccessControl(
+            self.engine, plugins, str, trusted, lambda *line: self.log.append(line)
+        )
+        self.sequence, self.effects = 0, self.engine.start(0.0)
+        self.run(3)
+        for name in ("ann", "bob"):
+            self.add(name, *OPEN)
+        self.open("admin")
+
+    def turn(self, request=None, step_s=0.001):
+        self.engine.begin(self.engine.now + step_s)
+        if self.effects.records:
+            self.engine.durable(self.effects.write_number)
+        if request is not None:
+            self.engine.ask(request)
+        self.effects = self.engine.end()
+        for asked, results in self.effects.answers:
+            self.results.update(zip(asked.sequences, results, strict=True))
+        for (route, _), hints in self.effects.hints.items():
+            self.hints.setdefault(route, []).extend(hints)
+
+    def run(self, seconds):
+        for _ in range(round(seconds * 50)):
+            self.turn(step_s=0.02)
+
+    def call(self, user, *operations, client=7, session=None, principals=()):
+        plugin = self.owner[type(operations[0])]
+        group = int(plugin in ("queue", "mesi"))
+        sequences = [self.sequence + 1 + n for n in range(len(operations))]
+        self.sequence = sequences[-1]
+        number = self.sessions.get(user, 0) if session is None else session
+        head = (plugin, client, number, group, 0, 10**8)
+        self.turn(Request(*head, sequences, list(operations), user, principals))
+        for _ in range(6):
+            self.turn()
+        results = [self.results.pop(sequence, None) for sequence in sequences]
+        return results if len(results) > 1 else results[0]
+
+    def open(self, user):
+        self.sessions[user] = self.call(
+            user, session.OpenSession(1, 10**9, user), session=0
+        ).session
+
+    def add(self, name, *rules):
+        user = users.User(name, rules, key=name)
+        assert self.call("admin", users.AddUser(user, self.access.users.revision)).revision
+        self.open(name)
+
+    def id(self, name):
+        return self.access.users.by_key[name].user.id
+
+    def remove(self, name):
+        assert self.call("admin", users.RemoveUser(name, self.id(name))).revision
+
+    def put(self, name):
+        self.call("admin", queue.Declare(name, queue.QueueSettings(visibility_us=500_000)))
+        assert self.call("admin", queue.Put(name, (queue.Row(b"body"),))).ids
+
+
+@pytest.fixture
+def node():
+    return Node()
+
+
+def denied(result):
+    return getattr(result, "code", None) is Code.PERMISSION_DENIED
+
+
+def receive(*names):
+    return queue.Attend(tuple(queue.Attending(name, 1, 0, 5, 5, True) for name in names))
+
+
+def fetch(*caches):
+    return mesi.Attend(mesi.Wants(1, 10, fetches=tuple((c, "k", mesi.LINEAR) for c in caches)))
+
+
+def about(kind, name):
+    """A request of this type that touches `name`, valid only as far as permissions go."""
+    special = {
+        lock.AcquireAll: lock.AcquireAll(("open", name)),
+        queue.Attend: receive("open", name),
+        queue.Look: queue.Look(name, exact=True),
+        mesi.Attend: fetch("open", name),
+    }
+    fields = kind.__struct_fields__
+    return special.get(kind) or kind(*(name if f == fields[0] else "open" for f in fields))
+
+
+def test_every_request_has_a_permission():
+    assert {*REQUESTS, Cancel} == set(PERMISSIONS), "see protocols/users/permissions.py"
+    assert {"raft", *(plugin.name for plugin in builtin())} == set(BUILT_IN)
+
+
+def test_every_route_has_a_permission():
+    routes = Gateway(GatewayOptions("n", ["tcp://127.0.0.1:1"]), dict)._routes
+    assert {r.path for r in routes} == set(http.PERMISSIONS), "see nodes/gateway/permissions.py"
+    assert all(r.open == (http.PERMISSIONS[r.path] == http.PUBLIC) for r in routes)
+
+
+def test_every_request_is_denied_without_its_rule(node):
+    node.add("reader", "lock:*:read", "queue:*:read", "cache:*:read")
+    node.add("writer", "lock:*:write", "queue:*:write", "cache:*:write")
+    for kind in REQUESTS:
+        needed, request = PERMISSIONS[kind], about(kind, "secret")
+        assert denied(node.call("stranger", request)) == (kind is not session.Locate)
+        if needed is ANY_USER:
+            named = {"name", "queue", "cache"} & set(kind.__struct_fields__)
+            assert not named or kind is session.OpenSession
+            continue
+        assert denied(node.call("ann", request)), kind
+        if issubclass(kind, Operation) and kind is not coordination.WaitEvent:
+            assert denied(node.call("reader", request)), kind
+        frame = Request(node.owner[kind], 7, 0, 0, 0, 0, [0], [request], "writer")
+        assert bool(node.access.admit(frame).operations) == (needed is not ADMIN)
+    assert denied(node.call("reader", receive("open")))
+    for kind in (lock.ForceRelease, placement.ReadState, placement.AddMember, users.GrantRules):
+        assert denied(node.call("writer", about(kind, "open")))
+
+
+def test_an_unlisted_request_needs_the_admin_role(monkeypatch):
+    monkeypatch.delitem(PERMISSIONS, lock.Inspect)
+    assert "admin role" in Node().call("ann", lock.Inspect("open")).text
+
+
+def test_a_denial_leaves_the_rest_of_its_frame_alone(node):
+    results = node.call("ann", *map(lock.Acquire, ("open1", "secret", "open2")))
+    assert list(map(denied, results)) == [False, True, False]
+    assert "'lock:secret:write'" in results[1].text
+    assert [one.name for one in node.call("admin", lock.ListLocks()).locks] == ["open1", "open2"]
+
+
+@pytest.mark.parametrize(
+    ("pattern", "matching", "other"),
+    [
+        ("jobs", "jobs", "jobs2"),
+        ("jobs", "jobs", "jobs\n"),
+        ("jobs*", "jobs", "Jobs"),
+        ("a:*:b", "a:x/y:b", "xa:x:b"),
+        ("[ab]?.", "[ab]?.", "axy"),
+        ("*a" * 30 + "b", "a" * 30 + "b", "a" * 255),
+    ],
+)
+def test_only_the_star_is_special(pattern, matching, other):
+    rights = Rights(users.User("u", (f"Queue:{pattern}:WRITE", "queue:*x*z:read")))
+    assert rights.allows("queue", "read", matching) and rights.allows("queue", "write", matching)
+    assert not rights.allows("queue", "read", other) and not rights.allows("lock", "read", matching)
+
+
+@pytest.mark.parametrize("rule", ["", "queue", "queue:read", "queue::read", "queue:a:all"])
+def test_a_malformed_rule_is_refused(node, rule):
+    with pytest.raises(ValueError, match="KIND:PATTERN"):
+        parse_rule(rule)
+    assert node.call("admin", users.AddUser(users.User("x", (rule,)), 9)).code is Code.MALFORMED
+
+
+def test_a_memoize_lock_follows_its_cache(node):
+    node.add("locker", "lock:*:write")
+    assert node.call("ann", lock.Acquire("coterie.memoize/0a/open/x")).token
+    assert denied(node.call("ann", lock.Acquire("coterie.memoize/0a/secret/open")))
+    assert node.call("locker", lock.ListLocks()).locks == ()
+
+
+@pytest.mark.parametrize("names_resources", [False, True])
+def test_a_third_party_plugin_is_denied_by_default(names_resources):
+    plugin = counter.Counter()
+    plugin.status = lambda: {"top": "secret"}
+    if names_resources:
+        plugin.resources = lambda request: ["total"]
+    node = Node(plugin)
+    node.add("reader", "counter:*:read")
+    node.add("narrow", "counter:to*:write")
+    assert denied(node.call("ann", counter.Get())) and denied(node.call("reader", counter.Add(1)))
+    assert denied(node.call("narrow", counter.Add(1))) != names_resources
+    assert node.call("reader", counter.Get()).total == names_resources
+    assert b"secret" not in node.call("narrow", session.Describe()).status
+    assert b"secret" in node.call("reader", session.Describe()).status
+
+
+def test_a_user_cannot_use_another_users_session_or_locks(node):
+    held, ann = node.call("ann", lock.Acquire("open")), node.sessions["ann"]
+    release = lock.Release("open", held.grant)
+    permit = node.call("ann", coordination.TakePermit("open")).permit
+    for client in (7, scopes.scoped(node.id("ann"), 7), scopes.delegated(node.id("ann"), 7)):
+        assert denied(node.call("bob", release, client=client, session=ann))
+        assert denied(node.call("bob", session.EndSession(ann), client=client, session=0))
+        assert node.call("bob", release, principals=[client]).code
+        poll = session.Pulse(False, (("lock", held.grant),), (client,))
+        assert node.call("bob", poll).news == ((session.GONE, 0),)
+    for kind in (lock.Abort, lock.Commit, lock.Withdraw):
+        node.call("bob", kind(held.grant))
+    node.call("bob", lock.Abort(node.call("bob", lock.BeginTransaction(held.grant)).transaction))
+    node.call("bob", coordination.Leave(permit))
+    assert node.call("ann", coordination.InspectSemaphore("open")).held == 1
+    assert node.call("ann", release) == lock.Released()
+
+
+def test_stored_responses_and_notifications_stay_with_their_user(node):
+    node.call("admin", mesi.Set("secret", "k", b"value"))
+    assert node.call("admin", mesi.Take("secret", "k")).value == b"value"
+    node.sequence -= 1
+    assert not node.call("bob", mesi.Take("open", "k")).found
+    held = node.call("bob", lock.Acquire("open"))
+    node.call("ann", lock.Acquire("open"))
+    node.call("bob", lock.Release("open", held.grant))
+    assert list(node.hints) == ["ann"]
+
+
+@pytest.mark.parametrize("wait_s", [0, 1])
+def test_a_lease_belongs_to_its_user_even_after_it_expired(node, wait_s):
+    node.put("open")
+    node.call("ann", queue.Attend((queue.Attending("open", 1, 0, 1, 1, True),)))
+    (message,) = node.hints["ann"][0].deliveries
+    node.run(wait_s)
+    ack = queue.Settle("open", (queue.Settlement(message.id, message.token, queue.ACK),))
+    assert node.call("bob", ack).outcomes == (queue.STALE,)
+    assert node.call("ann", ack, client=8).outcomes == (queue.DONE,)
+
+
+def test_listings_skip_whole_pages_of_unreadable_names(node, monkeypatch):
+    monkeypatch.setattr(inspection, "LOCKS_MAX", 1)
+    monkeypatch.setattr(queue_table, "LOOK_MAX", 1)
+    for name in ("a-secret", "open", "secret"):
+        node.put(name)
+        node.call("admin", lock.Acquire(name), lock.Acquire(name))
+    for query in (
+        lock.ListLocks(),
+        lock.Graph(),
+        lock.Watch("", 0),
+        queue.Look(),
+        session.Describe(),
+    ):
+        seen = repr(node.call("ann", query))
+        assert "open" in seen and "secret" not in seen, query
+        assert "secret" in repr(node.call("admin", query))
+    assert not node.call("ann", lock.ListLocks()).more
+    assert [row[1] for row in node.call("ann", session.ListSessions()).sessions] == ["ann"]
+
+
+@pytest.mark.parametrize("victim_waits_first", [False, True])
+def test_a_deadlock_cycle_hides_unreadable_locks(node, victim_waits_first):
+    ring = [("admin", "open1", "secret"), ("admin", "secret", "open2"), ("ann", "open2", "open1")]
+    waits = [
+        (user, lock.Acquire(wanted, owner=node.call(user, lock.Acquire(held)).grant))
+        for user, held, wanted in ring
+    ]
+    if victim_waits_first:
+        queued, *_ = [node.call(*wait) for wait in reversed(waits)]
+        cancel, poll = Cancel(node.sequence - 2), session.Pulse(False, (("lock", queued.wait),))
+        seen = [node.hints["ann"], node.call("ann", poll), node.call("ann", cancel)]
+    else:
+        seen = [node.call(*wait) for wait in waits][2:]
+    for text in map(repr, [*seen, json.loads(node.call("ann", session.Describe()).status)]):
+        assert "<hidden>" in text and "open1" in text and "secret" not in text
+
+
+def test_invalidations_go_directly_and_only_to_readers_of_the_cache(node):
+    for client in range(1, 11):
+        assert node.call("ann", fetch("open"), client=client).grants.fills
+    node.call("admin", mesi.Clear("secret"))
+    node.call("admin", mesi.Set("open", "k", b""))
+    owed = [row[:2] for hint in node.hints["ann"] for row in hint.grants.owed]
+    assert owed == [("open", "k")] * 10
+
+
+def test_removal_ends_watches_deliveries_and_locks(node):
+    node.call("ann", queue.Declare("open", queue.QueueSettings()))
+    node.call("ann", receive("open"))
+    node.call("ann", fetch("open"))
+    node.call("ann", lock.Acquire("open"))
+    node.call("ann", lock.Watch("", node.call("ann", lock.ListLocks()).revision, 2_000_000))
+    watch = node.sequence
+    node.remove("ann")
+    node.put("open")
+    node.call("admin", mesi.Set("open", "k", b""))
+    assert node.call("admin", queue.Look()).queues[0].ready == 1
+    assert type(node.call("bob", lock.Acquire("open"))) is lock.Queued
+    node.run(1.1)
+    assert denied(node.results[watch]) and list(node.hints) == ["bob"]
+    node.engine.check()
+
+
+def test_delayed_duplicates_undo_nothing(node):
+    add = users.AddUser(users.User("ann", OPEN, key="ann"), 0)
+    remove = users.RemoveUser("ann", node.id("ann"))
+    assert node.call("admin", add) == users.Revision(2)
+    node.call("admin", remove)
+    assert node.call("admin", add).code is Code.STALE_REQUEST
+    node.add("ann")
+    node.call("admin", remove, users.GrantRules("ann", remove.id, OPEN))
+    assert node.access.users.by_key["ann"].user.rules == ()
+
+
+@pytest.mark.parametrize("count", [0, 30])
+def test_users_survive_a_snapshot(node, count):
+    for number in range(count):
+        node.add(f"u{number}", *OPEN)
+    node.remove("ann")
+    node.remove("bob")
+    copy = replicas_of([*builtin(), counter.Counter()]).make(0)
+    restore(copy, node.engine.replicas[0].snapshot(1, 1, encode(node.engine.log.configuration())))
+    table = copy.machines[users.PLUGIN]
+    assert list(table.snapshot()) == list(node.access.users.snapshot())
+    assert (len(table.by_key), table.removed_at) == (count, count + 4)
+
+
+def test_the_audit_log_is_rate_limited_per_user(node):
+    node.log.clear()
+    node.call("admin", lock.ForceRelease("open"))
+    node.call("ann", *[mesi.Set("closed", "k", b"payload")] * 100)
+    node.call("bob", lock.ForceRelease("open"))
+    node.run(1.1)
+    forced, *_, bob, summary = (fields for _, fields in node.log)
+    assert (forced["user"], forced["target"], forced["outcome"]) == ("admin", "open", "ok")
+    assert (bob["user"], summary["not_logged"]) == ("bob", 100 - DENIALS_PER_S)
+    assert len(node.log) == DENIALS_PER_S + 3 and "payload" not in repr(node.log)
