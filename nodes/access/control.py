@@ -67,7 +67,8 @@ class AccessControl:
         for plugin in third_party(plugins):
             self._permissions |= permissions_of(plugin)
         self._audited = {kind for kind, needed in PERMISSIONS.items() if needed is ADMIN}
-        self._redactions = {**REDACTIONS, SessionList: self._own_sessions}
+        self._redactions = dict(REDACTIONS)
+        self._redactions[SessionList] = self._own_sessions
         self._freshness = Freshness(engine.identity.node)
         self._tick_at = 0.0
         self._removed_at = 0

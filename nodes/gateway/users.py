@@ -37,7 +37,8 @@ class UserClients:
 
     async def handle(self, route: Route, request: Request) -> Response:
         user = request.rights.user
-        client = self._clients[user.id] = self._clients.pop(user.id, None) or self._open(user)
+        client = self._clients.pop(user.id, None) or self._open(user)
+        self._clients[user.id] = client
         client.in_flight += 1
         try:
             return await client.handlers[route.method, route.path](request)

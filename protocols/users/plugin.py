@@ -8,7 +8,7 @@ from typing import Any
 
 from ..checking import Checking
 from ..errors import Code
-from ..plugin import CONTROL, Failure, GroupId, Message, Request
+from ..plugin import CONTROL, Cancel, Failure, GroupId, Message, Request
 from .messages import MESSAGES, PLUGIN, AddUser, AppliedRevision, GrantRules, User
 from .rules import INITIAL_ADMIN, KINDS, NODE
 from .table import UserTable
@@ -36,6 +36,8 @@ class UsersPlugin(Checking):
             super().on_request(request)
 
     def _fault(self, request: Request, operation: Any) -> Failure | None:
+        if type(operation) is Cancel:  # it would pass the version gate, into older nodes' logs
+            return Failure(Code.MALFORMED, "changes to users cannot be cancelled")
         if type(operation) is AddUser:
             return _check_user(operation.user) or self._check_kinds(operation.user.rules)
         return self._check_kinds(operation.rules) if type(operation) is GrantRules else None

@@ -1,6 +1,8 @@
 """Permissions on one engine. A request's route stands for its authenticated key."""
 
+import asyncio
 import json
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -9,6 +11,9 @@ from coterie.nodes.access.audit import DENIALS_PER_S
 from coterie.nodes.access.control import AccessControl
 from coterie.nodes.engine.assembly import assemble, replicas_of
 from coterie.nodes.gateway import permissions as http
+from coterie.nodes.gateway import routing
+from coterie.nodes.gateway import users as http_users
+from coterie.nodes.gateway.errors import HttpError
 from coterie.nodes.gateway.server import Gateway, GatewayOptions
 from coterie.protocols import scopes
 from coterie.protocols.coordination import messages as coordination
@@ -347,6 +352,35 @@ def test_users_survive_a_snapshot(node, count):
     table = copy.machines[users.PLUGIN]
     assert list(table.snapshot()) == list(node.access.users.snapshot())
     assert (len(table.by_key), table.removed_at) == (count, count + 4)
+
+
+def test_a_cancellation_for_the_users_plugin_stays_out_of_the_log(node):
+    node.owner[Cancel] = users.PLUGIN
+    assert node.call("ann", Cancel(1)).code is Code.MALFORMED
+
+
+def test_a_full_gateway_replaces_only_idle_clients(node, monkeypatch):
+    monkeypatch.setattr(http_users, "CLIENTS_MAX", 1)
+    cluster = AsyncMock()
+
+    def call(name):
+        rights = node.access.users.by_key[name]
+        return clients.handle(route, routing.Request("GET", None, {}, b"", rights=rights))
+
+    async def handler(request):
+        if request.rights.user.name == "ann":
+            with pytest.raises(HttpError, match="in progress"):
+                await call("bob")
+
+    async def main():
+        await call("ann")
+        await call("bob")
+        await clients.close()
+
+    route = routing.Route("GET", "/", handler, {})
+    clients = http_users.UserClients(node.access, lambda user: (cluster, [route]))
+    asyncio.run(main())
+    assert cluster.close.await_count == 2
 
 
 def test_the_audit_log_is_rate_limited_per_user(node):

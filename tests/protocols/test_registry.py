@@ -57,11 +57,11 @@ def plugin(**attributes: Any) -> Any:
 
 def test_ours_and_a_foreign_one() -> None:
     found = Registry([*builtin(), Example()])
-    names = ["coordination", "example", "lock", "mesi", "placement", "queue", "session"]
+    names = ["_users", "coordination", "example", "lock", "mesi", "placement", "queue", "session"]
     assert [one.name for one in found] == names, "in order of name"
-    assert len(found) == 7 and "lock" in found and "raft" not in found
+    assert len(found) == 8 and "lock" in found and "raft" not in found
     assert found["lock"].name == "lock"
-    assert list(found.machines(0)) == ["coordination", "lock", "placement", "session"]
+    assert list(found.machines(0)) == ["_users", "coordination", "lock", "placement", "session"]
     assert list(found.machines(1)) == ["mesi", "queue"]
     assert found.messages()["lock"] == MESSAGES
     CommandCodec(found.messages())

@@ -56,6 +56,10 @@ class User:
         return ask(self.cluster.http[node], method, path, body, headers=self.headers | headers)
 
 
+def increment(number):
+    return number + 1
+
+
 def test_everyday_calls_need_only_the_obvious_rule(cluster):
     user = User(cluster, "queue:jobs*:write", "cache:pages:write", "cache:ro:read", "lock:l:write")
     with user.client() as client, cluster.client() as admin:
@@ -64,7 +68,7 @@ def test_everyday_calls_need_only_the_obvious_rule(cluster):
             message.ack()
             break
         client.queue("jobs").join()
-        assert client.cache("pages").memoize()(lambda x: x + 1)(1) == 2
+        assert client.cache("pages").memoize()(increment)(1) == 2
         near = client.cache("ro", near=10)
         for value in (b"1", b"2"):
             admin.cache("ro").set("k", value)
@@ -77,7 +81,7 @@ def test_everyday_calls_need_only_the_obvious_rule(cluster):
             lambda: near.set("k", b""),
             lambda: client.cache("no").get("k"),
             lambda: client.cache("no").get_many(["a", "b"]),
-            lambda: client.cache("no").memoize()(lambda: 1)(),
+            lambda: client.cache("no").memoize()(increment)(1),
             lambda: client.queue("no").put(b""),
             lambda: next(iter(client.queue("no"))),
             lambda: client.force_release("l"),
