@@ -16,6 +16,7 @@ nav:
       - Compatibility: compatibility.md
   - Running a cluster:
       - operations.md
+      - security.md
       - runbook.md
       - permissions.md
       - membership.md

@@ -12,13 +12,16 @@ from typing import Any, NamedTuple
 import click
 import msgspec
 
-from ..clients.cli.common import NoQuorum
+from ..bus import keys
+from ..clients.cli.common import NoQuorum, WrongUsage, exported
 from ..clients.errors import Unavailable
+from ..nodes.admin.administration import Administration
 from ..nodes.admin.probe import NodeProbe
 from ..nodes.admin.status import collect
 from ..nodes.local.cluster import LocalCluster
 from ..protocols.plugin import CONTROL
 from ..protocols.session.messages import Describe, Described
+from ..protocols.users.messages import AddUser, User
 
 ANSWER_S = 1.0
 NODES = 3
@@ -28,27 +31,46 @@ WAIT_S = 60.0
 
 @contextlib.contextmanager
 def cluster_endpoints(
-    endpoints: str | None, durability: str, store: str = "embedded"
+    endpoints: str | None, durability: str, store: str = "embedded", *, secure: bool = False
 ) -> Iterator[list[str]]:
     """Yield the given endpoints, or those of a temporary cluster."""
     if endpoints:
+        if secure:
+            raise WrongUsage("--secure starts its own cluster; for a running one set COTERIE_KEYS")
         addresses = [endpoint.strip() for endpoint in endpoints.split(",")]
         read_counters(addresses)
         yield addresses
         return
-    with temporary_cluster(durability, store=store) as cluster:
+    with temporary_cluster(durability, store=store, keys=secure) as cluster:
         yield list(cluster.endpoints)
 
 
 @contextlib.contextmanager
 def temporary_cluster(durability: str, **settings: Any) -> Iterator[LocalCluster]:
     try:
-        with LocalCluster(
-            nodes=NODES, env={"COTERIE_DURABILITY": durability}, **settings
-        ) as cluster:
+        with (
+            LocalCluster(
+                nodes=NODES, env={"COTERIE_DURABILITY": durability}, **settings
+            ) as cluster,
+            as_user(cluster),
+        ):
             yield cluster
     except Unavailable as error:
         raise NoQuorum(str(error)) from error
+
+
+def as_user(cluster: LocalCluster) -> contextlib.AbstractContextManager[None]:
+    """Make new clients, also in child processes, a user whose requests are checked by rules. On a
+    cluster without keys they get none."""
+    path = ""
+    if cluster.keys:
+        path, issued = str(cluster.data_dir / "bench.key"), keys.load(cluster.keys).issue("bench")
+        keys.save(path, issued)
+        rules = ("lock:*:write", "queue:*:write", "cache:*:write")
+        user = User(issued.name, rules, False, issued.public, b"")
+        with Administration(cluster.endpoints, WAIT_S, keys=cluster.keys) as admin:
+            admin.change_users(AddUser(user, admin.users().revision))
+    return exported(keys.VARIABLE, path)
 
 
 class Counters(NamedTuple):

@@ -50,4 +50,7 @@ endpoints = click.option(
     envvar="COTERIE_ENDPOINTS",
     help="Use this running cluster instead of a temporary one.",
 )
+secure = click.option(
+    "--secure", is_flag=True, help="Give the temporary cluster keys, and connect as a plain user."
+)
 as_json = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")

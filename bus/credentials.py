@@ -64,7 +64,7 @@ class Credentials:
         self.secure(raw, endpoint)
 
     def reset(self, endpoint: str) -> None:
-        """Forget an endpoint's failures, because it accepted the keys or is no longer there."""
+        """Forget an endpoint's failures."""
         self.refusals.pop(endpoint, None)
         failures = self._failures.pop(endpoint, None)
         if failures is not None and failures.greeting is not None:

@@ -119,8 +119,10 @@ class Connector:
 
     def _on_connected(self, connected: bool) -> None:
         self.socket.set_connected(connected)
-        if not self._handshake_failed:
+        if connected:
             self._owner.credentials.reset(self._endpoint)
+        elif not self._handshake_failed:  # keep the counts: the name may have another address
+            self._owner.credentials.refusals.pop(self._endpoint, None)
         self._owner.on_attempt(self._endpoint, connected)
         if connected:
             self._backoff.delay_s = RETRY_MIN_S

@@ -151,15 +151,17 @@ def empty(endpoints: list[str], name: str) -> None:
     help="Store of the temporary cluster: embedded or redis://…",
 )
 @options.durability
+@options.secure
 @options.as_json
 def cache(
     seconds: float, keys: int, zipf: float, writes: tuple[float, ...], caches: int,
     only: tuple[str, ...], endpoints: str | None, store: str, durability: str, as_json: bool,
+    secure: bool,
 ) -> None:  # fmt: skip
     """Measure the cache: near hits, reads at a node, get_many, writes to shared lines, and a mix of
     reads and writes from several near caches."""
     runs = []
-    with cluster_endpoints(endpoints, durability, store) as addresses:
+    with cluster_endpoints(endpoints, durability, store, secure=secure) as addresses:
         for name, loads, counted in workloads(addresses, seconds, keys, zipf, writes, caches, only):
             fill(addresses, loads)
             found = measured(name, loads, counted)

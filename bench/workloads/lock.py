@@ -31,6 +31,7 @@ MEASURING = (
     options.repeat,
     options.endpoints,
     options.durability,
+    options.secure,
     click.option(
         "--bare/--no-bare",
         default=True,
@@ -50,6 +51,7 @@ class Measuring(msgspec.Struct):
     repeat: int
     endpoints: str | None
     durability: str
+    secure: bool
     bare: bool
     as_json: bool
 
@@ -92,7 +94,7 @@ def measure(load: Load, how: Measuring, alone: Load | None) -> None:
     runs: list[Run] = []
     ceilings: list[Figures] = []
     singles: list[Run] = []
-    with cluster_endpoints(how.endpoints, how.durability) as addresses:
+    with cluster_endpoints(how.endpoints, how.durability, secure=how.secure) as addresses:
         before = read_counters(addresses)
         load = msgspec.structs.replace(load, endpoints=addresses)
         for _ in range(how.repeat):

@@ -118,6 +118,7 @@ def format_results(figures: Sequence[Figures], body: int, as_json: bool) -> str:
 @options.only(WORKLOADS)
 @options.endpoints
 @options.durability
+@options.secure
 @options.as_json
 def queue(
     queues: tuple[int, ...],
@@ -127,13 +128,14 @@ def queue(
     only: tuple[str, ...],
     endpoints: str | None,
     durability: str,
+    secure: bool,
     as_json: bool,
 ) -> None:
     """Measure queues: puts (sequential, concurrent, batched) and put to ack (single, batched, at a
     fixed rate)."""
 
     figures: list[Figures] = []
-    with cluster_endpoints(endpoints, durability) as addresses:
+    with cluster_endpoints(endpoints, durability, secure=secure) as addresses:
         for count in queues:
             for workload in workloads(addresses, count, seconds, body, rate, only):
                 try:

@@ -90,9 +90,11 @@ class ChaosLaunch(Launcher):
 class ChaosCluster(LocalCluster):
     """A `LocalCluster` with disk faults."""
 
-    def __init__(self, sandbox: Sandbox, nodes: int, env: Mapping[str, str] | None = None) -> None:
+    def __init__(
+        self, sandbox: Sandbox, nodes: int, env: Mapping[str, str] | None = None, keys: bool = False
+    ) -> None:
         own = {"COTERIE_SEGMENT_BYTES": str(SEGMENT_BYTES)}
-        super().__init__(nodes, env={**own, **(env or {})})
+        super().__init__(nodes, env={**own, **(env or {})}, keys=keys)
         self.sandbox = sandbox
         self._count = nodes
 
@@ -125,7 +127,10 @@ class ChaosCluster(LocalCluster):
 
     def leads(self) -> int | None:
         """The leader of group 0, if there is one."""
-        with contextlib.suppress(CoterieError), Administration(self.endpoints) as cluster:
+        with (
+            contextlib.suppress(CoterieError),
+            Administration(self.endpoints, keys=self.keys) as cluster,
+        ):
             found = cluster.leader(CONTROL)
             return next((index for index in self.indexes if self.name(index) == found), None)
         return None
@@ -172,7 +177,10 @@ class ChaosCluster(LocalCluster):
         """(applied index, last index) of the other nodes' replicas, by group. None unless all of
         those nodes respond."""
         others = [self._running.plans[i].endpoint for i in self.indexes if i != without]
-        with contextlib.suppress(CoterieError), Administration(others, 1.0) as cluster:
+        with (
+            contextlib.suppress(CoterieError),
+            Administration(others, 1.0, keys=self.keys) as cluster,
+        ):
             described = cluster.described()
             found: dict[str, list[tuple[int, int]]] = {}
             for status in described.values():
@@ -204,7 +212,7 @@ class ChaosCluster(LocalCluster):
         if down:
             return f"{', '.join(down)} does not run"
         try:
-            with Administration(self.endpoints, 1.0) as cluster:
+            with Administration(self.endpoints, 1.0, keys=self.keys) as cluster:
                 described = cluster.described()
                 silent = sorted(set(plans) - set(described))
                 if silent:
@@ -235,7 +243,7 @@ class ChaosCluster(LocalCluster):
     def _new_launch(self) -> Launcher:
         directory = Path(tempfile.mkdtemp(prefix="coterie-chaos-", dir=self.sandbox.directory))
         plans = [self._next_plan(number) for number in range(1, self._count + 1)]
-        options = [] if self.sandbox.network is None else ["--insecure"]
+        options = [] if self.sandbox.network is None or self._use_keys else ["--insecure"]
         return ChaosLaunch(self.sandbox, plans, directory, options=options, env=self._env)
 
 

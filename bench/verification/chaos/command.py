@@ -70,6 +70,7 @@ def _some(
               help="Where histories that fail are kept.")  # fmt: skip
 @click.option("--forget-syncs", default=0, type=click.IntRange(0, 1000),
               help="Self-test: power losses also drop this many syncs.")  # fmt: skip
+@click.option("--secure", is_flag=True, help="Use keys, with the clients as a plain user.")
 @click.option("--json", "as_json", is_flag=True, help="Print the report as one JSON object.")
 def chaos(
     minutes: float,
@@ -82,6 +83,7 @@ def chaos(
     data: Path | None,
     failures: Path,
     forget_syncs: int,
+    secure: bool,
     as_json: bool,
 ) -> NoReturn:
     """Run real nodes and clients under faults and check the clients' histories.
@@ -94,7 +96,7 @@ def chaos(
     signal.signal(signal.SIGTERM, _interrupt)
     options = Options(
         minutes, nodes, seed, chosen, faults, round_s, data, failures.absolute(), clients,
-        forgets=forget_syncs,
+        forgets=forget_syncs, secure=secure,
     )  # fmt: skip
     click.echo(f"chaos: {nodes} nodes, seed {seed}, {', '.join(chosen)}", err=True)
     report = Run(options, lambda text: click.echo(text, err=True)).go()

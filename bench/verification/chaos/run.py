@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 
 from ....clients.errors import Unavailable
+from ...clusters import as_user
 from . import workloads
 from .client_pool import ClientDied, ClientPool
 from .cluster import ChaosCluster, Sandbox
@@ -50,6 +51,7 @@ class Options(msgspec.Struct, frozen=True):
     clients: int = 2
     tasks: int = 4
     forgets: int = 0
+    secure: bool = False
 
 
 class Run:
@@ -70,7 +72,10 @@ class Run:
         options = self._options
         env = {FORGETS: str(options.forgets)} if options.forgets else {}
         try:
-            with ChaosCluster(self._sandbox, options.nodes, env) as cluster:
+            with (
+                ChaosCluster(self._sandbox, options.nodes, env, options.secure) as cluster,
+                as_user(cluster),
+            ):
                 # A lying disk drops its last writes whole, since they were not concurrent.
                 testbed = Testbed(cluster, self._sandbox.network, torn=not options.forgets)
                 began = told = time.monotonic()

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import dataclasses
+import itertools
 import random
 import socket
 import sys
@@ -164,6 +165,20 @@ async def test_a_client_learns_why_it_is_refused(rig):
         client.send(node.clients_endpoint, b"request")
         await eventually(causes.copy, text)
         assert text in causes[0] and not node.receive_clients(1)
+
+
+@with_rig
+async def test_a_refusal_is_found_behind_a_name_with_a_dead_address(rig):
+    unused = rig.stack.enter_context(socket.socket())
+    unused.bind(("127.0.0.1", 0))
+    both = itertools.cycle(
+        [rig.node.clients_endpoint, f"tcp://127.0.0.1:{unused.getsockname()[1]}"]
+    )
+    patch = rig.stack.enter_context(pytest.MonkeyPatch.context())
+    patch.setattr("coterie.bus.resolver.addresses", lambda _: [next(both)])
+    _, causes = rig.client(None, "tcp://node.invalid:1")
+    await eventually(causes.copy, "the refusal")
+    assert "requires a key" in causes[0]
 
 
 @with_rig
