@@ -243,7 +243,7 @@ class ChaosCluster(LocalCluster):
     def _new_launch(self) -> Launcher:
         directory = Path(tempfile.mkdtemp(prefix="coterie-chaos-", dir=self.sandbox.directory))
         plans = [self._next_plan(number) for number in range(1, self._count + 1)]
-        options = [] if self.sandbox.network is None or self._use_keys else ["--insecure"]
+        options = [] if self.sandbox.network is None else ["--insecure"]  # with keys: plain HTTP
         return ChaosLaunch(self.sandbox, plans, directory, options=options, env=self._env)
 
 
