@@ -126,7 +126,8 @@ class AccessControl:
             # A removed user's client must find a leader to be refused by, or it would time out.
             return replace(request, client=1)
         if current:
-            self.audit.denied("", type(request.operations[0]).__name__, f"no user has key {key}")
+            reason = "the HTTP user was removed" if self._trusted(key) else f"no user has key {key}"
+            self.audit.denied("", type(request.operations[0]).__name__, reason)
         failure = UNKNOWN_USER if current else OUT_OF_DATE
         self._refused.append((request, [failure] * len(request.operations)))
         return None

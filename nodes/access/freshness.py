@@ -10,20 +10,27 @@ from ...protocols.raft.group import Group
 STALE_S = 1.0
 """With a near cache's lease of a second, this bounds a removal at two seconds."""
 
+REJOIN_S = 0.5
+"""A leader that sends no entries for this long after an outage has none for us."""
+
 
 class Freshness:
     def __init__(self, node: str) -> None:
-        self.until = float("-inf")
+        self.until = self._lost_at = float("-inf")
         self._node = node
         self._goal: tuple[int, float] | None = None
         """A commit index of the leader, and when it was heard."""
 
     def update(self, group: Group, now: float) -> None:
         self._check_goal(group)
-        if self._goal is not None or group.leader is None or group.guard is not None:
+        leads = group.leader == self._node
+        heard_at = now if leads else group.heard_at
+        if group.leader is None or now - heard_at > group.settings.election_timeout_max_s:
+            self._lost_at = now
             return
-        if group.log.term_at(group.commit) == group.term:
-            heard_at = now if group.leader == self._node else group.heard_at
+        # A heartbeat's commit index is capped at what we have, so it hides what we missed.
+        informed = leads or group.append_heard_at > self._lost_at or now > self._lost_at + REJOIN_S
+        if self._goal is None and informed and group.log.term_at(group.commit) == group.term:
             self._goal = max(group.commit, group.leader_commit), heard_at
             self._check_goal(group)
 

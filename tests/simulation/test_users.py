@@ -7,6 +7,7 @@ from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Simulation
 from coterie.bench.verification.simulation.violation import Violation
 from coterie.nodes.access import freshness
+from coterie.protocols.raft.messages import Heartbeat
 
 
 @pytest.mark.parametrize("seed", [1, 2])
@@ -35,3 +36,20 @@ def test_a_node_that_cannot_learn_of_removals_serves_no_users(monkeypatch):
     monkeypatch.setattr(freshness, "STALE_S", 1e9)
     with pytest.raises(Violation, match="without permission"):
         cut_off_a_node_that_knows_the_guest()
+
+
+def test_heartbeats_alone_do_not_end_an_outage_at_once():
+    run = Simulation(1, Options(seconds=60, groups=1, users=True))
+    run.network.conditions = Conditions()
+    for node in run.nodes.values():
+        node.start()
+    run.scheduler.run_until(3)
+    engine = next(node.engine for node in run.nodes.values() if not node.leads())
+    deliver = engine.log.on_message
+    engine.log.on_message = lambda sender, message: None
+    run.scheduler.run_until(5)
+    engine.log.on_message = lambda sender, m: type(m) is Heartbeat and deliver(sender, m)
+    run.scheduler.run_until(5.3)
+    assert engine.log.leader(0)[0] and not engine.access.is_current()
+    run.scheduler.run_until(6)
+    assert engine.access.is_current()
