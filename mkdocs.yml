@@ -15,6 +15,8 @@ nav:
       - plugins.md
       - Compatibility: compatibility.md
   - Running a cluster:
+      - deployment.md
+      - configuration.md
       - operations.md
       - security.md
       - runbook.md

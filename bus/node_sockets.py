@@ -6,13 +6,17 @@
     per peer DEALER  connected  peer frames out
     per peer SUB     connected  that peer's publications in
 
-Each role has its own socket and limits. Routing ids are assigned by ZeroMQ. A frame that cannot be
-sent at once is dropped and counted: Raft tolerates loss and clients retry.
+Each role has its own socket and limits. A frame that cannot be sent at once is dropped and counted:
+Raft tolerates loss and clients retry.
+
+A peer DEALER's routing id names the node it is meant for. A stale DNS record can lead to another
+member, which must not count a vote that was granted to someone else.
 """
 
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections.abc import Callable
 from functools import partial
 
@@ -36,11 +40,17 @@ from .options import RawContext, RawSocket, new_socket
 from .reconnect import Connector, Listener, out_of_descriptors
 from .traffic import Traffic
 
+_RECIPIENT = b"to "
+
 SUBSCRIPTION_BYTES = 1024
 """A longer subscription disconnects its sender."""
 
 SUBSCRIBER_BYTES = 1024 * 1024
 """The `MessageLimit` of all subscriptions of one connection."""
+
+
+def _route_to(node: str) -> bytes:
+    return _RECIPIENT + node.encode()[:200] + b" "
 
 
 class NodeSockets(SocketSet):
@@ -55,6 +65,7 @@ class NodeSockets(SocketSet):
         clients: str,
         peers: str,
         publish: str,
+        name: str = "",
         insecure: bool = False,
         keys: KeyFile | None = None,
     ) -> None:
@@ -72,6 +83,7 @@ class NodeSockets(SocketSet):
         router = partial(LoopSocket, self, prefixed=True)
         publisher = partial(SendOnly, self, cause="subscriptions")
         self._keys = keys
+        self._own_route = _route_to(name) if name else b""
         self.access = Authenticator(context, loop, keys)
         self._limit_timer = loop.call_later(CHECK_S, self._check_limits)
         bound: list[Listener] = []
@@ -142,7 +154,14 @@ class NodeSockets(SocketSet):
         received = self._peer_router.receive(limit)
         if received:
             self._peers_traffic.received(received)
-        return [frame for _, frame in received]
+        frames = [
+            frame
+            for route, frame in received
+            if route.startswith(self._own_route) or not route.startswith(_RECIPIENT)
+        ]
+        if len(frames) < len(received):
+            self.counters["wrong_node"] += len(received) - len(frames)
+        return frames
 
     def receive_clients(self, limit: int) -> list[tuple[bytes, bytes]]:
         """Up to `limit` (route, frame) from clients; answers go to the route, see `send_client`."""
@@ -218,7 +237,7 @@ class NodeSockets(SocketSet):
                 (zmq.DEALER, peers, 128, partial(SendOnly, self, cause="unsolicited")),
                 (zmq.SUB, publish, 10_000, partial(LoopSocket, self, prefixed=True)),
             ):
-                create = partial(self._peer_socket, kind, endpoint, queue)
+                create = partial(self._peer_socket, node, kind, endpoint, queue)
                 sockets.append(Connector(self, endpoint, create, wrap).socket)
         except zmq.ZMQError as error:
             for socket in sockets:
@@ -229,13 +248,15 @@ class NodeSockets(SocketSet):
         self._peers[node] = sockets[0], sockets[1]
         return True
 
-    def _peer_socket(self, kind: int, endpoint: str, queue: int) -> RawSocket:
+    def _peer_socket(self, node: str, kind: int, endpoint: str, queue: int) -> RawSocket:
         raw = new_socket(
             self._context, kind, endpoint,
             max_bytes=PEER_FRAME_BYTES, send_queue=queue, receive_queue=queue,
         )  # fmt: skip
         if kind == zmq.SUB:
             raw.set(zmq.SUBSCRIBE, b"")
+        else:
+            raw.set(zmq.ROUTING_ID, _route_to(node) + secrets.token_bytes(16))
         return raw
 
     def disconnect_peer(self, node: str) -> None:

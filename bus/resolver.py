@@ -1,7 +1,7 @@
 """Resolves host names in the background, so that ZeroMQ is only given addresses.
 
 libzmq resolves names on its I/O thread, where one slow lookup stalls every socket. Here each lookup
-has its own daemon thread, and callers poll a cache. All functions are thread-safe and never block.
+has its own daemon thread, and callers poll a cache. All functions are thread-safe.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import re
 import signal
 import socket
 import time
+from collections.abc import Collection
 
 from .parsing import is_ip
 from .unpatched import unpatched
@@ -33,9 +34,9 @@ class _Name:
     def __init__(self, host: str, port: str) -> None:
         self.addresses: tuple[str, ...] = ()
         self.lookup = unpatched("_thread", "allocate_lock")()
+        self.failing = False
         self._host, self._port = host, port
         self._stale_at = 0.0
-        self._failing = False
         if host == "localhost":  # RFC 6761, section 6.3
             self._update(["127.0.0.1", "[::1]"])
             self._stale_at = float("inf")
@@ -53,16 +54,16 @@ class _Name:
             found = unpatched("socket", "getaddrinfo")(self._host, None, type=socket.SOCK_STREAM)
             hosts = (unpatched("socket", "getnameinfo")(row[4], _NUMERIC)[0] for row in found)
             self._update(sorted({f"[{host}]" if ":" in host else host for host in hosts}))
-            self._failing = False
+            self.failing = False
         except (OSError, UnicodeError) as error:
             if getattr(error, "errno", None) == socket.EAI_NONAME:  # not a mere DNS outage
                 self.addresses = ()
-            if not self._failing:
+            if not self.failing:
                 cause = getattr(error, "strerror", None) or "it is not a valid name"
                 logger.warning(
                     "cannot resolve the host in %s:%s: %s", self._host, self._port, cause
                 )
-            self._failing = True
+            self.failing = True
         finally:
             self._stale_at = time.monotonic() + FRESH_S
             self.lookup.release()
@@ -94,6 +95,16 @@ def pending(endpoint: str) -> bool:
     """Whether a lookup is running."""
     name = _name(endpoint)
     return name is not None and name.lookup.locked()
+
+
+def wait_for_any(endpoints: Collection[str], deadline: float) -> None:
+    """Block until one endpoint has an address or every lookup has failed, or a monotonic time."""
+    while not any([addresses(endpoint) for endpoint in endpoints]):  # noqa: C419  (starts them all)
+        if not any(n and n.lookup.locked() and not n.failing for n in map(_name, endpoints)):
+            return
+        if time.monotonic() >= deadline:
+            return
+        time.sleep(POLL_S)
 
 
 def demote(endpoint: str, address: str) -> None:

@@ -14,13 +14,13 @@ x-node: &node
   image: coterie:latest
   restart: unless-stopped
   init: true
+  depends_on: [redis]
   networks:
     coterie: {}
 
 x-environment: &environment
-  # Fixed addresses avoid DNS: looking up a stopped container would block all of a node's sockets.
   COTERIE_BOOTSTRAP: all
-  COTERIE_PEERS: "node1=172.28.57.11:7001,node2=172.28.57.12:7002,node3=172.28.57.13:7003"
+  COTERIE_PEERS: "node1=node1:7001,node2=node2:7002,node3=node3:7003"
   # Peers and published ports need the node to listen on all addresses. There is no authentication,
   # so anyone who reaches these ports controls the node. Keep them published on 127.0.0.1 only, or
   # put a firewall in front.
@@ -28,9 +28,11 @@ x-environment: &environment
   COTERIE_BIND: "0.0.0.0"
   COTERIE_HTTP_LISTEN: "0.0.0.0"
   COTERIE_HTTP_HOSTS: "node1,node2,node3"
-  COTERIE_STORE: "${COTERIE_STORE:-embedded}"
+  # A new cluster keeps its cache values in Redis. Existing volumes keep their store.
+  COTERIE_INITIAL_STORE: "redis://redis:6379/0"
+  COTERIE_STORE: "${COTERIE_STORE:-}"
   # For the command line within a container: docker exec distributed-sync-node1 coterie status
-  COTERIE_ENDPOINTS: "tcp://172.28.57.11:7001,tcp://172.28.57.12:7002,tcp://172.28.57.13:7003"
+  COTERIE_ENDPOINTS: "tcp://node1:7001,tcp://node2:7002,tcp://node3:7003"
 
 services:
   node1:
@@ -47,10 +49,8 @@ services:
       # The address for clients on the host. Clients in containers use their configured endpoints.
       COTERIE_ADVERTISE: "localhost:7001"
       COTERIE_HTTP_PORT: "8001"
-    ports: ["127.0.0.1:7001:7001", "127.0.0.1:8001:8001"]
+    ports: ["127.0.0.1:7001:7001", "127.0.0.1:7201:7201", "127.0.0.1:8001:8001"]
     volumes: ["node1-data:/data"]
-    networks:
-      coterie: {ipv4_address: 172.28.57.11}
 
   node2:
     <<: *node
@@ -60,10 +60,8 @@ services:
       COTERIE_NAME: node2
       COTERIE_ADVERTISE: "localhost:7002"
       COTERIE_HTTP_PORT: "8002"
-    ports: ["127.0.0.1:7002:7002", "127.0.0.1:8002:8002"]
+    ports: ["127.0.0.1:7002:7002", "127.0.0.1:7202:7202", "127.0.0.1:8002:8002"]
     volumes: ["node2-data:/data"]
-    networks:
-      coterie: {ipv4_address: 172.28.57.12}
 
   node3:
     <<: *node
@@ -73,17 +71,14 @@ services:
       COTERIE_NAME: node3
       COTERIE_ADVERTISE: "localhost:7003"
       COTERIE_HTTP_PORT: "8003"
-    ports: ["127.0.0.1:7003:7003", "127.0.0.1:8003:8003"]
+    ports: ["127.0.0.1:7003:7003", "127.0.0.1:7203:7203", "127.0.0.1:8003:8003"]
     volumes: ["node3-data:/data"]
-    networks:
-      coterie: {ipv4_address: 172.28.57.13}
 
   redis:
-    # For the cache's values, if COTERIE_STORE=redis://redis:6379/0 is exported (docs/cache.md).
     image: "${COTERIE_REDIS:-redis:7}"
     container_name: distributed-sync-redis
     restart: unless-stopped
-    command: ["redis-server", "--appendonly", "yes"]
+    command: ["redis-server", "--appendonly", "yes", "--appendfsync", "always"]
     healthcheck:
       test: ["CMD", "redis-cli", "ping"]
       interval: 5s
@@ -97,9 +92,6 @@ networks:
   coterie:
     name: coterie
     driver: bridge
-    ipam:
-      config:
-        - subnet: 172.28.57.0/24
 
 volumes:
   node1-data:

@@ -51,6 +51,9 @@ ROUND_S = 0.25
 PAUSE_MS = 10
 """Pause between polling rounds."""
 
+RESOLVE_S = 6.0
+"""How long the first request waits for DNS. glibc tries its second server after 5 s."""
+
 CONNECT_S = 1.0
 """An older socket with no connection is recreated: libzmq gives up after a protocol error."""
 
@@ -126,6 +129,8 @@ class NodeProbe:
         waiting = dict.fromkeys(endpoints, zmq.POLLOUT)  # a socket may still be connecting
         asked, refusals = list(waiting), self._credentials.refusals
         answers: dict[str, Result] = {}
+        if self._sequence == 1:
+            resolver.wait_for_any(asked, time.monotonic() + RESOLVE_S)
         deadline = time.monotonic() + timeout_s
         while waiting and time.monotonic() <= deadline:
             for endpoint, socket in self._poll(waiting, deadline):
@@ -346,6 +351,16 @@ def find_members(
     for endpoint in endpoints:
         names.setdefault(endpoint, "?")
     return names
+
+
+def running_members(endpoints: Sequence[str], keys: KeyPath, timeout_s: float) -> list[Located]:
+    """The responses of those nodes that accept the keys and belong to a cluster."""
+    try:
+        with NodeProbe(keys) as probe:
+            answers = located(probe.ask(endpoints, Locate(), timeout_s=timeout_s))
+    except PermissionDenied:
+        return []
+    return [answer for answer in answers.values() if answer.cluster]
 
 
 def rounds(deadline: float) -> Iterator[float]:

@@ -54,6 +54,7 @@ if TYPE_CHECKING:
 @click.option("--http-hosts", help="Extra names accepted in the Host header: NAME,…")
 @click.option("--deadlock-detection", help="both, enqueue or sweep [both].")
 @click.option("--store", help="Backing store of the cache: embedded or redis://… [embedded].")
+@click.option("--initial-store", help="Default of --store, unless the cluster is already embedded.")
 @click.option("--cache-lines", help="Capacity of this node's cache, in entries [100].")
 @click.option("--cache-eviction", help="Eviction policy: lru or sieve [lru].")
 @click.option("--deaf", hidden=True)

@@ -60,6 +60,7 @@ class NodeConfiguration:
     - `keys`: the node's key file; None turns encryption and authentication off.
     - `http_port`: 0 disables HTTP. `http_hosts`: accepted Host header names.
     - `store`: URLs of the cache's backing store; empty if values are replicated.
+    - `initial_store`: replaces `store`, unless the cluster exists and has the embedded store.
     - `deaf`: drop all published frames, to test that their loss only costs time.
     """
 
@@ -89,6 +90,7 @@ class NodeConfiguration:
     http_tls_cert: Path | None = None
     http_tls_key: Path | None = None
     store: tuple[str, ...] = field(default=(), repr=False)
+    initial_store: tuple[str, ...] = field(default=(), repr=False)
     cache_lines: int = 100
     cache_eviction: Eviction = "lru"
     deaf: bool = False
@@ -137,6 +139,7 @@ class NodeConfiguration:
         http_tls_cert: str | None = None,
         http_tls_key: str | None = None,
         store: str | None = None,
+        initial_store: str | None = None,
         cache_lines: str | None = None,
         cache_eviction: str | None = None,
         deaf: str | None = None,
@@ -181,6 +184,7 @@ class NodeConfiguration:
             raise options.wrong("http_listen", http_listen, text + "anybody with --insecure")
         named = options.read("http_hosts", http_hosts, parsers.host_names, "")
         reached = (advertised, *(peer.client_endpoint for peer in configured))
+        initial = options.read("initial_store", initial_store, parsers.store_urls, parsers.EMBEDDED)
         return cls(
             name=node,
             data_dir=options.data_dir(data, node),
@@ -213,6 +217,7 @@ class NodeConfiguration:
             http_tls_cert=certificate,
             http_tls_key=tls_key,
             store=options.read("store", store, parsers.store_urls, parsers.EMBEDDED),
+            initial_store=() if options.given("store", store) else initial,
             cache_lines=options.read("cache_lines", cache_lines, parsers.lines, "100"),
             cache_eviction=options.read("cache_eviction", cache_eviction, parsers.eviction, "lru"),
             deaf=options.read("deaf", deaf, parsing.boolean, "no"),

@@ -20,16 +20,17 @@ _CONTROL_BODY = re.compile(rb'(\{\s*(\}|"(max|timeout|token|delay|seconds|reason
 
 
 def has_stray_slash(raw_name: str) -> bool:
-    return "" in raw_name.split("/")
+    return raw_name != raw_name.strip("/")
 
 
 def is_mistyped_put(raw_name: str, body: bytes) -> bool:
     words = [paths.decode(part).strip(" .,;").lower() for part in raw_name.split("/")[1:]]
     if not words:
         return False
-    if has_stray_slash(raw_name) or words[-1] in VERBS:
+    after_id = len(words) > 1 and words[-2].isdigit()
+    if has_stray_slash(raw_name) or words[-1] == "receive" or (after_id and words[-1] in VERBS):
         return True
-    # "orders/rejected" and "tenant/7/jobs" are ordinary names, so the body decides.
+    # "orders/ack" and "tenant/7/jobs" are ordinary names, so the body decides.
     if not _CONTROL_BODY.fullmatch(body.strip()):
         return False
     return any(

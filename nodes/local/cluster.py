@@ -14,6 +14,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
+from ...bus import parsing
 from ...clients.errors import CoterieError, Unavailable
 from ...protocols.plugin import CONTROL, GroupId
 from ...protocols.session.messages import Locate
@@ -93,7 +94,7 @@ class LocalCluster:
             raise ValueError(f"store: {error}") from None
         self._nodes = nodes
         self._use_keys = keys
-        self._given = None if data_dir is None else Path(data_dir).absolute()
+        self._given = None if data_dir is None else parsing.path(data_dir).absolute()
         self._env = {**(env or {}), "COTERIE_STORE": store}
         self._launch: Launcher | None = None
         self._lock: DirectoryLock | None = None

@@ -51,6 +51,7 @@ from .peers import PeerLinks
 from .permissions import enforce
 from .receiver import Receiver
 from .sender import Sender
+from .store_choice import choose_store
 
 EXIT_OK, EXIT_SOFTWARE, EXIT_DISK, EXIT_REFUSED = 0, 70, 74, 76
 TRANSFER_WAIT_S = 1.0
@@ -89,23 +90,25 @@ class NodeProcess:
         self._counters = Counters()
         self._began_s = monotonic_s()
 
-        plugins = installed(
-            configuration.deadlock_detection,
-            queue_memory_bytes=configuration.queue_memory_bytes,
-            cache_lines=configuration.cache_lines,
-            cache_eviction=configuration.cache_eviction,
-            external=bool(configuration.store),
-        )
-        self._codec = bus_codec(plugins)
         self._context: zmq.Context[Any] = zmq.Context(io_threads=1)
         with contextlib.ExitStack() as undo:
             undo.callback(self._context.term)
             self._storage = storage = open_storage(configuration)
             undo.callback(storage.disk.close)
+            self._store_urls = choose_store(configuration, storage)
+            plugins = installed(
+                configuration.deadlock_detection,
+                queue_memory_bytes=configuration.queue_memory_bytes,
+                cache_lines=configuration.cache_lines,
+                cache_eviction=configuration.cache_eviction,
+                external=bool(self._store_urls),
+            )
+            self._codec = bus_codec(plugins)
             self._sockets = NodeSockets(
                 self._context,
                 loop,
                 self._schedule,
+                name=configuration.name,
                 clients=configuration.client_bind,
                 peers=configuration.peer_bind,
                 publish=configuration.publish_bind,
@@ -193,7 +196,7 @@ class NodeProcess:
         return engine
 
     def _open_store(self) -> Store | None:
-        urls = self.configuration.store
+        urls = self._store_urls
         if not urls:
             return None
         # Imported only when needed, to keep start-up fast.

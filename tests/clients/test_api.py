@@ -147,7 +147,7 @@ def test_endpoints_come_from_argument_environment_or_default(
     assert endpoints(["tcp://a:1", "tcp://b:2"]) == ("tcp://a:1", "tcp://b:2")
     monkeypatch.delenv("COTERIE_ENDPOINTS")
     assert endpoints() == ("tcp://127.0.0.1:7001",)
-    for bad in ("", "127.0.0.1:7001", "http://h:1", ["tcp://h"], "tcp://h:99999"):
+    for bad in ("", "127.0.0.1", "http://h:1", ["tcp://h"], "tcp://h:99999"):
         with pytest.raises(ValueError):
             endpoints(bad)
 

@@ -9,6 +9,9 @@ import zmq
 
 from coterie.bus import reconnect, resolver
 from coterie.bus.client_sockets import ClientSockets
+from coterie.bus.node_sockets import NodeSockets
+from coterie.nodes.admin.probe import NodeProbe
+from coterie.protocols.session.messages import Locate
 
 from support.processes import eventually, until
 
@@ -21,6 +24,8 @@ def hosts(monkeypatch):
     def getaddrinfo(host, port, **options):
         if host == "slow.test":
             done.wait()
+        if host == "late.test":
+            done.wait(0.2)
         found = table.get(host, socket.EAI_NONAME)
         if isinstance(found, int):
             raise socket.gaierror(found, "no answer")
@@ -70,3 +75,40 @@ def test_addresses_outlast_a_dns_outage_but_not_their_record(hosts, caplog):
     del hosts["node.test"]
     until(lambda: not resolver.addresses(endpoint), "it is forgotten")
     assert caplog.text.count("node.test:1") == 1
+
+
+def test_a_command_waits_for_its_first_address(hosts):
+    hosts["late.test"] = ["127.0.0.1"]
+    with NodeProbe() as probe, socket.create_server(("127.0.0.1", 0)) as server:
+        late = f"tcp://late.test:{server.getsockname()[1]}"
+        probe.ask(["tcp://slow.test:1", late], Locate(), timeout_s=0.01)
+        assert resolver.addresses(late)
+
+
+def test_frames_for_another_node_are_dropped(hosts):
+    hosts["b.test"] = hosts["c.test"] = ["127.0.0.1"]
+
+    async def run(context):
+        loop = asyncio.get_running_loop()
+        ports = dict.fromkeys(("clients", "peers", "publish"), "tcp://127.0.0.1:*")
+        a, c = (NodeSockets(context, loop, lambda: None, name=name, **ports) for name in "ac")
+        received = set()
+
+        def both_arrived():
+            for name in "bc":
+                a.send_peer(name, name.encode())
+            received.update(c.receive_peers(100))
+            return b"b" in received or (received and c.counters["wrong_node"])
+
+        try:
+            for name in "bc":
+                endpoint = c.peers_endpoint.replace("127.0.0.1", f"{name}.test")
+                a.connect_peer(name, endpoint, c.publish_endpoint)
+            await eventually(both_arrived, "frames arrive on both connections")
+            assert received == {b"c"}
+        finally:
+            a.close()
+            c.close()
+
+    with zmq.Context() as context:
+        asyncio.run(run(context))

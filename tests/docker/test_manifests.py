@@ -1,0 +1,227 @@
+"""Validates the files in docker/, and runs their settings and probes on local processes."""
+
+import contextlib
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import yaml
+from click.testing import CliRunner
+
+import coterie
+from coterie.__main__ import cli
+
+from support.http_client import ask
+from support.processes import clean_environment, free_base, running, until
+from support.processes import coterie as command
+from support.redis_server import NEEDED, redis_server
+
+DOCKER = Path(__file__).resolve().parents[2] / "docker"
+KUBERNETES = {d["kind"]: d for d in yaml.safe_load_all((DOCKER / "kubernetes.yaml").read_text())}
+POD = KUBERNETES["StatefulSet"]["spec"]["template"]["spec"]
+SERVICES = yaml.safe_load((DOCKER / "docker-compose.yml").read_text())["services"]
+
+RESOLVER = """
+import pathlib, socket
+numeric = socket.getaddrinfo
+def getaddrinfo(host, port, *arguments, **options):
+    record = pathlib.Path(__file__).with_name(host.partition(".")[0])
+    host = record.read_text() if record.exists() else host
+    return numeric(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+socket.getaddrinfo = getaddrinfo
+"""
+
+
+class Containers(contextlib.ExitStack):
+    """Node processes with a private resolver. Each start gets a new loopback address."""
+
+    def __init__(self, directory):
+        super().__init__()
+        self.directory, self.dns = directory, directory / "dns"
+        self.dns.mkdir()
+        (self.dns / "sitecustomize.py").write_text(RESOLVER)
+        self.path = os.pathsep.join([str(self.dns), clean_environment().get("PYTHONPATH", "")])
+        self.base, self.processes, self.starts = free_base(), {}, 0
+
+    def environment(self, given):
+        """The given variables, with free ports."""
+
+        def moved(port):
+            return str(int(port[0]) - 7001 + self.base)
+
+        found = {key: re.sub(r"\b[78]00\d\b", moved, value) for key, value in given.items()}
+        data = self.directory / given["COTERIE_NAME"]
+        return {**found, "COTERIE_DATA": str(data), "PYTHONPATH": self.path}
+
+    def start(self, given, address=None):
+        name, self.starts = given["COTERIE_NAME"], self.starts + 1
+        address = address or f"127.0.1.{self.starts}"
+        (self.dns / name).write_text(address)
+        flags = ("--bind", address, "--http-listen", "127.0.0.1")
+        node = running("node", *flags, cwd=self.directory, **self.environment(given))
+        self.processes[name] = self.enter_context(node)
+
+    def stop(self, *names):
+        names = names or list(self.processes)
+        for name in names:
+            self.processes[name].terminate()
+        for name in names:
+            assert self.processes.pop(name).wait(60) == 0
+            (self.dns / name).unlink()
+
+    def http(self, index, method, path, body=None):
+        return ask(f"http://127.0.0.1:{self.base + 1000 + index}", method, path, body)
+
+    def wait(self, path="/health", indexes=range(3)):
+        def succeeds():
+            with contextlib.suppress(OSError):
+                return all(self.http(index, "GET", path).status == 200 for index in indexes)
+
+        until(succeeds, f"{path}; see {self.directory}/output")
+
+
+@pytest.fixture
+def containers(tmp_path):
+    if sys.platform != "linux":
+        pytest.skip("needs all of 127.0.0.0/8")
+    with Containers(tmp_path) as found:
+        yield found
+
+
+def validate(tool, *arguments):
+    if shutil.which(tool) is None:
+        pytest.skip(f"{tool} is not installed")
+    done = subprocess.run([tool, *arguments], capture_output=True, text=True, cwd=DOCKER)
+    assert done.returncode == 0, done.stderr
+    return done
+
+
+def test_compose_is_valid_and_publishes_the_pub_ports():
+    validate("docker-compose", "config")
+    for n in "123":
+        assert f"127.0.0.1:720{n}:720{n}" in SERVICES[f"node{n}"]["ports"]
+
+
+def test_the_systemd_unit_is_valid(tmp_path):
+    # An unknown key is only a warning.
+    assert "coterie" not in validate("systemd-analyze", "verify", "./coterie.service").stderr
+    CliRunner().invoke(cli, ["init", "--peers", "a=host:7001", "--out", str(tmp_path)])
+    flags = re.search("ExecStart=.* node (.*)", (DOCKER / "coterie.service").read_text())[1]
+    flags = flags.replace("/etc/coterie", str(tmp_path / "a"))
+    assert CliRunner().invoke(cli, f"config check {flags}").exit_code == 0
+
+
+@pytest.mark.slow
+def test_kubernetes_schemas():
+    from kubernetes_validate import ValidationError, validate
+
+    for document in KUBERNETES.values():
+        validate(document, "1.32", strict=True)
+    with pytest.raises(ValidationError):
+        validate({**KUBERNETES["Service"], "spec": {"clusterIp": "None"}}, "1.32", strict=True)
+
+
+def test_pods_start_and_resolve_before_they_are_ready():
+    assert KUBERNETES["StatefulSet"]["spec"]["podManagementPolicy"] == "Parallel"
+    assert KUBERNETES["Service"]["spec"]["publishNotReadyAddresses"]
+
+
+@pytest.mark.slow
+def test_pods_bootstrap_and_restart_at_new_addresses(containers, tmp_path):
+    (container,) = POD["containers"]
+    CliRunner().invoke(cli, ["init", "--peers", "a=host:7001", "--out", str(tmp_path / "keys")])
+    key = tmp_path / "keys/a/node.key"
+    key.chmod(POD["volumes"][0]["secret"]["defaultMode"])
+
+    def pod(index):
+        fields, found = {"metadata.name": f"coterie-{index}", "metadata.namespace": "test"}, {}
+        for each in container["env"]:
+            value = each.get("value") or fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
+            found[each["name"]] = re.sub(r"\$\((\w+)\)", lambda name: found[name[1]], value)
+        return {**found, "COTERIE_KEYS": str(key), "COTERIE_HTTP_PORT": str(8001 + index)}
+
+    def passes(probe):
+        arguments = [sys.executable, *container[probe]["exec"]["command"][1:]]
+        return subprocess.run(arguments, env=containers.environment(pod(0))).returncode == 0
+
+    def execute(*arguments):
+        done = command(*arguments, cwd=tmp_path, **containers.environment(pod(0)))
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    containers.start(pod(0))
+    containers.wait("/live", [0])
+    assert passes("startupProbe") and passes("livenessProbe") and not passes("readinessProbe")
+    containers.start(pod(1))
+    containers.start(pod(2), "::1")
+    containers.wait()
+    execute("queue", "put", "jobs", "kept")
+    assert "3 of 3" in execute("status")
+    for index in (2, 1, 0):
+        containers.stop(f"coterie-{index}")
+        containers.start(pod(index))
+        containers.wait()
+    containers.stop()
+    for index in range(3):
+        containers.start(pod(index))
+    until(lambda: containers.wait() or passes("readinessProbe"), "the first pod is ready")
+    assert execute("queue", "get", "jobs") == "kept"
+
+
+def service(number, redis_url, **changes):
+    found = {**SERVICES[f"node{number}"]["environment"], **changes}
+    assert found.pop("COTERIE_STORE") == "${COTERIE_STORE:-}"
+    return {key: value.replace("redis://redis:6379/0", redis_url) for key, value in found.items()}
+
+
+@pytest.mark.slow
+def test_compose_keeps_volumes_with_fixed_addresses_and_the_embedded_store(containers, tmp_path):
+    no_redis = f"unix://{tmp_path}/none"
+    peers = ",".join(f"node{n}=127.0.0.1:700{n}" for n in "123")
+    for n in "123":
+        containers.start(service(n, "", COTERIE_PEERS=peers), "127.0.0.1")
+    containers.wait()
+    containers.http(0, "PUT", "/cache/c/k", b"kept")
+    containers.stop()
+    for n in "123":
+        containers.start(service(n, no_redis))
+    containers.wait()
+    containers.stop("node3")
+    shutil.rmtree(tmp_path / "node3")
+    containers.start(service(3, no_redis))
+    containers.wait()
+    assert containers.http(2, "GET", "/cache/c/k").body == b"kept"
+
+
+@pytest.mark.slow
+@NEEDED
+def test_a_new_compose_cluster_uses_redis(containers):
+    with redis_server() as server:
+        for first in (True, False):
+            for n in "123":
+                containers.start(service(n, server.url), "127.0.0.1")
+            containers.wait()
+            with coterie.Client(f"localhost:{containers.base}") as client:
+                assert client.cache("c").add("k", b"v") == first
+                published = {f"tcp://localhost:{containers.base + 200 + n}" for n in range(3)}
+                assert set(client._driver.core.nodes.publishers) == published
+            containers.stop()
+        assert server.ask.dbsize()
+
+
+@pytest.mark.slow
+def test_the_store_is_also_read_from_a_snapshot(containers, cluster, tmp_path):
+    peers = f"node1=127.0.0.1:{containers.base}"
+    for step in (
+        f"save {tmp_path}/backup --endpoints {cluster.endpoints[0]}",
+        f"restore {tmp_path}/backup --data {tmp_path}/restored --peers {peers}",
+    ):
+        assert CliRunner().invoke(cli, f"snapshot {step}").exit_code == 0
+    (tmp_path / "restored/node1").rename(tmp_path / "node1")
+    containers.start(service(1, f"unix://{tmp_path}/none", COTERIE_PEERS=peers), "127.0.0.1")
+    containers.wait(indexes=[0])
+    assert containers.http(0, "PUT", "/cache/restored/k", b"v").status == 201
