@@ -78,6 +78,13 @@ class Rig:
         )
         return found
 
+    async def checked(self, times=1):
+        """Wait until the message limits have been checked."""
+        for _ in range(times):
+            await eventually(
+                lambda last=self.node._limit_timer: self.node._limit_timer is not last, "a check"
+            )
+
     async def assert_serves(self, raw):
         raw.send(b"request")
         ((route, frame),) = await self.receive()
@@ -262,7 +269,7 @@ async def test_a_message_without_end_closes_only_its_connection(rig):
             for _ in range(128):  # 64 MiB
                 writer.write(parts)
                 await writer.drain()
-                await asyncio.sleep(0.005)
+                await rig.checked()
     assert rig.node.counters["message_too_long"] >= 3
     await rig.assert_serves(other)
 
@@ -274,7 +281,7 @@ async def test_a_backlog_of_complete_messages_is_kept(rig):
     for count in 3, 20, 20:
         for _ in range(count):
             user.send(MIB, copy=False)
-        await asyncio.sleep(0.1)
+        await rig.checked(4)
     assert len(await rig.receive(43)) == 43
-    await asyncio.sleep(0.05)
+    await rig.checked(2)
     await rig.assert_serves(user)

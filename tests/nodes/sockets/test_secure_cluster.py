@@ -54,6 +54,7 @@ def secure():
         yield cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "text"),
     [("", "requires a key"), ("unknown", "does not accept"), ("foreign", "another cluster key")],
