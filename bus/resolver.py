@@ -75,7 +75,7 @@ class _Name:
 
 @functools.lru_cache(ENDPOINTS_MAX)
 def _name(endpoint: str) -> _Name | None:
-    match = re.fullmatch(r"tcp://(\w[\w.-]*):(\d+)", endpoint)
+    match = re.fullmatch(r"tcp://([^\W_][\w.-]*):(\d+)", endpoint)
     return _Name(match[1], match[2]) if match and not is_ip(match[1]) else None
 
 

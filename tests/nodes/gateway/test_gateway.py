@@ -209,7 +209,7 @@ def test_keys() -> None:
 @pytest.mark.parametrize(
     "body",
     [b"[]", b"null", b"1", b"{", b'{"ttl":"30"}', b'{"ttl":0}', b'{"ttl":3601}', b'{"ttl":NaN}',
-     b'{"ttl":1e999}', b'{"more":1}', b"\xff", b'{"name":"a b"}', b'{"name":"\\n"}', b"[" * 9_000],
+     b'{"ttl":1e999}', b'{"more":1}', b"\xff", b'{"name":"a\\t"}', b'{"name":"\\n"}', b"[" * 9_000],
 )  # fmt: skip
 def test_wrong_bodies_are_refused(body: bytes) -> None:
     assert refused(Request("POST", paths.split("/session"), {}, body).json, SessionBody) == 400
