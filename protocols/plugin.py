@@ -151,6 +151,17 @@ class Moment(msgspec.Struct, gc=False):
     principal: ClientId = 0
     cluster_version: int = CLUSTER_VERSION
     """The cluster version in force in this group. It is the same on all replicas at an entry."""
+    outage_us: int = 0
+    """The total time that log time has missed. Always 0 in group 0."""
+
+    @property
+    def real_time_us(self) -> int:
+        """Log time plus outages: the clock for TTLs and delays. It is not a Unix time."""
+        return self.time_us + self.outage_us
+
+    def is_overdue(self, deadline_us: int) -> bool:
+        """Whether an item with this real-time deadline is gone, even before an entry removes it."""
+        return deadline_us <= self.time_us + self.outage_us and self.cluster_version >= 2
 
     def tell(self, client: ClientId, hint: Hint) -> None:
         self.hints.append((client, hint))
@@ -289,6 +300,15 @@ class Port(Protocol):
     def log_time_us(self, group: GroupId) -> int:
         """The group's log time. On the leader it follows the clock, by at most 100 ms or two
         heartbeats per turn, whichever is longer. Followers return the last value received."""
+        ...
+
+    def real_time_us(self, group: GroupId) -> int:
+        """`log_time_us` plus the outages applied so far, in a group that this node holds."""
+        ...
+
+    def real_time_known(self, group: GroupId) -> bool:
+        """False on a leader until its latest outage is measured and applied. Proposals and
+        linearizable reads wait for that by themselves."""
         ...
 
     def partitions(self) -> int:

@@ -16,7 +16,8 @@ WriteNumber: TypeAlias = int
 """Numbers a process's WAL writes. If write n is durable, so are all earlier ones."""
 
 NOOP, COMMANDS, CONFIGURATION = 0, 1, 2
-"""Kinds of entries. A NOOP opens a term or is a tick that only moves the log time."""
+"""Kinds of entries. A NOOP opens a term or moves the time; its payload is empty or a `ClockMark`.
+"""
 
 CLUSTER_VERSION = 2
 """The newest cluster version this release supports; see `versions.py`."""
@@ -33,6 +34,21 @@ class Entry(msgspec.Struct, array_like=True, frozen=True, gc=False):
     time_us: int
     kind: int
     payload: bytes = b""
+
+
+class ClockMark(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Relates a partition's log time to wall clocks (cluster version 2); see `raft/clocks.py`.
+
+    `outage_us` is the total that log time has missed. `epochs` pairs each voter's incarnation with
+    its wall clock minus the partition's real time.
+    """
+
+    outage_us: int
+    epochs: tuple[tuple[int, int], ...]
+
+    @classmethod
+    def decode(cls, payload: bytes) -> ClockMark:
+        return msgspec.msgpack.decode(payload, type=cls)
 
 
 class EntryRecord(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):

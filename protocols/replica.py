@@ -14,6 +14,8 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
 
+import msgspec
+
 from .commands import CommandCodec, Window
 from .errors import Code
 from .migrations import Migrations
@@ -33,8 +35,8 @@ from .plugin import (
     SessionId,
     StateMachine,
 )
-from .records import COMMANDS, CONFIGURATION, Entry
-from .snapshot import VERSION, WINDOWS, Header, encode
+from .records import COMMANDS, CONFIGURATION, ClockMark, Entry
+from .snapshot import CLOCK, VERSION, WINDOWS, Header, encode
 from .versions import Versions, cluster_version
 
 WINDOW_MAX = 65_536
@@ -97,6 +99,7 @@ class Replica:
         self.codec = codec
         self.applied = 0
         self.moment = Moment(hints=[])
+        self.clock_mark: ClockMark | None = None
         self.windows: OrderedDict[int, Window] = OrderedDict()
         self._attach(self.machines.values())
 
@@ -126,10 +129,16 @@ class Replica:
         if entry.kind != COMMANDS:
             if entry.kind == CONFIGURATION:
                 self.configure(entry.payload)
+            elif entry.payload:
+                self.set_clock_mark(entry.payload)
             return []
         if commands is None:
             commands = self.codec.decode(entry.payload)
         return [self._apply(command) for command in commands]
+
+    def set_clock_mark(self, payload: bytes) -> None:
+        self.clock_mark = ClockMark.decode(payload)
+        self.moment.outage_us = self.clock_mark.outage_us
 
     def configure(self, payload: bytes) -> None:
         """Switch to the versions of a configuration. Raises `UnsupportedVersion`."""
@@ -177,6 +186,8 @@ class Replica:
         sections: list[tuple[str, Iterable[bytes]]] = [
             (WINDOWS, self.codec.encode_windows(windows))
         ]
+        if self.clock_mark is not None:
+            sections.append((CLOCK, [msgspec.msgpack.encode(self.clock_mark)]))
         sections += [(name, machine.snapshot()) for name, machine in self.machines.items()]
         return encode(header, sections)
 

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 from .migrations import UnsupportedVersion
 from .replica import Replica
-from .snapshot import WINDOWS, DamagedSnapshot, Header, Reader
+from .snapshot import CLOCK, WINDOWS, DamagedSnapshot, Header, Reader
 
 
 @contextmanager
@@ -39,6 +39,8 @@ class Restoring:
             for section, chunk in chunks:
                 if section == WINDOWS:
                     replica.codec.decode_windows(chunk, replica.windows)
+                elif section == CLOCK:
+                    replica.set_clock_mark(chunk)
                 else:
                     replica.machines[section].restore(chunk)
 

@@ -18,7 +18,7 @@ from .errors import Code
 from .records import GroupId
 
 VERSION = 1
-HEADER, WINDOWS, END = "", "/windows", "."
+HEADER, WINDOWS, CLOCK, END = "", "/windows", "/clock", "."
 """Reserved section names. All others are plugin names."""
 
 ITEM_BYTES_MAX = 4 << 20

@@ -127,6 +127,8 @@ class Engine:
         self._seed = seed
         self.clock: Callable[[], float] = lambda: self.now
         """Reads the current time within a turn. A driver with a real clock replaces it."""
+        self.wall_clock: Callable[[], float] = lambda: self.now
+        """Reads the Unix time. The driver replaces it."""
         self.describe: Callable[[], dict[str, Any]] = self.status
         """Returns the node's status. The server replaces it to add process details."""
         self.access: Access | None = None
@@ -355,6 +357,15 @@ class EnginePort:
 
     def log_time_us(self, group: GroupId) -> int:
         return self._engine.log.log_time_us(group)
+
+    def real_time_us(self, group: GroupId) -> int:
+        return self._engine.log.log_time_us(group) + self._engine.replicas[group].moment.outage_us
+
+    def real_time_known(self, group: GroupId) -> bool:
+        return self._engine.log.real_time_known(group)
+
+    def wall_us(self) -> int:
+        return int(self._engine.wall_clock() * 1e6)
 
     def partitions(self) -> int:
         placement: Any = self._engine.replicas[CONTROL].machines.get("placement")

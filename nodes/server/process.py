@@ -14,6 +14,7 @@ import os
 import signal
 import socket
 import sys
+import time
 from collections import Counter
 from collections.abc import Iterator
 from importlib import import_module
@@ -193,6 +194,7 @@ class NodeProcess:
         )
         engine.describe = self.status
         engine.clock = monotonic_s
+        engine.wall_clock = time.time
         return engine
 
     def _open_store(self) -> Store | None:

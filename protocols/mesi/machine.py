@@ -1,7 +1,7 @@
 """The replicated cache state of one partition: embedded values, or unsaved external writes.
 
 A version is the operation number of its write. Versions never repeat, so deletions need no
-tombstone. A value past its deadline exists until a log entry expires it.
+tombstone. A value is hidden once an entry passes its deadline, and stored until `Expire`.
 
 Failure texts returned by `apply` enter snapshots and state digests; they must not change.
 """
@@ -17,6 +17,7 @@ import msgspec
 
 from ..errors import Code
 from ..plugin import Failure, Moment, Result, SessionId
+from ..replica import Replica
 from ..sorted_keys import SortedKeys
 from .deadlines import BUCKET_US, Deadlines
 from .messages import (
@@ -63,7 +64,7 @@ _NUMBER = re.compile(rb"-?[0-9]{1,19}")
 
 
 class Row(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A value. `deadline_us`: log time, 0 for none."""
+    """A value. `deadline_us`: real time, 0 for none."""
 
     version: int
     value: bytes
@@ -95,6 +96,7 @@ class CacheMachine:
 
     def __init__(self, cleared: list[CacheMachine] | None = None) -> None:
         self._cleared = [] if cleared is None else cleared
+        self._moment = Moment()
         self.tables: dict[str, Table] = {}
         self.unsaved: dict[Name, Keep] = {}
         self.unsaved_bytes = 0
@@ -116,9 +118,19 @@ class CacheMachine:
             Saved: self._saved,
         }
 
+    def attach(self, replica: Replica) -> None:
+        self._moment = replica.moment
+
     # Reads
 
     def look(self, name: Name) -> Row | None:
+        """The row, unless it is overdue: after an outage, removing all such rows takes a while."""
+        row = self._stored(name)
+        if row is not None and row.deadline_us and self._moment.is_overdue(row.deadline_us):
+            return None
+        return row
+
+    def _stored(self, name: Name) -> Row | None:
         table = self.tables.get(name[0])
         return table.rows.get(name[1]) if table is not None else None
 
@@ -127,14 +139,14 @@ class CacheMachine:
         if type(query) is Size:
             return Sized(len(table.rows), table.bytes) if table is not None else Sized(0, 0)
         if type(query) is ListKeys:
-            return _list_keys(table, query)
+            return _list_keys(table, query, self.look)
         return Failure(Code.MALFORMED, "a home answers this query, not its state")
 
     def due(self, time_us: int, limit: int) -> list[tuple[str, str, int]]:
         """Return up to `limit` expired rows as (cache, key, deadline)."""
         found = []
         for (cache, key, version), deadline_us in self.deadlines.due(time_us, limit):
-            row = self.look((cache, key))
+            row = self._stored((cache, key))
             if row is not None and (row.version, row.deadline_us) == (version, deadline_us):
                 found.append((cache, key, deadline_us))
             else:  # Its cache was cleared.
@@ -205,7 +217,7 @@ class CacheMachine:
     # Writes
 
     def _set(self, moment: Moment, operation: Any) -> Result:
-        return self._write(moment, operation, moment.time_us) or Written(True, moment.number)
+        return self._write(moment, operation, moment.real_time_us) or Written(True, moment.number)
 
     def _add(self, moment: Moment, operation: Add) -> Result:
         row = self.look((operation.cache, operation.key))
@@ -213,7 +225,7 @@ class CacheMachine:
             if operation.tell:
                 return Taken(True, row.value, row.version)
             return Written(False, row.version)
-        failure = self._write(moment, operation, moment.time_us)
+        failure = self._write(moment, operation, moment.real_time_us)
         if failure is not None:
             return failure
         if operation.tell:
@@ -228,18 +240,20 @@ class CacheMachine:
         return self._set(moment, operation)
 
     def _delete(self, moment: Moment, operation: Delete) -> Result:
-        if self._remove((operation.cache, operation.key)) is None:
+        name = (operation.cache, operation.key)
+        if self.look(name) is None or self._remove(name) is None:
             return Written(False, 0)
         return Written(True, moment.number)
 
     def _take(self, moment: Moment, operation: Take) -> Result:
-        row = self._remove((operation.cache, operation.key))
+        name = (operation.cache, operation.key)
+        row = self.look(name) and self._remove(name)
         return Taken(False, b"", 0) if row is None else Taken(True, row.value, row.version)
 
     def _increment(self, moment: Moment, operation: Increment) -> Result:
         name = (operation.cache, operation.key)
         row = self.look(name)
-        if operation.ttl_us and row is not None and 0 < row.deadline_us <= moment.time_us:
+        if operation.ttl_us and row is not None and 0 < row.deadline_us <= moment.real_time_us:
             row = None  # its `Expire` is still on the way; this increment opens the next window
         number = parse_number(row.value) if row is not None else 0
         if number is None or not -INTEGER_MAX - 1 <= number + operation.by <= INTEGER_MAX:
@@ -251,7 +265,7 @@ class CacheMachine:
             return failure
         deadline_us = row.deadline_us if row is not None else 0
         if operation.ttl_us and not deadline_us:
-            deadline_us = moment.time_us + operation.ttl_us
+            deadline_us = moment.real_time_us + operation.ttl_us
         self._put(name, Row(moment.number, value, deadline_us))
         return Incremented(number, moment.number)
 
@@ -260,7 +274,7 @@ class CacheMachine:
         row = self.look(name)
         if row is None:
             return Written(False, 0)
-        deadline_us = moment.time_us + operation.ttl_us if operation.ttl_us else 0
+        deadline_us = moment.real_time_us + operation.ttl_us if operation.ttl_us else 0
         self._put(name, Row(row.version, row.value, deadline_us))
         return Written(True, row.version)
 
@@ -276,8 +290,8 @@ class CacheMachine:
     def _expire(self, moment: Moment, operation: Expire) -> Result:
         count = 0
         for cache, key, deadline_us in operation.rows:
-            row = self.look((cache, key))
-            if row is not None and row.deadline_us == deadline_us <= moment.time_us:
+            row = self._stored((cache, key))
+            if row is not None and row.deadline_us == deadline_us <= moment.real_time_us:
                 self._remove((cache, key))
                 count += 1
         return Stepped(count)
@@ -291,7 +305,7 @@ class CacheMachine:
         if operation.keep:
             version, ttl_us = moment.number, operation.ttl_us
             life_us = ttl_us if ttl_us >= 0 else operation.left_us
-            deadline_us = moment.time_us + life_us if life_us else 0
+            deadline_us = moment.real_time_us + life_us if life_us else 0
             self._add_unsaved(
                 Keep(operation.cache, operation.key, version, operation.value, ttl_us, deadline_us)
             )
@@ -327,7 +341,7 @@ class CacheMachine:
 
     def _write(self, moment: Moment, operation: Any, time_us: int) -> Failure | None:
         name = (operation.cache, operation.key)
-        failure = self._no_room(self.look(name), operation.value)
+        failure = self._no_room(self._stored(name), operation.value)
         if failure is None:
             deadline_us = time_us + operation.ttl_us if operation.ttl_us else 0
             self._put(name, Row(moment.number, operation.value, deadline_us))
@@ -388,10 +402,10 @@ class CacheMachine:
         return not more
 
 
-def _list_keys(table: Table | None, query: ListKeys) -> KeyList:
+def _list_keys(table: Table | None, query: ListKeys, look: Callable[[Name], Row | None]) -> KeyList:
     count = max(1, min(query.count, READS_MAX))
     after = table.order.after(query.after) if table is not None else ()
-    found = tuple(islice(after, count + 1))
+    found = tuple(islice((key for key in after if look((query.cache, key))), count + 1))
     return KeyList(found[:count], len(found) > count)
 
 

@@ -62,7 +62,7 @@ class Keep(msgspec.Struct, frozen=True):
     """A row to save. A `value` of None writes a tombstone.
 
     An empty key stands for a clear and never appears in a `Save`. `ttl_us` may be 0 (no expiry) or
-    `SAME_END`. `deadline_us` is the expiry in log time, or 0; stores ignore it.
+    `SAME_END`. `deadline_us` is the expiry in real time, or 0; stores ignore it.
     """
 
     cache: str

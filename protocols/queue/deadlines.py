@@ -1,4 +1,4 @@
-"""A hierarchical bucket index of deadlines in log time.
+"""A hierarchical bucket index of deadlines.
 
 A deadline is reported within one tick (16 ms) after it passes, never before. Adding and dropping
 are O(1) and leave no tombstones, because most leases are settled long before they expire.

@@ -103,13 +103,13 @@ class Fresh:
         return min(self.levels, key=oldest)
 
     def oldest(self) -> tuple[int, int]:
-        """(id, log time of its put) of the message with the lowest id; there must be one."""
+        """(id, real time of its put) of the message with the lowest id; there must be one."""
         lane = self.lanes[self._oldest_level()]
         batch = lane.batches[0]
         return batch.first + lane.taken, batch.at_us
 
     def __iter__(self) -> Iterator[tuple[int, int, Row]]:
-        """Yield (id, log time, row) in delivery order."""
+        """Yield (id, real time, row) in delivery order."""
         for level in self.levels:
             lane = self.lanes[level]
             start = lane.taken

@@ -19,7 +19,7 @@ def free_ready(store: MessageStore) -> Iterator[None]:
     steps = (
         _fresh(store.fresh, store.shared),
         _records(store, store.waiting, store.shared.ttl),
-        _records(store, store.delayed, store.shared.due),
+        _records(store, store.delayed, store.shared.delays),
         _keys(store.order),
         _groups(store.groups),
     )

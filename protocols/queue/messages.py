@@ -282,7 +282,7 @@ class Look(Query, frozen=True, tag=19):
 
 class Standing(Message, frozen=True):
     """A queue's current sizes and lifetime counters. `oldest_us` is the age of the oldest ready
-    message in log time. `held` counts ready messages blocked behind their group."""
+    message in real time. `held` counts ready messages blocked behind their group."""
 
     queue: str
     settings: QueueSettings

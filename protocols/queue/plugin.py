@@ -216,7 +216,7 @@ class QueuePlugin(Checking):
             refused = next((row for row in rows if isinstance(row, Failure)), None)
             return refused or Attended(tuple(row for row in rows if isinstance(row, int)))
         if type(query) is Look:
-            time_us = self.port.log_time_us(group)
+            time_us = self.port.real_time_us(group)
             consumers = {name: len(present) for name, present in dispatcher.registry.queues.items()}
             found = table.look(query, time_us, lambda n: consumers.get(n, 0), request.readable)
             return Looked(tuple(found))
@@ -337,7 +337,9 @@ class QueuePlugin(Checking):
                 if dispatcher.registry.recalls
                 else FOREVER
             )
-            deadline_us = table.next_deadline_us() if table.queues else None
+            deadline_us = (
+                table.next_deadline_us(self.port.moment(group).outage_us) if table.queues else None
+            )
             if deadline_us is not None:
                 # Log time can lag the clock; an early wake-up just reschedules.
                 left_us = deadline_us - self.port.log_time_us(group)
@@ -363,9 +365,10 @@ class QueuePlugin(Checking):
         """Return the expiries and recalls to propose now."""
         due: list[Internal] = []
         table = self._table(group)
-        time_us, next_us = self.port.log_time_us(group), table.next_deadline_us()
+        outage_us = self.port.moment(group).outage_us
+        time_us, next_us = self.port.log_time_us(group), table.next_deadline_us(outage_us)
         if next_us is not None and next_us <= time_us:
-            rows = table.passed(time_us, EXPIRIES_MAX)
+            rows = table.passed(time_us, EXPIRIES_MAX, outage_us)
             if rows:
                 due.append(Expire(rows))
         for key in [key for key, at in dispatcher.registry.recalls.items() if at <= now][
@@ -384,7 +387,7 @@ class QueuePlugin(Checking):
     def status(self) -> dict[str, Any]:
         """Report memory use and the queues of the partitions this node leads."""
         led = [(self._table(group), dispatcher) for group, dispatcher in self._dispatchers.items()]
-        times = [self.port.log_time_us(group) for group in self._dispatchers]
+        times = [self.port.real_time_us(group) for group in self._dispatchers]
         return {
             "memory_bytes": self.memory(),
             "memory_bytes_max": self._memory_bytes,

@@ -7,6 +7,9 @@ Leases. A settlement with the wrong token is STALE and changes nothing. An expir
 until the message is leased again; a settled one does not. A delivery counts once it has begun, and
 a message is dead-lettered as soon as `max_deliveries` have failed.
 
+Time. Delays, TTLs and ages count real time. Leases and the deduplication window count log time,
+because a client can neither settle nor retry during an outage.
+
 Every operation does bounded work. Larger jobs are paged, or detach their messages to be freed
 later.
 
@@ -114,19 +117,19 @@ class Queue:
     # --- puts -------------------------------------------------------------------------------------
 
     def put(self, moment: Moment, put: Put) -> Result:
-        rows, time_us, first = put.rows, moment.time_us, moment.number * PLACES
+        rows, first = put.rows, moment.number * PLACES
         if not rows:
             return Stored(())
         if self.dedup.entries:
-            self.dedup.expire(time_us, self.settings.dedup_us)
+            self.dedup.expire(moment.time_us, self.settings.dedup_us)
         total = _batch_size(rows)
         if total is not None and self.has_room(len(rows), total):
-            self._put_fresh(first, rows, time_us, total)
+            self._put_fresh(first, rows, moment, total)
             return Stored(tuple(range(first, first + len(rows))))
         self._drops_left = STEP + len(rows)
         if put.whole:
-            return self._put_whole(first, rows, time_us)
-        return self._put_each(first, rows, time_us)
+            return self._put_whole(first, rows, moment)
+        return self._put_each(first, rows, moment)
 
     def has_room(self, count: int, total: int) -> bool:
         return self._refusal(count, total) is None
@@ -162,13 +165,13 @@ class Queue:
             self._drops_left -= 1
             self.dropped += 1
 
-    def _put_whole(self, first: int, rows: Sequence[Row], time_us: int) -> Result:
+    def _put_whole(self, first: int, rows: Sequence[Row], moment: Moment) -> Result:
         new: dict[str, None] = {}
         count = total = 0
         window_us = self.settings.dedup_us
         for row in rows:
             if row.dedup_id:
-                if row.dedup_id in new or self.dedup.find(row.dedup_id, time_us, window_us):
+                if row.dedup_id in new or self.dedup.find(row.dedup_id, moment.time_us, window_us):
                     continue
                 new[row.dedup_id] = None
             count += 1
@@ -176,69 +179,72 @@ class Queue:
         refused = self._make_room(count, total) if count else None
         if refused is not None:
             return refused
-        return Stored(tuple(self._place(first, rows, time_us, checked=True)[0]))
+        return Stored(tuple(self._place(first, rows, moment, checked=True)[0]))
 
-    def _put_each(self, first: int, rows: Sequence[Row], time_us: int) -> Result:
-        ids, refused = self._place(first, rows, time_us, checked=False)
+    def _put_each(self, first: int, rows: Sequence[Row], moment: Moment) -> Result:
+        ids, refused = self._place(first, rows, moment, checked=False)
         return Stored(tuple(ids), refused)
 
     def _place(
-        self, first: int, rows: Sequence[Row], time_us: int, *, checked: bool
+        self, first: int, rows: Sequence[Row], moment: Moment, *, checked: bool
     ) -> tuple[list[int], Failure | None]:
         """Store rows until one does not fit; `checked` means that all fit. Return the ids and the
         reason for stopping early."""
         ids: list[int] = []
         run, window_us = _Run(), self.settings.dedup_us
         for message, row in enumerate(rows, first):
-            known = self.dedup.find(row.dedup_id, time_us, window_us) if row.dedup_id else None
+            known = (
+                self.dedup.find(row.dedup_id, moment.time_us, window_us) if row.dedup_id else None
+            )
             if known is not None:
                 self.duplicates += 1
                 ids.append(known.id)
                 continue
             if run.rows and not run.accepts(message, row):
-                self._put_run(run, time_us)
+                self._put_run(run, moment)
             if not checked:
-                refused = self._make_room_beside(run, row, time_us)
+                refused = self._make_room_beside(run, row, moment)
                 if refused is not None:
-                    self._put_run(run, time_us)
+                    self._put_run(run, moment)
                     return ids, refused
             if row.dedup_id:
-                self.dedup.add(DedupEntry(row.dedup_id, message, time_us), window_us)
+                self.dedup.add(DedupEntry(row.dedup_id, message, moment.time_us), window_us)
             ids.append(message)
             if _needs_record(row):
-                self._put_record(message, row, time_us)
+                self._put_record(message, row, moment)
             else:
                 run.add(message, row)
-        self._put_run(run, time_us)
+        self._put_run(run, moment)
         return ids, None
 
-    def _make_room_beside(self, run: _Run, row: Row, time_us: int) -> Failure | None:
+    def _make_room_beside(self, run: _Run, row: Row, moment: Moment) -> Failure | None:
         """Make room for `row` in addition to `run`, which is not stored yet."""
         total = size(row)
         # The run's rows are ready too, so they must be dropped before any delayed message.
         refused = self._make_room(len(run.rows) + 1, run.total + total, ready=bool(run.rows))
         if refused is None or not run.rows:
             return refused
-        self._put_run(run, time_us)  # so that the first of them may be dropped
+        self._put_run(run, moment)  # so that the first of them may be dropped
         return self._make_room(1, total)
 
-    def _put_run(self, run: _Run, time_us: int) -> None:
+    def _put_run(self, run: _Run, moment: Moment) -> None:
         if run.rows:
-            self._put_fresh(run.first, tuple(run.rows), time_us, run.total)
+            self._put_fresh(run.first, tuple(run.rows), moment, run.total)
             run.rows.clear()
             run.total = 0
 
-    def _put_fresh(self, first: int, rows: tuple[Row, ...], time_us: int, total: int) -> None:
-        self.store.put_fresh(Batch(first, time_us, rows), total)
+    def _put_fresh(self, first: int, rows: tuple[Row, ...], moment: Moment, total: int) -> None:
+        self.store.put_fresh(Batch(first, moment.real_time_us, rows), total)
         self.put_count += len(rows)
 
-    def _put_record(self, message: int, row: Row, time_us: int) -> None:
+    def _put_record(self, message: int, row: Row, moment: Moment) -> None:
         self.put_count += 1
         self.store.charge(row)
+        at_us = moment.real_time_us
         if row.delay_us:
-            self.store.put_delayed(Record(message, row, time_us, due_us=time_us + row.delay_us))
+            self.store.put_delayed(Record(message, row, at_us, due_us=at_us + row.delay_us))
         else:
-            self.store.put_waiting(Record(message, row, time_us))
+            self.store.put_waiting(Record(message, row, at_us))
 
     # --- leases ---------------------------------------------------------------------------------
 
@@ -251,13 +257,18 @@ class Queue:
         """Lease messages under consecutive tokens and return how many."""
         count = min(lease.count, LEASE_COUNT_MAX, self.leases_left)
         token, due_us = moment.number * PLACES, moment.time_us + self.settings.visibility_us
-        given, left = 0, LEASE_BYTES
-        while given < count and left > 0 and not self.paused:
+        given, left, expired_max = 0, LEASE_BYTES, self.expired + STEP
+        while given < count and left > 0 and not self.paused and self.expired < expired_max:
             order, fresh = self.store.order, self.store.fresh
             limit = count - given
             if order and (not fresh.count or order.first < fresh.first_rank):
-                left -= self._lease_one(lease, token + given, due_us)
-                given += 1
+                record = self.store.waiting[order.first & _MESSAGE]
+                self.store.take_waiting(record)
+                if record.is_overdue(moment):
+                    self._expire_ttl(record)
+                else:
+                    left -= self._lease_one(record, lease, token + given, due_us)
+                    given += 1
                 continue
             if not fresh.count:
                 break
@@ -270,15 +281,12 @@ class Queue:
             self.delivered += given
         return given
 
-    def _lease_one(self, lease: Lease, token: int, due_us: int) -> int:
-        """Lease the first record in `order` and return its size."""
-        store = self.store
-        record = store.waiting[store.order.first & _MESSAGE]
-        store.take_waiting(record)
+    def _lease_one(self, record: Record, lease: Lease, token: int, due_us: int) -> int:
+        """Lease a record and return its size."""
         deliveries, begun = record.deliveries, lease.begun
         if begun and deliveries:
             self.redelivered += 1
-        store.put_leased(
+        self.store.put_leased(
             Record(
                 record.id,
                 record.row,
@@ -329,9 +337,9 @@ class Queue:
             return DONE
         self.store.take_leased(record)
         if verb == NACK:
-            self._fail_delivery(record, time_us, row.argument_us, "refused")
+            self._fail_delivery(record, moment, row.argument_us, "refused")
         elif verb == RELEASE:
-            self._requeue(_uncounted(record), time_us)
+            self._requeue(_uncounted(record), moment)
         elif verb == REJECTED:
             self._dead_letter(record, row.reason)
         elif verb == EXTEND:
@@ -358,9 +366,9 @@ class Queue:
         if verb == ACK:
             self._ack(record)
         elif verb == NACK:
-            self._requeue(_settled(record), time_us, row.argument_us)
+            self._requeue(_settled(record), moment, row.argument_us)
         elif verb == RELEASE:
-            self._requeue(_uncounted(record), time_us)
+            self._requeue(_uncounted(record), moment)
         elif verb == REJECTED:
             self._dead_letter(record, row.reason)
         elif verb == EXTEND:
@@ -387,20 +395,20 @@ class Queue:
 
     # --- expiry ---------------------------------------------------------------------------------
 
-    def expire(self, time_us: int, message: int, deadline_us: int) -> bool:
+    def expire(self, moment: Moment, message: int, deadline_us: int) -> bool:
         """Apply a deadline that the leader saw pass. Return False if it no longer holds."""
         store = self.store
-        if deadline_us > time_us:
+        if deadline_us > moment.real_time_us:
             return False
         record = store.leased.get(message)
-        if record is not None and record.due_us == deadline_us:
+        if record is not None and record.due_us == deadline_us <= moment.time_us:
             store.take_leased(record)
-            self._fail_delivery(record, time_us, 0, "its last lease ran out", expired=True)
+            self._fail_delivery(record, moment, 0, "its last lease ran out", expired=True)
             return True
         record = store.delayed.get(message)
         if record is not None and record.due_us == deadline_us:
             store.take_delayed(record)
-            self._requeue(record, time_us)
+            self._requeue(record, moment)
             return True
         record = store.waiting.get(message)
         if record is not None and record.row.ttl_us and record.expires_us == deadline_us:
@@ -418,7 +426,7 @@ class Queue:
                 fetched.append(record)
         for record in fetched:
             self.store.take_leased(record)
-            self._requeue(_settled(record), moment.time_us)
+            self._requeue(_settled(record), moment)
         return len(fetched)
 
     # --- moves ----------------------------------------------------------------------------------
@@ -432,20 +440,20 @@ class Queue:
         self.store.uncharge(record.row)
 
     def _fail_delivery(
-        self, record: Record, time_us: int, delay_us: int, why: str, *, expired: bool = False
+        self, record: Record, moment: Moment, delay_us: int, why: str, *, expired: bool = False
     ) -> None:
         """After a failed delivery, requeue the message or dead-letter it."""
         if record.begun and record.deliveries >= self.settings.max_deliveries:
             reason = f"delivered {record.deliveries} times; {why}"
             self._dead_letter(record, reason, token=record.token if expired else 0)
         else:
-            self._requeue(record if expired else _settled(record), time_us, delay_us)
+            self._requeue(record if expired else _settled(record), moment, delay_us)
 
-    def _requeue(self, record: Record, time_us: int, delay_us: int = 0) -> None:
+    def _requeue(self, record: Record, moment: Moment, delay_us: int = 0) -> None:
         """Requeue at the original position, now or after a delay, unless the ttl has passed."""
         if delay_us > 0:
-            self.store.put_delayed(replace(record, due_us=time_us + delay_us))
-        elif record.row.ttl_us and record.expires_us <= time_us:
+            self.store.put_delayed(replace(record, due_us=moment.real_time_us + delay_us))
+        elif record.row.ttl_us and record.expires_us <= moment.real_time_us:
             self._expire_ttl(record)
         else:
             self.store.put_waiting(replace(record, due_us=0))

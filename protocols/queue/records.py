@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
+from ..plugin import Moment
 from .messages import Row
 
 QUEUES_MAX = 4_096
@@ -35,8 +36,8 @@ FIRST_PRIORITY = 127
 
 
 class Batch(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Consecutive never-leased messages of one put at log time `at_us`. `rows[i]` has the id `first
-    + i`."""
+    """Consecutive never-leased messages of one put at real time `at_us`. `rows[i]` has the id
+    `first + i`."""
 
     first: int
     at_us: int
@@ -47,8 +48,8 @@ class Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A message that has been leased, or that has a delay, ttl or group.
 
     `token`, `client` and `consumer` describe its last lease (0 if none), and `begun` says whether
-    `deliveries` counts that one. `due_us` is when the lease or delay ends. `reason` says why it was
-    dead-lettered.
+    `deliveries` counts that one. `due_us` is when the lease ends (log time) or the delay (real
+    time). `reason` says why it was dead-lettered.
     """
 
     id: int
@@ -69,8 +70,12 @@ class Record(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def expires_us(self) -> int:
-        """The log time at which its ttl, which must be set, ends."""
+        """The real time at which its ttl, which must be set, ends."""
         return self.at_us + self.row.ttl_us
+
+    def is_overdue(self, moment: Moment) -> bool:
+        """Whether its ttl has ended. After an outage, `Expire` takes a while to reach them all."""
+        return self.row.ttl_us > 0 and moment.is_overdue(self.expires_us)
 
 
 class DedupEntry(msgspec.Struct, array_like=True, frozen=True, gc=False):

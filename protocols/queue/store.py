@@ -25,12 +25,14 @@ from .records import MESSAGE_BYTES, RECORD_BYTES, Batch, Record, rank, size
 class Shared:
     """Deadline indexes and memory accounting shared by the queues of a partition.
 
-    `due` indexes leases and delays, `ttl` waiting messages, and `dedup` the queues that have
-    `dedup_id`s to expire. `bytes` estimates the memory in use.
+    In log time, `due` indexes leases and `dedup` the queues that have `dedup_id`s to expire. In
+    real time, `delays` indexes delayed messages and `ttl` waiting ones.
+    `bytes` estimates the memory in use.
     """
 
     def __init__(self) -> None:
         self.due: Deadlines[MessageStore] = Deadlines()
+        self.delays: Deadlines[MessageStore] = Deadlines()
         self.ttl: Deadlines[MessageStore] = Deadlines()
         self.dedup: Deadlines[str] = Deadlines()
         self.bytes = 0
@@ -126,14 +128,14 @@ class MessageStore:
     def put_delayed(self, record: Record) -> None:
         self.delayed[record.id] = record
         self.bytes += size(record.row)
-        self.shared.due.add(record.due_us, record.id, self)
+        self.shared.delays.add(record.due_us, record.id, self)
         if record.row.group:
             self._join_group(record)
 
     def take_delayed(self, record: Record) -> None:
         del self.delayed[record.id]
         self.bytes -= size(record.row)
-        self.shared.due.drop(record.due_us, record.id)
+        self.shared.delays.drop(record.due_us, record.id)
         if record.row.group:
             self._leave_group(record)
 
@@ -278,7 +280,7 @@ class MessageStore:
     # --- inspection -----------------------------------------------------------------------------
 
     def oldest(self) -> tuple[int, int] | None:
-        """(id, log time of its put) of the message with the lowest id that may be leased."""
+        """(id, real time of its put) of the message with the lowest id that may be leased."""
         found = [self.fresh.oldest()] if self.fresh.count else []
         record = self.oldest_offered()
         if record is not None:

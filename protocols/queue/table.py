@@ -1,6 +1,6 @@
 """The queue state machine of one partition: routes each operation to its `Queue`.
 
-Outcomes depend only on the state and the log time. Nothing expires except through a log entry.
+Outcomes depend only on the state and the `Moment`. Nothing expires except through a log entry.
 Failure texts returned by `apply` are replicated state and must not be reworded.
 """
 
@@ -91,7 +91,7 @@ class QueueTable:
 
     def query(self, moment: Moment, query: Any) -> Result:
         if type(query) is Look:
-            return Looked(tuple(self.look(query, moment.time_us)))
+            return Looked(tuple(self.look(query, moment.real_time_us)))
         if type(query) is Attend:
             return _NOT_READ
         queue = self.queues.get(query.queue)
@@ -100,7 +100,7 @@ class QueueTable:
         if type(query) is Await:
             return Awaited(is_satisfied(queue, query.what, query.size, query.bytes))
         assert type(query) is Peek, query
-        return Peeked(tuple(_peek(queue, query)))
+        return Peeked(tuple(_peek(queue, query, moment)))
 
     # --- queues ---------------------------------------------------------------------------------
 
@@ -167,13 +167,16 @@ class QueueTable:
         if queue is None:
             return NO_QUEUE
         self.dirty[queue.name] = None
-        return queue.redrive(moment.time_us, operation)
+        return queue.redrive(moment.real_time_us, operation)
 
     def _lease(self, moment: Moment, operation: Lease) -> Result:
         queue = self.queues.get(operation.queue)
         if queue is None:
             return NO_QUEUE
-        return Leased(moment.number * PLACES, queue.lease(moment, operation))
+        expired, count = queue.expired, queue.lease(moment, operation)
+        if queue.expired > expired:
+            self.dirty[queue.name] = None
+        return Leased(moment.number * PLACES, count)
 
     def _expire(self, moment: Moment, operation: Expire) -> Result:
         count = 0
@@ -183,7 +186,7 @@ class QueueTable:
                 continue
             if not message:
                 queue.dedup.on_timer(moment.time_us, queue.settings.dedup_us)
-            elif not queue.expire(moment.time_us, message, deadline_us):
+            elif not queue.expire(moment, message, deadline_us):
                 continue
             self.dirty[name] = None
             count += 1
@@ -200,22 +203,31 @@ class QueueTable:
     # --- deadlines ------------------------------------------------------------------------------
 
     def deadlines_pending(self) -> bool:
-        return bool(self.shared.due or self.shared.ttl or self.shared.dedup)
+        return bool(self.shared.due or self.shared.delays or self.shared.ttl or self.shared.dedup)
 
-    def next_deadline_us(self) -> int | None:
-        """A lower bound on when `passed` finds something; None if there is no deadline."""
+    def next_deadline_us(self, outage_us: int = 0) -> int | None:
+        """A lower bound on the log time at which `passed` finds something, if it ever will."""
         shared = self.shared
-        times = (shared.due.next_us(), shared.ttl.next_us(), shared.dedup.next_us())
+        times = [shared.due.next_us(), shared.dedup.next_us()]
+        for real_us in (shared.delays.next_us(), shared.ttl.next_us()):
+            if real_us is not None:
+                times.append(real_us - outage_us)
         return min([time for time in times if time is not None], default=None)
 
-    def passed(self, time_us: int, limit: int) -> tuple[tuple[str, int, int], ...]:
+    def passed(
+        self, time_us: int, limit: int, outage_us: int = 0
+    ) -> tuple[tuple[str, int, int], ...]:
         """Return up to `limit` passed deadlines as `Expire` rows, skipping unfreed garbage."""
         found: list[tuple[str, int, int]] = []
         for message, store in self.shared.due.due(time_us, limit):
-            record = store.leased.get(message) or store.delayed.get(message)
+            record = store.leased.get(message)
             if record is not None and self._is_live(store):
                 found.append((store.name, message, record.due_us))
-        for message, store in self.shared.ttl.due(time_us, limit - len(found)):
+        for message, store in self.shared.delays.due(time_us + outage_us, limit - len(found)):
+            record = store.delayed.get(message)
+            if record is not None and self._is_live(store):
+                found.append((store.name, message, record.due_us))
+        for message, store in self.shared.ttl.due(time_us + outage_us, limit - len(found)):
             record = store.waiting.get(message)
             if record is not None and self._is_live(store):
                 found.append((store.name, message, record.expires_us))
@@ -283,6 +295,7 @@ class QueueTable:
     def _check_deadlines(self) -> None:
         """Assert that the indexes hold every deadline, and otherwise only garbage."""
         due: dict[int, MessageStore] = dict(self.shared.due.due(1 << 62, 1 << 62))
+        due.update(self.shared.delays.due(1 << 62, 1 << 62))
         ttl: dict[int, MessageStore] = dict(self.shared.ttl.due(1 << 62, 1 << 62))
         for queue in self.queues.values():
             for record in (*queue.store.leased.values(), *queue.store.delayed.values()):
@@ -333,9 +346,10 @@ def is_satisfied(queue: Queue, what: int, count: int, total: int) -> bool:
     return queue.has_room(count, total)
 
 
-def _peek(queue: Queue, peek: Peek) -> Iterator[Seen]:
+def _peek(queue: Queue, peek: Peek, moment: Moment) -> Iterator[Seen]:
     total = 0
-    for record in islice(_dead(queue) if peek.dead else _next(queue), min(peek.count, STEP)):
+    live = (record for record in _next(queue) if not record.is_overdue(moment))
+    for record in islice(_dead(queue) if peek.dead else live, min(peek.count, STEP)):
         row = record.row
         total += size(row)
         if total > PEEK_BYTES and total > size(row):

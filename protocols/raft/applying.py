@@ -7,7 +7,7 @@ bounded; the rest waits for the next turn.
 from __future__ import annotations
 
 from ..errors import Code
-from ..plugin import Command, Failure
+from ..plugin import CONTROL, Command, Failure
 from ..records import COMMANDS, Entry
 from . import compaction, replication
 from .digests import Digests
@@ -71,9 +71,21 @@ def _apply(group: Group, entry: Entry, digests: Digests) -> int:
 
 def release_reads(group: Group) -> None:
     """Release the reads whose round is confirmed and whose index is applied."""
+    if group.real_time_lag_us() > group.stall_us:
+        return  # they could see what expired during an outage
     confirmed = replication.confirmed_round(group)
     for plugin, token in group.reads.release(confirmed, group.replica.applied):
         group.turn.port.readable(plugin, group.group, token)
+
+
+def _must_wait(group: Group) -> bool:
+    """Whether an outage is still unrecorded, and would be deducted from the proposals' TTLs."""
+    if group.skipped_us:
+        return True
+    # Log time was read when the turn began, so it does not show a pause within the turn.
+    paused = group.turn.port.clock() * 1e6 - group.clock_us > group.time_step_us
+    group.postponed = paused and not group.postponed
+    return group.postponed
 
 
 def append_proposals(group: Group) -> None:
@@ -81,6 +93,8 @@ def append_proposals(group: Group) -> None:
 
     The commands are kept until they are applied, so that the leader need not decode them.
     """
+    if group.group != CONTROL and _must_wait(group):
+        return
     pieces = [(group.commands, group.tokens)]
     group.commands, group.tokens = [], []
     settings = group.settings

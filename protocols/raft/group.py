@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from ..errors import Code
-from ..plugin import Command, Failure, GroupId, Message
+from ..plugin import CONTROL, Command, Failure, GroupId, Message
 from ..records import (
     CONFIGURATION,
     NOOP,
@@ -38,6 +38,9 @@ Token = tuple[str, Any]
 """(plugin, token) of a proposal."""
 
 FOREVER = float("inf")
+
+OUTAGE_MAX_US = 1 << 52
+"""What a new leader may have skipped: more than a century."""
 
 LEADER_LOST = Failure(
     Code.LEADER_LOST, "leadership was lost before commit; retry with the same sequence number"
@@ -107,6 +110,11 @@ class Group:
         self.time_term = 0  # term of the leader that time_us came from
         self.clock_us = 0
         self.time_step_us = self.settings.time_step_us
+        # Real time on a partition's leader; see `clocks.py`.
+        self.skipped_us = 0  # the most that log time has missed since the last mark
+        self.outage_us = 0  # of the last mark, applied or not
+        self.stall_us = int(self.settings.election_timeout_max_s * 1e6)  # longer ones hold reads
+        self.postponed = False  # the proposals have waited because their turn was long
         # The last compacted configuration and all later ones. The latest is in effect (thesis
         # §4.1).
         self.configurations: list[Configured] = []
@@ -168,8 +176,20 @@ class Group:
             step_us = now_us - self.clock_us
             if step_us > 0:
                 self.clock_us = now_us
-                self.time_us += min(step_us, self.time_step_us)
+                if step_us > self.time_step_us:
+                    self._skip(step_us - self.time_step_us)
+                    step_us = self.time_step_us
+                self.time_us += step_us
         return self.time_us
+
+    def _skip(self, time_us: int) -> None:
+        if self.group != CONTROL:
+            self.skipped_us += time_us
+
+    def real_time_lag_us(self) -> int:
+        """On a leader, the most outage time that is not applied yet."""
+        self.clock()
+        return self.skipped_us + self.outage_us - self.replica.moment.outage_us
 
     def hear_time(self, term: int, time_us: int) -> None:
         """Adopt the log time sent by the leader of `term`."""
@@ -347,6 +367,7 @@ class Group:
         """Take the lead and append a no-op, which commits earlier entries (paper §8)."""
         log = self.log
         self._take_over_time()
+        self._skip(OUTAGE_MAX_US)
         self.guard = None
         self.role, self.leader = Role.LEADER, self.node
         self.elections = 0
@@ -369,6 +390,7 @@ class Group:
             peer.forget()
         self.peers, self.voting_peers, self.standbys = {}, [], []
         self.transferee = None
+        self.skipped_us = 0
         self.heartbeat_due = self.acknowledged = self.send_pending = False
         lost: list[tuple[Token, Failure]] = []
         for index in [index for index in self.proposed if index > self.commit]:

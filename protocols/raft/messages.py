@@ -177,7 +177,24 @@ class Digested(Message, frozen=True, tag=14):
     incarnation: int
 
 
+class ReadClock(Message, frozen=True, tag=15):
+    """Asks a voter for its wall clock (cluster version 2). `term` and `asked_us` are echoed."""
+
+    group: int
+    term: int
+    asked_us: int
+
+
+class ClockReading(Message, frozen=True, tag=16):
+    group: int
+    term: int
+    asked_us: int
+    wall_us: int
+    incarnation: int
+
+
 MESSAGES: tuple[type[Message], ...] = (
     RequestPreVote, PreVoted, RequestVote, Voted, AppendEntries, Appended, Rejected, Heartbeat,
     Heard, TimeoutNow, Introduce, Introduced, InstallSnapshot, SnapshotReceived, Digested,
+    ReadClock, ClockReading,
 )  # fmt: skip

@@ -30,6 +30,7 @@ from . import applying, election, inspection, membership, replication, standby
 from .admission import Admission
 from .bootstrap import Bootstrap
 from .catch_up import Fetches
+from .clocks import Clocks, on_read_clock
 from .digests import Digests
 from .foreign import ForeignPeers
 from .group import FOREVER, Group, Role
@@ -38,6 +39,7 @@ from .messages import (
     MESSAGES,
     Appended,
     AppendEntries,
+    ClockReading,
     Digested,
     Heard,
     Heartbeat,
@@ -45,6 +47,7 @@ from .messages import (
     Introduce,
     Introduced,
     PreVoted,
+    ReadClock,
     Rejected,
     RequestPreVote,
     RequestVote,
@@ -56,6 +59,9 @@ from .settings import Settings
 from .snapshots import Snapshots
 from .turn import Turn
 from .upgrades import Upgrades
+
+HELD_MAX = 4_096
+"""Proposals that may wait while a group measures an outage."""
 
 _HANDLERS: dict[type[Message], Callable[[Group, NodeId, Any], None]] = {
     AppendEntries: replication.on_append_entries,
@@ -69,6 +75,7 @@ _HANDLERS: dict[type[Message], Callable[[Group, NodeId, Any], None]] = {
     Voted: election.on_voted,
     TimeoutNow: election.on_timeout_now,
     SnapshotReceived: replication.on_snapshot_received,
+    ReadClock: on_read_clock,
 }
 
 
@@ -121,6 +128,7 @@ class Raft:
         )
         self.admission = Admission(self.groups[CONTROL], self.bootstrap.introduction)
         self.foreign = ForeignPeers()
+        self.clocks = Clocks()
         self.more = False
         self.joining = 0
         self.joining_write: WriteNumber | None = None
@@ -234,6 +242,8 @@ class Raft:
                     self.snapshots.on_install(group, sender, message)
                 elif type(message) is Digested:
                     self.digests.on_peer_digest(group, sender, message)
+                elif type(message) is ClockReading:
+                    self.clocks.on_reading(group, message)
                 else:
                     _HANDLERS[type(message)](group, sender, message)
 
@@ -315,6 +325,8 @@ class Raft:
             self.port.failed(plugin, group, token, failure)
         elif found.uncommitted_bytes > self.settings.uncommitted_bytes:
             self.port.failed(plugin, group, token, applying.busy(self.settings.uncommitted_bytes))
+        elif found.skipped_us and len(found.commands) >= HELD_MAX:
+            self.port.failed(plugin, group, token, applying.busy(HELD_MAX, "waiting proposals"))
         else:
             found.touch()
             found.commands.append(command)
@@ -352,6 +364,10 @@ class Raft:
     def log_time_us(self, group: GroupId) -> int:
         found = self.groups.get(group)
         return found.clock() if found is not None else 0
+
+    def real_time_known(self, group: GroupId) -> bool:
+        found = self.groups.get(group)
+        return found is not None and found.role is Role.LEADER and not found.real_time_lag_us()
 
     def configuration(self, group: GroupId = CONTROL) -> Configuration | None:
         """The latest configuration in a group's log here, committed or not."""
@@ -410,6 +426,7 @@ class Raft:
                 if group.role is Role.LEADER:
                     group.touch()
                     replication.beat(group)
+                    self.clocks.on_heartbeat(group)
             self.upgrades.on_heartbeat(turn.beat)
             self.bootstrap.remind(self.groups[CONTROL])
 
@@ -422,6 +439,10 @@ class Raft:
             if group.acknowledged or group.replica.applied < group.commit or group.reads.waiting:
                 left = applying.apply_committed(group, left, self.snapshots, self.digests)
         for group in turn.touched:
+            if group.commands:
+                group.clock()
+            if group.skipped_us:
+                self.clocks.catch_up(group)
             if group.commands:
                 applying.append_proposals(group)
         self.snapshots.advance()
@@ -436,11 +457,13 @@ class Raft:
                     applying.release_reads(group)
             elif group.acknowledged and group.role is Role.FOLLOWER:
                 replication.after_acknowledging(group)
-            if group.commands or group.reads.arrived or group.replica.applied < group.commit:
+            proposing = group.commands and not group.skipped_us
+            if proposing or group.reads.arrived or group.replica.applied < group.commit:
                 group.touch()
         self.more = bool(turn.touched)
         if self.turn.unsettled:
             self.turn.unsettled = False
+            self.clocks.forget_deposed()
             self._introduce_until_recorded()
 
     def _write(self) -> None:

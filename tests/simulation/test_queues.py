@@ -86,7 +86,7 @@ def a_put_is_done_once(patch: Patch) -> None:
 @safeguard
 def leases_that_run_out_are_found(patch: Patch) -> None:
     """Nobody looks at deadlines: what a dead consumer had is never delivered again."""
-    patch.setattr(QueueTable, "next_deadline_us", lambda self: None)
+    patch.setattr(QueueTable, "next_deadline_us", lambda *_: None)
     patch.setattr(QueueTable, "passed", lambda self, time_us, limit: ())
 
 

@@ -108,6 +108,12 @@ class HomePort:
     def moment(self, group: int) -> Moment:
         return self.harness.log.moment
 
+    def real_time_us(self, group: int) -> int:
+        return self.log_time_us(group)
+
+    def real_time_known(self, group: int) -> bool:
+        return True
+
     def log_time_us(self, group: int) -> int:
         return int(self.harness.now * 1e6)
 

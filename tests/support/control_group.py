@@ -149,6 +149,12 @@ class DirectPort:
     def groups(self) -> Sequence[int]:
         return [self.number]
 
+    def real_time_us(self, group: int) -> int:
+        return self.log_time_us(group)
+
+    def real_time_known(self, group: int) -> bool:
+        return True
+
     def log_time_us(self, group: int) -> int:
         return self.group.time_us
 

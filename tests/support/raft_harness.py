@@ -180,6 +180,8 @@ class Port:
     def now(self) -> float:
         return self.cluster.time
 
+    clock = now
+
     def send(self, to: str, message: Message) -> None:
         self.cluster.wire.append(Packet(self.node, to, message))
 

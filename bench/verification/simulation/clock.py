@@ -1,4 +1,4 @@
-"""The monotonic clock of a simulated machine, with its own offset and rate.
+"""The clocks of a simulated machine. The monotonic one has its own offset and rate.
 
 Healthy clocks differ by at most 2 %, which every client deadline allows for. A slower or stopped
 clock only delays things, except for cache leases.
@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import math
 import random
+
+WALL_START_S = 1_700_000_000
 
 DRIFT_MAX = 0.01
 """The largest drift of a healthy clock."""
@@ -20,6 +22,10 @@ class Clock:
         self._offset_s = source.uniform(1.0, 100_000.0)
         self.rate = 1.0 + source.uniform(-DRIFT_MAX, DRIFT_MAX)
         self._normal_rate = self.rate
+        self.wall_error_s = 0.0
+
+    def wall_at(self, now: float) -> float:
+        return WALL_START_S + now + self.wall_error_s
 
     def at(self, now: float) -> float:
         return self._offset_s + now * self.rate

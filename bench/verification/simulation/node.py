@@ -171,6 +171,7 @@ class SimulatedNode:
                 self.random.getrandbits(62),
                 storage.snapshots.restore,
             )
+            engine.wall_clock = lambda: self.clock.wall_at(self.scheduler.now)
         except (CorruptLog, LogGone, DiskError) as error:
             storage.stop()
             self.trace.note("refuse", self.name, error)

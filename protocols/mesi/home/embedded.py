@@ -43,7 +43,7 @@ class EmbeddedBackend(Backend):
             return
         ttl_us = -1
         if row.deadline_us:
-            ttl_us = max(0, row.deadline_us - self._port.log_time_us(self._group))
+            ttl_us = max(0, row.deadline_us - self._port.real_time_us(self._group))
         self._home.fill(fetch, row.version, row.value, ttl_us)
 
     def query(self, queries: list[tuple[Request, int]], began_at: float) -> int:
@@ -80,13 +80,13 @@ class EmbeddedBackend(Backend):
         if next_us is None or self._expiring:
             return None
         # Log time may run slower than the clock, so this may be early.
-        left_us = max(0, next_us - self._port.log_time_us(self._group))
+        left_us = max(0, next_us - self._port.real_time_us(self._group))
         return max(self._expire_at, self._port.now() + left_us / 1e6)
 
     def on_deadline(self) -> None:
         if self._expiring or self._port.now() < self._expire_at:
             return
-        rows = self._machine.due(self._port.log_time_us(self._group), EXPIRIES_MAX)
+        rows = self._machine.due(self._port.real_time_us(self._group), EXPIRIES_MAX)
         if rows:
             self._expiring = True
             token = Callback(self._home, self._on_expired)

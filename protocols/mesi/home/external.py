@@ -230,7 +230,7 @@ class ExternalBackend(Backend):
                 clear.run, clear.after = store.run, ""
             task = Wipe(store.token, clear.write.name[0], clear.version, clear.after)
             store.call(task, partial(self._on_wiped, clear))
-        now_us = self._port.log_time_us(self._group)
+        now_us = self._port.real_time_us(self._group)
         while self._to_save:
             # A refused or repeated write finds an earlier value, which may have expired since.
             keeps = [keep for _, _, keep in islice(self._to_save.values(), ROWS_MAX)]

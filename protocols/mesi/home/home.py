@@ -113,6 +113,8 @@ class Home:
         if writing and ((cache, key) in writing or (cache, "") in writing):
             return None
         row = self.machine.look((cache, key))
+        if row is not None and row.deadline_us and not self.port.real_time_known(self.group):
+            return None
         return ABSENT if row is None else Entry(row.version, row.value)
 
     def query(self, request: Request, position: int) -> None:
@@ -229,7 +231,7 @@ class Home:
             return result
         if row.deadline_us:
             # The writer goes by its own TTL, which another client may have shortened since.
-            left_us = row.deadline_us - self.port.log_time_us(self.group)
+            left_us = row.deadline_us - self.port.real_time_us(self.group)
             if not 0 < write.operation.ttl_us * TTL_SHARE <= left_us:
                 return result
         # A commit in this term proves leadership as well as a read round does.

@@ -106,7 +106,7 @@ class StoreConnection:
     def _replay(self) -> None:
         """Repeat the next unsaved clear or batch of writes; with none left, become ready."""
         home = self._home
-        now_us = home.port.log_time_us(home.group)
+        now_us = home.port.real_time_us(home.group)
         left = [k for n, k in home.machine.unsaved.items() if self.saved.get(n) != k.version]
         # A clear that this home is running resumes by itself, and keeps its count.
         clears = [k for k in left if not k.key and not home.is_writing((k.cache, ""))]

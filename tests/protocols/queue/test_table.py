@@ -201,7 +201,8 @@ def test_a_message_that_outlives_its_ttl_is_gone(partition: Partition) -> None:
     assert (standing(partition).expired, standing(partition).put) == (2, 3)
 
 
-def test_what_no_entry_expired_is_there(partition: Partition) -> None:
+def test_in_version_1_only_an_entry_expires_a_message(partition: Partition) -> None:
+    partition.moment.cluster_version = 1
     partition.put(b"a", ttl_us=SECOND)
     partition.pass_time(5, expire=False)
     assert partition.bodies() == [b"a"]
