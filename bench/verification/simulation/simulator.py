@@ -206,6 +206,9 @@ class Simulation:
                 self.cluster.checker.compare_state(node, group)
         for checker in self.checkers:
             checker.verify()
+        # Between outages, real time relies on the leader's monotonic clock.
+        if not self.faults.counts.keys() & {"clock_rate", "clock_stop"}:
+            self.cluster.checker.real_time.verify(self.cluster.checker.committed)
 
 
 def simulate(

@@ -1,13 +1,12 @@
 """An increment's ttl opens a fixed window, on both stores."""
 
-from types import SimpleNamespace
-
 import pytest
 
 from coterie.protocols.mesi.home.resolve import resolve
 from coterie.protocols.mesi.machine import CacheMachine
 from coterie.protocols.mesi.messages import Expire, Increment
 from coterie.protocols.mesi.store import SAME_END, Kept
+from coterie.protocols.plugin import Moment
 from coterie.protocols.versions import unsupported
 
 COUNT = Increment("c", "k", ttl_us=100)
@@ -22,7 +21,7 @@ def test_the_embedded_store():
         (110, COUNT, (b"1", 210)),
         (111, Expire((("c", "k", 110),)), (b"1", 210)),
     ]:
-        machine.apply(SimpleNamespace(number=time_us, time_us=time_us), operation)
+        machine.apply(Moment(number=time_us, time_us=time_us), operation)
         machine.check()
         row = machine.look(("c", "k"))
         assert (row.value, row.deadline_us) == expected

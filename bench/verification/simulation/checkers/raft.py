@@ -35,6 +35,7 @@ from .....protocols.records import (
 from ..node import SimulatedNode
 from ..violation import Violation
 from .elections import ElectionChecker, electorates
+from .real_time import RealTimeChecker
 from .shadow import Shadow, Slot, shadow_of
 
 CHECKPOINT = 16
@@ -66,6 +67,7 @@ class RaftChecker:
         self.leaders: dict[tuple[GroupId, int], str] = {}
         self.committed: dict[GroupId, list[tuple[Slot, int]]] = {}
         self.elections = 0
+        self.real_time = RealTimeChecker()
         self.check_every = 16
         self._turns = 0
         self._rollbacks = False
@@ -125,6 +127,8 @@ class RaftChecker:
         if effects.records:
             for record in effects.records:
                 self._write(node, view, record)
+                if isinstance(record, EntryRecord):
+                    self.real_time.written(node.scheduler.now, record)
         for (to, plugin), messages in effects.messages.items():
             if plugin == "raft":
                 self._elections.sent(node, to, messages)

@@ -1,7 +1,7 @@
 """Process, machine and clock faults, and membership changes.
 
 A power loss drops memory and unsynced data. A clock can run slow, stop, or run fast within the
-documented bound, but never goes backwards.
+documented bound, but never goes backwards. One wall clock per run may jump either way.
 """
 
 from __future__ import annotations
@@ -102,6 +102,17 @@ def clock_stop(faults: Faults, node: SimulatedNode) -> None:
     _change_rate(faults, node, "clock_stop", 0.0)
 
 
+def wrong_clock(faults: Faults, node: SimulatedNode) -> None:
+    """A wall clock jumps by up to three years. It stays wrong, and is the only one that is."""
+    cluster = faults.cluster
+    if len(cluster.nodes) < 3:
+        return
+    nodes = (cluster.nodes | cluster.removed).values()
+    node = next((each for each in nodes if each.clock.wall_error_s), node)
+    node.clock.wall_error_s = faults.random.choice((-1, 1)) * 10 ** faults.random.uniform(-1, 8)
+    faults.count("wrong_clock", f"{node.name}: {node.clock.wall_error_s:+g} s")
+
+
 def _change_rate(faults: Faults, node: SimulatedNode, kind: str, rate: float) -> None:
     faults.count(kind, f"{node.name}: {rate:g}")
     node.run_at(rate)
@@ -151,6 +162,7 @@ KINDS: Kinds = {
     "restart": (restart, 0.7),
     "clock_rate": (clock_rate, 0.5),
     "clock_stop": (clock_stop, 0.5),
+    "wrong_clock": (wrong_clock, 1.0),
     "crash_client": (crash_client, 0.5),
     "pause_client": (pause_client, 0.5),
     "add_node": (add_node, 0.4),
