@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from .clients.errors import CorruptLog as CorruptLog
     from .clients.errors import CoterieError as CoterieError
     from .clients.errors import Deadlock as Deadlock
+    from .clients.errors import DirtyLost as DirtyLost
     from .clients.errors import Empty as Empty
     from .clients.errors import Full as Full
     from .clients.errors import Indeterminate as Indeterminate
@@ -67,7 +68,8 @@ if TYPE_CHECKING:
     from .nodes.local.cluster import LocalCluster as LocalCluster
 
 _ERRORS = (
-    "BadName", "BrokenBarrier", "Busy", "CorruptLog", "CoterieError", "Deadlock", "Empty", "Full",
+    "BadName", "BrokenBarrier", "Busy", "CorruptLog", "CoterieError", "Deadlock", "DirtyLost",
+    "Empty", "Full",
     "Indeterminate", "LockLost", "PermissionDenied", "SessionExpired", "SettingsDiffer",
     "StaleLease", "StaleToken", "Timeout", "TooLarge", "Unavailable", "Unsupported",
 )  # fmt: skip

@@ -171,9 +171,10 @@ class AsyncClient:
         near: int = 0,
         consistency: Consistency = "linearizable",
         codec: Codec = None,
+        write_back: bool = False,
     ) -> AsyncCache:
         """Return a coherent cache. See `Client.cache` for the arguments."""
-        return AsyncCache(self._channel, name, near, consistency, codec)
+        return AsyncCache(self._channel, name, near, consistency, codec, write_back=write_back)
 
     async def locks(self, prefix: str = "") -> list[LockInfo]:
         """List the held or awaited locks whose names start with `prefix`, sorted by name.
@@ -278,8 +279,9 @@ class AsyncClient:
         }
 
     async def close(self) -> None:
-        """End the session and free its locks at once. Idempotent."""
+        """Flush caches, end the session and free its locks. Idempotent. Raises `DirtyLost`."""
         await self._driver.close()
+        self._driver.raise_dirty_lost()
 
     async def __aenter__(self) -> AsyncClient:
         return self

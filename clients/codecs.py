@@ -99,6 +99,8 @@ def _json(value: Any) -> bytes:
 
 
 def _bytes(value: Any) -> bytes:
+    if type(value) is bytes:
+        return value
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
     raise TypeError(f"a value must be bytes, not {value!r}; or make the cache with codec='json'")

@@ -65,6 +65,18 @@ class StaleLease(CoterieError):
     """The message was already settled, or has been redelivered."""
 
 
+class DirtyLost(CoterieError):
+    """Local writes of a write-back cache did not reach the cluster, or were not confirmed.
+
+    Attributes:
+        keys: The affected keys, up to 10,000.
+    """
+
+    def __init__(self, *args: object) -> None:
+        super().__init__(*args)
+        self.keys: list[str] = []
+
+
 class Full(CoterieError, queue.Full, asyncio.QueueFull):
     """The queue has reached `max_length` or `max_bytes`."""
 

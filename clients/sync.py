@@ -161,6 +161,7 @@ class Client:
         near: int = 0,
         consistency: Consistency = "linearizable",
         codec: Codec = None,
+        write_back: bool = False,
     ) -> Cache:
         """Return a coherent, cluster-wide cache.
 
@@ -171,8 +172,12 @@ class Client:
             consistency: "linearizable" reads are never stale. "bounded" reads may be up to 250 ms
                 old, and writes do not wait for them.
             codec: None for bytes, "json", "msgpack", or an object with `dumps` and `loads`.
+            write_back: Keep repeated `set`s of a key in this process for up to 100 ms. Needs
+                `near`. A crash loses them; see `Cache.flush`.
         """
-        impl = self._impl.cache(name, near=near, consistency=consistency, codec=codec)
+        impl = self._impl.cache(
+            name, near=near, consistency=consistency, codec=codec, write_back=write_back
+        )
         return Cache(self._channel, impl)
 
     def queue(
@@ -219,8 +224,9 @@ class Client:
         return BlockingIterator(self._channel, self._impl.watch_locks(prefix))
 
     def close(self) -> None:
-        """End the session and free its locks at once. Idempotent."""
+        """Flush caches, end the session and free its locks. Idempotent. Raises `DirtyLost`."""
         self._thread.close()
+        self._thread.driver.raise_dirty_lost()
 
     def __enter__(self) -> Client:
         return self

@@ -6,6 +6,7 @@ near-cache hit takes no lock and stays on the calling thread.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import (
     AsyncIterator,
     Callable,
@@ -19,14 +20,17 @@ from collections.abc import (
 from typing import Any, TypeVar
 
 from ...protocols.mesi import messages as mesi
+from ...protocols.mesi.cacher.dirty import DirtyLines
 from ...protocols.mesi.eviction import Line, LruCache
 from ...protocols.plugin import Message
 from ..arguments import Duration, check_name
 from ..codecs import Codec, encoder_of
 from ..core.cache import PLUGIN, WriteRequest, near_read, node_read, node_read_many, partition_key
 from ..core.core import Call
+from ..core.near_writes import FlushRequest
 from ..errors import expect, result_of
 from ..runtime.channel import Channel, on_loop
+from ..runtime.clock import now
 from ..runtime.pickling import Named
 from ..runtime.sync_api import BlockingIterator, blocking
 from .memoize import AsyncMemoizer, Decorator, Memoizer, decorator
@@ -58,7 +62,13 @@ class AsyncCache(Named):
     """
 
     def __init__(
-        self, channel: Channel, name: str, near: int, consistency: Consistency, codec: Codec
+        self,
+        channel: Channel,
+        name: str,
+        near: int,
+        consistency: Consistency,
+        codec: Codec,
+        write_back: bool = False,
     ) -> None:
         check_name(name, "cache")
         if isinstance(near, bool) or not isinstance(near, int) or not 0 <= near <= NEAR_MAX:
@@ -66,7 +76,14 @@ class AsyncCache(Named):
         if consistency not in ("linearizable", "bounded"):
             text = "must be 'linearizable' or 'bounded' (up to 250 ms old)"
             raise ValueError(f"consistency={consistency!r}: {text}")
+        if not isinstance(write_back, bool):
+            raise TypeError(f"write_back={write_back!r} must be True or False")
+        if write_back and not near:
+            raise ValueError("write_back=True needs a near cache to write to; pass near=N")
         self.name = name
+        self._write_back = write_back
+        self._lost = channel.driver.dirty_lost
+        self._dirty: DirtyLines | None = None
         self._channel = channel
         self._near = near
         self._bounded = consistency == "bounded"
@@ -84,8 +101,21 @@ class AsyncCache(Named):
             check_name(key, "cache key")
             entry = expect(await self._channel.request(self._read_call(key), True), mesi.Entry)
             return self.decoded(entry.value) if entry.version else default
+        if self._dirty is not None and now() >= self._dirty.flush_at:
+            await self._let_timers_run()
         line = self._hit((self.name, key)) if self._hit is not None else None
-        return self.value_of(line or await self._line(key), default)
+        if line is None:
+            return self.value_of(await self._fetch(key), default)
+        value, loads = line.value, self._encoder.loads
+        if value is None:
+            return default
+        return value if loads is None else loads(value)
+
+    @on_loop()
+    async def _let_timers_run(self) -> None:
+        """Hits do not suspend, so a task that only reads would hold back the write-back."""
+        self._channel.driver.attach()
+        await asyncio.sleep(0)
 
     async def _get_latest(self, key: str, default: Any) -> Any:
         """A linearizable `get`, even on a bounded cache."""
@@ -97,8 +127,16 @@ class AsyncCache(Named):
         return self.value_of(entry, default)
 
     async def get_with_meta(self, key: str) -> Entry:
-        """Return the value with its version and MESI state. Raises KeyError if it is absent."""
-        return self.entry_of(key, await self._line(key))
+        """Return the value with its version and MESI state. Raises KeyError if it is absent.
+
+        A dirty line (state "M") is written back first, because only its home assigns versions.
+        """
+        line = await self._line(key)
+        entry = self.entry_of(key, line)
+        if line.state != mesi.MODIFIED:  # after the value was read: a writer sets the state first
+            return entry
+        stored = await self._channel.request(node_read(self.name, key, False), True)
+        return self.entry_of(key, expect(stored, mesi.Entry))._replace(state=mesi.MODIFIED)
 
     async def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
         """Return a dict of the keys that are present, in the order given."""
@@ -114,9 +152,38 @@ class AsyncCache(Named):
         return found if loads is None else {key: loads(value) for key, value in found.items()}
 
     async def set(self, key: str, value: Any, *, ttl: Duration | None = None) -> int:
-        """Store a value and return its version. It expires after `ttl` seconds, if given."""
-        write = mesi.Set(self.name, key, self._encoder.dumps(value), ttl_us(ttl))
-        return (await self._write(write, mesi.Written)).version
+        """Store a value and return its version. It expires after `ttl` seconds, if given.
+
+        With `write_back`, a write that stays local has no version yet and returns 0.
+        """
+        data, life_us = self._encoder.dumps(value), ttl_us(ttl)
+        if self._write_back and self._set_locally(key, data, life_us):
+            return 0
+        return (await self._write(mesi.Set(self.name, key, data, life_us), mesi.Written)).version
+
+    def _set_locally(self, key: str, data: bytes, life_us: int) -> bool:
+        if self._lru is None or self.name in self._lost:
+            return False
+        lines, name = self._lru.lines, (self.name, key)
+        try:
+            lines.move_to_end(name)
+            line = lines[name]
+        except (KeyError, TypeError):
+            return False
+        return line.write(data, life_us, now())
+
+    async def flush(self) -> None:
+        """Wait until the cluster has all of this client's earlier local writes to this cache.
+
+        Raises `DirtyLost` if some were lost. Without `write_back` there is nothing to wait for.
+        """
+        result = await self._channel.request(FlushRequest(cache=self.name))
+        self._raise_lost()
+        result_of(result)
+
+    def _raise_lost(self) -> None:
+        if (error := self._lost.pop(self.name, None)) is not None:
+            raise error
 
     async def set_many(self, mapping: Mapping[str, Any], *, ttl: Duration | None = None) -> None:
         """Store several values, not atomically.
@@ -249,14 +316,20 @@ class AsyncCache(Named):
         driver = self._channel.driver
         driver.attach()
         lru = driver.caches().open_lru(self.name, self._near)
+        if self._write_back and (cacher := driver.caches().cacher) is not None:
+            self._dirty = cacher.dirty
+            self._dirty.wake = driver.wake
         self._hit = lru.hit_bounded if self._bounded else lru.hit
         self._lru = lru  # last: other threads take it to mean that `_hit` is set
 
     def _write_call(self, operation: Any) -> Call:
         check_name(operation.key, "cache key")
         name = (self.name, operation.key)
+        if self._write_back:
+            self._raise_lost()
         if self._near:
-            return WriteRequest(operation=operation, name=name, key=partition_key(name))
+            own = self._write_back and type(operation) is mesi.Set
+            return WriteRequest(operation=operation, name=name, key=partition_key(name), own=own)
         return Call(PLUGIN, operation, key=partition_key(name))
 
     async def _write(self, operation: Any, kind: type[T]) -> T:
@@ -298,7 +371,17 @@ class AsyncCache(Named):
             return node_read(self.name, key, self._bounded)
         return self._hit((self.name, key)) or near_read((self.name, key), self._bounded)
 
+    async def _fetch(self, key: str) -> mesi.Entry:
+        """Read a key that the near cache missed."""
+        check_name(key, "cache key")
+        if self._near_is_closed():
+            await self._open_near()
+        call = near_read((self.name, key), self._bounded)
+        return expect(await self._channel.request(call, True), mesi.Entry)
+
     async def _line(self, key: str) -> Line | mesi.Entry:
+        if self._dirty is not None and now() >= self._dirty.flush_at:
+            await self._let_timers_run()
         if self._near and self._near_is_closed():
             await self._open_near()
         found = self._lookup(key)
@@ -308,6 +391,8 @@ class AsyncCache(Named):
 
     async def _lines(self, keys: list[str]) -> list[Line | mesi.Entry]:
         """Read keys in order, batching the near-cache misses."""
+        if self._dirty is not None and now() >= self._dirty.flush_at:
+            await self._let_timers_run()
         if self._near_is_closed():
             await self._open_near()
         found = [self._lookup(key) for key in keys]
@@ -407,11 +492,21 @@ class Cache(Named, MutableMapping[str, Any]):
         self._hit = self._impl._hit
         return value
 
+    def set(self, key: str, value: Any, *, ttl: Duration | None = None) -> int:
+        impl = self._impl  # inlined, as in `get`
+        data, life_us = impl._encoder.dumps(value), 0 if ttl is None else ttl_us(ttl)
+        if impl._write_back and impl._set_locally(key, data, life_us):
+            return 0
+        written: mesi.Written = self._write(mesi.Set(self.name, key, data, life_us), mesi.Written)
+        return written.version
+
+    set.__doc__ = AsyncCache.set.__doc__
+    _write = blocking(AsyncCache._write)
     _get = blocking(AsyncCache.get)
     _get_latest = blocking(AsyncCache._get_latest)
     get_with_meta = blocking(AsyncCache.get_with_meta)
     get_many = blocking(AsyncCache.get_many)
-    set = blocking(AsyncCache.set)
+    flush = blocking(AsyncCache.flush)
     set_many = blocking(AsyncCache.set_many)
     add = blocking(AsyncCache.add)
     cas = blocking(AsyncCache.cas)

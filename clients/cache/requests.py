@@ -28,8 +28,8 @@ enough to miss heartbeats."""
 class Entry(NamedTuple):
     """A `value` with its `version`, from `Cache.get_with_meta`.
 
-    `state` is the MESI state in the cache that served it: "M" (being written), "E" (exclusive), "S"
-    (shared) or "I" (not cached).
+    `state` is the MESI state in the cache that served it: "M" (dirty or being written), "E"
+    (exclusive), "S" (shared) or "I" (not cached).
     """
 
     value: Any

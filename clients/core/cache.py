@@ -1,8 +1,7 @@
 """The sans-I/O client plugin for caches: reads at a node, writes at homes, and the near cache.
 
 The near cache is the same `Cacher` that nodes use; its messages to a home are sent in the turn that
-produces them. A write drops this client's own copy of the line before it is sent, so a later read
-here never returns the old value.
+produces them.
 """
 
 from __future__ import annotations
@@ -13,45 +12,37 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import islice
 
-import msgspec
-
 from ...protocols.errors import Code
 from ...protocols.mesi.cacher import SILENT, Cacher
 from ...protocols.mesi.eviction import LruCache
 from ...protocols.mesi.messages import (
     READS_MAX,
-    Add,
     Attend,
     Attended,
-    Cas,
+    Entry,
     Given,
     Invalidate,
     Name,
     Read,
     ReadMany,
-    Set,
     Wants,
     topic,
 )
 from ...protocols.plugin import Failure, GroupId, Hint, Message, NodeId, Query, Result
-from ..errors import CLOSED, Busy, CoterieError, Unavailable
+from ..errors import CLOSED, Busy, CoterieError, DirtyLost, Unavailable
 from .core import Core
+from .near_writes import PLUGIN as PLUGIN
+from .near_writes import FlushRequest, NearWrites
+from .near_writes import WriteRequest as WriteRequest
+from .near_writes import partition_key as partition_key
 from .reads import NodeReads, ReadRequest
 from .records import Call
 
-PLUGIN = "mesi"
 RETRIED_BY_CACHER = (Code.NOT_LEADER, Code.LEADER_LOST, Code.UNKNOWN_GROUP, Code.BUSY)
 """The cacher itself retries after these failures."""
 
 NEAR_CACHES_MAX = 1_000
 """Only this many recently opened caches keep a near cache. Some programs open one per user."""
-
-
-class WriteRequest(Call, eq=False, kw_only=True):
-    """A write to the line `name` through a near cache. Without one, a write is a plain `Call`."""
-
-    plugin: str = PLUGIN
-    name: Name
 
 
 class CacheClientPlugin:
@@ -73,6 +64,9 @@ class CacheClientPlugin:
         self._reads = NodeReads(core, PLUGIN, endpoints, source, timeout_s)
         self.cacher: Cacher | None = None
         """Created with the first near cache."""
+        self.lost: dict[str, DirtyLost] = {}
+        """By cache, the losses that are not reported yet. A driver may substitute its own dict."""
+        self._writes: NearWrites | None = None
         self._lrus: dict[str, LruCache] = {}
         core.subscriptions.listen(PLUGIN, self._on_published)
 
@@ -82,6 +76,9 @@ class CacheClientPlugin:
         if self.cacher is None:
             name = str(self._core.client)
             self.cacher = Cacher(name, self._clock, self._group_of, self._timeout_s)
+            self._writes = NearWrites(
+                self._core, self.cacher, self._clock, self.lost, self.submit, self._leave
+            )
         self._core.subscriptions.topics[topic(cache)] = None
         self._lrus.pop(cache, None)
         lru = self._lrus[cache] = self.cacher.open_lru(cache, lines)
@@ -122,51 +119,46 @@ class CacheClientPlugin:
         """Accept a read or write. Raises `Busy`, or `CoterieError` after `close`."""
         if self._core.closing:
             raise CoterieError(CLOSED)
-        if isinstance(call, WriteRequest):
-            self._write(call, now)
-            return
-        assert isinstance(call, ReadRequest)
-        if call.name is None:
-            self._reads.submit(call, now)
+        if isinstance(call, ReadRequest):
+            if call.name is None:
+                self._reads.submit(call, now)
+            else:
+                self._read_near(call, call.name, now)
+        elif isinstance(call, WriteRequest):
+            assert self._writes is not None
+            self._writes.submit(call, now)
+        elif self._writes is None:
+            self._core.complete(call, None)
         else:
-            assert self.cacher is not None
-            self.cacher.read(call.name, call, now, bounded=call.bounded)
-            self._complete_reads()
+            assert isinstance(call, FlushRequest)
+            self._writes.flush(call)
 
-    def _write(self, call: WriteRequest, now: float) -> None:
+    def _read_near(self, call: ReadRequest, name: Name, now: float) -> None:
         cacher = self.cacher
-        assert cacher is not None
-        number = cacher.begin_write(call.name, now)
-        operation = msgspec.structs.replace(call.operation, number=number)
-        sent = Call(PLUGIN, operation, key=call.key, done=partial(self._on_written, call, number))
-        try:
-            self._core.submit(sent, now)
-        except CoterieError:
-            self._end_write(call, number, sent)
-            raise
-
-    def _on_written(self, call: WriteRequest, number: int, sent: Call) -> None:
-        self._end_write(call, number, sent)
-        self._core.complete(call, sent.result)
-
-    def _end_write(self, call: WriteRequest, number: int, sent: Call) -> None:
-        """Report a write to the cacher, with the written value if it is known here."""
-        if self._core.closing:
-            return  # all lines were dropped
-        assert self.cacher is not None
-        wrote = sent.operation
-        if isinstance(wrote, Set | Add | Cas):
-            result, value, ttl_us = sent.result, wrote.value, wrote.ttl_us
+        assert cacher is not None and self._writes is not None
+        lru = cacher.lines.of(name)
+        if name in lru.lines:
+            if (line := lru.hit(name)) is not None:  # It arrived while the call waited.
+                self._core.complete(call, Entry(line.version, line.value or b"", line.state))
+                return
+            cacher.dirty.release(name)
+        if name in cacher.dirty.pending:
+            self._writes.wait(name, call)
         else:
-            result, value, ttl_us = None, b"", 0
-        self.cacher.end_write(call.name, number, sent.group, result, value, ttl_us)
+            cacher.read(name, call, now, bounded=call.bounded)
+            if cacher.answered:
+                self._complete_reads()
+
+    def has_dirty_lines(self) -> bool:
+        return bool(self.cacher and (self.cacher.dirty.modified or self.cacher.dirty.pending))
 
     def cancel(self, call: Call, now: float) -> None:
         """Abandon a read. A write keeps running."""
         if type(call) is ReadRequest:
             if call.name is None:
                 self._reads.cancel(call)
-            elif self.cacher is not None:
+            elif self.cacher is not None and self._writes is not None:
+                self._writes.cancel(call.name, call)
                 self.cacher.cancel(call.name, call)
 
     # Responses and notifications
@@ -211,6 +203,8 @@ class CacheClientPlugin:
         cacher = self.cacher
         if cacher is None:
             return
+        if cacher.dirty.unsent and self._writes is not None:
+            self._writes.send_write_backs(now)
         for group, wants in cacher.flush(now):
             if not wants.fetches and not wants.renew:
                 self._core.send_oneway(group, PLUGIN, Attend(wants))
@@ -251,7 +245,7 @@ class CacheClientPlugin:
     # Shutdown
 
     def close(self, now: float) -> None:
-        """Release all leases, so that no writer waits for this client."""
+        """Write back dirty lines, then release all leases so that no writer waits for them."""
         self._reads.close()
         cacher = self.cacher
         if cacher is None:
@@ -261,11 +255,20 @@ class CacheClientPlugin:
                 if isinstance(waiter.who, Call):
                     self._core.complete(waiter.who, CoterieError(CLOSED))
         groups = cacher.groups()
+        assert self._writes is not None
+        for lru in self._lrus.values():  # Clean ones too: another thread may be about to write.
+            for name in [name for name, line in list(lru.lines.items()) if line.owned]:
+                cacher.dirty.release(name)
+        self._writes.send_write_backs(now)
         self.forget()
-        for group in groups:
-            cacher.number += 1
-            with contextlib.suppress(Busy):  # the lease then expires
-                self._core.submit(Call(PLUGIN, Attend(Wants(cacher.number, 0)), group=group), now)
+        self._writes.leave_when_clean(groups)
+
+    def _leave(self, group: GroupId) -> None:
+        assert self.cacher is not None
+        self.cacher.number += 1
+        leave = Call(PLUGIN, Attend(Wants(self.cacher.number, 0)), group=group, done=lambda _: None)
+        with contextlib.suppress(CoterieError):  # the lease then expires
+            self._core.submit(leave, self._clock())
 
     def forget(self) -> None:
         """Drop all lines locally, so that no thread can read them."""
@@ -274,11 +277,6 @@ class CacheClientPlugin:
                 lru.lines.clear()
                 lru.capacity = 0  # cache objects then open a new one
             self.cacher.drop()
-
-
-def partition_key(name: Name) -> str:
-    """Return the string that is hashed to select a line's partition."""
-    return f"{name[0]}/{name[1]}"
 
 
 def node_read(cache: str, key: str, bounded: bool) -> ReadRequest:

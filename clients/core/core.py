@@ -13,6 +13,7 @@ from typing import Any, TypeAlias
 
 from ...bus.codec import Answer, Codec, Tell
 from ...bus.frame import Kind, Malformed, VersionMismatch, unpack
+from ...protocols.mesi.messages import WriteBack
 from ...protocols.plugin import GroupId, Message, Query
 from ...protocols.scopes import DELEGATED, delegated
 from ..errors import CLOSED, Busy, CoterieError, Indeterminate
@@ -149,14 +150,15 @@ class Core:
     def submit(self, call: Call, now: float) -> None:
         """Queue a call for the next `flush`.
 
-        Raises `Busy` at the limit, except for releases. Raises `CoterieError` after `close`, except
-        for client plugins' calls during the grace period.
+        Raises `Busy` at the limit, except for releases and write-backs. Raises `CoterieError` after
+        `close`, except for client plugins' calls during the grace period.
         """
         if self.closing and (call.done is None or self._aborted):
             raise CoterieError(CLOSED)
         if self._capacity <= 0:
             self._recount()
             exempt = call.session is not None and type(call.operation) in ALWAYS_ADMITTED
+            exempt = exempt or (type(call.operation) is WriteBack and call.operation.term > 0)
             if self._capacity <= 0 and not exempt:
                 raise Busy(f"{CALLS_MAX} operations are in flight; wait for some to complete")
         self._capacity -= 1

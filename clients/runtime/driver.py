@@ -31,12 +31,13 @@ from ...protocols.plugin import Plugin, Query
 from ..core.cache import CacheClientPlugin, WriteRequest
 from ..core.core import CONTROL_PLUGINS, Call, Core
 from ..core.direct import Attempt
+from ..core.near_writes import FlushRequest
 from ..core.operations import ACQUIRING
 from ..core.queues.plugin import QueueClientPlugin
 from ..core.queues.records import JoinRequest, QueueRequest, Receiver
 from ..core.reads import ReadRequest
 from ..core.records import Session
-from ..errors import CLOSED, CoterieError, Indeterminate, PermissionDenied, Unavailable
+from ..errors import CLOSED, CoterieError, DirtyLost, Indeterminate, PermissionDenied, Unavailable
 from ..settings import Settings
 from . import lifecycle
 from .clock import now
@@ -85,6 +86,8 @@ class Driver:
         self.closed = False
         self.eager = False
         """Flush without another loop iteration. For callers that are threads and not tasks."""
+        self.dirty_lost: dict[str, DirtyLost] = {}
+        """By cache, lost write-backs that have not been raised yet."""
         self._plugins: list[Plugin] = []
         self._reset()
         lifecycle.on_fork(self)
@@ -244,7 +247,7 @@ class Driver:
     def _handler_for(self, call: Call) -> Core | CacheClientPlugin | QueueClientPlugin:
         if isinstance(call, QueueRequest):
             return self.queues()
-        if isinstance(call, ReadRequest | WriteRequest):
+        if isinstance(call, (ReadRequest, WriteRequest, FlushRequest)):
             return self.caches()
         assert self.core is not None
         return self.core
@@ -257,6 +260,7 @@ class Driver:
             source = random.Random(core.client)
             read_at = self.read_at or settings.endpoints
             self.cache_plugin = CacheClientPlugin(core, now, read_at, source, settings.timeout)
+            self.cache_plugin.lost = self.dirty_lost
             core.add_plugin(self.cache_plugin)
         return self.cache_plugin
 
@@ -301,6 +305,31 @@ class Driver:
         """Flush at the end of this turn."""
         self._schedule_flush()
 
+    def wake(self) -> None:
+        """As `flush_soon`, which also updates the timer. Thread-safe."""
+        if (loop := self._loop) is not None:
+            with contextlib.suppress(RuntimeError):  # the loop has closed
+                loop.call_soon_threadsafe(self._schedule_flush)
+
+    def grace(self, grace_s: float) -> float:
+        """Extend the time for closing if lines are dirty, so that it covers a change of home."""
+        dirty = self.cache_plugin is not None and self.cache_plugin.has_dirty_lines()
+        return max(grace_s, self.settings.timeout) if dirty else grace_s
+
+    def raise_dirty_lost(self) -> None:
+        """Raise the losses of all caches, once."""
+        if self.dirty_lost:
+            first, *others = self.dirty_lost.values()
+            self.dirty_lost.clear()
+            for other in others:
+                first.add_note(str(other))
+            raise first
+
+    def _log_dirty_lost(self) -> None:
+        """At exit, or for a dropped client, there is no caller to raise to."""
+        for error in list(self.dirty_lost.values()):
+            logging.getLogger("coterie.client").warning("DirtyLost: %s", error)
+
     def locate(self) -> None:
         """Ask every node for the leader. Responses arrive in `core.nodes.located`."""
         if self.core is not None:
@@ -329,9 +358,11 @@ class Driver:
         self.closed = True
         if self.core is None or self.context is None:
             return
+        grace_s = self.grace(grace_s)
         self.core.close(now(), grace_s)
         self._schedule_flush()
         await self.until(lambda: self.context is None, grace_s + 1.0)
+        self._log_dirty_lost()
 
     def after_fork(self) -> None:
         """Start over in a forked child. What the parent holds counts as lost here."""
@@ -347,6 +378,7 @@ class Driver:
             permits[:] = [permit._replace(holder=None) for permit in permits]
         self._reset()
         self.rlocks_held.clear()
+        self.dirty_lost.clear()
 
     def drop(self) -> None:
         """Close as soon as nothing is held, because the program has let go. Thread-safe."""
@@ -392,19 +424,22 @@ class Driver:
 
         with contextlib.suppress(RuntimeError):  # no new threads during shutdown
             thread = OsThread("coterie-close", close)
-            self.at_exit = lambda: thread.join(CLOSE_S)
+            self.at_exit = lambda: thread.join(self.grace(CLOSE_S))
 
     def close_without_loop(self) -> None:
         """End the session when no event loop is left, as at interpreter exit."""
         core, context = self.core, self.context
         if core is None or context is None:
             return
-        core.close(now(), EXIT_S)
+        grace_s = self.grace(EXIT_S)
+        core.close(now(), grace_s)
         sockets: dict[str, zmq.Socket[Any]] = {}
         try:
-            end = time.monotonic() + EXIT_S
+            end = time.monotonic() + grace_s
             while not core.closed and time.monotonic() < end:
                 self._exchange(context, core, sockets)
+            core.on_deadline(now())
+            self._log_dirty_lost()
         finally:
             for raw in sockets.values():
                 raw.close(0)

@@ -230,7 +230,7 @@ class LoopThread:
             for step in list(self.driver.before_close):
                 step()
         finally:
-            self._grace_s = grace_s
+            self._grace_s = grace_s = self.driver.grace(grace_s)
             self._stop()
             if self._thread is not None:
                 self._thread.join(grace_s + 2.0)

@@ -48,6 +48,7 @@ class Line:
     """
 
     __slots__ = ("as_of", "fresh_until", "lease", "state", "until", "used", "value", "version")
+    owned = False
 
     def __init__(
         self,
@@ -67,6 +68,13 @@ class Line:
         self.until = until
         self.fresh_until = fresh_until
         self.used = False
+
+    def write(self, value: bytes, ttl_us: int, now: float) -> bool:
+        """Write locally if the line is owned (see `OwnedLine`), from any thread."""
+        return False
+
+    def release(self) -> None:
+        """The line has left its cache."""
 
 
 class LruCache:
@@ -141,6 +149,9 @@ class LruCache:
             newer = before.lease is line.lease and before.as_of > line.as_of
             if newer or (not line.lease.term and self._clock() < before.lease.until):
                 return
+            if before.owned:
+                self.drop(name, COHERENCE)  # If it is dirty, `line` is older.
+                return
             before.lease.lines -= 1
         if self.capacity <= 0:
             return
@@ -165,6 +176,7 @@ class LruCache:
             self._on_removed(name, line, cause)
 
     def _on_removed(self, name: Name, line: Line, cause: str) -> None:
+        line.release()
         line.lease.lines -= 1
         left = self._miss_causes
         left[name] = cause

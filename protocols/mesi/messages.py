@@ -407,9 +407,36 @@ class GetMany(Query, frozen=True, tag=36):
     bounded: bool = False
 
 
+@since(2)
+class WriteBack(Operation, frozen=True, tag=37):
+    """A `Set` by a write-back near cache. The home logs it as a `Set` or `Cas`.
+
+    With a `capacity` (as in `Wants`) it asks to own the line. With a `term` it carries a dirty
+    line, which that term's home granted at `version`; `Written.done` is false if it came too late.
+    """
+
+    cache: str
+    key: str
+    value: bytes
+    ttl_us: int
+    number: int
+    capacity: int
+    term: int = 0
+    version: int = 0
+
+
+class Owned(Result, frozen=True, tag=38):
+    """As a `Written` that grants the line, and the writer may also modify it locally."""
+
+    version: int
+    term: int
+    session: int
+
+
 MESSAGES: tuple[type[Message], ...] = (
     Read, Entry, ReadMany, Entries, Set, Add, Cas, Delete, Take, Increment, Touch, Clear, Written,
     Taken, Incremented, Cleared, Size, Sized, ListKeys, KeyList, Attend, Attended, Given, Want,
     Give, Redirect, Invalidate, Inspect, Inspected, Expire, Stepped, Resolve, Saved,
     Report, Reported, Get, GetMany,
+    WriteBack, Owned,
 )  # fmt: skip

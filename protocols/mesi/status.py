@@ -10,7 +10,7 @@ from .home.home import Home
 
 _TOTALS = (
     "busy", "holders", "held", "keys", "bytes", "fetches", "writes", "invalidated", "acknowledged",
-    "resent", "lease_waits",
+    "resent", "lease_waits", "dirty", "recalls", "write_backs",
 )  # fmt: skip
 
 

@@ -109,6 +109,7 @@ PERMISSIONS: dict[type[Any], Permission] = {
     queue.Peek: READ_QUEUE,
     queue.Look: Permission(QUEUE, READ, lambda look: (look.prefix,) if look.exact else ()),
     mesi.Set: WRITE_CACHE,
+    mesi.WriteBack: WRITE_CACHE,
     mesi.Add: WRITE_CACHE,
     mesi.Cas: WRITE_CACHE,
     mesi.Delete: WRITE_CACHE,

@@ -10,12 +10,13 @@ from typing import Any
 
 import pytest
 
+from coterie.protocols.mesi.cacher.dirty import DirtyLines
 from coterie.protocols.mesi.cacher.fetches import Flight
 from coterie.protocols.mesi.cacher.invalidation import Invalidator
 from coterie.protocols.mesi.eviction import LruCache
 from coterie.protocols.mesi.home.directory import Directory
 from coterie.protocols.mesi.home.home import Home
-from coterie.protocols.mesi.home.writes import WriteBatch
+from coterie.protocols.mesi.home.writes import WriteBatch, WriteScheduler
 from coterie.protocols.mesi.messages import Entry
 from coterie.protocols.mesi.timing import HOME_LEASE_S
 
@@ -113,6 +114,26 @@ def read_during_write(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Home, "read_now", read_now)
 
 
+def without(owner: type, method: str) -> Any:
+    def remove(patch: pytest.MonkeyPatch) -> None:
+        patch.setattr(owner, method, lambda *arguments: None)
+
+    remove.__name__ = f"no_{method.strip('_')}"
+    return remove
+
+
+def read_owned_line(patch: pytest.MonkeyPatch) -> None:
+    """A home serves its own copy of an owned line."""
+    read = Home.read_now
+
+    def read_now(self: Home, *arguments: Any) -> Entry | None:
+        with patch.context() as inner:
+            inner.setattr(self.directory, "owners", {})
+            return read(self, *arguments)
+
+    patch.setattr(Home, "read_now", read_now)
+
+
 @pytest.mark.parametrize(
     ("rule", "name"),
     [
@@ -126,6 +147,14 @@ def read_during_write(patch: pytest.MonkeyPatch) -> None:
         (any_acknowledgement, "copies"),
         (early_clearing, "clears"),
         (last_answer, "writers"),
+        (read_owned_line, "recalls"),
+        (without(DirtyLines, "withhold"), "recalls"),
+        (without(WriteScheduler, "_recall"), "recalls"),
+        (without(WriteScheduler, "_recall"), "dirty-writes"),
+        (without(WriteScheduler, "_recall"), "dirty-clears"),
+        (without(WriteScheduler, "_make_conditional"), "dirty-leases"),
+        (without(WriteScheduler, "_make_conditional"), "dirty-homes"),
+        (without(WriteScheduler, "_restore_owner"), "dirty-refusals"),
     ],
 )
 def test_each_rule_is_needed(rule: Any, name: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -31,9 +31,11 @@ from coterie.protocols.mesi.messages import (
     Grants,
     Invalidate,
     Name,
+    Owned,
     Resolve,
     Set,
     Wants,
+    WriteBack,
     Written,
 )
 from coterie.protocols.mesi.replies import Replies
@@ -184,6 +186,8 @@ class CacheHarness:
         self.wire: list[tuple[str, Any]] = []
         self.known: dict[Name, int] = {}
         """The highest version observed, by name."""
+        self.dirty_until = 0.0
+        """A local write counts as half a version, which readers must see until this time."""
         self.known_before: dict[tuple[int, int], int] = {}
         """The same when a write began: it must get a higher one."""
         self.reads: list[tuple[Any, int, str]] = []
@@ -260,7 +264,9 @@ class CacheHarness:
         known = self.known.get(name, 0)
         waiter = (name, reader, known, bounded)
         if line is None:
-            one.cacher.read(name, waiter, self.now, bounded=bounded)
+            one.cacher.dirty.release(name)
+            if name not in one.cacher.dirty.pending:  # A client would hold the read back.
+                one.cacher.read(name, waiter, self.now, bounded=bounded)
             self.turn_of(one)
             return None
         entry = Entry(line.version, line.value or b"", line.state)
@@ -280,6 +286,9 @@ class CacheHarness:
             self.reads.append((reader, -1, entry.text))
             return
         version = entry.version or self.deleted(name)
+        version += 0.5 * (entry.state == "M")
+        if self.now >= self.dirty_until:
+            known = int(known)
         if version < known and not bounded:
             raise Stale(f"{reader} reads version {version} of {name} after {known} was told")
         if not bounded:
@@ -305,6 +314,33 @@ class CacheHarness:
         """The client of a near cache writes; the cacher's name is its number."""
         number = self.readers[reader].cacher.begin_write((CACHE, operation.key), self.now)
         self.ask(msgspec.structs.replace(operation, number=number), sequence, int(reader))
+
+    def set_owned(self, reader: str, value: bytes) -> bool:
+        """A write-back client sets "k". True if that was local."""
+        one, name = self.readers[reader], (CACHE, "k")
+        line = one.lru.lines.get(name)
+        if line is not None and line.write(value, 0, self.now):
+            if self.known[name] > line.version + 0.5:
+                raise Stale(f"{reader} modifies version {line.version} after {self.known[name]}")
+            self.known[name], self.dirty_until = line.version + 0.5, line.lease.until
+            return True
+        one.cacher.dirty.release(name)
+        if name not in one.cacher.dirty.pending:
+            number = one.cacher.begin_write(name, self.now)
+            self.ask(WriteBack(*name, value, 0, number, 100), 100 + number, int(reader))
+        self.turn_of(one)
+        return False
+
+    def write_back(self, reader: str) -> None:
+        self.readers[reader].cacher.dirty.release_all(keep=True)
+        self.turn_of(self.readers[reader])
+
+    def refuse_proposals(self) -> None:
+        home, port = self.home, self.ports[self.term]
+        proposals, port.proposals = port.proposals, []
+        for _, token in proposals:
+            token.done(Failure(Code.BUSY, "refused"))
+        self.settle(home)
 
     def clear(self, sequence: int) -> None:
         self.ask(Clear(CACHE), sequence)
@@ -445,6 +481,8 @@ class CacheHarness:
                 self.send(name, ("invalidate", message))
 
     def turn_of(self, one: Reader) -> None:
+        for write in one.cacher.begin_write_backs(self.now):
+            self.ask(write, 100 + write.number, int(one.name))
         for group, wants in one.cacher.flush(self.now):
             assert group == GROUP
             self.send(f"home{self.believes[one.name]}", ("want", one.name, wants))
@@ -468,10 +506,16 @@ class CacheHarness:
         if isinstance(result, Cleared):
             for name in self.known:
                 self.known[name] = max(self.known[name], result.version)
-        elif isinstance(result, Written):
+        elif isinstance(result, Written | Owned):
             name = (operation.cache, operation.key)
             before = self.known_before[client, sequence]
-            if result.done and result.version <= before:
+            done = getattr(result, "done", True)
+            if getattr(operation, "term", 0):
+                if done and operation.version + 0.5 < self.known[name] < result.version:
+                    raise Stale(f"a write-back overwrote version {self.known[name]}")
+                if not done and self.now < self.dirty_until:
+                    raise Stale("a write-back was refused while its lease held")
+            if done and result.version <= before:
                 raise Stale(f"a write got version {result.version} after {before} was told")
             self.known[name] = max(self.known.get(name, 0), result.version)
         if getattr(operation, "number", 0):
@@ -487,6 +531,8 @@ class CacheHarness:
             wrote: Any = self.pending[key]
             name, value = (wrote.cache, wrote.key), getattr(wrote, "value", b"")
             ttl_us = getattr(wrote, "ttl_us", 0)
+            if getattr(wrote, "term", 0):
+                one.cacher.end_write_back(name)
             one.cacher.end_write(name, wrote.number, GROUP, result, value, ttl_us)
 
     # Invariants

@@ -25,6 +25,8 @@ import msgspec
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from coterie.protocols.mesi.cacher import Cacher
+from coterie.protocols.mesi.cacher.dirty import OwnedLine
+from coterie.protocols.mesi.eviction import Line
 from coterie.protocols.mesi.home.external import CHECKPOINT_S
 from coterie.protocols.mesi.machine import CacheMachine
 from coterie.protocols.mesi.messages import Set
@@ -47,6 +49,8 @@ class Scenario(NamedTuple):
     - `near`: readers also write; their names are client ids.
     - `replaced`: the first election happens at the start.
     - `direct`: the current home also serves any number of `Get`s.
+    - `modifies`: the first reader starts with a dirty line, and sets it this often in all.
+    - `refusals`: the log refuses the pending proposals.
     """
 
     name: str
@@ -68,6 +72,8 @@ class Scenario(NamedTuple):
     replaced: bool = False
     tick_s: float = TICK_S
     direct: bool = False
+    modifies: int = 0
+    refusals: int = 0
 
 
 A, AB = ("a",), ("a", "b")
@@ -78,6 +84,8 @@ STORES = Scenario(
     replaced=True, tick_s=TAKEOVER_S + 0.01,
 )  # fmt: skip
 """A deposed home's store task arrives late. One tick outlasts the takeover wait."""
+
+DIRTY = partial(Scenario, modifies=1, readers=TWO, warm=())
 
 SMALL = (
     Scenario("orders", reads=2, writes=1),
@@ -91,6 +99,12 @@ SMALL = (
     Scenario("writers", reads=1, writes=2, readers=ONE, warm=(), near=True),
     Scenario("direct", reads=1, writes=1, clears=1, readers=A, warm=A, direct=True),
     STORES,
+    DIRTY("recalls", reads=1, writes=0, modifies=2, direct=True),
+    DIRTY("dirty-writes", writes=1, copies=1),
+    DIRTY("dirty-clears", writes=0, clears=1, modifies=2, direct=True),
+    DIRTY("dirty-leases", writes=1, ticks=1, tick_s=1.2, direct=True),
+    DIRTY("dirty-homes", writes=1, elections=1, replaced=True, ticks=1, tick_s=1.2),
+    DIRTY("dirty-refusals", writes=1, refusals=1, retries=1, direct=True),
 )
 LARGE = (
     Scenario("orders", reads=3, writes=2),
@@ -134,7 +148,12 @@ def begin(scenario: Scenario) -> CacheHarness:
     if scenario.external:
         harness.tick(CHECKPOINT_S)  # the log learns that the value is saved
         harness.run()
-    harness.left = list(scenario[1:10])  # type: ignore[attr-defined]
+    if scenario.modifies:
+        harness.set_owned("1", b"owned")
+        harness.run()
+        assert harness.set_owned("1", b"dirty")
+    more = [max(0, scenario.modifies - 1), scenario.refusals]
+    harness.left = [*scenario[1:10], *more]  # type: ignore[attr-defined]
     harness.reads.clear()
     harness.single, harness.lingering = True, scenario.lingering  # type: ignore[attr-defined]
     harness.near, harness.tick_s = scenario.near, scenario.tick_s  # type: ignore[attr-defined]
@@ -150,6 +169,7 @@ def begin(scenario: Scenario) -> CacheHarness:
 
 
 READS, WRITES, COPIES, TICKS, WAKES, RESTARTS, ELECTIONS, RETRIES, SILENCES = range(9)
+MODIFIES, REFUSALS = 9, 10
 
 Event = tuple[Any, ...]
 
@@ -170,6 +190,12 @@ def events(harness: Any) -> Iterator[Event]:
         yield ("confirm",)
     if port.proposals:
         yield ("commit",)
+        if left[REFUSALS]:
+            yield ("refuse",)
+    if left[MODIFIES]:
+        yield ("modify",)
+    if harness.dirty_until and harness.readers["1"].cacher.dirty.modified:
+        yield ("flush",)
     if port.tasks:
         yield ("store", False)
         if left[SILENCES]:
@@ -220,6 +246,14 @@ def happen(harness: Any, event: Event) -> None:
         harness.confirm()
     elif kind == "commit":
         harness.commit()
+    elif kind == "refuse":
+        left[REFUSALS] -= 1
+        harness.refuse_proposals()
+    elif kind == "modify":
+        left[MODIFIES] -= 1
+        harness.set_owned("1", b"again")
+    elif kind == "flush":
+        harness.write_back("1")
     elif kind == "store":
         left[SILENCES] -= event[1]
         harness.carry_out(unsure=event[1])
@@ -338,9 +372,17 @@ def _replies() -> Replies:
 SHARED = {CacheMachine: lambda _: (_machine, ()), Replies: lambda _: (_replies, ())}
 """Objects that all homes share are pickled by reference."""
 
+OWNED = [n for n in (*Line.__slots__, *OwnedLine.__slots__) if n not in ("value", "until")]
+"""The fields of an `OwnedLine`: those two are read-only properties."""
+SHARED[OwnedLine] = lambda line: (
+    object.__new__,
+    (OwnedLine,),
+    (None, {name: getattr(line, name) for name in OWNED}),
+)
+
 REST = (
     "now", "term", "known", "known_before", "results", "pending", "left", "believes", "wire",
-    "store", "late",
+    "store", "late", "dirty_until",
 )  # fmt: skip
 
 
@@ -493,7 +535,7 @@ _LEFT_OUT = {
     "counts", "hits", "evictions", "_miss_causes", "_clock", "_group_of", "began_at", "arrived_at",
     "tries", "backoff_s", "_timer_id", "latencies", "harness", "machine", "_machine", "_replies",
     "_send", "_publish", "_respond", "_home", "_port", "_directory", "_outbox", "_backend",
-    "_invalidations", "_lines", "_fetches",
+    "_invalidations", "_lines", "_fetches", "contended",
 }  # fmt: skip
 """Statistics, references to parts digested elsewhere, and delays shorter than a tick."""
 
@@ -519,7 +561,7 @@ def _freeze(thing: Any, memo: dict[int, int], now: float) -> Any:
     if known is not None:
         return known
     memo[id(thing)] = len(memo)
-    slots = getattr(thing, "__slots__", None)
+    slots = OWNED if kind is OwnedLine else getattr(thing, "__slots__", None)
     named = {n: getattr(thing, n) for n in slots} if slots else getattr(thing, "__dict__", None)
     return kind.__name__ if named is None or callable(thing) else _attributes(named, memo, now)
 

@@ -28,10 +28,13 @@ from ..messages import (
     Grants,
     Invalidate,
     Name,
+    Owned,
     Wants,
+    WriteBack,
     Written,
 )
 from ..timing import BOUNDED_S, LEASE_S, TTL_SHARE
+from .dirty import DirtyLines, OwnedLine
 from .fetches import FLIGHTS_MAX, WAITERS_MAX, FetchTable, Flight, Sample, Waiter
 from .invalidation import Invalidator
 from .lines import LineTable
@@ -78,7 +81,8 @@ class Cacher:
         self.leases: dict[int, Lease] = {}
         self.lines = LineTable(clock)
         self.fetches = FetchTable(group_of)
-        self.invalidator = Invalidator(self.lines, self.fetches, group_of)
+        self.dirty = DirtyLines(self.lines)
+        self.invalidator = Invalidator(self.lines, self.fetches, self.dirty, group_of)
         self.flights = self.fetches.flights
         self.writes = self.invalidator.writes
         self.counts = dict.fromkeys(
@@ -103,8 +107,13 @@ class Cacher:
         self.lines.remove(cache)
 
     def busy_caches(self) -> set[str]:
-        """Return the caches with a fetch or write in flight."""
-        return {name[0] for name in self.writes} | {name[0] for name, _ in self.flights}
+        """Return the caches with a dirty line, or a fetch or write in flight."""
+        names = [
+            *self.writes,
+            *self.dirty.pending,
+            *(one.name for one in self.dirty.modified.copy()),
+        ]
+        return {name[0] for name in names} | {name[0] for name, _ in self.flights}
 
     # Reads
 
@@ -146,7 +155,7 @@ class Cacher:
     ) -> None:
         """End an answered or abandoned write. Cache the value if the home granted the line."""
         writing, lru = self.invalidator.end_write(name), self.lines.of(name)
-        if type(result) is not Written or not result.term or number != writing.number:
+        if not isinstance(result, (Written, Owned)) or not result.term or number != writing.number:
             return
         lease, sent = self._lease(group, result.term, result.session), self._sent.get(number)
         if lease is None or sent is None or result.version < writing.floor:
@@ -155,7 +164,26 @@ class Cacher:
         until = sent + ttl_us * TTL_SHARE / 1e6 if ttl_us else FOREVER
         fresh_until = min(until, sent + BOUNDED_S)
         version = result.version
-        lru.put(name, Line(value, version, version, EXCLUSIVE, lease, until, fresh_until))
+        line = Line(value, version, version, EXCLUSIVE, lease, until, fresh_until)
+        lru.put(name, OwnedLine(name, line, self.dirty) if type(result) is Owned else line)
+
+    def begin_write_backs(self, now: float) -> list[WriteBack]:
+        """Begin a write for each released dirty line. Start no other read or write of a name while
+        it is in `dirty.pending`."""
+        unsent, self.dirty.unsent = self.dirty.unsent, {}
+        writes, capacity = [], self.lines.capacity()
+        for name, pending in unsent.items():
+            line, number = pending.line, self.begin_write(name, now)
+            ttl_us = max(1, int((line.until - now) * 1e6)) if line.until < FOREVER else 0
+            wanted, term = capacity if pending.keep else 0, line.lease.term
+            writes.append(WriteBack(*name, line.value, ttl_us, number, wanted, term, line.version))
+        return writes
+
+    def end_write_back(self, name: Name) -> None:
+        """Send the acknowledgement that waited for a write-back. Call it before `end_write`."""
+        pending = self.dirty.pending.pop(name)
+        if pending.floor:
+            self.invalidator.invalidate(pending.line.lease.group, name, pending.floor, True)
 
     # Messages from homes
 
@@ -245,7 +273,7 @@ class Cacher:
     def _share(self, names: Iterable[Name], lease: Lease) -> None:
         for name in names:
             line = self.lines.of(name).lines.get(name)
-            if line is not None and line.lease is lease:
+            if line is not None and line.lease is lease and not line.owned:
                 line.state = SHARED
 
     def _next_number(self, now: float) -> int:
@@ -272,7 +300,7 @@ class Cacher:
                 self._sample_at = now + SAMPLE_S
                 samples, lru.samples = lru.samples, []
                 for name, line in samples:
-                    held = lru.lines.get(name) is line and line.lease.term
+                    held = lru.lines.get(name) is line and line.lease.term and not line.owned
                     if held and (name, SAMPLE) not in self.flights:
                         flight = self.fetches.start(name, SAMPLE)
                         if flight is not None:
@@ -341,11 +369,13 @@ class Cacher:
         for lease in self.leases.values():
             if lease.sent_at < oldest and lease.lines > 0:
                 oldest = lease.sent_at
-        found = min(self._scan_at, oldest + RENEW_S)
+        found = min(self._scan_at, oldest + RENEW_S, self.dirty.flush_at)
         return found if found < FOREVER else None
 
     def on_deadline(self, now: float) -> None:
         """Retry unanswered fetches and time out readers. `flush` renews leases."""
+        if now >= self.dirty.flush_at:
+            self.dirty.release_all(keep=True)
         if now < self._scan_at:
             return
         self._scan_at = FOREVER

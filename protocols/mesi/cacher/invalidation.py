@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from ..eviction import COHERENCE
 from ..messages import Name
+from .dirty import DirtyLines
 from .fetches import FetchTable
 from .lines import LineTable
 
@@ -30,13 +31,18 @@ class OwnWrites:
 
 class Invalidator:
     def __init__(
-        self, lines: LineTable, fetches: FetchTable, group_of: Callable[[Name], int]
+        self,
+        lines: LineTable,
+        fetches: FetchTable,
+        dirty: DirtyLines,
+        group_of: Callable[[Name], int],
     ) -> None:
         self.writes: dict[Name, OwnWrites] = {}
         self.acks: dict[int, dict[Name, int]] = {}
         """Floors to acknowledge in the next message, by group."""
         self._lines = lines
         self._fetches = fetches
+        self._dirty = dirty
         self._group_of = group_of
 
     def invalidate(self, group: int, name: Name, floor: int, acknowledge: bool) -> None:
@@ -49,7 +55,7 @@ class Invalidator:
             self._raise_floor(name, floor)
         else:
             self._invalidate_cache(group, name[0], floor)
-        if acknowledge:
+        if acknowledge and not self._dirty.withhold(name, floor):
             acks = self.acks.setdefault(group, {})
             acks[name] = max(floor, acks.get(name, 0))
 

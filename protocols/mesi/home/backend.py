@@ -11,7 +11,7 @@ import msgspec
 from ...plugin import Command, Failure, GroupId, Internal, Port, Request, Result
 from ...replica import MEMORYLESS
 from ..machine import CacheMachine, Row
-from ..messages import Clear, Name
+from ..messages import Clear, Name, Set, WriteBack
 from .directory import Route
 
 RETRY_S = 0.1
@@ -38,16 +38,26 @@ class Fetch(msgspec.Struct, frozen=True, gc=False):
 class Write:
     """A client's write in progress. A retry replaces `request`, so the latest copy is answered."""
 
-    __slots__ = ("began_at", "name", "operation", "position", "request", "result")
+    __slots__ = ("began_at", "name", "operation", "position", "request", "result", "write_back")
 
     def __init__(self, request: Request, position: int, began_at: float) -> None:
         self.request = request
         self.position = position
         operation: Any = request.operations[position]
-        self.operation = operation
+        self.write_back: WriteBack | None = None
+        """The client's operation, if `operation` stands in for it."""
+        if type(operation) is WriteBack:
+            sent = self.write_back = operation
+            operation = Set(sent.cache, sent.key, sent.value, sent.ttl_us, sent.number)
+        self.operation: Any = operation
         self.name: Name = (operation.cache, "" if type(operation) is Clear else operation.key)
         self.began_at = began_at
         self.result: Result | None = None
+
+    @property
+    def dirty(self) -> bool:
+        """It carries a value that its client has already written locally."""
+        return self.write_back is not None and self.write_back.term > 0
 
     @property
     def identity(self) -> tuple[int, int]:

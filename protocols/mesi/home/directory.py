@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from itertools import islice
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
-from ..messages import Name
+from ..messages import Name, Owned
 from ..timing import HOME_LEASE_S
 
 CAPACITY_MAX = 1_000_000
@@ -65,6 +65,14 @@ class Holder:
         self.free: OrderedDict[Name, None] = OrderedDict()
 
 
+class Owner(NamedTuple):
+    """A holder whose copy may be dirty, the write that made it the owner, and its response."""
+
+    holder: Holder
+    identity: tuple[int, int]
+    grant: Owned
+
+
 class Directory:
     """`held` lists each line's holders; `exclusive` has the one that was granted state E."""
 
@@ -72,6 +80,7 @@ class Directory:
         self.holders: dict[str, Holder] = {}
         self.held: dict[Name, dict[Holder, None]] = {}
         self.exclusive: dict[Name, Holder] = {}
+        self.owners: dict[Name, Owner] = {}
         self.sessions = 0
         self._gone: deque[Holder] = deque()
 
@@ -143,6 +152,10 @@ class Directory:
         del self.exclusive[name]
         return None if sole.gone else sole
 
+    def live_owner(self, name: Name, now: float) -> Owner | None:
+        owner = self.owners.get(name)
+        return owner if owner and not owner.holder.gone and owner.holder.until > now else None
+
     def live_holders(self, name: Name, now: float) -> list[Holder]:
         held = self.held.get(name)
         if not held:
@@ -177,6 +190,8 @@ class Directory:
                 del self.held[name]
         if self.exclusive.get(name) is holder:
             del self.exclusive[name]
+        if name in self.owners and self.owners[name].holder is holder:
+            del self.owners[name]
 
     def clear(self, name: Name) -> None:
         """Remove all holders of a line whose invalidation is complete."""
@@ -184,6 +199,7 @@ class Directory:
             holder.rows.pop(name, None)
             holder.free.pop(name, None)
         self.exclusive.pop(name, None)
+        self.owners.pop(name, None)
 
     def surplus(self, holder: Holder) -> list[Name]:
         """Return the oldest free rows beyond twice the holder's capacity."""
@@ -215,9 +231,11 @@ class Directory:
         return bool(self._gone)
 
     def status(self) -> dict[str, Any]:
-        return {"holders": len(self.holders), "held": len(self.held)}
+        return {"holders": len(self.holders), "held": len(self.held), "dirty": len(self.owners)}
 
     def check(self) -> None:
+        for name, owner in self.owners.items():
+            assert name in owner.holder.rows
         for name, held in self.held.items():
             assert held, f"nobody holds {name}"
             for holder in held:

@@ -16,11 +16,24 @@ from typing import Any, NamedTuple
 from ...errors import Code
 from ...plugin import Failure, GroupId, Port, Request, Result
 from ..machine import CacheMachine
-from ..messages import LINEAR, Add, Attended, Cas, Entry, Fill, Grants, Name, Set, Wants, Written
+from ..messages import (
+    LINEAR,
+    Add,
+    Attended,
+    Cas,
+    Entry,
+    Fill,
+    Grants,
+    Name,
+    Owned,
+    Set,
+    Wants,
+    Written,
+)
 from ..replies import Replies
 from ..timing import HOME_LEASE_S, ROUND_S, TAKEOVER_S, TTL_SHARE
 from .backend import Backend, Fetch, Host, Write
-from .directory import Directory, Holder, Route
+from .directory import Directory, Holder, Owner, Route
 from .invalidation import InvalidationTracker
 from .outbox import Outbox, Publish, Send
 from .writes import WriteScheduler
@@ -94,7 +107,9 @@ class Home:
         self.outbox = Outbox(group, term, self.directory, replies, send, publish)
         self.invalidations = InvalidationTracker(self.directory, self.outbox)
         self.backend = backend(self)
-        self.writes = WriteScheduler(port, group, self.backend, self.invalidations, self._respond)
+        self.writes = WriteScheduler(
+            port, group, term, self.directory, self.backend, self.invalidations, self._respond
+        )
 
     # Requests
 
@@ -111,6 +126,8 @@ class Home:
         # A value may be applied while holders still serve the previous one.
         writing = self.writes.batches
         if writing and ((cache, key) in writing or (cache, "") in writing):
+            return None
+        if self.directory.owners and (cache, key) in self.directory.owners:
             return None
         row = self.machine.look((cache, key))
         if row is not None and row.deadline_us and not self.port.real_time_known(self.group):
@@ -220,8 +237,23 @@ class Home:
         operation = write.operation
         near = type(operation) in (Set, Add, Cas) and operation.number
         if near and type(result) is Written and result.done:
-            result = self._grant_to_writer(write, result)
+            if write.write_back and write.write_back.capacity and not self.writes.contended:
+                result = self._grant_ownership(write, write.write_back.capacity, result)
+            elif not write.dirty:
+                result = self._grant_to_writer(write, result)
         self._replies.add(write.request, write.position, result)
+
+    def _grant_ownership(self, write: Write, capacity: int, result: Written) -> Result:
+        """As `_grant_to_writer`, and let the writer modify the line. It need not have a lease."""
+        client, now = write.request.client, self.port.clock()
+        holder = self.directory.holder(str(client), client, capacity, now)
+        if holder is None or not self.directory.extend_lease(holder, now):
+            return result
+        if not self._grant_to_writer(write, result).term:
+            return result
+        grant = Owned(result.version, self.term, holder.session)
+        self.directory.owners[write.name] = Owner(holder, write.identity, grant)
+        return grant
 
     def _grant_to_writer(self, write: Write, result: Written) -> Written:
         """Let the writer's near cache keep the value, if it is still the current one."""

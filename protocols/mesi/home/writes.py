@@ -3,6 +3,9 @@
 A write completes when the backend has stored it and its invalidation is complete. Until then
 linearizable fetches of the name wait. Writes that arrive close together, with no fetch between
 them, form a batch and share one invalidation.
+
+An owned line may be dirty, so any use of it starts with a *recall*: a batch without writes. The
+owner ends it with an acknowledgement, or with a write-back, which runs before all that waits.
 """
 
 from __future__ import annotations
@@ -12,8 +15,9 @@ from collections.abc import Callable, Iterable, Sequence
 
 from ...errors import Code
 from ...plugin import Failure, GroupId, Port, Request, Result
-from ..messages import GLANCE, Name
+from ..messages import GLANCE, Cas, Name
 from .backend import Backend, Fetch, FetchKey, Write
+from .directory import Directory, Owner
 from .invalidation import Invalidation, InvalidationTracker
 
 JOIN_S = 0.01
@@ -24,6 +28,8 @@ WRITES_MAX = 20_000
 
 LATENCIES_MAX = 1_000
 
+NO_VERSION = -1
+
 BUSY = Failure(
     Code.BUSY, f"the limit of {WRITES_MAX} writes is pending in this partition; retry later"
 )
@@ -33,10 +39,21 @@ class WriteBatch:
     """Unfinished writes of one name, or clears of one cache (empty key).
 
     `fetches` and `queued` are the reads and later writes that wait for it. `invalidation` is None
-    while a clear waits for earlier writes to its cache.
+    while a clear waits for earlier writes to its cache. `dirty` means that the backend's value may
+    be outdated. `owner` is set when the owner's write-back has joined.
     """
 
-    __slots__ = ("began_at", "fetches", "invalidation", "name", "queued", "unapplied", "writes")
+    __slots__ = (
+        "began_at",
+        "dirty",
+        "fetches",
+        "invalidation",
+        "name",
+        "owner",
+        "queued",
+        "unapplied",
+        "writes",
+    )
 
     def __init__(self, name: Name, began_at: float) -> None:
         self.name = name
@@ -44,6 +61,8 @@ class WriteBatch:
         self.invalidation: Invalidation | None = None
         self.writes: list[Write] = []
         self.unapplied = 0
+        self.dirty = False
+        self.owner: Owner | None = None
         self.fetches: dict[FetchKey, Fetch] = {}
         self.queued: list[Write] = []
 
@@ -59,16 +78,22 @@ class WriteScheduler:
         self,
         port: Port,
         group: GroupId,
+        term: int,
+        directory: Directory,
         backend: Backend,
         invalidations: InvalidationTracker,
         respond: Callable[[Write, Result], None],
     ) -> None:
         self.batches: dict[Name, WriteBatch] = {}
         self.blocked_fetches = 0
+        self.contended = False
+        """During `respond`: other requests wait for the name."""
         self.latencies: deque[float] = deque(maxlen=LATENCIES_MAX)
-        self.counts = {"writes": 0}
+        self.counts = {"writes": 0, "recalls": 0, "write_backs": 0}
         self._port = port
         self._group = group
+        self._term = term
+        self._directory = directory
         self._backend = backend
         self._invalidations = invalidations
         self._respond = respond
@@ -94,13 +119,16 @@ class WriteScheduler:
 
     def start_deferred(self) -> None:
         deferred, self._deferred = self._deferred, []
-        for write in deferred:
+        # Lines written under the previous home come before all that waited for this one.
+        for write in sorted(deferred, key=lambda write: not write.dirty):
             self._start(write)
 
     def read_after_writes(self, fetch: Fetch) -> None:
-        """Pass a fetch to the backend once its name is idle. Bounded reads do not wait."""
+        """Pass a fetch to the backend once its name is idle, or for a bounded read, clean."""
+        if self._directory.owners:
+            self._recall(fetch.name)
         batch = self.batches.get(fetch.name) or self.batches.get((fetch.name[0], ""))
-        if batch is None or fetch.how == GLANCE:
+        if batch is None or (fetch.how == GLANCE and not batch.dirty):
             self._backend.read(fetch)
         else:
             key = fetch.key
@@ -137,21 +165,81 @@ class WriteScheduler:
         self._deferred.clear()
         self.batches.clear()
 
+    def _open(self, name: Name) -> WriteBatch:
+        batch = self.batches[name] = WriteBatch(name, self._port.now())
+        if name[1]:
+            self._busy_keys[name[0]] = self._busy_keys.get(name[0], 0) + 1
+        return batch
+
+    def _recall(self, name: Name) -> None:
+        """Take a line back from its owner, or all lines of a cache if the key is empty."""
+        if not name[1]:
+            for owned in [one for one in self._directory.owners if one[0] == name[0]]:
+                self._recall(owned)
+        elif name not in self.batches and self._directory.live_owner(name, self._port.now()):
+            self.counts["recalls"] += 1
+            self._execute(self._open(name))
+
+    def _start_for_owner(self, write: Write) -> bool:
+        """Handle a `WriteBack` that must not wait for a recall, since the recall waits for it."""
+        owner, sent = self._directory.live_owner(write.name, self._port.now()), write.write_back
+        if owner is None or sent is None or owner.holder.name != str(write.request.client):
+            return False
+        if write.identity == owner.identity:  # The response was lost.
+            del self._unfinished[write.identity]
+            self._respond(write, owner.grant)
+            return True
+        if not write.dirty or sent.version != owner.grant.version:
+            return False
+        self.counts["write_backs"] += 1
+        batch = self.batches.get(write.name) or self._open(write.name)
+        batch.owner = owner
+        self._join(batch, write)
+        if batch.invalidation is None:
+            self._execute(batch)
+        return True
+
+    def _make_conditional(self, write: Write) -> None:
+        """A line from an earlier home is stored unless the key has changed. One whose lease from
+        this home expired is refused, but by the backend: a retry must get its original result."""
+        sent = write.write_back
+        assert sent is not None
+        version = sent.version if sent.term < self._term else NO_VERSION
+        write.operation = Cas(*write.name, sent.value, version, sent.ttl_us, sent.number)
+
+    def _restore_owner(self, batch: WriteBatch, owner: Owner) -> None:
+        """A write-back failed. The line stays dirty until its owner has retried or given up."""
+        # This node may have lost leadership. Cachers retry the fetches, which checks that again.
+        self.blocked_fetches -= len(batch.fetches)
+        batch.fetches.clear()
+        if not owner.holder.gone:
+            number, version = batch.writes[0].operation.number - 1, owner.grant.version
+            self._directory.record(owner.holder, batch.name, number, version, self._port.now())
+            self._directory.owners[batch.name] = owner
+            self._recall(batch.name)
+
     def _start(self, write: Write) -> None:
         cache, key = name = write.name
+        if write.write_back is not None:
+            if self._start_for_owner(write):
+                return
+            if write.dirty:
+                self._make_conditional(write)
+        if self._directory.owners:
+            self._recall(name)
         remote, now = self._backend.remote, self._port.now()
         overtaken = self._backend.cancel_reads(name) if remote else ()
         clear, batch = self.batches.get((cache, "")), self.batches.get(name)
         if clear is not None:
             clear.queued.append(write)
         elif batch is None:
-            batch = self.batches[name] = WriteBatch(name, now)
-            if key:
-                self._busy_keys[cache] = self._busy_keys.get(cache, 0) + 1
+            batch = self._open(name)
             self._join(batch, write)
             if key or cache not in self._busy_keys:
                 self._execute(batch)
-        elif remote or batch.fetches or batch.queued or now >= batch.began_at + JOIN_S:
+        elif (
+            remote or batch.dirty or batch.fetches or batch.queued or now >= batch.began_at + JOIN_S
+        ):
             batch.queued.append(write)
         else:
             self._join(batch, write)
@@ -161,6 +249,7 @@ class WriteScheduler:
     def _join(self, batch: WriteBatch, write: Write) -> None:
         batch.writes.append(write)
         batch.unapplied += 1
+        batch.dirty |= write.dirty
         self.counts["writes"] += 1
         number = getattr(write.operation, "number", 0)
         if number:
@@ -172,6 +261,7 @@ class WriteScheduler:
 
     def _execute(self, batch: WriteBatch) -> None:
         """Invalidate and store in parallel."""
+        batch.dirty |= batch.name in self._directory.owners
         batch.invalidation = self._invalidations.start(batch.name, self._floor(), self._port.now())
         for write in batch.writes:
             self._backend.write(write)
@@ -187,6 +277,9 @@ class WriteScheduler:
             self._busy_keys[cache] -= 1
             if not self._busy_keys[cache]:
                 del self._busy_keys[cache]
+        if batch.owner is not None and type(batch.writes[0].result) is Failure:
+            self._restore_owner(batch, batch.owner)
+        self.contended = bool(batch.fetches or batch.queued) or (cache, "") in self.batches
         now = self._port.now()
         for write in batch.writes:
             assert write.result is not None

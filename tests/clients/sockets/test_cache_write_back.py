@@ -1,0 +1,197 @@
+"""Write-back caches against real nodes."""
+
+import asyncio
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from urllib.request import urlopen
+
+import pytest
+
+import coterie
+from coterie.protocols.mesi.cacher import dirty
+from coterie.protocols.placement.ring import partition_of
+
+from support.processes import clean_environment, until
+
+
+@pytest.fixture(scope="module")
+def nodes():
+    with coterie.LocalCluster(3) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def no_timer(monkeypatch):
+    monkeypatch.setattr(dirty, "FLUSH_S", 3600.0)
+
+
+@pytest.fixture(params=[{}], ids=["durable"])
+def caches(nodes, request):
+    """An owner's cache, and a function that opens it in another client."""
+    name = request.node.name.replace("[", "-").rstrip("]")
+    with nodes.client() as one, nodes.client() as other:
+        yield (
+            one.cache(name, near=4, write_back=True, **request.param),
+            lambda **options: other.cache(name, **options, **request.param),
+        )
+
+
+def modify(cache, value, key="k", **options):
+    """Leave `value` in a dirty line, over a stored 0."""
+    until(lambda: (cache.set(key, b"0"), cache.set(key, value, **options))[1] == 0, "a local write")
+
+
+def test_every_read_sees_a_dirty_line(nodes, caches, no_timer):
+    owner, other = caches
+    reads = [
+        lambda: other()["k"],
+        lambda: other().get_many(["k", "x"])["k"],
+        lambda: other(near=10)["k"],
+        lambda: other().get_with_meta("k").value,
+        lambda: dict(other().items())["k"],
+        lambda: other().setdefault("k", b""),
+        lambda: urlopen(f"{nodes.http[0]}/cache/{owner.name}/k").read(),
+        lambda: owner["k"],
+        lambda: owner.pop("k"),
+    ]
+    for number, read in enumerate(reads, 1):
+        modify(owner, b"%d" % number)
+        assert read() == b"%d" % number
+
+
+def test_every_write_comes_after_a_dirty_line(caches, no_timer):
+    owner, other = caches
+    for writer in (owner, other()):
+        modify(owner, b"5")
+        assert writer.incr("k") == 6
+        version = owner.set("k", b"0")
+        modify(owner, b"7")
+        assert writer.cas("k", b"8", version) is None
+        modify(owner, b"9")
+        entry = owner.get_with_meta("k")
+        assert (entry.value, entry.state) == (b"9", "M")
+        assert writer.cas("k", b"10", entry.version)
+        modify(owner, b"11")
+        assert writer.clear() == 1
+        owner.flush()
+        assert "k" not in owner and "k" not in other()
+
+
+def test_eviction_and_ttl(caches, no_timer):
+    owner, other = caches
+    for key in "abcdefgh":
+        modify(owner, key.encode(), key)
+    assert owner.get_many("abcdefgh") == {key: key.encode() for key in "abcdefgh"}
+    modify(owner, b"brief", ttl=0.05)
+    until(lambda: "k" not in owner and "k" not in other(), "the expiry")
+
+
+def test_the_timer_cleans_the_line(caches):
+    owner, _ = caches
+    modify(owner, b"1")
+    until(lambda: not owner._channel.driver.cache_plugin.has_dirty_lines(), "the write-back")
+
+
+def test_threads_write_while_lines_are_recalled(caches):
+    owner, other = caches
+    written = dict.fromkeys("abc", 0)
+
+    def write(key):
+        while reading:
+            owner[key] = b"%d" % (written[key] + 1)
+            written[key] += 1
+            assert int(owner[key]) == written[key]
+
+    reading = True
+    with ThreadPoolExecutor() as pool:
+        writers = pool.map(write, "abc")
+        try:
+            for key in "abc" * 3:
+                assert written[key] <= int(other().get(key, 0))
+        finally:
+            reading = False
+        list(writers)
+
+
+@pytest.mark.parametrize("call", ["flush", "set", "close"])
+def test_a_blocked_loop_loses_the_write_and_says_so(nodes, call):
+    async def main(other):
+        async with coterie.AsyncClient(nodes.endpoints) as client:
+            cache = client.cache(call, near=4, write_back=True)
+            while not await cache.set("k", b"kept") or await cache.set("k", b"lost"):
+                pass
+            assert other.cache(call)["k"] == b"kept"  # blocks until the lease has expired
+            with pytest.raises(coterie.DirtyLost, match="lease") as lost:
+                if call == "set":
+                    assert await cache.get("k") == b"kept"
+                    await cache.set("k", b"refused")
+                await (cache.flush() if call == "flush" else client.close())
+            assert lost.value.keys == ["k"]
+        assert other.cache(call)["k"] == b"kept"
+
+    with nodes.client() as other:
+        asyncio.run(main(other))
+
+
+def test_a_task_that_never_suspends_loses_nothing(nodes):
+    async def main():
+        async with coterie.AsyncClient(nodes.endpoints) as client:
+            cache = client.cache("spin", near=4, write_back=True)
+            while await cache.set("k", b"1"):
+                pass
+            end = time.monotonic() + 10
+            while client._driver.cache_plugin.has_dirty_lines():
+                assert await cache.get("k") == b"1" and time.monotonic() < end
+            await cache.flush()
+
+    asyncio.run(main())
+
+
+PROGRAM = """
+import asyncio, os, sys, coterie
+from coterie.protocols.mesi.cacher import dirty
+dirty.FLUSH_S = 3600
+cache = coterie.Client(sys.argv[1:]).cache("exit", near=4, write_back=True)
+cache["sync"] = b"old"
+cache["sync"] = b"parent"
+if not os.fork():
+    cache["child"] = b"old"
+    cache["child"] = cache["sync"]
+    sys.exit()
+os.wait()
+other = coterie.AsyncClient(sys.argv[1:]).cache("exit", near=4, write_back=True)
+async def main():
+    for value in (b"old", b"new"):
+        cache["sync"] = value
+        await other.set("async", value)
+asyncio.run(main())
+"""
+
+
+def test_exit_and_fork(nodes):
+    command = [sys.executable, "-c", PROGRAM, *nodes.endpoints]
+    subprocess.run(command, env=clean_environment(), check=True, timeout=60)
+    with nodes.client() as client:
+        stored = dict(client.cache("exit").items())
+    assert stored == {"sync": b"new", "async": b"new", "child": b"parent"}
+
+
+def test_bad_arguments():
+    with coterie.Client() as client:
+        with pytest.raises(ValueError, match="near="):
+            client.cache("c", write_back=True)
+        with pytest.raises(TypeError, match="True or False"):
+            client.cache("c", near=1, write_back="no")
+
+
+@pytest.mark.slow
+def test_close_writes_back_to_a_new_home(nodes, no_timer):
+    home = nodes.leader(partition_of("moved/k", 12))
+    with nodes.client() as client:
+        modify(client.cache("moved", near=4, write_back=True), b"new")
+        nodes.kill(home)
+    with nodes.client() as client:
+        assert client.cache("moved")["k"] == b"new"
+    nodes.restart(home)
