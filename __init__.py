@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from .clients.cache.cache import AsyncCache as AsyncCache
     from .clients.cache.cache import Cache as Cache
     from .clients.cache.requests import Entry as Entry
+    from .clients.cache.settings import CacheInfo as CacheInfo
     from .clients.codecs import key as key
     from .clients.errors import BadName as BadName
     from .clients.errors import BrokenBarrier as BrokenBarrier
@@ -104,6 +105,7 @@ _MODULES = {
     "LocalCluster": ".nodes.local.cluster",
     "Lock": ".clients.locks.lock",
     "LockEvent": ".clients.locks.inspection",
+    "CacheInfo": ".clients.cache.settings",
     "LockInfo": ".clients.locks.inspection",
     "Message": ".clients.queues.message",
     "Queue": ".clients.queues.queue",

@@ -14,6 +14,7 @@ from ..protocols.plugin import Message, Operation, Query
 from .arguments import Duration, check_key
 from .cache.cache import AsyncCache
 from .cache.requests import Consistency
+from .cache.settings import CacheInfo, list_caches
 from .codecs import Codec
 from .core.core import CONTROL_PLUGINS, Call
 from .errors import CLOSED, CoterieError, TooLarge, result_of
@@ -172,9 +173,20 @@ class AsyncClient:
         consistency: Consistency = "linearizable",
         codec: Codec = None,
         write_back: bool = False,
+        durable: bool | None = None,
+        max_bytes: int | None = None,
     ) -> AsyncCache:
         """Return a coherent cache. See `Client.cache` for the arguments."""
-        return AsyncCache(self._channel, name, near, consistency, codec, write_back=write_back)
+        return AsyncCache(
+            self._channel, name, near, consistency, codec, write_back, durable, max_bytes
+        )
+
+    async def caches(self, *, after: str = "", limit: int = 1_000) -> list[CacheInfo]:
+        """List up to `limit` caches by name. Pass the last name as `after` for the next page.
+
+        Caches in a Redis store are not listed.
+        """
+        return await list_caches(self._channel, after, limit)
 
     async def locks(self, prefix: str = "") -> list[LockInfo]:
         """List the held or awaited locks whose names start with `prefix`, sorted by name.

@@ -162,6 +162,8 @@ class Client:
         consistency: Consistency = "linearizable",
         codec: Codec = None,
         write_back: bool = False,
+        durable: bool | None = None,
+        max_bytes: int | None = None,
     ) -> Cache:
         """Return a coherent, cluster-wide cache.
 
@@ -174,9 +176,20 @@ class Client:
             codec: None for bytes, "json", "msgpack", or an object with `dumps` and `loads`.
             write_back: Keep repeated `set`s of a key in this process for up to 100 ms. Needs
                 `near`. A crash loses them; see `Cache.flush`.
+            durable: False keeps values only in their home's memory, where they may be evicted or
+                lost. Stored at first use. None accepts the stored setting; the default is True.
+            max_bytes: Evict beyond this size, including overhead. Stored at first use.
+
+        The first operation raises `SettingsDiffer` if the cache exists with other settings.
         """
         impl = self._impl.cache(
-            name, near=near, consistency=consistency, codec=codec, write_back=write_back
+            name,
+            near=near,
+            consistency=consistency,
+            codec=codec,
+            durable=durable,
+            max_bytes=max_bytes,
+            write_back=write_back,
         )
         return Cache(self._channel, impl)
 
@@ -209,6 +222,7 @@ class Client:
 
     queues = blocking(AsyncClient.queues)
     _replicas = blocking(AsyncClient._replicas)
+    caches = blocking(AsyncClient.caches)
     locks = blocking(AsyncClient.locks)
     wait_graph = blocking(AsyncClient.wait_graph)
     force_release = blocking(AsyncClient.force_release)

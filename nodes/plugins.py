@@ -17,6 +17,7 @@ def installed(
     deadlock_detection: str = "both",
     *,
     queue_memory_bytes: int = MEMORY_BYTES,
+    cache_memory_bytes: int = 0,
     cache_lines: int = 100,
     cache_eviction: Eviction = "lru",
     external: bool = False,
@@ -25,6 +26,7 @@ def installed(
     ours = builtin(
         deadlock_detection,
         queue_memory_bytes=queue_memory_bytes,
+        cache_memory_bytes=cache_memory_bytes,
         cache_lines=cache_lines,
         cache_eviction=cache_eviction,
         external=external,

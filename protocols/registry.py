@@ -161,6 +161,7 @@ def builtin(
     deadlock_detection: str = "both",
     *,
     queue_memory_bytes: int = MEMORY_BYTES,
+    cache_memory_bytes: int = 0,
     cache_lines: int = 100,
     cache_eviction: Eviction = "lru",
     external: bool = False,
@@ -172,7 +173,7 @@ def builtin(
         CoordinationPlugin(),
         PlacementPlugin(),
         QueuePlugin(queue_memory_bytes),
-        MesiPlugin(cache_lines, external, cache_eviction),
+        MesiPlugin(cache_lines, external, cache_eviction, cache_memory_bytes),
         UsersPlugin(),
     ]
 

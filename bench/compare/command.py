@@ -20,7 +20,7 @@ from .report import OURS, Comparison, Row, html, show, summarize
 from .systems.base import System
 from .workloads import WORKLOADS
 
-RIVALS = {"redis": "redis-server", "etcd": "etcd", "nats": "nats-server", "bare": ""}
+RIVALS = {"redis": "redis-server", "etcd": "etcd", "nats": "nats-server", "bare": "", "durable": ""}
 """The program that each needs. The rival `x` is the class `X` in `systems/x.py`."""
 
 

@@ -11,6 +11,7 @@ import random
 import struct
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from itertools import cycle
 from typing import Any, NamedTuple
 
 from ..figures import milliseconds
@@ -22,6 +23,7 @@ EXPONENT = 0.99
 BATCH = 32
 TASKS = 64
 LOCK_TASKS = 128
+NEAR = 6_000
 RATE = 500
 WARM_UP_S = 0.2
 WAIT_S = 30.0
@@ -38,10 +40,15 @@ WORKLOADS = {
     "get": Workload("get", ("redis", "etcd")),
     "get_many": Workload(f"get_many of {BATCH}", ("redis", "etcd")),
     "set": Workload("set", ("redis", "etcd")),
+    "set_volatile": Workload("set, volatile", ("durable", "redis")),
+    "mix_volatile": Workload("95 % reads, volatile, near", ("durable", "redis")),
     "lock": Workload("acquire + release", ("redis", "etcd")),
     "queue": Workload("put + get + ack", ("redis", "nats")),
     "get_tasks": Workload(f"get, {TASKS} tasks", ("redis", "etcd")),
     "get_many_tasks": Workload(f"get_many of {BATCH}, {TASKS} tasks", ("redis", "etcd")),
+    "mix_volatile_tasks": Workload(
+        f"95 % reads, volatile, near, {TASKS} tasks", ("durable", "redis")
+    ),
     "lock_tasks": Workload(f"acquire + release, {LOCK_TASKS} tasks", ("bare", "redis", "etcd")),
     "queue_tasks": Workload(f"put + get + ack, {TASKS} tasks", ("redis", "nats")),
     "queue_latency": Workload(f"put to receipt at {RATE}/s", ("nats", "redis"), "ms"),
@@ -92,6 +99,17 @@ async def task_rate(calls: Sequence[Callable[[], Awaitable[object]]], seconds: f
         began = clock()
         counts = await asyncio.gather(*(repeat(call, began + duration) for call in calls))
     return sum(counts) / (clock() - began)
+
+
+async def mix_rate(cache: Any, tasks: int, seconds: float) -> float:
+    """Return the rate of 95 % reads and 5 % writes, both of Zipf-distributed keys."""
+    steps = enumerate(cycle(zipf_keys()))
+
+    def step() -> Any:
+        number, key = next(steps)
+        return cache.get(key) if number % 20 else cache.set(key, VALUE)
+
+    return await task_rate([step] * tasks, seconds)
 
 
 async def delivery_ms(

@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 from ...protocols.mesi import messages as mesi
 from ...protocols.mesi.cacher.dirty import DirtyLines
 from ...protocols.mesi.eviction import Line, LruCache
-from ...protocols.plugin import Message
+from ...protocols.plugin import Failure, Message
 from ..arguments import Duration, check_name
 from ..codecs import Codec, encoder_of
 from ..core.cache import PLUGIN, WriteRequest, near_read, node_read, node_read_many, partition_key
@@ -47,6 +47,7 @@ from .requests import (
     request_all,
     ttl_us,
 )
+from .settings import DECLARED_MAX, Wanted, declare, wanted
 from .stats import cluster_stats, line_states
 
 T = TypeVar("T")
@@ -69,6 +70,8 @@ class AsyncCache(Named):
         consistency: Consistency,
         codec: Codec,
         write_back: bool = False,
+        durable: bool | None = None,
+        max_bytes: int | None = None,
     ) -> None:
         check_name(name, "cache")
         if isinstance(near, bool) or not isinstance(near, int) or not 0 <= near <= NEAR_MAX:
@@ -85,6 +88,7 @@ class AsyncCache(Named):
         self._lost = channel.driver.dirty_lost
         self._dirty: DirtyLines | None = None
         self._channel = channel
+        self._wanted = wanted(name, durable, max_bytes)
         self._near = near
         self._bounded = consistency == "bounded"
         self._encoder = encoder_of(codec)
@@ -99,6 +103,8 @@ class AsyncCache(Named):
         """Return the value of `key`, or `default` if it is absent."""
         if not self._near:
             check_name(key, "cache key")
+            if self._wanted:
+                await self._declare(self._wanted)
             entry = expect(await self._channel.request(self._read_call(key), True), mesi.Entry)
             return self.decoded(entry.value) if entry.version else default
         if self._dirty is not None and now() >= self._dirty.flush_at:
@@ -140,6 +146,8 @@ class AsyncCache(Named):
 
     async def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
         """Return a dict of the keys that are present, in the order given."""
+        if self._wanted:
+            await self._declare(self._wanted)
         lines: dict[str, Any] = dict.fromkeys(keys)
         if self._near:
             lines = dict(zip(lines, await self._lines(list(lines)), strict=True))
@@ -238,12 +246,16 @@ class AsyncCache(Named):
 
     async def size(self) -> int:
         """Return the number of keys. Each partition is counted at a different instant."""
+        if self._wanted:
+            await self._declare(self._wanted)
         sizes = await broadcast(self._channel, mesi.Size(self.name))
         return sum(expect(size, mesi.Sized).count for size in sizes)
 
     async def clear(self) -> int:
         """Delete all keys and return their count. Not atomic: if some partitions fail, the first
         error is raised."""
+        if self._wanted:
+            await self._declare(self._wanted)
         results = await broadcast(self._channel, mesi.Clear(self.name))
         failure = first_failure(results)
         if failure is not None:
@@ -301,6 +313,21 @@ class AsyncCache(Named):
     def _pages(self) -> KeyPages:
         return KeyPages(self._channel, self.name)
 
+    async def _declare(self, want: Wanted) -> None:
+        """Declare the settings once per client and cluster."""
+        plugin = self._channel.driver.cache_plugin
+        if plugin is None or want not in plugin.declared:
+            declared = await self._declared()
+            await declare(self._channel, want)
+            if len(declared) >= DECLARED_MAX:
+                declared.clear()
+            declared[want] = None
+
+    @on_loop()
+    async def _declared(self) -> dict[object, None]:
+        self._channel.driver.attach()
+        return self._channel.driver.caches().declared
+
     def _near_is_closed(self) -> bool:
         """Whether the near cache was never opened, or was evicted to make room for others."""
         return self._lru is None or not self._lru.capacity
@@ -334,15 +361,27 @@ class AsyncCache(Named):
 
     async def _write(self, operation: Any, kind: type[T]) -> T:
         call = self._write_call(operation)
+        if self._wanted:
+            await self._declare(self._wanted)
         if self._near and self._near_is_closed():
             await self._open_near()
-        return expect(await self._channel.request(call, True), kind)
+        result = await self._channel.request(call, True)
+        if type(result) is Failure and _is_lost_set(operation, result):
+            return await self._write(mesi.Delete(self.name, operation.key), kind)
+        return expect(result, kind)
 
     async def _write_all(self, operations: list[Any]) -> list[Any]:
         calls = [self._write_call(operation) for operation in operations]
+        if self._wanted:
+            await self._declare(self._wanted)
         if self._near and self._near_is_closed():
             await self._open_near()
         results = await request_all(self._channel, calls)
+        lost = [n for n, call in enumerate(calls) if _is_lost_set(operations[n], call.result)]
+        if lost:
+            deletes = [self._write_call(mesi.Delete(self.name, operations[n].key)) for n in lost]
+            for n, result in zip(lost, await request_all(self._channel, deletes), strict=True):
+                results[n] = result
         all_written((operation.key for operation in operations), results)
         return results
 
@@ -374,6 +413,8 @@ class AsyncCache(Named):
     async def _fetch(self, key: str) -> mesi.Entry:
         """Read a key that the near cache missed."""
         check_name(key, "cache key")
+        if self._wanted:
+            await self._declare(self._wanted)
         if self._near_is_closed():
             await self._open_near()
         call = near_read((self.name, key), self._bounded)
@@ -382,6 +423,8 @@ class AsyncCache(Named):
     async def _line(self, key: str) -> Line | mesi.Entry:
         if self._dirty is not None and now() >= self._dirty.flush_at:
             await self._let_timers_run()
+        if self._wanted:
+            await self._declare(self._wanted)
         if self._near and self._near_is_closed():
             await self._open_near()
         found = self._lookup(key)
@@ -462,6 +505,16 @@ class AsyncCache(Named):
     async def ask_everywhere(self, operation: Message) -> list[Any]:
         """Low level: send an operation to every partition, raising on failure."""
         return [result_of(result) for result in await self.asked_everywhere(operation)]
+
+
+def _is_lost_set(operation: object, result: object) -> bool:
+    """Whether a volatile `Set` may have been applied by a home that is gone. Repeating it could
+    bring back an overwritten value, so it is completed as a deletion: stored, then lost."""
+    return (
+        type(operation) is mesi.Set
+        and type(result) is Failure
+        and mesi.HOME_CHANGED in result.detail
+    )
 
 
 class Cache(Named, MutableMapping[str, Any]):

@@ -67,6 +67,8 @@ class CacheClientPlugin:
         self.lost: dict[str, DirtyLost] = {}
         """By cache, the losses that are not reported yet. A driver may substitute its own dict."""
         self._writes: NearWrites | None = None
+        self.declared: dict[object, None] = {}
+        """Cache settings that this cluster has accepted."""
         self._lrus: dict[str, LruCache] = {}
         core.subscriptions.listen(PLUGIN, self._on_published)
 

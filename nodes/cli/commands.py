@@ -56,6 +56,10 @@ if TYPE_CHECKING:
 @click.option("--store", help="Backing store of the cache: embedded or redis://… [embedded].")
 @click.option("--initial-store", help="Default of --store, unless the cluster is already embedded.")
 @click.option("--cache-lines", help="Capacity of this node's cache, in entries [100].")
+@click.option(
+    "--cache-memory-bytes",
+    help="Memory for all cached values [256MiB for volatile caches; durable ones unlimited].",
+)
 @click.option("--cache-eviction", help="Eviction policy: lru or sieve [lru].")
 @click.option("--deaf", hidden=True)
 @click.option("--parent-pipe", hidden=True)

@@ -94,6 +94,7 @@ class NodeConfiguration:
     cache_lines: int = 100
     cache_eviction: Eviction = "lru"
     deaf: bool = False
+    cache_memory_bytes: int = 0
 
     @property
     def members(self) -> tuple[Member, ...]:
@@ -142,6 +143,7 @@ class NodeConfiguration:
         initial_store: str | None = None,
         cache_lines: str | None = None,
         cache_eviction: str | None = None,
+        cache_memory_bytes: str | None = None,
         deaf: str | None = None,
     ) -> NodeConfiguration:
         """Flags as given (None: not given), else the environment, the file or the defaults.
@@ -220,6 +222,9 @@ class NodeConfiguration:
             initial_store=() if options.given("store", store) else initial,
             cache_lines=options.read("cache_lines", cache_lines, parsers.lines, "100"),
             cache_eviction=options.read("cache_eviction", cache_eviction, parsers.eviction, "lru"),
+            cache_memory_bytes=options.read(
+                "cache_memory_bytes", cache_memory_bytes, parsers.memory_limit, ""
+            ),
             deaf=options.read("deaf", deaf, parsing.boolean, "no"),
             http_hosts=named | {_host_of(known).strip("[]").lower() for known in reached},
         )

@@ -120,6 +120,11 @@ def memory_bytes(text: str) -> int:
     return _bytes(text, *MEMORY_RANGE)
 
 
+def memory_limit(text: str) -> int:
+    """0 if none is set."""
+    return memory_bytes(text) if text else 0
+
+
 def _bytes(text: str, least: int, most: int) -> int:
     size = parsing.size(text)
     if not least <= size <= most:

@@ -260,6 +260,30 @@ def _of_plugin(node: str, plugin: str, report: Mapping[str, Any]) -> Iterator[Me
             yield make(f"coterie_{plugin}_{key}", text, ("node",), {(node,): value})
     if plugin == "queue":
         yield from _of_queues(node, report["queues"])
+    elif plugin == "mesi":
+        yield from _of_cache(node, report)
+
+
+def _of_cache(node: str, report: Mapping[str, Any]) -> Iterator[Metric]:
+    cacher, homes, memory = report["cacher"], report["homes"], report["memory"]
+    for make, name, text, value in (
+        (_counter, "hits", "Reads served from this node's memory, with no fetch.", cacher["hits"]),
+        (_counter, "stale_reads", "Sampled hits that differed from the home.", cacher["stale"]),
+        (_counter, "writes", "Writes at this node's homes.", homes["writes"]),
+        (_counter, "invalidations", "Invalidations sent to holders.", homes["invalidated"]),
+        (_counter, "lease_waits", "Holders whose lease a write waited out.", homes["lease_waits"]),
+        (_counter, "evictions", "Values evicted at this node's homes.", memory["evictions"]),
+        (_gauge, "keys", "Keys in memory at this node's homes.", homes["keys"]),
+        (_gauge, "dirty_lines", "Lines owned for write-back.", homes["dirty"]),
+        (_gauge, "memory_limit_bytes", "--cache-memory-bytes, or 0.", memory["limit_bytes"]),
+    ):
+        yield make(f"coterie_cache_{name}", text, ("node",), {(node,): value})
+    yield _counter("coterie_cache_misses", "Reads that needed a fetch.", ("node", "cause"), {
+        (node, cause): count for cause, count in cacher["misses"].items()
+    })  # fmt: skip
+    yield _gauge("coterie_cache_memory_bytes", "Values, with overhead.", ("node", "mode"), {
+        (node, mode): memory[f"{mode}_bytes"] for mode in ("durable", "volatile")
+    })  # fmt: skip
 
 
 def _of_queues(node: str, queues: Mapping[str, Mapping[str, Any]]) -> Iterator[Metric]:

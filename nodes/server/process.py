@@ -100,6 +100,7 @@ class NodeProcess:
             plugins = installed(
                 configuration.deadlock_detection,
                 queue_memory_bytes=configuration.queue_memory_bytes,
+                cache_memory_bytes=configuration.cache_memory_bytes,
                 cache_lines=configuration.cache_lines,
                 cache_eviction=configuration.cache_eviction,
                 external=bool(self._store_urls),

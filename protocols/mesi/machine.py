@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
 import msgspec
@@ -18,7 +18,6 @@ import msgspec
 from ..errors import Code
 from ..plugin import Failure, Moment, Result, SessionId
 from ..replica import Replica
-from ..sorted_keys import SortedKeys
 from .deadlines import BUCKET_US, Deadlines
 from .messages import (
     CLEARED,
@@ -29,6 +28,7 @@ from .messages import (
     Cas,
     Clear,
     Cleared,
+    Configure,
     Delete,
     Expire,
     Increment,
@@ -36,9 +36,12 @@ from .messages import (
     KeyList,
     ListKeys,
     Name,
+    Reserve,
+    Reserved,
     Resolve,
     Saved,
     Set,
+    Settings,
     Size,
     Sized,
     Stepped,
@@ -48,35 +51,28 @@ from .messages import (
     Written,
 )
 from .store import Keep
+from .table import DEADLINE_BYTES, ROW_BYTES, Row, Table, memory_needed, pack, unpack
 
 BYTES_MAX = 1 << 30
 """Size limit of a partition, counting `ROW_BYTES` of overhead per value."""
 
-ROW_BYTES = 200
+SETTINGS_MAX = 10_000
 STEP = 1_000
 CHUNK_ROWS, CHUNK_BYTES = 1_000, 1 << 20
 INTEGER_MAX = (1 << 63) - 1
 
 FULL = Failure(Code.FULL, "this partition's cache takes no more; delete some, or set a ttl")
 NO_NUMBER = Failure(Code.MALFORMED, "the value is no decimal number of at most 64 bits")
+HAS_KEYS = Failure(
+    Code.SETTINGS_DIFFER, "the cache already holds durable keys; clear it or use another name"
+)
+TOO_MANY_SETTINGS = Failure(
+    Code.FULL, f"{SETTINGS_MAX} caches already have settings; reuse one, with a key prefix"
+)
+NOW_VOLATILE = Failure(Code.STALE_REQUEST, "the cache became volatile; send the write again")
 
+_DEFAULTS = Settings()
 _NUMBER = re.compile(rb"-?[0-9]{1,19}")
-
-
-class Row(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A value. `deadline_us`: real time, 0 for none."""
-
-    version: int
-    value: bytes
-    deadline_us: int = 0
-
-
-class Table(msgspec.Struct):
-    """One cache's rows, their sorted keys, and the size of keys and values."""
-
-    rows: dict[str, Row]
-    order: SortedKeys[str]
-    bytes: int = 0
 
 
 def parse_number(value: bytes) -> int | None:
@@ -91,10 +87,12 @@ class CacheMachine:
     """Applies the operations of `messages.py`.
 
     `unsaved` holds committed writes that the external store may not have yet. `cleared` is shared
-    by a node's machines and lists those that need calls to `free`.
+    by a node's machines and lists those that need calls to `free`. A `volatile` machine belongs
+    to one home and is not replicated.
     """
 
-    def __init__(self, cleared: list[CacheMachine] | None = None) -> None:
+    def __init__(self, cleared: list[CacheMachine] | None = None, volatile: bool = False) -> None:
+        self._volatile = volatile
         self._cleared = [] if cleared is None else cleared
         self._moment = Moment()
         self.tables: dict[str, Table] = {}
@@ -102,6 +100,13 @@ class CacheMachine:
         self.unsaved_bytes = 0
         self.deadlines = Deadlines()
         self.bytes = 0
+        self.memory = 0
+        self.settings: dict[str, Settings] = {}
+        self.reserved = 0
+        """The last version offset given to a home."""
+        self.evictions: dict[str, int] = {}
+        """By cache. A statistic, not state."""
+        self.on_evicted: Callable[[Name], None] | None = None
         # Cleared tables. They are no longer state, and are freed incrementally.
         self._garbage: list[tuple[str, Table]] = []
         self._apply: dict[type[Any], Callable[[Moment, Any], Result]] = {
@@ -116,6 +121,8 @@ class CacheMachine:
             Expire: self._expire,
             Resolve: self._resolve,
             Saved: self._saved,
+            Configure: self._configure,
+            Reserve: self._reserve,
         }
 
     def attach(self, replica: Replica) -> None:
@@ -132,7 +139,17 @@ class CacheMachine:
 
     def _stored(self, name: Name) -> Row | None:
         table = self.tables.get(name[0])
-        return table.rows.get(name[1]) if table is not None else None
+        packed = table.rows.get(name[1]) if table is not None else None
+        return None if packed is None else unpack(packed)
+
+    def settings_of(self, cache: str) -> Settings:
+        return self.settings.get(cache, _DEFAULTS)
+
+    def is_volatile(self, cache: str) -> bool:
+        return not self.settings.get(cache, _DEFAULTS).durable
+
+    def share_of(self, cache: str) -> int:
+        return self.settings.get(cache, _DEFAULTS).share_bytes
 
     def query(self, moment: Moment, query: Any) -> Result:
         table = self.tables.get(query.cache)
@@ -156,7 +173,16 @@ class CacheMachine:
     # StateMachine
 
     def apply(self, moment: Moment, operation: Any) -> Result:
-        return self._apply[type(operation)](moment, operation)
+        kind = type(operation)
+        if self._volatile:
+            self._moment = moment
+        elif (
+            self.settings
+            and kind is not Configure
+            and self.is_volatile(getattr(operation, "cache", ""))
+        ):
+            return NOW_VOLATILE  # proposed before the home had applied the setting
+        return self._apply[kind](moment, operation)
 
     def end_session(self, moment: Moment, session: SessionId, limit: int) -> int:
         return 0
@@ -177,14 +203,19 @@ class CacheMachine:
         return [*rows, *buckets, self.unsaved, self.deadlines.buckets]
 
     def snapshot(self) -> Iterable[bytes]:
-        tables = [(cache, table.rows.copy()) for cache, table in self.tables.items()]
-        return _chunks(tables, list(self.unsaved.values()))
+        tables = [(cache, dict(table.rows)) for cache, table in self.tables.items()]
+        # Settings come first: they decide how rows are stored.
+        head = _settings_chunks(list(self.settings.items()), self.reserved)
+        return chain(head, _chunks(tables, list(self.unsaved.values())))
 
     def restore(self, chunk: bytes) -> None:
-        for cache, rows in _decode(chunk)[0]:
+        decoded = _decode(chunk)
+        self.settings.update(decoded.settings)
+        self.reserved = max(self.reserved, decoded.reserved)
+        for cache, rows in decoded.tables:
             for key, row in rows:
                 self._put((cache, key), row)
-        for keep in _decode(chunk)[1]:
+        for keep in decoded.unsaved:
             self._add_unsaved(Keep(*keep))
 
     def restored(self) -> None:
@@ -199,14 +230,18 @@ class CacheMachine:
         for cache, table in self.tables.items():
             assert table.rows, "a cache without keys leaves nothing"
             assert list(table.order) == sorted(table.rows)
-            assert table.bytes == sum(len(k.encode()) + len(r.value) for k, r in table.rows.items())
+            assert self.is_volatile(cache) == self._volatile
+            assert table.memory <= (self.share_of(cache) or table.memory)
+            rows = {key: unpack(packed) for key, packed in table.rows.items()}
+            assert table.bytes == sum(len(k.encode()) + len(r.value) for k, r in rows.items())
             total += table.bytes + ROW_BYTES * len(table.rows)
-            for key, row in table.rows.items():
+            for key, row in rows.items():
                 if row.deadline_us:
                     timed += 1
                     bucket = self.deadlines.buckets[row.deadline_us // BUCKET_US]
                     assert bucket[cache, key, row.version] == row.deadline_us
         assert total == self.bytes
+        assert self.memory == sum(table.memory for table in self.tables.values())
         left = sum(len(bucket) for bucket in self.deadlines.buckets.values())
         assert timed == left or self._garbage
         for name, keep in self.unsaved.items():
@@ -260,7 +295,7 @@ class CacheMachine:
             return NO_NUMBER
         number += operation.by
         value = b"%d" % number
-        failure = self._no_room(row, value)
+        failure = self._no_room(name, value)
         if failure is not None:
             return failure
         deadline_us = row.deadline_us if row is not None else 0
@@ -283,6 +318,7 @@ class CacheMachine:
         if table is None:
             return Cleared(0, moment.number)
         self.bytes -= table.bytes + ROW_BYTES * len(table.rows)
+        self.memory -= table.memory
         self._garbage.append((operation.cache, table))
         self._cleared.append(self)
         return Cleared(len(table.rows), moment.number)
@@ -295,6 +331,21 @@ class CacheMachine:
                 self._remove((cache, key))
                 count += 1
         return Stepped(count)
+
+    def _configure(self, moment: Moment, operation: Configure) -> Result:
+        cache, max_bytes = operation.cache, operation.max_bytes
+        if cache not in self.settings:
+            if cache in self.tables and (max_bytes or not operation.durable):
+                return HAS_KEYS
+            if len(self.settings) >= SETTINGS_MAX:
+                return TOO_MANY_SETTINGS
+            share = max_bytes // max(1, operation.partitions)
+            self.settings[cache] = Settings(True, operation.durable, max_bytes, share)
+        return self.settings[cache]
+
+    def _reserve(self, moment: Moment, operation: Reserve) -> Result:
+        self.reserved += operation.count
+        return Reserved(self.reserved - operation.count, self.reserved)
 
     def _resolve(self, moment: Moment, operation: Resolve) -> Result:
         version = operation.version
@@ -341,51 +392,76 @@ class CacheMachine:
 
     def _write(self, moment: Moment, operation: Any, time_us: int) -> Failure | None:
         name = (operation.cache, operation.key)
-        failure = self._no_room(self._stored(name), operation.value)
+        failure = self._no_room(name, operation.value)
         if failure is None:
             deadline_us = time_us + operation.ttl_us if operation.ttl_us else 0
             self._put(name, Row(moment.number, operation.value, deadline_us))
         return failure
 
-    def _no_room(self, row: Row | None, value: bytes) -> Failure | None:
+    def _no_room(self, name: Name, value: bytes) -> Failure | None:
+        share = self.share_of(name[0])
+        if share and (needed := memory_needed(name[1], value)) > share:
+            text = (
+                f"the entry needs {needed} bytes, but max_bytes leaves {share} for each partition; "
+                "use a cache with a larger max_bytes"
+            )
+            return Failure(Code.TOO_LARGE, text)
+        if self._volatile or self.bytes + len(value) + ROW_BYTES <= BYTES_MAX:
+            return None
+        row = self._stored(name)
         more = len(value) - len(row.value) if row is not None else len(value) + ROW_BYTES
         return FULL if more > 0 and self.bytes + more > BYTES_MAX else None
 
     def _put(self, name: Name, row: Row) -> None:
         cache, key = name
-        table = self.tables.get(cache)
+        table, share = self.tables.get(cache), self.share_of(cache)
         if table is None:
-            table = self.tables[cache] = Table({}, SortedKeys())
+            table = self.tables[cache] = Table.empty(self._volatile or share > 0)
         before = table.rows.get(key)
         if before is None:
-            size = len(key.encode()) + len(row.value)
-            self.bytes += size + ROW_BYTES
             table.order.add(key)
         else:
-            size = len(row.value) - len(before.value)
-            self.bytes += size
-            if before.deadline_us:
-                self.deadlines.remove((cache, key, before.version), before.deadline_us)
-        table.bytes += size
-        table.rows[key] = row
-        if row.deadline_us:
-            self.deadlines.add((cache, key, row.version), row.deadline_us)
+            self._account(table, name, unpack(before), -1)
+            table.mark_used(key)
+        table.rows[key] = pack(row)
+        self._account(table, name, row, 1)
+        if share:
+            self.shrink(cache, share)
 
     def _remove(self, name: Name) -> Row | None:
         cache, key = name
         table = self.tables.get(cache)
-        row = table.rows.pop(key, None) if table is not None else None
-        if table is None or row is None:
+        if table is None or key not in table.rows:
             return None
+        row = unpack(table.rows.pop(key))
         table.order.remove(key)
-        size = len(key.encode()) + len(row.value)
-        table.bytes -= size
-        self.bytes -= size + ROW_BYTES
-        if row.deadline_us:
-            self.deadlines.remove((cache, key, row.version), row.deadline_us)
+        self._account(table, name, row, -1)
         if not table.rows:
             del self.tables[cache]
         return row
+
+    def _account(self, table: Table, name: Name, row: Row, sign: int) -> None:
+        """Add a row to the sizes and the deadline index (`sign` 1), or take it out (-1)."""
+        size = len(name[1].encode()) + len(row.value)
+        memory = size + table.row_bytes
+        if row.deadline_us:
+            memory += DEADLINE_BYTES
+            index = self.deadlines.add if sign > 0 else self.deadlines.remove
+            index((*name, row.version), row.deadline_us)
+        table.bytes += sign * size
+        table.memory += sign * memory
+        self.bytes += sign * (size + ROW_BYTES)
+        self.memory += sign * memory
+
+    def shrink(self, cache: str, memory: int) -> None:
+        """Evict a cache's oldest rows until it takes at most `memory`."""
+        table = self.tables[cache]
+        while table.memory > memory and table.rows:
+            name = (cache, next(iter(table.rows)))
+            self._remove(name)
+            self.evictions[cache] = self.evictions.get(cache, 0) + 1
+            if self.on_evicted is not None:
+                self.on_evicted(name)
 
     def free(self) -> bool:
         """Free part of a cleared table. True when that table is gone."""
@@ -393,7 +469,8 @@ class CacheMachine:
             return True
         cache, table = self._garbage[-1]
         for _ in range(min(STEP, len(table.rows))):
-            key, row = table.rows.popitem()
+            key, packed = table.rows.popitem()
+            row = unpack(packed)
             if row.deadline_us:
                 self.deadlines.remove((cache, key, row.version), row.deadline_us)
         more = table.order.clear_step() or bool(table.rows)
@@ -409,19 +486,30 @@ def _list_keys(table: Table | None, query: ListKeys, look: Callable[[Name], Row 
     return KeyList(found[:count], len(found) > count)
 
 
-_Chunk = tuple[
-    list[tuple[str, list[tuple[str, Row]]]], list[tuple[str, str, int, bytes | None, int, int]]
-]
+class _Chunk(msgspec.Struct, array_like=True):
+    tables: list[tuple[str, list[tuple[str, Row]]]]
+    unsaved: list[tuple[str, str, int, bytes | None, int, int]]
+    settings: dict[str, Settings] = {}
+    reserved: int = 0
+
+
 _decode = msgspec.msgpack.Decoder(_Chunk).decode
 
 
-def _chunks(tables: list[tuple[str, dict[str, Row]]], unsaved: list[Keep]) -> Iterator[bytes]:
+def _settings_chunks(settings: list[tuple[str, Settings]], reserved: int) -> Iterator[bytes]:
+    for start in range(0, len(settings), CHUNK_ROWS):
+        part = dict(settings[start : start + CHUNK_ROWS])
+        yield msgspec.msgpack.encode(_Chunk([], [], part, reserved))
+
+
+def _chunks(tables: list[tuple[str, dict[str, bytes]]], unsaved: list[Keep]) -> Iterator[bytes]:
     encode = msgspec.msgpack.encode
     rows: list[tuple[str, list[tuple[str, Row]]]] = []
     count = size = 0
     for cache, table in tables:
         rows.append((cache, []))
-        for key, row in table.items():
+        for key, packed in table.items():
+            row = unpack(packed)
             if count >= CHUNK_ROWS or size >= CHUNK_BYTES:
                 yield encode((rows, ()))
                 rows = [(cache, [])]

@@ -31,6 +31,9 @@ MODIFIED, EXCLUSIVE, SHARED, INVALID = "M", "E", "S", "I"
 EMBEDDED, EXTERNAL = 1, 2
 """Plugin versions. Group 0 records them, so they also identify the backend."""
 
+HOME_CHANGED = "home changed"
+"""The `detail` of a volatile write's STALE_REQUEST: if it was applied, its value is lost."""
+
 READS_MAX = 1_000
 """Keys of one `ReadMany`, keys of one `KeyList`."""
 
@@ -433,10 +436,73 @@ class Owned(Result, frozen=True, tag=38):
     session: int
 
 
+@since(2)
+class Configure(Operation, frozen=True, tag=39):
+    """Store the settings of a cache that has none. Returns the stored `Settings`.
+
+    Each of the `partitions` gets an equal share of `max_bytes` (0: no limit). A cache that has keys
+    accepts only the defaults.
+    """
+
+    cache: str
+    durable: bool
+    max_bytes: int
+    partitions: int
+
+
+@since(2)
+class GetSettings(Query, frozen=True, tag=40):
+    cache: str
+
+
+class Settings(Result, frozen=True, tag=41):
+    """A cache's settings, or the defaults if none are `stored`."""
+
+    stored: bool = False
+    durable: bool = True
+    max_bytes: int = 0
+    share_bytes: int = 0
+
+
+@since(2)
+class Reserve(Internal, frozen=True, tag=42):
+    """Reserve version offsets for a home's volatile writes."""
+
+    count: int
+
+
+class Reserved(Result, frozen=True, tag=43):
+    start: int
+    end: int
+
+
+@since(2)
+class ListCaches(Query, frozen=True, tag=44):
+    """The caches with keys or settings in this partition, by name, beyond `after`."""
+
+    after: str = ""
+    count: int = READS_MAX
+
+
+class CacheUsage(Message, frozen=True):
+    cache: str
+    durable: bool
+    max_bytes: int
+    keys: int
+    bytes: int
+    memory_bytes: int
+    evictions: int
+
+
+class CacheList(Result, frozen=True, tag=45):
+    caches: tuple[CacheUsage, ...]
+
+
 MESSAGES: tuple[type[Message], ...] = (
     Read, Entry, ReadMany, Entries, Set, Add, Cas, Delete, Take, Increment, Touch, Clear, Written,
     Taken, Incremented, Cleared, Size, Sized, ListKeys, KeyList, Attend, Attended, Given, Want,
     Give, Redirect, Invalidate, Inspect, Inspected, Expire, Stepped, Resolve, Saved,
     Report, Reported, Get, GetMany,
     WriteBack, Owned,
+    Configure, GetSettings, Settings, Reserve, Reserved, ListCaches, CacheList,
 )  # fmt: skip

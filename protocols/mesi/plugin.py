@@ -32,6 +32,7 @@ from .home.embedded import EmbeddedBackend
 from .home.external import ExternalBackend
 from .home.home import Home, ReadRound
 from .machine import CacheMachine
+from .memory import Memory
 from .messages import (
     EMBEDDED,
     EXTERNAL,
@@ -39,12 +40,15 @@ from .messages import (
     Attend,
     Get,
     GetMany,
+    GetSettings,
     Give,
     Given,
     Grants,
+    Increment,
     Inspect,
     Inspected,
     Invalidate,
+    ListCaches,
     ListKeys,
     Name,
     Read,
@@ -52,6 +56,7 @@ from .messages import (
     Redirect,
     Report,
     Reported,
+    Set,
     Size,
     Want,
     Wants,
@@ -60,7 +65,7 @@ from .messages import (
 from .reads import HomeReads, NodeReads
 from .replies import Replies, part
 from .routes import Routes
-from .status import summary
+from .status import retire, summary
 from .validation import validate
 
 READ_TIMEOUT_S = 2.0
@@ -83,7 +88,11 @@ class MesiPlugin:
     placement: Literal["control", "partitioned"] = "partitioned"
 
     def __init__(
-        self, lines: int = 100, external: bool = False, eviction: Eviction = "lru"
+        self,
+        lines: int = 100,
+        external: bool = False,
+        eviction: Eviction = "lru",
+        memory_bytes: int = 0,
     ) -> None:
         # The version keeps nodes with another backend from joining.
         self.version = EXTERNAL if external else EMBEDDED
@@ -95,12 +104,16 @@ class MesiPlugin:
         self._replies = Replies()
         self._again = False
         self._changed = True
-        """Since the last flush, something happened other than reads answered at once."""
+        """Since the last flush, something happened other than requests answered at once."""
         self._only_read = False
         """The last flush was skipped, so `_deadline` still holds. Read rounds end such a run."""
         self._flushed_reads = 0
         self._deadline: float | None = None
-        self._cleared: list[CacheMachine] = []
+        self.memory = Memory(memory_bytes, self._durable_memory)
+        self._cleared = self.memory.cleared
+        self._quick_writes = 0
+        self._retired: dict[str, int] = {}
+        """The counts of closed homes, so that totals never fall."""
 
     def start(self, port: Port) -> None:
         self.port = port
@@ -115,6 +128,10 @@ class MesiPlugin:
     def machine(self, group: GroupId) -> CacheMachine | None:
         return CacheMachine(self._cleared) if group != CONTROL else None
 
+    def _durable_memory(self) -> int:
+        machines: list[Any] = [self.port.machine(g) for g in self.port.groups() if g != CONTROL]
+        return sum([machine.memory + machine.unsaved_bytes for machine in machines])
+
     def _group_of(self, name: Name) -> GroupId:
         partitions = self.port.partitions()
         return partition_of(f"{name[0]}/{name[1]}", partitions) if partitions else 0
@@ -125,14 +142,36 @@ class MesiPlugin:
         if request.group == CONTROL:
             self._on_reads(request)
             return
-        self._changed = True
         home = self.homes.get(request.group)
+        if home is not None and home.machine.settings and self._write_now(home, request):
+            return
+        self._changed = True
         if home is None:
             failure = self._not_leader(request.group)
             self.port.reply(request, [failure] * len(request.operations))
             return
         for position, operation in enumerate(request.operations):
             self._on_operation(home, request, position, operation)
+
+    def _write_now(self, home: Home, request: Request) -> bool:
+        """Hot path: answer a lone volatile write, which leaves the homes nothing to flush."""
+        operation: Any = request.operations[0] if request.operations else None
+        if type(operation) not in (Set, Increment) or not home.machine.is_volatile(operation.cache):
+            return False
+        self._home_reads.keep_confirmed(self.port.now())
+        if len(request.operations) > 1 or validate(operation) is not None:
+            return False
+        evictions = self.memory.evictions
+        result = home.write_now(request, operation)
+        if result is None:
+            return False
+        self._quick_writes += 1
+        if self.memory.evictions != evictions:
+            self._changed = True
+        elif operation.ttl_us and (due := home.deadline()) is not None:
+            self._deadline = min(due, self._deadline or due)
+        self.port.reply(request, [result])
+        return True
 
     def _on_reads(self, request: Request) -> None:
         """Hot path: answer all hits of a frame in one response."""
@@ -182,7 +221,7 @@ class MesiPlugin:
         elif kind is Attend:
             client = request.client
             home.want(str(client), client, operation.wants, (request, position))
-        elif kind is Size or kind is ListKeys:
+        elif kind in (Size, ListKeys, GetSettings, ListCaches):
             home.query(request, position)
         elif kind in _QUERIES:
             self._replies.add(request, position, _WRONG_GROUP)
@@ -277,10 +316,20 @@ class MesiPlugin:
         home = self.homes.get(group)
         if home is not None and (leader != self.port.node or home.term != term):
             home.close()
+            retire(home, self._retired)
             del self.homes[group]
         if leader == self.port.node and group not in self.homes:
             backend = ExternalBackend if self._external else EmbeddedBackend
-            home = Home(self.port, group, term, self._replies, self._grant, self._publish, backend)
+            home = Home(
+                self.port,
+                group,
+                term,
+                self._replies,
+                self._grant,
+                self._publish,
+                backend,
+                self.memory,
+            )
             home.invalidations.private = self.private
             self.homes[group] = home
         if leader is not None:
@@ -336,7 +385,7 @@ class MesiPlugin:
     # Time
 
     def deadline(self) -> float | None:
-        if self._again or self._cleared:
+        if self._again or self._cleared or self.memory.excess() > 0:
             return self.port.now()
         if self._only_read and not self._changed:
             return self._deadline
@@ -361,11 +410,13 @@ class MesiPlugin:
     def flush(self) -> None:
         if self._cleared and self._cleared[-1].free():
             self._cleared.pop()
-        reads = self._home_reads.count
+        reads = self._home_reads.count + self._quick_writes
         self._only_read = reads != self._flushed_reads and not self._changed
         self._flushed_reads, self._changed = reads, False
         if self._only_read:
             return  # Visiting every home would cost more than the reads did.
+        self.memory.refresh()
+        self.memory.evict()
         for home in self.homes.values():
             home.flush()
         self._exchange()
@@ -374,8 +425,15 @@ class MesiPlugin:
 
     def check(self) -> None:
         self.cacher.check()
+        assert self.memory.volatile == sum(machine.memory for machine in self.memory.machines)
         for home in self.homes.values():
             home.check()
 
     def status(self) -> dict[str, Any]:
-        return summary(self.cacher, list(self.homes.values()), self._home_reads.count)
+        return summary(
+            self.cacher,
+            list(self.homes.values()),
+            self._home_reads.count,
+            self.memory,
+            self._retired,
+        )

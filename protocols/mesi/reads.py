@@ -186,6 +186,12 @@ class HomeReads:
             return self._fallback.read_many(request, position, get, self._port.now(), entries)
         return Entries(tuple(entries))
 
+    def keep_confirmed(self, now: float) -> None:
+        """Volatile writes rely on the same read rounds."""
+        if now >= self._renew_at:
+            self._clock = now
+            self._renew()
+
     def _renew(self) -> None:
         """Start all homes' rounds together, so that they share frames."""
         self._renew_at = self._clock + RENEW_S

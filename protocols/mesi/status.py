@@ -7,14 +7,27 @@ from typing import Any
 
 from .cacher import Cacher
 from .home.home import Home
+from .memory import Memory
 
 _TOTALS = (
     "busy", "holders", "held", "keys", "bytes", "fetches", "writes", "invalidated", "acknowledged",
     "resent", "lease_waits", "dirty", "recalls", "write_backs",
 )  # fmt: skip
 
+_GAUGES = ("busy", "holders", "held", "keys", "bytes", "dirty")
 
-def summary(cacher: Cacher, homes: Sequence[Home], home_reads: int) -> dict[str, Any]:
+
+def retire(home: Home, retired: dict[str, int]) -> None:
+    """Add the counters of a closed home to `retired`."""
+    status = home.status()
+    for name in _TOTALS:
+        if name not in _GAUGES:
+            retired[name] = retired.get(name, 0) + status[name]
+
+
+def summary(
+    cacher: Cacher, homes: Sequence[Home], home_reads: int, memory: Memory, retired: dict[str, int]
+) -> dict[str, Any]:
     """Report this node's cacher and the totals of its homes."""
     held = cacher.status()
     held["hits"] += home_reads  # also served from memory, with no fetch
@@ -23,11 +36,17 @@ def summary(cacher: Cacher, homes: Sequence[Home], home_reads: int) -> dict[str,
     statuses = [home.status() for home in homes]
     return {
         "cacher": {**held, "hit_rate": round(held["hits"] / reads, 4) if reads else 0.0},
+        "memory": {
+            "limit_bytes": memory.limit,
+            "durable_bytes": memory.measure_durable(),
+            "volatile_bytes": memory.volatile,
+            "evictions": memory.evictions,
+        },
         "homes": {
             "groups": [home.group for home in homes if home.serving],
             "silent": [home.group for home in homes if not home.serving],
             "reads": home_reads,
-            **{name: sum(status[name] for status in statuses) for name in _TOTALS},
+            **{name: retired.get(name, 0) + sum(one[name] for one in statuses) for name in _TOTALS},
             "write_wait_ms_p50": _percentile_ms(waits, 0.50),
             "write_wait_ms_p99": _percentile_ms(waits, 0.99),
         },

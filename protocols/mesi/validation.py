@@ -7,7 +7,18 @@ from typing import Any
 from ..checking import BAD_NAME, name_is_good
 from ..errors import Code
 from ..plugin import Failure
-from .messages import READS_MAX, Attend, Clear, GetMany, ListKeys, ReadMany, Size
+from .messages import (
+    READS_MAX,
+    Attend,
+    Clear,
+    Configure,
+    GetMany,
+    GetSettings,
+    ListCaches,
+    ListKeys,
+    ReadMany,
+    Size,
+)
 
 VALUE_BYTES_MAX = 1 << 20
 TTL_MAX_US = 10 * 365 * 86_400 * 1_000_000
@@ -15,6 +26,7 @@ TTL_MAX_US = 10 * 365 * 86_400 * 1_000_000
 _TOO_LARGE = Failure(Code.TOO_LARGE, "cache value exceeds 1 MiB; split it or store it elsewhere")
 _UNSUPPORTED = Failure(Code.MALFORMED, "a cache partition does not support this request")
 _BAD_TTL = Failure(Code.MALFORMED, "ttl must be between 0 (no expiry) and 10 years")
+_BAD_LIMIT = Failure(Code.MALFORMED, "max_bytes must be 0, or leave a share for each partition")
 _TOO_MANY = Failure(Code.MALFORMED, f"ask for at most {READS_MAX} keys at once")
 
 
@@ -24,13 +36,18 @@ def validate(operation: Any) -> Failure | None:
         wanted = operation.wants.fetches
         good = all(name_is_good(cache) and name_is_good(key) for cache, key, _ in wanted)
         return None if good else BAD_NAME
+    if type(operation) is ListCaches:
+        return None
     if not hasattr(operation, "cache"):
         return _UNSUPPORTED  # A cancellation, or a query meant for group 0.
     if not name_is_good(operation.cache):
         return BAD_NAME
     kind = type(operation)
-    if kind in (Clear, Size, ListKeys):
+    if kind in (Clear, Size, ListKeys, GetSettings):
         return None
+    if kind is Configure:
+        good = 0 < operation.partitions <= (operation.max_bytes or operation.partitions)
+        return None if good else _BAD_LIMIT
     if kind is ReadMany or kind is GetMany:
         if len(operation.keys) > READS_MAX:
             return _TOO_MANY

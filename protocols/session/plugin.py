@@ -24,6 +24,7 @@ from ..plugin import (
     Result,
 )
 from ..replica import MEMORYLESS
+from ..term_stamp import stamped
 from ..versions import Versions
 from .machine import SessionTable
 from .messages import (
@@ -221,7 +222,7 @@ class SessionPlugin(Checking):
             self._led_at = port.now()
             leaders = {group: port.leader(group) for group in port.groups()}
             self._led_here = tuple(
-                (group, term, port.log_time_us(group))
+                (group, term, stamped(port.log_time_us(group), term))
                 for group, (leader, term) in leaders.items()
                 if leader == port.node
             )

@@ -10,14 +10,18 @@ from typing import Any
 
 import pytest
 
+from coterie.protocols.commands import Window
 from coterie.protocols.mesi.cacher.dirty import DirtyLines
 from coterie.protocols.mesi.cacher.fetches import Flight
 from coterie.protocols.mesi.cacher.invalidation import Invalidator
 from coterie.protocols.mesi.eviction import LruCache
 from coterie.protocols.mesi.home.directory import Directory
 from coterie.protocols.mesi.home.home import Home
+from coterie.protocols.mesi.home.router import Router
+from coterie.protocols.mesi.home.volatile import VolatileBackend
 from coterie.protocols.mesi.home.writes import WriteBatch, WriteScheduler
-from coterie.protocols.mesi.messages import Entry
+from coterie.protocols.mesi.machine import CacheMachine
+from coterie.protocols.mesi.messages import Entry, Reserved
 from coterie.protocols.mesi.timing import HOME_LEASE_S
 
 search: Any = importlib.import_module("support.cache_search")
@@ -134,9 +138,35 @@ def read_owned_line(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Home, "read_now", read_now)
 
 
+def silent_eviction(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr("coterie.protocols.mesi.home.writes.WriteScheduler.invalidate", lambda *_: None)
+
+
+def any_term(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr("coterie.protocols.mesi.home.volatile.has_stamp", lambda *_: True)
+
+
+def no_deduplication(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(VolatileBackend, "_window", lambda *_: Window(answers={}))
+
+
+def reused_versions(patch: pytest.MonkeyPatch) -> None:
+    """Each home counts from the same version."""
+    patch.setattr(CacheMachine, "_reserve", lambda _, moment, __: Reserved(9 - moment.number, 99))
+
+
+def floors_from_the_log(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Router, "number", lambda self: self._home.port.moment(1).number)
+
+
 @pytest.mark.parametrize(
     ("rule", "name"),
     [
+        (silent_eviction, "evictions"),
+        (no_deduplication, "evictions"),
+        (any_term, "volatile homes"),
+        (reused_versions, "volatile homes"),
+        (floors_from_the_log, "volatile"),
         (no_seal, "orders"),
         (no_floor, "orders"),
         (no_wait, "orders"),

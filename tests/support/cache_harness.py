@@ -25,6 +25,7 @@ from coterie.protocols.mesi.messages import (
     Attended,
     Clear,
     Cleared,
+    Configure,
     Delete,
     Entry,
     Given,
@@ -42,6 +43,7 @@ from coterie.protocols.mesi.replies import Replies
 from coterie.protocols.mesi.store import Load
 from coterie.protocols.mesi.timing import HOME_LEASE_S, TAKEOVER_S
 from coterie.protocols.plugin import Command, Failure, Moment, Operation, Query, Request, Result
+from coterie.protocols.term_stamp import stamped
 
 GROUP = 1
 CACHE = "c"
@@ -169,6 +171,7 @@ class CacheHarness:
         *,
         serving: bool = True,
         external: bool = False,
+        volatile: bool = False,
     ) -> None:
         self.now = 0.0
         self.store = Store(self.clock, self.word) if external else None
@@ -180,6 +183,11 @@ class CacheHarness:
         self.cut_off: tuple[str, ...] = ()
         """Unreachable destinations."""
         self.log = Log()
+        self.volatile = volatile
+        if volatile:
+            self.log.machine.apply(self.log.moment, Configure(CACHE, False, 0, 1))
+        self.first_terms: dict[tuple[int, int], int] = {}
+        """The term in which each volatile write was first sent."""
         self.term = 0
         self.homes: dict[int, Home] = {}
         self.ports: dict[int, HomePort] = {}
@@ -287,8 +295,10 @@ class CacheHarness:
             return
         version = entry.version or self.deleted(name)
         version += 0.5 * (entry.state == "M")
-        if self.now >= self.dirty_until:
+        if self.now >= self.dirty_until and not self.volatile:
             known = int(known)
+        if self.volatile and not entry.version:
+            version = int(known) + 0.5  # A value may be lost, but then must not come back.
         if version < known and not bounded:
             raise Stale(f"{reader} reads version {version} of {name} after {known} was told")
         if not bounded:
@@ -303,6 +313,8 @@ class CacheHarness:
     def ask(self, operation: Operation, sequence: int, client: int = 99) -> None:
         """A client sends an operation to the home of the present term."""
         self.pending[client, sequence] = operation
+        if self.volatile:
+            self.first_terms[client, sequence] = self.term
         name = (CACHE, getattr(operation, "key", ""))
         self.known_before[client, sequence] = self.known.get(name, 0)
         self.send(f"home{self.term}", ("ask", client, sequence, operation))
@@ -344,6 +356,13 @@ class CacheHarness:
 
     def clear(self, sequence: int) -> None:
         self.ask(Clear(CACHE), sequence)
+
+    def evict(self) -> None:
+        """The home runs out of memory for volatile values."""
+        home = self.home
+        if CACHE in home.backend.volatile.machine.tables:
+            home.backend.volatile.machine.shrink(CACHE, 0)
+            self.settle(home)
 
     def retry(self, sequence: int, client: int = 99) -> None:
         operation = self.pending[client, sequence]
@@ -495,7 +514,15 @@ class CacheHarness:
         self.replies.flush(self.ports[home.term])  # type: ignore[arg-type]
 
     def _asked(self, home: Home, client: int, sequence: int, operation: Operation | Query) -> None:
-        request = Request("mesi", client, 0, GROUP, 0, 0, [sequence], [operation], "writer")
+        not_after = stamped(60_000_000, self.first_terms.get((client, sequence), 0))
+        request = Request("mesi", client, 0, GROUP, 0, not_after, [sequence], [operation], "writer")
+        if (
+            self.volatile
+            and type(operation) is Set
+            and (done := home.write_now(request, operation))
+        ):
+            self.answered(client, sequence, done)
+            return
         home.write(request, 0)
 
     def answered(self, client: int, sequence: int, result: Result) -> None:
@@ -509,6 +536,11 @@ class CacheHarness:
         elif isinstance(result, Written | Owned):
             name = (operation.cache, operation.key)
             before = self.known_before[client, sequence]
+            if (
+                self.volatile
+                and self.results.get((client, sequence), result).version != result.version
+            ):
+                raise Stale("a write was applied twice")
             done = getattr(result, "done", True)
             if getattr(operation, "term", 0):
                 if done and operation.version + 0.5 < self.known[name] < result.version:

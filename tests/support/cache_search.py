@@ -51,6 +51,7 @@ class Scenario(NamedTuple):
     - `direct`: the current home also serves any number of `Get`s.
     - `modifies`: the first reader starts with a dirty line, and sets it this often in all.
     - `refusals`: the log refuses the pending proposals.
+    - `volatile`: the value may be evicted at any time, and finished writes are retried too.
     """
 
     name: str
@@ -74,6 +75,7 @@ class Scenario(NamedTuple):
     direct: bool = False
     modifies: int = 0
     refusals: int = 0
+    volatile: bool = False
 
 
 A, AB = ("a",), ("a", "b")
@@ -105,6 +107,19 @@ SMALL = (
     DIRTY("dirty-leases", writes=1, ticks=1, tick_s=1.2, direct=True),
     DIRTY("dirty-homes", writes=1, elections=1, replaced=True, ticks=1, tick_s=1.2),
     DIRTY("dirty-refusals", writes=1, refusals=1, retries=1, direct=True),
+    Scenario("volatile", reads=2, writes=1, readers=ONE, warm=ONE, near=True, volatile=True),
+    Scenario("evictions", reads=1, retries=1, readers=A, warm=A, direct=True, volatile=True),
+    Scenario(
+        "volatile homes",
+        reads=1,
+        elections=1,
+        retries=1,
+        ticks=1,
+        readers=A,
+        warm=(),
+        volatile=True,
+        tick_s=TAKEOVER_S + 0.01,
+    ),
 )
 LARGE = (
     Scenario("orders", reads=3, writes=2),
@@ -139,7 +154,7 @@ class Outcome(NamedTuple):
 
 def begin(scenario: Scenario) -> CacheHarness:
     """A serving home, a value, and the first cachers holding it."""
-    harness = CacheHarness(scenario.readers, external=scenario.external)
+    harness = CacheHarness(scenario.readers, external=scenario.external, volatile=scenario.volatile)
     harness.set(b"0", 1)
     harness.run()
     for reader in scenario.warm:
@@ -205,6 +220,8 @@ def events(harness: Any) -> Iterator[Event]:
     if left[READS]:
         for reader in harness.readers:
             yield ("read", reader)
+    if harness.volatile and harness.peek_home(harness.term).backend.volatile.machine.tables:
+        yield ("evict",)
     if harness.direct:
         yield ("get",)
     if left[WRITES]:
@@ -225,7 +242,7 @@ def events(harness: Any) -> Iterator[Event]:
             yield ("elect", True)
     if left[RETRIES]:
         for client, sequence in harness.pending:
-            if (client, sequence) not in harness.results:
+            if harness.volatile or (client, sequence) not in harness.results:
                 yield ("retry", sequence, client)
     for term in harness.homes:
         if term != harness.term:
@@ -262,6 +279,8 @@ def happen(harness: Any, event: Event) -> None:
     elif kind == "read":
         left[READS] -= 1
         harness.read(event[1])
+    elif kind == "evict":
+        harness.evict()
     elif kind == "get":
         home = harness.home  # Thawed: a shared copy would refer to another state's values.
         harness.read_at_home(home.term)
@@ -302,7 +321,16 @@ def happen(harness: Any, event: Event) -> None:
 def vars_of(machine: CacheMachine) -> dict[str, Any]:
     """What of the replicated values changes here."""
     return {
-        name: getattr(machine, name) for name in ("tables", "bytes", "unsaved", "unsaved_bytes")
+        name: getattr(machine, name)
+        for name in (
+            "tables",
+            "bytes",
+            "unsaved",
+            "unsaved_bytes",
+            "memory",
+            "settings",
+            "reserved",
+        )
     }
 
 
@@ -369,7 +397,13 @@ def _replies() -> Replies:
     return cache_harness.HARNESS.replies
 
 
-SHARED = {CacheMachine: lambda _: (_machine, ()), Replies: lambda _: (_replies, ())}
+def _reduce_machine(machine: CacheMachine) -> Any:
+    if not machine._volatile:
+        return _machine, ()
+    return CacheMachine, (None, True), vars_of(machine) | {"on_evicted": machine.on_evicted}
+
+
+SHARED = {CacheMachine: _reduce_machine, Replies: lambda _: (_replies, ())}
 """Objects that all homes share are pickled by reference."""
 
 OWNED = [n for n in (*Line.__slots__, *OwnedLine.__slots__) if n not in ("value", "until")]
@@ -382,7 +416,7 @@ SHARED[OwnedLine] = lambda line: (
 
 REST = (
     "now", "term", "known", "known_before", "results", "pending", "left", "believes", "wire",
-    "store", "late", "dirty_until",
+    "store", "late", "dirty_until", "first_terms",
 )  # fmt: skip
 
 
@@ -535,7 +569,7 @@ _LEFT_OUT = {
     "counts", "hits", "evictions", "_miss_causes", "_clock", "_group_of", "began_at", "arrived_at",
     "tries", "backoff_s", "_timer_id", "latencies", "harness", "machine", "_machine", "_replies",
     "_send", "_publish", "_respond", "_home", "_port", "_directory", "_outbox", "_backend",
-    "_invalidations", "_lines", "_fetches", "contended",
+    "_invalidations", "_lines", "_fetches", "contended", "_moment",
 }  # fmt: skip
 """Statistics, references to parts digested elsewhere, and delays shorter than a tick."""
 
@@ -553,6 +587,8 @@ def _freeze(thing: Any, memo: dict[int, int], now: float) -> Any:
         return [[_freeze(k, memo, now), _freeze(v, memo, now)] for k, v in thing.items()]
     if isinstance(thing, msgspec.Struct):
         return repr(thing)
+    if kind is CacheMachine:
+        return [table.rows for table in thing.tables.values()]
     if kind is partial:
         return _freeze((thing.func, thing.args), memo, now)
     if kind is MethodType:

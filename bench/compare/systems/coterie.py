@@ -1,4 +1,4 @@
-"""A three-node coterie cluster with default settings and no near cache."""
+"""A three-node coterie cluster with default settings. Only the mixes use a near cache."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from .base import System
 
 
 class Coterie(System):
-    durability = "3 nodes, fsync on a majority before each response"
+    durability = "3 nodes, fsync on a majority before each response, except in volatile rows"
+    always_durable = False
 
     async def start(self) -> None:
         self.version = version("coterie")
@@ -35,6 +36,23 @@ class Coterie(System):
         with self.cluster.client() as client:
             cache, keys = client.cache("bench"), cycle(w.zipf_keys())
             return w.blocking_rate(lambda: cache.set(next(keys), w.VALUE), seconds)
+
+    def set_volatile(self, seconds: float) -> float:
+        with self.cluster.client() as client:
+            cache, keys = client.cache("modes", durable=self.always_durable), cycle(w.zipf_keys())
+            return w.blocking_rate(lambda: cache.set(next(keys), w.VALUE), seconds)
+
+    async def mix_volatile(self, seconds: float, tasks: int = 1) -> float:
+        async with self.cluster.async_client() as client:
+            cache = client.cache("modes", near=w.NEAR, durable=self.always_durable)
+            await cache.set_many(dict.fromkeys(w.KEYS, w.VALUE))
+            keys = w.zipf_keys()  # brings the near cache to its steady state
+            for start in range(len(keys) // 2, len(keys), 1_000):
+                await cache.get_many(keys[start : start + 1_000])
+            return await w.mix_rate(cache, tasks, seconds)
+
+    async def mix_volatile_tasks(self, seconds: float) -> float:
+        return await self.mix_volatile(seconds, w.TASKS)
 
     def lock(self, seconds: float) -> float:
         def once() -> None:

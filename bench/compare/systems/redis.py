@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import time
 from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from itertools import cycle
 from typing import Any
@@ -16,7 +19,10 @@ from .base import HOST, System, version_of
 
 
 class Redis(System):
-    durability = "1 server, no replica, fsync before each response (appendfsync always)"
+    durability = (
+        "1 server, no replica, fsync before each response (appendfsync always); "
+        "no log in volatile rows"
+    )
 
     async def start(self) -> None:
         self.version = version_of("redis-server")
@@ -51,6 +57,29 @@ class Redis(System):
         with self._client() as client:
             keys = cycle(w.zipf_keys())
             return w.blocking_rate(lambda: client.set(next(keys), w.VALUE), seconds)
+
+    @contextmanager
+    def _without_log(self) -> Iterator[None]:
+        with self._client() as client:
+            client.config_set("appendonly", "no")
+            yield
+            client.config_set("appendonly", "yes")
+            while (info := client.info())["aof_rewrite_in_progress"] or info[
+                "aof_rewrite_scheduled"
+            ]:
+                time.sleep(0.02)
+
+    def set_volatile(self, seconds: float) -> float:
+        with self._without_log():
+            return self.set(seconds)
+
+    async def mix_volatile(self, seconds: float, tasks: int = 1) -> float:
+        with self._without_log():
+            async with self._async_client() as client:
+                return await w.mix_rate(client, tasks, seconds)
+
+    async def mix_volatile_tasks(self, seconds: float) -> float:
+        return await self.mix_volatile(seconds, w.TASKS)
 
     def lock(self, seconds: float) -> float:
         def once() -> None:

@@ -130,6 +130,25 @@ class Register:
         return f"{record.action} {asked}".rstrip() + ended(record)
 
 
+class VolatileRegister(Register):
+    """A key whose value may be lost at any time, and then stays lost."""
+
+    name = "volatile register"
+    reads: Container[str] = ()  # a miss changes the state
+
+    def counts(self, record: Record) -> bool:
+        return record.outcome == "done" or record.action != "get"
+
+    def step(self, state: State, record: Record) -> State | None:
+        version = cast(Key, state)[1]
+        if record.action == "incr" and record.outcome != "done":
+            return UNREAD, risen(version)  # it may have started from 0
+        if record.action == "set":  # across a change of home it returns a later version than it had
+            fits = self._set(None, version, record)
+            return fits and (fits[0], risen(version))
+        return super().step(state, record) or super().step((ABSENT, version), record)
+
+
 class Fence:
     """The highest fencing token seen. `check` returns True unless a higher token was seen."""
 

@@ -69,6 +69,10 @@ class CacheSetup:
         self.external = self.enabled and source.random() < 0.4
         self.publication_loss = source.choice((0.0, 0.0, 0.2, 1.0))
         self.eviction: Eviction = source.choice(("lru", "sieve"))
+        self.durable = source.random() < 0.6
+        # 700 bytes hold two values.
+        self.memory_bytes = 0 if self.durable else source.choice((0, 700))
+        self.share_bytes = 0 if self.external else source.choice((0, 0, 0, 700))
         self._random = source
 
     def delivers(self) -> bool:
@@ -110,6 +114,7 @@ class Scenario:
         detection, caches = self.drawn.detection or "both", self.caches
         plugins = builtin(
             detection,
+            cache_memory_bytes=caches.memory_bytes,
             cache_lines=caches.lines,
             cache_eviction=caches.eviction,
             external=caches.external,

@@ -53,7 +53,10 @@ class PartitionRetries:
             call.copies -= 1
         if NOT_REMEMBERED in failure.detail and call.copies > 0:
             code = Code.BUSY  # only the response to the other copy gives the outcome
-        if code is Code.STALE_REQUEST:
+        if code is Code.STALE_REQUEST and failure.detail and call.copies > 0:
+            group.log_time_at = LONG_AGO
+            self._calls.finish(call, failure)  # indeterminate, and the detail says why
+        elif code is Code.STALE_REQUEST:
             self._on_expired(group, call, now)
         elif code not in RETRYABLE:
             self._calls.finish(call, failure)

@@ -61,6 +61,8 @@ class PartitionMap:
             group = self.get(number)
             if group is None or term < group.term:
                 continue
+            if term > group.term:
+                group.log_time_us = 0  # take the new term's stamp, even if its log time is behind
             group.observe_log_time(time_us, now)
             known = group.leader is not None and number not in self._discovery.missing
             if known and term == group.term:

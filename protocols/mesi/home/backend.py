@@ -10,8 +10,9 @@ import msgspec
 
 from ...plugin import Command, Failure, GroupId, Internal, Port, Request, Result
 from ...replica import MEMORYLESS
-from ..machine import CacheMachine, Row
-from ..messages import Clear, Name, Set, WriteBack
+from ..machine import CacheMachine
+from ..messages import Name, Set, WriteBack
+from ..table import Row
 from .directory import Route
 
 RETRY_S = 0.1
@@ -50,7 +51,7 @@ class Write:
             sent = self.write_back = operation
             operation = Set(sent.cache, sent.key, sent.value, sent.ttl_us, sent.number)
         self.operation: Any = operation
-        self.name: Name = (operation.cache, "" if type(operation) is Clear else operation.key)
+        self.name: Name = (operation.cache, getattr(operation, "key", ""))
         self.began_at = began_at
         self.result: Result | None = None
 
@@ -73,6 +74,8 @@ class Host(Protocol):
     machine: CacheMachine
     serving: bool
     serving_at: float
+    until: float
+    closed: bool
 
     def fill(
         self,
@@ -87,6 +90,7 @@ class Host(Protocol):
     def read_barrier(self, done: Callable[[bool], None]) -> None: ...
     def refuse_waiting(self, failure: Failure) -> None: ...
     def suspend(self) -> None: ...
+    def evicted(self, name: Name) -> None: ...
     def has_holders(self) -> bool: ...
     def is_writing(self, name: Name) -> bool: ...
 

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from functools import partial
 
 from ...plugin import Failure, Request, Result
-from ..machine import Row
 from ..messages import Expire, Name
+from ..table import Row
 from .backend import (
     RETRY_S,
     Backend,

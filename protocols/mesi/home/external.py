@@ -16,7 +16,6 @@ import msgspec
 
 from ...errors import NOT_REMEMBERED, Code
 from ...plugin import Failure, Request, Result
-from ..machine import Row
 from ..messages import Clear, Cleared, KeyList, Name, Resolve, Saved, Set, Size, Sized
 from ..store import (
     SAME_END,
@@ -33,6 +32,7 @@ from ..store import (
     Wipe,
     Wiped,
 )
+from ..table import Row
 from .backend import (
     Backend,
     Callback,

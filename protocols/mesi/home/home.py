@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from ...errors import Code
 from ...plugin import Failure, GroupId, Port, Request, Result
 from ..machine import CacheMachine
+from ..memory import Memory
 from ..messages import (
     LINEAR,
     Add,
@@ -24,6 +25,7 @@ from ..messages import (
     Entry,
     Fill,
     Grants,
+    Increment,
     Name,
     Owned,
     Set,
@@ -36,6 +38,7 @@ from .backend import Backend, Fetch, Host, Write
 from .directory import Directory, Holder, Owner, Route
 from .invalidation import InvalidationTracker
 from .outbox import Outbox, Publish, Send
+from .router import Router
 from .writes import WriteScheduler
 
 FETCHES_MAX = 100_000
@@ -83,6 +86,7 @@ class Home:
         send: Send,
         publish: Publish,
         backend: Callable[[Host], Backend],
+        memory: Memory | None = None,
     ) -> None:
         machine = port.machine(group)
         assert isinstance(machine, CacheMachine)
@@ -106,7 +110,9 @@ class Home:
         self.directory = Directory()
         self.outbox = Outbox(group, term, self.directory, replies, send, publish)
         self.invalidations = InvalidationTracker(self.directory, self.outbox)
-        self.backend = backend(self)
+        self._memory = memory or Memory()
+        self.backend = Router(self, backend(self), self._memory)
+        machine.on_evicted = self.evicted
         self.writes = WriteScheduler(
             port, group, term, self.directory, self.backend, self.invalidations, self._respond
         )
@@ -116,8 +122,19 @@ class Home:
     def write(self, request: Request, position: int) -> None:
         self.writes.submit(request, position, not self.serving)
 
+    def write_now(self, request: Request, operation: Set | Increment) -> Result | None:
+        """Apply a request's only write at once, if it is volatile and concerns no cacher."""
+        name, writing = (operation.cache, operation.key), self.writes.batches
+        if not self.serving or operation.number or name in self.directory.held:
+            return None
+        if writing and (name in writing or (name[0], "") in writing):
+            return None
+        result = self.backend.volatile.write_now(request, 0, operation)
+        self.writes.counts["writes"] += result is not None
+        return result
+
     def read_now(self, cache: str, key: str, clock: float) -> Entry | None:
-        """Read the embedded store without granting a line. None if a fetch would have to wait.
+        """Read from memory without granting a line. None if a fetch would have to wait.
 
         `clock` must have been read after the request arrived.
         """
@@ -129,7 +146,10 @@ class Home:
             return None
         if self.directory.owners and (cache, key) in self.directory.owners:
             return None
-        row = self.machine.look((cache, key))
+        if self.machine.settings and self.machine.is_volatile(cache):
+            row = self.backend.volatile.look((cache, key), clock)
+        else:
+            row = self.machine.look((cache, key))
         if row is not None and row.deadline_us and not self.port.real_time_known(self.group):
             return None
         return ABSENT if row is None else Entry(row.version, row.value)
@@ -266,11 +286,11 @@ class Home:
             left_us = row.deadline_us - self.port.real_time_us(self.group)
             if not 0 < write.operation.ttl_us * TTL_SHARE <= left_us:
                 return result
-        # A commit in this term proves leadership as well as a read round does.
+        # The write proved leadership, by its commit or by a read round.
         if not self.directory.extend_lease(holder, now):
             return result
         self.directory.record(holder, write.name, write.operation.number, result.version, now)
-        self.invalidations.trim(holder, self.port.moment(self.group).number + 1, now)
+        self.invalidations.trim(holder, self.backend.number() + 1, now)
         return Written(True, result.version, self.term, holder.session)
 
     # Called by the backend
@@ -285,7 +305,7 @@ class Home:
     ) -> None:
         """Answer a fetch. The defaults mean that the key is absent."""
         self.counts["fetches"] += 1
-        as_of, how = self.port.moment(self.group).number, fetch.how
+        as_of, how = self.backend.number(), fetch.how
         exclusive = failure is None and how == LINEAR and self._record_reader(fetch, as_of)
         self.outbox.to_cacher(fetch.cacher, fetch.route).fills.append(
             Fill(*fetch.name, how, fetch.number, as_of, version, value, ttl_us, exclusive, failure)
@@ -293,7 +313,13 @@ class Home:
 
     def written(self, writes: Sequence[Write], results: Sequence[Result]) -> None:
         """The writes were stored or refused."""
+        self.backend.written(writes)
         self.writes.applied(writes, results)
+
+    def evicted(self, name: Name) -> None:
+        self._memory.evictions += 1
+        if name in self.directory.held:
+            self.writes.invalidate(name)
 
     def reply(self, request: Request, position: int, result: Result) -> None:
         self._replies.add(request, position, result)
@@ -369,6 +395,8 @@ class Home:
     def close(self) -> None:
         """Leadership is lost: tell every waiting client to retry at the next home."""
         self.closed = True
+        self.machine.on_evicted = None
+        self.backend.close()
         self.writes.fail_all(LOST)
         requests = [one for pending in self._wants.values() for one in pending.requests]
         for request, position in [*requests, *self._queries]:
@@ -381,8 +409,8 @@ class Home:
             "serving": self.serving,
             "busy": len(self.writes.batches),
             **self.directory.status(),
-            "keys": self.machine.size(),
-            "bytes": self.machine.bytes,
+            "keys": self.machine.size() + self.backend.volatile.machine.size(),
+            "bytes": self.machine.bytes + self.backend.volatile.machine.bytes,
             **self.counts,
             **self.writes.counts,
             **self.invalidations.counts,
@@ -393,3 +421,4 @@ class Home:
         self.directory.check()
         self.invalidations.check()
         self.writes.check()
+        self.backend.volatile.machine.check()

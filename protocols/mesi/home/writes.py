@@ -16,9 +16,10 @@ from collections.abc import Callable, Iterable, Sequence
 from ...errors import Code
 from ...plugin import Failure, GroupId, Port, Request, Result
 from ..messages import GLANCE, Cas, Name
-from .backend import Backend, Fetch, FetchKey, Write
+from .backend import Fetch, FetchKey, Write
 from .directory import Directory, Owner
 from .invalidation import Invalidation, InvalidationTracker
+from .router import Router
 
 JOIN_S = 0.01
 """Writes may join a batch for this long. Without a limit, a hot key's batch would never finish."""
@@ -80,7 +81,7 @@ class WriteScheduler:
         group: GroupId,
         term: int,
         directory: Directory,
-        backend: Backend,
+        backend: Router,
         invalidations: InvalidationTracker,
         respond: Callable[[Write, Result], None],
     ) -> None:
@@ -122,6 +123,13 @@ class WriteScheduler:
         # Lines written under the previous home come before all that waited for this one.
         for write in sorted(deferred, key=lambda write: not write.dirty):
             self._start(write)
+
+    def invalidate(self, name: Name) -> None:
+        """Invalidate an evicted line, and hold back its reads until no holder has it."""
+        if name not in self.batches and (name[0], "") not in self.batches:
+            batch = self._open(name)
+            self._execute(batch)
+            self._changed.append(batch)
 
     def read_after_writes(self, fetch: Fetch) -> None:
         """Pass a fetch to the backend once its name is idle, or for a bounded read, clean."""
@@ -302,7 +310,7 @@ class WriteScheduler:
             self._execute(clear)
 
     def _floor(self) -> int:
-        return self._port.moment(self._group).number + 1
+        return self._backend.number() + 1
 
     def check(self) -> None:
         counted: dict[str, int] = {}

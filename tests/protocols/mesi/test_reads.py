@@ -139,6 +139,9 @@ class HomeNode(Port):
         self.plugin.start(self)
         self.plugin.homes[1] = harness.home
 
+    def groups(self):
+        return []
+
     def partitions(self):
         return 1
 

@@ -1,7 +1,7 @@
 """Chaos workloads. Each one generates operations and checks their history."""
 
 from .base import Workload
-from .cache import CacheWorkload
+from .cache import CacheWorkload, VolatileWorkload
 from .fence import FenceWorkload
 from .lock import LockWorkload
 from .queue import QueueWorkload
@@ -11,7 +11,8 @@ WORKLOADS: dict[str, type[Workload]] = {
     "fence": FenceWorkload,
     "queue": QueueWorkload,
     "cache": CacheWorkload,
+    "volatile": VolatileWorkload,
 }
 
-FINISHES = ("queue", "cache")
+FINISHES = ("queue", "cache", "volatile")
 """The workloads that have a final step."""

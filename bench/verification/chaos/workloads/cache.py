@@ -11,7 +11,7 @@ from typing import Any
 
 from .....clients.errors import CoterieError
 from ...histories.history import Record, Value
-from ...histories.models import Register
+from ...histories.models import Register, VolatileRegister
 from ..log import now
 from .base import CheckResult, Work
 from .checking import ModelChecker
@@ -24,35 +24,42 @@ NEAR = 50
 
 
 class CacheWorkload:
+    durable = True
+
     def __init__(self) -> None:
+        model = Register() if self.durable else VolatileRegister()
         # Each round uses new keys, so no state carries over.
-        self._checker = ModelChecker(Register(), lambda state, records: state, late=False)
+        self._checker = ModelChecker(model, lambda state, records: state, late=False)
 
     def check(self, records: Sequence[Record]) -> CheckResult:
         return self._checker.check(records)
 
     async def work(self, work: Work) -> None:
-        one = Task(work)
+        one = Task(work, self.durable)
         while work.running:
             await one.step()
             await work.rest(0.02)
 
     async def finish(self, work: Work) -> None:
         """Read every key of the round once more."""
-        one = Task(work)
+        one = Task(work, self.durable)
         for epoch in range(one.epoch() + 1):
             for number in range(KEYS):
                 await one.get(epoch, number)
 
 
+class VolatileWorkload(CacheWorkload):
+    durable = False
+
+
 class Task:
     """One task's operations. It remembers the last version it saw of each key, for cas."""
 
-    def __init__(self, work: Work) -> None:
+    def __init__(self, work: Work, durable: bool) -> None:
         self._work = work
         client: Any = work.client
         near = NEAR if work.config.part % 2 else 0
-        self._cache = client.cache("chaos", near=near)
+        self._cache = client.cache("chaos" if durable else "volatile", near=near, durable=durable)
         self._seen: dict[str, int] = {}
         self._number = 0
 

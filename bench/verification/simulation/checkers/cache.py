@@ -54,6 +54,8 @@ class CacheChecker(Checker):
         self.deleting: dict[Name, bool] = {}
         """Keys that some client tried to delete."""
         self.counts = dict.fromkeys(("reads", "hits", "near", "bounded", "absent", "writes"), 0)
+        self.evicts = False
+        """Values may vanish, but then must not come back."""
         self._lost = (0, 0.0)
 
     def floor(self, name: Name) -> float:
@@ -112,7 +114,7 @@ class CacheChecker(Checker):
     def _absent(self, who: str, name: Name, floor: float) -> None:
         self.counts["absent"] += 1
         gone, expiring = floor != int(floor) or not floor, name[1] == EXPIRING
-        lossy = self.store is not None and self._lost[0]
+        lossy = self.evicts or (self.store is not None and self._lost[0])
         if not (gone or expiring or lossy or name in self.deleting):
             raise Violation(f"{who} finds nothing at {name} after version {floor}")
         # Expiry is not a write: each cache expires the value by its own clock.

@@ -18,6 +18,7 @@ from .....protocols.mesi.messages import (
     Cas,
     Clear,
     Cleared,
+    Configure,
     Delete,
     Entries,
     Entry,
@@ -67,6 +68,25 @@ class CacheWorkload(Workload):
         return 1 if scenario.caches.enabled else 0
 
     def begin(self) -> None:
+        setup = self.client.scenario.caches
+        if setup.durable and not setup.share_bytes:
+            self._start()
+        else:
+            self.checker.evicts = True
+            self._configure(Configure(CACHE, setup.durable, setup.share_bytes, 1), 1)
+
+    def _configure(self, operation: Configure, group: int) -> None:
+        """Go on after a failure, which may leave the partitions with different settings."""
+        if group == self.client.scenario.drawn.groups:
+            self._start()
+        else:
+            call = Call("mesi", operation, group=group)
+            call.future = lambda _: self.client.after(
+                0, lambda: self._configure(operation, group + 1)
+            )
+            self.client.core.submit(call, self.client.now())
+
+    def _start(self) -> None:
         chains = self.random.randint(1, 3)
         self.client.running += chains - 1
         for _ in range(chains):

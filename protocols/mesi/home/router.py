@@ -1,0 +1,175 @@
+"""Passes each cache to the backend that its settings select, and admits durable writes."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+from ...errors import NOT_REMEMBERED, Code
+from ...plugin import Failure, Request, Result
+from ..memory import Memory
+from ..messages import (
+    READS_MAX,
+    Add,
+    CacheList,
+    CacheUsage,
+    Cas,
+    Configure,
+    GetSettings,
+    Increment,
+    ListCaches,
+    Name,
+    Set,
+    Settings,
+)
+from ..table import Row, memory_needed
+from .backend import Backend, Callback, Fetch, Host, Write, client_command
+from .embedded import QUERIES_S
+from .volatile import VolatileBackend
+
+NODE_FULL = Failure(
+    Code.FULL,
+    "durable caches have reached the node's --cache-memory-bytes; delete keys, raise the limit, "
+    "or use a cache with max_bytes= or durable=False",
+    (NOT_REMEMBERED,),
+)
+STORE_CANNOT_EVICT = Failure(
+    Code.MALFORMED, "with a Redis store, max_bytes needs durable=False; or give the keys a ttl"
+)
+
+
+class Router(Backend):
+    def __init__(self, home: Host, durable: Backend, memory: Memory) -> None:
+        self.durable = durable
+        self.volatile = VolatileBackend(home, memory)
+        self.remote = durable.remote
+        self._home = home
+        self._machine = home.machine
+        self._memory = memory
+        self._admitted: dict[tuple[int, int], int] = {}
+
+    @property
+    def ready(self) -> bool:  # type: ignore[override]
+        return self.durable.ready
+
+    def number(self) -> int:
+        """Rises with every write, and is at least the version of any value here."""
+        return self._home.port.moment(self._home.group).number + self.volatile.offset
+
+    def close(self) -> None:
+        self.volatile.close()
+        self._memory.proposed -= sum(self._admitted.values())
+        self._admitted.clear()
+
+    def _of(self, cache: str) -> Backend:
+        return self.volatile if self._machine.is_volatile(cache) else self.durable
+
+    # Reads
+
+    def read(self, fetch: Fetch) -> None:
+        self._of(fetch.name[0]).read(fetch)
+
+    def peek(self, name: Name) -> Row | None:
+        return self._of(name[0]).peek(name)
+
+    def query(self, queries: list[tuple[Request, int]], began_at: float) -> int:
+        for index, (request, position) in enumerate(queries):
+            if index and self._home.port.clock() > began_at + QUERIES_S:
+                return index
+            query: Any = request.operations[position]
+            if type(query) is ListCaches:
+                self._home.reply(request, position, self._list(request, query))
+            elif type(query) is GetSettings:
+                self._home.reply(request, position, self._machine.settings_of(query.cache))
+            else:
+                self._of(query.cache).query([(request, position)], began_at)
+        return len(queries)
+
+    def _list(self, request: Request, query: ListCaches) -> CacheList:
+        later = (
+            name for name in self._machine.tables | self._machine.settings if name > query.after
+        )
+        count = max(1, min(query.count, READS_MAX))
+        names = heapq.nsmallest(count, filter(request.readable, later))
+        return CacheList(tuple(map(self._usage, names)))
+
+    def _usage(self, cache: str) -> CacheUsage:
+        settings: Settings = self._machine.settings_of(cache)
+        machine = self._machine if settings.durable else self.volatile.machine
+        table = machine.tables.get(cache)
+        sizes = (0, 0, 0) if table is None else (len(table.rows), table.bytes, table.memory)
+        evictions = machine.evictions.get(cache, 0)
+        return CacheUsage(cache, settings.durable, settings.max_bytes, *sizes, evictions)
+
+    # Writes
+
+    def write(self, write: Write) -> None:
+        if type(write.operation) is Configure:
+            self._configure(write)
+        elif self._machine.is_volatile(write.name[0]):
+            self.volatile.write(write)
+        elif self.remote or not self._memory.limit or self._admit(write):
+            self.durable.write(write)
+        else:
+            self._home.written([write], [NODE_FULL])
+
+    def _configure(self, write: Write) -> None:
+        home, operation = self._home, write.operation
+        if self.remote and operation.durable and operation.max_bytes:
+            home.written([write], [STORE_CANNOT_EVICT])
+        else:
+            token = Callback(home, partial(self._on_configured, write))
+            home.port.propose(
+                home.group, client_command([write], write.request, [operation]), token
+            )
+
+    def _on_configured(self, write: Write, results: Sequence[Result] | Failure) -> None:
+        self._home.written([write], [results] if isinstance(results, Failure) else results)
+
+    def _admit(self, write: Write) -> bool:
+        """Set aside the memory that a durable write may add. False if there is none."""
+        if type(write.operation) not in (Set, Add, Cas, Increment):
+            return True
+        (cache, key), value = write.name, getattr(write.operation, "value", b"")
+        row = self._machine.look(write.name)
+        more = memory_needed(key, value) if row is None else len(value) - len(row.value)
+        share, table = self._machine.share_of(cache), self._machine.tables.get(cache)
+        if more <= 0 or (table is not None and 0 < share < table.memory + more):
+            return True  # It replaces or evicts as much as it adds.
+        if not self._memory.fits(more):
+            return False
+        self._admitted[write.identity] = more
+        self._memory.proposed += more
+        return True
+
+    def written(self, writes: Sequence[Write]) -> None:
+        if self._admitted:
+            applied = sum(self._admitted.pop(write.identity, 0) for write in writes)
+            self._memory.proposed -= applied
+            self._memory.durable += applied  # until it is measured again
+
+    def propose_writes(self) -> None:
+        self.volatile.propose_writes()
+        self.durable.propose_writes()
+
+    # Timers and I/O
+
+    def deadline(self) -> float | None:
+        due = self.durable.deadline()
+        expiry = self.volatile.deadline() if self._machine.settings else None
+        return due if expiry is None or (due is not None and due < expiry) else expiry
+
+    def on_deadline(self) -> None:
+        self.volatile.on_deadline()
+        self.durable.on_deadline()
+
+    def prepare(self) -> None:
+        self.durable.prepare()
+
+    def send_tasks(self) -> None:
+        self.durable.send_tasks()
+
+    def cancel_reads(self, name: Name) -> Sequence[Fetch]:
+        return self.durable.cancel_reads(name)

@@ -1,0 +1,205 @@
+"""The backend of volatile caches: a private `CacheMachine` that lasts as long as its home.
+
+Three rules take the place of the log:
+
+- A write is applied only while a read round proves that no other home serves.
+- A version is the group's operation number plus an offset, from a block reserved in the log.
+- A write is applied only in the term that it was first sent in, since only that home knows whether
+  it is a retry. Deletions are exempt: repeating one causes no more than a miss.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Sequence
+from typing import Any
+
+from ...commands import Window
+from ...errors import Code
+from ...plugin import Failure, Moment, Request, Result
+from ...replica import CLIENTS_MAX, NOT_AFTER_MAX_US, WINDOW_MAX
+from ...term_stamp import has_stamp
+from ..machine import CacheMachine
+from ..memory import Memory
+from ..messages import HOME_CHANGED, Clear, Delete, Expire, Name, Reserve, Reserved, Written
+from ..table import Row
+from .backend import Backend, Callback, Fetch, Host, Write, internal_command
+
+BLOCK = 1 << 20
+"""Versions reserved by one log entry."""
+
+EXPIRIES_MAX = 1_000
+
+OTHER_TERM = Failure(
+    Code.STALE_REQUEST,
+    "the key's home changed during the write; the previous one may have applied it",
+    (HOME_CHANGED,),
+)
+LATE = Failure(Code.STALE_REQUEST, "the request has finished or expired")
+CROWDED = Failure(Code.BUSY, "too many clients or unfinished writes at this partition; retry later")
+
+
+class VolatileBackend(Backend):
+    def __init__(self, home: Host, memory: Memory) -> None:
+        self.machine = CacheMachine(memory.cleared, volatile=True)
+        self.machine.settings = home.machine.settings
+        self.machine.on_evicted = home.evicted
+        self.offset = 0
+        self._block_end = 0
+        self._home = home
+        self._port = home.port
+        self._group = home.group
+        self._memory = memory
+        self._moment = Moment(hints=[])
+        self._windows: OrderedDict[int, Window] = OrderedDict()
+        self._waiting: list[Write] = []
+        self._preparing = False
+        memory.machines.append(self.machine)
+
+    def close(self) -> None:
+        for cache in list(self.machine.tables):
+            self._change(Clear(cache))
+        self._windows.clear()
+        self._memory.machines.remove(self.machine)
+
+    # Reads
+
+    def look(self, name: Name, clock: float) -> Row | None:
+        """Deadlines are on this node's monotonic clock, since the rows never leave it."""
+        row = self.machine.look(name)
+        if row is None or 0 < row.deadline_us <= clock * 1e6:
+            return None
+        self.machine.tables[name[0]].mark_used(name[1])
+        return row
+
+    def read(self, fetch: Fetch) -> None:
+        clock = self._port.clock()
+        row = self.look(fetch.name, clock)
+        if row is None:
+            self._home.fill(fetch)
+        else:
+            ttl_us = row.deadline_us - int(clock * 1e6) if row.deadline_us else -1
+            self._home.fill(fetch, row.version, row.value, ttl_us)
+
+    def query(self, queries: list[tuple[Request, int]], began_at: float) -> int:
+        for request, position in queries:
+            result = self.machine.query(self._moment, request.operations[position])
+            self._home.reply(request, position, result)
+        return len(queries)
+
+    def peek(self, name: Name) -> Row | None:
+        clock = self._port.clock()
+        row = self.look(name, clock)
+        if row is None or not row.deadline_us:
+            return row
+        left_us = row.deadline_us - int(clock * 1e6)
+        return Row(row.version, row.value, self._port.real_time_us(self._group) + left_us)
+
+    # Writes
+
+    def write(self, write: Write) -> None:
+        self._waiting.append(write)
+
+    def write_now(self, request: Request, position: int, operation: Any) -> Result | None:
+        """Apply a write once. None if it must wait for versions or a read round."""
+        clock = self._port.clock()
+        if clock >= self._home.until or self.offset >= self._block_end:
+            return None
+        window = self._window(request)
+        if isinstance(window, Failure):
+            return window
+        sequence = request.sequences[position]
+        if sequence < window.done_below:
+            return LATE
+        result = window.answers.get(sequence)
+        if result is not None:
+            return result
+        kind = type(operation)
+        if not has_stamp(request.not_after_us, self._home.term) and kind not in (Delete, Clear):
+            return OTHER_TERM
+        if len(window.answers) >= WINDOW_MAX:
+            return CROWDED
+        self.offset += 1
+        self._moment.number = self._port.moment(self._group).number + self.offset
+        self._moment.time_us = int(clock * 1e6)
+        result = self._change(operation)
+        if kind is Delete and type(result) is Written:
+            result = Written(result.done, self._moment.number)  # even if the key was absent
+        window.answers[sequence] = result
+        self._memory.evict()
+        return result
+
+    def propose_writes(self) -> None:
+        if not self._waiting:
+            return
+        waiting, self._waiting = self._waiting, []
+        for index, write in enumerate(waiting):
+            result = self.write_now(write.request, write.position, write.operation)
+            if result is None:
+                self._waiting[:0] = waiting[index:]
+                self._prepare()
+                return
+            self._home.written([write], [result])
+
+    def _prepare(self) -> None:
+        if self._preparing:
+            return
+        self._preparing = True
+        if self.offset < self._block_end:
+            self._home.read_barrier(self._on_round)
+        else:
+            token = Callback(self._home, self._on_reserved)
+            self._port.propose(self._group, internal_command(Reserve(BLOCK)), token)
+
+    def _on_round(self, confirmed: bool) -> None:
+        self._preparing = False
+        if not confirmed:
+            self._refuse(Failure(Code.BUSY, "the partition's leader has no majority; retry"))
+
+    def _on_reserved(self, results: Sequence[Result] | Failure) -> None:
+        self._preparing = False
+        result = results if isinstance(results, Failure) else results[0]
+        if isinstance(result, Reserved):
+            self.offset, self._block_end = result.start, result.end
+        else:
+            self._refuse(result)
+
+    def _refuse(self, failure: Result) -> None:
+        waiting, self._waiting = self._waiting, []
+        if not self._home.closed:
+            self._home.written(waiting, [failure] * len(waiting))
+
+    def _window(self, request: Request) -> Window | Failure:
+        windows, time_us = self._windows, self._port.log_time_us(self._group)
+        if not time_us <= request.not_after_us <= time_us + NOT_AFTER_MAX_US:
+            return LATE
+        window = windows.get(request.client)
+        if window is None:
+            while windows and next(iter(windows.values())).last_not_after_us < time_us:
+                windows.popitem(last=False)
+            if len(windows) >= CLIENTS_MAX:
+                return CROWDED
+            window = windows[request.client] = Window(request.client, answers={})
+        if request.not_after_us > window.last_not_after_us:
+            window.last_not_after_us = request.not_after_us
+            windows.move_to_end(request.client)
+        if request.done_below > window.done_below:
+            window.forget_below(request.done_below)
+        return window
+
+    def _change(self, operation: Any) -> Result:
+        before = self.machine.memory
+        result = self.machine.apply(self._moment, operation)
+        self._memory.volatile += self.machine.memory - before
+        return result
+
+    # Expiry
+
+    def deadline(self) -> float | None:
+        next_us = self.machine.deadlines.next_us()
+        return None if next_us is None else (next_us + 1) / 1e6
+
+    def on_deadline(self) -> None:
+        if self.machine.deadlines.buckets:
+            self._moment.time_us = int(self._port.clock() * 1e6)
+            self._change(Expire(tuple(self.machine.due(self._moment.time_us, EXPIRIES_MAX))))

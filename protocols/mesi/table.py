@@ -1,0 +1,54 @@
+"""The rows of one cache in one partition, and the memory that they take."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+
+import msgspec
+
+from ..sorted_keys import SortedKeys
+
+ROW_BYTES, QUEUE_BYTES, DEADLINE_BYTES = 200, 100, 350
+"""Overhead of a row, of its place in an eviction queue and of its place in `Deadlines`. They decide
+what replicas refuse and evict, so a change needs a new cluster version."""
+
+
+class Row(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A value. `deadline_us` is 0 for no expiry."""
+
+    version: int
+    value: bytes
+    deadline_us: int = 0
+
+
+unpack = msgspec.msgpack.Decoder(Row).decode
+_encode = msgspec.msgpack.Encoder().encode
+
+
+def pack(row: Row) -> bytes:
+    return bytes(memoryview(_encode(row)))  # The copy drops the encoder's spare capacity.
+
+
+class Table(msgspec.Struct):
+    """`rows` are packed, which saves two objects each. If the table evicts, they are an
+    `OrderedDict` with the next victim first. `bytes` counts keys and values; `memory` adds
+    overhead."""
+
+    rows: dict[str, bytes]
+    order: SortedKeys[str]
+    row_bytes: int
+    bytes: int = 0
+    memory: int = 0
+
+    @classmethod
+    def empty(cls, evicts: bool) -> Table:
+        return cls(OrderedDict() if evicts else {}, SortedKeys(), ROW_BYTES + evicts * QUEUE_BYTES)
+
+    def mark_used(self, key: str) -> None:
+        if type(self.rows) is OrderedDict:
+            self.rows.move_to_end(key)
+
+
+def memory_needed(key: str, value: bytes) -> int:
+    """The most that a row can add to `Table.memory`."""
+    return len(key.encode()) + len(value) + ROW_BYTES + QUEUE_BYTES + DEADLINE_BYTES
