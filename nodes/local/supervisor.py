@@ -33,7 +33,7 @@ TICK_S = 1.0
 LINE_BYTES = 512
 """POSIX's minimum PIPE_BUF, so that requests are written atomically."""
 
-RESTART_WAIT_S = 5.0
+RESTART_WAIT_S = 9.0
 REMOVED_TEXT = "this node was removed from its cluster"
 """Logged by a removed node before it exits."""
 

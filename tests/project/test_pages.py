@@ -69,3 +69,10 @@ def test_the_examples_run(name, cluster, tmp_path):
     )
     assert run.returncode == 0, run.stderr
     assert re.fullmatch(r"fencing token \d+\nb'photo-1.jpg'.*\nb'1.10'\n", run.stdout)
+
+
+def test_named_tests_exist():
+    sources = "".join(path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
+    named = {name for page in PAGES for name in re.findall(r"`(test_\w+)`", page.read_text())}
+    assert named
+    assert named <= set(re.findall(r"def (test_\w+)", sources))

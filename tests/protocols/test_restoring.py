@@ -98,7 +98,7 @@ def test_a_restored_replica_has_the_same_stream(
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_both_go_on_alike(group: ControlGroup, seed: int) -> None:
     """Windows, operation number and log time are in it: copies are answered from memory, and the
-    next grant has the same token (references/locks.md §5, 14)."""
+    next grant has the same token."""
     other = fresh(group)
     restore(other, [stream_of(group.replica)])
     assert go_on(group, other, seed) == go_on(group, group.replica, seed)
@@ -138,7 +138,6 @@ def test_a_stream_that_is_not_whole_is_refused(group: ControlGroup) -> None:
 
 
 def test_two_streams_are_never_mixed(group: ControlGroup) -> None:
-    """(references/locks.md §5, 13)"""
     one = stream_of(group.replica)
     go_on(group, group.replica, 5)
     two = stream_of(group.replica)

@@ -1,4 +1,4 @@
-"""Producers and consumers of one queue, and the judge of what they saw (Jepsen's total-queue).
+"""Producers and consumers of one queue, and a check of what they saw (Jepsen's total-queue).
 
 Every body is unique. Lost: put and confirmed, never delivered. Invented: delivered, never put. No
 message comes again after its ack was confirmed.

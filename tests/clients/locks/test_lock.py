@@ -66,7 +66,7 @@ def test_a_deadlock_at_the_end_of_a_wait_is_told_though_the_lock_is_gone() -> No
 
 @pytest.mark.parametrize("timeout", [-1, 60.0])
 def test_a_deadlock_victim_that_holds_nothing_retries(timeout: float) -> None:
-    """It stood between two transactions in a queue, and was the youngest of the circle."""
+    """It stood between two transactions in a queue, and was the youngest of the cycle."""
     cluster = Cluster()
     client, other = CoreClient(cluster), CoreClient(cluster, 2)
     client.now = other.now = now()

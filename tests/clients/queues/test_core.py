@@ -771,14 +771,14 @@ def test_closing_ends_every_request(cluster: QueueCluster) -> None:
     user = QueueClient(cluster)
     for body in (b"a", b"b"):
         user.put("jobs", body, defaults=BLOCKING)
-    errands: list[Any] = [
+    requests: list[Any] = [
         user.put("jobs", b"c", waits=True),
         user.join("jobs"),
         user.get("other"),
         user.get("other", timeout=5.0),
     ]
     user.close()
-    assert all(type(request.result) is CoterieError for request in errands)
+    assert all(type(request.result) is CoterieError for request in requests)
     assert user.core.closed
     with pytest.raises(CoterieError, match="closed"):
         user.queues.submit(user.put_request("jobs", b"d"), user.now)
@@ -795,12 +795,12 @@ def test_closing_ends_requests_in_flight(cluster: QueueCluster) -> None:
     user.put(seen, b"a")
     other.core.submit(Call("queue", DeleteQueue(gone), key=gone), other.now)
     other.exchange()
-    errands: list[Any] = [
+    requests: list[Any] = [
         user.put_request(full, b"c", waits=True),
         user.put_request(gone, b"b"),
         user.receiver(seen, timeout=0),
     ]
-    for request in errands:
+    for request in requests:
         user.queues.submit(request, user.now)
     frames = user.core.flush(user.now)
     user.core.close(user.now, 2.0)
@@ -808,7 +808,7 @@ def test_closing_ends_requests_in_flight(cluster: QueueCluster) -> None:
         user.arrive(endpoint, frame)
     user.exchange()
     assert user.core.closed
-    assert [type(request.result) for request in errands] == [CoterieError] * 3
+    assert [type(request.result) for request in requests] == [CoterieError] * 3
     cluster.check()
 
 

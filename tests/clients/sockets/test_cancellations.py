@@ -78,7 +78,7 @@ def test_a_transaction_goes_on_after_a_cancelled_wait(run: Callable[..., None], 
 def test_a_victim_that_gave_up_waiting_is_told_when_it_goes_on(
     run: Callable[..., None], name: str, asks: bool
 ) -> None:
-    """It had no part in how the circle was closed, and was not waiting any more when it was told:
+    """It had no part in how the cycle was closed, and was not waiting any more when it was told:
     what it asks next tells it, be it only to commit."""
 
     async def body(client: coterie.AsyncClient, other: coterie.AsyncClient) -> None:

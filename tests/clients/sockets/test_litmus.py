@@ -1,6 +1,6 @@
 """Litmus tests of coherence: small programs that meet at one key, each at a node of its own.
 
-The law: all programs agree on one order of a key's writes that keeps the order in each program.
+All programs agree on one order of a key's writes that keeps the order in each program.
 (Alglave, Maranget & Tautschnig, "Herding cats", 2014, §4.2, where these four have their names.)
 """
 

@@ -32,7 +32,7 @@ def primary(cluster: coterie.LocalCluster, name: str) -> int:
     return cluster.leader(partition)
 
 
-def judge(traffic: Traffic) -> None:
+def check_traffic(traffic: Traffic) -> None:
     assert traffic.lost == set()
     assert traffic.invented == set()
     assert traffic.after_ack == []
@@ -48,7 +48,7 @@ def test_nothing_is_lost_when_the_primary_is_killed(whole: coterie.LocalCluster)
             await traffic.go_on()
             await asyncio.to_thread(whole.restart, index)
 
-    judge(asyncio.run(under_traffic(whole, "orders", trouble)))
+    check_traffic(asyncio.run(under_traffic(whole, "orders", trouble)))
 
 
 def test_a_paused_primary_acks_nothing_when_it_wakes(whole: coterie.LocalCluster) -> None:
@@ -62,7 +62,7 @@ def test_a_paused_primary_acks_nothing_when_it_wakes(whole: coterie.LocalCluster
             await asyncio.to_thread(whole.resume, index)
             await traffic.go_on()
 
-    judge(asyncio.run(under_traffic(whole, "paused", trouble)))
+    check_traffic(asyncio.run(under_traffic(whole, "paused", trouble)))
 
 
 def test_queue_and_content_outlive_the_death_of_all_nodes(whole: coterie.LocalCluster) -> None:
@@ -91,4 +91,4 @@ def test_a_fourth_node_comes_under_load(own: coterie.LocalCluster) -> None:
 
         await asyncio.to_thread(until, moved, "all partitions are in their places", 90.0)
 
-    judge(asyncio.run(under_traffic(own, "orders", trouble)))
+    check_traffic(asyncio.run(under_traffic(own, "orders", trouble)))

@@ -13,7 +13,7 @@ import pytest
 from aiohttp import web
 
 import coterie
-from coterie.nodes.gateway import server
+from coterie.nodes.gateway import guard, server
 from coterie.nodes.gateway.connections import CONNECTIONS_MAX
 from coterie.nodes.gateway.routing import BODY_BYTES_MAX
 
@@ -339,3 +339,23 @@ def test_a_client_that_does_not_read_is_dropped(monkeypatch: pytest.MonkeyPatch)
         await listener.shutdown(0)
 
     asyncio.run(test())
+
+
+def test_a_node_connects_to_no_address_that_a_request_names(node):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
+        url = f"http://{address}/"
+        for line in (f"GET {url}live", f"CONNECT {address}"):
+            raw(node, f"{line} HTTP/1.1\r\nHost: {address}\r\n\r\n".encode())
+        headers = {"Host": address, "Referer": url, "Content-Location": url}
+        assert ask(node, "POST", "/queue/urls", [url], headers=headers).status == 200
+        listener.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            listener.accept()
+
+
+def test_tokens_are_compared_in_constant_time(monkeypatch):
+    compared = []
+    monkeypatch.setattr(guard.hmac, "compare_digest", lambda *pair: compared.append(pair) or True)
+    guard.check_token(["Bearer other"], TOKEN)
+    assert compared == [(b"other", TOKEN.encode())]

@@ -535,7 +535,7 @@ class LockFamilyMatchesTheModel(RuleBasedStateMachine):
             assert victims[-1][0] == owner, "who asks is told at once"
         self.aborted = []
         told = model.grant(self.group.replica.number)
-        assert told == self.granted, "granted as the law says"
+        assert told == self.granted, "granted as in the model"
         self.granted = {}
 
     def refused(self, session: int, owner: int) -> Code | None:
