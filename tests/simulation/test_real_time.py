@@ -180,12 +180,12 @@ def test_clocks_that_are_stepped_while_the_nodes_run_do_not_matter(sim):
 
 
 def test_an_outage_that_two_nodes_dispute_is_never_counted(sim):
-    first, second, _ = sim.nodes.values()
+    first, second, third = sim.nodes.values()
     first.clock.wall_error_s = -DAY_S
     sim.outage("restart", 60, [first, second])
     sim.put(ttl_us=30 * SECOND)
     first.clock.wall_error_s = 0  # now the only wrong epoch, unless the third kept its own
-    sim.outage("restart", 1)
+    sim.outage("restart", 1, [first, third])
     assert sim.counts() == (1, 0, 0)
 
 
