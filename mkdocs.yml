@@ -12,6 +12,7 @@ nav:
       - locks.md
       - queues.md
       - cache.md
+      - redis-store.md
       - plugins.md
       - Compatibility: compatibility.md
   - Running a cluster:

@@ -19,37 +19,37 @@ Kind: TypeAlias = Literal["rejected", "indeterminate", "misuse", "fatal"]
 class Code(enum.IntEnum):
     """The cause of a failure. `clients/errors.py` maps it to an exception."""
 
-    NOT_LEADER = 1          # ask the leader (detail: its id, if known); nothing was done here
-    LEADER_LOST = 2         # proposed, leadership lost before commit: send again, same sequence
-    BUSY = 3                # temporary overload: send again, same sequence
-    MALFORMED = 4           # the request is invalid
+    NOT_LEADER = 1  # ask the leader (detail: its id, if known); nothing was done here
+    LEADER_LOST = 2  # proposed, leadership lost before commit: send again, same sequence
+    BUSY = 3  # temporary overload: send again, same sequence
+    MALFORMED = 4  # the request is invalid
     BAD_NAME = 5
     TOO_LARGE = 6
-    SESSION_EXPIRED = 7     # the session is unknown or ended
-    STALE_REQUEST = 8       # below done_below or past not_after: this copy is not applied
-    CANCELLED = 9           # the operation was cancelled before it came
-    NOT_HELD = 10           # the grant is not held (any more)
-    WOULD_BLOCK = 11        # a try that could not be granted at once
+    SESSION_EXPIRED = 7  # the session is unknown or ended
+    STALE_REQUEST = 8  # below done_below or past not_after: this copy is not applied
+    CANCELLED = 9  # the operation was cancelled before it came
+    NOT_HELD = 10  # the grant is not held (any more)
+    WOULD_BLOCK = 11  # a try that could not be granted at once
     DEADLOCK = 12
     STALE_TOKEN = 13
     UNKNOWN_PLUGIN = 14
-    UNKNOWN_GROUP = 15      # this node does not hold the group
+    UNKNOWN_GROUP = 15  # this node does not hold the group
     PERMISSION_DENIED = 16
-    SETTINGS_DIFFER = 17    # a name's stored settings differ from those given
+    SETTINGS_DIFFER = 17  # a name's stored settings differ from those given
     CORRUPT_LOG = 18
     DISK_FAILED = 19
-    PLUGINS_DIFFER = 20     # this node lacks a plugin of the cluster, or has one too many
+    PLUGINS_DIFFER = 20  # this node lacks a plugin of the cluster, or has one too many
     DISK_FULL = 21
-    STATE_DIVERGED = 22     # this node's state differs from the majority's
-    REMOVED = 23            # this node was removed from its cluster
+    STATE_DIVERGED = 22  # this node's state differs from the majority's
+    REMOVED = 23  # this node was removed from its cluster
     BROKEN_BARRIER = 24
-    FULL = 25               # the queue or the node's queue memory is full
-    STALE_LEASE = 26        # the message was delivered again since, or is gone
-    NO_QUEUE = 27           # the queue was never declared, or was deleted
-    NO_STORE = 28           # the store behind the cache does not answer; nothing was written
-    STORE_UNSURE = 29       # the store behind the cache was asked, and did not answer
-    NO_ROOM = 30            # replicated state is at a limit: retry with a new sequence
-    UNSUPPORTED = 31        # needs a newer version (detail: of what, needed, present)
+    FULL = 25  # the queue or the node's queue memory is full
+    STALE_LEASE = 26  # the message was delivered again since, or is gone
+    NO_QUEUE = 27  # the queue was never declared, or was deleted
+    NO_STORE = 28  # the store behind the cache does not answer; nothing was written
+    STORE_UNSURE = 29  # the store behind the cache was asked, and did not answer
+    NO_ROOM = 30  # replicated state is at a limit: retry with a new sequence
+    UNSUPPORTED = 31  # needs a newer version (detail: of what, needed, present)
 
 
 KINDS: dict[Code, Kind] = {
@@ -89,6 +89,9 @@ KINDS: dict[Code, Kind] = {
 
 NOT_REMEMBERED = "not remembered"
 """The `detail` of a FULL returned before proposing. A duplicate may still be applied."""
+
+STORE_FAULT = "store fault"
+"""In the `detail` of a refused write: if its retries time out, report this failure's text."""
 
 
 def definite(code: Code) -> bool:

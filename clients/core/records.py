@@ -68,6 +68,7 @@ class Call(msgspec.Struct, eq=False):
     - `principal`: the client whose session it acts for; 0 for this client.
     - `key`, `group`: either selects a partition. With neither, it goes to the control group.
     - `done`: a callback that the core runs within the turn, in place of resolving `future`.
+    - `cause`: the store fault for which it was last refused.
     """
 
     plugin: str
@@ -91,6 +92,7 @@ class Call(msgspec.Struct, eq=False):
     key: str | None = None
     group: int = 0
     done: Callable[[Call], None] | None = None
+    cause: str = ""
 
 
 class Session(msgspec.Struct, eq=False):

@@ -21,6 +21,7 @@ from ..monitoring.reasons import (
     disk_full,
     foreign_cluster,
     group_reasons,
+    store_problem,
 )
 
 Report = dict[str, Any]
@@ -44,7 +45,11 @@ class Diagnosis(NamedTuple):
     @property
     def pending(self) -> list[Reason]:
         """What keeps the members from being fully replicated."""
-        return [problem for problem in self.problems if problem.code != Cause.NOT_MEMBER]
+        return [
+            problem
+            for problem in self.problems
+            if problem.code not in (Cause.NOT_MEMBER, Cause.STORE)
+        ]
 
 
 def diagnose(nodes: Sequence[Node], quorum: bool, earlier: Sequence[Node] = ()) -> Diagnosis:
@@ -89,11 +94,20 @@ def diagnose(nodes: Sequence[Node], quorum: bool, earlier: Sequence[Node] = ()) 
         message = f"{others} answer but are not members, and store nothing"
         problems.append(Reason(Cause.NOT_MEMBER, message, "run: coterie member add NODE HOST:PORT"))
     return Diagnosis(
-        problems,
+        problems + _store_problems(reports),
         0 if down or not partitions else max(0, min(g.ready() - g.majority for g in groups)),
         sum(group.ready() for group in groups),
         sum(len(group.expected) for group in groups),
     )
+
+
+def _store_problems(reports: Mapping[str, Report]) -> list[Reason]:
+    nodes: dict[str, list[str]] = {}
+    for name, report in reports.items():
+        store = report["process"].get("store") or {}
+        if text := store.get("failure") or store.get("warning"):
+            nodes.setdefault(text, []).append(name)
+    return [store_problem(names, text) for text, names in nodes.items()]
 
 
 def _own_reasons(report: Report) -> list[Reason]:

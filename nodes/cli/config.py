@@ -56,5 +56,5 @@ def _redacted(name: str, value: str) -> str:
     if name == "http_token":
         return value and "***"
     if name.endswith("store"):  # a password is in the user part or the query
-        return re.sub(r"(?s)(?<=://).*(?=@)|(?<=\?).*", "***", value)
+        return re.sub(r"(?s)(?<=://)[^?#]*(?=@)|(?<=[?#]).*", "***", value)
     return value

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 import re
+from importlib import import_module
 from typing import Literal, TypeAlias, cast, get_args
-from urllib.parse import urlsplit
 
 from ...bus import keys, parsing
 from ...protocols.mesi.eviction import Eviction
@@ -155,19 +155,12 @@ def store_urls(text: str) -> tuple[str, ...]:
     text = parsing.clean(text)
     if text.lower() == EMBEDDED:
         return ()
-    urls = tuple(re.sub(r"^\w+", lambda s: s[0].lower(), url.strip()) for url in text.split(","))
-    for url in urls:
-        if url.partition("://")[0] not in ("redis", "rediss", "unix"):
-            raise InvalidSecret(
-                "is neither embedded nor redis://HOST:PORT/DATABASE (rediss:// for TLS, "
-                "unix://PATH; several nodes of a Redis Cluster with commas)"
-            )
-        try:
-            _ = urlsplit(url).port
-        except ValueError:
-            text = "has an invalid host or port; percent-encode special characters in a password"
-            raise InvalidSecret(text) from None
-    return urls
+    # Imported only when needed, because redis-py is slow to load.
+    parse = import_module("..stores.urls", __package__).parse
+    try:
+        return tuple(parse(text))
+    except ValueError as error:
+        raise InvalidSecret(str(error)) from None
 
 
 def lines(text: str) -> int:

@@ -21,6 +21,15 @@ from .page import PAGE, POLICY
 from .routing import Request, Response, Route
 
 
+class StoreHealth(msgspec.Struct):
+    """The cache's Redis store as this node sees it. It does not affect the node's `status`."""
+
+    up: bool
+    full: bool
+    failure: str
+    warning: str
+
+
 class Health(msgspec.Struct):
     """`status` is "healthy" exactly when `reasons` is empty; otherwise "no quorum", "disk full" or
     "unhealthy". `role`, `term`, `leader` and `quorum` describe group 0. `answering` counts the
@@ -39,6 +48,7 @@ class Health(msgspec.Struct):
     insecure: bool
     version: str
     reasons: list[Reason]
+    store: StoreHealth | None = None
 
 
 class Live(msgspec.Struct):
@@ -116,6 +126,7 @@ class About:
             process["insecure"],
             version("coterie"),
             reasons,
+            msgspec.convert(process.get("store"), StoreHealth | None),
         )
         return Response(health, 503 if reasons else 200)
 

@@ -54,6 +54,7 @@ def document(status: Mapping[str, Any]) -> dict[str, Any]:
             "durability": process["durability"],
         },
         "bus": process["bus"],
+        "store": process.get("store"),
         "dropped": process["dropped"],
         "proposals": status["proposals"],
         "reads": status["reads"],
@@ -189,6 +190,25 @@ def _of_process(node: str, process: Mapping[str, Any]) -> Iterator[Metric]:
         (node,): process["turn"]
     })  # fmt: skip
     yield from _of_bus(node, process)
+    if process.get("store"):
+        yield from _of_store(node, process["store"])
+
+
+def _of_store(node: str, store: Mapping[str, Any]) -> Iterator[Metric]:
+    for name, text, key in (
+        ("up", "1 while the cache's store answers without errors.", "up"),
+        ("full", "1 while the store is at its memory limit.", "full"),
+        ("running_tasks", "Requests in flight to the store.", "running"),
+        ("waiting_tasks", "Requests queued for the store.", "waiting"),
+    ):
+        yield _gauge(f"coterie_store_{name}", text, ("node",), {(node,): int(store[key])})
+    outcomes = {"done": 0, "no_store": 0, "store_unsure": 0, "not_leader": 0, **store["outcomes"]}
+    yield _counter("coterie_store_tasks", "Store requests, by outcome.", ("node", "outcome"), {
+        (node, outcome): count for outcome, count in outcomes.items()
+    })  # fmt: skip
+    yield _histogram("coterie_store_task_seconds", "Duration of store requests.", ("node",), {
+        (node,): store["duration"]
+    })  # fmt: skip
 
 
 def _of_bus(node: str, process: Mapping[str, Any]) -> Iterator[Metric]:

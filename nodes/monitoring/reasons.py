@@ -25,6 +25,8 @@ class Cause(StrEnum):
     LAST_REPLICA = "last_replica"
     UNREACHABLE = "unreachable"
     NOT_MEMBER = "not_member"
+    # The node stays healthy: locks and queues work, and restarting it would not help.
+    STORE = "store"
 
 
 CLUSTER_ERRORS = frozenset(
@@ -109,3 +111,8 @@ def foreign_cluster(node: str, ours: int, peer: str, theirs: int) -> Reason:
 
 def version_mismatch(who: str, difference: str) -> Reason:
     return Reason(Cause.VERSION_MISMATCH, f"{who} {difference}", "upgrade the older side")
+
+
+def store_problem(nodes: list[str], text: str) -> Reason:
+    step = "check Redis and --store; locks and queues are not affected"
+    return Reason(Cause.STORE, f"{', '.join(nodes)}: {text}", step)

@@ -18,7 +18,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from importlib import import_module
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 import zmq
@@ -204,10 +204,11 @@ class NodeProcess:
             return None
         # Imported only when needed, to keep start-up fast.
         store = import_module("..stores.redis_store", __package__)
-        opened: Store = store.RedisStore(
+        opened = store.RedisStore(
             urls, lambda: self.engine.identity.cluster, lambda: os.urandom(8).hex()
         )
-        return opened
+        opened.start_monitor(self._loop)
+        return cast(Store, opened)
 
     async def run(self) -> int:
         """Serve until SIGTERM, SIGINT or a fault, and return the exit code."""

@@ -15,6 +15,7 @@ from ...protocols.errors import Code
 from ...protocols.plugin import Failure, GroupId
 from ..engine.engine import Engine
 from ..monitoring import logs
+from ..monitoring.counters import Histogram
 
 TASK_S = 2.0
 RUNNING_MAX, WAITING_MAX = 64, 4_096
@@ -59,6 +60,7 @@ class StoreDispatcher:
         self._running: set[asyncio.Task[None]] = set()
         self._ended: list[tuple[Submission, Any]] = []
         self._counts: Counter[str] = Counter()
+        self._duration = Histogram()
 
     def carry_out(self, tasks: Sequence[Submission]) -> None:
         for submission in tasks:
@@ -96,6 +98,7 @@ class StoreDispatcher:
             "running": len(self._running),
             "waiting": len(self._waiting),
             "outcomes": dict(sorted(self._counts.items())),
+            "duration": self._duration.status(),
         }
 
     def _begin(self) -> None:
@@ -115,6 +118,7 @@ class StoreDispatcher:
     async def _run(self, submission: Submission) -> None:
         assert self._store is not None
         _, group, task, _ = submission
+        began = self._loop.time()
         try:
             async with asyncio.timeout(TASK_S):
                 outcome = await self._store.carry_out(group, task)
@@ -126,6 +130,7 @@ class StoreDispatcher:
                 logs.error, "unexpected error in the store client", exception=True, reason=error
             )
             outcome = Failure(Code.STORE_UNSURE, f"the store failed: {error!r}")
+        self._duration.observe(self._loop.time() - began)
         self._end(submission, outcome)
 
     def _end(self, submission: Submission, outcome: Any) -> None:

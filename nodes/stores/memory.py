@@ -38,6 +38,7 @@ TOMBSTONE_S = 3600.0
 """A deleted key's version is kept this long, to reject late writes."""
 
 FENCED_OUT = Failure(Code.NOT_LEADER, "a newer leader has fenced the store; retry at that leader")
+FULL = Failure(Code.FULL, "the Redis store has reached maxmemory; delete keys or raise the limit")
 
 Rows: TypeAlias = "dict[Name, Row]"
 
@@ -57,6 +58,7 @@ class MemoryStore:
         self._clock = clock
         self._draw = draw
         self.run = draw()
+        self.refusal: Failure | None = None
         self._fences: dict[GroupId, tuple[int, str]] = {}
         self._rows: dict[GroupId, Rows] = {}
 
@@ -81,11 +83,11 @@ class MemoryStore:
         run, rows = f"{self.run}/{nonce}", self._rows.setdefault(group, {})
         now = self._clock()
         if type(task) is Load:
-            return Loaded(run, tuple(_loaded(rows, task.names, now)))
+            return Loaded(run, tuple(_loaded(rows, task.names, now)), self.refusal)
         if type(task) is Save:
             for row in task.rows:
                 self._save(rows, row, now)
-            return Stored(run)
+            return Stored(run, self.refusal)
         if type(task) is Wipe:
             return self._wipe(run, rows, task, now)
         assert isinstance(task, Tally | Scan)
@@ -106,7 +108,7 @@ class MemoryStore:
             return FENCED_OUT
         nonce = self._draw() if fence is None else fence[1]
         self._fences[group] = token, nonce
-        return Fenced(f"{self.run}/{nonce}", fence is None)
+        return Fenced(f"{self.run}/{nonce}", fence is None, self.refusal)
 
     def _save(self, rows: Rows, keep: Keep, now: float) -> None:
         name = (keep.cache, keep.key)

@@ -2,13 +2,18 @@
 
     …:{p}:layout          the version of this layout; 1 if absent
     …:{p}:fence           "token:nonce"; the token has 20 digits
+    …:{p}:stamp           the highest stamp of a write; only if INFO is denied
     …:{p}:v:CACHE\\0KEY    a 20-digit version, then "=" and the value, or "-" for a tombstone
     …:{p}:k:CACHE         sorted set of keys, all with score 0, so in byte order
     …:{p}:x:CACHE         sorted set of expiring keys, scored by server time in ms
 
 The hash tag {p} puts a partition's keys in one slot. Every script checks the fence first. Numbers
 are fixed-width text, because Lua's are exact only up to 2^53. A script returns "ok" with the
-store's identity, "empty" (no fence) or "fenced".
+store's identity and the error that a new write would get, "empty" (data was lost) or "fenced".
+
+The identity is the server's run id and the fence's nonce. If INFO is denied there is no run id, and
+stamps reveal a rollback instead. The last two arguments of each task are the stamp of the last
+acknowledged write, and its own if it writes. The last key is the stored stamp.
 """
 
 from __future__ import annotations
@@ -21,11 +26,44 @@ VERSION_DIGITS = 20
 PRUNED = 100
 """Expired keys that one pruning step removes from the indexes."""
 
-_RUN = """
-local function run(word)
-    return string.match(redis.call('INFO', 'server'), 'run_id:(%x+)') .. '/' .. word
+_PROBE = """
+local function info(section, field)
+    local text = redis.pcall('INFO', section)
+    return type(text) == 'string' and string.match(text, '%s' .. field .. ':(%S+)') or ''
+end
+-- This write changes nothing, but fails on a replica and on a server that is full.
+local probe = redis.pcall('SET', KEYS[1], '', redis.call('GET', KEYS[1]) and 'NX' or 'XX')
+local refusal = type(probe) == 'table' and probe.err or ''
+local demoted = 'READONLY the server is a replica'
+if string.find(refusal, 'READONLY') then return redis.error_reply(demoted) end
+"""
+
+CHECK = (
+    _PROBE
+    + """
+-- KEYS: fence
+if info('replication', 'role') == 'slave' then return redis.error_reply(demoted) end
+return {refusal, info('memory', 'maxmemory') == '0' and '' or info('memory', 'maxmemory_policy')}
+"""
+)
+
+_RUN = (
+    _PROBE
+    + """
+local run = info('server', 'run_id')
+local stamp_key = table.remove(KEYS)
+local stamp = table.remove(ARGV)
+local acknowledged = table.remove(ARGV)
+local stored = run == '' and (redis.call('GET', stamp_key) or '')
+local rolled_back = stored and stored < acknowledged
+local function begin_write()
+    -- A committed write must be saved even above maxmemory. Redis allows that once a script has
+    -- run a write command, and this one changes nothing.
+    redis.call('PERSIST', KEYS[1])
+    if stored and stored < stamp then redis.call('SET', stamp_key, stamp) end
 end
 """
+)
 
 _ENTER = (
     _RUN
@@ -33,7 +71,8 @@ _ENTER = (
 local fence = redis.call('GET', KEYS[1])
 if not fence then return {'empty'} end
 if ARGV[1] ~= '' and string.sub(fence, 1, 20) > ARGV[1] then return {'fenced'} end
-local answer = {'ok', run(string.sub(fence, 22))}
+if rolled_back then return {'empty'} end
+local answer = {'ok', run .. '/' .. string.sub(fence, 22), refusal}
 """
 )
 
@@ -49,12 +88,6 @@ local function prune(keys, ends)
 end
 """.replace("PRUNED", str(PRUNED))
 
-_ALLOW_WHEN_FULL = """
--- Redis refuses a script that needs memory where there is none, unless it has written before. This
--- changes nothing.
-redis.call('PERSIST', KEYS[1])
-"""
-
 RAISE = (
     _RUN
     + """
@@ -66,13 +99,11 @@ if layout and layout ~= ARGV[3] then
 end
 local fence = redis.call('GET', KEYS[1])
 if fence and string.sub(fence, 1, 20) > ARGV[1] then return {'fenced'} end
-local word = fence and string.sub(fence, 22) or ARGV[2]
-"""
-    + _ALLOW_WHEN_FULL
-    + """
+local word = fence and not rolled_back and string.sub(fence, 22) or ARGV[2]
+begin_write()
 redis.call('SET', KEYS[1], ARGV[1] .. ':' .. word)
 redis.call('SET', KEYS[2], ARGV[3])
-return {'ok', run(word), fence and 0 or 1}
+return {'ok', run .. '/' .. word, refusal, fence and 0 or 1}
 """
 )
 
@@ -98,14 +129,7 @@ SAVE = (
     + """
 -- KEYS: fence, and for each row value, keys, ends; ARGV: token, and for each row key, version,
 -- "=" or "-", the bytes, milliseconds to live (0: for ever; -1: as what stands there, if it does)
-for i = 4, #ARGV, 5 do
-    if ARGV[i] == '-' then
-"""
-    + _ALLOW_WHEN_FULL
-    + """
-        break
-    end
-end
+begin_write()
 for i = 0, (#KEYS - 1) / 3 - 1 do
     local value, keys, ends = KEYS[2 + 3 * i], KEYS[3 + 3 * i], KEYS[4 + 3 * i]
     local key, version, kind = ARGV[2 + 5 * i], ARGV[3 + 5 * i], ARGV[4 + 5 * i]
@@ -141,7 +165,7 @@ TALLY = (
 -- KEYS: fence, keys, ends; ARGV: ""
 prune(KEYS[2], KEYS[3])
 local over = redis.call('ZCOUNT', KEYS[3], '-inf', now)
-answer[3] = redis.call('ZCARD', KEYS[2]) - over
+answer[4] = redis.call('ZCARD', KEYS[2]) - over
 return answer
 """
 )
@@ -158,7 +182,7 @@ while found < wanted do
         local till = redis.call('ZSCORE', KEYS[3], key)
         if found < wanted and not (till and tonumber(till) <= now) then
             found = found + 1
-            answer[2 + found] = key
+            answer[3 + found] = key
         end
     end
     if #some < wanted then break end
@@ -170,9 +194,9 @@ return answer
 
 WIPE = (
     _ENTER
-    + _ALLOW_WHEN_FULL
     + """
 -- KEYS: fence, keys, ends, values; ARGV: token, version, milliseconds, the key of each value
+begin_write()
 local count = 0
 for i = 4, #KEYS do
     local old, key = redis.call('GETRANGE', KEYS[i], 0, 20), ARGV[i]
@@ -183,7 +207,7 @@ for i = 4, #KEYS do
         redis.call('ZREM', KEYS[3], key)
     end
 end
-answer[3] = count
+answer[4] = count
 return answer
 """
 )

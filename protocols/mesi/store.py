@@ -2,7 +2,8 @@
 
 A store refuses a task whose fencing `token` is below its fence. Tokens rise with each term and each
 recovery. Every outcome carries the store's identity (`run`); if it changes, acknowledged writes may
-be lost.
+be lost. A `refusal` says why no new write should be committed. A full store still accepts a `Save`,
+because its rows are committed already.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from typing import TypeAlias
 
 import msgspec
 
+from ..plugin import Failure
 from .messages import Name
 
 SAME_END = -1
@@ -34,6 +36,7 @@ class Fenced(msgspec.Struct, frozen=True):
 
     run: str
     empty: bool
+    refusal: Failure | None = None
 
 
 class Load(msgspec.Struct, frozen=True):
@@ -56,6 +59,7 @@ class Loaded(msgspec.Struct, frozen=True):
 
     run: str
     rows: tuple[Kept | None, ...]
+    refusal: Failure | None = None
 
 
 class Keep(msgspec.Struct, frozen=True):
@@ -82,6 +86,7 @@ class Save(msgspec.Struct, frozen=True):
 
 class Stored(msgspec.Struct, frozen=True):
     run: str
+    refusal: Failure | None = None
 
 
 class Tally(msgspec.Struct, frozen=True):

@@ -609,7 +609,7 @@ def _attributes(named: dict[str, Any], memo: dict[int, int], now: float) -> list
             kind = type(value)
             if kind in _PLAIN or ((kind is dict or kind is list) and not value):
                 frozen.append(value)
-            elif name in ("until", "serving_at"):
+            elif name in ("until", "admit_until", "serving_at"):
                 frozen.append(round(max(value - now, 0.0), 3))
             elif name in ("_scan_at", "_probe_at", "_sweep_at", "_expire_at"):
                 frozen.append(value <= now)

@@ -46,13 +46,24 @@ class RedisServer:
         self.ask = redis.Redis.from_url(self.url, socket_timeout=10)
         self._process: subprocess.Popen[bytes] | None = None
         self._options = ["--appendonly", "yes", "--appendfsync", "always"] if append else []
+        self._options += ["--repl-diskless-sync-delay", "0"]
+        self.arguments: list[str] = []
         if clustered:
             self._options += ["--cluster-enabled", "yes"]
         if password:
             self._options += ["--requirepass", password]
 
     def start(self) -> None:
-        command = ["redis-server", "--port", str(self.port), "--bind", "127.0.0.1", "--save", ""]
+        command = [
+            "redis-server",
+            *self.arguments,
+            "--port",
+            str(self.port),
+            "--bind",
+            "127.0.0.1",
+            "--save",
+            "",
+        ]
         death = ["setpriv", "--pdeathsig", "KILL"] if shutil.which("setpriv") else []
         self._process = subprocess.Popen(
             [*death, *command, "--dir", str(self.directory), *self._options],
@@ -111,6 +122,8 @@ def redis_cluster() -> Iterator[list[RedisServer]]:
     try:
         for server in servers:
             server.start()
+            # Distinct epochs, as redis-cli sets them: a failover can lose to a pending collision.
+            server.ask.execute_command("CLUSTER", "SET-CONFIG-EPOCH", servers.index(server) + 1)
         bounds = (0, 5461, 10923, 16384)
         for server, low, high in zip(servers, bounds, bounds[1:], strict=False):
             server.ask.execute_command("CLUSTER ADDSLOTSRANGE", low, high - 1)
@@ -121,6 +134,28 @@ def redis_cluster() -> Iterator[list[RedisServer]]:
     finally:
         for server in servers:
             server.close()
+
+
+@contextlib.contextmanager
+def redis_sentinel(primary: RedisServer, epoch: int = 0) -> Iterator[RedisServer]:
+    """Monitors the service "main". Its password is "watch"."""
+    with contextlib.closing(RedisServer(password="watch")) as server:
+        file = server.directory / "sentinel.conf"
+        file.write_text(
+            f"sentinel monitor main 127.0.0.1 {primary.port} 1\n"
+            f"sentinel config-epoch main {epoch}\n"
+        )
+        server.arguments = [str(file), "--sentinel"]
+        server.start()
+        yield server
+
+
+@contextlib.contextmanager
+def redis_replica(primary: RedisServer) -> Iterator[RedisServer]:
+    with redis_server() as server:
+        server.ask.replicaof("127.0.0.1", primary.port)
+        until(lambda: server.ask.info()["master_link_status"] == "up", "replication")
+        yield server
 
 
 def whole(server: RedisServer) -> bool:

@@ -1,7 +1,7 @@
 """The cache's external store, with the failure modes of Redis.
 
 Tasks are atomic. A task whose response is lost may have run, or may run seconds later. The server
-can be unreachable, restart with or without its data, or be flushed.
+can be unreachable or full, restart with or without its data, or be flushed.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import random
 from collections.abc import Callable
 from typing import Any
 
-from ....nodes.stores.memory import MemoryStore
+from ....nodes.stores.memory import FULL, MemoryStore
 from ....protocols.errors import Code
 from ....protocols.mesi.store import Save, Wipe
 from ....protocols.plugin import Failure
@@ -46,6 +46,7 @@ class SimulatedStore:
 
     def heal(self) -> None:
         self._healed = True
+        self.memory.refusal = None
         self._lose = self._away_until_s = self._stopped_until_s = 0.0
 
     def submit(self, node: str, group: int, task: Any, reply: Callable[[Any], None]) -> None:
@@ -83,8 +84,9 @@ class SimulatedStore:
         if self._healed:
             return
         now, draw = self.scheduler.now, self._random
-        kind = draw.choice(("stop", "away", "restart", "lose", "flush"))
+        kind = draw.choice(("stop", "away", "restart", "lose", "flush", "full"))
         self.trace.note("fault", "store", kind)
+        self.memory.refusal = FULL if kind == "full" else None
         if kind == "stop":
             self._stopped_until_s = now + draw.random() * 2.0
         elif kind == "away":
@@ -92,7 +94,7 @@ class SimulatedStore:
         elif kind == "flush":
             self.flushes += 1
             self.memory.flush()
-        else:
+        elif kind != "full":
             self.restarts += 1
             self._away_until_s = now + draw.random() * 0.3
             self.memory.restart()

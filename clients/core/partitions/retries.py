@@ -10,7 +10,7 @@ from __future__ import annotations
 import random
 from collections.abc import Iterable
 
-from ....protocols.errors import NOT_REMEMBERED, Code, definite
+from ....protocols.errors import NOT_REMEMBERED, STORE_FAULT, Code, definite
 from ....protocols.plugin import Failure
 from ...errors import Indeterminate, Unavailable
 from ..outbox import Outbox
@@ -51,6 +51,8 @@ class PartitionRetries:
         code = failure.code
         if definite(code) or code is Code.STALE_REQUEST:
             call.copies -= 1
+        if STORE_FAULT in failure.detail:
+            call.cause = failure.text
         if NOT_REMEMBERED in failure.detail and call.copies > 0:
             code = Code.BUSY  # only the response to the other copy gives the outcome
         if code is Code.STALE_REQUEST and failure.detail and call.copies > 0:
@@ -67,6 +69,10 @@ class PartitionRetries:
             self._routes.redirect(endpoint, group, failure, now)
         else:
             group.heard_at = now
+            if STORE_FAULT in failure.detail and self._is_timed_out(call, now):
+                failure = Failure(Code.NO_STORE, failure.text)
+                if call.copies > 0 and not call.completed:
+                    self._calls.fail(call, Unavailable(failure.text))
             if call.copies <= 0 and self._is_timed_out(call, now):
                 self._calls.finish(call, failure)
             elif call.copies > 0 and 0 < call.not_after_us < group.log_time_us:
@@ -147,6 +153,8 @@ class PartitionRetries:
             self._calls.fail(call, Unavailable(self._timeout_text(group, call, now, limit)))
 
     def _timeout_text(self, group: Partition | None, call: Call, now: float, limit: float) -> str:
+        if call.cause:
+            return call.cause
         nodes = self._outbox.nodes
         if group is None:
             return nodes.silence(now - call.submitted_at, limit, "node sent the partition map")

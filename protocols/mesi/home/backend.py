@@ -8,6 +8,7 @@ from typing import Any, Protocol
 
 import msgspec
 
+from ...errors import STORE_FAULT, Code
 from ...plugin import Command, Failure, GroupId, Internal, Port, Request, Result
 from ...replica import MEMORYLESS
 from ..machine import CacheMachine
@@ -88,7 +89,7 @@ class Host(Protocol):
     def written(self, writes: Sequence[Write], results: Sequence[Result]) -> None: ...
     def reply(self, request: Request, position: int, result: Result) -> None: ...
     def read_barrier(self, done: Callable[[bool], None]) -> None: ...
-    def refuse_waiting(self, failure: Failure) -> None: ...
+    def refuse_waiting(self, failure: Failure, peers: bool) -> None: ...
     def suspend(self) -> None: ...
     def evicted(self, name: Name) -> None: ...
     def has_holders(self) -> bool: ...
@@ -143,6 +144,10 @@ class Backend(ABC):
 
     # Only remote backends need the rest.
 
+    def fault(self) -> Failure | None:
+        """Why no write can be stored at present."""
+        return None
+
     def prepare(self) -> None:  # noqa: B027
         """Work towards `ready`."""
 
@@ -170,3 +175,8 @@ def client_command(writes: Sequence[Write], request: Request, operations: list[A
 
 def internal_command(operation: Internal) -> Command:
     return Command("mesi", 0, 0, 0, 0, [MEMORYLESS], [operation])
+
+
+def retry_later(fault: Failure) -> Failure:
+    """Refuse a write so that the client retries it, and reports `fault` at its timeout."""
+    return Failure(Code.BUSY, fault.text, (STORE_FAULT,))

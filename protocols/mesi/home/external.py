@@ -1,7 +1,8 @@
 """The backend for values in an external store such as Redis.
 
 The Raft log is the store's write-ahead log. A write is resolved against the stored value, committed
-once, saved under the version that the log gave it, and only then answered.
+once, saved under the version that the log gave it, and only then answered. A committed write
+cannot be withdrawn, so writes to a full or failing store are refused before the commit.
 """
 
 from __future__ import annotations
@@ -14,9 +15,9 @@ from typing import Any
 
 import msgspec
 
-from ...errors import NOT_REMEMBERED, Code
+from ...errors import NOT_REMEMBERED, STORE_FAULT, Code
 from ...plugin import Failure, Request, Result
-from ..messages import Clear, Cleared, KeyList, Name, Resolve, Saved, Set, Size, Sized
+from ..messages import Clear, Cleared, KeyList, Name, Resolve, Saved, Set, Size, Sized, Touch
 from ..store import (
     SAME_END,
     Keep,
@@ -34,6 +35,7 @@ from ..store import (
 )
 from ..table import Row
 from .backend import (
+    RETRY_S,
     Backend,
     Callback,
     Fetch,
@@ -42,6 +44,7 @@ from .backend import (
     Write,
     client_command,
     internal_command,
+    retry_later,
 )
 from .resolve import cleared, resolve
 from .store_connection import ROWS_MAX, StoreConnection, first_batch, with_remaining_ttl
@@ -92,6 +95,7 @@ class ExternalBackend(Backend):
         self._store = StoreConnection(home)
         self._checkpoint_at = 0.0
         self._probe_at = 0.0
+        self._probing = False
         self._loading: dict[Name, PendingLoad] = {}
         self._to_load: list[PendingLoad] = []
         self._to_save: dict[Name, tuple[Write, Result, Keep]] = {}
@@ -100,6 +104,9 @@ class ExternalBackend(Backend):
     @property
     def ready(self) -> bool:  # type: ignore[override]  # a plain attribute is faster for the others
         return self._store.ready
+
+    def fault(self) -> Failure | None:
+        return self._store.fault
 
     def prepare(self) -> None:
         self._store.recover()
@@ -124,7 +131,7 @@ class ExternalBackend(Backend):
         self._to_load[:0] = loads[len(rows) :]  # These did not fit the response.
         for load, row in zip(loads, rows, strict=False):
             if load.write is not None:
-                self._resolve(load.write, row, failure)
+                self._resolve(load.write, row, failure or outcome.refusal)
             elif self._loading.get(load.name) is load:  # Not cancelled by a write.
                 del self._loading[load.name]
                 for fetch in load.fetches.values():
@@ -160,13 +167,17 @@ class ExternalBackend(Backend):
     def write(self, write: Write) -> None:
         if type(write.operation) is Clear:
             self._propose(write, cleared(write.name[0]))
-        elif type(write.operation) is Set:
+        elif type(write.operation) is Set and self._port.now() < self._store.admit_until:
             self._resolve(write, None, None)
         else:
             self._to_load.append(PendingLoad(write.name, write))
 
     def _resolve(self, write: Write, row: Kept | None, failure: Failure | None) -> None:
-        resolved = failure or resolve(write.operation, row)
+        resolved = resolve(write.operation, row)
+        if failure is not None and failure.code is not Code.FULL:
+            resolved = retry_later(failure)
+        elif failure is not None and _needs_room(write, resolved):
+            resolved = Failure(Code.FULL, failure.text, (STORE_FAULT,))
         if self._machine.unsaved_bytes > UNSAVED_BYTES_MAX:
             resolved = BACKLOG
         if isinstance(resolved, Failure):
@@ -244,23 +255,32 @@ class ExternalBackend(Backend):
     def deadline(self) -> float | None:
         if not self._store.ready:
             return self._store.recover_at()
-        times = []
+        times: list[float | None] = []
         if self._machine.unsaved:
             times.append(self._checkpoint_at)
         if self._to_save or self._to_wipe:
             times.append(self._store.retry_at)
-        if self._home.has_holders():
-            times.append(self._probe_at)
-        return min(times, default=None)
+        times.append(self._next_probe())
+        return min((at for at in times if at is not None), default=None)
+
+    def _next_probe(self) -> float | None:
+        # During a fault no write is admitted, so none would notice its end.
+        if self._store.fault is not None and not self._probing:
+            return self._probe_at - PROBE_S + RETRY_S
+        return self._probe_at if self._home.has_holders() else None
 
     def on_deadline(self) -> None:
         store, now = self._store, self._port.now()
-        if store.ready and self._home.has_holders() and now >= self._probe_at:
+        if store.ready and (due := self._next_probe()) is not None and now >= due:
             self._probe_at = now + PROBE_S
-            store.call(Load(store.token, ()), _ignore)  # Every call checks the store's identity.
+            self._probing = True
+            store.call(Load(store.token, ()), self._on_probed)
         if store.ready and now >= self._checkpoint_at:
             self._checkpoint_at = now + CHECKPOINT_S
             self._checkpoint()
+
+    def _on_probed(self, outcome: Any) -> None:
+        self._probing = False  # `StoreConnection.call` has examined the outcome.
 
     def _checkpoint(self) -> None:
         """Log all saved versions, so that replicas can free them."""
@@ -270,6 +290,11 @@ class ExternalBackend(Backend):
             command = internal_command(Saved(tuple(rows[start : start + ROWS_MAX])))
             self._port.propose(self._group, command, Callback(self._home, _ignore))
         store.saved = {name: version for name, version in store.saved.items() if name in unsaved}
+
+
+def _needs_room(write: Write, resolved: Resolve | Failure) -> bool:
+    stores = type(resolved) is Resolve and resolved.value is not None
+    return stores and type(write.operation) is not Touch
 
 
 def _ignore(outcome: object) -> None:

@@ -34,7 +34,7 @@ from ..messages import (
 )
 from ..replies import Replies
 from ..timing import HOME_LEASE_S, ROUND_S, TAKEOVER_S, TTL_SHARE
-from .backend import Backend, Fetch, Host, Write
+from .backend import Backend, Fetch, Host, Write, retry_later
 from .directory import Directory, Holder, Owner, Route
 from .invalidation import InvalidationTracker
 from .outbox import Outbox, Publish, Send
@@ -120,6 +120,9 @@ class Home:
     # Requests
 
     def write(self, request: Request, position: int) -> None:
+        if fault := self.backend.fault():
+            self._replies.add(request, position, retry_later(fault))
+            return
         self.writes.submit(request, position, not self.serving)
 
     def write_now(self, request: Request, operation: Set | Increment) -> Result | None:
@@ -210,6 +213,7 @@ class Home:
         return read
 
     def _answer(self, read: ReadRound) -> None:
+        fault = self.backend.fault()
         now = self.port.clock()
         for cacher, pending in read.wants.items():
             route, capacity = pending.route, pending.capacity
@@ -217,7 +221,11 @@ class Home:
             self._renew(cacher, route, capacity, pending.number, now)
             self.outbox.to_cacher(cacher, route).requests += pending.requests
             for (name, how), number in pending.fetches.items():
-                self.writes.read_after_writes(Fetch(cacher, route, capacity, name, how, number))
+                fetch = Fetch(cacher, route, capacity, name, how, number)
+                if fault and (self.is_writing(name) or self.is_writing((name[0], ""))):
+                    self.fill(fetch, failure=fault)
+                else:
+                    self.writes.read_after_writes(fetch)
         if read.queries:
             taken = self.backend.query(read.queries, now)
             self._queries += read.queries[taken:]
@@ -328,8 +336,13 @@ class Home:
         """Call `done(True)` once all committed entries are applied here, or `done(False)`."""
         self.port.read(self.group, ReadRound(self, self.port.now(), {}, [], done))
 
-    def refuse_waiting(self, failure: Failure) -> None:
-        """Fail the reads that wait for the home to serve."""
+    def refuse_waiting(self, failure: Failure, peers: bool) -> None:
+        """Fail the reads that wait for the home to serve. Nodes retry theirs, unless `peers`."""
+        for cacher, pending in self._wants.items():
+            if peers and not pending.requests:
+                for (name, how), number in pending.fetches.items():
+                    fetch = Fetch(cacher, pending.route, pending.capacity, name, how, number)
+                    self.fill(fetch, failure=failure)
         self.refused(self._take_waiting(self.port.now()), failure)
 
     def suspend(self) -> None:

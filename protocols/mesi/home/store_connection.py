@@ -17,7 +17,7 @@ import msgspec
 from ...errors import Code
 from ...plugin import Failure
 from ..messages import Name
-from ..store import Fenced, Keep, RaiseFence, Save, Stored, Task, Wipe, Wiped
+from ..store import Fenced, Keep, Loaded, RaiseFence, Save, Stored, Task, Wipe, Wiped
 from .backend import RETRY_S, Callback, Host
 
 EPOCH_BITS = 32
@@ -28,8 +28,10 @@ ROWS_MAX = 256
 
 SAVE_BYTES = 1 << 20
 
+ADMIT_S = 0.1
+"""After the store reports room, writes are committed for this long without asking it again."""
+
 RESET = Failure(Code.NO_STORE, "the cache's store restarted or left a write unanswered; retry")
-UNREACHABLE = Failure(Code.NO_STORE, "the cache's store does not answer; check that it is running")
 
 
 class StoreConnection:
@@ -39,6 +41,9 @@ class StoreConnection:
         self.retry_at = 0.0
         self.saved: dict[Name, int] = {}
         """Versions that the store has, although the log may not say so yet."""
+        self.fault: Failure | None = None
+        """Why nothing can be saved at present."""
+        self.admit_until = 0.0
         self._home = home
         self._recovering = False
         self._epoch = 0  # Outcomes of tasks from earlier epochs are discarded.
@@ -57,6 +62,8 @@ class StoreConnection:
         self.retry_at = self._home.port.now() + RETRY_S
 
     def _on_outcome(self, epoch: int, done: Callable[[Any], None], outcome: Any) -> None:
+        if epoch == self._epoch:
+            self._observe(outcome)
         if self.ready and epoch == self._epoch:
             if getattr(outcome, "run", self.run) != self.run or type(outcome) is Fenced:
                 self._on_data_loss()
@@ -65,7 +72,15 @@ class StoreConnection:
                 # version to compare with. Fence it out first. Leases stay valid.
                 self._epoch += 1
                 self.ready = False
-        done(outcome if epoch == self._epoch else RESET)
+        done(outcome if epoch == self._epoch else self.fault or RESET)
+
+    def _observe(self, outcome: Any) -> None:
+        if type(outcome) is Failure and outcome.code is not Code.NOT_LEADER:
+            self.fault = Failure(Code.NO_STORE, outcome.text)
+        elif isinstance(outcome, Fenced | Loaded | Stored):
+            refusal = outcome.refusal
+            self.fault = refusal if refusal and refusal.code is not Code.FULL else None
+            self.admit_until = 0.0 if refusal else self._home.port.now() + ADMIT_S
 
     def _on_data_loss(self) -> None:
         self._epoch += 1
@@ -141,7 +156,8 @@ class StoreConnection:
     def _fail(self) -> None:
         self._recovering = False
         self.back_off()
-        self._home.refuse_waiting(UNREACHABLE)  # They would pile up during an outage.
+        # Reads would pile up during an outage. Without a fault, the next attempt or home has them.
+        self._home.refuse_waiting(self.fault or RESET, self.fault is not None)
 
 
 def with_remaining_ttl(keep: Keep, now_us: int) -> Keep:

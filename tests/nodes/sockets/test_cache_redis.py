@@ -7,9 +7,13 @@ Skipped by name where there is no redis-server.
 from __future__ import annotations
 
 import contextlib
+import json
+import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from urllib.request import urlopen
 
 import pytest
 
@@ -179,3 +183,54 @@ def test_a_cluster_keeps_its_values_in_one_place(redis: RedisServer, tmp_path: P
 def test_an_invalid_store_is_refused_at_once() -> None:
     with pytest.raises(ValueError, match="embedded nor redis://"):
         coterie.LocalCluster(3, store="http://user:secret@host")
+
+
+@pytest.mark.slow
+def test_store_faults_reach_users_with_their_cause():
+    with (
+        redis_server(password="secret") as server,
+        coterie.LocalCluster(1, store=server.url) as cluster,
+        cluster.client() as client,
+        cluster.client(timeout=2) as hasty,
+    ):
+
+        def get(path):
+            with urlopen(cluster.http[0] + path) as response:
+                return response.read().decode()
+
+        def store():
+            return json.loads(get("/health"))["store"]
+
+        cache = client.cache("c")
+        cache.set_many({f"k{n}": b"v" for n in range(60)})
+        server.ask.config_set("maxmemory", 1)
+        until(lambda: store()["full"], "a full store")
+        assert cache.get("new") is None
+        for write in (cache.set, cache.add):
+            with pytest.raises(coterie.Full, match="maxmemory"):
+                write("new", b"v")
+        assert cache["k1"] == b"v" and cache.touch("k1", 60) and cache.delete("k2")
+        assert cache.clear() == 59
+        server.ask.config_set("maxmemory", 0)
+        cache["new"] = b"1"
+
+        server.ask.config_set("requirepass", "changed")
+        server.ask.client_kill_filter(_type="normal")
+        until(lambda: "login" in store()["failure"], "a refused login")
+        far, near = hasty.cache("c"), hasty.cache("d", near=5)
+        for call in (far.__len__, lambda: far["x"], lambda: near["x"], lambda: far.incr("new")):
+            with pytest.raises(coterie.Unavailable, match="refuses the login"):
+                call()
+        command = [sys.executable, "-m", "coterie", "status", "--endpoints", cluster.endpoints[0]]
+        status = subprocess.check_output(command, stderr=subprocess.STDOUT, text=True)
+        assert "refuses the login" in status and "secret" not in status + get("/metrics")
+        assert 'coterie_store_up{node="node1"} 0.0' in get("/metrics?format=prometheus")
+
+        cluster.restart(0)  # The new homes cannot even fence the store.
+        with pytest.raises(coterie.Unavailable, match="refuses the login"):
+            cache.get("new")
+        with pytest.raises(coterie.Unavailable, match="refuses the login"):
+            far.set("new", b"9")
+        server.ask.config_set("requirepass", "secret")
+        assert cache.incr("new") == 2
+        until(lambda: store()["up"], "the end of the fault")

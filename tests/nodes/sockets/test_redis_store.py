@@ -9,11 +9,13 @@ import asyncio
 import contextlib
 import itertools
 import random
+import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
+import redis
 
 from coterie.nodes.stores.memory import MemoryStore
 from coterie.nodes.stores.redis_store import RedisStore
@@ -40,8 +42,16 @@ from coterie.protocols.mesi.store import (
 )
 from coterie.protocols.plugin import Failure
 
-from support.processes import eventually
-from support.redis_server import NEEDED, RedisServer, redis_cluster, redis_server
+from support.processes import eventually, until
+from support.redis_server import (
+    NEEDED,
+    RedisServer,
+    free_port,
+    redis_cluster,
+    redis_replica,
+    redis_sentinel,
+    redis_server,
+)
 
 pytestmark = NEEDED
 
@@ -371,8 +381,8 @@ def test_large_values_come_in_parts() -> None:
 
 
 def test_a_redis_behind_some_that_hang_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who asks gives up before all of them were tried: the next one goes on behind them."""
-    monkeypatch.setattr("coterie.nodes.stores.redis_store.SOCKET_S", 0.3)
+    """The attempt to connect goes on after its caller has timed out."""
+    monkeypatch.setattr("coterie.nodes.stores.connector.SOCKET_S", 0.3)
 
     async def test(server: RedisServer) -> None:
         hanging = [await asyncio.start_server(lambda *_: None, "127.0.0.1", 0) for _ in range(2)]
@@ -381,15 +391,16 @@ def test_a_redis_behind_some_that_hang_is_found(monkeypatch: pytest.MonkeyPatch)
         store = RedisStore(urls, lambda: 1, lambda: "word")
         for _ in range(20):
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(0.4):
+                async with asyncio.timeout(0.2):
                     await store.carry_out(PARTITION, RaiseFence(1))
                     break
-        assert store.status()["kind"] == "redis"
+        assert store.status()["kind"] == "cluster"
         await store.close()
         for one in hanging:
             one.close()
 
-    on_server(test)
+    with redis_cluster() as servers:
+        asyncio.run(test(servers[0]))
 
 
 def test_scripts_are_reloaded_after_a_script_flush() -> None:
@@ -403,15 +414,15 @@ def test_scripts_are_reloaded_after_a_script_flush() -> None:
     on_server(test)
 
 
-def test_a_full_redis_refuses() -> None:
+def test_a_full_redis_saves_committed_writes_and_refuses_new_ones() -> None:
     async def test(server: RedisServer) -> None:
         async with store_at(server.url) as store:
             await raised(store)
             server.ask.config_set("maxmemory", 1)
-            refused = await save(store, keep("k", 5, b"v"))
-            assert code(refused) is Code.NO_STORE and "maxmemory" in refused.text  # type: ignore[union-attr]
+            assert (await save(store, keep("k", 5, b"v"))).refusal.code is Code.FULL
+            assert await load(store, "k") == [(5, b"v")] and store.status()["full"]
             server.ask.config_set("maxmemory", 0)
-            assert type(await save(store, keep("k", 5, b"v"))) is Stored
+            assert (await store.carry_out(PARTITION, Load(1, ()))).refusal is None
 
     on_server(test)
 
@@ -442,7 +453,7 @@ def test_a_redis_that_evicts_is_warned_of(caplog: pytest.LogCaptureFixture) -> N
         server.ask.config_set("maxmemory-policy", "allkeys-lru")
         server.ask.config_set("maxmemory", 100_000_000)
         async with store_at(server.url) as store:
-            await raised(store)
+            await store.check()
         assert "maxmemory-policy is allkeys-lru" in str([r.__dict__ for r in caplog.records])
 
     on_server(test)
@@ -505,3 +516,174 @@ def test_the_layout_has_a_version_and_a_newer_one_is_left_untouched():
 
     with redis_server() as server:
         asyncio.run(run(server))
+
+
+def without_info(server):
+    server.ask.execute_command("ACL SETUSER app on >pw ~coterie:* +@all -@dangerous")
+    return server.url.replace("//", "//app:pw@")
+
+
+async def refusal_of(*urls):
+    async with store_at(*urls) as store:
+        return (await store.carry_out(PARTITION, RaiseFence(1))).text
+
+
+async def fence_when_possible(store):
+    async def fenced():
+        return type(await store.carry_out(PARTITION, RaiseFence(2))) is Fenced
+
+    await eventually(fenced, "a primary")
+    return await raised(store, 2)
+
+
+def test_a_rollback_is_detected_without_info():
+    async def test(server):
+        await compare([without_info(server)], server.flush, 7)
+        server.flush()
+        async with store_at(without_info(server)) as store:
+            before = await raised(store)
+            await save(store, keep("k", 5, b"old"))
+            server.ask.save()
+            await save(store, keep("k", 6, b"new"))
+            server.restart()
+            without_info(server)
+            await store.carry_out(PARTITION, Load(1, ()))  # may find the closed connection
+            assert await save(store, keep("other", 7, b"v")) == Fenced("", True)
+            assert await store.carry_out(PARTITION, Load(1, ())) == Fenced("", True)
+            assert (await raised(store, 2)).run != before.run
+            assert await load(store, "k", token=2) == [(5, b"old")]
+
+    on_server(test)
+
+
+def test_servers_that_could_be_stale_are_refused():
+    async def test(primary):
+        with redis_replica(primary) as other:
+            for url in (other.url, without_info(other)):
+                assert "is a replica" in await refusal_of(url)
+            other.ask.replicaof("NO", "ONE")
+            assert "independent" in await refusal_of(primary.url, other.url)
+            other.pause()
+            assert "independent" in await refusal_of(primary.url, other.url)
+
+    on_server(test)
+
+
+def test_a_demoted_primary_serves_no_read_and_is_left():
+    async def test(old):
+        with redis_replica(old) as new:
+            async with store_at(new.url, old.url) as store:
+                before = await raised(store)
+                new.ask.replicaof("NO", "ONE")
+                old.ask.replicaof("127.0.0.1", new.port)
+                assert "replica" in (await store.carry_out(PARTITION, Load(1, ()))).text
+                assert (await raised(store, 2)).run != before.run
+
+    on_server(test)
+
+
+def sentinel_url(*sentinels):
+    hosts = ",".join(f"127.0.0.1:{one.port}" for one in sentinels)
+    return f"redis+sentinel://{hosts}/main/0?sentinel_password=watch"
+
+
+@pytest.mark.slow
+def test_a_sentinel_failover_is_followed():
+    async def test(old):
+        with redis_replica(old) as new, redis_sentinel(old) as sentinel:
+            url = sentinel_url(sentinel)
+            assert "is a Sentinel" in await refusal_of(sentinel.url)
+            assert "'other'" in await refusal_of(url.replace("main", "other"))
+            async with store_at(url) as store:
+                await raised(store)
+                await save(store, keep("k", 5, b"v"))
+                until(lambda: new.ask.keys("*:v:*"), "the replicated value")
+
+                def fail_over():
+                    with contextlib.suppress(redis.ResponseError):  # no replica is known yet
+                        return sentinel.ask.execute_command("SENTINEL", "FAILOVER", "main")
+
+                async def moved():
+                    await store.check()
+                    return (await raised(store)).run.startswith(new.ask.info()["run_id"])
+
+                until(fail_over, "a failover")
+                await eventually(moved, "the new primary")
+                sentinel.kill()
+                await store.check()
+                assert "no sentinel" in store.status()["warning"]
+                assert await load(store, "k") == [(5, b"v")]
+
+    on_server(test)
+
+
+def test_the_sentinel_with_the_highest_epoch_is_believed():
+    async def test(one):
+        with redis_server() as other:
+            new, old = sorted((one, other), key=lambda server: server.url)
+            with redis_sentinel(old) as stale, redis_sentinel(new, 1) as current:
+                async with store_at(sentinel_url(stale, current)) as store:
+                    await raised(store)
+                assert new.ask.dbsize() and not old.ask.dbsize()
+
+    on_server(test)
+
+
+@pytest.mark.slow
+def test_a_redis_cluster_gets_the_same_checks():
+    async def test(servers, spare):
+        spare.ask.execute_command("CLUSTER ADDSLOTS", 0)
+        assert "different Redis Clusters" in await refusal_of(servers[0].url, spare.url)
+        spare.ask.execute_command("CLUSTER DELSLOTS", 0)
+        async with store_at(*map(without_info, servers)) as store:
+            await raised(store)
+            assert (await save(store, keep("k", 5, b"v"))).refusal is None
+        owner, other, _ = sorted(servers, key=lambda server: -server.ask.dbsize())
+        async with store_at(other.url) as store:
+            owner.ask.config_set("maxmemory-policy", "volatile-lru")
+            owner.ask.config_set("maxmemory", 1)
+            assert (await raised(store)).refusal.code is Code.FULL
+            await store.check()
+            assert "volatile-lru" in store.status()["warning"]
+            owner.ask.config_set("maxmemory", 0)
+
+            def replicate():
+                with contextlib.suppress(redis.ResponseError):  # the owner is not known yet
+                    name = owner.ask.execute_command("CLUSTER", "MYID")
+                    return spare.ask.execute_command("CLUSTER", "REPLICATE", name)
+
+            for server in servers:
+                spare.ask.execute_command("CLUSTER MEET", "127.0.0.1", server.port)
+            until(replicate, "a replica")
+            until(lambda: spare.ask.info().get("master_link_status") == "up", "replication")
+            for server in servers:  # A primary votes only for a replica that it knows.
+                until(
+                    lambda s=server: b"slave" in s.ask.execute_command("CLUSTER", "NODES"), "gossip"
+                )
+            spare.ask.execute_command("CLUSTER", "FAILOVER")
+            until(lambda: owner.ask.info()["role"] == "slave", "the failover")
+            owner.kill()
+            assert (await fence_when_possible(store)).run.startswith(spare.ask.info()["run_id"])
+            assert await load(store, "k", token=2) == [(5, b"v")]
+
+    with redis_cluster() as servers, contextlib.closing(RedisServer(clustered=True)) as spare:
+        spare.start()
+        asyncio.run(test(servers, spare))
+
+
+def test_a_certificate_must_name_the_host(tmp_path):
+    command = "openssl req -x509 -newkey ed25519 -nodes -keyout k -out c -subj /CN=localhost"
+    subprocess.run(command.split(), cwd=tmp_path, capture_output=True, check=True)
+
+    async def test(server):
+        port = free_port()
+        server.ask.config_set(
+            "tls-cert-file", f"{tmp_path}/c", "tls-key-file", f"{tmp_path}/k",
+            "tls-auth-clients", "no", "tls-port", port,
+        )  # fmt: skip
+        rest = f":{port}?ssl_ca_certs={tmp_path}/c"
+        assert "mismatch" in await refusal_of(f"rediss://127.0.0.1{rest}")
+        async with store_at(f"rediss://localhost{rest}") as store:
+            await raised(store)
+
+    on_server(test)

@@ -112,6 +112,7 @@ def test_each_task_is_answered_once_in_a_later_turn() -> None:
         assert await driver.ended(2) == [(3, "a"), (3, "b")]
         assert [token for _, token, _ in driver.asker.ended] == [0, 1]
         status = driver.storing.status()
+        assert status.pop("duration")["count"] == 2
         assert status == {"url": "gate", "running": 0, "waiting": 0, "outcomes": {"done": 2}}
         await driver.storing.close()
         assert gate.closed

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from coterie.nodes.stores.memory import MemoryStore
+from coterie.nodes.stores.memory import FULL, MemoryStore
 from coterie.protocols.errors import NOT_REMEMBERED, Code
 from coterie.protocols.mesi.home.external import CHECKPOINT_S
 from coterie.protocols.mesi.messages import LINEAR, Delete, Increment, Read, Set, Wants
@@ -327,9 +327,7 @@ def test_unsaved_writes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
         harness.set(bytes(1_000), number, key=f"k{number}")
         harness.deliver()
         harness.commit()
-        while harness.ports[1].tasks:
-            harness.carry_out(unsure=True)
-    assert harness.log.machine.unsaved_bytes < 12_000
+    assert 10_000 < harness.log.machine.unsaved_bytes < 12_000
     assert told and all(type(one) is Failure and one.code is Code.BUSY for one in told)
 
 
@@ -352,3 +350,29 @@ def test_waiting_reads_fail_while_the_store_is_down(
         harness.settle(home)
     assert sum(len(asked.requests) for asked in home._wants.values()) < 100
     assert told and all(type(one) is Failure and one.code is Code.NO_STORE for one in told)
+
+
+def test_a_full_store_refuses_writes_before_the_commit(monkeypatch):
+    harness = CacheHarness((), external=True)
+    told = []
+    monkeypatch.setattr(harness, "answered", lambda client, sequence, result: told.append(result))
+    harness.store.refusal = FULL
+    for number, value in enumerate((b"admitted", b"refused")):
+        harness.set(value, number)
+        harness.run()
+    assert told[0].done and told[1].code is Code.FULL
+    replaced(harness)
+    harness.run()
+    assert stored(harness, "k") == [b"admitted"]
+
+
+def test_a_read_behind_an_unsaved_write_gets_the_cause(monkeypatch):
+    harness = CacheHarness(("a",), external=True)
+    fault, failures = Failure(Code.NO_STORE, "the disk of Redis is full"), []
+    monkeypatch.setattr(harness.store, "carry_out", lambda group, task: fault)
+    monkeypatch.setattr(harness.home, "fill", lambda fetch, failure: failures.append(failure))
+    harness.set(b"v", 1)
+    harness.run()
+    harness.read("a")
+    harness.run()
+    assert failures == [fault]

@@ -1,0 +1,189 @@
+"""Finds the Redis primary or the Redis Cluster behind the store URLs, and holds its client."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Iterable
+from typing import Any, NamedTuple, TypeAlias, TypeVar
+
+from redis.asyncio import Redis
+from redis.asyncio.cluster import RedisCluster
+from redis.asyncio.retry import Retry
+from redis.backoff import NoBackoff
+from redis.driver_info import DriverInfo
+from redis.exceptions import RedisClusterException, RedisError, ResponseError
+
+from .urls import SentinelUrl, display, parse_sentinel
+
+SOCKET_S = 1.0
+"""Connect and read timeout."""
+
+CONNECTIONS_MAX = 128
+"""Enough for the dispatcher's running tasks and the health check."""
+
+ERRORS = (RedisError, RedisClusterException, OSError)
+
+_DRIVER = DriverInfo()  # Otherwise every connection reads the package metadata from disk.
+
+Client: TypeAlias = Redis | RedisCluster
+T = TypeVar("T")
+
+
+class NotConnected(Exception):
+    """No usable server was found, so nothing was sent. `__cause__` may be redis-py's error."""
+
+
+class _Server(NamedTuple):
+    url: str
+    mode: str
+    primary: bool
+    identity: str
+
+
+class Connector:
+    def __init__(self, urls: tuple[str, ...]) -> None:
+        self._urls = urls
+        self._sentinel = parse_sentinel(urls[0])
+        self._client: Client | None = None
+        self._url = ""
+        self._attempt: asyncio.Task[Client] | None = None
+
+    @property
+    def kind(self) -> str:
+        if isinstance(self._client, Redis):
+            return "sentinel" if self._sentinel else "redis"
+        return "" if self._client is None else "cluster"
+
+    async def client(self) -> Client:
+        """Raises `NotConnected`. Callers share one attempt, which outlives their timeouts."""
+        if self._client is not None:
+            return self._client
+        if self._attempt is None or self._attempt.done():
+            self._attempt = asyncio.create_task(self._connect())
+            self._attempt.add_done_callback(lambda task: task.cancelled() or task.exception())
+        return await asyncio.shield(self._attempt)
+
+    async def discard(self, client: Client | None) -> None:
+        """Close all connections, so that the next call looks for the primary again."""
+        if client is not None and client is self._client:
+            self._client = None
+            await client.aclose()
+
+    async def follow_sentinels(self) -> None:
+        """Leave a replaced primary, which accepts writes until a sentinel demotes it."""
+        client = self._client
+        if self._sentinel and client and await _ask_sentinels(self._sentinel) != self._url:
+            await self.discard(client)
+
+    async def close(self) -> None:
+        if self._attempt is not None:
+            self._attempt.cancel()
+            await asyncio.wait([self._attempt])
+        await self.discard(self._client)
+
+    async def _connect(self) -> Client:
+        urls = (await _ask_sentinels(self._sentinel),) if self._sentinel else self._urls
+        try:
+            servers = await _successes(map(_inspect, urls))
+            if all(server.mode == "cluster" for server in servers):
+                self._client = await _open_cluster(servers)
+            else:
+                self._url = _only_primary(servers, len(urls))
+                self._client = _open(self._url)
+        except ERRORS as error:
+            raise NotConnected from error
+        return self._client
+
+
+def _only_primary(servers: list[_Server], listed: int) -> str:
+    if any(server.mode == "sentinel" for server in servers):
+        raise NotConnected("it is a Sentinel; write redis+sentinel://HOST:PORT/SERVICE")
+    primaries = {server.identity: server.url for server in servers if server.primary}
+    # A server that does not answer may be the primary that other nodes use.
+    if len(primaries) > 1 or len(servers) < listed:
+        raise NotConnected(
+            "its URLs may name independent servers, which could serve stale data; "
+            "give one URL, the nodes of one Redis Cluster, or a redis+sentinel:// URL"
+        )
+    if not primaries:
+        raise NotConnected(f"{display(servers[0].url)} is a replica; name the primary")
+    return next(iter(primaries.values()))
+
+
+async def _open_cluster(servers: list[_Server]) -> RedisCluster:
+    async def members(url: str) -> tuple[str, set[bytes]]:
+        async with _open(url) as client:
+            slots = await _command(client, "CLUSTER", "SLOTS")
+        return url, {node[2] for slot in slots for node in slot[2:]}
+
+    views = await _successes(members(server.url) for server in servers)
+    url, known = max(views, key=lambda view: len(view[1]))
+    if any(ids and not ids & known for _, ids in views):
+        raise NotConnected("its URLs name different Redis Clusters, which could serve stale data")
+    try:
+        cluster = RedisCluster.from_url(url, **_options())
+    except TypeError as error:
+        raise NotConnected(f"a URL option does not apply to Redis Cluster: {error}") from None
+    return await cluster.initialize()
+
+
+async def _inspect(url: str) -> _Server:
+    async with _open(url) as client:
+        try:
+            about = await client.info()
+        except ResponseError:  # An ACL can deny INFO, but not HELLO.
+            hello = await _command(client, "HELLO")
+            if isinstance(hello, list):
+                hello = _pairs(hello)
+            return _Server(url, hello[b"mode"].decode(), hello.get(b"role") == b"master", url)
+    mode = "cluster" if about.get("cluster_enabled") else about.get("redis_mode", "")
+    return _Server(url, mode, about.get("role") != "slave", about.get("run_id", url))
+
+
+async def _ask_sentinels(sentinel: SentinelUrl) -> str:
+    """Return the primary's URL. The highest epoch wins, since a sentinel can miss a failover."""
+
+    async def ask(url: str) -> tuple[int, str]:
+        service = sentinel.service
+        async with _open(url) as client:
+            state = _pairs(await _command(client, "SENTINEL", "MASTER", service))
+            # Unlike `state`, this names the promoted replica while the failover is still running.
+            host, port = await _command(client, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", service)
+        return int(state[b"config-epoch"]), sentinel.primary(host.decode(), int(port))
+
+    try:
+        return max(await _successes(map(ask, sentinel.sentinels)))[1]
+    except ERRORS as error:
+        raise NotConnected(f"no sentinel names the primary of {sentinel.service!r}") from error
+
+
+async def _successes(calls: Iterable[Awaitable[T]]) -> list[T]:
+    """Run the calls concurrently. If all fail, raise the first error."""
+    results = await asyncio.gather(*calls, return_exceptions=True)
+    found = [result for result in results if not isinstance(result, BaseException)]
+    if not found and isinstance(results[0], BaseException):
+        raise results[0]
+    return found
+
+
+async def _command(client: Redis, *words: str) -> Any:
+    return await client.execute_command(*words)  # type: ignore[no-untyped-call]
+
+
+def _pairs(reply: list[Any]) -> dict[bytes, Any]:
+    return dict(zip(reply[::2], reply[1::2], strict=True))
+
+
+def _open(url: str) -> Redis:
+    return Redis.from_url(url, **_options())
+
+
+def _options() -> dict[str, Any]:
+    return {
+        "socket_timeout": SOCKET_S,
+        "socket_connect_timeout": SOCKET_S,
+        "max_connections": CONNECTIONS_MAX,
+        "retry": Retry(NoBackoff(), 0),
+        "protocol": 2,
+        "driver_info": _DRIVER,
+    }
