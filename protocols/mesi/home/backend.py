@@ -144,8 +144,8 @@ class Backend(ABC):
 
     # Only remote backends need the rest.
 
-    def fault(self) -> Failure | None:
-        """Why no write can be stored at present."""
+    def fault(self, cache: str) -> Failure | None:
+        """Why no write to the cache can be stored at present."""
         return None
 
     def prepare(self) -> None:  # noqa: B027

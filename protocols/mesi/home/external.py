@@ -105,7 +105,7 @@ class ExternalBackend(Backend):
     def ready(self) -> bool:  # type: ignore[override]  # a plain attribute is faster for the others
         return self._store.ready
 
-    def fault(self) -> Failure | None:
+    def fault(self, cache: str) -> Failure | None:
         return self._store.fault
 
     def prepare(self) -> None:

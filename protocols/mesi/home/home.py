@@ -120,7 +120,8 @@ class Home:
     # Requests
 
     def write(self, request: Request, position: int) -> None:
-        if fault := self.backend.fault():
+        operation: Any = request.operations[position]
+        if self.backend.remote and (fault := self.backend.fault(operation.cache)):
             self._replies.add(request, position, retry_later(fault))
             return
         self.writes.submit(request, position, not self.serving)
@@ -213,7 +214,6 @@ class Home:
         return read
 
     def _answer(self, read: ReadRound) -> None:
-        fault = self.backend.fault()
         now = self.port.clock()
         for cacher, pending in read.wants.items():
             route, capacity = pending.route, pending.capacity
@@ -222,6 +222,7 @@ class Home:
             self.outbox.to_cacher(cacher, route).requests += pending.requests
             for (name, how), number in pending.fetches.items():
                 fetch = Fetch(cacher, route, capacity, name, how, number)
+                fault = self.backend.fault(name[0]) if self.backend.remote else None
                 if fault and (self.is_writing(name) or self.is_writing((name[0], ""))):
                     self.fill(fetch, failure=fault)
                 else:

@@ -63,6 +63,10 @@ class Router(Backend):
         self._memory.proposed -= sum(self._admitted.values())
         self._admitted.clear()
 
+    def fault(self, cache: str) -> Failure | None:
+        # Until the store is ready, the home serves no volatile cache either.
+        return (self._of(cache) if self.ready else self.durable).fault(cache)
+
     def _of(self, cache: str) -> Backend:
         return self.volatile if self._machine.is_volatile(cache) else self.durable
 
