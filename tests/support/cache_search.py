@@ -112,6 +112,7 @@ SMALL = (
     Scenario(
         "volatile homes",
         reads=1,
+        replaced=True,
         elections=1,
         retries=1,
         ticks=1,
