@@ -1,0 +1,1 @@
+"""Adapters for other frameworks. They use only the public API."""
