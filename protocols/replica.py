@@ -14,8 +14,6 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
 
-import msgspec
-
 from .commands import CommandCodec, Window
 from .errors import Code
 from .migrations import Migrations
@@ -36,7 +34,7 @@ from .plugin import (
     StateMachine,
 )
 from .records import COMMANDS, CONFIGURATION, ClockMark, Entry
-from .snapshot import CLOCK, VERSION, WINDOWS, Header, encode
+from .snapshot import VERSION, WINDOWS, Header, encode
 from .versions import Versions, cluster_version
 
 WINDOW_MAX = 65_536
@@ -130,15 +128,14 @@ class Replica:
             if entry.kind == CONFIGURATION:
                 self.configure(entry.payload)
             elif entry.payload:
-                self.set_clock_mark(entry.payload)
+                self.set_clock_mark(ClockMark.decode(entry.payload))
             return []
         if commands is None:
             commands = self.codec.decode(entry.payload)
         return [self._apply(command) for command in commands]
 
-    def set_clock_mark(self, payload: bytes) -> None:
-        self.clock_mark = ClockMark.decode(payload)
-        self.moment.outage_us = self.clock_mark.outage_us
+    def set_clock_mark(self, mark: ClockMark) -> None:
+        self.clock_mark, self.moment.outage_us = mark, mark.outage_us
 
     def configure(self, payload: bytes) -> None:
         """Switch to the versions of a configuration. Raises `UnsupportedVersion`."""
@@ -177,7 +174,7 @@ class Replica:
         moment = self.moment
         header = Header(
             VERSION, self.group, self.applied, term, moment.time_us, moment.number,
-            self.digest_at, configuration_index, configuration,
+            self.digest_at, configuration_index, configuration, self.clock_mark,
         )  # fmt: skip
         windows = [
             (key, Window(w.client, w.done_below, w.last_not_after_us, w.answers.copy()))
@@ -186,8 +183,6 @@ class Replica:
         sections: list[tuple[str, Iterable[bytes]]] = [
             (WINDOWS, self.codec.encode_windows(windows))
         ]
-        if self.clock_mark is not None:
-            sections.append((CLOCK, [msgspec.msgpack.encode(self.clock_mark)]))
         sections += [(name, machine.snapshot()) for name, machine in self.machines.items()]
         return encode(header, sections)
 

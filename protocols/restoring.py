@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 from .migrations import UnsupportedVersion
 from .replica import Replica
-from .snapshot import CLOCK, WINDOWS, DamagedSnapshot, Header, Reader
+from .snapshot import WINDOWS, DamagedSnapshot, Header, Reader
 
 
 @contextmanager
@@ -39,8 +39,6 @@ class Restoring:
             for section, chunk in chunks:
                 if section == WINDOWS:
                     replica.codec.decode_windows(chunk, replica.windows)
-                elif section == CLOCK:
-                    replica.set_clock_mark(chunk)
                 else:
                     replica.machines[section].restore(chunk)
 
@@ -55,6 +53,8 @@ class Restoring:
         replica.header, replica.applied = header, header.index
         replica.moment.number, replica.moment.time_us = header.number, header.time_us
         replica.digest_at = header.digest_at
+        if header.clock_mark is not None:
+            replica.set_clock_mark(header.clock_mark)
         return header
 
 

@@ -15,10 +15,10 @@ import msgpack  # type: ignore[import-untyped]
 import msgspec
 
 from .errors import Code
-from .records import GroupId
+from .records import ClockMark, GroupId
 
 VERSION = 1
-HEADER, WINDOWS, CLOCK, END = "", "/windows", "/clock", "."
+HEADER, WINDOWS, END = "", "/windows", "."
 """Reserved section names. All others are plugin names."""
 
 ITEM_BYTES_MAX = 4 << 20
@@ -43,6 +43,8 @@ class Header(msgspec.Struct, array_like=True, frozen=True, gc=False):
     digest_at: int
     configuration_index: int
     configuration: bytes
+    clock_mark: ClockMark | None = None
+    """Not a section: an older release would report that as damage, and not as a newer version."""
 
 
 def cut(rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
@@ -79,7 +81,8 @@ def encode(header: Header, sections: Iterable[Section]) -> Iterator[bytes]:
         packed: bytes = packer.pack((section, chunk, crc))
         return packed
 
-    yield item(HEADER, msgspec.msgpack.encode(header))
+    fields = msgspec.structs.astuple(header)
+    yield item(HEADER, msgspec.msgpack.encode(fields if header.clock_mark else fields[:-1]))
     for section, chunks in sections:
         for chunk in chunks:
             yield item(section, chunk)
