@@ -81,7 +81,7 @@ class SnapshotReport(NamedTuple):
 
     def as_json(self) -> dict[str, Any]:
         header = msgspec.to_builtins(msgspec.structs.asdict(self.header))
-        del header["configuration"]
+        del header["configuration"], header["clock_mark"]
         rest = self._asdict()
         del rest["header"]
         return {**header, **rest}

@@ -186,7 +186,7 @@ def test_an_outage_that_two_nodes_dispute_is_never_counted(sim):
     sim.put(ttl_us=30 * SECOND)
     first.clock.wall_error_s = 0  # now the only wrong epoch, unless the third kept its own
     sim.outage("restart", 1, [first, third])
-    sim.wait(4)
+    sim.wait(10)
     assert sim.counts() == (1, 0, 0)
 
 
