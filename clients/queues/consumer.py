@@ -14,12 +14,13 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any
 
-from ..arguments import refuse_awaitable
+from ..arguments import Duration, refuse_awaitable, wait_of
 from ..core.queues.records import Receiver, Subscription, Unsubscribe
 from ..errors import CLOSED, CoterieError, Empty, Unavailable
 from ..runtime.sync_api import blocking
 from .inbox import Inbox
 from .message import AsyncMessage, Message, is_cancelled
+from .requests import make_receiver
 
 CONCURRENCY_MAX = 10_000
 
@@ -49,6 +50,20 @@ class AsyncMessages:
                 raise
             return message
 
+    async def get_many(self, n: int, timeout: Duration | None = None) -> list[AsyncMessage]:
+        """Wait for a message, then return up to `n` (at most 1,000) that are ready.
+
+        Raises `Empty` after `timeout` seconds, or once the iterator is closed.
+        """
+        sub = self._subscription
+        receiver = make_receiver(sub.name, sub.defaults, n, wait_of(True, timeout))
+        receiver.subscription = sub
+        return await self._inbox.receive(receiver)
+
+    async def close(self) -> None:
+        """End the iteration and release prefetched messages. Received ones stay leased."""
+        self._end()
+
     def _end(self) -> None:
         sub = self._subscription
         sub.ended = True  # set here too, because the loop may not have started
@@ -72,6 +87,15 @@ class Messages:
         return self
 
     _next: Callable[..., Any] = blocking(AsyncMessages.__anext__)
+    _get_many = blocking(AsyncMessages.get_many)
+    close = blocking(AsyncMessages.close)
+
+    def get_many(self, n: int, timeout: Duration | None = None) -> list[Message]:
+        """Wait for a message, then return up to `n` (at most 1,000) that are ready.
+
+        Raises `Empty` after `timeout` seconds, or once the iterator is closed.
+        """
+        return self._get_many(n, timeout)  # type: ignore[return-value]
 
     def __next__(self) -> Message:
         try:

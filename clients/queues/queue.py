@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
-from operator import index
 from typing import Any, Unpack
 
 from ...protocols.errors import Code
@@ -39,7 +38,6 @@ from ..core.queues.records import (
     PLUGIN,
     JoinRequest,
     PutRequest,
-    Receiver,
     SettleRequest,
     Subscription,
     is_missing,
@@ -52,7 +50,7 @@ from ..runtime.sync_api import blocking
 from .consumer import AsyncConsumer, AsyncMessages, Consumer, Messages
 from .inbox import Inbox
 from .message import AsyncMessage, BaseMessage, Message, ack_all
-from .requests import GET_MAX, PutOptions, make_row, make_rows, settings_of
+from .requests import PutOptions, make_receiver, make_row, make_rows, settings_of
 from .views import PeekedMessage, peeked, settings_dict, stats_dict
 
 PEEK_MAX = 1_000
@@ -181,9 +179,7 @@ class AsyncQueue(Named):
 
         Raises `Empty` after `timeout` seconds.
         """
-        if n < 1:
-            raise ValueError("n must be 1 or more")
-        return await self._receive(min(index(n), GET_MAX), wait_of(True, timeout))
+        return await self._receive(n, wait_of(True, timeout))
 
     async def join(self) -> None:
         """Wait until the queue has no ready, delayed or leased messages, across all clients."""
@@ -199,6 +195,13 @@ class AsyncQueue(Named):
 
     def __aiter__(self) -> AsyncMessages:
         return self._subscribe()
+
+    def messages(self, *, auto_extend: bool = False) -> AsyncMessages:
+        """Return an iterator that also has `get_many(n, timeout)` and `close()`.
+
+        With `auto_extend`, each lease is renewed until its message is settled.
+        """
+        return self._subscribe(auto_extend)
 
     def consume(
         self,
@@ -369,15 +372,7 @@ class AsyncQueue(Named):
         raise _put_error(self.name, request.queue.settings, result)
 
     def _receive(self, count: int, limit: float | None) -> Awaitable[list[AsyncMessage]]:
-        receiver = Receiver(
-            key=self.name,
-            defaults=self._defaults,
-            max_messages=count,
-            nonblocking=limit == 0.0,
-            deadline=now() + limit if limit else None,
-            waits=True,
-        )
-        return self._inbox.receive(receiver)
+        return self._inbox.receive(make_receiver(self.name, self._defaults, count, limit))
 
     def _subscribe(self, auto_extend: bool = False) -> AsyncMessages:
         return AsyncMessages(self._inbox, Subscription(self.name, self._defaults, auto_extend))
@@ -453,6 +448,13 @@ class Queue:
 
     def __iter__(self) -> Messages:
         return Messages(self._impl._subscribe())
+
+    def messages(self, *, auto_extend: bool = False) -> Messages:
+        """Return an iterator that also has `get_many(n, timeout)` and `close()`.
+
+        With `auto_extend`, each lease is renewed until its message is settled.
+        """
+        return Messages(self._impl._subscribe(auto_extend))
 
     def consume(
         self,

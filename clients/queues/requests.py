@@ -12,7 +12,9 @@ from typing import Any, Literal, TypedDict
 
 from ...protocols.queue.messages import BLOCK, DROP_OLDEST, REJECT, QueueSettings, Row
 from ..arguments import Duration, check_lease, check_seconds
+from ..core.queues.records import Receiver
 from ..errors import TooLarge
+from ..runtime.clock import now
 
 OnFull = Literal["reject", "drop_oldest", "block"]
 
@@ -62,6 +64,20 @@ def settings_of(
         index(max_length or 0),
         index(max_bytes or 0),
         ON_FULL[on_full],
+    )
+
+
+def make_receiver(name: str, defaults: QueueSettings, n: int, limit: float | None) -> Receiver:
+    """Build a request for up to `n` messages that waits `limit` seconds."""
+    if n < 1:
+        raise ValueError("n must be 1 or more")
+    return Receiver(
+        key=name,
+        defaults=defaults,
+        max_messages=min(index(n), GET_MAX),
+        nonblocking=limit == 0.0,
+        deadline=now() + limit if limit else None,
+        waits=True,
     )
 
 

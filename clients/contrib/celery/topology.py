@@ -1,0 +1,149 @@
+"""Exchanges, bindings and queue lifetimes, shared through a durable cache.
+
+Publishers route from a near cache, so routing costs no request. Each value is a JSON object:
+
+    exchanges          exchange -> type
+    bindings/EXCHANGE  queue -> routing keys
+    queues             queue -> {"ttl": of its messages, "expires": of a temporary queue}
+    owners/QUEUE       connection id -> true; expires unless an owner renews it
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import logging
+import threading
+import uuid
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from ...errors import CoterieError
+from .cluster import Cluster, update
+
+logger = logging.getLogger("coterie.celery")
+
+
+@functools.lru_cache(64)
+def _parse(raw: bytes | None) -> Mapping[str, Any]:
+    return dict(json.loads(raw or b"{}"))
+
+
+class Topology:
+    """One connection's view. While it owns temporary queues, it also deletes abandoned ones."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._cache = cluster.cache("topology", near=1_000)
+        self._owners = cluster.cache("topology")
+        self._id = uuid.uuid4().hex
+        self._owned: dict[str, tuple[dict[str, Any], set[tuple[str, str]]]] = {}
+        """The settings and bindings of this connection's temporary queues."""
+        self._lock = threading.RLock()
+        self._closed = threading.Event()
+        self._thread: threading.Thread | None = None
+
+    def exchanges(self) -> Mapping[str, str]:
+        return _parse(self._cache.get("exchanges"))
+
+    def queues(self) -> Mapping[str, Any]:
+        return _parse(self._cache.get("queues"))
+
+    def bindings(self, exchange: str) -> Mapping[str, list[str]]:
+        return _parse(self._cache.get(f"bindings/{exchange}"))
+
+    def declare_exchange(self, exchange: str, kind: str) -> None:
+        self._edit("exchanges", exchange, lambda _: kind)
+
+    def delete_exchange(self, exchange: str) -> None:
+        self._cache.delete(f"bindings/{exchange}")
+        self._edit("exchanges", exchange, lambda _: None)
+
+    def declare_queue(self, queue: str, ttl: float | None, expires: float | None) -> None:
+        settings = {"ttl": ttl, "expires": expires}
+        with self._lock:
+            if expires is None:
+                self._edit("queues", queue, lambda _: settings)
+            elif queue not in self._owned:
+                if self._is_abandoned(queue):  # a new worker must not obey old commands
+                    self.delete_queue(queue)
+                self._renew(queue, settings)
+                self._owned[queue] = settings, set()
+                if self._thread is None:
+                    self._thread = threading.Thread(target=self._maintain, daemon=True)
+                    self._thread.start()
+
+    def delete_queue(self, queue: str) -> None:
+        with self._lock:
+            self._owned.pop(queue, None)
+        for exchange in self.exchanges():
+            self._edit(f"bindings/{exchange}", queue, lambda _: None)
+        self._cluster.queue(queue).delete()
+        # A temporary queue stays listed until it is swept, as a late reply would recreate it.
+        self._edit("queues", queue, lambda old: old if old and old["expires"] else None)
+
+    def disown(self, queue: str) -> None:
+        """Give up a temporary queue, and delete it unless another connection owns it."""
+        with self._lock:
+            if self._owned.pop(queue, None) is not None:
+                if not self._edit(f"owners/{queue}", self._id, lambda _: None):
+                    self.delete_queue(queue)
+                self._cache.touch(f"owners/{queue}", self._cluster.lease)
+
+    def bind(self, queue: str, exchange: str, key: str) -> None:
+        with self._lock:
+            self._edit(f"bindings/{exchange}", queue, lambda keys: sorted({*(keys or ()), key}))
+            if queue in self._owned:
+                self._owned[queue][1].add((exchange, key))
+
+    def unbind(self, queue: str, exchange: str, key: str) -> None:
+        with self._lock:
+            self._edit(f"bindings/{exchange}", queue, lambda keys: sorted({*(keys or ())} - {key}))
+            if queue in self._owned:
+                self._owned[queue][1].discard((exchange, key))
+
+    def close(self) -> None:
+        self._closed.set()
+
+    def _edit(self, key: str, field: str, change: Callable[[Any], Any]) -> Mapping[str, Any]:
+        """Atomically change one field of an object. A false value removes the field."""
+
+        def apply(raw: bytes) -> bytes:
+            fields = dict(_parse(raw))
+            if value := change(fields.pop(field, None)):
+                fields[field] = value
+            return json.dumps(fields, sort_keys=True).encode() if fields else b""
+
+        return _parse(update(self._cache, key, apply))
+
+    def _renew(self, queue: str, settings: dict[str, Any]) -> None:
+        self._edit(f"owners/{queue}", self._id, lambda _: True)
+        self._cache.touch(f"owners/{queue}", settings["expires"])
+        self._edit("queues", queue, lambda _: settings)
+
+    def _is_abandoned(self, queue: str) -> bool:
+        temporary = self.queues().get(queue, {}).get("expires")
+        return bool(temporary) and f"owners/{queue}" not in self._owners
+
+    def _maintain(self) -> None:
+        suspects: set[str] = set()
+        while not self._closed.wait(self._cluster.lease / 3):
+            try:
+                with self._lock:  # also restores what was swept while this process was cut off
+                    for queue, (settings, bindings) in self._owned.items():
+                        self._renew(queue, settings)
+                        for exchange, key in list(bindings):
+                            self.bind(queue, exchange, key)
+                suspects = self._sweep(suspects) if self._owned else set()
+            except CoterieError as error:
+                suspects = set()
+                logger.warning("Could not renew temporary queues; will retry: %s", error)
+
+    def _sweep(self, suspects: set[str]) -> set[str]:
+        """Delete queues found abandoned twice: after an outage, owners need time to renew."""
+        keys = {f"owners/{name}": name for name, q in self.queues().items() if q["expires"]}
+        abandoned = {keys[key] for key in keys.keys() - self._owners.get_many(keys)}
+        for queue in filter(self._is_abandoned, abandoned & suspects):
+            self.delete_queue(queue)
+            self._edit("queues", queue, lambda _: None)
+        return abandoned

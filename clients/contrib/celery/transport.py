@@ -1,0 +1,301 @@
+# mypy: disable-error-code="import-untyped"
+"""The kombu transport. A kombu queue is a coterie queue; publishers evaluate exchanges."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import time
+from collections import deque
+from datetime import datetime
+from importlib.metadata import version
+from typing import Any
+
+from kombu.transport import base, virtual
+from kombu.utils import json
+
+from ...errors import CoterieError, Empty, StaleLease
+from ...queues.message import Message
+from ...queues.queue import Queue
+from .cluster import TRANSIENT_ERRORS, Cluster, cluster_at
+from .delivery import Acks, Subscription, Wakeup, Window, release
+from .topology import Topology
+
+logger = logging.getLogger("coterie.celery")
+
+DELAY_MAX_S = 365 * 86_400
+TURN_S = 0.005
+"""Deliver for this long before the event loop gets to run its timers and acks."""
+
+
+def _delay(headers: dict[str, Any]) -> float:
+    """Return the seconds until a task's ETA. The worker waits out whatever this leaves."""
+    try:
+        eta = datetime.fromisoformat(headers["eta"])
+    except (KeyError, TypeError, ValueError):
+        return 0.0
+    return min(max(0.0, eta.timestamp() - time.time()), DELAY_MAX_S) if eta.tzinfo else 0.0
+
+
+class Channel(virtual.Channel):  # type: ignore[misc]
+    """Keeps kombu's message format and routing, and replaces its emulated acks with leases."""
+
+    max_priority = 127
+
+    def __init__(self, connection: Transport, **options: Any) -> None:
+        super().__init__(connection, **options)
+        self._cluster: Cluster = connection.cluster
+        self._topology: Topology = connection.topology
+        self._pid = os.getpid()
+        self._window = Window()
+        self._acks = Acks()
+        self._subscriptions: dict[str, tuple[str, Subscription]] = {}
+        self._unacked: dict[int, tuple[Queue, Message]] = {}
+        self._auto_delete: set[str] = set()
+
+    def exchange_declare(
+        self, exchange: str = "", type: str = "direct", *_: Any, passive: bool = False, **__: Any
+    ) -> None:
+        kind = type or "direct"
+        if passive:
+            if exchange not in self._topology.exchanges():
+                super().exchange_declare(exchange, passive=True)  # raises NOT_FOUND
+        elif kind not in self.exchange_types:
+            raise ValueError(f"the exchange type must be direct, topic or fanout, not {kind!r}")
+        else:
+            self._topology.declare_exchange(exchange or f"amq.{kind}", kind)
+
+    def exchange_delete(self, exchange: str, *_: Any, **__: Any) -> None:
+        self._topology.delete_exchange(exchange)
+
+    def typeof(self, exchange: str, default: str = "direct") -> Any:
+        return self.exchange_types[self._topology.exchanges().get(exchange, default)]
+
+    def get_table(self, exchange: str) -> list[Any]:
+        row, bindings = self.typeof(exchange).prepare_bind, self._topology.bindings(exchange)
+        return [row(queue, exchange, key, None) for queue in bindings for key in bindings[queue]]
+
+    def queue_bind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
+        self._topology.bind(queue, exchange or "amq.direct", routing_key or "")
+
+    def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
+        self._topology.unbind(queue, exchange or "amq.direct", routing_key or "")
+
+    def prepare_queue_arguments(self, arguments: Any, **options: Any) -> Any:
+        return base.to_rabbitmq_queue_arguments(arguments, **options)
+
+    def _new_queue(self, queue: str, **options: Any) -> None:
+        if not options:  # a passive declaration
+            return
+        self._cluster.queue(queue)  # checks the name before it is stored
+        arguments = options.get("arguments") or {}
+        ttl, expires = arguments.get("x-message-ttl"), None
+        if options.get("auto_delete") or options.get("exclusive"):
+            self._auto_delete.add(queue)
+        if queue in self._auto_delete or "x-expires" in arguments:
+            expires = max(self._cluster.lease, arguments.get("x-expires", 0) / 1000)
+        self._topology.declare_queue(queue, None if ttl is None else ttl / 1000, expires)
+
+    def queue_declare(self, queue: str = "", passive: bool = False, **options: Any) -> Any:
+        options = {} if passive else {"arguments": None, **options}
+        return super().queue_declare(queue, passive, **options)
+
+    def queue_delete(
+        self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any
+    ) -> None:
+        if not (if_empty and self._size(queue)):
+            self._acks.flush()
+            self._topology.delete_queue(queue)
+
+    def _has_queue(self, queue: str, **_: Any) -> bool:
+        return queue in self._topology.queues() or self._size(queue) > 0
+
+    def _size(self, queue: str) -> int:
+        return self._cluster.queue(queue).qsize()
+
+    def _purge(self, queue: str) -> int:
+        return self._cluster.queue(queue).purge()
+
+    def basic_publish(self, message: Any, exchange: str, routing_key: str, **_: Any) -> None:
+        self._inplace_augment_message(message, exchange, routing_key)
+        for queue in self._lookup(exchange, routing_key):
+            self._put(queue, message)
+
+    def _put(self, queue: str, message: Any, **_: Any) -> None:
+        headers, limits = message["headers"], []
+        delay = _delay(headers) if "task" in headers else 0.0
+        if (ttl := self._topology.queues().get(queue, {}).get("ttl")) is not None:
+            limits.append(delay + ttl)
+        expiration = message["properties"].get("expiration")
+        # An expired task must reach a worker, which records it as revoked.
+        if expiration is not None and not ("task" in headers and headers.get("expires")):
+            limits.append(float(expiration) / 1000)
+        self._cluster.queue(queue).put(
+            json.dumps(message).encode(),
+            delay=delay,
+            ttl=max(0.001, min(limits)) if limits else None,
+            priority=self._get_message_priority(message),
+        )
+
+    def basic_qos(
+        self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False
+    ) -> None:
+        self._window.resize(prefetch_count)
+
+    def basic_consume(
+        self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **_: Any
+    ) -> None:
+        def deliver(leased: Message) -> None:
+            if (message := self._accept(source, leased, no_ack, window)) is not None:
+                callback(message)
+
+        source, window = self._cluster.queue(queue), Window() if no_ack else self._window
+        source.configure(visibility=self._cluster.lease)
+        subscription = Subscription(source, window, self.connection.wakeup, deliver)
+        self._subscriptions[consumer_tag] = queue, subscription
+        self.connection.subscriptions.append(subscription)
+
+    def basic_cancel(self, consumer_tag: str) -> None:
+        if consumer_tag not in self._subscriptions:
+            return
+        queue, subscription = self._subscriptions.pop(consumer_tag)
+        self.connection.subscriptions.remove(subscription)
+        subscription.close()
+        if queue in self._auto_delete and queue not in dict(self._subscriptions.values()):
+            self._auto_delete.remove(queue)
+            self._acks.flush()
+            with contextlib.suppress(CoterieError):  # it is swept later
+                self._topology.disown(queue)
+
+    def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Any:
+        source = self._cluster.queue(queue)
+        with contextlib.closing(source.messages(auto_extend=True)) as messages:
+            try:
+                [leased] = messages.get_many(1, timeout=0)
+            except Empty:
+                return None
+        self._window.add(1)
+        return self._accept(source, leased, no_ack, self._window)
+
+    def _accept(self, queue: Queue, leased: Message, no_ack: bool, window: Window) -> Any:
+        """Return the kombu message, or dead-letter a body that is none."""
+        tag = next(self._delivery_tags)
+        try:
+            payload = json.loads(leased.body)
+            payload["properties"]["delivery_tag"] = tag
+            payload["properties"]["delivery_info"]["redelivered"] = leased.deliveries > 1
+            message = self.Message(payload, channel=self)
+        except Exception as error:
+            logger.error("Rejecting %r, which is not a kombu message: %r", leased, error)
+            window.add(-1)
+            with contextlib.suppress(StaleLease):
+                leased.reject("not a kombu message")
+            return None
+        if no_ack:
+            window.add(-1)
+            self._acks.add(queue, leased)
+        else:
+            self._unacked[tag] = queue, leased
+        return message
+
+    def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
+        for tag in list(self._unacked) if multiple else [delivery_tag]:
+            if tag <= delivery_tag and (entry := self._unacked.pop(tag, None)):
+                self._acks.add(*entry)
+                self._window.add(-1)
+
+    def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
+        if entry := self._unacked.pop(delivery_tag, None):
+            try:
+                if requeue:
+                    entry[1].nack()
+                else:
+                    entry[1].reject("rejected by the consumer")
+            except StaleLease:
+                logger.warning("%r was redelivered before it was rejected", entry[1])
+            finally:
+                self._window.add(-1)
+
+    def basic_recover(self, requeue: bool = False) -> None:
+        unacked, self._unacked = self._unacked, {}
+        release(message for _, message in unacked.values())
+        self._window.add(-len(unacked))
+
+    def close(self) -> None:
+        if self._pid == os.getpid():  # a pool process must not end its parent's consumers
+            for tag in list(self._subscriptions):
+                self.basic_cancel(tag)
+            self._acks.close()
+            self.basic_recover()
+        super().close()
+
+
+class Transport(virtual.Transport):  # type: ignore[misc]
+    """A kombu connection. The connections of a process share one client."""
+
+    Channel = Channel
+    can_parse_url = True
+    driver_type = driver_name = "coterie"
+    connection_errors = (*virtual.Transport.connection_errors, *TRANSIENT_ERRORS)
+    implements = virtual.Transport.implements.extend(
+        asynchronous=True, exchange_type=frozenset(["direct", "topic", "fanout"])
+    )
+
+    def driver_version(self) -> str:
+        return version("coterie")
+
+    def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
+        return uri
+
+    def establish_connection(self) -> Any:
+        self.cluster = cluster_at(";".join(self.client.alt) or self.client.hostname)
+        self.topology = Topology(self.cluster)
+        self.topology.exchanges()  # fails if the cluster is unreachable
+        self.subscriptions: deque[Subscription] = deque()
+        self.wakeup = Wakeup()
+        self._loop: Any = None
+        self._pid = os.getpid()
+        return super().establish_connection()
+
+    def close_connection(self, connection: Any) -> None:
+        super().close_connection(connection)
+        if self._pid == os.getpid():
+            self.topology.close()
+            if self._loop is not None:
+                self.unregister_from_event_loop(connection, self._loop)
+        self.wakeup.close()
+
+    def drain_events(self, connection: Any, timeout: float | None = None) -> None:
+        deadline = None if timeout is None else time.monotonic() + timeout
+        while not self._deliver_one():
+            left = None if deadline is None else deadline - time.monotonic()
+            if left is not None and left <= 0:
+                raise TimeoutError("timed out")
+            self.wakeup.wait(left)
+        if self._loop is not None:
+            self.wakeup.set()  # the loop delivers the rest of the batch
+
+    def register_with_event_loop(self, connection: Any, loop: Any) -> None:
+        self._loop = loop
+        loop.add_reader(self.wakeup.socket.fileno(), self._on_wakeup)
+        self.wakeup.set()
+
+    def unregister_from_event_loop(self, connection: Any, loop: Any) -> None:
+        self._loop = None
+        loop.remove(self.wakeup.socket.fileno())
+
+    def _on_wakeup(self) -> None:
+        self.wakeup.wait(0)
+        end = time.monotonic() + TURN_S
+        while self._deliver_one():
+            if time.monotonic() > end:
+                self.wakeup.set()
+                return
+
+    def _deliver_one(self) -> bool:
+        for _ in range(len(self.subscriptions)):
+            self.subscriptions.rotate()
+            if self.subscriptions[0].deliver_one():
+                return True
+        return False
