@@ -13,6 +13,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
+from pathlib import Path
 from threading import Thread
 from typing import Any, SupportsBytes, TypeVar
 
@@ -24,11 +25,17 @@ T = TypeVar("T")
 
 
 class LoadProcess:
-    """Runs `module` with `load` as its argument, until the `with` block ends."""
+    """Runs `module` with `load` as its argument, until the `with` block ends. With `python`, that
+    interpreter runs it, and `import coterie` gives the release installed there."""
 
-    def __init__(self, module: str, load: msgspec.Struct) -> None:
+    def __init__(self, module: str, load: msgspec.Struct, python: str = "") -> None:
+        environment = None
+        if python:
+            module = module.removeprefix("coterie.")
+            environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[1])}
         self._process = subprocess.Popen(
-            [sys.executable, "-P", "-m", module, msgspec.json.encode(load).decode()],
+            [python or sys.executable, "-P", "-m", module, msgspec.json.encode(load).decode()],
+            env=environment,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             process_group=0,  # The parent handles Ctrl-C.
@@ -64,13 +71,13 @@ class LoadProcess:
 
 @contextlib.contextmanager
 def started(
-    module: str, loads: Sequence[msgspec.Struct], *, in_order: bool = False
+    module: str, loads: Sequence[msgspec.Struct], *, in_order: bool = False, python: str = ""
 ) -> Iterator[list[LoadProcess]]:
     """Yield a ready process per load. With `in_order`, each is ready before the next starts."""
     with contextlib.ExitStack() as stack:
         processes = []
         for load in loads:
-            processes.append(stack.enter_context(LoadProcess(module, load)))
+            processes.append(stack.enter_context(LoadProcess(module, load, python)))
             if in_order:
                 processes[-1].expect("ready")
         if not in_order:

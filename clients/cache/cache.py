@@ -417,7 +417,7 @@ class AsyncCache(Named):
             await self._declare(self._wanted)
         if self._near_is_closed():
             await self._open_near()
-        call = near_read((self.name, key), self._bounded)
+        call = near_read((self.name, key), self._bounded, True)
         return expect(await self._channel.request(call, True), mesi.Entry)
 
     async def _line(self, key: str) -> Line | mesi.Entry:

@@ -14,7 +14,7 @@ from itertools import islice
 
 from ...protocols.errors import Code
 from ...protocols.mesi.cacher import SILENT, Cacher
-from ...protocols.mesi.eviction import LruCache
+from ...protocols.mesi.eviction import COLD, LruCache
 from ...protocols.mesi.messages import (
     READS_MAX,
     Attend,
@@ -35,6 +35,7 @@ from .near_writes import PLUGIN as PLUGIN
 from .near_writes import FlushRequest, NearWrites
 from .near_writes import WriteRequest as WriteRequest
 from .near_writes import partition_key as partition_key
+from .pacing import BUSY_CALLS
 from .reads import NodeReads, ReadRequest
 from .records import Call
 
@@ -69,6 +70,8 @@ class CacheClientPlugin:
         self._writes: NearWrites | None = None
         self.declared: dict[object, None] = {}
         """Cache settings that this cluster has accepted."""
+        self._busy = False
+        """Many calls were pending at the last flush."""
         self._lrus: dict[str, LruCache] = {}
         core.subscriptions.listen(PLUGIN, self._on_published)
 
@@ -128,7 +131,7 @@ class CacheClientPlugin:
                 self._read_near(call, call.name, now)
         elif isinstance(call, WriteRequest):
             assert self._writes is not None
-            self._writes.submit(call, now)
+            self._writes.submit(call, now, self._busy)
         elif self._writes is None:
             self._core.complete(call, None)
         else:
@@ -146,10 +149,18 @@ class CacheClientPlugin:
             cacher.dirty.release(name)
         if name in cacher.dirty.pending:
             self._writes.wait(name, call)
-        else:
-            cacher.read(name, call, now, bounded=call.bounded)
-            if cacher.answered:
-                self._complete_reads()
+            return
+        if self._busy and call.may_bypass and not lru.admits(name):
+            home, query = self._reads.homes.route(name[0], name[1], call.bounded)
+            if home:
+                cacher.counts[COLD] += 1
+                call.name, call.home, call.operation = None, home, query
+                self._reads.submit(call, now)
+                return
+            self._reads.homes.search(now)
+        cacher.read(name, call, now, bounded=call.bounded)
+        if cacher.answered:
+            self._complete_reads()
 
     def has_dirty_lines(self) -> bool:
         return bool(self.cacher and (self.cacher.dirty.modified or self.cacher.dirty.pending))
@@ -205,8 +216,10 @@ class CacheClientPlugin:
         cacher = self.cacher
         if cacher is None:
             return
-        if cacher.dirty.unsent and self._writes is not None:
-            self._writes.send_write_backs(now)
+        assert self._writes is not None
+        self._writes.send(now)
+        pending = self._reads.in_flight() + len(cacher.flights) + len(self._writes.pacer.in_flight)
+        self._busy = pending >= BUSY_CALLS
         for group, wants in cacher.flush(now):
             if not wants.fetches and not wants.renew:
                 self._core.send_oneway(group, PLUGIN, Attend(wants))
@@ -233,9 +246,9 @@ class CacheClientPlugin:
         """Never called, because this plugin sends no keepalives."""
 
     def deadline(self) -> float | None:
-        if self.cacher is None:
+        if self.cacher is None or self._writes is None:
             return self._reads.deadline()
-        times = (self._reads.deadline(), self.cacher.deadline())
+        times = (self._reads.deadline(), self.cacher.deadline(), self._writes.pacer.deadline())
         return min((time for time in times if time is not None), default=None)
 
     def on_deadline(self, now: float) -> None:
@@ -261,7 +274,7 @@ class CacheClientPlugin:
         for lru in self._lrus.values():  # Clean ones too: another thread may be about to write.
             for name in [name for name, line in list(lru.lines.items()) if line.owned]:
                 cacher.dirty.release(name)
-        self._writes.send_write_backs(now)
+        self._writes.send(now, force=True)
         self.forget()
         self._writes.leave_when_clean(groups)
 
@@ -291,5 +304,5 @@ def node_read_many(cache: str, keys: Sequence[str], bounded: bool) -> list[ReadR
     return [ReadRequest(operation=ReadMany(cache, tuple(part), bounded)) for part in parts]
 
 
-def near_read(name: Name, bounded: bool) -> ReadRequest:
-    return ReadRequest(operation=Read(*name), name=name, bounded=bounded)
+def near_read(name: Name, bounded: bool, may_bypass: bool = False) -> ReadRequest:
+    return ReadRequest(operation=Read(*name), name=name, bounded=bounded, may_bypass=may_bypass)

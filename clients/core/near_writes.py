@@ -17,6 +17,7 @@ from ...protocols.mesi.messages import Add, Cas, Name, Owned, Set, WriteBack, Wr
 from ...protocols.plugin import GroupId
 from ..errors import Busy, CoterieError, DirtyLost, Indeterminate, Unavailable, unexpected
 from .core import Core
+from .pacing import Pacer
 from .records import Call
 
 PLUGIN = "mesi"
@@ -65,6 +66,7 @@ class NearWrites:
         resume: Callable[[Call, float], None],
         leave: Callable[[GroupId], None],
     ) -> None:
+        self.pacer = Pacer()
         self._core = core
         self._cacher = cacher
         self._dirty = cacher.dirty
@@ -77,10 +79,12 @@ class NearWrites:
         self._flushes: dict[FlushRequest, set[Name]] = {}
         self._leaving: list[GroupId] = []
 
-    def submit(self, call: WriteRequest, now: float) -> None:
+    def submit(self, call: WriteRequest, now: float, busy: bool) -> None:
+        """Accept a write. If the client is `busy`, the value of a cold key is not cached."""
         cacher, name = self._cacher, call.name
         operation: Any = call.operation
-        line = cacher.lines.of(name).lines.get(name)
+        lru = cacher.lines.of(name)
+        line = lru.lines.get(name)
         if line is not None and line.owned:
             if call.own and line.write(operation.value, operation.ttl_us, now):
                 self._core.complete(call, LOCAL)
@@ -93,20 +97,28 @@ class NearWrites:
             call.waited = True
             self.wait(name, call)
             return
-        number = cacher.begin_write(name, now)
-        if call.own:
-            capacity = cacher.lines.capacity()
+        cached = not busy or lru.admits(name)
+        if cached and call.own:
+            number, capacity = cacher.begin_write(name, now), cacher.lines.capacity()
             operation = WriteBack(*name, operation.value, operation.ttl_us, number, capacity)
-        else:
-            operation = msgspec.structs.replace(operation, number=number)
+        elif cached:
+            operation = msgspec.structs.replace(operation, number=cacher.begin_write(name, now))
         sent = Call(PLUGIN, operation, key=call.key, done=partial(self._on_written, call))
-        try:
-            self._core.submit(sent, now)
-        except CoterieError:
-            self._end_write(name, sent)
-            raise
+        self.pacer.held.append(sent)
+
+    def send(self, now: float, force: bool = False) -> None:
+        """Pass the writes and write-backs to the core."""
+        while calls := self.pacer.take(now, force):  # A refusal may resume others.
+            for call in calls:
+                try:
+                    self._core.submit(call, now)
+                except CoterieError as error:
+                    self._core.complete(call, error)
+        if self._dirty.unsent:
+            self._send_write_backs(now)
 
     def _on_written(self, call: WriteRequest, sent: Call) -> None:
+        self.pacer.in_flight.discard(sent)
         self._end_write(call.name, sent)
         result = sent.result
         if type(result) is Owned:
@@ -117,9 +129,9 @@ class NearWrites:
 
     def _end_write(self, name: Name, sent: Call) -> None:
         """Report a write to the cacher, with the written value if it is known here."""
-        if self._core.closing:
-            return  # all lines were dropped
         wrote: Any = sent.operation
+        if self._core.closing or not wrote.number:
+            return  # all lines were dropped, or it bypassed the cacher
         if type(wrote) in (Set, Add, Cas, WriteBack):
             result, value, ttl_us = sent.result, wrote.value, wrote.ttl_us
         else:
@@ -160,7 +172,7 @@ class NearWrites:
         else:
             self._core.complete(call, None)
 
-    def send_write_backs(self, now: float) -> None:
+    def _send_write_backs(self, now: float) -> None:
         for operation in self._cacher.begin_write_backs(now):
             key = partition_key((operation.cache, operation.key))
             # The core admits these beyond its limit; `DIRTY_MAX` bounds them.

@@ -43,6 +43,8 @@ class ReadRequest(Call, eq=False, kw_only=True):
     bounded: bool = False
     node: str = ""
     home: str = ""
+    may_bypass: bool = False
+    """A busy near cache may read a cold line at its home without caching it."""
 
 
 class NodeReads:
@@ -77,6 +79,9 @@ class NodeReads:
             raise Busy(f"{READS_MAX} reads are in flight; wait for some to complete")
         call.submitted_at = now
         self._unsent.append(call)
+
+    def in_flight(self) -> int:
+        return len(self._open)
 
     def endpoint_for(self, call: ReadRequest) -> str | None:
         if call.home:

@@ -178,6 +178,16 @@ class LruCache:
     def _on_removed(self, name: Name, line: Line, cause: str) -> None:
         line.release()
         line.lease.lines -= 1
+        self._remember(name, cause)
+
+    def admits(self, name: Name) -> bool:
+        """Whether a line is worth an eviction: there is room, or its name came up recently."""
+        if len(self.lines) < self.capacity or name in self._miss_causes or name in self.lines:
+            return True
+        self._remember(name, CAPACITY)
+        return False
+
+    def _remember(self, name: Name, cause: str) -> None:
         left = self._miss_causes
         left[name] = cause
         left.move_to_end(name)

@@ -107,6 +107,7 @@ SMALL = (
     DIRTY("dirty-leases", writes=1, ticks=1, tick_s=1.2, direct=True),
     DIRTY("dirty-homes", writes=1, elections=1, replaced=True, ticks=1, tick_s=1.2),
     DIRTY("dirty-refusals", writes=1, refusals=1, retries=1, direct=True),
+    DIRTY("dirty-evictions", writes=0, direct=True, volatile=True, modifies=2),
     Scenario("volatile", reads=2, writes=1, readers=ONE, warm=ONE, near=True, volatile=True),
     Scenario("evictions", reads=1, retries=1, readers=A, warm=A, direct=True, volatile=True),
     Scenario(

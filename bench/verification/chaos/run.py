@@ -158,7 +158,8 @@ class Run:
                         shutil.copy(one.history, where)
                 for number, (_, text, svg) in enumerate(checked.failures, 1):
                     (where / f"{name}-{number}.txt").write_text(text, encoding="utf-8")
-                    (where / f"{name}-{number}.svg").write_text(svg, encoding="utf-8")
+                    if svg:
+                        (where / f"{name}-{number}.svg").write_text(svg, encoding="utf-8")
                 self._tell(checked.failures[0][1])
                 self._tell(f"histories and pictures are in {where}")
 

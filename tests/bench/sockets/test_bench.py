@@ -237,3 +237,11 @@ def test_it_measures_caches(cluster: coterie.LocalCluster) -> None:
     assert plain["ops_per_s"] > 0 and near["hit_rate"] == 1
     assert shared["write_ms_p50"] > 0
     assert mixed["stale"] == 0 and 0 < mixed["hit_rate"] <= 1
+
+
+@pytest.mark.slow
+def test_it_measures_the_cache_modes(cluster: coterie.LocalCluster) -> None:
+    only = ("--only", "headline", "--only", "rewrites", "--mode", "volatile")
+    headline, rewrites = run_on(cluster, "cache", *only)
+    assert headline["mode"] == "volatile" and headline["stale"] == 0 < headline["hit_rate"]
+    assert rewrites["reference"]["name"] == "near hits" and rewrites["ops_per_s"] > 0

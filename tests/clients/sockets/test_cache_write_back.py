@@ -19,6 +19,8 @@ from support.processes import clean_environment, until
 @pytest.fixture(scope="module")
 def nodes():
     with coterie.LocalCluster(3) as cluster:
+        # The first request loads the gateway, which can stall a node for longer than a lease.
+        urlopen(f"{cluster.http[0]}/live").close()
         yield cluster
 
 
@@ -27,7 +29,7 @@ def no_timer(monkeypatch):
     monkeypatch.setattr(dirty, "FLUSH_S", 3600.0)
 
 
-@pytest.fixture(params=[{}], ids=["durable"])
+@pytest.fixture(params=[{}, {"durable": False}], ids=["durable", "volatile"])
 def caches(nodes, request):
     """An owner's cache, and a function that opens it in another client."""
     name = request.node.name.replace("[", "-").rstrip("]")
@@ -176,6 +178,25 @@ def test_exit_and_fork(nodes):
     with nodes.client() as client:
         stored = dict(client.cache("exit").items())
     assert stored == {"sync": b"new", "async": b"new", "child": b"parent"}
+
+
+def test_concurrent_reads_of_cold_keys_leave_hot_lines_cached(nodes):
+    async def main():
+        async with coterie.AsyncClient(nodes.endpoints) as client:
+            values = {str(number): b"%d" % number for number in range(1_000)}
+            await client.cache("cold").set_many(values)
+            await client.cache("cold").get_many(values)  # finds the homes
+            cache, keys = client.cache("cold", near=50), iter(values)
+
+            async def scan():
+                for key in keys:
+                    assert await cache.get(key) == values[key]
+
+            await asyncio.gather(*(scan() for _ in range(64)))
+            near = (await cache.stats())["near"]
+            assert near["misses"]["cold"] == 1_000 and near["evictions"] < 500
+
+    asyncio.run(main())
 
 
 def test_bad_arguments():

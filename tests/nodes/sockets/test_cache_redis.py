@@ -234,3 +234,11 @@ def test_store_faults_reach_users_with_their_cause():
         server.ask.config_set("requirepass", "secret")
         assert cache.incr("new") == 2
         until(lambda: store()["up"], "the end of the fault")
+
+
+def test_write_back(clients: list[coterie.Client]) -> None:
+    owner, other = clients[0].cache("back", near=4, write_back=True), clients[1].cache("back")
+    until(lambda: (owner.set("k", b"0"), owner.set("k", b"5"))[1] == 0, "a local write")
+    assert other.incr("k") == 6
+    owner.flush()
+    assert owner["k"] == b"6"

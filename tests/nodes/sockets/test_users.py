@@ -80,6 +80,7 @@ def test_everyday_calls_need_only_the_obvious_rule(cluster):
         for call in (
             lambda: near.set("k", b""),
             lambda: client.cache("no").get("k"),
+            lambda: client.cache("ro", near=10, write_back=True).set("k", b""),
             lambda: client.cache("no").get_many(["a", "b"]),
             lambda: client.cache("no").memoize()(increment)(1),
             lambda: client.queue("no").put(b""),

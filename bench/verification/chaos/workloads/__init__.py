@@ -5,6 +5,7 @@ from .cache import CacheWorkload, VolatileWorkload
 from .fence import FenceWorkload
 from .lock import LockWorkload
 from .queue import QueueWorkload
+from .write_back import WriteBackWorkload
 
 WORKLOADS: dict[str, type[Workload]] = {
     "lock": LockWorkload,
@@ -12,7 +13,8 @@ WORKLOADS: dict[str, type[Workload]] = {
     "queue": QueueWorkload,
     "cache": CacheWorkload,
     "volatile": VolatileWorkload,
+    "write-back": WriteBackWorkload,
 }
 
-FINISHES = ("queue", "cache", "volatile")
+FINISHES = ("queue", "cache", "volatile", "write-back")
 """The workloads that have a final step."""

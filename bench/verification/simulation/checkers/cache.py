@@ -14,6 +14,8 @@ from .....nodes.engine.engine import Engine
 from .....protocols.mesi.messages import Entry, Name
 from .....protocols.mesi.plugin import MesiPlugin
 from .....protocols.placement.ring import partition_of
+from ...histories.history import Record
+from ...histories.write_back import stale_read
 from ..node import SimulatedNode, engines_of
 from ..scheduler import Scheduler
 from ..store import SimulatedStore
@@ -56,6 +58,8 @@ class CacheChecker(Checker):
         self.counts = dict.fromkeys(("reads", "hits", "near", "bounded", "absent", "writes"), 0)
         self.evicts = False
         """Values may vanish, but then must not come back."""
+        self.write_backs: dict[str, list[Record]] = {}
+        """The history of each write-back key."""
         self._lost = (0, 0.0)
 
     def floor(self, name: Name) -> float:
@@ -155,6 +159,10 @@ class CacheChecker(Checker):
         return found
 
     def verify(self) -> None:
+        self._look_at_store()
+        for history in self.write_backs.values() if not self._lost[0] else ():
+            if text := stale_read(history, self.evicts):
+                raise Violation(text)
         for plugin in self._plugins():
             stale = plugin.cacher.counts["stale"]
             if stale:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import random
 from typing import Any
 
+import msgspec
+
 from .....clients.core.cache import (
     CacheClientPlugin,
     WriteRequest,
@@ -37,6 +39,7 @@ from ..checkers.suite import Checkers
 from ..client import SimulatedClient
 from ..scenario import Scenario
 from .base import Workload
+from .write_back import COUNTERS, WriteBackLoop
 
 
 class CacheWorkload(Workload):
@@ -77,7 +80,9 @@ class CacheWorkload(Workload):
 
     def _configure(self, operation: Configure, group: int) -> None:
         """Go on after a failure, which may leave the partitions with different settings."""
-        if group == self.client.scenario.drawn.groups:
+        if group == self.client.scenario.drawn.groups and operation.cache == CACHE:
+            self._configure(msgspec.structs.replace(operation, cache=COUNTERS), 1)
+        elif group == self.client.scenario.drawn.groups:
             self._start()
         else:
             call = Call("mesi", operation, group=group)
@@ -87,6 +92,8 @@ class CacheWorkload(Workload):
             self.client.core.submit(call, self.client.now())
 
     def _start(self) -> None:
+        if self.random.random() < 0.6:
+            WriteBackLoop(self.client, self.random, self.caches, self.checker).step()
         chains = self.random.randint(1, 3)
         self.client.running += chains - 1
         for _ in range(chains):
@@ -131,7 +138,7 @@ class CacheWorkload(Workload):
                 self.checker.counts["hits"] += 1
                 ended(Entry(line.version, line.value or b"", line.state))
                 return
-            reading = near_read(name, bounded)
+            reading = near_read(name, bounded, may_bypass=True)
         reading.future = lambda call: ended(call.result)
         self.caches.submit(reading, self.client.now())
 

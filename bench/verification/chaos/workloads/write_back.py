@@ -1,0 +1,93 @@
+"""Write-back workload: one client counts up a key, and the others read it.
+
+Each client's first task writes, in a durable and a volatile cache.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+
+from .....clients.cache.cache import AsyncCache
+from .....clients.errors import CoterieError, DirtyLost
+from ...histories.history import Record
+from ...histories.write_back import stale_read
+from .base import CheckResult, Work
+
+DURABLE, VOLATILE = "back", "back-volatile"
+
+
+class WriteBackWorkload:
+    def check(self, records: Sequence[Record]) -> CheckResult:
+        by_key = defaultdict(list)
+        for record in records:
+            by_key[record.key].append(record)
+        counts = Counter(
+            "set local"
+            if one.action == "set" and one.result == 0
+            else f"{one.action} {one.outcome}"
+            for one in records
+        )
+        result = CheckResult(len(by_key), len(records), counts=dict(counts))
+        for key, history in by_key.items():
+            if text := stale_read(history, key.startswith(VOLATILE)):
+                result.failures.append((key, text, ""))
+        return result
+
+    async def work(self, work: Work) -> None:
+        if work.task == 0:
+            await _write(work)
+        while work.running:
+            await _read_all(work, 20)
+
+    async def finish(self, work: Work) -> None:
+        await _read_all(work, 1)
+
+
+def _caches(work: Work, near: int) -> list[AsyncCache]:
+    return [
+        work.client.cache(
+            f"{name}/{work.config.round}",
+            near=near,
+            write_back=near > 0 and work.task == 0,
+            durable=name == DURABLE,
+        )
+        for name in (DURABLE, VOLATILE)
+    ]
+
+
+async def _write(work: Work) -> None:
+    caches, key, values = _caches(work, 10), work.config.name, itertools.count(1)
+    while work.running:
+        flush = work.source.random() < 0.03
+        await _step(work, work.source.choice(caches), key, 0 if flush else next(values))
+        await work.rest(0.01)
+    for cache in caches:
+        await _step(work, cache, key, 0)
+
+
+async def _step(work: Work, cache: AsyncCache, key: str, value: int) -> None:
+    """Set the value, or flush if it is 0."""
+    name = f"{cache.name}/{key}"
+    record = work.begin(name, "set" if value else "flush", value=value)
+    try:
+        work.log.done(record, await (cache.set(key, b"%d" % value) if value else cache.flush()))
+    except DirtyLost:
+        work.log.refused(record)
+        work.log.done(work.begin(name, "lost"))
+    except CoterieError as error:
+        work.log.failed(record, error)
+
+
+async def _read_all(work: Work, times: int) -> None:
+    """Read the other clients' keys."""
+    for cache in _caches(work, work.source.choice((0, 10))):
+        await work.rest(0.02)
+        with contextlib.suppress(CoterieError):
+            for key in [key async for key in cache if key != work.config.name] * times:
+                record = work.begin(f"{cache.name}/{key}", "get")
+                value = await cache.get(key)
+                work.log.done(record, value and int(value))
+                await work.rest(0.05)
