@@ -17,8 +17,11 @@ LEASED_NS = int(0.97 * MARGIN_S * 1e9)
 """The writer's lease holds for at least this long after a local write."""
 
 
-def stale_read(history: Sequence[Record], evicts: bool) -> str:
-    """Describe a read that missed a stored write, or a local one whose lease held. "" if none."""
+def stale_read(history: Sequence[Record], evicts: bool, full: bool = False) -> str:
+    """Describe a read that missed a stored write, or a local one whose lease held. "" if none.
+
+    A store that is `full` may refuse a write-back, which ends ownership before the lease does.
+    """
     records: list[Any] = sorted(history, key=lambda record: record.returned or 0)
     # These may take effect at any later time.
     unknown = {r.arguments["value"] for r in records if r.action == "set" and r.outcome != "done"}
@@ -31,7 +34,7 @@ def stale_read(history: Sequence[Record], evicts: bool) -> str:
             continue
         if record.action == "get":
             stored, local, leased_until = states[bisect_left(times, record.invoked) - 1]
-            floor = max(stored, local if record.returned < leased_until else 0)
+            floor = max(stored, local if record.returned < leased_until and not full else 0)
             excused = record.result in unknown or (evicts and record.result is None)
             if (record.result or 0) < floor and not excused:
                 return f"{record.process} reads {record.result} from {record.key} after {floor}"

@@ -161,7 +161,7 @@ class CacheChecker(Checker):
     def verify(self) -> None:
         self._look_at_store()
         for history in self.write_backs.values() if not self._lost[0] else ():
-            if text := stale_read(history, self.evicts):
+            if text := stale_read(history, self.evicts, bool(self.store and self.store.was_full)):
                 raise Violation(text)
         for plugin in self._plugins():
             stale = plugin.cacher.counts["stale"]
