@@ -1,10 +1,9 @@
 # mypy: disable-error-code="import-untyped"
 """Celery on coterie. Importing this package registers `coterie://` broker and backend URLs."""
 
-from kombu.transport import TRANSPORT_ALIASES
-
 from celery.app.backends import BACKEND_ALIASES
 from celery.signals import worker_init
+from kombu.transport import TRANSPORT_ALIASES
 
 TRANSPORT_ALIASES["coterie"] = f"{__name__}.transport:Transport"
 BACKEND_ALIASES["coterie"] = f"{__name__}.backend:Backend"

@@ -7,10 +7,9 @@ import hashlib
 from contextvars import ContextVar
 from typing import Any
 
+from celery.backends.base import KeyValueStoreBackend
 from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
-
-from celery.backends.base import KeyValueStoreBackend
 
 from ...errors import TooLarge
 from .cluster import TRANSIENT_ERRORS, cluster_at, update
