@@ -39,6 +39,8 @@ def apply_committed(group: Group, left: int, snapshots: Snapshots, digests: Dige
                 snapshots.take(group)
         if group.log.bytes > group.settings.tail_bytes:
             compaction.trim(group)
+        elif group.group and group.log.bytes > group.settings.replicated_tail_bytes:
+            compaction.trim_replicated(group)
     if group.reads.waiting:
         release_reads(group)
     return left

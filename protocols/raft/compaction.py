@@ -16,9 +16,18 @@ from .group import LEADER_LOST, Group
 
 def trim(group: Group) -> None:
     """Evict applied, durable entries from memory. Lagging peers get them from disk."""
+    _trim(group, group.settings.tail_bytes, group.durable_index)
+
+
+def trim_replicated(group: Group) -> None:
+    """Evict what all peers have, or the partitions' logs would hold each value a second time."""
+    limit = min([group.durable_index, *(peer.match for peer in group.peers.values())])
+    _trim(group, group.settings.replicated_tail_bytes, limit)
+
+
+def _trim(group: Group, tail_bytes: int, limit: int) -> None:
     log = group.log
-    limit = min(group.replica.applied, group.durable_index)
-    log.trim(log.surplus(group.settings.tail_bytes, limit))
+    log.trim(log.surplus(tail_bytes, min(group.replica.applied, limit)))
     configurations = group.configurations
     while len(configurations) > 1 and configurations[1][0] <= log.base:
         del configurations[0]

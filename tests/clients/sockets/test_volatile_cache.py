@@ -150,6 +150,7 @@ def test_durable_values_displace_volatile_ones_and_then_raise_full(node, c):
     with pytest.raises(coterie.Full, match="--cache-memory-bytes"):
         hard.set_many(values)
     until(lambda: 0.9 * LIMIT < metric(node, "cache_memory_bytes") <= LIMIT, "eviction")
+    assert metric(node, "raft_log_size_bytes") < LIMIT / 2, "the log keeps a second copy"
     hard["0"] = values["0"]
     del hard["1"]
     hard["new"] = values["0"]
