@@ -104,14 +104,16 @@ class MesiPlugin:
         self._replies = Replies()
         self._again = False
         self._changed = True
-        """Since the last flush, something happened other than requests answered at once."""
-        self._only_read = False
-        """The last flush was skipped, so `_deadline` still holds. Read rounds end such a run."""
+        """Since the last flush, something happened other than hits and requests to homes."""
+        self._partly_flushed = False
+        """The last flush skipped homes, and `_deadline` still holds. Read rounds end such a run."""
         self._flushed_reads = 0
         self._deadline: float | None = None
         self.memory = Memory(memory_bytes, self._durable_memory)
         self._cleared = self.memory.cleared
-        self._quick_writes = 0
+        self._quick_writes = self._flushed_evictions = 0
+        self._addressed: dict[GroupId, Home] = {}
+        """Homes that got requests in this turn."""
         self._retired: dict[str, int] = {}
         """The counts of closed homes, so that totals never fall."""
 
@@ -145,11 +147,11 @@ class MesiPlugin:
         home = self.homes.get(request.group)
         if home is not None and home.machine.settings and self._write_now(home, request):
             return
-        self._changed = True
         if home is None:
             failure = self._not_leader(request.group)
             self.port.reply(request, [failure] * len(request.operations))
             return
+        self._addressed[request.group] = home
         for position, operation in enumerate(request.operations):
             self._on_operation(home, request, position, operation)
 
@@ -161,15 +163,12 @@ class MesiPlugin:
         self._home_reads.keep_confirmed(self.port.now())
         if len(request.operations) > 1 or validate(operation) is not None:
             return False
-        evictions = self.memory.evictions
         result = home.write_now(request, operation)
         if result is None:
             return False
         self._quick_writes += 1
-        if self.memory.evictions != evictions:
-            self._changed = True
-        elif operation.ttl_us and (due := home.deadline()) is not None:
-            self._deadline = min(due, self._deadline or due)
+        if operation.ttl_us:
+            self._wake_by(home.deadline())
         self.port.reply(request, [result])
         return True
 
@@ -387,7 +386,7 @@ class MesiPlugin:
     def deadline(self) -> float | None:
         if self._again or self._cleared or self.memory.excess() > 0:
             return self.port.now()
-        if self._only_read and not self._changed:
+        if self._partly_flushed and not self._changed:
             return self._deadline
         found = self.cacher.deadline()
         for home in self.homes.values():
@@ -396,6 +395,10 @@ class MesiPlugin:
                 found = due
         self._deadline = found
         return found
+
+    def _wake_by(self, due: float | None) -> None:
+        if due is not None and (self._deadline is None or due < self._deadline):
+            self._deadline = due
 
     def on_deadline(self) -> None:
         self._changed = True
@@ -411,10 +414,22 @@ class MesiPlugin:
         if self._cleared and self._cleared[-1].free():
             self._cleared.pop()
         reads = self._home_reads.count + self._quick_writes
-        self._only_read = reads != self._flushed_reads and not self._changed
+        addressed, self._addressed = self._addressed, {}
+        self._partly_flushed = not self._changed and (
+            reads != self._flushed_reads or bool(addressed)
+        )
         self._flushed_reads, self._changed = reads, False
-        if self._only_read:
-            return  # Visiting every home would cost more than the reads did.
+        if self._partly_flushed:  # Visiting every home would cost more than the requests did.
+            for home in addressed.values():
+                home.flush()
+            if addressed:
+                self._exchange()
+                for home in addressed.values():
+                    self._wake_by(home.deadline())
+                self._wake_by(self.cacher.deadline())
+            if self.memory.evictions == self._flushed_evictions:  # They may concern any home.
+                return
+        self._partly_flushed, self._flushed_evictions = False, self.memory.evictions
         self.memory.refresh()
         self.memory.evict()
         for home in self.homes.values():
