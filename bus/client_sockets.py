@@ -43,11 +43,13 @@ class ClientSockets(SocketSet):
         on_readable: Callable[[], None],
         keys: KeyFile | None = None,
         on_refused: Callable[[str], None] = lambda _: None,
+        on_disconnected: Callable[[str], None] = lambda _: None,
     ) -> None:
         """`on_refused` gets the cause when a node refuses the keys and no other is connected."""
         super().__init__(context, loop, on_readable, Credentials(context, keys))
         self.secure = self.credentials.secure
         self._on_refused = on_refused
+        self._on_disconnected = on_disconnected
         self._attempts: dict[str, bool] = {}
         self._links: dict[str, LoopSocket] = {}
         self._publishers: dict[str, LoopSocket] = {}
@@ -82,6 +84,8 @@ class ClientSockets(SocketSet):
 
     def on_attempt(self, endpoint: str, connected: bool) -> None:
         if endpoint in self._links:
+            if self._attempts.get(endpoint) and not connected:
+                self._on_disconnected(endpoint)
             self._attempts[endpoint] = connected
             if self.credentials.refusals:
                 undecided = len(self._attempts) < len(self._links)

@@ -125,6 +125,7 @@ class Core:
         self.probe = discovery.probe
         self.group_of = routes.group_of
         self.primary = routes.primary
+        self.on_disconnected = routes.on_disconnected
         self.log_time_us = routes.log_time_us
         self.add_plugin = self._plugins.add
         self.keepalive_soon = self._plugins.keepalive_soon

@@ -466,7 +466,12 @@ class Driver:
         assert self.context is not None and self._loop is not None
         self._leave_loop()
         self._sockets = ClientSockets(
-            self.context, self._loop, self._on_readable, self.settings.keys, self._on_refused
+            self.context,
+            self._loop,
+            self._on_readable,
+            self.settings.keys,
+            self._on_refused,
+            self._on_disconnected,
         )
         self.secure = self._sockets.secure
         self._schedule_flush()
@@ -498,6 +503,10 @@ class Driver:
         text = old.replacement.describe()
         logging.getLogger("coterie.client").warning("client %r: %s", self.name, text)
         self._fail_all(old, Unavailable, text)
+
+    def _on_disconnected(self, endpoint: str) -> None:
+        if self.core is not None:
+            self.core.on_disconnected(endpoint)
 
     def _on_refused(self, cause: str) -> None:
         """Fail every call, because the nodes refuse the keys. The next call connects anew."""

@@ -74,6 +74,13 @@ class PartitionMap:
             found.append((group, changed))
         return found
 
+    def on_disconnected(self, endpoint: str) -> None:
+        """Hold new requests for this node's partitions until a leader reports. One that is sent to
+        a dead node has an unknown outcome, which a volatile cache cannot resolve."""
+        for group in self.groups.values():
+            if group.leader == endpoint:
+                group.log_time_at = LONG_AGO
+
     def redirect(self, endpoint: str, group: Partition, failure: Failure, now: float) -> None:
         """Follow the leader hint of a node that no longer leads, and verify it by discovery."""
         if endpoint == group.leader:

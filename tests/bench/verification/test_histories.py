@@ -18,7 +18,7 @@ from coterie.bench.verification.histories.linearizability import (
     check,
     check_key,
 )
-from coterie.bench.verification.histories.models import Fence, Lock, Register
+from coterie.bench.verification.histories.models import Fence, Lock, Register, VolatileRegister
 from coterie.bench.verification.histories.window import explain
 
 from support.histories import NEVER, Cache, cache_histories, explained, op, without_versions
@@ -479,3 +479,15 @@ def test_a_token_altered_is_caught(records: list[Record], data: st.DataObject) -
     other = data.draw(st.sampled_from([t for t in tokens if t != record.result]))
     altered = [msgspec.structs.replace(r, result=other) if r is record else r for r in records]
     assert not passes(check_key(altered, Lock()))
+
+
+@pytest.mark.parametrize(("reads", "good"), [("bb--", True), ("b-b", False), ("-a", False)])
+def test_a_volatile_value_may_vanish_but_not_return(reads, good):
+    steps = [("set", {"value": value}, None) for value in "ab"]
+    steps += [("get", {}, None if seen == "-" else {"value": seen}) for seen in reads]
+    records = [
+        Record(process="p", number=n, key="k", action=action, arguments=arguments, invoked=2 * n,
+               returned=2 * n + 1, outcome="done", result=result)
+        for n, (action, arguments, result) in enumerate(steps)
+    ]  # fmt: skip
+    assert isinstance(check_key(records, VolatileRegister()), NotLinearizable) is not good

@@ -163,9 +163,14 @@ def test_a_new_home_has_no_values_and_higher_versions():
         a, b = [k for k in map(str, range(200)) if partition_of(f"v/{k}", 12) == 1][:2]
         cache[a] = b"old"
         version = max(cache.set(b, b"old") for _ in range(50))
+        home = cluster.leader(1)
+        cluster.pause(home)  # it may or may not have applied the next write
+        lost = cache.set(b, b"new")
+        assert lost > version
+        assert cache.get_many([a, b]) == {}
+        cluster.resume(home)
+        cache[a] = b"old"
         cluster.kill(cluster.leader(1))
-        assert cache.set(b, b"new") > version
-        assert cache.get(b) in (None, b"new")
-        assert cache.get(a) is None
-        assert cache.set(a, b"new") > version
-        assert cache[a] == b"new"
+        cluster.leader(1)  # by now the client has seen the connection close
+        assert cache.set(b, b"new") > lost
+        assert cache.get_many([a, b]) == {b: b"new"}
