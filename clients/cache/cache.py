@@ -217,16 +217,19 @@ class AsyncCache(Named):
         written = await self._write(cas, mesi.Written)
         return int(written.version) if written.done else None
 
-    async def incr(self, key: str, by: int = 1, *, ttl: Duration | None = None) -> int:
+    async def incr(
+        self, key: str, by: int = 1, *, ttl: Duration | None = None, create: bool = True
+    ) -> int:
         """Atomically add `by` to a decimal value and return the sum. An absent key counts as 0.
 
+        With `create=False`, an absent key raises KeyError instead.
         `ttl` applies only if the key has no expiry yet, so later increments do not extend it.
         Raises `CoterieError` if the value is not an integer, or TypeError if the codec does not
         encode integers as decimal text.
         """
         if self._encoder.loads is not None and self._encoder.dumps(7) != b"7":
             raise TypeError("incr needs a cache without a codec, or with codec='json'")
-        increment = mesi.Increment(self.name, key, by, ttl_us=ttl_us(ttl))
+        increment = mesi.Increment(self.name, key, by, ttl_us=ttl_us(ttl), must_exist=not create)
         return (await self._write(increment, mesi.Incremented)).value
 
     async def touch(self, key: str, ttl: Duration | None) -> bool:
@@ -368,6 +371,8 @@ class AsyncCache(Named):
         result = await self._channel.request(call, True)
         if type(result) is Failure and _is_lost_set(operation, result):
             return await self._write(mesi.Delete(self.name, operation.key), kind)
+        if type(result) is Failure and result == mesi.NO_KEY:
+            raise KeyError(operation.key)
         return expect(result, kind)
 
     async def _write_all(self, operations: list[Any]) -> list[Any]:

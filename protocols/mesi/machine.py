@@ -22,6 +22,7 @@ from .deadlines import BUCKET_US, Deadlines
 from .messages import (
     CLEARED,
     INCREMENTED,
+    NO_KEY,
     READS_MAX,
     TAKEN,
     Add,
@@ -290,6 +291,8 @@ class CacheMachine:
         row = self.look(name)
         if operation.ttl_us and row is not None and 0 < row.deadline_us <= moment.real_time_us:
             row = None  # its `Expire` is still on the way; this increment opens the next window
+        if row is None and operation.must_exist:
+            return NO_KEY
         number = parse_number(row.value) if row is not None else 0
         if number is None or not -INTEGER_MAX - 1 <= number + operation.by <= INTEGER_MAX:
             return NO_NUMBER

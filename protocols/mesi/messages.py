@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from typing import TypeAlias
 
+from ..errors import Code
 from ..plugin import Failure, Hint, Internal, Message, Operation, Query, Result
 from ..versions import since
 
@@ -126,16 +127,20 @@ class Take(Operation, frozen=True, tag=8):
     number: int = 0
 
 
-@since(2, "ttl_us")
+@since(2, "ttl_us", "must_exist")
 class Increment(Operation, frozen=True, tag=9):
     """Add `by` to a signed 64-bit decimal (0 if absent), keeping its expiry; else MALFORMED.
-    `ttl_us` applies only if the key has no expiry."""
+    `ttl_us` applies only if the key has no expiry. With `must_exist`, an absent key fails."""
 
     cache: str
     key: str
     by: int = 1
     number: int = 0
     ttl_us: int = 0
+    must_exist: bool = False
+
+
+NO_KEY = Failure(Code.MALFORMED, "the key does not exist")
 
 
 class Touch(Operation, frozen=True, tag=10):

@@ -12,6 +12,7 @@ from ..machine import INTEGER_MAX, NO_NUMBER, parse_number
 from ..messages import (
     CLEARED,
     INCREMENTED,
+    NO_KEY,
     TAKEN,
     WRITTEN,
     Add,
@@ -66,6 +67,8 @@ def resolve(operation: Any, row: Kept | None) -> Resolve | Failure:
     if kind is Touch:
         return keeps(row.value, operation.ttl_us) if row is not None else refuses()
     assert kind is Increment
+    if row is None and operation.must_exist:
+        return NO_KEY
     number = parse_number(row.value) if row is not None else 0
     if number is None or not -INTEGER_MAX - 1 <= number + operation.by <= INTEGER_MAX:
         return NO_NUMBER

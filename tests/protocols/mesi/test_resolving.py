@@ -32,7 +32,8 @@ def drawn(source: random.Random, version: int) -> Any:
         return Add("c", "k", value, tell=kind == 1)
     if kind == 3:
         return Cas("c", "k", value, source.choice((version, 0, version + 1)))
-    return (Delete("c", "k"), Take("c", "k"), Increment("c", "k", 2), Touch("c", "k"))[kind - 4]
+    increment = Increment("c", "k", 2, must_exist=source.random() < 0.5)
+    return (Delete("c", "k"), Take("c", "k"), increment, Touch("c", "k"))[kind - 4]
 
 
 @pytest.mark.parametrize("seed", range(20))
