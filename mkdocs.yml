@@ -13,6 +13,9 @@ nav:
       - queues.md
       - cache.md
       - redis-store.md
+      - django.md
+      - pytest.md
+      - from-redis.md
       - plugins.md
       - Compatibility: compatibility.md
   - Running a cluster:

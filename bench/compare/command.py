@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib
+import importlib.util
 import os
 import platform
 import shutil
@@ -52,6 +52,7 @@ def compare(
         raise click.BadParameter(f"cannot write in {report.parent}", param_hint="--report")
     wanted = set(rival or RIVALS)
     names = only or [name for name in WORKLOADS if wanted & {*WORKLOADS[name].rivals}]
+    names = [name for name in names if can_run(name, required=bool(only))]
     classes, skipped = select_systems(names, rival)
     with contextlib.ExitStack() as stack, asyncio.Runner() as runner:
         systems = {name: kind(stack) for name, kind in classes.items()}
@@ -75,6 +76,17 @@ def compare(
     if report is not None:
         with explained("the report was not written"):
             report.write_text(html(result), encoding="utf-8")
+
+
+def can_run(workload: str, required: bool) -> bool:
+    package = WORKLOADS[workload].needs
+    if not package or importlib.util.find_spec(package):
+        return True
+    reason = f"{workload}: {package} is missing; install coterie with its 'compare' extra"
+    if required:
+        raise Failed(f"cannot run {reason}")
+    click.echo(f"skipping {reason}", err=True)
+    return False
 
 
 def select_systems(

@@ -7,10 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import multiprocessing
+import os
 import random
 import struct
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import ProcessPoolExecutor
 from itertools import cycle
 from typing import Any, NamedTuple
 
@@ -34,6 +37,8 @@ class Workload(NamedTuple):
     title: str
     rivals: tuple[str, ...]
     unit: str = "per second"
+    needs: str = ""
+    """An optional package without which the row is skipped."""
 
 
 WORKLOADS = {
@@ -42,6 +47,7 @@ WORKLOADS = {
     "set": Workload("set", ("redis", "etcd")),
     "set_volatile": Workload("set, volatile", ("durable", "redis")),
     "mix_volatile": Workload("95 % reads, volatile, near", ("durable", "redis")),
+    "django_get": Workload("Django cache.get, hot key", ("redis",), needs="django"),
     "lock": Workload("acquire + release", ("redis", "etcd")),
     "queue": Workload("put + get + ack", ("redis", "nats")),
     "get_tasks": Workload(f"get, {TASKS} tasks", ("redis", "etcd")),
@@ -82,6 +88,26 @@ def blocking_rate(call: Callable[[], object], seconds: float) -> float:
             call()
             count += 1
     return count / elapsed
+
+
+def django_get_rate(backend: str, location: object, seconds: float) -> float:
+    """Measure in a new process, because a backend stays connected until its process exits."""
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        return pool.submit(_django_get_rate, backend, location, seconds).result()
+
+
+def _django_get_rate(backend: str, location: object, seconds: float) -> float:
+    """Read one key through the kind of proxy that `django.core.cache.cache` is."""
+    from django.core.cache import CacheHandler, ConnectionProxy  # type: ignore[import-untyped]
+
+    os.environ.pop("COTERIE_KEYS", None)  # the temporary cluster has none
+    caches = CacheHandler({"default": {"BACKEND": backend, "LOCATION": location}})
+    cache = ConnectionProxy(caches, "default")
+    cache.set("hot", VALUE, 2 * seconds + WAIT_S)
+    rate = blocking_rate(lambda: cache.get("hot"), seconds)
+    if cache.get("hot") != VALUE:
+        raise RuntimeError("the key was lost during the run; run it again")
+    return rate
 
 
 async def task_rate(calls: Sequence[Callable[[], Awaitable[object]]], seconds: float) -> float:

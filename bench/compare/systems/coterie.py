@@ -54,6 +54,10 @@ class Coterie(System):
     async def mix_volatile_tasks(self, seconds: float) -> float:
         return await self.mix_volatile(seconds, w.TASKS)
 
+    def django_get(self, seconds: float) -> float:
+        backend = "coterie.clients.contrib.django.CoterieCache"
+        return w.django_get_rate(backend, self.cluster.endpoints, seconds)
+
     def lock(self, seconds: float) -> float:
         def once() -> None:
             lock.acquire()

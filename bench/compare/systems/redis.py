@@ -81,6 +81,10 @@ class Redis(System):
     async def mix_volatile_tasks(self, seconds: float) -> float:
         return await self.mix_volatile(seconds, w.TASKS)
 
+    def django_get(self, seconds: float) -> float:
+        backend = "django.core.cache.backends.redis.RedisCache"
+        return w.django_get_rate(backend, f"redis://{HOST}:{self.port}", seconds)
+
     def lock(self, seconds: float) -> float:
         def once() -> None:
             lock.acquire()

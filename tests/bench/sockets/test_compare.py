@@ -64,6 +64,12 @@ def test_ratios_are_medians_of_pairs(capsys):
     assert '<rect width="33.3%"' in report.html(result) and "&lt;why&gt;" in report.html(result)
 
 
+def test_a_row_without_its_package_is_skipped(monkeypatch):
+    monkeypatch.setitem(sys.modules, "django", None)
+    assert not command.can_run("django_get", required=False)
+    assert "django is missing" in CliRunner().invoke(command.compare, "--only django_get").output
+
+
 def test_a_missing_rival_is_skipped(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
     classes, skipped = command.select_systems(["lock_tasks"], ())

@@ -1,0 +1,128 @@
+"""A coterie lock with the interface of redis-py's `Lock`, which django-redis users call."""
+
+from __future__ import annotations
+
+import threading
+import time
+from contextlib import suppress
+from types import SimpleNamespace
+from typing import Any, Self
+
+from ..errors import CoterieError, LockLost, Timeout
+from ..locks.lock import Lock
+from ..sync import Client
+
+
+class _Hold:
+    """One acquisition. It ends once, by release or by expiry."""
+
+    def __init__(self, lock: Lock, timeout: float | None) -> None:
+        self.lock = lock
+        self.token = lock.token
+        self.changed = threading.Condition()
+        self.ended = False
+        self.deadline = time.monotonic() + (timeout or 0)
+        if timeout:
+            threading.Thread(target=self._expire, name="coterie-lock-expiry", daemon=True).start()
+
+    def _expire(self) -> None:
+        with self.changed, suppress(CoterieError):
+            while not self.ended and (left := self.deadline - time.monotonic()) > 0:
+                self.changed.wait(min(left, threading.TIMEOUT_MAX))
+            self.release()
+
+    def ensure_held(self) -> None:
+        with self.changed:
+            if self.ended:
+                raise LockLost(f"lock {self.lock.name!r} expired; raise its timeout or omit it")
+            self.lock.ensure_held()
+
+    def release(self) -> None:
+        with self.changed:
+            try:
+                self.ensure_held()
+                self.lock.release()
+            finally:
+                self.ended = True
+                self.changed.notify()
+
+
+class RedisStyleLock:
+    """Held until it is released, `timeout` passes or the holder's session ends."""
+
+    def __init__(
+        self,
+        client: Client,
+        name: str,
+        timeout: float | None,
+        blocking: bool,
+        blocking_timeout: float | None,
+        thread_local: bool,
+    ) -> None:
+        if timeout is not None and not timeout >= 0:
+            raise ValueError(f"timeout={timeout!r} must be positive, or None for no expiry")
+        self.name = name
+        self.timeout = timeout
+        self.blocking = blocking
+        self.blocking_timeout = blocking_timeout
+        self._client = client
+        self._local: Any = threading.local() if thread_local else SimpleNamespace()
+
+    def _hold(self) -> _Hold:
+        hold: _Hold | None = getattr(self._local, "hold", None)
+        if hold is None:
+            raise RuntimeError(f"lock {self.name!r} is not held; acquire it first")
+        return hold
+
+    @property
+    def token(self) -> int:
+        """The fencing token."""
+        return self._hold().token
+
+    def acquire(
+        self,
+        *,
+        sleep: float | None = None,
+        blocking: bool | None = None,
+        blocking_timeout: float | None = None,
+    ) -> bool:
+        blocking = self.blocking if blocking is None else blocking
+        wait = self.blocking_timeout if blocking_timeout is None else blocking_timeout
+        lock = self._client.lock(self.name)
+        if not lock.acquire(blocking, max(0, wait) if blocking and wait is not None else -1):
+            return False
+        self._local.hold = _Hold(lock, self.timeout)
+        return True
+
+    def release(self) -> None:
+        hold, self._local.hold = self._hold(), None
+        hold.release()
+
+    def locked(self) -> bool:
+        return self._client.lock(self.name).locked()
+
+    def owned(self) -> bool:
+        try:
+            self._hold().ensure_held()
+        except RuntimeError:
+            return False
+        return True
+
+    def extend(self, additional_time: float, replace_ttl: bool = False) -> bool:
+        hold = self._hold()
+        with hold.changed:
+            hold.ensure_held()
+            hold.deadline = (time.monotonic() if replace_ttl else hold.deadline) + additional_time
+            hold.changed.notify()
+        return True
+
+    def reacquire(self) -> bool:
+        return self.extend(self.timeout or 0, replace_ttl=True)
+
+    def __enter__(self) -> Self:
+        if not self.acquire():
+            raise Timeout(f"lock {self.name!r} was not acquired in time; see 'coterie locks ls'")
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.release()

@@ -1,0 +1,51 @@
+"""The pytest plugin, in a user's test suite."""
+
+import configparser
+import subprocess
+import sys
+
+import pytest
+
+from support.processes import clean_environment
+
+SUITE = """
+import coterie, pytest
+
+@pytest.mark.parametrize("number", [3, 2, 1])
+def test_isolated(coterie_client, number):
+    assert coterie_client.cache("c", max_bytes=number << 20).incr("n") == 1
+    coterie_client.fence("f").check(number)
+
+@pytest.mark.coterie_cluster(keys=True)
+def test_environment(coterie_cluster, coterie_client):
+    assert coterie_cluster.keys
+    with coterie.Client() as own, own.lock("l"):
+        assert coterie_client.lock("l").locked()
+"""
+UNUSED = """
+import sys
+
+def test_light():
+    assert not {"zmq", "msgspec", "coterie.nodes", "coterie.protocols"} & set(sys.modules)
+"""
+
+
+@pytest.mark.parametrize(
+    ("source", "options"),
+    [(UNUSED, ""), pytest.param(SUITE, "-p xdist.plugin -n 2", marks=pytest.mark.slow)],
+    ids=["unused", "xdist"],
+)
+def test_a_suite_passes(root, tmp_path, source, options):
+    config = configparser.ConfigParser()
+    config.read(root / "setup.cfg")
+    plugin = config["options.entry_points"]["pytest11"].split()[-1]
+    (tmp_path / "test_it.py").write_text(source)
+    run = subprocess.run(
+        [sys.executable, "-m", "pytest", "--strict-markers", "-p", plugin, *options.split()],
+        cwd=tmp_path,
+        env=clean_environment(PYTEST_DISABLE_PLUGIN_AUTOLOAD="1", COTERIE_KEYS="missing.key"),
+        capture_output=True,
+        text=True,
+        timeout=120,
+    )
+    assert run.returncode == 0, run.stdout + run.stderr
