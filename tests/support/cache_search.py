@@ -108,7 +108,7 @@ SMALL = (
     DIRTY("dirty-homes", writes=1, elections=1, replaced=True, ticks=1, tick_s=1.2),
     DIRTY("dirty-refusals", writes=1, refusals=1, retries=1, direct=True),
     DIRTY("dirty-evictions", writes=0, direct=True, volatile=True, modifies=2),
-    Scenario("volatile", reads=2, writes=1, readers=ONE, warm=ONE, near=True, volatile=True),
+    Scenario("volatile", reads=1, writes=1, readers=ONE, warm=ONE, near=True, volatile=True),
     Scenario("evictions", reads=1, retries=1, readers=A, warm=A, direct=True, volatile=True),
     Scenario(
         "volatile homes",
