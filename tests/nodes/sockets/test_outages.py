@@ -7,9 +7,15 @@ import pytest
 import coterie
 
 from support.processes import coterie as command
-from support.processes import free_base
+from support.processes import free_base, until
 
 pytestmark = pytest.mark.slow
+
+
+def wait_out_outage():
+    """The elapsed time is the condition: the test checks that the cluster counts it."""
+    end = time.monotonic() + 3
+    until(lambda: time.monotonic() >= end, "the outage has lasted 3 s")
 
 
 def test_time_passes_in_a_pause_a_backup_and_a_dead_cluster(tmp_path):
@@ -29,14 +35,14 @@ def test_time_passes_in_a_pause_a_backup_and_a_dead_cluster(tmp_path):
         cache.set("short", b"v", ttl=1)
         for node in range(3):
             old.pause(node)
-        time.sleep(3)
+        wait_out_outage()
         for node in range(3):
             old.resume(node)
         assert cache.get("short") is None
         run("snapshot", "save", "backup", "--endpoints", ",".join(old.endpoints))
         age_s = client.queue("q").stats()["oldest"]
         uncounted_s = time.monotonic() - after_put - age_s
-    time.sleep(3)
+    wait_out_outage()
     for name, *how in [("a", "snapshot", "restore", "backup"), ("b", "recover", "old")]:
         run(*how, "--data", name, "--nodes", 1, "--port", free_base())
         with (
