@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence, Sized
+from collections.abc import Callable, Mapping, Sequence, Sized
+from heapq import nlargest
+from itertools import chain, zip_longest
+from operator import attrgetter
 from typing import Any
 
+from .messages import Standing
 from .table import QueueTable
 
 LISTED_MAX = 200
@@ -16,28 +20,47 @@ SUMS = (
 )  # fmt: skip
 """Fields summed over all queues."""
 
+RANKINGS: tuple[Callable[[Standing], int], ...] = (
+    lambda stats: 0 if stats.paused else stats.oldest_us,
+    lambda stats: stats.ready + stats.delayed + stats.leased,
+    attrgetter("dead"),
+    attrgetter("bytes"),
+    attrgetter("put"),
+)
+"""What makes a queue worth listing; higher comes first."""
+
 
 def summarize(
     tables: Sequence[QueueTable],
     times_us: Sequence[int],
     consumers: Sequence[Mapping[str, Sized]],
 ) -> dict[str, Any]:
-    """Return totals for all queues and details for the first `LISTED_MAX`."""
-    sums = dict.fromkeys(SUMS, 0)
-    oldest_us = count = 0
-    queues: dict[str, dict[str, Any]] = {}
-    for table, time_us, present in zip(tables, times_us, consumers, strict=True):
-        count += len(table.queues)
-        for name, queue in table.queues.items():
-            stats = queue.stats(time_us, len(present.get(name, ())))
-            for field in SUMS:
-                sums[field] += getattr(stats, field)
-            oldest_us = max(oldest_us, stats.oldest_us)
-            if len(queues) < LISTED_MAX:
-                queues[name] = {
-                    **{field: getattr(stats, field) for field in SUMS},
-                    "bytes": stats.bytes,
-                    "oldest_s": stats.oldest_us / 1e6,
-                    "paused": stats.paused,
-                }
-    return {"count": count, **sums, "oldest_s": oldest_us / 1e6, "queues": queues}
+    """Return totals for all queues and details for at most `LISTED_MAX`."""
+    queues = [
+        queue.stats(time_us, len(present.get(name, ())))
+        for table, time_us, present in zip(tables, times_us, consumers, strict=True)
+        for name, queue in table.queues.items()
+    ]
+    return {
+        "count": len(queues),
+        **{field: sum(map(attrgetter(field), queues)) for field in SUMS},
+        "oldest_s": max((stats.oldest_us for stats in queues), default=0) / 1e6,
+        "queues": {
+            stats.queue: {
+                **{field: getattr(stats, field) for field in SUMS},
+                "bytes": stats.bytes,
+                "oldest_s": stats.oldest_us / 1e6,
+                "paused": stats.paused,
+            }
+            for stats in _listed(queues)
+        },
+    }
+
+
+def _listed(queues: list[Standing]) -> list[Standing]:
+    """Take from each ranking in turn, so that one kind of trouble cannot hide another."""
+    if len(queues) <= LISTED_MAX:
+        return queues
+    rankings = [nlargest(LISTED_MAX, filter(key, queues), key) for key in RANKINGS]
+    ranked = chain(*zip_longest(*rankings), queues[:LISTED_MAX])
+    return list({stats.queue: stats for stats in ranked if stats is not None}.values())[:LISTED_MAX]
