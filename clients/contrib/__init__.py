@@ -1,1 +1,1 @@
-"""Adapters for other frameworks. They use only the public API."""
+"""Adapters for other frameworks. All but `otel` use only the public API."""

@@ -1,0 +1,87 @@
+# promtool test rules alerts.test.yml
+# Each test lists every firing alert, so its other series must stay silent.
+rule_files: [alerts.yml]
+tests:
+  - name: nodes
+    interval: 1m
+    input_series:
+      - {series: 'up{job="coterie",instance="a"}', values: '0x20'}
+      - {series: 'up{job="coterie",instance="b"}', values: '1x20'}
+      - {series: 'up{job="coterie-2",instance="c"}', values: '0x20'}
+      - {series: 'up{job="other"}', values: '0x20'}
+      - {series: 'coterie_healthy{node="a"}', values: '0x20'}
+      - {series: 'coterie_healthy{node="restarting"}', values: '1x17 0 0 0'}
+      - {series: 'coterie_log_write_seconds{node="a",quantile="0.99"}', values: '0.2x20'}
+      - {series: 'coterie_log_write_seconds{node="b",quantile="0.99"}', values: '0.05x20'}
+    promql_expr_test:
+      - expr: sum without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="CoterieNodeDown",job="coterie",instance="a"}', value: 1}
+          - {labels: '{alertname="CoterieNodeDown",job="coterie-2",instance="c"}', value: 1}
+          - {labels: '{alertname="CoterieClusterDown",job="coterie-2"}', value: 1}
+          - {labels: '{alertname="CoterieNodeUnhealthy",node="a"}', value: 1}
+          - {labels: '{alertname="CoterieSlowDisk",node="a",quantile="0.99"}', value: 1}
+
+  - name: Raft
+    interval: 1m
+    input_series:
+      - {series: 'coterie_raft_role{node="a",group="0",role="leader"}', values: '0x20'}
+      - {series: 'coterie_raft_role{node="b",group="0",role="leader"}', values: '1x20'}
+      - {series: 'coterie_raft_role{node="a",group="1",role="leader"}', values: '0x20'}
+      - {series: 'coterie_raft_role{node="a",group="1",role="follower"}', values: '1x20'}
+      - {series: 'coterie_raft_term{job="flapping"}', values: '1+1x20'}
+      - {series: 'coterie_raft_term{job="rejoined"}', values: '1x10 50x10'}
+      - {series: 'coterie_raft_peer_lag_entries{peer="a"}', values: '5000x20'}
+      - {series: 'coterie_raft_peer_lag_entries{peer="b"}', values: '32x20'}
+    promql_expr_test:
+      - expr: sum without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="CoterieNoLeader",group="1"}', value: 1}
+          - {labels: '{alertname="CoterieFrequentElections",job="flapping"}', value: 1}
+          - {labels: '{alertname="CoterieReplicaLagging",peer="a"}', value: 1}
+
+  - name: queues, one of which changes its leader
+    interval: 1m
+    input_series:
+      - {series: 'coterie_queues_oldest_seconds{node="a",queue="moved"}', values: '700x17 stale'}
+      - {series: 'coterie_queues_oldest_seconds{node="b",queue="moved"}', values: '_x18 700x2'}
+      - {series: 'coterie_queues_paused{node="b",queue="moved"}', values: '_x18 0x2'}
+      - {series: 'coterie_queues_oldest_seconds{queue="quick"}', values: '5x20'}
+      - {series: 'coterie_queues_oldest_seconds{queue="paused"}', values: '700x20'}
+      - {series: 'coterie_queues_paused{queue="paused"}', values: '1x20'}
+      - {series: 'coterie_queues_dead{queue="poison"}', values: '1x20'}
+      - {series: 'coterie_queues_dead{queue="quick"}', values: '0x20'}
+      - {series: 'coterie_queue_memory_bytes{node="a"}', values: '90x20'}
+      - {series: 'coterie_queue_memory_bytes_max{node="a"}', values: '100x20'}
+      - {series: 'coterie_queue_memory_bytes{node="b"}', values: '70x20'}
+      - {series: 'coterie_queue_memory_bytes_max{node="b"}', values: '100x20'}
+    promql_expr_test:
+      - expr: sum without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="CoterieQueueStalled",queue="moved"}', value: 1}
+          - {labels: '{alertname="CoterieDeadLetters",queue="poison"}', value: 1}
+          - {labels: '{alertname="CoterieQueueMemoryHigh",node="a"}', value: 1}
+
+  - name: caches
+    interval: 1m
+    input_series:
+      - {series: 'coterie_cache_memory_bytes{node="a",mode="durable"}', values: '90x20'}
+      - {series: 'coterie_cache_memory_limit_bytes{node="a"}', values: '100x20'}
+      - {series: 'coterie_cache_memory_bytes{node="evicting",mode="volatile"}', values: '90x20'}
+      - {series: 'coterie_cache_memory_limit_bytes{node="evicting"}', values: '100x20'}
+      - {series: 'coterie_cache_memory_bytes{node="unlimited",mode="durable"}', values: '90x20'}
+      - {series: 'coterie_cache_memory_limit_bytes{node="unlimited"}', values: '0x20'}
+      - {series: 'coterie_store_up{node="a"}', values: '0x20'}
+      - {series: 'coterie_store_full{node="b"}', values: '1x20'}
+      - {series: 'coterie_store_up{node="c"}', values: '1x20'}
+      - {series: 'coterie_store_full{node="c"}', values: '0x20'}
+    promql_expr_test:
+      - expr: sum without (alertstate, severity) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="CoterieCacheMemoryHigh",node="a"}', value: 1}
+          - {labels: '{alertname="CoterieStoreFailing",node="a"}', value: 1}
+          - {labels: '{alertname="CoterieStoreFailing",node="b"}', value: 1}

@@ -1,0 +1,87 @@
+# Prometheus alert rules. Each cluster needs its own job, with a name that starts with "coterie".
+groups:
+  - name: coterie
+    rules:
+      - alert: CoterieNodeDown
+        expr: up{job=~"coterie.*"} == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }}. Check the process and the token."
+
+      - alert: CoterieClusterDown
+        expr: max by (job) (up{job=~"coterie.*"}) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No node can be scraped. Run coterie status."
+
+      - alert: CoterieNodeUnhealthy
+        expr: coterie_healthy == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} is unhealthy. GET /health gives the reasons."
+
+      - alert: CoterieNoLeader
+        expr: max by (job, group) (coterie_raft_role{role="leader"}) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Group {{ $labels.group }} has no leader. Run coterie status."
+
+      - alert: CoterieFrequentElections
+        expr: max by (job) (changes(coterie_raft_term[15m])) > 5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Leaders keep changing. Check the network, disks and CPU."
+
+      - alert: CoterieReplicaLagging
+        expr: max by (job, peer) (coterie_raft_peer_lag_entries) > 1000
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.peer }} is behind its leaders. Check its disk and network."
+
+      - alert: CoterieSlowDisk
+        expr: coterie_log_write_seconds{quantile="0.99"} > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Log writes on {{ $labels.node }} are slow. Check its disk."
+
+      - alert: CoterieQueueStalled
+        expr: max by (job, queue) (coterie_queues_oldest_seconds unless coterie_queues_paused == 1) > 600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Messages are waiting in {{ $labels.queue }}. Check its consumers."
+
+      - alert: CoterieDeadLetters
+        expr: max by (job, queue) (coterie_queues_dead) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.queue }} has dead letters. Read their reasons, then redrive them."
+
+      - alert: CoterieQueueMemoryHigh
+        expr: coterie_queue_memory_bytes / (coterie_queue_memory_bytes_max > 0) > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node }} will soon refuse puts. Add consumers or raise --queue-memory-bytes."
+
+      - alert: CoterieCacheMemoryHigh
+        expr: sum without (mode) (coterie_cache_memory_bytes{mode="durable"}) / (coterie_cache_memory_limit_bytes > 0) > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Durable caches are filling {{ $labels.node }}. Delete keys or raise --cache-memory-bytes."
+
+      - alert: CoterieStoreFailing
+        expr: coterie_store_up == 0 or coterie_store_full == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The cache store of {{ $labels.node }} is down or full. Check Redis."

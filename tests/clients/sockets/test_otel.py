@@ -1,0 +1,197 @@
+"""OpenTelemetry spans of real calls."""
+
+import asyncio
+import queue
+import subprocess
+import sys
+import uuid
+
+import pytest
+from opentelemetry import trace
+from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+import coterie
+from coterie.clients.contrib import otel
+
+
+@pytest.fixture(scope="module")
+def c(cluster):
+    with cluster.client(timeout=30) as client:
+        yield client
+
+
+@pytest.fixture
+def name():
+    return uuid.uuid4().hex
+
+
+@pytest.fixture
+def jobs(c, name):
+    yield c.queue(name)
+    c.queue(name).delete()
+
+
+@pytest.fixture
+def provider():
+    provider = TracerProvider(shutdown_on_exit=False)
+    otel.instrument(provider)
+    yield provider
+    otel.uninstrument()
+
+
+@pytest.fixture
+def spans(provider):
+    exporter = InMemorySpanExporter()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    yield exporter.get_finished_spans
+    assert not any("secret" in span.to_json() for span in exporter.get_finished_spans())
+    assert not otel._processing
+
+
+def names(spans):
+    return [span.name.split()[0] for span in spans()]
+
+
+CALLS = [
+    *["lock.acquire", "lock.release"] * 2, "semaphore.acquire", "semaphore.release",
+    "transaction.lock", "transaction.end", "cache.set", "cache.get", "cache.get", "queue.empty",
+]  # fmt: skip
+
+
+def sync_calls(c, name):
+    for lock in (c.lock(name), c.rlock(name), c.semaphore(name, 1)):
+        with lock:
+            pass
+    with c.transaction() as transaction:
+        transaction.lock(name)
+    cache = c.cache(name, near=10)
+    cache["secret"] = b"secret"
+    assert cache["secret"] == cache.get("secret") == b"secret"
+    assert c.queue(name).empty()
+
+
+async def async_calls(cluster, name):
+    async with cluster.async_client(timeout=30) as c:
+        for lock in (c.lock(name), c.rlock(name), c.semaphore(name, 1)):
+            async with lock:
+                pass
+        async with c.transaction() as transaction:
+            await transaction.lock(name)
+        cache = c.cache(name)
+        await cache.set("secret", b"secret")
+        assert await asyncio.gather(cache.get("secret"), cache.get("x")) == [b"secret", None]
+        assert await c.queue(name).empty()
+
+
+@pytest.mark.parametrize("sync", [True, False])
+def test_each_call_is_one_child_span(cluster, c, name, provider, spans, sync):
+    with provider.get_tracer("app").start_as_current_span("request") as request:
+        sync_calls(c, name) if sync else asyncio.run(async_calls(cluster, name))
+        assert names(spans) == CALLS
+        assert all(span.parent == request.context and span.status.is_ok for span in spans())
+    assert spans()[0].attributes == {"coterie.lock.name": name, "coterie.acquired": True}
+
+
+@pytest.mark.parametrize("sync", [True, False])
+def test_a_handler_continues_the_producers_trace(cluster, jobs, spans, sync):
+    seen = queue.Queue()
+
+    def handler(message):
+        seen.put((trace.get_current_span(), message.headers["own"]))
+
+    async def run():
+        async with cluster.async_client(timeout=30) as c:
+            await c.queue(jobs.name).put_many([b"secret"], headers={"own": "secret"})
+            async with c.queue(jobs.name).consume(handler):
+                return await asyncio.to_thread(seen.get, timeout=30)
+
+    if sync:
+        jobs.put(b"secret", headers={"own": "secret"})
+        with jobs.consume(handler):
+            current, header = seen.get(timeout=30)
+    else:
+        current, header = asyncio.run(run())
+    assert names(spans)[:4] == ["send", "receive", "ack", "process"]
+    send, receive, ack, process = spans()[:4]
+    assert header == "secret"
+    assert current.context == process.context == ack.parent
+    assert process.context.trace_id == send.context.trace_id
+    assert process.parent.span_id == receive.links[0].context.span_id == send.context.span_id
+
+
+def test_failures_record_only_their_type(c, jobs, spans):
+    with pytest.raises(coterie.Empty):
+        jobs.get_nowait()
+    with pytest.raises(RuntimeError):
+        c.lock(jobs.name).release()
+    jobs.put(b"", headers={"traceparent": "malformed"})
+    with pytest.raises(ValueError, match="secret"), jobs.get() as message, message:
+        raise ValueError("secret")
+    failed = [span.attributes["error.type"] for span in spans() if not span.status.is_ok]
+    assert failed == ["RuntimeError", "ValueError"]
+    assert trace.get_current_span() is trace.INVALID_SPAN
+
+
+@pytest.mark.parametrize(
+    ("size", "headers"),
+    [
+        (0, {str(n): "" for n in range(64)}),
+        (0, {"a": "x" * 16_383}),
+        (0, {"traceparent": "own"}),
+        (1 << 20, {}),
+    ],
+)
+def test_context_yields_to_limits_and_own_headers(jobs, provider, size, headers):
+    jobs.put_many([bytes(size)] * 4, headers=headers)
+    assert jobs.get().headers == headers
+
+
+def interrupt_once(provider, hook, prefix):
+    pending = [KeyboardInterrupt]
+
+    def interrupt(self, span, **_):
+        if span.name.startswith(prefix) and pending:
+            raise pending.pop()
+
+    provider.add_span_processor(type("Interrupter", (SpanProcessor,), {hook: interrupt})())
+
+
+@pytest.mark.parametrize("hook", ["on_start", "on_end"])
+@pytest.mark.parametrize("span", ["lock.acquire", "lock.release", "receive"])
+def test_an_interrupt_in_the_sdk_leaves_nothing_held(c, jobs, provider, hook, span):
+    jobs.configure(visibility=3600)
+    jobs.put(b"")
+    interrupt_once(provider, hook, span)
+    with pytest.raises(KeyboardInterrupt), c.lock(jobs.name):
+        jobs.get().release()
+    assert not c.lock(jobs.name).locked()
+    assert jobs.get(timeout=30).deliveries == 1
+
+
+def test_uninstrument_restores_the_methods(jobs):
+    before = dict(vars(coterie.Lock))
+    for _ in range(2):
+        otel.instrument(TracerProvider(shutdown_on_exit=False))
+    otel.uninstrument()
+    assert vars(coterie.Lock) == before
+    jobs.put(b"")
+    assert jobs.get().headers == {}
+
+
+def test_every_listed_method_exists():
+    for _, _, _, operations in otel.CALLS:
+        classes = [owner for row in otel.CALLS if row[3] is operations for owner in row[1:3]]
+        assert operations.keys() <= {name for owner in classes for name in vars(owner)}
+
+
+def test_only_tracing_imports_opentelemetry():
+    code = (
+        "import sys, coterie; coterie.Client, coterie.AsyncClient\n"
+        "assert 'opentelemetry' not in sys.modules\n"
+        "sys.modules['opentelemetry'] = None\n"
+        "import coterie.clients.contrib.otel"
+    )
+    run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd="/")
+    assert run.stderr.endswith("pip install 'coterie[otel]'\n")
