@@ -1,0 +1,185 @@
+"""Celery with real worker and beat processes. CELERY_TEST_TASKS=10000 enlarges the fault test."""
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+import time
+import uuid
+from collections import defaultdict
+
+import pytest
+from celery import Celery, chord, group
+from celery.app.task import Context
+from celery.exceptions import ChordError, TaskRevokedError
+from kombu.exceptions import EncodeError
+
+from coterie.clients.contrib.celery.beat import Scheduler
+
+from support.processes import until
+
+LEASE = 1
+WAIT = 60
+
+
+class Site:
+    def __init__(self, cluster, stack, directory, root, lease=LEASE):
+        self.name, self.stack, self.log = uuid.uuid4().hex, stack, directory / "runs"
+        hosts = ",".join(cluster.endpoints).replace("tcp://", "")
+        url = f"coterie://{hosts}/{self.name}?lease={lease}"
+        self.app = stack.enter_context(Celery(broker=url, backend=url, set_as_current=False))
+        self.client = stack.enter_context(cluster.client())
+        self.queue = self.client.queue(f"{self.name}.celery")
+        self.env = {**os.environ, "TEST_URL": url, "TEST_RUNS": str(self.log)}
+        self.cwd = root / "tests"
+        self.log.touch()
+
+    def start(self, command):
+        arguments = [sys.executable, "-m", "celery", "-A", "support.celery_app", *command.split()]
+        process = subprocess.Popen(arguments, cwd=self.cwd, env=self.env, start_new_session=True)
+        self.stack.callback(kill, process)
+        return process
+
+    def task(self, name, *args):
+        return self.app.signature(name, args)
+
+    def runs(self):
+        runs = defaultdict(list)
+        for line in self.log.read_text().split("\n")[:-1]:
+            label, worker, at = line.split()
+            runs[label].append((worker, float(at)))
+        return runs
+
+    def drained(self):
+        stats = self.queue.stats()
+        return not (stats["ready"] or stats["leased"] or stats["delayed"])
+
+
+def kill(process):
+    if process.returncode is None:
+        os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+
+
+@pytest.fixture
+def site(cluster, tmp_path, root, request):
+    with contextlib.ExitStack() as stack:
+        yield Site(cluster, stack, tmp_path, root, getattr(request, "param", LEASE))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent"])
+def test_results_control_and_events_on_each_pool(site, pool):
+    expired = site.task("record", "expired").apply_async(expires=0.001)
+    worker = site.start(f"worker -P {pool} -c 2 -n a@test -E --without-mingle")
+    sums = [site.task("sum", [n, n]) for n in range(12)]
+    assert group(sums, app=site.app)().get(WAIT, interval=0.05) == list(range(0, 24, 2))
+    assert chord(sums, app=site.app)(site.task("sum")).get(WAIT) == 132
+    with pytest.raises(ChordError):
+        chord([sums[0], site.task("sum", ["x"])], app=site.app)(site.task("sum")).get(WAIT)
+    with pytest.raises(TaskRevokedError):
+        expired.get(WAIT)
+    with pytest.raises(EncodeError):
+        site.task("text", 2**20).delay().get(WAIT)
+    inspect = site.app.control.inspect(["a@test"], timeout=WAIT)
+    assert inspect.stats()["a@test"]["broker"]["transport"] == "coterie"
+    assert inspect.conf()["a@test"].get("task_acks_late")
+    with site.app.connection() as connection:
+        events = []
+        site.app.events.Receiver(connection, {"*": events.append}).capture(1, WAIT)
+        assert events[0]["hostname"] == "a@test"
+    last = site.task("record", "last", 0.3).delay()
+    until(site.runs, "the last task starts")
+    worker.terminate()
+    assert worker.wait(WAIT) == 0
+    assert last.get(WAIT) == "last" and site.drained()
+
+
+@pytest.mark.slow
+def test_long_and_eta_tasks_run_once_and_a_dead_workers_queues_are_deleted(site):
+    def queues():
+        return [q["name"] for q in site.client.queues() if q["name"].startswith(site.name)]
+
+    workers = [site.start(f"worker -P solo -n {name}@test") for name in "ab"]
+    until(lambda: len(queues()) == 5 and len(site.app.control.ping(limit=2)) == 2, "start", WAIT)
+    due = time.time() + 5 * LEASE
+    results = [site.task("record", "eta").apply_async(countdown=5 * LEASE)]
+    assert site.queue.stats()["delayed"] == 1
+    results.append(site.task("record", "long", 5 * LEASE).delay())
+    assert [result.get(WAIT) for result in results] == ["eta", "long"]
+    until(site.drained, "both are acknowledged")
+    runs = site.runs()
+    assert len(runs["long"]) == len(runs["eta"]) == 1 and runs["eta"][0][1] >= due
+    kill(workers[0])
+    until(lambda: len(queues()) == 3, "its control and event queues are deleted")
+    assert f"{site.name}.b@test.celery.pidbox" in queues()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("site", [10 if "CELERY_TEST_TASKS" in os.environ else 3], indirect=True)
+def test_killing_a_node_and_a_worker_loses_nothing(whole, site):
+    count = int(os.environ.get("CELERY_TEST_TASKS", 400))
+    victim = site.start("worker -c 2 -n victim@test --without-mingle")
+    site.start("worker -c 2 -n survivor@test --without-mingle")
+    site.queue.pause()
+    for n in range(count):
+        site.app.send_task("record", [n, 0.005], ignore_result=True)
+    until(lambda: len(site.app.control.ping(limit=2)) == 2, "both workers start", WAIT)
+    leader = whole.leader(site.queue.stats()["partition"])
+    site.queue.resume()
+    until(lambda: site.log.read_bytes().count(b"\n") > count / 4, "a quarter has run", WAIT)
+    whole.kill(leader)
+    until(lambda: site.log.read_bytes().count(b"\n") > count / 2, "half has run", WAIT)
+    kill(victim)
+    killed_at = time.time()
+    until(site.drained, "all are acknowledged", 2 * WAIT)
+    runs = site.runs()
+    assert set(runs) == {str(n) for n in range(count)}
+    for (first, _), (_, repeated_at) in (each for each in runs.values() if len(each) > 1):
+        print(f"repeated after {repeated_at - killed_at:.1f} s")
+        assert first == "victim@test" and repeated_at - killed_at < 30
+
+
+@pytest.mark.slow
+def test_one_beat_is_active_and_another_takes_over(site):
+    command = "beat -S coterie.clients.contrib.celery.beat:Scheduler"
+    first = site.start(command)
+    until(site.queue.qsize, "the first sends", WAIT)
+    site.start(command)
+    until(lambda: site.queue.qsize() > 10, "both have run for a while")
+    kill(first)
+    sent = site.queue.qsize()
+    until(lambda: site.queue.qsize() > sent + 2, "the second sends", WAIT)
+    sent = site.queue.qsize()
+    assert sent <= site.client.cache(f"{site.name}.celery.beat", codec="json")["tick"][1]
+
+
+def test_a_standby_scheduler_sends_nothing_and_inherits_the_last_run(site, monkeypatch):
+    monkeypatch.setattr("coterie.clients.contrib.celery.beat.CAMPAIGN_S", 0)
+    long_ago = site.app.now().replace(year=2000)
+    site.app.conf.beat_schedule = {"x": {"task": "sum", "schedule": 3600, "last_run_at": long_ago}}
+    first, second = Scheduler(site.app), Scheduler(site.app)
+    with site.client.election(f"{site.name}.celery.beat"):
+        first.tick()
+        assert site.queue.qsize() == 0
+    for scheduler in (first, second):
+        scheduler.tick()
+        scheduler.close()
+        assert site.queue.qsize() == scheduler.schedule["x"].total_run_count == 1
+
+
+def test_a_redelivered_chord_part_counts_once(site):
+    backend, body = site.app.backend, site.task("sum")
+    result = body.freeze()
+    backend.apply_chord(("group", [site.app.AsyncResult(part) for part in "ab"]), body)
+    for part, sent in zip("aabb", [0, 0, 1, 1], strict=True):
+        backend.mark_as_done(part, 1, Context(id=part, group="group", chord=body))
+        assert (site.queue.qsize(), result.state) == (sent, "PENDING")
+
+
+def test_results_expire(site):
+    site.app.conf.result_expires = 1
+    site.app.backend.mark_as_done("id", 1)
+    assert site.app.AsyncResult("id").state == "SUCCESS"
+    until(lambda: site.app.AsyncResult("id").state == "PENDING", "the result expires")

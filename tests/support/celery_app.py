@@ -1,0 +1,31 @@
+"""The Celery application of the tests. Tasks record each run in a file, outside the cluster."""
+
+import os
+import time
+
+from celery import Celery
+
+import coterie.clients.contrib.celery  # noqa: F401
+
+app = Celery(broker=os.environ["TEST_URL"], backend=os.environ["TEST_URL"])
+app.conf.task_acks_late = True
+app.conf.control_queue_expires = 1
+app.conf.beat_schedule = {"tick": {"task": "record", "schedule": 0.2, "args": ["tick"]}}
+
+
+@app.task(name="record", bind=True)
+def record(self, label, seconds=0):
+    with open(os.environ["TEST_RUNS"], "a") as runs:
+        runs.write(f"{label} {self.request.hostname} {time.time()}\n")
+    time.sleep(seconds)
+    return label
+
+
+@app.task(name="sum")
+def total(numbers):
+    return sum(numbers)
+
+
+@app.task(name="text")
+def text(length):
+    return "x" * length
