@@ -29,6 +29,7 @@ nav:
       - membership.md
   - Reference:
       - clients.md
+      - celery.md
       - api.md
       - reference.md
       - http.md

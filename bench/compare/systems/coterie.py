@@ -22,6 +22,11 @@ class Coterie(System):
         async with self.cluster.async_client(timeout=w.WAIT_S) as client:
             await client.cache("bench").set_many(dict.fromkeys(w.KEYS, w.VALUE))
 
+    def celery(self, seconds: float) -> float:
+        from ..celery import consume_rate
+
+        return consume_rate(";".join(self.cluster.endpoints).replace("tcp", "coterie"), seconds)
+
     def get(self, seconds: float) -> float:
         with self.cluster.client() as client:
             cache, keys = client.cache("bench"), cycle(w.zipf_keys())

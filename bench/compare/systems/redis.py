@@ -43,6 +43,11 @@ class Redis(System):
     def _async_client(self) -> Any:
         return redis.asyncio.Redis(host=HOST, port=self.port, max_connections=10_000)
 
+    def celery(self, seconds: float) -> float:
+        from ..celery import consume_rate
+
+        return consume_rate(f"redis://{HOST}:{self.port}", seconds)
+
     def get(self, seconds: float) -> float:
         with self._client() as client:
             keys = cycle(w.zipf_keys())

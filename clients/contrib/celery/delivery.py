@@ -77,12 +77,18 @@ class Subscription:
     """Buffers batches from one queue while the window has room."""
 
     def __init__(
-        self, queue: Queue, window: Window, wakeup: Wakeup, deliver: Callable[[Message], None]
+        self,
+        queue: Queue,
+        window: Window,
+        wakeup: Wakeup,
+        deliver: Callable[[Message], None],
+        no_ack: bool,
     ) -> None:
         self._messages = queue.messages(auto_extend=True)
         self._window = window
         self._wakeup = wakeup
         self._deliver = deliver
+        self._no_ack = no_ack
         self._buffer: deque[Message] = deque()
         self._error: CoterieError | None = None
         self._closed = False
@@ -99,6 +105,11 @@ class Subscription:
             self._window.add(0)
         self._deliver(message)
         return True
+
+    def deliver_rest(self) -> None:
+        """Finish the batch, except of replies and events: Celery counts them by `drain_events`."""
+        for _ in range(0 if self._no_ack else len(self._buffer)):
+            self.deliver_one()
 
     def close(self) -> None:
         self._closed = True

@@ -152,7 +152,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
 
         source, window = self._cluster.queue(queue), Window() if no_ack else self._window
         source.configure(visibility=self._cluster.lease)
-        subscription = Subscription(source, window, self.connection.wakeup, deliver)
+        subscription = Subscription(source, window, self.connection.wakeup, deliver, no_ack)
         self._subscriptions[consumer_tag] = queue, subscription
         self.connection.subscriptions.append(subscription)
 
@@ -273,6 +273,8 @@ class Transport(virtual.Transport):  # type: ignore[misc]
             if left is not None and left <= 0:
                 raise TimeoutError("timed out")
             self.wakeup.wait(left)
+        if self.subscriptions:
+            self.subscriptions[0].deliver_rest()
         if self._loop is not None:
             self.wakeup.set()  # the loop delivers the rest of the batch
 

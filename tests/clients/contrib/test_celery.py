@@ -19,12 +19,12 @@ from coterie.clients.contrib.celery.beat import Scheduler
 
 from support.processes import until
 
-LEASE = 1
+LEASE = 2
 WAIT = 60
 
 
 class Site:
-    def __init__(self, cluster, stack, directory, root, lease=LEASE):
+    def __init__(self, cluster, stack, directory, root, lease):
         self.name, self.stack, self.log = uuid.uuid4().hex, stack, directory / "runs"
         hosts = ",".join(cluster.endpoints).replace("tcp://", "")
         url = f"coterie://{hosts}/{self.name}?lease={lease}"
@@ -65,7 +65,7 @@ def kill(process):
 @pytest.fixture
 def site(cluster, tmp_path, root, request):
     with contextlib.ExitStack() as stack:
-        yield Site(cluster, stack, tmp_path, root, getattr(request, "param", LEASE))
+        yield Site(cluster, stack, tmp_path, root, getattr(request, "param", 10))
 
 
 @pytest.mark.slow
@@ -76,8 +76,9 @@ def test_results_control_and_events_on_each_pool(site, pool):
     sums = [site.task("sum", [n, n]) for n in range(12)]
     assert group(sums, app=site.app)().get(WAIT, interval=0.05) == list(range(0, 24, 2))
     assert chord(sums, app=site.app)(site.task("sum")).get(WAIT) == 132
+    failing = chord([site.task("sum", [n]) for n in (1, "x")], app=site.app)
     with pytest.raises(ChordError):
-        chord([sums[0], site.task("sum", ["x"])], app=site.app)(site.task("sum")).get(WAIT)
+        failing(site.task("sum")).get(WAIT, follow_parents=False)
     with pytest.raises(TaskRevokedError):
         expired.get(WAIT)
     with pytest.raises(EncodeError):
@@ -97,6 +98,7 @@ def test_results_control_and_events_on_each_pool(site, pool):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("site", [LEASE], indirect=True)
 def test_long_and_eta_tasks_run_once_and_a_dead_workers_queues_are_deleted(site):
     def queues():
         return [q["name"] for q in site.client.queues() if q["name"].startswith(site.name)]
@@ -142,6 +144,7 @@ def test_killing_a_node_and_a_worker_loses_nothing(whole, site):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("site", [LEASE], indirect=True)
 def test_one_beat_is_active_and_another_takes_over(site):
     command = "beat -S coterie.clients.contrib.celery.beat:Scheduler"
     first = site.start(command)
