@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import select
-import signal
 import subprocess
 import sys
 import time
@@ -41,7 +40,7 @@ def consume_rate(url: str, seconds: float) -> float:
             list(pool.map(lambda _: app.send_task("noop", ignore_result=True), range(size)))
             app.send_task("mark", ignore_result=True)
     command = [sys.executable, "-W", "ignore", "-m", __name__, url, queue]
-    with subprocess.Popen(command, 0, stdout=subprocess.PIPE, start_new_session=True) as worker:
+    with subprocess.Popen(command, 0, stdout=subprocess.PIPE) as worker:
         assert worker.stdout is not None
         try:
             marks = []
@@ -51,7 +50,7 @@ def consume_rate(url: str, seconds: float) -> float:
                     raise RuntimeError("the Celery worker did not finish its tasks")
                 marks.append(float(line))
         finally:
-            os.killpg(worker.pid, signal.SIGKILL)
+            worker.terminate()
     return count / (marks[1] - marks[0])
 
 

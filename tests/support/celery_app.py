@@ -9,7 +9,7 @@ import coterie.clients.contrib.celery  # noqa: F401
 
 app = Celery(broker=os.environ["TEST_URL"], backend=os.environ["TEST_URL"])
 app.conf.task_acks_late = True
-app.conf.control_queue_expires = 1
+app.conf.control_queue_expires = app.conf.event_queue_expires = 1
 app.conf.beat_schedule = {"tick": {"task": "record", "schedule": 0.2, "args": ["tick"]}}
 
 

@@ -16,11 +16,13 @@ from concurrent.futures import ThreadPoolExecutor
 from ...errors import CoterieError, Empty
 from ...queues.message import Message
 from ...queues.queue import Queue
+from .cluster import TRANSIENT_ERRORS
 
 logger = logging.getLogger("coterie.celery")
 
 BUFFER_MAX = 100
 ACKS_MAX = 1_000
+ACK_ATTEMPTS = 6
 HOLD_S = 1.0
 """A message that does not fit the prefetch limit for this long goes back to other workers."""
 
@@ -147,6 +149,18 @@ class Subscription:
             self._wakeup.set()
 
 
+def _acknowledge(queue: Queue, messages: list[Message]) -> None:
+    """Retry through an outage: leases outlast it, so a late ack still prevents a repeat."""
+    for attempts_left in reversed(range(ACK_ATTEMPTS)):
+        try:
+            queue.ack_many(messages)
+        except CoterieError as error:
+            if attempts_left and isinstance(error, TRANSIENT_ERRORS):
+                continue
+            logger.warning("Messages of %r may be delivered again: %s", queue.name, error)
+        return
+
+
 class Acks:
     """Acknowledges in the background. Acks made during one request share the next."""
 
@@ -175,10 +189,7 @@ class Acks:
                 queue, message = self._pending.popleft()
                 batches.setdefault(queue, []).append(message)
             for queue, messages in batches.items():
-                try:
-                    queue.ack_many(messages)
-                except CoterieError as error:
-                    logger.warning("Messages of %r may be delivered again: %s", queue.name, error)
+                _acknowledge(queue, messages)
 
     def close(self) -> None:
         self.flush()

@@ -8,6 +8,8 @@ import sys
 import time
 import uuid
 from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 from celery import Celery, chord, group
@@ -94,7 +96,7 @@ def test_results_control_and_events_on_each_pool(site, pool):
     until(site.runs, "the last task starts")
     worker.terminate()
     assert worker.wait(WAIT) == 0
-    assert last.get(WAIT) == "last" and site.drained()
+    assert last.get(WAIT) == "last" and site.drained(), str(site.queue.stats())
 
 
 @pytest.mark.slow
@@ -104,7 +106,7 @@ def test_long_and_eta_tasks_run_once_and_a_dead_workers_queues_are_deleted(site)
         return [q["name"] for q in site.client.queues() if q["name"].startswith(site.name)]
 
     workers = [site.start(f"worker -P solo -n {name}@test") for name in "ab"]
-    until(lambda: len(queues()) == 5 and len(site.app.control.ping(limit=2)) == 2, "start", WAIT)
+    until(lambda: site.queue.stats()["consumers"] == 2, "both workers start", WAIT)
     due = time.time() + 5 * LEASE
     results = [site.task("record", "eta").apply_async(countdown=5 * LEASE)]
     assert site.queue.stats()["delayed"] == 1
@@ -113,6 +115,7 @@ def test_long_and_eta_tasks_run_once_and_a_dead_workers_queues_are_deleted(site)
     until(site.drained, "both are acknowledged")
     runs = site.runs()
     assert len(runs["long"]) == len(runs["eta"]) == 1 and runs["eta"][0][1] >= due
+    assert len(queues()) == 5
     kill(workers[0])
     until(lambda: len(queues()) == 3, "its control and event queues are deleted")
     assert f"{site.name}.b@test.celery.pidbox" in queues()
@@ -122,20 +125,23 @@ def test_long_and_eta_tasks_run_once_and_a_dead_workers_queues_are_deleted(site)
 @pytest.mark.parametrize("site", [10 if "CELERY_TEST_TASKS" in os.environ else 3], indirect=True)
 def test_killing_a_node_and_a_worker_loses_nothing(whole, site):
     count = int(os.environ.get("CELERY_TEST_TASKS", 400))
+    wait = WAIT + count / 50
     victim = site.start("worker -c 2 -n victim@test --without-mingle")
     site.start("worker -c 2 -n survivor@test --without-mingle")
+    until(lambda: site.queue.stats()["consumers"] == 2, "both workers start", WAIT)
     site.queue.pause()
-    for n in range(count):
-        site.app.send_task("record", [n, 0.005], ignore_result=True)
-    until(lambda: len(site.app.control.ping(limit=2)) == 2, "both workers start", WAIT)
+    send = partial(site.app.send_task, "record", ignore_result=True)
+    send([0])  # creates the producer pool on one thread
+    with ThreadPoolExecutor(10) as pool:
+        list(pool.map(send, ([n, 2 / count] for n in range(1, count))))
     leader = whole.leader(site.queue.stats()["partition"])
     site.queue.resume()
-    until(lambda: site.log.read_bytes().count(b"\n") > count / 4, "a quarter has run", WAIT)
+    until(lambda: site.log.read_bytes().count(b"\n") > count / 4, "a quarter has run", wait)
     whole.kill(leader)
-    until(lambda: site.log.read_bytes().count(b"\n") > count / 2, "half has run", WAIT)
+    until(lambda: site.log.read_bytes().count(b"\n") > count / 2, "half has run", wait)
     kill(victim)
     killed_at = time.time()
-    until(site.drained, "all are acknowledged", 2 * WAIT)
+    until(site.drained, "all are acknowledged", wait)
     runs = site.runs()
     assert set(runs) == {str(n) for n in range(count)}
     for (first, _), (_, repeated_at) in (each for each in runs.values() if len(each) > 1):

@@ -56,6 +56,18 @@ def test_priority_prefetch_and_settlements(connection):
     assert again.payload == 2 and again.delivery_info["redelivered"]
 
 
+def test_an_ack_is_retried_and_stored_before_the_channel_closes(connection, monkeypatch):
+    def fail_once(*_):
+        monkeypatch.undo()
+        raise coterie.Unavailable("no leader")
+
+    monkeypatch.setattr(coterie.Queue, "ack_many", fail_once)
+    connection.Producer().publish(1, routing_key="q")
+    with connection.channel() as channel:
+        Queue("q")(channel).get().ack()
+    assert connection.transport.cluster.queue("q").stats()["acked"] == 1
+
+
 def test_messages_expire(connection):
     producer, queue = connection.Producer(), connection.transport.cluster.queue
     producer.publish(1, routing_key="a", declare=[Queue("a", message_ttl=0.05)])
