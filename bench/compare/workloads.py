@@ -50,7 +50,7 @@ WORKLOADS = {
     "django_get": Workload("Django cache.get, hot key", ("redis",), needs="django"),
     "lock": Workload("acquire + release", ("redis", "etcd")),
     "queue": Workload("put + get + ack", ("redis", "nats")),
-    "celery": Workload("Celery, no-op tasks", ("redis",)),
+    "celery": Workload("Celery, no-op tasks", ("redis",), needs="celery"),
     "get_tasks": Workload(f"get, {TASKS} tasks", ("redis", "etcd")),
     "get_many_tasks": Workload(f"get_many of {BATCH}, {TASKS} tasks", ("redis", "etcd")),
     "mix_volatile_tasks": Workload(

@@ -1,4 +1,4 @@
-# mypy: disable-error-code="import-untyped"
+# mypy: allow-untyped-calls, disable-error-code="import-untyped"
 """The Celery result backend, on a durable cache."""
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-# mypy: disable-error-code="import-untyped"
+# mypy: allow-untyped-calls
 """The kombu transport. A kombu queue is a coterie queue; publishers evaluate exchanges."""
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def _delay(headers: dict[str, Any]) -> float:
     return min(max(0.0, eta.timestamp() - time.time()), DELAY_MAX_S) if eta.tzinfo else 0.0
 
 
-class Channel(virtual.Channel):  # type: ignore[misc]
+class Channel(virtual.Channel):
     """Keeps kombu's message format and routing, and replaces its emulated acks with leases."""
 
     max_priority = 127
@@ -76,10 +76,14 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         row, bindings = self.typeof(exchange).prepare_bind, self._topology.bindings(exchange)
         return [row(queue, exchange, key, None) for queue in bindings for key in bindings[queue]]
 
-    def queue_bind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
+    def queue_bind(
+        self, queue: str, exchange: str = "", routing_key: str = "", *_: Any, **__: Any
+    ) -> None:
         self._topology.bind(queue, exchange or "amq.direct", routing_key or "")
 
-    def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
+    def queue_unbind(
+        self, queue: str, exchange: str = "", routing_key: str = "", *_: Any, **__: Any
+    ) -> None:
         self._topology.unbind(queue, exchange or "amq.direct", routing_key or "")
 
     def prepare_queue_arguments(self, arguments: Any, **options: Any) -> Any:
@@ -231,13 +235,14 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         super().close()
 
 
-class Transport(virtual.Transport):  # type: ignore[misc]
+class Transport(virtual.Transport):
     """A kombu connection. The connections of a process share one client."""
 
+    client: Any
     Channel = Channel
     can_parse_url = True
     driver_type = driver_name = "coterie"
-    connection_errors = (*virtual.Transport.connection_errors, *TRANSIENT_ERRORS)
+    connection_errors: Any = (*virtual.Transport.connection_errors, *TRANSIENT_ERRORS)
     implements = virtual.Transport.implements.extend(
         asynchronous=True, exchange_type=frozenset(["direct", "topic", "fanout"])
     )
@@ -266,7 +271,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]
                 self.unregister_from_event_loop(connection, self._loop)
         self.wakeup.close()
 
-    def drain_events(self, connection: Any, timeout: float | None = None) -> None:
+    def drain_events(self, connection: Any, timeout: float | None = None, **_: Any) -> None:
         deadline = None if timeout is None else time.monotonic() + timeout
         while not self._deliver_one():
             left = None if deadline is None else deadline - time.monotonic()
