@@ -103,7 +103,17 @@ def test_sync_and_async_are_the_same_but_for_await(sync: str, aio: str) -> None:
     assert talking == (
         {"acquire", "release", "locked", "upgrade", "downgrade"}
         if aio == "AsyncLock"
-        else {"call", "close", "force_release", "locks", "queues", "run", "status", "wait_graph"}
+        else {
+            "caches",
+            "call",
+            "close",
+            "force_release",
+            "locks",
+            "queues",
+            "run",
+            "status",
+            "wait_graph",
+        }
     )
 
 
