@@ -175,12 +175,12 @@ class Channel(virtual.Channel):
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Any:
         source = self._cluster.queue(queue)
         with contextlib.closing(source.messages(auto_extend=True)) as messages:
-            try:
-                [leased] = messages.get_many(1, timeout=0)
-            except Empty:
-                return None
-        self._window.add(1)
-        return self._accept(source, leased, no_ack, self._window)
+            while source.qsize():  # a non-blocking receive may give up on a slow commit
+                with contextlib.suppress(Empty):
+                    [leased] = messages.get_many(1, timeout=1)
+                    self._window.add(1)
+                    return self._accept(source, leased, no_ack, self._window)
+        return None
 
     def _accept(self, queue: Queue, leased: Message, no_ack: bool, window: Window) -> Any:
         """Return the kombu message, or dead-letter a body that is none."""
