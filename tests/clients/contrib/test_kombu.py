@@ -41,8 +41,8 @@ def test_priority_prefetch_and_settlements(connection):
         connection.Producer().publish(priority, routing_key="q", priority=priority)
     channel = connection.channel()
     with channel, channel.Consumer([Queue("q")], on_message=got.append, prefetch_count=2):
-        connection.drain_events(timeout=10)
-        connection.drain_events(timeout=10)
+        while len(got) < 2:
+            connection.drain_events(timeout=10)
         with pytest.raises(TimeoutError):
             connection.drain_events(timeout=0.1)
         assert [message.payload for message in got] == [4, 3]
