@@ -22,6 +22,7 @@ nav:
       - deployment.md
       - configuration.md
       - operations.md
+      - dashboard.md
       - monitoring.md
       - security.md
       - runbook.md

@@ -225,11 +225,21 @@ def to_table(status: Status, width: int) -> Table:
 def rows(status: Status) -> list[list[str]]:
     """A row of `COLUMNS` per node. LOG and APPLIED are entries summed over all groups; LAG counts
     entries committed on any node and not applied on this one."""
+    commits = commit_indexes(status)
+    return [_row(*node, commits) for node in status.nodes]
+
+
+def commit_indexes(status: Status) -> dict[str, int]:
+    """The highest commit index that any node reports, by group."""
     commits: dict[str, int] = {}
     for _, _, report in status.nodes:
         for number, group in _groups(report).items():
             commits[number] = max(commits.get(number, 0), group["commit"])
-    return [_row(*node, commits) for node in status.nodes]
+    return commits
+
+
+def lag(report: Mapping[str, Any], commits: Mapping[str, int]) -> int:
+    return sum(max(0, commits[n] - group["applied"]) for n, group in _groups(report).items())
 
 
 def summary(status: Status) -> str:
@@ -283,7 +293,6 @@ def _row(
     groups, process = _groups(report), report["process"]
     control = groups["0"]
     led = sum(group["role"] == "leader" for group in groups.values())
-    lag = sum(max(0, commits[number] - group["applied"]) for number, group in groups.items())
     return [
         name,
         endpoint,
@@ -292,7 +301,7 @@ def _row(
         f"{led}/{len(groups)}",
         str(sum(group["last_index"] for group in groups.values())),
         str(sum(group["applied"] for group in groups.values())),
-        str(lag),
+        str(lag(report, commits)),
         f"{process['log_write_ms_p99']:.1f} ms",
         f"{process['memory_bytes'] / 2**20:.1f} MiB",
         process["durability"],

@@ -253,6 +253,7 @@ def _banner(data: Path, plans: list[NodePlan], leader: str, term: int) -> str:
         lines.append(
             f"  {plan.name}  {plan.endpoint}{http}  (peers {plan.peer}, PUB {plan.publish})"
         )
+    lines += [f"\nDashboard: {plan.http_url}/" for plan in plans[:1] if plan.http]
     lines += [
         "",
         "In another terminal:",

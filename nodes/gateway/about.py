@@ -1,4 +1,4 @@
-"""Routes about the node itself: /health, /live, /metrics, /whoami, /openapi.json and /.
+"""Routes about the node itself: /health, /live, /metrics, /whoami and /openapi.json.
 
 They use the node's local state, so they work without a quorum.
 """
@@ -17,7 +17,6 @@ from ..monitoring.reasons import Reason
 from .errors import HttpError
 from .headers import field, preference
 from .openapi import parameter, responses
-from .page import PAGE, POLICY
 from .routing import Request, Response, Route
 
 
@@ -98,10 +97,6 @@ class About:
             Route("GET", "/openapi.json", self.openapi, {
                 "summary": "This document", **responses({200: "application/json"}, 400),
             }),
-            Route("GET", "/", self.page, {
-                "summary": "Cluster status page",
-                **responses({200: "text/html"}, 400),
-            }, open=True),
         ]  # fmt: skip
 
     async def health(self, request: Request) -> Response:
@@ -157,15 +152,6 @@ class About:
     async def openapi(self, request: Request) -> Response:
         request.parameters()
         return Response(self.document())
-
-    async def page(self, request: Request) -> Response:
-        request.parameters()
-        headers = {
-            "Content-Type": "text/html; charset=utf-8",
-            "Content-Security-Policy": POLICY,
-            "Referrer-Policy": "no-referrer",
-        }
-        return Response(PAGE, headers=headers)
 
 
 def _control(status: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -88,6 +88,11 @@ class Cluster:
         self._acquiring: dict[_AcquireKey, _SharedAcquire] = {}
 
     @property
+    def driver(self) -> Driver:
+        self._driver.attach()
+        return self._driver
+
+    @property
     def disk_full(self) -> str | None:
         return self._driver.disk_full
 

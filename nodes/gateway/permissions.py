@@ -9,9 +9,12 @@ from __future__ import annotations
 PUBLIC = "no token"
 ANY_USER = "any token"
 RULES = "the user's rules"
+FILTERED = "any token; lists only readable names"
+ADMIN = "the admin role"
 
 PERMISSIONS = {
     "/": PUBLIC,
+    "/static/{name}": PUBLIC,
     "/health": PUBLIC,
     "/live": PUBLIC,
     "/metrics": ANY_USER,
@@ -30,4 +33,18 @@ PERMISSIONS = {
     "/queue/{name}/{message}/extend": RULES,
     "/queue/{name}/{message}/reject": RULES,
     "/cache/{name}/{key}": RULES,
+    "/api/cluster": ANY_USER,
+    "/api/locks": FILTERED,
+    "/api/waits": FILTERED,
+    "/api/queues": FILTERED,
+    "/api/caches": FILTERED,
+    "/api/lock/release": ADMIN,
+    "/api/lock": RULES,
+    "/api/queue": RULES,
+    "/api/queue/messages": RULES,
+    "/api/queue/pause": RULES,
+    "/api/queue/resume": RULES,
+    "/api/queue/purge": RULES,
+    "/api/queue/redrive": RULES,
+    "/api/cache/line": RULES,
 }

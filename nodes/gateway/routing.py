@@ -87,7 +87,7 @@ Handler = Callable[[Request], Awaitable[Response]]
 class Route(NamedTuple):
     """One method on one path.
 
-    - `path`: "/resource", optionally followed by "/{name}", "/{name}/verb",
+    - `path`: a literal path, or "/resource" followed by "/{name}", "/{name}/verb",
       "/{name}/{message}/verb" or "/{name}/{key}". A key is the whole rest of the path.
     - `operation`: its OpenAPI operation.
     - `open`: no bearer token is required.
@@ -112,6 +112,8 @@ class Route(NamedTuple):
         _, slash, pattern = self.path[1:].partition("/")
         if rest is None or not slash:
             return (None, "") if rest is None and not slash else None
+        if "{" not in pattern:
+            return (None, "") if rest == pattern else None
         _, _, words = pattern.partition("/")
         if not words:
             return rest, ""

@@ -21,20 +21,27 @@ from aiohttp import HttpVersion11, web
 from ...clients.errors import CoterieError
 from ...protocols.users.messages import User
 from ...protocols.users.rules import NODE, Rights
-from ..access.control import AccessControl
+from ..access.control import OUT_OF_DATE, AccessControl
 from ..config.configuration import NodeConfiguration
 from ..config.tls import server_context
+from ..engine.engine import Engine
 from ..ports import BACKLOG
 from . import paths
 from .about import About
 from .caches import CacheRoutes
 from .cluster import Cluster
 from .connections import CONNECTIONS_MAX, Listener
+from .dashboard import files
+from .dashboard.caches import CacheViews, read_caches
+from .dashboard.listing import Shared
+from .dashboard.locks import LocalReplica, LockViews
+from .dashboard.overview import Overview
+from .dashboard.queues import QueueReader, QueueViews
 from .errors import RETRY_AFTER_S, HttpError, to_http_error
 from .guard import authenticate, check_origin, check_token
 from .locks import LockRoutes
 from .openapi import document
-from .permissions import PERMISSIONS, PUBLIC
+from .permissions import ADMIN, FILTERED, PERMISSIONS, PUBLIC
 from .queues import QueueRoutes
 from .routing import Request, Resource, Response, Route
 from .sessions import SessionRoutes
@@ -76,6 +83,7 @@ async def serve(
     status: Callable[[], dict[str, Any]],
     stopped: asyncio.Future[int],
     access: AccessControl | None,
+    engine: Engine,
 ) -> int:
     """Serve HTTP until the node stops, and return its exit code."""
     own = client_endpoint.replace("//0.0.0.0:", "//127.0.0.1:").replace("//[::]:", "//[::1]:")
@@ -87,7 +95,7 @@ async def serve(
         configuration.http_hosts,
         keys=str(configuration.keys or ""),
     )
-    gateway = Gateway(options, status, access)
+    gateway = Gateway(options, status, access, engine)
     certificate = configuration.http_tls_cert
     tls = server_context(certificate, configuration.http_tls_key) if certificate else None
     try:
@@ -115,16 +123,25 @@ class Gateway:
         options: GatewayOptions,
         status: Callable[[], dict[str, Any]],
         access: AccessControl | None = None,
+        engine: Engine | None = None,
     ) -> None:
         self._options = options
         self._access = access
         self._users = UserClients(access, self._connect) if access is not None else None
-        self._cluster, proxied = self._connect(None)
+        self._cluster = Cluster(options.endpoints, f"http@{options.node}", options.keys)
+        self._overview = Overview(options.node, options.endpoints, options.keys)
+        self._replica = LocalReplica(engine)
+        self._queues = Shared(QueueReader(self._cluster).read)
+        self._caches = Shared(lambda: read_caches(self._cluster))
+        proxied = self._routes_through(self._cluster, options.token)
         self._proxied = {route.path for route in proxied}
         about = About(status, self._cluster.answering)
-        routes = [*about.routes(), *proxied]
+        routes = [*about.routes(), *files.routes(), *self._overview.routes(), *proxied]
         # Longest paths first, or a verb would be read as part of the name.
         self._routes = sorted(routes, key=lambda route: -route.path.count("/"))
+        self._by_resource: dict[str, list[Route]] = {}
+        for route in self._routes:
+            self._by_resource.setdefault(route.resource, []).append(route)
         about.figures = self.figures
         about.document = lambda: document(routes, version("coterie"), bool(options.token or access))
         self._encode = msgspec.json.Encoder().encode
@@ -133,20 +150,25 @@ class Gateway:
         self._server: asyncio.Server | None = None
         self._listener: Listener | None = None
 
-    def _connect(self, user: User | None) -> tuple[Cluster, list[Route]]:
-        """A cluster client that acts as this user or as the node, and the routes that use it."""
+    def _connect(self, user: User) -> tuple[Cluster, list[Route]]:
+        """A cluster client that acts as this user, and the routes that use it."""
         options = self._options
-        name, number = f"http@{options.node}", user.id if user else 0
-        cluster = Cluster(options.endpoints, name, options.keys, number)
-        sessions = SessionRoutes(cluster, options.node, "" if user else options.token)
+        cluster = Cluster(options.endpoints, f"http@{options.node}", options.keys, user.id)
+        return cluster, self._routes_through(cluster, "")
+
+    def _routes_through(self, cluster: Cluster, token: str) -> list[Route]:
+        sessions = SessionRoutes(cluster, self._options.node, token)
         resources: list[Resource] = [
             sessions,
             LockRoutes(cluster, sessions),
             TransactionRoutes(cluster, sessions),
             QueueRoutes(cluster),
             CacheRoutes(cluster),
+            LockViews(cluster, self._replica),
+            QueueViews(cluster, self._queues),
+            CacheViews(cluster, self._caches, self._replica),
         ]
-        return cluster, [route for each in resources for route in each.routes()]
+        return [route for each in resources for route in each.routes()]
 
     async def start(self, listening: socket.socket, tls: ssl.SSLContext | None = None) -> None:
         loop = asyncio.get_running_loop()
@@ -168,6 +190,7 @@ class Gateway:
             await self._listener.shutdown(0.1)
         if self._users is not None:
             await self._users.close()
+        self._overview.close()
         await self._cluster.close()
 
     def figures(self) -> dict[str, Any]:
@@ -205,8 +228,8 @@ class Gateway:
         headers, rights = request.headers, ANONYMOUS
         target = paths.split(request.raw_path)
         methods: dict[str, tuple[Route, str | None, str]] = {}
-        for candidate in self._routes:
-            if candidate.resource == target.resource and (found := candidate.match(target.rest)):
+        for candidate in self._by_resource.get(target.resource, ()):
+            if found := candidate.match(target.rest):
                 methods.setdefault(candidate.method, (candidate, *found))
         matched = methods.get(request.method)
         if matched is None and request.method == "HEAD":  # aiohttp leaves the body out
@@ -237,10 +260,15 @@ class Gateway:
                 if options.token and not (route is not None and route.open):
                     check_token(tokens, options.token)
                 return NODE
-            if route is None or PERMISSIONS.get(route.path) != PUBLIC:
+            needed = PERMISSIONS.get(route.path, ADMIN) if route else None
+            if needed != PUBLIC:
                 rights = authenticate(tokens, options.token, access)
-            if route is not None and route.path not in PERMISSIONS and not rights.user.admin:
+            if needed == ADMIN and not rights.user.admin:
                 raise HttpError(403, "PermissionDenied", "this route needs the admin role")
+            if needed == FILTERED and rights is not NODE and not access.is_current():
+                raise HttpError(
+                    503, "Unavailable", OUT_OF_DATE.text, {"Retry-After": RETRY_AFTER_S}
+                )
         except HttpError as error:
             if access is not None and error.status != 503:
                 # The route's template, because the path may hold a session's secret id.

@@ -118,6 +118,9 @@ class Counters:
             if failed:
                 counted.failures.update(r.code for r in results if type(r) is Failure)
 
+    def answers_of(self, plugin: str) -> Answers:
+        return self._answers.get(plugin) or Answers()
+
     def hinted(self, plugin: str, hints: Sequence[Hint]) -> None:
         self._hints[plugin] = self._hints.get(plugin, 0) + len(hints)
 

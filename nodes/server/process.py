@@ -18,6 +18,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from importlib import import_module
+from importlib.metadata import version
 from typing import Any, cast
 
 import msgspec
@@ -35,6 +36,7 @@ from ..engine.engine import Effects, Engine
 from ..monitoring import logs
 from ..monitoring.counters import Counters
 from ..monitoring.health import HealthMonitor
+from ..monitoring.history import History
 from ..monitoring.reasons import Reason, disk_full, version_mismatch
 from ..plugins import installed
 from ..ports import http_socket
@@ -89,6 +91,8 @@ class NodeProcess:
         self._leaving_until: float | None = None
         self._redirect_until = 0.0
         self._counters = Counters()
+        self._history = History(loop, self._counters)
+        self._version = version("coterie")
         self._began_s = monotonic_s()
 
         self._context: zmq.Context[Any] = zmq.Context(io_threads=1)
@@ -244,7 +248,13 @@ class NodeProcess:
             gateway = await asyncio.to_thread(import_module, "..gateway.server", __package__)
             own = self._sockets.clients_endpoint
             serving = gateway.serve(
-                self.configuration, own, self._http, self.status, self._stopped, self._access
+                self.configuration,
+                own,
+                self._http,
+                self.status,
+                self._stopped,
+                self._access,
+                self.engine,
             )
             return int(await serving)
         finally:
@@ -442,6 +452,8 @@ class NodeProcess:
             **self.engine.status(),
             "process": {
                 "pid": os.getpid(),
+                "version": self._version,
+                "history": list(self._history.samples),
                 "incarnation": f"{self.engine.identity.incarnation:016x}",
                 "health": msgspec.to_builtins(self._check_health()),
                 "up_s": round(monotonic_s() - self._began_s, 3),

@@ -121,26 +121,30 @@ def graph(index: ClaimIndex, name_of: NameOf) -> GraphEdges:
 
 
 def _edges(index: ClaimIndex) -> Iterator[tuple[Claim, Claim]]:
-    for name, pending in index.upgrading.items():
-        for wait in pending.values():
-            yield from ((wait, c) for c in index.holders[name].values() if blocks(c, wait))
-    for name, waiting in index.waits.items():
-        holding: Mapping[int, Claim] = index.holders.get(name, {})
-        first = next(iter(holding.values()), None)
-        held_shared = first is None or first.shared  # an exclusive holder is alone
-        last: Claim | None = None
-        last_exclusive: Claim | None = None
-        for wait in waiting.values():
-            blocking = holding
-            if wait.shared and held_shared:
-                blocking = index.upgrading.get(name, {})
-            yield from ((wait, claim) for claim in blocking.values())
-            nearest = last_exclusive if wait.shared else last
-            if nearest is not None:
-                yield wait, nearest
-            last = wait
-            if not wait.shared:
-                last_exclusive = wait
+    for name in index.upgrading | index.waits:
+        yield from wait_edges(index, name)
+
+
+def wait_edges(index: ClaimIndex, name: str) -> Iterator[tuple[Claim, Claim]]:
+    """Yield (wait, blocking claim) for one lock."""
+    for wait in index.upgrading.get(name, {}).values():
+        yield from ((wait, c) for c in index.holders[name].values() if blocks(c, wait))
+    holding: Mapping[int, Claim] = index.holders.get(name, {})
+    first = next(iter(holding.values()), None)
+    held_shared = first is None or first.shared  # an exclusive holder is alone
+    last: Claim | None = None
+    last_exclusive: Claim | None = None
+    for wait in index.waits.get(name, {}).values():
+        blocking = holding
+        if wait.shared and held_shared:
+            blocking = index.upgrading.get(name, {})
+        yield from ((wait, claim) for claim in blocking.values())
+        nearest = last_exclusive if wait.shared else last
+        if nearest is not None:
+            yield wait, nearest
+        last = wait
+        if not wait.shared:
+            last_exclusive = wait
 
 
 def _state(index: ClaimIndex, name: str, name_of: NameOf) -> LockState:

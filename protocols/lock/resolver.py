@@ -58,6 +58,9 @@ class DeadlockResolver:
         """Victims since this node started."""
         self.victims: deque[tuple[int, int, tuple[Edge, ...]]] = deque(maxlen=VICTIMS_KEPT)
         """The latest victims: (log time, owner, cycle)."""
+        self.clients: deque[str] = deque(maxlen=VICTIMS_KEPT)
+        """The client name of each of `victims`."""
+        self.name_of: Callable[[SessionId], str] = str
 
     def set_detection(self, mode: int) -> None:
         self.detection = mode
@@ -138,6 +141,7 @@ class DeadlockResolver:
         moment.tell(client, AbortedLater(session, number, tuple(waits), failure))
         self.deadlocks += 1
         self.victims.append((moment.time_us, number, edges))
+        self.clients.append(self.name_of(session))
         description = ", ".join(f"{w} waits for {h} by {name!r}" for w, h, name in edges)
         self._log(f"deadlock broken: {number} of {len(cycle)} aborted ({description})")
         return failure

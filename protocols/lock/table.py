@@ -30,6 +30,7 @@ from ..plugin import Failure, Moment, Result, SessionId
 from ..replica import Replica
 from ..session.machine import SessionTable
 from . import inspection, snapshot
+from .ages import Ages
 from .claims import Claim, ClaimIndex, Owner, Requester, Transaction
 from .deadlock import owner_id
 from .deferrals import Deferrals
@@ -110,6 +111,7 @@ class LockTable:
         self.index = ClaimIndex()
         self.deferrals = Deferrals()
         self.events = EventLog()
+        self.ages = Ages()
         self._granter = Granter(self.index, self.deferrals, self.events)
         self.resolver = DeadlockResolver(self.index, self._granter, self.notes.append)
         self._apply: dict[type[Any], Callable[[Moment, Any], Result]] = {
@@ -132,6 +134,7 @@ class LockTable:
         sessions = replica.machines["session"]
         assert isinstance(sessions, SessionTable)
         self._sessions = sessions
+        self.resolver.name_of = sessions.name_of
         self._granter.alive = sessions.sessions
 
     @property
@@ -149,6 +152,8 @@ class LockTable:
         self._granter.budget = STEP
         if self.index.copy_on_write:
             self.index.unshare(moment.session)
+        if moment.time_us >= self.ages.due_us:
+            self.ages.mark(moment)
         return self._apply[type(operation)](moment, operation)
 
     def query(self, moment: Moment, query: Any, readable: inspection.Readable = None) -> Result:
@@ -162,6 +167,7 @@ class LockTable:
         if claims is None:
             return 0
         self._granter.budget = STEP
+        self.ages.mark(moment)
         expired = self._sessions.expired(session)
         dropped = list(islice(claims.values(), limit))
         for claim in dropped:
@@ -181,6 +187,7 @@ class LockTable:
 
     def cancel(self, moment: Moment, answered: Result) -> Failure | None:
         self._granter.budget = STEP
+        self.ages.mark(moment)
         if type(answered) is Granted or type(answered) is GrantedAll:
             return self._undo(moment, answered.grant, cancelled=True)
         if type(answered) is Queued:

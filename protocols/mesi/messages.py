@@ -336,6 +336,8 @@ class Inspected(Result, frozen=True, tag=28):
     term: int = 0
     holders: tuple[str, ...] = ()
     writing: bool = False
+    states: tuple[str, ...] = ()
+    """The state that the home granted to each of `holders`."""
 
 
 class Expire(Internal, frozen=True, tag=29):

@@ -243,7 +243,9 @@ class MesiPlugin:
             return Inspected(self.port.node, state, version)
         holders = home.directory.live_holders(name, self.port.now())
         names = tuple(holder.name for holder in holders[:100])
-        return Inspected(self.port.node, state, version, home.term, names, home.is_writing(name))
+        states = tuple(home.directory.state(holder, name) for holder in holders[:100])
+        writing = home.is_writing(name)
+        return Inspected(self.port.node, state, version, home.term, names, writing, states)
 
     # Other nodes
 

@@ -11,7 +11,7 @@ from collections import OrderedDict, deque
 from itertools import islice
 from typing import Any, NamedTuple, TypeAlias
 
-from ..messages import Name, Owned
+from ..messages import EXCLUSIVE, MODIFIED, SHARED, Name, Owned
 from ..timing import HOME_LEASE_S
 
 CAPACITY_MAX = 1_000_000
@@ -100,6 +100,12 @@ class Directory:
         holder.route = route
         holder.capacity = min(max(capacity, 0), CAPACITY_MAX)
         return holder
+
+    def state(self, holder: Holder, name: Name) -> str:
+        """The strongest state in which a recorded holder may have the line."""
+        if name in self.owners and self.owners[name].holder is holder:
+            return MODIFIED
+        return EXCLUSIVE if self.exclusive.get(name) is holder else SHARED
 
     def extend_lease(self, holder: Holder, now: float) -> bool:
         """Extend the lease, unless an acknowledgement is overdue.

@@ -1,0 +1,1 @@
+"""The dashboard: its files, and the JSON routes under /api that it reads."""

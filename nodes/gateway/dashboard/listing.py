@@ -1,0 +1,82 @@
+"""Searches, sorts and pages large listings in slices, between which the node takes its turns."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import math
+from collections.abc import Callable, Coroutine, Sequence
+from itertools import islice
+from time import monotonic
+from typing import Any, Generic, Literal, TypeVar
+
+import msgspec
+
+from ....protocols.users.rules import READ, Rights
+from .queries import Count, Limit
+
+SLICE = 2_000
+T = TypeVar("T")
+
+
+class Listing(msgspec.Struct):
+    search: str = ""
+    order: Literal["asc", "desc"] = "asc"
+    offset: Count = 0
+    limit: Limit = 50
+
+
+async def select(
+    names: Sequence[str],
+    value: Callable[[str], float] | None,
+    query: Listing,
+    rights: Rights,
+    kind: str,
+) -> tuple[list[str], int]:
+    """One page of the readable names that match, by `value` and then by name, and their total."""
+    search, end, total = query.search.casefold(), query.offset + query.limit, 0
+    sign = -1 if query.order == "desc" else 1
+    reverse = value is None and sign < 0
+    best = heapq.nlargest if reverse else heapq.nsmallest
+    runs: list[list[tuple[float, str]]] = []
+    for start in range(0, len(names), SLICE):
+        some = names[start : start + SLICE]
+        if search:
+            some = [name for name in some if search in name.casefold()]
+        if not rights.user.admin:
+            some = [name for name in some if rights.allows(kind, READ, name)]
+        total += len(some)
+        runs.append(best(end, [(sign * value(name) if value else 0, name) for name in some]))
+        await asyncio.sleep(0)
+    if query.offset >= total:
+        return [], total
+    merged = heapq.merge(*runs, reverse=reverse)
+    for left in range(query.offset, 0, -SLICE):
+        list(islice(merged, min(left, SLICE)))
+        await asyncio.sleep(0)
+    return [name for _, name in islice(merged, query.limit)], total
+
+
+class Shared(Generic[T]):
+    """One reading for all viewers. `read` also returns how many items it had to visit: a reading
+    is reused for a second per 2,000 of them, which bounds its share of the CPU."""
+
+    def __init__(self, read: Callable[[], Coroutine[Any, Any, tuple[T, int]]]) -> None:
+        self._read = read
+        self._task: asyncio.Task[T] | None = None
+        self._until = 0.0
+
+    async def get(self) -> T:
+        if self._task is None or (self._task.done() and monotonic() >= self._until):
+            self._task = asyncio.create_task(self._refresh())
+            # Its callers may all have disconnected by the time it fails.
+            self._task.add_done_callback(lambda task: task.cancelled() or task.exception())
+        return await asyncio.shield(self._task)
+
+    def expire(self) -> None:
+        self._until = -math.inf
+
+    async def _refresh(self) -> T:
+        value, items = await self._read()
+        self._until = monotonic() + min(30.0, max(1.0, items / 2_000))
+        return value

@@ -1,0 +1,246 @@
+"""Locks, the wait-for graph and deadlock victims, read from this node's replica of group 0."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import islice
+from time import monotonic
+from typing import Literal
+
+import msgspec
+
+from ....clients.core.core import Call
+from ....clients.errors import LockLost, Unavailable, expect
+from ....protocols.lock.claims import Claim
+from ....protocols.lock.deadlock import owner_id
+from ....protocols.lock.granting import STEP
+from ....protocols.lock.inspection import wait_edges
+from ....protocols.lock.messages import ForceRelease, ForceReleased
+from ....protocols.lock.table import LockTable
+from ....protocols.plugin import CONTROL
+from ....protocols.session.machine import SessionTable
+from ....protocols.users.rules import LOCK, READ, Rights
+from ...access.redaction import HIDDEN
+from ...engine.engine import Engine
+from ..cluster import Cluster
+from ..routing import Route
+from .listing import Listing, select
+from .queries import Affected, Count, Limit, Named, route
+
+CLAIMS_LISTED = 3
+EDGES_PER_LOCK = 6
+
+
+class LockListing(Listing):
+    sort: Literal["name", "waiters", "age"] = "name"
+
+
+class LockQuery(Named):
+    offset: Count = 0
+    limit: Limit = 50
+
+
+class ReleaseQuery(Named):
+    token: Count = 0
+
+
+class GraphQuery(msgspec.Struct):
+    search: str = ""
+    limit: Limit = 24
+
+
+class ClaimRow(msgspec.Struct):
+    """`age` is the seconds held or waited. With `older` it is only a lower bound."""
+
+    client: str
+    session: int
+    owner: int
+    mode: Literal["shared", "exclusive", "upgrading"]
+    age: float
+    older: bool
+
+
+class LockRow(msgspec.Struct):
+    """`holders` and `waiters` may be fewer than their counts."""
+
+    name: str
+    token: int
+    holder_count: int
+    waiter_count: int
+    holders: list[ClaimRow]
+    waiters: list[ClaimRow]
+
+
+class LockPage(msgspec.Struct):
+    """`current` is false while this node knows no leader. Poll at most every `refresh` seconds."""
+
+    items: list[LockRow]
+    total: int
+    current: bool
+    refresh: float
+
+
+class WaitEdge(msgspec.Struct):
+    """`blocker` holds the lock, or is `queued` for it ahead of `waiter`."""
+
+    lock: str
+    waiter: ClaimRow
+    blocker: ClaimRow
+    queued: bool
+
+
+class Victim(msgspec.Struct):
+    """`locks` formed the cycle, `age` seconds ago."""
+
+    client: str
+    owner: int
+    age: float
+    locks: list[str]
+
+
+class WaitGraph(msgspec.Struct):
+    """The longest waits come first. `more` means that edges were left out."""
+
+    edges: list[WaitEdge]
+    more: bool
+    victims: list[Victim]
+
+
+class LocalReplica:
+    """Group 0 at this node. Tables are looked up on each use, because a snapshot replaces them."""
+
+    def __init__(self, engine: Engine | None) -> None:
+        self._engine = engine
+        self._seen = (-1, 0.0)
+
+    @property
+    def engine(self) -> Engine:
+        if self._engine is None:
+            raise Unavailable("this gateway runs without a node; ask a node's HTTP port")
+        return self._engine
+
+    @property
+    def locks(self) -> LockTable:
+        table = self.engine.replicas[CONTROL].machines["lock"]
+        assert isinstance(table, LockTable)
+        return table
+
+    @property
+    def sessions(self) -> SessionTable:
+        table = self.engine.replicas[CONTROL].machines["session"]
+        assert isinstance(table, SessionTable)
+        return table
+
+    def now_us(self) -> int:
+        """Log time. A follower's moves only with new entries, so it is extrapolated."""
+        time_us = self.engine.log.log_time_us(CONTROL)
+        if time_us != self._seen[0]:
+            self._seen = time_us, monotonic()
+        return time_us + int((monotonic() - self._seen[1]) * 1e6)
+
+
+class LockViews:
+    def __init__(self, cluster: Cluster, replica: LocalReplica) -> None:
+        self._cluster = cluster
+        self._replica = replica
+
+    def routes(self) -> Sequence[Route]:
+        return [
+            route("GET", "/api/locks", self.page, "Search, sort and page locks"),
+            route("GET", "/api/waits", self.graph, "The wait-for graph and deadlock victims"),
+            route("GET", "/api/lock", self.one, "A lock's holders and waiters, with ages"),
+            route("POST", "/api/lock/release", self.release, "Release a lock by force"),
+        ]
+
+    async def page(self, query: LockListing, rights: Rights) -> LockPage:
+        index = self._replica.locks.index
+        holders, waits, upgrading = index.holders, index.waits, index.upgrading
+        names = [*holders, *(name for name in waits if name not in holders)]
+        values: dict[str, Callable[[str], float]] = {
+            "waiters": lambda name: len(waits.get(name, ())) + len(upgrading.get(name, ())),
+            "age": lambda name: -_first(holders.get(name)),
+        }
+        page, total = await select(names, values.get(query.sort), query, rights, LOCK)
+        rows = [self._lock(name, 0, CLAIMS_LISTED) for name in page]
+        leader, _ = self._replica.engine.log.leader(CONTROL)
+        return LockPage(rows, total, bool(leader), max(2.0, len(names) / 10_000))
+
+    async def one(self, query: LockQuery, rights: Rights) -> LockRow:
+        await self._cluster.lock(query.name)  # the leader checks the caller's rules
+        return self._lock(query.name, query.offset, query.limit)
+
+    async def graph(self, query: GraphQuery, rights: Rights) -> WaitGraph:
+        index = self._replica.locks.index
+        names, total = await select(
+            list(index.waits | index.upgrading),
+            lambda name: _first(index.waits.get(name) or index.upgrading.get(name)),
+            Listing(query.search, limit=query.limit),
+            rights,
+            LOCK,
+        )
+        edges: list[WaitEdge] = []
+        more = total > len(names)
+        for name in names:
+            room = min(EDGES_PER_LOCK, query.limit - len(edges))
+            found = list(islice(wait_edges(index, name), room + 1))
+            more |= len(found) > room
+            edges += [
+                WaitEdge(name, self._claim(wait, True), self._claim(other), not other.token)
+                for wait, other in found[:room]
+            ]
+        return WaitGraph(edges, more, self._victims(rights))
+
+    async def release(self, query: ReleaseQuery, rights: Rights) -> Affected:
+        if query.token:
+            found = await self._cluster.lock(query.name)
+            if [lock.token for lock in found.locks] != [query.token]:
+                raise LockLost("the lock has changed hands, so it was not released; check it again")
+        count, revoked = 0, STEP
+        while revoked == STEP:  # one command revokes at most this many
+            result = await self._cluster.driver.request(Call("lock", ForceRelease(query.name)))
+            revoked = len(expect(result, ForceReleased).holders)
+            count += revoked
+        return Affected(count)
+
+    def _victims(self, rights: Rights) -> list[Victim]:
+        resolver, now_us, victims = self._replica.locks.resolver, self._replica.now_us(), []
+        for (time_us, owner, cycle), client in zip(resolver.victims, resolver.clients, strict=True):
+            if rights.allows(LOCK, READ, cycle[0][2]):  # the lock that the victim waited for
+                locks = [name if rights.allows(LOCK, READ, name) else HIDDEN for *_, name in cycle]
+                victims.append(Victim(client, owner, max(0, now_us - time_us) / 1e6, locks))
+        return victims[::-1]
+
+    def _lock(self, name: str, offset: int, limit: int) -> LockRow:
+        index = self._replica.locks.index
+        holders = list(index.holders.get(name, {}).values())
+        waiters = [*index.upgrading.get(name, {}).values(), *index.waits.get(name, {}).values()]
+        return LockRow(
+            name,
+            holders[0].token if holders else 0,
+            len(holders),
+            len(waiters),
+            [self._claim(claim) for claim in holders[offset : offset + limit]],
+            [self._claim(claim, True) for claim in waiters[offset : offset + limit]],
+        )
+
+    def _claim(self, claim: Claim, waiting: bool = False) -> ClaimRow:
+        replica = self._replica
+        number = claim.request_number if waiting else _since(claim)
+        age_us, older = replica.locks.ages.age_us(number, replica.now_us())
+        return ClaimRow(
+            replica.sessions.name_of(claim.session),
+            claim.session,
+            owner_id(claim),
+            "upgrading" if claim.upgrading else "shared" if claim.shared else "exclusive",
+            age_us / 1e6,
+            older,
+        )
+
+
+def _since(claim: Claim) -> int:
+    """The operation that granted a claim, or that queued a wait."""
+    return max(claim.number, claim.token)
+
+
+def _first(claims: dict[int, Claim] | None) -> float:
+    return _since(next(iter(claims.values()))) if claims else float("inf")

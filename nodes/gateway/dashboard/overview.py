@@ -1,0 +1,208 @@
+"""The cluster's health, nodes, partitions and recent load. It names no lock, queue or cache."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from time import monotonic
+from typing import Literal
+
+import msgspec
+
+from ....protocols.users.rules import Rights
+from ...admin.diagnosis import Report
+from ...admin.status import Observer, Status, commit_indexes, lag
+from ...monitoring.history import PERIOD_S, SAMPLES
+from ...monitoring.reasons import Cause, Reason
+from ..about import StoreHealth
+from ..routing import Route
+from .listing import Shared
+from .queries import NoQuery, route
+
+TOTALS = {
+    "lock": ("held", "waits"),
+    "queue": ("count", "ready", "dead"),
+}
+
+
+class NodeCache(msgspec.Struct):
+    """All caches at one node, since it started. `limit_bytes` is 0 without a limit."""
+
+    hits: int
+    misses: int
+    memory_bytes: int
+    limit_bytes: int
+    evictions: int
+    store: StoreHealth | None
+
+
+class NodeRow(msgspec.Struct):
+    """`role` is that in group 0, or "unreachable". `lag` is in log entries."""
+
+    name: str
+    endpoint: str
+    role: str = "unreachable"
+    lag: int | None = None
+    memory_bytes: int | None = None
+    fsync_ms_p99: float | None = None
+    uptime: float | None = None
+    version: str | None = None
+    cache: NodeCache | None = None
+
+
+class PartitionRow(msgspec.Struct):
+    """`learners` are receiving a copy."""
+
+    number: int
+    leader: str | None
+    replicas: list[str]
+    learners: list[str]
+    moving: bool
+
+
+class LoadSample(msgspec.Struct):
+    """Operations per second `age` seconds ago, and the response times of the slowest node."""
+
+    age: float
+    locks: float
+    queues: float
+    caches: float
+    ms_p50: float
+    ms_p99: float
+
+
+class ClusterOverview(msgspec.Struct):
+    """The diagnosis of `coterie status`, as seen from `node`."""
+
+    node: str
+    verdict: Literal["healthy", "degraded", "unavailable"]
+    failures_tolerated: int
+    reasons: Sequence[Reason]
+    nodes: list[NodeRow]
+    partitions: list[PartitionRow]
+    totals: dict[str, int]
+    history: list[LoadSample]
+
+
+class Overview:
+    """Polls the nodes from a thread, and only while someone asks."""
+
+    def __init__(self, node: str, endpoints: Sequence[str], keys: str) -> None:
+        self._node, self._endpoints, self._keys = node, endpoints, keys
+        self._thread = ThreadPoolExecutor(1, "dashboard")
+        self._observer: Observer | None = None
+        self._shared = Shared(self._read)
+        self._histories: dict[str, tuple[float, list[list[float]]]] = {}
+
+    def routes(self) -> Sequence[Route]:
+        return [route("GET", "/api/cluster", self.get, "Health, nodes, partitions and recent load")]
+
+    async def get(self, query: NoQuery, rights: Rights) -> ClusterOverview:
+        return await self._shared.get()
+
+    def close(self) -> None:
+        self._thread.submit(self._disconnect)
+        self._thread.shutdown(wait=False)
+
+    def _disconnect(self) -> None:
+        if self._observer is not None:
+            self._observer.__exit__()
+            self._observer = None
+
+    def _sample(self) -> Status:
+        if self._observer is None:
+            self._observer = Observer(self._endpoints, self._keys or None)
+        complete = False
+        try:
+            status = self._observer.sample()
+            if any(problem.code == Cause.BEHIND for problem in status.diagnosis.problems):
+                status = self._observer.sample()  # a busy follower always trails a first sample
+            complete = status.answering == len(status.nodes)
+            return status
+        finally:
+            if not complete:
+                self._disconnect()  # the keys may have been rotated
+
+    async def _read(self) -> tuple[ClusterOverview, int]:
+        status = await asyncio.get_running_loop().run_in_executor(self._thread, self._sample)
+        reports = {name: report for name, _, report in status.nodes if report}
+        totals = {}
+        for plugin, keys in TOTALS.items():
+            # Every node has all locks, but reports only the queues that it leads.
+            among = [status.leader or self._node] if plugin == "lock" else list(reports)
+            for key in keys:
+                totals[f"{plugin}_{key}"] = sum(
+                    reports[n][plugin][key] for n in among if n in reports
+                )
+        commits, problems = commit_indexes(status), status.diagnosis.problems
+        count = max((report["placement"]["partitions"] for report in reports.values()), default=0)
+        overview = ClusterOverview(
+            self._node,
+            "unavailable" if not status.ok else "degraded" if problems else "healthy",
+            status.diagnosis.tolerates,
+            problems,
+            [_node(*node, commits) for node in status.nodes],
+            [_partition(number, reports) for number in range(1, count + 1)],
+            totals,
+            self._history(reports),
+        )
+        return overview, totals["queue_count"]
+
+    def _history(self, reports: dict[str, Report]) -> list[LoadSample]:
+        """Align the nodes' samples by age. Those of a node that failed stay until they are old."""
+        now = monotonic()
+        self._histories |= {n: (now, r["process"].get("history", [])) for n, r in reports.items()}
+        slots: dict[int, list[list[float]]] = {}
+        for name, (at, samples) in list(self._histories.items()):
+            missed = round((now - at) / PERIOD_S)
+            if missed >= SAMPLES:
+                del self._histories[name]
+            for slot, sample in zip(range(missed, SAMPLES), reversed(samples), strict=False):
+                slots.setdefault(slot, []).append(sample)
+        history = []
+        for slot in sorted(slots, reverse=True):
+            columns = list(zip(*slots[slot], strict=False))
+            history.append(
+                LoadSample(slot * PERIOD_S, *map(sum, columns[:3]), *map(max, columns[3:5]))
+            )
+        return history
+
+
+def _node(name: str, endpoint: str, report: Report | None, commits: dict[str, int]) -> NodeRow:
+    if report is None:
+        return NodeRow(name, endpoint)
+    process, cacher, cache = report["process"], report["mesi"]["cacher"], None
+    if memory := report["mesi"].get("memory"):  # the first release does not report it
+        cache = NodeCache(
+            cacher["hits"],
+            sum(cacher["misses"].values()),
+            memory["durable_bytes"] + memory["volatile_bytes"],
+            memory["limit_bytes"],
+            memory["evictions"],
+            msgspec.convert(process.get("store"), StoreHealth | None),
+        )
+    return NodeRow(
+        name,
+        endpoint,
+        report["raft"]["groups"]["0"]["role"],
+        lag(report, commits),
+        process["memory_bytes"],
+        process["log_write_ms_p99"],
+        process["up_s"],
+        process.get("version"),
+        cache,
+    )
+
+
+def _partition(number: int, reports: dict[str, Report]) -> PartitionRow:
+    states = [state for r in reports.values() if (state := r["raft"]["groups"].get(str(number)))]
+    best: Report = max(states, key=lambda state: (state["term"], state["commit"]), default={})
+    members = best.get("members", ())
+    return PartitionRow(
+        number,
+        best.get("leader") or None,
+        sorted(member["node"] for member in members if member["voter"]),
+        sorted(member["node"] for member in members if not member["voter"]),
+        any(number in report["placement"]["moving"] for report in reports.values()),
+    )

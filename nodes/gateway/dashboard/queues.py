@@ -1,0 +1,226 @@
+"""Lists queues with their rates, shows messages, and pauses, purges and redrives."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import codecs
+from collections.abc import Callable, Sequence
+from time import monotonic
+from typing import Annotated, Literal, NamedTuple
+
+import msgspec
+
+from ....clients.cache.requests import partitions
+from ....clients.core.core import Call
+from ....clients.errors import CoterieError, expect
+from ....clients.queues.queue import AsyncQueue
+from ....clients.queues.views import LISTED_MAX, PeekedMessage
+from ....protocols.queue.messages import Look, Looked, Standing
+from ....protocols.users.rules import QUEUE, Rights
+from ..cluster import Cluster
+from ..errors import HttpError
+from ..locks import operation_number
+from ..queues import QueueStats
+from ..routing import Route
+from .listing import Listing, Shared, select
+from .queries import Affected, Limit, Named, route
+
+PARTITION_S = 2.0
+RATE_WINDOW_MAX_S = 60.0
+PEEK_MAX = 1_000
+PREVIEW_BYTES = 2_048
+RATES = {"put_rate": "put", "ack_rate": "acked"}
+
+
+class QueueListing(Listing):
+    sort: Literal[
+        "name", "ready", "leased", "delayed", "dead", "oldest", "consumers", "put_rate", "ack_rate"
+    ] = "name"
+
+
+class MessageQuery(Named):
+    dead: bool = False
+    offset: Annotated[int, msgspec.Meta(ge=0, lt=PEEK_MAX)] = 0
+    limit: Limit = 20
+
+
+class RedriveQuery(Named):
+    id: str | msgspec.UnsetType = msgspec.UNSET
+
+
+class QueueRow(msgspec.Struct):
+    """Rates are per second since the previous listing, or null if there was none for a minute."""
+
+    name: str
+    ready: int
+    leased: int
+    delayed: int
+    dead: int
+    oldest: float
+    consumers: int
+    paused: bool
+    put_rate: float | None
+    ack_rate: float | None
+
+
+class QueuePage(msgspec.Struct):
+    """The queues of the `unavailable` partitions are missing."""
+
+    items: list[QueueRow]
+    total: int
+    unavailable: list[int]
+
+
+class MessageRow(msgspec.Struct):
+    """`body` is the first 2 KiB of `size` bytes, in base64 if it is `binary`."""
+
+    id: str
+    body: str
+    binary: bool
+    size: int
+    headers: dict[str, str]
+    deliveries: int
+    enqueued_at: float
+    reason: str
+
+
+class MessagePage(msgspec.Struct):
+    """Only the first 1,000 messages, or 1 MiB, can be paged through."""
+
+    items: list[MessageRow]
+    more: bool
+
+
+class Reading(NamedTuple):
+    queues: dict[str, Standing]
+    before: dict[str, Standing]
+    elapsed_s: float
+    unavailable: list[int]
+
+    def rate(self, name: str, counter: str) -> float | None:
+        if name not in self.before:
+            return None
+        count: int = getattr(self.queues[name], counter) - getattr(self.before[name], counter)
+        return max(0, count) / self.elapsed_s
+
+    def value(self, sort: str) -> Callable[[str], float] | None:
+        if sort in RATES:
+            return lambda name: self.rate(name, RATES[sort]) or 0
+        field, queues = "oldest_us" if sort == "oldest" else sort, self.queues
+        return None if sort == "name" else lambda name: getattr(queues[name], field)
+
+    def row(self, name: str) -> QueueRow:
+        q = self.queues[name]
+        return QueueRow(
+            name, q.ready, q.leased, q.delayed, q.dead, q.oldest_us / 1e6, q.consumers, q.paused,
+            self.rate(name, "put"), self.rate(name, "acked"),
+        )  # fmt: skip
+
+
+class QueueReader:
+    """Reads the statistics of all queues, with the node's own rights."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._last: dict[str, Standing] = {}
+        self._at = 0.0
+
+    async def read(self) -> tuple[Reading, int]:
+        queues: dict[str, Standing] = {}
+        tasks = {}
+        groups, now = await partitions(self._cluster.driver), monotonic()
+        for group in groups:
+            tasks[group] = asyncio.create_task(self._read(group, queues))
+            # One at a time keeps the leaders' turns short, but a dead partition delays no other.
+            await asyncio.wait([tasks[group]], timeout=0.02)
+        unavailable = [group for group, task in tasks.items() if not await task]
+        before = self._last if now - self._at < RATE_WINDOW_MAX_S else {}
+        reading = Reading(queues, before, now - self._at, unavailable)
+        self._last, self._at = queues, now
+        return reading, len(queues)
+
+    async def _read(self, group: int, into: dict[str, Standing]) -> bool:
+        after = ""
+        while True:
+            request = self._cluster.driver.request(Call(QUEUE, Look("", after), group=group), True)
+            try:
+                found = expect(await asyncio.wait_for(request, PARTITION_S), Looked).queues
+            except (CoterieError, TimeoutError):
+                return False
+            into.update({queue.queue: queue for queue in found})
+            if len(found) < LISTED_MAX:
+                return True
+            after = found[-1].queue
+
+
+class QueueViews:
+    def __init__(self, cluster: Cluster, readings: Shared[Reading]) -> None:
+        self._cluster = cluster
+        self._readings = readings
+
+    def routes(self) -> Sequence[Route]:
+        return [
+            route("GET", "/api/queues", self.page, "Search, sort and page queues"),
+            route("GET", "/api/queue", self.one, "A queue's statistics and settings"),
+            route("GET", "/api/queue/messages", self.messages, "Peek at messages or dead letters"),
+            route("POST", "/api/queue/pause", self.pause, "Stop deliveries"),
+            route("POST", "/api/queue/resume", self.resume, "Resume deliveries"),
+            route("POST", "/api/queue/purge", self.purge, "Delete ready and delayed messages"),
+            route("POST", "/api/queue/redrive", self.redrive, "Requeue one dead letter, or all"),
+        ]
+
+    async def page(self, query: QueueListing, rights: Rights) -> QueuePage:
+        found = await self._readings.get()
+        page, total = await select(
+            list(found.queues), found.value(query.sort), query, rights, QUEUE
+        )
+        return QueuePage([found.row(name) for name in page], total, found.unavailable)
+
+    async def one(self, query: Named, rights: Rights) -> QueueStats:
+        queue = await self._existing(query)
+        return msgspec.convert(await queue.stats(), QueueStats)
+
+    async def messages(self, query: MessageQuery, rights: Rights) -> MessagePage:
+        queue, end = await self._existing(query), query.offset + query.limit
+        found = await (queue.dead_letters if query.dead else queue.peek)(min(end + 1, PEEK_MAX))
+        return MessagePage([_message(one) for one in found[query.offset : end]], len(found) > end)
+
+    async def pause(self, query: Named, rights: Rights) -> QueueStats:
+        await (await self._existing(query)).pause()
+        self._readings.expire()
+        return await self.one(query, rights)
+
+    async def resume(self, query: Named, rights: Rights) -> QueueStats:
+        await (await self._existing(query)).resume()
+        self._readings.expire()
+        return await self.one(query, rights)
+
+    async def purge(self, query: Named, rights: Rights) -> Affected:
+        count = await (await self._existing(query)).purge()
+        self._readings.expire()
+        return Affected(count)
+
+    async def redrive(self, query: RedriveQuery, rights: Rights) -> Affected:
+        ids = [str(operation_number(query.id, "message id"))] if isinstance(query.id, str) else None
+        count = await (await self._existing(query)).redrive(ids)
+        self._readings.expire()
+        return Affected(count)
+
+    async def _existing(self, query: Named) -> AsyncQueue:
+        queue = self._cluster.queue(query.name)
+        if await queue._standing() is None:
+            raise HttpError(404, "NotFound", f"there is no queue {query.name!r}; check the name")
+        return queue
+
+
+def _message(message: PeekedMessage) -> MessageRow:
+    start, size = message.body[:PREVIEW_BYTES], len(message.body)
+    try:  # the preview may end inside a character
+        body, binary = codecs.utf_8_decode(start, "strict", size == len(start))[0], False
+    except UnicodeDecodeError:
+        body, binary = base64.b64encode(start).decode(), True
+    return MessageRow(
+        message.id, body, binary, size, message.headers, message.deliveries, message.enqueued_at,
+        message.reason,
+    )  # fmt: skip

@@ -1,0 +1,24 @@
+// Formats figures. A missing one is a dash.
+
+const orDash = (format) => (value) => (value == null ? "–" : format(value));
+const plain = new Intl.NumberFormat("en", { maximumFractionDigits: 1 });
+const short = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
+
+export const number = orDash((value) => plain.format(value >= 100 ? Math.round(value) : value));
+export const compact = orDash(short.format);
+export const plural = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
+export const percent = (part, whole) => (whole ? `${number((100 * part) / whole)} %` : "–");
+
+export const bytes = orDash((value) => {
+  const power = Math.min(4, Math.floor(Math.log2(value || 1) / 10));
+  return `${number(value / 1024 ** power)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+});
+
+export const duration = orDash((seconds) => {
+  if (seconds < 120) return `${number(seconds < 1 ? seconds : Math.floor(seconds))} s`;
+  if (seconds < 7200) return `${Math.floor(seconds / 60)} min`;
+  return seconds < 172800 ? `${number(seconds / 3600)} h` : `${number(seconds / 86400)} d`;
+});
+
+export const age = (claim) => (claim.older ? "over " : "") + duration(claim.age);
+export const client = (claim) => claim.client || `owner ${claim.owner}`;

@@ -1,0 +1,68 @@
+// The overview: health, load, nodes and partitions.
+
+import { call } from "./api.js";
+import { h } from "./dom.js";
+import { chart, ring, swatch } from "./drawings.js";
+import { bytes, duration, number, plural } from "./format.js";
+import { url } from "./route.js";
+import { badge, card, field, figure, note, table, text, tiles } from "./widgets.js";
+
+const TONES = { healthy: "good", degraded: "warn", unavailable: "bad" };
+const ROLES = { leader: "good", follower: "", unreachable: "bad" };
+
+export async function overview() {
+  const cluster = await call("api/cluster");
+  const { totals, history, nodes, partitions } = cluster;
+  const content = [
+    verdict(cluster),
+    tiles(
+      ["Locks held", number(totals.lock_held), url("locks", { sort: "age" })],
+      ["Lock waiters", number(totals.lock_waits), url("locks")],
+      ["Queues", number(totals.queue_count), url("queues")],
+      ["Messages ready", number(totals.queue_ready), url("queues", { sort: "ready" })],
+      ["Dead letters", number(totals.queue_dead), url("queues", { sort: "dead" })]),
+    h("div.halves",
+      card("Operations per second",
+        chart("Throughput", history, { locks: "Locks", queues: "Queues", caches: "Caches" })),
+      card("Latency at the slowest node, ms",
+        chart("Latency", history, { ms_p50: "Median", ms_p99: "99th percentile" }))),
+    h("div.with-aside",
+      card("Nodes", nodeTable(cluster)),
+      card("Hash ring", ring(partitions, nodes), moves(partitions))),
+  ];
+  return { content };
+}
+
+function verdict({ verdict, failures_tolerated, reasons, node }) {
+  const tolerance = `Tolerates ${plural(failures_tolerated, "more node failure")}. `;
+  return h(`section.card.verdict.${TONES[verdict]}`,
+    h("h1", verdict[0].toUpperCase() + verdict.slice(1)),
+    h("span", verdict !== "unavailable" && tolerance, h("span.muted", `Seen from ${node}.`)),
+    reasons.map((reason) => h("p", h("strong", reason.message), h("br"), `Next: ${reason.next_step}`)));
+}
+
+function nodeTable({ nodes, partitions }) {
+  const led = (node) => partitions.filter((one) => one.leader === node.name).length;
+  const held = (node) => partitions.filter((one) => one.replicas.includes(node.name)).length;
+  const name = (node) => [
+    swatch(node.role === "unreachable" ? -1 : nodes.indexOf(node), node.name),
+    h("small", node.endpoint.replace("tcp://", "")),
+  ];
+  return table([
+    text("Node", name),
+    text("Role", (node) => badge(node.role, ROLES[node.role] ?? "warn")),
+    figure("Leads", (node) => `${led(node)} of ${held(node)}`),
+    field("Lag", "lag"),
+    field("Fsync p99, ms", "fsync_ms_p99"),
+    field("Memory", "memory_bytes", bytes),
+    field("Up", "uptime", duration),
+    figure("Version", (node) => node.version ?? "–"),
+  ], nodes, "No node responds.");
+}
+
+function moves(partitions) {
+  const moving = partitions.filter((one) => one.moving || one.learners.length);
+  if (!moving.length) return note(`${plural(partitions.length, "partition")}, none moving.`);
+  return moving.map(({ number, learners }) =>
+    note(`Partition ${number} is moving${learners.length ? ` to ${learners.join(", ")}` : ""}.`));
+}

@@ -1,0 +1,39 @@
+"""A node's throughput and latency over the last five minutes, for the dashboard's charts."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+
+from .counters import BOUNDS_S, Counters, quantile_s
+
+PERIOD_S = 5.0
+SAMPLES = 60
+PLUGINS = ("lock", "queue", "mesi")
+BACKGROUND = ("Attended", "Looked", "Peeked", "CacheList", "Inspected")
+"""Responses to keepalives and to the dashboard itself, which are not throughput."""
+
+
+class History:
+    """A sample is the operations per second of each of `PLUGINS`, then p50 and p99 in ms."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, counters: Counters) -> None:
+        self.samples: deque[list[float]] = deque(maxlen=SAMPLES)
+        self._loop = loop
+        self._counters = counters
+        self._at = loop.time()
+        self._totals = [0] * (len(PLUGINS) + len(BOUNDS_S) + 1)
+        loop.call_later(PERIOD_S, self._sample)
+
+    def _sample(self) -> None:
+        self._loop.call_later(PERIOD_S, self._sample)
+        now, answers = self._loop.time(), [self._counters.answers_of(name) for name in PLUGINS]
+        totals = [
+            sum(n for k, n in a.kinds.items() if k.__name__ not in BACKGROUND) for a in answers
+        ]
+        totals += map(sum, zip(*(one.seconds.buckets for one in answers), strict=True))
+        new = [total - before for total, before in zip(totals, self._totals, strict=True)]
+        rates = [round(count / (now - self._at), 1) for count in new[: len(PLUGINS)]]
+        buckets = new[len(PLUGINS) :] if any(rates) else []
+        self.samples.append(rates + [round(1000 * quantile_s(buckets, q), 2) for q in (0.5, 0.99)])
+        self._at, self._totals = now, totals

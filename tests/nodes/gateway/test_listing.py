@@ -1,0 +1,34 @@
+"""Sliced listings equal a plain sort, and viewers share one reading."""
+
+import asyncio
+
+import pytest
+
+from coterie.nodes.gateway.dashboard.listing import Listing, Shared, select
+from coterie.protocols.users.rules import NODE
+
+NAMES = [f"N{number * 7919 % 9001}" for number in range(9001)]
+
+
+@pytest.mark.parametrize("offset", [0, 2_000, 4_321, 8_990, 2**63 - 1])
+@pytest.mark.parametrize("order", ["asc", "desc"])
+@pytest.mark.parametrize("value", [None, len])
+def test_a_page_is_a_slice_of_the_sorted_names(offset, order, value):
+    expected = sorted(sorted(NAMES), key=value, reverse=order == "desc")[offset : offset + 50]
+    found = asyncio.run(select(NAMES, value, Listing("n", order, offset), NODE, "lock"))
+    assert found == (expected, len(NAMES))
+
+
+def test_a_reading_is_shared_until_it_expires():
+    numbers = iter(range(9))
+
+    async def read():
+        return next(numbers), 1_000_000
+
+    async def view():
+        shared = Shared(read)
+        assert [*await asyncio.gather(shared.get(), shared.get()), await shared.get()] == [0, 0, 0]
+        shared.expire()
+        assert await shared.get() == 1
+
+    asyncio.run(view())

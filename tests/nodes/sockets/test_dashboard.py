@@ -1,0 +1,234 @@
+"""The dashboard in Chromium, and its routes, on a real cluster with users."""
+
+from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import urlencode
+
+import pytest
+from click.testing import CliRunner
+
+from coterie import LocalCluster
+from coterie.__main__ import cli
+
+from support.browser import Browser
+from support.http_client import ask
+from support.processes import until
+
+pytestmark = pytest.mark.slow
+MARKUP = "<img src=x onerror=alert(1)>&amp;\"'/../#?%41+é"
+USERS = {
+    "ops": ["--admin"],
+    "viewer": [f"--allow={kind}:open*:read" for kind in ("lock", "queue", "cache")],
+    "writer": ["--allow=queue:m*i*l:write"],
+}
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with LocalCluster(3, keys=True) as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def tokens(cluster):
+    env = {"COTERIE_KEYS": cluster.keys, "COTERIE_ENDPOINTS": cluster.endpoints[0]}
+    return {
+        name: CliRunner()
+        .invoke(cli, ["user", "add", name, "--token", *rules], env=env)
+        .stdout.strip()
+        for name, rules in USERS.items()
+    }
+
+
+@pytest.fixture(scope="module")
+def client(cluster):
+    with cluster.client(name="billing", timeout=30) as connected:
+        yield connected
+
+
+@pytest.fixture(scope="module")
+def page():
+    with Browser() as browser:
+        yield browser
+
+
+@pytest.fixture
+def visit(page, cluster, tokens):
+    def visit(view, user="ops", node=0, **query):
+        page.get(f"{cluster.http[node]}/#/{view}?{urlencode(query)}")
+        signed_in = page.wait(lambda: page.text("#sign-out, #sign-in"), "page")
+        if signed_in != f"Sign out {user}":
+            if signed_in.startswith("Sign out"):
+                page.control(signed_in).click()
+            page.type(tokens[user] + "\n")
+            page.shows(user, "#sign-out")
+
+    yield visit
+    # Script errors and violations of the content security policy.
+    assert [line for line in page.get_log("browser") if line["source"] != "network"] == []
+
+
+@pytest.fixture
+def http(cluster, tokens):
+    def http(method, path, body=None, user="ops", node=0, **query):
+        headers = {"Authorization": f"Bearer {tokens[user]}"}
+        return ask(cluster.http[node], method, f"{path}?{urlencode(query)}", body, headers=headers)
+
+    return http
+
+
+def test_a_wrong_token_is_refused(page, cluster):
+    page.get(cluster.http[1])
+    page.shows("Sign in", "#sign-in")
+    page.type("wrong\n")
+    page.shows("not accepted", "#problem")
+
+
+def test_a_click_redrives_pauses_and_purges(page, visit, client):
+    queue = client.queue("mail")
+    for reason in ("mailbox full", "no such user"):
+        queue.put(reason.upper().encode())
+        queue.get(timeout=30).reject(reason)
+    visit("queue", "writer", name="mail")
+    page.shows("mailbox full")
+    page.confirm("Redrive")
+    page.shows("Requeued 1 message.", "#outcome")
+    page.control("Purge").click()
+    page.type("\n")  # Cancel has the focus
+    page.confirm("Pause")
+    page.shows("paused")
+    assert [message.body for message in queue.peek(5)] == [b"MAILBOX FULL"]
+    page.confirm("Purge")
+    page.shows("Deleted 1 message.", "#outcome")
+    page.confirm("Resume")
+    page.shows("idle")
+    assert [queue.stats()[key] for key in ("ready", "dead", "paused")] == [0, 1, False]
+
+
+def test_a_read_only_user_cannot_purge(page, visit, client, http):
+    client.queue("open").put(b"kept")
+    visit("queue", "viewer", name="open")
+    assert not page.control("Purge").is_enabled()
+    for path in ("queue/purge", "queue/pause", "queue/resume", "lock/release"):
+        assert http("POST", f"/api/{path}", user="viewer", name="open").status == 403
+    assert http("POST", "/api/queue/redrive", user="viewer", name="open", id=1).status == 403
+    assert client.queue("open").stats()["ready"] == 1
+
+
+def test_a_waiter_appears_in_the_graph_and_a_forced_release_serves_it(page, visit, client, http):
+    session = http("POST", "/session", {"name": "<b>stuck</b>", "ttl": 300}).json["session"]
+    token = http("POST", "/lock/orders", {"session": session}).json["token"]
+    visit("locks")
+    page.shows("<b>stuck</b>")
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(client.lock("orders").acquire, timeout=60)
+        page.shows("billing waits for <b>stuck</b> on orders", ".edge")
+        until(lambda: http("GET", "/api/lock", name="orders").json["waiters"][0]["age"] > 1, "age")
+        assert http("POST", "/api/lock/release", name="orders", token=token + 1).error == "LockLost"
+        page.control("orders").click()
+        page.confirm("Force release")
+        assert waiting.result()
+
+
+def test_markup_stays_text(page, visit, client):
+    queue = client.queue(MARKUP)
+    queue.put(MARKUP.encode(), headers={"h": MARKUP})
+    queue.get(timeout=30).reject(MARKUP)
+    client.cache(MARKUP).set("k", b"")
+    with client.lock(MARKUP):
+        for view in ("locks", "caches", "queues"):
+            visit(view, search="<IMG")
+            page.shows(view.title(), "h1")
+            page.shows(MARKUP, ".listing")
+            page.find_element("css selector", ".listing td a").click()
+            page.shows(MARKUP, "h1")
+    assert page.text().count(MARKUP) == 4
+    assert not page.find_elements("css selector", "main img")
+
+
+def test_search_sorting_and_paging_by_keyboard_on_a_phone(page, visit, client):
+    page.resize(390, 800)
+    with client.transaction() as transaction:
+        transaction.lock_all([f"row/{number:02}" for number in range(30)])
+        visit("")
+        page.shows("Hash ring")
+        assert page.execute_script("return document.documentElement.scrollWidth") <= 390
+        page.type("2")
+        page.shows("Locks", "h1")
+        page.type("/row/")
+        page.wait(lambda: "search=row%2F" in page.current_url, "search")
+        page.shows("25 of 30")
+        for order in ("ascending", "descending"):
+            page.control("Name").send_keys("\n")
+            page.shows("Name", f"[aria-sort={order}]")
+        page.control("Next").send_keys("\n")
+        page.control("Dark").click()
+        page.refresh()
+        page.shows("30 of 30")
+        assert page.text(".listing td a").split() == [f"row/0{n}" for n in (4, 3, 2, 1, 0)]
+        assert page.text("[data-theme=dark] #theme") == "Light"
+    page.resize(1280, 1000)
+
+
+def test_the_state_of_a_key_is_live(page, visit, client, cluster):
+    client.cache("prices").set("apple", b"1")
+    near = client.cache("prices", near=10, write_back=True)
+    visit("cache", name="prices", key="apple")
+    page.wait(lambda: near.get("apple") and "near cache\tExclusive" in page.text(), "state E")
+    page.wait(
+        lambda: near.set("apple", b"2") is None or "cache\tModified" in page.text(), "state M"
+    )
+    with cluster.client() as other:
+        copies = [near, other.cache("prices", near=10)]
+        page.wait(lambda: all(c["apple"] for c in copies) and page.text().count("Shared") == 2, "S")
+
+
+def test_listings_and_victims_hide_unreadable_names(page, visit, client, http):
+    client.queue("secret").put(b"")
+    client.cache("secret").set("k", b"")
+    old, young = (http("POST", "/transaction").json for _ in range(2))
+    http("POST", "/lock/open", old)
+    http("POST", "/lock/secret", young)
+    with ThreadPoolExecutor() as pool:
+        pool.submit(http, "POST", "/lock/secret", old)
+        for path in ("/api/waits", "/api/locks", "/api/queues", "/api/caches"):
+            until(lambda path=path: b"secret" in http("GET", path).body, path)
+            reply = http("GET", path, user="viewer", search="secret")
+            assert reply.status == 200 and b"secret" not in reply.body
+            assert not reply.json.get("total")
+        assert http("POST", "/lock/open", young).error == "Deadlock"
+    assert b"secret" not in http("GET", "/api/cluster").body
+    visit("locks", "viewer")
+    page.shows("open → <hidden>")
+
+
+def test_bad_requests_change_nothing(http):
+    for query in ({"sort": "x"}, {"limit": 0}, {"offset": -1}, {"page": 1}):
+        assert http("GET", "/api/queues", **query).error == "BadRequest"
+    assert http("POST", "/api/queue/pause", name="typo").status == 404
+    assert http("POST", "/api/queue/redrive", name="mail", id="").status == 400
+    assert http("POST", "/api/queue/redrive", {"id": "1"}, name="mail").status == 400
+    assert http("GET", "/api/lock", name="\n").error == "BadName"
+    assert http("GET", "/static/../files.py").status == 404
+
+
+def test_a_killed_leader_shows_then_lost_quorum_then_old_figures(
+    page, visit, cluster, client, http
+):
+    """Must be last: it kills every node."""
+    client.queue("charted").put(b"")
+    client.close()
+    leader = cluster.leader()
+    own, third = (node for node in range(3) if node != leader)
+    visit("", node=own)
+    page.shows("Tolerates 1 more node failure")
+    until(lambda: any(s["queues"] for s in http("GET", "/api/cluster").json["history"]), "history")
+    cluster.kill(leader)
+    for text in ("Degraded", "Tolerates 0", f"node{leader + 1} does not answer", "unreachable"):
+        page.shows(text)
+    cluster.kill(third)
+    page.shows("Unavailable")
+    # This node could now miss the removal of a user.
+    until(lambda: http("GET", "/api/locks", user="viewer", node=own).status == 503, "refusal")
+    cluster.kill(own)
+    page.shows("is unreachable. These figures are old", "#problem")
+    page.shows("Nodes", "main.old")
