@@ -10,6 +10,7 @@ from typing import Literal
 
 import msgspec
 
+from ....clients.errors import PermissionDenied
 from ....protocols.users.rules import Rights
 from ...admin.diagnosis import Report
 from ...admin.status import Observer, Status, commit_indexes, lag
@@ -20,10 +21,8 @@ from ..routing import Route
 from .listing import Shared
 from .queries import NoQuery, route
 
-TOTALS = {
-    "lock": ("held", "waits"),
-    "queue": ("count", "ready", "dead"),
-}
+PATIENCE_S = 1.5
+"""How long a node gets to respond before it is first shown as unreachable."""
 
 
 class NodeCache(msgspec.Struct):
@@ -73,7 +72,7 @@ class LoadSample(msgspec.Struct):
 
 
 class ClusterOverview(msgspec.Struct):
-    """The diagnosis of `coterie status`, as seen from `node`."""
+    """The diagnosis of `coterie status`, as seen from `node`. Unknown `totals` are left out."""
 
     node: str
     verdict: Literal["healthy", "degraded", "unavailable"]
@@ -92,6 +91,7 @@ class Overview:
         self._node, self._endpoints, self._keys = node, endpoints, keys
         self._thread = ThreadPoolExecutor(1, "dashboard")
         self._observer: Observer | None = None
+        self._silent: set[str] = set()
         self._shared = Shared(self._read)
         self._histories: dict[str, tuple[float, list[list[float]]]] = {}
 
@@ -113,28 +113,25 @@ class Overview:
     def _sample(self) -> Status:
         if self._observer is None:
             self._observer = Observer(self._endpoints, self._keys or None)
-        complete = False
         try:
             status = self._observer.sample()
-            if any(problem.code == Cause.BEHIND for problem in status.diagnosis.problems):
-                status = self._observer.sample()  # a busy follower always trails a first sample
-            complete = status.answering == len(status.nodes)
-            return status
-        finally:
-            if not complete:
-                self._disconnect()  # the keys may have been rotated
+            # Confirm bad news: a busy node can be late, and always trails a first sample.
+            behind = any(problem.code == Cause.BEHIND for problem in status.diagnosis.problems)
+            if _silent(status) - self._silent:
+                status = self._observer.sample(wait_s=PATIENCE_S)
+            elif behind:
+                status = self._observer.sample()
+        except PermissionDenied:
+            self._disconnect()
+            raise
+        self._silent = _silent(status)
+        if self._silent:
+            self._disconnect()  # the keys may have been rotated
+        return status
 
     async def _read(self) -> tuple[ClusterOverview, int]:
         status = await asyncio.get_running_loop().run_in_executor(self._thread, self._sample)
         reports = {name: report for name, _, report in status.nodes if report}
-        totals = {}
-        for plugin, keys in TOTALS.items():
-            # Every node has all locks, but reports only the queues that it leads.
-            among = [status.leader or self._node] if plugin == "lock" else list(reports)
-            for key in keys:
-                totals[f"{plugin}_{key}"] = sum(
-                    reports[n][plugin][key] for n in among if n in reports
-                )
         commits, problems = commit_indexes(status), status.diagnosis.problems
         count = max((report["placement"]["partitions"] for report in reports.values()), default=0)
         overview = ClusterOverview(
@@ -144,10 +141,10 @@ class Overview:
             problems,
             [_node(*node, commits) for node in status.nodes],
             [_partition(number, reports) for number in range(1, count + 1)],
-            totals,
+            _totals(list(reports.values()), count),
             self._history(reports),
         )
-        return overview, totals["queue_count"]
+        return overview, sum(report["queue"]["count"] for report in reports.values())
 
     def _history(self, reports: dict[str, Report]) -> list[LoadSample]:
         """Align the nodes' samples by age. Those of a node that failed stay until they are old."""
@@ -167,6 +164,24 @@ class Overview:
                 LoadSample(slot * PERIOD_S, *map(sum, columns[:3]), *map(max, columns[3:5]))
             )
         return history
+
+
+def _silent(status: Status) -> set[str]:
+    return {name for name, _, report in status.nodes if report is None}
+
+
+def _totals(reports: list[Report], partitions: int) -> dict[str, int]:
+    """Every node has all locks, but reports only the queues of the partitions that it leads."""
+    if not reports:
+        return {}
+    newest = max(reports, key=lambda report: report["raft"]["groups"]["0"]["applied"])
+    totals = {f"lock_{key}": newest["lock"][key] for key in ("held", "waits")}
+    groups = (group for report in reports for group in report["raft"]["groups"].items())
+    led = [number for number, state in groups if number != "0" and state["role"] == "leader"]
+    if len(led) == len(set(led)) == partitions:
+        for key in ("count", "ready", "dead"):
+            totals[f"queue_{key}"] = sum(report["queue"][key] for report in reports)
+    return totals
 
 
 def _node(name: str, endpoint: str, report: Report | None, commits: dict[str, int]) -> NodeRow:

@@ -227,6 +227,7 @@ def test_a_killed_leader_shows_then_lost_quorum_then_old_figures(
         page.shows(text)
     cluster.kill(third)
     page.shows("Unavailable")
+    until(lambda: "queue_count" not in http("GET", "/api/cluster", node=own).json["totals"], "gap")
     # This node could now miss the removal of a user.
     until(lambda: http("GET", "/api/locks", user="viewer", node=own).status == 503, "refusal")
     cluster.kill(own)

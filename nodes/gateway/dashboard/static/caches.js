@@ -38,7 +38,7 @@ const HOLDERS = [
   ui.text("Holder", (holder) => holder.name),
   ui.text("Kind", (holder) => (holder.kind === "node" ? "node" : "near cache")),
   ui.text("State", (holder) => ui.badge(...(STATES[holder.state] ?? ["Unknown"]))),
-  ui.figure("Version", (holder) => holder.version ?? "–"),
+  ui.figure("Version", (holder) => (holder.state !== "I" && holder.version) || "–"),
 ];
 
 export async function caches(parameters) {
