@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
+from itertools import pairwise
 from operator import itemgetter
 
 from ..plugin import Moment
@@ -25,10 +26,11 @@ class Ages:
         self.due_us = now_us + RESOLUTION_US
         if len(self._marks) >= MARKS_MAX:
             kept = self._marks[:1]
-            for number, time_us in self._marks[1:]:
-                if time_us - kept[-1][1] >= (now_us - time_us) // 100:  # 1 % of its age
-                    kept.append((number, time_us))
-            self._marks = kept
+            for mark, (_, next_us) in pairwise(self._marks[1:]):
+                # Keep it if the gap that it would leave exceeds 2 % of its age.
+                if next_us - kept[-1][1] > (now_us - next_us) // 50:
+                    kept.append(mark)
+            self._marks = [*kept, self._marks[-1]]
         self._marks.append((moment.number, now_us))
 
     def age_us(self, number: int, now_us: int) -> tuple[int, bool]:

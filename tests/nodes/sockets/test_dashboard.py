@@ -172,11 +172,14 @@ def test_search_sorting_and_paging_by_keyboard_on_a_phone(page, visit, client):
 def test_the_state_of_a_key_is_live(page, visit, client, cluster):
     client.cache("prices").set("apple", b"1")
     near = client.cache("prices", near=10, write_back=True)
+
+    def write():
+        near["apple"] = b"2"
+        return True
+
     visit("cache", name="prices", key="apple")
     page.wait(lambda: near.get("apple") and "near cache\tExclusive" in page.text(), "state E")
-    page.wait(
-        lambda: near.set("apple", b"2") is None or "cache\tModified" in page.text(), "state M"
-    )
+    page.wait(lambda: write() and "cache\tModified" in page.text(), "state M")
     with cluster.client() as other:
         copies = [near, other.cache("prices", near=10)]
         page.wait(lambda: all(c["apple"] for c in copies) and page.text().count("Shared") == 2, "S")

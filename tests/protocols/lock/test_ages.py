@@ -12,5 +12,5 @@ def test_ages_are_within_two_percent_after_a_day():
     assert len(ages._marks) <= MARKS_MAX
     for second in range(10, day, 97):
         age_us, older = ages.age_us(second, day * 10**6)
-        assert 1 <= age_us / 1e6 / (day - second) <= 1.021 and not older
+        assert 1 <= age_us / 1e6 / (day - second) <= 1.02 and not older
     assert ages.age_us(9, day * 10**6) == ((day - 10) * 10**6, True)
