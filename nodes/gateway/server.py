@@ -129,7 +129,7 @@ class Gateway:
         self._access = access
         self._users = UserClients(access, self._connect) if access is not None else None
         self._cluster = Cluster(options.endpoints, f"http@{options.node}", options.keys)
-        self._overview = Overview(options.node, options.endpoints, options.keys)
+        self._overview = Overview(self._cluster, options.node, options.endpoints, options.keys)
         self._replica = LocalReplica(engine)
         self._queues = Shared(QueueReader(self._cluster).read)
         self._caches = Shared(lambda: read_caches(self._cluster))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-import math
 from collections.abc import Callable, Coroutine, Sequence
 from itertools import islice
 from time import monotonic
@@ -59,7 +58,7 @@ async def select(
 
 class Shared(Generic[T]):
     """One reading for all viewers. `read` also returns how many items it had to visit: a reading
-    is reused for a second per 2,000 of them, which bounds its share of the CPU."""
+    is reused for a second per 1,000 of them, which bounds its share of the CPU."""
 
     def __init__(self, read: Callable[[], Coroutine[Any, Any, tuple[T, int]]]) -> None:
         self._read = read
@@ -74,9 +73,9 @@ class Shared(Generic[T]):
         return await asyncio.shield(self._task)
 
     def expire(self) -> None:
-        self._until = -math.inf
+        self._until = 0.0
 
     async def _refresh(self) -> T:
         value, items = await self._read()
-        self._until = monotonic() + min(30.0, max(1.0, items / 2_000))
+        self._until = monotonic() + min(30.0, max(1.0, items / 1_000))
         return value

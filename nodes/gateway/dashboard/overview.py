@@ -17,6 +17,7 @@ from ...admin.status import Observer, Status, commit_indexes, lag
 from ...monitoring.history import PERIOD_S, SAMPLES
 from ...monitoring.reasons import Cause, Reason
 from ..about import StoreHealth
+from ..cluster import Cluster
 from ..routing import Route
 from .listing import Shared
 from .queries import NoQuery, route
@@ -87,8 +88,10 @@ class ClusterOverview(msgspec.Struct):
 class Overview:
     """Polls the nodes from a thread, and only while someone asks."""
 
-    def __init__(self, node: str, endpoints: Sequence[str], keys: str) -> None:
+    def __init__(self, cluster: Cluster, node: str, endpoints: Sequence[str], keys: str) -> None:
         self._node, self._endpoints, self._keys = node, endpoints, keys
+        self._cluster = cluster
+        self._answering = 0
         self._thread = ThreadPoolExecutor(1, "dashboard")
         self._observer: Observer | None = None
         self._silent: set[str] = set()
@@ -99,6 +102,10 @@ class Overview:
         return [route("GET", "/api/cluster", self.get, "Health, nodes, partitions and recent load")]
 
     async def get(self, query: NoQuery, rights: Rights) -> ClusterOverview:
+        # A failed node must show at once, even while a large cluster's reading is reused.
+        if (answering := await self._cluster.answering()) != self._answering:
+            self._answering = answering
+            self._shared.expire()
         return await self._shared.get()
 
     def close(self) -> None:

@@ -52,7 +52,7 @@ export async function queues(parameters) {
     ui.warning(missing !== "" && `Queues are missing: no response from partitions ${missing}.`),
     ui.listing(QUEUES, page, query, "No queues to show."),
   ];
-  return { content };
+  return { content, refresh: page.total > 5000 ? 5 : 2 };
 }
 
 export async function queue({ name = "", offset = 0, dead_offset = 0 }, user) {
