@@ -17,7 +17,9 @@ app.conf.beat_schedule = {"tick": {"task": "record", "schedule": 0.2, "args": ["
 def record(self, label, seconds=0):
     with open(os.environ["TEST_RUNS"], "a") as runs:
         runs.write(f"{label} {self.request.hostname} {time.time()}\n")
-    time.sleep(seconds)
+    end = time.monotonic() + seconds  # stands in for work of this duration
+    while time.monotonic() < end:
+        time.sleep(0.01)
     return label
 
 

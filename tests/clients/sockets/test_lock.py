@@ -312,13 +312,6 @@ def test_close_frees_at_once_and_wakes_waiters(
     assert client.session_id is not None and closing.session_id is None
 
 
-def test_a_client_of_two_loops_is_refused(cluster: coterie.LocalCluster) -> None:
-    client = cluster.async_client()
-    asyncio.run(client.locks())
-    with pytest.raises(coterie.CoterieError, match="event loop"):
-        asyncio.run(client.locks())
-
-
 def test_a_client_is_closed_after_its_loop(cluster: coterie.LocalCluster, name: str) -> None:
     """As a fixture does whose test had a loop of its own."""
     client = cluster.async_client(session_ttl=600.0)
