@@ -12,29 +12,31 @@ nav:
       - locks.md
       - queues.md
       - cache.md
-      - redis-store.md
+      - clients.md
+      - plugins.md
+  - Integrations:
+      - celery.md
       - django.md
       - pytest.md
       - from-redis.md
-      - plugins.md
-      - Compatibility: compatibility.md
   - Running a cluster:
       - deployment.md
       - configuration.md
+      - security.md
+      - permissions.md
+      - redis-store.md
+  - Operating a cluster:
       - operations.md
+      - runbook.md
+      - membership.md
       - dashboard.md
       - monitoring.md
-      - security.md
-      - runbook.md
-      - permissions.md
-      - membership.md
   - Reference:
-      - clients.md
-      - celery.md
       - api.md
       - reference.md
       - http.md
       - protocol.md
+      - compatibility.md
       - guarantees.md
       - benchmarks.md
 validation:
