@@ -173,7 +173,7 @@ def test_a_redis_cluster_does_what_the_model_does() -> None:
         asyncio.run(compare([servers[1].url], flush, 6))
 
 
-# --- the law ----------------------------------------------------------------------------------
+# --- fencing ----------------------------------------------------------------------------------
 
 
 def test_tokens_below_the_fence_are_refused() -> None:
@@ -656,11 +656,12 @@ def test_a_redis_cluster_gets_the_same_checks():
                 spare.ask.execute_command("CLUSTER MEET", "127.0.0.1", server.port)
             until(replicate, "a replica")
             until(lambda: spare.ask.info().get("master_link_status") == "up", "replication")
-            for server in servers:  # A primary votes only for a replica that it knows.
+            for server in servers:
                 until(
                     lambda s=server: b"slave" in s.ask.execute_command("CLUSTER", "NODES"), "gossip"
                 )
-            spare.ask.execute_command("CLUSTER", "FAILOVER")
+            # Without an election, which Redis may abandon on a busy machine.
+            spare.ask.execute_command("CLUSTER", "FAILOVER", "TAKEOVER")
             until(lambda: owner.ask.info()["role"] == "slave", "the failover")
             owner.kill()
             assert (await fence_when_possible(store)).run.startswith(spare.ask.info()["run_id"])
