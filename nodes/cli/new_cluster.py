@@ -47,13 +47,16 @@ class NewCluster:
         except ValueError as error:
             raise WrongUsage(f"--peers: {error}") from None
 
+    def require_empty(self) -> None:
+        if self._data.exists() and any(self._data.iterdir()):
+            raise click.ClickException(f"{self._data} is not empty; give another --data")
+
     @contextlib.contextmanager
     def creating(self) -> Iterator[None]:
         """Wraps the writing of the node directories."""
         data = self._data
         try:
-            if data.exists() and any(data.iterdir()):
-                raise click.ClickException(f"{data} is not empty; give another --data")
+            self.require_empty()
             yield
             if self._peers_option is None:
                 save_layout(data, self._plans)

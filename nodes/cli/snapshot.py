@@ -118,6 +118,8 @@ def restore(file: Path, data: Path, nodes: int | None, port: int | None, peers: 
     The directory must be new or empty.
     """
     cluster = NewCluster(data, nodes, port, peers)
+    with reading(data):
+        cluster.require_empty()  # before a piped backup is consumed
     with reading(file), given(file) as read, cluster.creating():
         found = restore_backup(read, data, cluster.peers)
     cluster.print_start_command(str(file), found.external)
