@@ -21,6 +21,8 @@ from coterie.bench.verification.histories.history import decode
 
 from support.processes import coterie, running, until
 
+pytestmark = pytest.mark.slow
+
 DEADLINE_S = 120.0
 
 
@@ -64,7 +66,6 @@ def test_a_disk_that_forgets_its_syncs_is_seen(tmp_path: Path) -> None:
     assert {"fence-1.svg", "fence-1.txt", "fence0.jsonl"} <= set(kept)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["replace-disks", "rollback"])
 def test_a_lost_or_outdated_disk_loses_nothing(tmp_path, fault):
     code, report, output = chaos(

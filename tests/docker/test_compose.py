@@ -20,6 +20,8 @@ import pytest
 
 from support.processes import script, until
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[2]
 FILE = ROOT / "docker" / "docker-compose.yml"
 PROJECT = "coterie-test"

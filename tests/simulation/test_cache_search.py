@@ -24,6 +24,8 @@ from coterie.protocols.mesi.machine import CacheMachine
 from coterie.protocols.mesi.messages import Entry, Reserved
 from coterie.protocols.mesi.timing import HOME_LEASE_S
 
+pytestmark = pytest.mark.slow
+
 search: Any = importlib.import_module("support.cache_search")
 
 SECONDS = 120.0

@@ -21,6 +21,8 @@ from coterie.protocols.plugin import CONTROL
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.session.messages import OpenSession
 
+pytestmark = pytest.mark.slow
+
 MINUTE_S = 60.0
 
 

@@ -25,6 +25,8 @@ from coterie.protocols.placement.messages import (
 )
 from coterie.protocols.plugin import Failure, Message, Request, Result
 
+pytestmark = pytest.mark.slow
+
 STEP_S = 15.0
 """Time limit for each step."""
 

@@ -16,6 +16,8 @@ from coterie.protocols.queue.queue import Queue
 from coterie.protocols.queue.table import QueueTable
 from coterie.protocols.replica import MEMORYLESS
 
+pytestmark = pytest.mark.slow
+
 Patch = pytest.MonkeyPatch
 OPTIONS = Options(groups=3)
 SEEDS_MAX = 60

@@ -18,6 +18,8 @@ from coterie.bench.verification.simulation.simulator import Failed, simulate
 
 from support.safeguards import SAFEGUARDS
 
+pytestmark = pytest.mark.slow
+
 SEEDS = range(1, 61)
 """The rarest removal left to the simulator fails about one seed in six."""
 

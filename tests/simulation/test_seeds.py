@@ -12,6 +12,8 @@ import pytest
 from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import KINDS, Summary, simulate
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_each_fault_alone_and_often(kind: str) -> None:

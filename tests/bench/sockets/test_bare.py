@@ -13,6 +13,8 @@ from coterie.bench.workloads.bare import bare_nodes, run_bare
 
 from support.processes import until
 
+pytestmark = pytest.mark.slow
+
 
 def alive(pid: int) -> bool:
     try:

@@ -19,6 +19,8 @@ from coterie.bench.workloads.lock import split
 
 from support.processes import DEADLINE_S, until
 
+pytestmark = pytest.mark.slow
+
 BENCH = [sys.executable, "-m", "coterie", "bench", "lock"]
 
 
@@ -239,7 +241,6 @@ def test_it_measures_caches(cluster: coterie.LocalCluster) -> None:
     assert mixed["stale"] == 0 and 0 < mixed["hit_rate"] <= 1
 
 
-@pytest.mark.slow
 def test_it_measures_the_cache_modes(cluster: coterie.LocalCluster) -> None:
     only = ("--only", "headline", "--only", "rewrites", "--mode", "volatile")
     headline, rewrites = run_on(cluster, "cache", *only)

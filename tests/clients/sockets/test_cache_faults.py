@@ -20,6 +20,8 @@ from support.http_client import ask
 from support.processes import clean_environment, until
 from support.register import Registers
 
+pytestmark = pytest.mark.slow
+
 PARTITIONS = 12
 
 
@@ -82,7 +84,6 @@ def test_all_published_frames_lost_costs_no_truth(
     assert dropped.get("deaf", 0) > 0, "there was something to be lost"
 
 
-@pytest.mark.slow
 def test_reads_find_their_homes_again_after_a_failover(own, clients):
     cache, values = clients[0].cache("homes"), {f"k{n}": b"%d" % n for n in range(200)}
     cache.set_many(values)

@@ -22,6 +22,8 @@ import coterie
 
 from support.processes import DEADLINE_S, until
 
+pytestmark = pytest.mark.slow
+
 lock_tests = pytest.importorskip(
     "test.lock_tests",
     reason="this interpreter has no test.lock_tests; Debian: apt-get install libpython3-testsuite",

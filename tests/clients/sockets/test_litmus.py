@@ -17,6 +17,8 @@ import coterie
 
 from support.processes import DEADLINE_S
 
+pytestmark = pytest.mark.slow
+
 ROUNDS = 60
 PROGRAMS = 3
 BEFORE = b"0"

@@ -20,6 +20,8 @@ from coterie.protocols.placement.ring import partition_of
 
 from support.processes import until
 
+pytestmark = pytest.mark.slow
+
 METADATA = "Metadata-Version: 2.1\nName: coterie-tallies\nVersion: 0.1.0\n"
 ENTRY_POINTS = "[coterie.protocols]\ntallies = coterie_tallies:Tallies\n"
 PARTITIONS = 12

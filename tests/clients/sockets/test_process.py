@@ -31,6 +31,8 @@ from support.processes import (
     user_program,
 )
 
+pytestmark = pytest.mark.slow
+
 names = (f"process/{number}" for number in count())
 
 

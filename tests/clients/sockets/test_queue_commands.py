@@ -16,6 +16,8 @@ import coterie
 
 from support.processes import DEADLINE_S, clean_environment, until
 
+pytestmark = pytest.mark.slow
+
 names = (f"command/{number}" for number in count())
 
 

@@ -15,6 +15,8 @@ from coterie.nodes.admin.administration import Administration
 from support.processes import until
 from support.queue_traffic import CONSUMERS, HANDS, Traffic, under_traffic
 
+pytestmark = pytest.mark.slow
+
 IN_LEASE = CONSUMERS * (HANDS + PREFETCH_MAX)
 
 

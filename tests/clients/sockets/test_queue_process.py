@@ -18,6 +18,8 @@ import coterie
 
 from support.processes import ended_after, line, until, user_program
 
+pytestmark = pytest.mark.slow
+
 names = (f"queue-process/{number}" for number in count())
 
 

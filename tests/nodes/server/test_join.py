@@ -48,7 +48,7 @@ def test_an_address_nobody_could_reach_is_refused(
 def test_the_others_are_reached_where_nodes_reach_each_other() -> None:
     """Clients may be told another host, as with published ports of containers."""
     where = ("tcp://localhost:7002", "tcp://172.28.57.3:7101", "tcp://172.28.57.3:7201")
-    assert joining._address(*where) == "172.28.57.3:7002:7101:7201"
+    assert joining.peer_address(*where) == "172.28.57.3:7002:7101:7201"
 
 
 def test_saved_peers_are_used_only_after_joining(tmp_path: Path) -> None:

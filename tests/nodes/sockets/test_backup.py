@@ -13,6 +13,8 @@ import coterie
 from support.processes import command_line, free_base, script
 from support.processes import coterie as command
 
+pytestmark = pytest.mark.slow
+
 HOLDER = """
 import coterie, sys
 client = coterie.Client({endpoints!r}, name="holder", session_ttl=5.0)

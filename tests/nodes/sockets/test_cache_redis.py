@@ -24,7 +24,7 @@ from support.processes import until
 from support.redis_server import NEEDED, RedisServer, redis_cluster, redis_server
 from support.register import OUTAGES, Registers
 
-pytestmark = NEEDED
+pytestmark = [pytest.mark.slow, NEEDED]
 
 PARTITIONS = 12
 
@@ -185,7 +185,6 @@ def test_an_invalid_store_is_refused_at_once() -> None:
         coterie.LocalCluster(3, store="http://user:secret@host")
 
 
-@pytest.mark.slow
 def test_store_faults_reach_users_with_their_cause():
     with (
         redis_server(password="secret") as server,

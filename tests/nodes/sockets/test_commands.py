@@ -20,6 +20,8 @@ from coterie.protocols.session.messages import Locate, Located
 from support.healing import recorded
 from support.processes import coterie, free_base, processes_of, running, until
 
+pytestmark = pytest.mark.slow
+
 
 def endpoints(port: int) -> str:
     return ",".join(f"tcp://127.0.0.1:{port + n}" for n in range(3))

@@ -13,6 +13,8 @@ from coterie.nodes.gateway import cluster as gateway_cluster
 from support.http_client import Reply, ask, at_own_gateway, look, open_session, release, take
 from support.processes import until
 
+pytestmark = pytest.mark.slow
+
 
 def health(url: str) -> Reply:
     return ask(url, "GET", "/health")

@@ -15,6 +15,8 @@ import coterie
 
 from support.http_client import ask
 
+pytestmark = pytest.mark.slow
+
 CHECKS = (
     checks.status_code_conformance,
     checks.content_type_conformance,

@@ -7,6 +7,8 @@ import shutil
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import pytest
+
 import coterie
 from coterie.nodes.demo.command import PYTHON, LockRun
 
@@ -14,6 +16,8 @@ from support.contention import go_on, under_load
 from support.healing import agreed, heal, locate, recorded
 from support.processes import DEADLINE_S, script, until
 from support.processes import coterie as coterie_command
+
+pytestmark = pytest.mark.slow
 
 NODES = range(3)
 

@@ -23,6 +23,8 @@ from coterie.nodes.local.layout import numbered
 from support.healing import agreed, locate, recorded
 from support.processes import processes_of, script, until
 
+pytestmark = pytest.mark.slow
+
 
 def test_properties(cluster: coterie.LocalCluster) -> None:
     assert len(set(cluster.endpoints)) == 3

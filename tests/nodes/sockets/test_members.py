@@ -24,6 +24,8 @@ from support.contention import Holder, go_on, under_load
 from support.processes import coterie as command
 from support.processes import free_base, processes_of, running, until
 
+pytestmark = pytest.mark.slow
+
 MOVED_S = 90.0
 """Partitions move one after the other, at a bounded rate."""
 

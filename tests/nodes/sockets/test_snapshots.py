@@ -27,6 +27,8 @@ from coterie.protocols.session.messages import ListSessions, SessionList
 from support.contention import Holder, go_on, under_load
 from support.processes import DEADLINE_S, script, until
 
+pytestmark = pytest.mark.slow
+
 NODES = range(3)
 SEGMENT = 1024 * 1024
 SMALL = {"COTERIE_SEGMENT_BYTES": str(SEGMENT)}

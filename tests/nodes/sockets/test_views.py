@@ -20,6 +20,8 @@ from coterie import LocalCluster
 
 from support.processes import DEADLINE_S, clean_environment, coterie, free_base, processes_of, until
 
+pytestmark = pytest.mark.slow
+
 CTRL_C = b"\x03"
 
 
