@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from typing import Any
 
 import pytest
@@ -21,7 +22,8 @@ from coterie.clients.errors import (
     TooLarge,
     Unavailable,
 )
-from coterie.nodes.gateway import guard, page, paths, principals
+from coterie.nodes.gateway import guard, paths, principals
+from coterie.nodes.gateway.dashboard.files import POLICY
 from coterie.nodes.gateway.errors import HttpError, to_http_error
 from coterie.nodes.gateway.locks import LockBody, LockRoutes
 from coterie.nodes.gateway.openapi import document
@@ -256,11 +258,12 @@ def test_the_document_tells_every_route() -> None:
     assert {"LockBody", "LockTaken", "SessionOpened", "Error"} <= set(told["components"]["schemas"])
 
 
-def test_the_page_loads_nothing() -> None:
-    text = page.PAGE.decode()
-    assert "http://" not in text and "https://" not in text and "src=" not in text
-    assert "innerHTML" not in text and "'unsafe-inline'" not in page.POLICY
-    assert page.POLICY.startswith("default-src 'none'")
+def test_the_dashboard_loads_nothing_from_outside(root) -> None:
+    files = sorted((root / "nodes/gateway/dashboard/static").iterdir())
+    text = "".join(file.read_text(encoding="utf-8") for file in files)
+    assert set(re.findall(r'https?://[^"]*', text)) == {"http://www.w3.org/2000/svg"}
+    assert "innerHTML" not in text and "'unsafe-inline'" not in POLICY
+    assert POLICY.startswith("default-src 'none'")
 
 
 def test_a_path_that_is_no_text_is_refused_under_a_key_too() -> None:
