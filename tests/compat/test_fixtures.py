@@ -1,8 +1,11 @@
-"""Today's code opens what the released version wrote and keeps its public surface."""
+"""Today's code opens what each release wrote and keeps its public surface."""
 
 import json
 import lzma
+import re
 import subprocess
+import urllib.error
+import urllib.request
 import zlib
 
 import msgspec
@@ -15,24 +18,32 @@ from coterie.nodes.engine.assembly import bus_codec, replicas_of
 from coterie.nodes.ports import find_free
 from coterie.protocols.records import COMMANDS, Entry
 from coterie.protocols.registry import builtin
+from coterie.protocols.versions import CLUSTER, CLUSTER_VERSION
 
 from support.processes import free_base
 from support.redis_server import NEEDED, redis_server
-from support.releases import FIXTURES, PROGRAMS, Installation
+from support.releases import FIXTURES, PROGRAMS, RELEASES, Installation
 
 
-def load(name):
-    return msgspec.msgpack.decode(lzma.decompress((FIXTURES / f"{name}.msgpack.xz").read_bytes()))
+def load(release, name):
+    packed = (FIXTURES / release / f"{name}.msgpack.xz").read_bytes()
+    return msgspec.msgpack.decode(lzma.decompress(packed))
 
 
-def extract(name, directory):
+def extract(release, name, directory):
     """Unpack a cluster's directory and move its node to free ports."""
     directory.mkdir()
-    subprocess.run(["tar", "-xmf", FIXTURES / f"{name}.tar.xz", "-C", directory], check=True)
+    archive = FIXTURES / release / f"{name}.tar.xz"
+    subprocess.run(["tar", "-xmf", archive, "-C", directory], check=True)
     plan = json.loads((directory / "cluster.json").read_text())
     plan["nodes"][0][1:] = find_free(4)
     (directory / "cluster.json").write_text(json.dumps(plan))
     return directory
+
+
+@pytest.fixture(params=RELEASES)
+def release(request):
+    return request.param
 
 
 @pytest.fixture
@@ -40,48 +51,88 @@ def today(tmp_path):
     return Installation(tmp_path / "today")
 
 
-def test_data_directory_opens_with_all_data(today, tmp_path):
-    data = extract("embedded", tmp_path / "data")
+def test_data_directory_opens_with_all_data(today, release, tmp_path):
+    data = extract(release, "embedded", tmp_path / "data")
     assert len(list(data.glob("node1/snapshots/*.snapshot"))) > 2
     with coterie.LocalCluster(1, data_dir=data, env=today.env) as cluster:
-        today.application("check", cluster.endpoints)
+        today.application("check", cluster.endpoints, release)
 
 
 @pytest.mark.slow
-def test_data_directory_is_recovered_with_all_data(today, tmp_path):
-    old, data = extract("embedded", tmp_path / "old"), tmp_path / "data"
+def test_data_directory_is_recovered_with_all_data(today, release, tmp_path):
+    old, data = extract(release, "embedded", tmp_path / "old"), tmp_path / "data"
     options = ["--data", data, "--nodes", 1, "--port", free_base()]
     today.run("-m", "coterie", "recover", old, *options)
     with coterie.LocalCluster(1, data_dir=data, env=today.env) as cluster:
-        today.application("check", cluster.endpoints)
+        today.application("check", cluster.endpoints, release)
 
 
-def test_recover_names_the_values_left_in_redis(today, tmp_path):
-    old = extract("redis", tmp_path / "old")
+def test_recover_names_the_values_left_in_redis(today, release, tmp_path):
+    old = extract(release, "redis", tmp_path / "old")
     cluster = json.loads((old / "node1/node.json").read_text())["cluster"]
     output = today.run("-m", "coterie", "recover", old, "--data", tmp_path / "data")
     assert f"coterie:{cluster}:*" in output and "--store URL" in output
 
 
-def test_backup_restores_with_all_data(today, tmp_path):
+def test_backup_restores_with_all_data(today, release, tmp_path):
     data, port = tmp_path / "data", free_base()
     options = ["--data", data, "--nodes", 1, "--port", port]
-    today.run("-m", "coterie", "snapshot", "restore", FIXTURES / "backup", *options)
+    today.run("-m", "coterie", "snapshot", "restore", FIXTURES / release / "backup", *options)
     with coterie.LocalCluster(1, data_dir=data, env=today.env) as cluster:
-        today.application("check", cluster.endpoints)
+        today.application("check", cluster.endpoints, release)
 
 
 @NEEDED
-def test_redis_layout_opens_with_all_data(today, tmp_path):
-    data = extract("redis", tmp_path / "data")
+def test_redis_layout_opens_with_all_data(today, release, tmp_path):
+    data = extract(release, "redis", tmp_path / "data")
     with redis_server() as server:
-        for key, value, ttl_ms in load("redis"):
+        for key, value, ttl_ms in load(release, "redis"):
             if isinstance(value, dict):
                 server.ask.zadd(key, value)
             else:
                 server.ask.set(key, value, px=ttl_ms if ttl_ms > 0 else None)
         with coterie.LocalCluster(1, data_dir=data, store=server.url, env=today.env) as cluster:
-            today.application("check", cluster.endpoints)
+            today.application("check", cluster.endpoints, release)
+
+
+@pytest.mark.parametrize("source", ["directory", pytest.param("backup", marks=pytest.mark.slow)])
+def test_users_keep_their_keys_tokens_and_rules(today, source, tmp_path):
+    old = data = extract("95bde2d", "users", tmp_path / "old")
+    if source == "backup":
+        data = tmp_path / "data"
+        options = ["--data", data, "--nodes", 1, "--port", free_base()]
+        today.run("-m", "coterie", "snapshot", "restore", old / "backup", *options)
+        for name in ("node.key", "admin.key"):
+            (old / name).rename(data / name)
+    with coterie.LocalCluster(1, data_dir=data, env=today.env, keys=True) as cluster:
+        access = ("--endpoints", cluster.endpoints[0], "--keys", old / "ops.key")
+        users = today.run("-m", "coterie", "user", "ls", "--json", *access)
+        assert json.loads(users) == json.loads((old / "users.json").read_text())
+        with cluster.client(keys=old / "web.key", timeout=30) as web:
+            assert web.cache("pages")["home"] == b"<html>"
+            assert web.queue("jobs").get(timeout=30).body == b"job"
+            with pytest.raises(coterie.PermissionDenied):
+                web.queue("mail").put(b"")
+        removed = cluster.client(keys=old / "removed.key", timeout=30)
+        with removed, pytest.raises(coterie.PermissionDenied):
+            removed.cache("pages").get("home")
+        token = {"Authorization": f"Bearer {(old / 'shop.token').read_text()}"}
+        request = urllib.request.Request(f"{cluster.http[0]}/cache/pages/home", headers=token)
+        with urllib.request.urlopen(request, timeout=30) as response:
+            assert response.read() == b"<html>"
+        request.method = "DELETE"
+        with pytest.raises(urllib.error.HTTPError, match="403"):
+            urllib.request.urlopen(request, timeout=30)
+
+
+def test_released_config_and_key_files_are_accepted(today, tmp_path):
+    files = extract("95bde2d", "users", tmp_path / "old") / "init"
+    today.run("-m", "coterie", "config", "check", files / "node1/coterie.toml")
+    before = (files / "node1/node.key").read_text()
+    today.run("-m", "coterie", "keys", "rotate", "prepare", files)
+    (secret,) = (line for line in before.splitlines() if line.startswith("secret"))
+    after = (files / "node1/node.key").read_text()
+    assert secret in after and "next_secret" in after
 
 
 def extends(new, old):
@@ -91,9 +142,9 @@ def extends(new, old):
     return new == old
 
 
-def test_every_message_type_keeps_its_encoding():
+def test_every_message_type_keeps_its_encoding(release):
     codec = bus_codec(builtin())
-    for plugin, name, fields, frame in load("frames")["frames"]:
+    for plugin, name, fields, frame in load(release, "frames")["frames"]:
         found, cluster, envelope = codec.decode(frame, 7, list(Kind))
         values = msgspec.structs.astuple(envelope)
         (message,) = envelope.operations if frame[3] == Kind.ASK else values[-1]
@@ -106,21 +157,21 @@ def test_every_message_type_keeps_its_encoding():
             assert extends(encoded, msgspec.msgpack.decode(frame[HEADER_BYTES:])), name
 
 
-def test_bundles_keep_their_encoding():
-    fixture = load("frames")
+def test_bundles_keep_their_encoding(release):
+    fixture = load(release, "frames")
     frames = [row[-1] for row in fixture["frames"][:3]]
     assert unbundle(fixture["bundle"]) == frames
     assert bundle(frames) == fixture["bundle"]
 
 
 @pytest.mark.parametrize(
-    "plugin", ["session", "lock", "coordination", "placement", "queue", "mesi"]
+    ("release", "plugin"), [(one, plugin) for one in RELEASES for plugin in load(one, "logs")]
 )
-def test_released_log_entries_give_the_same_state(plugin):
+def test_released_log_entries_give_the_same_state(release, plugin):
     """Replicas compare digests, so one differing byte stops a node during a rolling upgrade."""
-    for group, rows in load("logs")[plugin]:
-        replica = replicas_of(builtin()).make(group)
-        replica.set_versions(())  # cluster version 1
+    for group, rows in load(release, "logs")[plugin]:
+        replica = replicas_of(builtin(external=plugin == "mesi external")).make(group)
+        replica.set_versions(((CLUSTER, RELEASES[release]),))
         for index, (payload, expected, checksum) in enumerate(rows, 1):
             commands = replica.codec.decode(payload)
             assert replica.codec.encode(commands) == payload
@@ -129,11 +180,13 @@ def test_released_log_entries_give_the_same_state(plugin):
             assert state == checksum, f"{commands} gave {results}; the release gave {expected}"
 
 
-def test_released_names_signatures_flags_routes_and_metrics_remain(today):
+def test_released_names_signatures_flags_routes_and_metrics_remain(today, release):
     with coterie.LocalCluster(1) as cluster:
         present = set(today.run(PROGRAMS / "surface.py", cluster.http[0]).splitlines())
-    released = (FIXTURES / "surface.txt").read_text().splitlines()
-    missing = [fact for fact in released if fact not in present]
+    surface = (FIXTURES / release / "surface.txt").read_text()
+    # This default means "the newest version".
+    released = re.sub(r"(?<=Moment\(cluster_version=)\d+", str(CLUSTER_VERSION), surface)
+    missing = [fact for fact in released.splitlines() if fact not in present]
     assert not missing, "\n".join(missing)
 
 

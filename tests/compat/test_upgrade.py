@@ -1,6 +1,7 @@
-"""The released version, taken from git history, runs together with today's."""
+"""Each release, taken from git history, runs together with today's."""
 
 import contextlib
+import re
 import shutil
 import signal
 import subprocess
@@ -16,7 +17,15 @@ from coterie.protocols.versions import CLUSTER_VERSION
 
 from support.processes import coterie as command
 from support.processes import free_base, until
-from support.releases import FIXTURES, PROGRAMS, RELEASED, Installation, export_release, finish
+from support.releases import (
+    FIXTURES,
+    PROGRAMS,
+    RELEASES,
+    ROOT,
+    Installation,
+    export_release,
+    finish,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -34,11 +43,16 @@ Codec.encode_peer = encode_peer
 """
 
 
+@pytest.fixture(scope="module", params=RELEASES)
+def release(request):
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def source(tmp_path_factory):
+def source(release, tmp_path_factory):
     directory = tmp_path_factory.mktemp("released")
-    if not export_release(directory):
-        pytest.skip(f"commit {RELEASED} is not in the git history: git fetch --unshallow")
+    if not export_release(directory, release):
+        pytest.skip(f"commit {release} is not in the git history: git fetch --unshallow")
     return directory
 
 
@@ -117,11 +131,11 @@ class Nodes:
 
 
 @pytest.mark.parametrize(("client", "server"), [("old", "new"), ("new", "old")])
-def test_client_and_plugins_work_across_versions(client, server, request, tmp_path):
+def test_client_and_plugins_work_across_versions(client, server, release, request, tmp_path):
     with contextlib.closing(Nodes(tmp_path, 1)) as nodes:
         nodes.start(0, request.getfixturevalue(server))
         for step in ("write", "check"):
-            request.getfixturevalue(client).application(step, nodes.endpoints)
+            request.getfixturevalue(client).application(step, nodes.endpoints, release)
 
 
 def digests(installation):
@@ -133,7 +147,13 @@ def digests(installation):
     return found
 
 
-def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(old, source, tmp_path):
+def readme_example():
+    return (ROOT / "README.md").read_text().split("```python\n")[1].partition("```")[0]
+
+
+def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(
+    old, release, source, tmp_path
+):
     upgrades = [Installation(tmp_path / f"new{n}", plugins=source) for n in range(3)]
     for installation in (old, *upgrades):
         installation.configure_raft(digest_operations=10, snapshot_operations=100)
@@ -142,7 +162,7 @@ def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(old, source
     with contextlib.closing(Nodes(tmp_path, 3)) as nodes, contextlib.ExitStack() as stack:
         for n in (2, 1, 0):
             nodes.start(n, old)
-        old.application("write", nodes.endpoints)
+        old.application("write", nodes.endpoints, release)
         loads = []
         for name, client in (("old", old), ("new", upgrades[0])):
             loads.append(client.start(PROGRAMS / "load.py", name, ",".join(nodes.endpoints)))
@@ -160,17 +180,19 @@ def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(old, source
                 return len({group for group, _ in fresh}) == 13
 
             until(compared, f"digest comparisons with node{n}", 120)
-            expected = {1 if n < 2 else CLUSTER_VERSION}
+            expected = {RELEASES[release] if n < 2 else CLUSTER_VERSION}
             until(lambda e=expected: nodes.cluster_versions() == e, f"cluster version {expected}")
             if n == 1:
                 line = f"cluster version {CLUSTER_VERSION} waits for an upgrade of node2"
                 until(lambda line=line: line in summary(collect(nodes.endpoints)), line)
         assert all(int(finish(load)) > 0 for load in loads)
-        old.application("check", nodes.endpoints)
+        old.application("check", nodes.endpoints, release)
+        upgrades[0].run("-c", readme_example().replace("tcp://127.0.0.1:7001", nodes.endpoints[0]))
         nodes.check()
-        assert f"lacks cluster version {CLUSTER_VERSION}" in nodes.refusal(2, old)
+        too_old = rf"(lacks cluster|data is at) version {CLUSTER_VERSION}"
+        assert re.search(too_old, nodes.refusal(2, old))
         shutil.rmtree(tmp_path / "node2")
-        assert f"lacks cluster version {CLUSTER_VERSION}" in nodes.refusal(2, old)
+        assert re.search(too_old, nodes.refusal(2, old))
     released = digests(old)
     for new in upgrades:
         for position, found in digests(new).items():
@@ -196,6 +218,7 @@ with coterie.Client(sys.argv[1], timeout=30) as c:
 """
 
 
+@pytest.mark.parametrize("release", ["b7ca848"], indirect=True)
 def test_plugin_upgrade_migrates_state_and_enables_new_messages(old, new, source, tmp_path):
     newer = with_tallies_2(Installation(tmp_path / "newer", plugins=source))
     old.configure_raft(snapshot_operations=30)
@@ -215,17 +238,17 @@ def test_plugin_upgrade_migrates_state_and_enables_new_messages(old, new, source
         assert "tallies version 1, but the cluster's data is at version 2" in nodes.refusal(0, new)
 
 
-def test_restore_migrates_a_backup_of_an_older_plugin(tmp_path):
+def test_restore_migrates_a_backup_of_an_older_plugin(release, tmp_path):
     newer, data = with_tallies_2(Installation(tmp_path / "newer")), tmp_path / "data"
     options = ["--data", data, "--nodes", 1, "--port", free_base()]
-    newer.run("-m", "coterie", "snapshot", "restore", FIXTURES / "backup", *options)
+    newer.run("-m", "coterie", "snapshot", "restore", FIXTURES / release / "backup", *options)
     with coterie.LocalCluster(1, data_dir=data, env=newer.env) as cluster:
         assert newer.run("-c", CALLS, *cluster.endpoints).split() == ["10", "11", "2"]
         newer.application("check", cluster.endpoints)
 
 
 @pytest.mark.parametrize("versions", [("old", "old", "new"), ("new", "new", "old")])
-def test_old_and_empty_disks_are_refilled_across_versions(versions, request, tmp_path):
+def test_old_and_empty_disks_are_refilled_across_versions(versions, release, request, tmp_path):
     installations = [request.getfixturevalue(version) for version in versions]
     with contextlib.closing(Nodes(tmp_path, 3)) as nodes:
         for n in (2, 1, 0):
@@ -234,7 +257,7 @@ def test_old_and_empty_disks_are_refilled_across_versions(versions, request, tmp
         nodes.processes[2].send_signal(signal.SIGSTOP)
         shutil.copytree(tmp_path / "node2", tmp_path / "copy")
         nodes.processes[2].send_signal(signal.SIGCONT)
-        installations[0].application("write", nodes.endpoints)
+        installations[0].application("write", nodes.endpoints, release)
         nodes.wipe(2)
         (tmp_path / "copy").rename(tmp_path / "node2")
         nodes.start(2, installations[2])
@@ -242,9 +265,10 @@ def test_old_and_empty_disks_are_refilled_across_versions(versions, request, tmp
         nodes.wipe(2)
         nodes.start(2, installations[2])
         until(nodes.replicated, "the refill of the empty disk", 60)
-        installations[0].application("check", nodes.endpoints)
+        installations[0].application("check", nodes.endpoints, release)
 
 
+@pytest.mark.parametrize("release", ["b7ca848"], indirect=True)
 def test_a_second_cluster_beside_a_released_node_is_logged_and_not_backed_up(old, new, tmp_path):
     new.configure_raft(bootstrap_s=0.5)
     with contextlib.closing(Nodes(tmp_path, 3)) as nodes:

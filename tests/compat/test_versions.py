@@ -239,7 +239,9 @@ def test_json_files_carry_a_version_and_a_newer_one_is_refused(tmp_path):
 
 @pytest.mark.parametrize("command", ["verify", "restore"])
 def test_a_newer_backup_is_not_called_damaged(command, tmp_path):
-    (tmp_path / "b").write_bytes((FIXTURES / "backup").read_bytes().replace(b"1\n", b"12\n", 1))
+    (tmp_path / "b").write_bytes(
+        (FIXTURES / "b7ca848/backup").read_bytes().replace(b"1\n", b"12\n", 1)
+    )
     result = coterie("snapshot", command, "b", cwd=tmp_path)
     assert result.returncode == 65 and "is damaged" not in result.stderr
     assert "version 12, but this release reads version 1" in result.stderr

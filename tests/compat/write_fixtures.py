@@ -1,9 +1,10 @@
-"""Writes `fixtures/` with the released coterie: `python tests/compat/write_fixtures.py`.
+"""Writes the fixtures of a new release with its own code: `write_fixtures.py COMMIT`.
 
 Needs git history and redis-server. The fixtures stand for users' data, so a failing test is never
 a reason to write them again.
 """
 
+import json
 import lzma
 import os
 import random
@@ -21,9 +22,12 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from support.releases import FIXTURES, PROGRAMS, Installation, export_release
 
+RELEASE = sys.argv[1]
+OUT = FIXTURES / RELEASE
+
 
 def save(name, value):
-    (FIXTURES / f"{name}.msgpack.xz").write_bytes(lzma.compress(msgspec.msgpack.encode(value)))
+    (OUT / f"{name}.msgpack.xz").write_bytes(lzma.compress(msgspec.msgpack.encode(value)))
 
 
 def archive(name, directory):
@@ -33,7 +37,7 @@ def archive(name, directory):
         member.uname = member.gname = ""
         return None if skipped else member
 
-    with tarfile.open(FIXTURES / f"{name}.tar.xz", "w:xz") as tar:
+    with tarfile.open(OUT / f"{name}.tar.xz", "w:xz") as tar:
         tar.add(directory, ".", filter=anonymous)
 
 
@@ -44,15 +48,14 @@ def write_stored(work, url):
     old.configure_raft(snapshot_operations=30)
     with coterie.LocalCluster(1, data_dir=work / "embedded", env=old.env) as cluster:
         surface = old.run(PROGRAMS / "surface.py", cluster.http[0])
-        (FIXTURES / "surface.txt").write_text(surface)
-        old.application("write", cluster.endpoints)
-        (FIXTURES / "backup").unlink(missing_ok=True)
-        command = ["snapshot", "save", FIXTURES / "backup", "--endpoints", cluster.endpoints[0]]
+        (OUT / "surface.txt").write_text(surface)
+        old.application("write", cluster.endpoints, RELEASE)
+        command = ["snapshot", "save", OUT / "backup", "--endpoints", cluster.endpoints[0]]
         old.run("-m", "coterie", *command)
         cluster.kill(0)
     archive("embedded", work / "embedded")
     with coterie.LocalCluster(1, data_dir=work / "r", store=url, env=old.env) as cluster:
-        old.application("write", cluster.endpoints)
+        old.application("write", cluster.endpoints, RELEASE)
     archive("redis", work / "r")
     redis, rows = Redis.from_url(url), []
     for key in sorted(redis.keys()):
@@ -60,6 +63,37 @@ def write_stored(work, url):
         value = redis.get(key) if plain else dict(redis.zrange(key, 0, -1, withscores=True))
         rows.append((key, value, redis.pttl(key)))
     save("redis", rows)
+
+
+def write_users(work):
+    """A cluster with keys, its users' credentials and its backup. The keys protect nothing else."""
+    import coterie
+
+    old, data = Installation(work / "secure", work / "source"), work / "users"
+    old.configure_raft(snapshot_operations=3)
+    with coterie.LocalCluster(1, data_dir=data, env=old.env, keys=True) as cluster:
+
+        def command(*arguments):
+            access = ("--endpoints", cluster.endpoints[0], "--keys", cluster.keys)
+            return old.run("-m", "coterie", *arguments, *access)
+
+        for name in ("web", "removed"):
+            rule = "cache:pages:write"
+            command("user", "add", name, "--allow", rule, "--out", data / f"{name}.key")
+        command("user", "add", "ops", "--admin", "--out", data / "ops.key")
+        shop = command("user", "add", "shop", "--allow", "cache:p*:read", "--token", "--json")
+        (data / "shop.token").write_text(json.loads(shop)["token"])
+        command("user", "grant", "web", "--allow", "queue:jobs*:write")
+        command("user", "remove", "removed")
+        with cluster.client(keys=data / "web.key") as web:
+            web.cache("pages")["home"] = b"<html>"
+            web.queue("jobs").put(b"job")
+        (data / "users.json").write_text(command("user", "ls", "--json"))
+        command("snapshot", "save", data / "backup")
+        peers = "node1=127.0.0.1:7001,node2=127.0.0.1:7002,node3=127.0.0.1:7003"
+        old.run("-m", "coterie", "init", "--peers", peers, "--out", data / "init")
+        cluster.kill(0)
+    archive("users", data)
 
 
 def sample(kind, draw, numbers):
@@ -98,7 +132,7 @@ def sample(kind, draw, numbers):
 def write_frames():
     """One frame for every message type, and a bundle."""
     from coterie.bus.bundle import bundle
-    from coterie.nodes.assembly import bus_codec
+    from coterie.nodes.engine.assembly import bus_codec
     from coterie.protocols.raft.messages import MESSAGES
     from coterie.protocols.registry import Registry, builtin
 
@@ -122,9 +156,10 @@ def write_frames():
     save("frames", {"frames": rows, "bundle": bundle([row[-1] for row in rows[:3]])})
 
 
-def random_log(plugin, seed):
+def random_log(plugin, seed, external):
     """Entries of random operations, each with its results and a checksum of the state after it."""
-    from coterie.nodes.assembly import replicas_of
+    from coterie.nodes.engine.assembly import replicas_of
+    from coterie.protocols.mesi.validation import validate
     from coterie.protocols.placement.messages import Found
     from coterie.protocols.plugin import Cancel, Command, Failure, Internal, Operation
     from coterie.protocols.queue.admission import weigh
@@ -134,7 +169,7 @@ def random_log(plugin, seed):
     from coterie.protocols.session.messages import OpenSession
 
     group, draw, rows = int(plugin.placement != "control"), random.Random(seed), []
-    replica = replicas_of(builtin()).make(group)
+    replica = replicas_of(builtin(external=external)).make(group)
 
     def apply(command):
         payload, index = replica.codec.encode([command]), len(rows) + 1
@@ -145,6 +180,7 @@ def random_log(plugin, seed):
         for client in (1, 2, 3):
             apply(Command("session", client, 0, 0, 0, [-1], [OpenSession(1, 10**8)]))
     kinds = [kind for kind in plugin.messages if issubclass(kind, Operation | Internal)]
+    kinds = [kind for kind in kinds if kind.__name__ != "WriteBack"]  # logged as a Set
     kinds = [inspect.type_info(kind) for kind in kinds + [Cancel] * (not group)]
     while len(rows) < 100:
         recent = range(max(0, replica.number - 5), replica.number + 1)
@@ -153,6 +189,8 @@ def random_log(plugin, seed):
             operation = Found(1, (Member("a", 1, True),), (("a",),) * 3)
         check = (getattr(plugin, "checks", {}) | {Put: weigh}).get(type(operation))
         if check and isinstance(check(operation), Failure):
+            continue
+        if plugin.name == "mesi" and isinstance(operation, Operation) and validate(operation):
             continue
         client = 0 if isinstance(operation, Internal) else draw.randint(1, 3)
         session = 0 if group else client
@@ -163,21 +201,25 @@ def random_log(plugin, seed):
 def write_logs():
     from coterie.protocols.registry import builtin
 
-    save("logs", {p.name: [random_log(p, seed) for seed in range(8)] for p in builtin()})
+    logs = {p.name: [random_log(p, seed, False) for seed in range(16)] for p in builtin()}
+    (mesi,) = (plugin for plugin in builtin(external=True) if plugin.name == "mesi")
+    save("logs", logs | {"mesi external": [random_log(mesi, seed, True) for seed in range(16)]})
 
 
 if __name__ == "__main__":
-    if len(sys.argv) > 1:  # the second stage, which imports the released coterie
+    if len(sys.argv) > 2:  # the second stage, which imports the released coterie
         write_frames()
         write_logs()
-        write_stored(Path(sys.argv[1]), sys.argv[2])
+        write_stored(Path(sys.argv[2]), sys.argv[3])
+        write_users(Path(sys.argv[2]))
     else:
         from support.redis_server import redis_server
 
         with tempfile.TemporaryDirectory() as name, redis_server() as server:
             source = Path(name) / "source"
             source.mkdir()
-            assert export_release(source), "the released commit is not in the git history"
+            assert export_release(source, RELEASE), "that commit is not in the git history"
+            OUT.mkdir()
             Installation(Path(name) / "writer", source).run(
-                os.path.abspath(__file__), name, server.url
+                os.path.abspath(__file__), RELEASE, name, server.url
             )

@@ -1,4 +1,4 @@
-"""Runs programs and nodes with the released coterie or with this checkout."""
+"""Runs programs and nodes with a released coterie or with this checkout."""
 
 import os
 import shutil
@@ -6,7 +6,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-RELEASED = "b7ca848"
+RELEASES = {"b7ca848": 1, "95bde2d": 2}
+"""The cluster version of each released commit."""
+
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = ROOT / "tests" / "compat" / "programs"
 FIXTURES = ROOT / "tests" / "compat" / "fixtures"
@@ -53,8 +55,10 @@ class Installation:
     def run(self, *arguments):
         return finish(self.start(*arguments))
 
-    def application(self, step, endpoints):
-        self.run(PROGRAMS / "application.py", step, ",".join(endpoints))
+    def application(self, step, endpoints, release="b7ca848"):
+        """Run a step of the programs that use the features of a release."""
+        for program in ("application.py", "application_2.py")[: RELEASES[release]]:
+            self.run(PROGRAMS / program, step, ",".join(endpoints))
 
 
 def finish(process):
@@ -67,11 +71,11 @@ def finish(process):
     return output
 
 
-def export_release(directory):
-    """Extract the released commit from git history. Returns False if it is not available."""
+def export_release(directory, release="b7ca848"):
+    """Extract a released commit from git history. Returns False if it is not available."""
     if not shutil.which("git"):
         return False
-    archive = subprocess.run(["git", "-C", ROOT, "archive", RELEASED], capture_output=True)
+    archive = subprocess.run(["git", "-C", ROOT, "archive", release], capture_output=True)
     if archive.returncode == 0:
         subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
     return archive.returncode == 0
