@@ -1,8 +1,9 @@
 """Wire messages of the cache. Positions in `MESSAGES` are wire codes: append only.
 
-A *version* is the operation number of a value's write; 0 means absent. A line's `as_of` is the
-home's operation number when it was filled. An invalidation drops lines whose `as_of` is below its
-*floor*. Durations are microseconds.
+A *version* identifies a value's write; 0 means absent. A line's `as_of` is its cache's latest
+version when it was filled. An invalidation drops lines whose `as_of` is below its *floor*. Within a
+cache all three share one scale (`Router.latest_version`); those of two caches do not compare.
+Durations are microseconds.
 
 A cacher numbers its messages across all groups and never reuses a number, so a home can tell
 whether an acknowledgement was sent before or after a fetch.

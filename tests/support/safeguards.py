@@ -35,10 +35,10 @@ from coterie.protocols.raft.log import Log
 from coterie.protocols.raft.messages import Appended, RequestVote, Voted
 from coterie.protocols.records import Entry, Snapshot
 
-from support import safeguards_disk, safeguards_raft
+from support import safeguards_cache, safeguards_disk, safeguards_raft
 from support.safeguard_registry import SAFEGUARDS, Patch, safeguard
 
-PARTS = (safeguards_disk, safeguards_raft)
+PARTS = (safeguards_cache, safeguards_disk, safeguards_raft)
 """Importing them registers their safeguards."""
 
 

@@ -60,7 +60,12 @@ class Invalidator:
             acks[name] = max(floor, acks.get(name, 0))
 
     def take_acks(self, group: int) -> list[tuple[str, str, int]]:
-        return [(*name, floor) for name, floor in self.acks.pop(group, {}).items()]
+        """An acknowledgement also covers the writes that began since its invalidation arrived."""
+        acks = self.acks.pop(group, {})
+        for name, floor in acks.items():
+            if (own := self.writes.get(name)) is not None:
+                own.floor = max(own.floor, floor)
+        return [(*name, floor) for name, floor in acks.items()]
 
     def begin_write(self, name: Name, number: int) -> None:
         lru = self._lines.of(name)

@@ -259,7 +259,7 @@ class Home:
         if downgraded is not None:
             self.outbox.to_holder(downgraded).shared.append(fetch.name)
         exclusive = directory.record(holder, fetch.name, fetch.number, as_of, now)
-        self.invalidations.trim(holder, as_of + 1, now)
+        self.invalidations.trim(holder, now)
         return exclusive
 
     def _respond(self, write: Write, result: Result) -> None:
@@ -299,7 +299,7 @@ class Home:
         if not self.directory.extend_lease(holder, now):
             return result
         self.directory.record(holder, write.name, write.operation.number, result.version, now)
-        self.invalidations.trim(holder, self.backend.number() + 1, now)
+        self.invalidations.trim(holder, now)
         return Written(True, result.version, self.term, holder.session)
 
     # Called by the backend
@@ -314,7 +314,7 @@ class Home:
     ) -> None:
         """Answer a fetch. The defaults mean that the key is absent."""
         self.counts["fetches"] += 1
-        as_of, how = self.backend.number(), fetch.how
+        as_of, how = self.backend.latest_version(fetch.name[0]), fetch.how
         exclusive = failure is None and how == LINEAR and self._record_reader(fetch, as_of)
         self.outbox.to_cacher(fetch.cacher, fetch.route).fills.append(
             Fill(*fetch.name, how, fetch.number, as_of, version, value, ttl_us, exclusive, failure)

@@ -77,9 +77,10 @@ class InvalidationTracker:
         if name[1]:
             self._directory.clear(name)
 
-    def trim(self, holder: Holder, floor: int, now: float) -> None:
+    def trim(self, holder: Holder, now: float) -> None:
         """Invalidate a holder's surplus lines. Evictions are silent; this bounds the directory."""
         for name in self._directory.surplus(holder):
+            floor = holder.rows[name][1] + 1
             self._directory.owe(holder, name, floor, now)
             self._outbox.to_holder(holder).owed[name] = floor
 

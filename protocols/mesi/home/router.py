@@ -54,9 +54,13 @@ class Router(Backend):
     def ready(self) -> bool:  # type: ignore[override]
         return self.durable.ready
 
-    def number(self) -> int:
-        """Rises with every write, and is at least the version of any value here."""
-        return self._home.port.moment(self._home.group).number + self.volatile.offset
+    def latest_version(self, cache: str) -> int:
+        """At least every version that the cache has had, and below that of its next write.
+
+        It is the only source of `as_of` and floors, so these compare with the cache's versions.
+        """
+        number = self._home.port.moment(self._home.group).number
+        return number + self.volatile.offset if self._machine.is_volatile(cache) else number
 
     def close(self) -> None:
         self.volatile.close()

@@ -262,7 +262,7 @@ class WriteScheduler:
         number = getattr(write.operation, "number", 0)
         if number:
             writer = str(write.request.client)
-            if self._invalidations.excuse_writer(writer, batch.name, self._floor(), number):
+            if self._invalidations.excuse_writer(writer, batch.name, self._floor(batch), number):
                 self._changed.append(batch)
         if batch.invalidation is not None:
             self._backend.write(write)
@@ -270,7 +270,8 @@ class WriteScheduler:
     def _execute(self, batch: WriteBatch) -> None:
         """Invalidate and store in parallel."""
         batch.dirty |= batch.name in self._directory.owners
-        batch.invalidation = self._invalidations.start(batch.name, self._floor(), self._port.now())
+        floor = self._floor(batch)
+        batch.invalidation = self._invalidations.start(batch.name, floor, self._port.now())
         for write in batch.writes:
             self._backend.write(write)
 
@@ -309,8 +310,8 @@ class WriteScheduler:
         if clear is not None and clear.invalidation is None and cache not in self._busy_keys:
             self._execute(clear)
 
-    def _floor(self) -> int:
-        return self._backend.number() + 1
+    def _floor(self, batch: WriteBatch) -> int:
+        return self._backend.latest_version(batch.name[0]) + 1
 
     def check(self) -> None:
         counted: dict[str, int] = {}
