@@ -11,6 +11,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 TEXT_BYTES_MAX = 1 << 20
+HEAD_BYTES = 1 << 16
+"""How much of an input decides its encoding."""
 
 _MAGIC = {
     rb"\x1f\x8b": "gzip",
@@ -43,6 +45,8 @@ def unpacked(file: io.BufferedReader) -> Iterator[bytes]:
             if kind == "zip":
                 import zipfile
 
+                if not file.seekable():
+                    raise UnreadableFile("is a zip archive in a pipe; give the file, or unpack it")
                 archive = stack.enter_context(zipfile.ZipFile(file))
                 names = [n for n in archive.namelist() if not re.search("^__MACOSX/|/$", n)]
                 if len(names) != 1:
@@ -75,7 +79,8 @@ def read_text(path: Path) -> str:
                     raise UnreadableFile("is larger than 1 MiB; is it the right file?")
     except OSError as error:
         raise UnreadableFile(f"cannot be read: {error.strerror}") from None
-    for encoding in _encodings(data):
+    wide = wide_encoding(data)
+    for encoding in [wide] if wide else ["utf-8", "cp1252"]:
         with contextlib.suppress(UnicodeError):
             text = data.decode(encoding).lstrip("\ufeff").rstrip("\x1a")
             if "\0" not in text:
@@ -83,11 +88,21 @@ def read_text(path: Path) -> str:
     raise UnreadableFile("is not a text file; save it as UTF-8")
 
 
-def _encodings(data: bytes) -> list[str]:
-    if data.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
-        return ["utf-32"]
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return ["utf-16"]
-    if 0 in data[:2]:
-        return ["utf-16-le" if data[0] else "utf-16-be"]
-    return ["utf-8", "cp1252"]
+def wide_encoding(head: bytes) -> str | None:
+    """The UTF-16 or UTF-32 codec of text that begins with `head`, with or without a byte order
+    mark. None for narrow text and for binary data."""
+    head = head[:HEAD_BYTES]
+    if head.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
+        return "utf-32"
+    if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return "utf-16"
+    if 0 not in head:
+        return None
+    for encoding in ("utf-32-le", "utf-32-be", "utf-16-le", "utf-16-be"):
+        with contextlib.suppress(UnicodeError):
+            text = codecs.getincrementaldecoder(encoding)().decode(head)
+            # Almost any bytes decode as UTF-16, but only the right codec finds the line ends.
+            plausible = re.search(r"[\r\n]|\A[ -\xff]+\Z", text)
+            if plausible and not re.search(r"[\0-\x08]", text):
+                return encoding
+    return None

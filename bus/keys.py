@@ -12,27 +12,28 @@ import os
 import stat
 import struct
 import tempfile
-import tomllib
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
-import msgspec
 import zmq
 from zmq.utils import z85
 
-from . import parsing
+from . import parsing, toml_text
 from .input_files import UnreadableFile, read_text
 
 VERSION = 1
 KEY_LENGTH = 40
 VARIABLE = "COTERIE_KEYS"
 
+_LISTS = ("cluster", "admins", "endpoints")
+_FIELDS = ("version", "name", "secret", "next_secret", *_LISTS)
+
 KeyPath: TypeAlias = str | os.PathLike[str]
 
 
 class KeyFileError(ValueError):
-    """A key file cannot be used. The text never quotes its content."""
+    """A key file cannot be used. The text never quotes a key."""
 
 
 @dataclass(frozen=True)
@@ -77,6 +78,14 @@ class KeyFile:
 
     def __reduce__(self) -> tuple[type[KeyFile], tuple[Path]]:
         return KeyFile, (self.path,)  # a pickled client must not carry the secret
+
+    def endpoints(self) -> tuple[str, ...]:
+        """The default endpoints, if any. They are checked only here, so that a mistake in them
+        does not stop a node or a client that has its own."""
+        try:
+            return parsing.endpoints(self.current.endpoints) if self.current.endpoints else ()
+        except ValueError as error:
+            raise KeyFileError(f"the key file {self.path}: endpoints: {error}") from None
 
     def reload(self) -> None:
         """Read the file if it changed. An invalid change raises once and leaves `current` as is."""
@@ -148,22 +157,57 @@ def load(path: KeyPath) -> Keys:
 
 def _parse(text: str, path: KeyPath) -> Keys:
     try:
-        fields = tomllib.loads(text)
-        if (version := msgspec.convert(fields["version"], int)) == VERSION:
-            keys = msgspec.convert(fields, Keys)
-            for key in (keys.secret, keys.next_secret or keys.secret, *keys.cluster, *keys.admins):
-                if len(key) != KEY_LENGTH or len(z85.decode(key)) != 32 or not keys.cluster:
-                    raise ValueError
-            return keys
-    except (ValueError, KeyError, RecursionError, struct.error, msgspec.ValidationError):
+        table = toml_text.parse(text, _FIELDS)
+        version = next((v for k, v in table.items() if k.lower() == "version"), None)
+        if type(version) is not int or version == VERSION:
+            return _convert(_known_fields(table))
+    except ValueError as error:
         raise KeyFileError(
-            f"{path} is damaged or is not a key file; "
+            f"{path} {error}. If it is not a key file, "
             "use one written by 'coterie init' or 'coterie user add'"
         ) from None
     raise KeyFileError(
         f"{path} has format version {version}, but this release reads version {VERSION}; "
         "upgrade coterie"
     )
+
+
+def _known_fields(table: dict[str, Any]) -> dict[str, Any]:
+    """Other fields are ignored, unless they misspell a missing one."""
+    names = [toml_text.normalize_key(key) for key in table]
+    missing = [name for name in _FIELDS if name not in names]
+    for name in names:
+        if name in _FIELDS and names.count(name) > 1:
+            raise ValueError(f"sets {name} twice")
+        if name not in _FIELDS and (meant := toml_text.closest_key(name, missing, cutoff=0.85)):
+            raise ValueError(f"has the unknown field {name!r}; write {meant}")
+    return {n: value for n, value in zip(names, table.values(), strict=True) if n in _FIELDS}
+
+
+def _convert(fields: dict[str, Any]) -> Keys:
+    if str(fields.pop("version", None)) != str(VERSION):
+        raise ValueError(f"needs the line version = {VERSION}")
+    for name, value in fields.items():
+        if name in _LISTS and isinstance(value, str):
+            value = parsing.items(value)
+        texts = value if name in _LISTS and isinstance(value, list) else [value]
+        if not all(isinstance(text, str) for text in texts):
+            raise ValueError(f"has an invalid value of {name}; write text in quotes")
+        texts = [text.strip() for text in texts if text.strip()]
+        if name not in ("name", "endpoints") and not all(map(_is_key, texts)):
+            raise ValueError(f"has an invalid key in {name}; copy all {KEY_LENGTH} characters")
+        fields[name] = tuple(texts) if name in _LISTS else "".join(texts)
+    for name in ("secret", "cluster"):
+        if not fields.get(name):
+            raise ValueError(f"has no key in the field {name}")
+    return Keys(**{"name": "", **fields})
+
+
+def _is_key(text: str) -> bool:
+    try:
+        return len(text) == KEY_LENGTH and len(z85.decode(text)) == 32
+    except (ValueError, KeyError, struct.error):
+        return False
 
 
 def save(path: KeyPath, keys: Keys, *, replace: bool = False) -> None:

@@ -37,7 +37,7 @@ def settings(
     """Check the arguments of a client. Raises ValueError or TypeError."""
     key_file = find(keys)
     if endpoints is None and key_file is not None and not os.environ.get("COTERIE_ENDPOINTS"):
-        endpoints = key_file.current.endpoints or None
+        endpoints = key_file.endpoints() or None
     session_ttl, timeout = to_seconds(session_ttl), to_seconds(timeout)
     if not TTL_MIN_S <= session_ttl <= TTL_MAX_S:
         raise ValueError(f"session_ttl must be from 1 second to 1 hour, not {session_ttl!r}")

@@ -100,6 +100,7 @@ def _use_keys(context: click.Context, _: click.Parameter, path: str | None) -> N
     own_cluster = context.find_root().invoked_subcommand == "bench"
     if found and not own_cluster and not os.environ.get("COTERIE_ENDPOINTS"):
         context.with_resource(exported("COTERIE_ENDPOINTS", ",".join(found.current.endpoints)))
+        context.meta["endpoints_source"] = f"the key file {found}: endpoints"
 
 
 def standard_input() -> BinaryIO:
@@ -121,7 +122,8 @@ def _parse_endpoints(context: click.Context, _: click.Parameter, value: str) -> 
         found = context.meta["endpoints"] = ",".join(parsing.endpoints(value))
     except ValueError as error:
         from_variable = value == os.environ.get("COTERIE_ENDPOINTS")
-        source = "COTERIE_ENDPOINTS" if from_variable else "--endpoints"
+        variable = context.meta.get("endpoints_source", "COTERIE_ENDPOINTS")
+        source = variable if from_variable else "--endpoints"
         raise WrongUsage(f"{source}: {error}") from None
     return found
 

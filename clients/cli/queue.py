@@ -6,8 +6,6 @@ message is stored.
 
 from __future__ import annotations
 
-import codecs
-import itertools
 import os
 import sys
 import time
@@ -17,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...bus.input_files import packing
 from ..errors import Empty, Full
 from .common import (
     Failed,
@@ -25,17 +22,16 @@ from .common import (
     NotInTime,
     WrongUsage,
     bytes_field,
-    check_input_size,
     connected,
     echo_bytes,
     echo_json,
     endpoints_option,
     json_option,
     read_argument,
-    standard_input,
     table,
     timeout_option,
 )
+from .lines import input_lines
 from .values import Seconds
 
 if TYPE_CHECKING:
@@ -45,7 +41,6 @@ if TYPE_CHECKING:
     from ..sync import Client
 
 BATCH = 256
-READ_BYTES = 1 << 16
 PREVIEW_CHARS = 60
 """Characters of a body in a table."""
 
@@ -76,7 +71,7 @@ def queue() -> None:
 @endpoints_option
 @click.argument("name")
 @click.argument("body", nargs=-1, required=True)
-@click.option("--lines", is_flag=True, help="Each line of standard input is a message.")
+@click.option("--lines", is_flag=True, help="With a BODY of -, each line is a message.")
 @click.option("--delay", type=Seconds(), default=0.0, metavar="S", help="Deliver after S seconds.")
 @click.option("--ttl", type=Seconds(), metavar="S", help="Drop the message after S seconds.")
 @click.option("--priority", type=int, default=0, help="-128 to 127, higher first.")
@@ -102,6 +97,7 @@ def put(
     """
     if options["dedup_id"] and (lines or len(body) > 1):
         raise click.UsageError("--dedup-id names one message: put each by itself")
+    _check_bodies(body, lines)
     options["headers"] = dict(_header(text) for text in headers) or None
     bodies = _bodies(body, lines)
     with opened(name) as found:
@@ -250,44 +246,23 @@ def placed(client: Client) -> list[dict[str, Any]]:
     return [{**one, "replicas": holders.get(one["partition"], [])} for one in found]
 
 
+def _check_bodies(given: Sequence[str], lines: bool) -> None:
+    if given.count("-") > 1:
+        raise WrongUsage("'-' is given twice, but standard input can be read only once")
+    if lines and ("-" not in given or any(body != "-" and os.path.isfile(body) for body in given)):
+        raise WrongUsage(
+            "--lines splits standard input, and a BODY is never a file name; "
+            "use: coterie queue put NAME - --lines < FILE"
+        )
+
+
 def _bodies(given: Sequence[str], lines: bool) -> Iterator[bytes | None]:
     """Yield message bodies, and None before a read that may block."""
     for body in given:
         if body == "-" and lines:
-            yield from _lines()
+            yield from input_lines()
         else:
             yield read_argument(body)
-
-
-def _text_chunks() -> Iterator[bytes]:
-    """Yield standard input as it arrives. Text with a byte order mark becomes plain UTF-8."""
-    descriptor = standard_input().fileno()
-    rest = iter(lambda: os.read(descriptor, READ_BYTES), b"")
-    first = next(rest, b"")
-    if b"\0" in first and (kind := packing(first)):
-        raise WrongUsage(f"standard input is {kind} data, not lines; unpack it first")
-    chunks = itertools.chain([first.removeprefix(codecs.BOM_UTF8)], rest)
-    if first.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        encoding = "utf-32" if first.startswith(codecs.BOM_UTF32_LE) else "utf-16"
-        try:
-            yield from (text.encode() for text in codecs.iterdecode(chunks, encoding))
-        except UnicodeError:
-            raise WrongUsage(f"standard input is not valid {encoding}; save it as UTF-8") from None
-    else:
-        yield from chunks
-
-
-def _lines() -> Iterator[bytes | None]:
-    """Yield the lines of standard input, and None after each chunk."""
-    begun, count = b"", 0
-    for chunk in _text_chunks():
-        *lines, begun = (begun + chunk).split(b"\n")
-        yield from (line.rstrip(b"\r") for line in lines)
-        yield None
-        count += len(lines)
-        check_input_size(len(begun.removesuffix(b"\r")), f"line {count + 1} of standard input")
-    if begun:
-        yield begun.rstrip(b"\r")
 
 
 def _batches(bodies: Iterable[bytes | None]) -> Iterator[list[bytes]]:

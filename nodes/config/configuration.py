@@ -156,7 +156,9 @@ class NodeConfiguration:
         own = next((peer for peer in configured if peer.name == node), None)
         if own is None:
             known = ", ".join(peer.name for peer in configured)
-            raise options.wrong("name", name, f"is not one of the configured nodes ({known})")
+            text = f"is not one of the configured nodes ({known}). For a new node, use --join, "
+            text += "or list it in --peers and run 'coterie member add'"
+            raise options.wrong("name", name, text)
         allow_remote = options.read("insecure", insecure, parsing.boolean, "no")
         key_file = options.read("keys", keys, parsers.node_keys, "")
         binds = options.read("bind", bind, lambda text: _bind(text, own), _own_bind(own))
@@ -262,7 +264,7 @@ def parse_name(text: str) -> str:
 def parse_peers(text: str) -> tuple[Peer, ...]:
     """The nodes of `--peers`, sorted by name. Raises ValueError."""
     peers: dict[str, Peer] = {}
-    for part in parsing.items(re.sub(r"\s*=\s*", "=", text)):
+    for part in parsing.items("=".join(side.strip() for side in text.split("="))):
         name, equals, address = part.partition("=")
         if not equals:
             raise ValueError(f"{part!r} is not NAME=HOST:PORT, as in node1=127.0.0.1:7001")

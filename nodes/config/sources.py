@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import difflib
 import re
-import tomllib
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import TypeVar
 
-from ...bus import parsing
+from ...bus import parsing, toml_text
 from ...bus.input_files import read_text
 from .parsers import InvalidSecret
 
@@ -20,12 +18,17 @@ PATHS = ("data", "keys", "http_tls_cert", "http_tls_key")
 
 LISTS = ("peers", "join", "http_hosts", "store", "initial_store")
 
+VALUE_CHARS_MAX, LIST_CHARS_MAX = 4_096, 32_768
+"""The longest path, and more than 64 peers with the longest host names."""
+
+QUOTED_CHARS_MAX = 300
+
 
 class ConfigurationError(ValueError):
     """An invalid setting. `setting` is the flag, variable or key; the command line exits 64."""
 
     def __init__(self, setting: str, value: str | None, text: str) -> None:
-        given = "" if value is None else f" {value!r}:"
+        given = "" if value is None else f" {_shorten(value)!r}:"
         super().__init__(f"{setting}:{given} {text}")
         self.setting = setting
         self.value = value
@@ -50,6 +53,14 @@ class Sources:
                 raise ConfigurationError(str(self.file), None, str(error)) from None
 
     def _source(self, setting: str, flag: str | None) -> tuple[str, str | None]:
+        source, value = self._look_up(setting, flag)
+        try:
+            _check_length(setting, value or "")
+        except ValueError as error:
+            raise ConfigurationError(source, None, str(error)) from None
+        return source, value
+
+    def _look_up(self, setting: str, flag: str | None) -> tuple[str, str | None]:
         variable = f"COTERIE_{setting.upper()}"
         if flag is None and self._environ.get(variable, "").strip():
             return variable, self._environ[variable]
@@ -100,32 +111,27 @@ def _config_path(text: str) -> Path | None:
 
 def _load(path: Path, known: Collection[str]) -> dict[str, str]:
     """The file's settings, each as the text that its flag would take."""
-    text = read_text(path)
-    try:
-        table = tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
-        raise ValueError(f"is not valid TOML: {error}; {_syntax_hint(text, error)}") from None
-    except (RecursionError, ValueError):
-        raise ValueError("has a value that is too long or too deeply nested") from None
+    table = toml_text.parse(read_text(path), known)
     if not table:
         raise ValueError('has no settings; write lines such as name = "node1"')
     values: dict[str, str] = {}
     for key, value in table.items():
-        setting = key.strip().lower().replace("-", "_").lstrip("_")
+        setting = toml_text.normalize_key(key)
         if setting not in known:
-            close = difflib.get_close_matches(setting, known, 1)
-            hint = f"did you mean {close[0]!r}?" if close else "see 'coterie node --help'"
+            close = toml_text.closest_key(setting, known)
+            hint = f"did you mean {close!r}?" if close else "see 'coterie node --help'"
             if isinstance(value, dict):
                 hint = "settings go at the top level, not in a [table]"
-            raise ValueError(f"unknown key {key!r}; {hint}")
+            raise ValueError(f"unknown key {_shorten(key)!r}; {hint}")
         if setting in values:
             raise ValueError(f"{setting} is set twice")
         try:
             values[setting] = _as_flag(setting, value)
+            _check_length(setting, values[setting])
             if setting in PATHS and values[setting]:
                 values[setting] = str(parsing.path(values[setting], path.absolute().parent))
         except ValueError as error:
-            raise ValueError(f"{key}: {error}") from None
+            raise ValueError(f"{setting}: {error}") from None
     return values
 
 
@@ -143,16 +149,11 @@ def _as_flag(setting: str, value: object) -> str:
     raise ValueError("must be a string or a number")
 
 
-def _syntax_hint(text: str, error: Exception) -> str:
-    """Advice for the failing line. It is not quoted, because it may hold a secret."""
-    number = re.search(r"line (\d+)", str(error))
-    line = text.split("\n")[int(number[1]) - 1 if number else -1]
-    if "overwrite" in str(error):
-        return "the key is set twice"
-    if re.search("[\u2018\u2019\u201c\u201d]", line):
-        return "replace the curly quotes with straight ones"
-    if re.search("[\xa0\u200b\u202f\ufeff]", line):
-        return "the line has a no-break or invisible space"
-    if "\\" in line:
-        return "write paths with forward slashes"
-    return 'write key = "value", with the quotes'
+def _check_length(setting: str, value: str) -> None:
+    most = LIST_CHARS_MAX if setting in LISTS else VALUE_CHARS_MAX
+    if len(value) > most:
+        raise ValueError(f"is longer than {most} characters")
+
+
+def _shorten(text: str) -> str:
+    return text if len(text) <= QUOTED_CHARS_MAX else f"{text[:QUOTED_CHARS_MAX]}…"

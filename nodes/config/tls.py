@@ -7,6 +7,7 @@ import stat
 from pathlib import Path
 
 from ...bus import parsing
+from ...bus.input_files import TEXT_BYTES_MAX
 
 
 def pem_file(text: str) -> Path | None:
@@ -15,6 +16,10 @@ def pem_file(text: str) -> Path | None:
         return None
     path = parsing.path(text)
     try:
+        # OpenSSL would read a device or a large file to its end, and wait for a pipe.
+        status = path.stat()
+        if not stat.S_ISREG(status.st_mode) or status.st_size > TEXT_BYTES_MAX:
+            raise ValueError("is not a regular file of at most 1 MiB; is it the right file?")
         path.open("rb").close()
     except OSError as error:
         raise ValueError(f"cannot be read: {error.strerror}") from None
@@ -32,7 +37,7 @@ def server_context(certificate: Path, key: Path | None) -> ssl.SSLContext:
         context.load_cert_chain(certificate, key, refuse_prompt)
     except OSError:
         text = "needs a PEM certificate, and its own PEM private key in --http-tls-key"
-        raise ValueError(text) from None
+        raise ValueError(f"{text}; both must be uncompressed ASCII text") from None
     secret = key or certificate
     if secret.stat().st_mode & (stat.S_IROTH | stat.S_IWOTH):
         raise ValueError(f"other users have access to its private key; run: chmod 600 {secret}")

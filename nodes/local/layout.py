@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import IO, NamedTuple
 
+from ...bus.input_files import read_text
 from ..config.configuration import HTTP_OFFSET, PEER_OFFSET, PUBLISH_OFFSET
 from ..files import replace_file, version_mismatch
 from ..ports import Holder, command_of, held_by, is_free
@@ -106,13 +107,13 @@ def peers_option(plans: Sequence[NodePlan]) -> str:
 def load_layout(directory: Path) -> list[NodePlan] | None:
     """The saved layout, or None for a new directory. Raises `PlanDiffers` if it is unreadable."""
     path = directory / PLAN_FILE
+    if not path.exists():
+        return None
     try:
-        content = json.loads(path.read_text(encoding="utf-8"))
+        content = json.loads(read_text(path))
         if "version" not in content or content["version"] == PLAN_VERSION:
             return [_plan(str(name), ports) for name, *ports in content["nodes"]]
-    except FileNotFoundError:
-        return None
-    except (ValueError, KeyError, TypeError) as error:
+    except (ValueError, LookupError, TypeError, OverflowError, RecursionError) as error:
         text = f"{path} cannot be read ({error}); take another directory, or move it away"
         raise PlanDiffers(text) from None
     raise PlanDiffers(version_mismatch(path, content["version"], PLAN_VERSION))

@@ -12,6 +12,8 @@ from coterie.bus import keys
 from coterie.nodes.admin.rotation import rotate
 from coterie.nodes.config.configuration import ConfigurationError, NodeConfiguration
 
+from support.processes import coterie as command
+
 NODE, ADMIN = keys.new_cluster()
 FILES = {"n1": NODE, "n2": NODE, "admin": ADMIN, "web": ADMIN.issue("web")}
 
@@ -50,12 +52,17 @@ def test_a_file_from_windows_or_compressed_is_read(path):
     ("old", "new", "message"),
     [
         ("version = 1", "version = 2", "format version 2"),
-        ("version = 1", "", "not a key file"),
-        ('secret = "', "secret = ", "not a key file"),
-        ('secret = "', 'secret = "x', "not a key file"),
-        ('secret = "', f'secret = "{"#" * 40}" #', "not a key file"),
-        ('secret = "', f'secret = "{"é" * 40}" #', "not a key file"),
-        ("cluster = [", "cluster = [] #", "not a key file"),
+        ("version = 1", "", "needs the line version = 1"),
+        ('secret = "', "secret = ", r"line 4 \(secret\)"),
+        ('secret = "', 'secret = "x', "invalid key in secret"),
+        ('secret = "', f'secret = "{"#" * 40}" #', "invalid key in secret"),
+        ('secret = "', f'secret = "{"é" * 40}" #', "invalid key in secret"),
+        ("cluster = [", "cluster = [] #", "no key in the field cluster"),
+        ("cluster = [", "cluster = [1] #", "invalid value of cluster"),
+        ("cluster = [", "endpoints = [a:1]\ncluster = [", r"line 5 \(endpoints\): write a list"),
+        ("cluster = [", 'endpoint = "a:1"\ncluster = [', "'endpoint'; write endpoints"),
+        ("cluster = [", 'Name = "a"\ncluster = [', "sets name twice"),
+        pytest.param("name", "a." * 100_000 + "a", "dotted key", id="long key"),
     ],
 )
 def test_a_damaged_file_is_named_but_not_quoted(path, old, new, message):
@@ -63,6 +70,34 @@ def test_a_damaged_file_is_named_but_not_quoted(path, old, new, message):
     with pytest.raises(keys.KeyFileError, match=message) as caught:
         keys.load(path)
     assert NODE.secret not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        'endpoints = "a:1, b:2"',
+        "Endpoints = ['tcp://a:1,tcp://b:2']  # moved",
+        'endpoints = [\n  " a:1 ",\n  "b:2",\n]\nnote = "moved in May"',
+    ],
+)
+def test_endpoints_can_be_edited(path, line):
+    path.write_text(path.read_text() + line)
+    assert keys.KeyFile(path).endpoints() == ("tcp://a:1", "tcp://b:2")
+
+
+def test_the_cluster_key_can_be_pasted_without_brackets(path):
+    text = path.read_text().replace("cluster = [", f'cluster = " {NODE.public} " # [')
+    path.write_text(text)
+    assert keys.load(path) == NODE
+
+
+def test_invalid_endpoints_are_named_where_they_are_used(path):
+    path.write_text(path.read_text() + 'endpoints = ["host-without-port"]')
+    assert keys.load(path).secret == NODE.secret
+    with pytest.raises(ValueError, match=r"node\.key: endpoints: 'host-without-port'"):
+        coterie.Client(keys=path)
+    done = command("queue", "ls", "--keys", path, cwd=path.parent)
+    assert done.returncode == 64 and "node.key: endpoints: 'host-without-port'" in done.stderr
 
 
 def test_the_secret_is_in_no_repr_pickle_or_error(path):

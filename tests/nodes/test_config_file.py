@@ -34,6 +34,7 @@ def check(tmp_path):
 
 def test_encodings_and_compression(tmp_path):
     forms = [TEXT.replace("\n", "\r\n").encode(e) for e in ("utf-8-sig", "utf-16", "cp1252")]
+    forms += [TEXT.replace("\n", "\r").encode(e) for e in ("utf-16-le", "utf-16-be", "utf-32-le")]
     forms += [pack(forms[1]) for pack in (gzip.compress, bz2.compress, lzma.compress, zipped)]
     for content in forms:
         (tmp_path / "c").write_bytes(content)
@@ -73,10 +74,34 @@ WRONG = {
     "truncated": gzip.compress(TEXT.encode())[:-9],
     "1 MiB": gzip.compress(b"#" * (2 << 20)),
     "2 files": zipped("", ""),
+    "line 3 (peers): write a list": b"peers = [\n'a=localhost:1'\n'b=localhost:2']",
+    "dotted key of more than 16 parts at line 2": b"# a.b\n" + b"a." * 100_000 + b"a = 1",
+    "dotted key of more than 16 parts at line 1": b"[" + b'"a" . ' * 50_000 + b"a]",
+    "dotted key of more than 16 parts at line 3": b'a = """\n\\""""\nb={' + b"'#'." * 50_000,
+    "nested more than 16 deep": b"peers = " + b"[{a=" * 50_000,
+    "too many entries": b"".join(b"a%d.b = 1\n" % number for number in range(50_000)),
+    "key or number of more than 1000": b"http_port = 0x" + b"f" * 200_000,
+    "unknown key 'aaa": b'"' + b"a" * 200_000 + b'" = 1',
+    "line 1 (name)": b'name = "' + b'\\"' * 100_000,
+    "heartbeat: is longer than 4096": b'heartbeat = "' + b"1s" * 100_000 + b'"',
+    "data: is longer than 4096": b'data = "' + b"${" * 100_000 + b'"',
+    "is not NAME=HOST:PORT": b'peers = "a' + b" " * 32_000 + b'b"',
+    "http_tls_cert: '/dev/zero': is not a regular file": b'http_tls_cert = "/dev/zero"',
 }
 
 
 @pytest.mark.parametrize("cause", WRONG)
 def test_errors_name_the_cause(check, cause):
     done = check(WRONG[cause])
-    assert done.exit_code == 64 and cause in done.stderr
+    assert done.exit_code == 64 and cause in done.stderr and len(done.stderr) < 1000
+
+
+def test_the_limits_admit_the_largest_cluster_and_ignore_strings_and_comments(check):
+    peers = ",\n".join(f"'node{n}={'a.' * 120}h{n}:7001'" for n in range(64))
+    content = f"# {'.[' * 2000}\nhttp_token = '{'[.' * 100}'\ninsecure = true\npeers = [{peers}]"
+    assert check(content.encode()).exit_code == 0
+
+
+def test_the_length_limit_also_holds_for_variables(check):
+    done = check(TEXT.encode(), COTERIE_BIND="1" * 5000)
+    assert done.exit_code == 64 and "COTERIE_BIND: is longer than" in done.stderr

@@ -58,6 +58,13 @@ def test_put_windows_lines_then_delete(run, queue, encoding):
     assert [run("queue", "delete", queue.name)[0] for _ in range(2)] == [0, 1]
 
 
+@pytest.mark.parametrize("bodies", ["FILE --lines", "FILE - --lines", "typo.txt --lines", "- -"])
+def test_bodies_that_would_be_misread_store_nothing(run, queue, bodies, tmp_path):
+    arguments = bodies.replace("FILE", str(tmp_path / "stdin")).split()
+    assert run("queue", "put", queue.name, *arguments, stdin=b"a\nb\n") == (64, 0)
+    assert queue.peek() == []
+
+
 @pytest.mark.parametrize("command", ["queue put Q -", "queue put Q - --lines", "cache set Q k -"])
 def test_oversized_input_is_not_read_whole(run, queue, command, capsys):
     code, read = run(*command.replace("Q", queue.name).split(), stdin=b"x" * (8 << 20))
