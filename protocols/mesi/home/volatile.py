@@ -2,7 +2,8 @@
 
 Three rules take the place of the log:
 
-- A write is applied only while a read round proves that no other home serves.
+- A write is applied only if a read round proves that no other home had served when it arrived.
+  The round may be confirmed much later, since the write is lost with this home anyway.
 - A version is the group's operation number plus an offset, from a block reserved in the log.
 - A write is applied only in the term that it was first sent in, since only that home knows whether
   it is a retry. Deletions are exempt: repeating one causes no more than a miss.
@@ -52,7 +53,8 @@ class VolatileBackend(Backend):
         self._memory = memory
         self._moment = Moment(hints=[])
         self._windows: OrderedDict[int, Window] = OrderedDict()
-        self._waiting: list[Write] = []
+        self._waiting: list[tuple[float, Write]] = []
+        """Each with a clock reading from after its arrival."""
         self._preparing = False
         memory.machines.append(self.machine)
 
@@ -98,12 +100,14 @@ class VolatileBackend(Backend):
     # Writes
 
     def write(self, write: Write) -> None:
-        self._waiting.append(write)
+        self._waiting.append((self._port.clock(), write))
 
-    def write_now(self, request: Request, position: int, operation: Any) -> Result | None:
+    def write_now(
+        self, request: Request, position: int, operation: Any, arrived_at: float | None = None
+    ) -> Result | None:
         """Apply a write once. None if it must wait for versions or a read round."""
         clock = self._port.clock()
-        if clock >= self._home.until or self.offset >= self._block_end:
+        if (arrived_at or clock) >= self._home.until or self.offset >= self._block_end:
             return None
         window = self._window(request)
         if isinstance(window, Failure):
@@ -133,8 +137,8 @@ class VolatileBackend(Backend):
         if not self._waiting:
             return
         waiting, self._waiting = self._waiting, []
-        for index, write in enumerate(waiting):
-            result = self.write_now(write.request, write.position, write.operation)
+        for index, (arrived_at, write) in enumerate(waiting):
+            result = self.write_now(write.request, write.position, write.operation, arrived_at)
             if result is None:
                 self._waiting[:0] = waiting[index:]
                 self._prepare()
@@ -167,7 +171,7 @@ class VolatileBackend(Backend):
     def _refuse(self, failure: Result) -> None:
         waiting, self._waiting = self._waiting, []
         if not self._home.closed:
-            self._home.written(waiting, [failure] * len(waiting))
+            self._home.written([write for _, write in waiting], [failure] * len(waiting))
 
     def _window(self, request: Request) -> Window | Failure:
         windows, time_us = self._windows, self._port.log_time_us(self._group)

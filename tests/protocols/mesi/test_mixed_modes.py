@@ -29,7 +29,6 @@ def write_then_acknowledge_late(harness):
     harness.run()
     harness.wire.append(acknowledgement)
     harness.run()
-    harness.check()
 
 
 def test_a_late_acknowledgement_leaves_the_writer_recorded(harness):

@@ -21,6 +21,21 @@ def test_a_home_without_a_recent_majority_does_not_write():
     assert harness.results[99, 2].done
 
 
+def test_a_slow_round_confirms_only_the_writes_that_preceded_it():
+    harness = CacheHarness(volatile=True)
+    harness.set(b"1", 1)
+    harness.run()
+    for sequence in 2, 3:
+        harness.tick(1.5 * ROUND_S)
+        harness.set(b"v", sequence, key=str(sequence))
+        harness.deliver()
+    harness.confirm()
+    assert list(harness.results) == [(99, 1), (99, 2)]
+    harness.tick(1.5 * ROUND_S)
+    harness.confirm()
+    assert harness.results[99, 3].done
+
+
 def test_versions_stay_within_reserved_blocks(monkeypatch):
     monkeypatch.setattr(volatile, "BLOCK", 3)
     harness = CacheHarness(volatile=True)
