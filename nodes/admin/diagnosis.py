@@ -18,6 +18,8 @@ from ..monitoring.reasons import (
     CLUSTER_ERRORS,
     Cause,
     Reason,
+    awaits_longer_log,
+    awaits_lost_writes,
     disk_full,
     foreign_cluster,
     group_reasons,
@@ -76,6 +78,8 @@ def diagnose(nodes: Sequence[Node], quorum: bool, earlier: Sequence[Node] = ()) 
     problems += group_reasons((group.number, group.outage(quorum)) for group in groups)
     if quorum and not partitions:
         problems.append(Reason(Cause.UNAVAILABLE, "the partitions are not created yet", "retry"))
+    leaderless = [group.number for group in groups if not group.led]
+    problems += _withheld_votes(reports, leaderless)
     explained = {problem.code for problem in problems}
     down = {group for problem in problems for group in problem.groups}
     for name in members:
@@ -99,6 +103,20 @@ def diagnose(nodes: Sequence[Node], quorum: bool, earlier: Sequence[Node] = ()) 
         sum(group.ready() for group in groups),
         sum(len(group.expected) for group in groups),
     )
+
+
+def _withheld_votes(reports: Mapping[str, Report], leaderless: Sequence[GroupId]) -> list[Reason]:
+    """The restarted nodes that keep a group from electing a leader (`vote_guard.py`)."""
+    reasons = []
+    for name, report in reports.items():
+        states = {n: report["raft"]["groups"].get(str(n), {}) for n in leaderless}
+        if groups := [number for number, state in states.items() if state.get("rolled_back")]:
+            reasons.append(awaits_lost_writes(name, groups))
+        longer = {n: held for n, state in states.items() if (held := state.get("longer_logs"))}
+        if longer:
+            holders = sorted({holder for held in longer.values() for holder in held})
+            reasons.append(awaits_longer_log(name, holders, list(longer)))
+    return reasons
 
 
 def _store_problems(reports: Mapping[str, Report]) -> list[Reason]:
@@ -151,20 +169,20 @@ class _Group:
         full = number == CONTROL and len(self._voters) >= VOTERS_MAX
         self.expected = self._voters if full else list(self.members)
         """The nodes that vote or are about to."""
+        # A follower's word counts: the leader may only be unreachable from here.
+        self.led = any(state["leader"] for state in self._replicas.values())
 
     def outage(self, quorum: bool) -> Cause | None:
         """Why the group cannot serve, if it cannot."""
         intact = [name for name in self._voters if not self._wiped(name)]
         if self._voters and len(intact) < self.majority:
-            # One of two voters has every committed entry, so Raft can still refill the learner.
-            heals = quorum and intact and len(self._voters) == 2 < len(self.members)
+            # Before release 0.2, the last of two voters could lead on with the learner's vote.
+            leads = any(self._replicas.get(name, {}).get("role") == "leader" for name in intact)
+            heals = quorum and leads and len(self._voters) == 2 < len(self.members)
             return Cause.LAST_REPLICA if heals else Cause.MAJORITY_LOST
-        # A follower's word counts: the leader may only be unreachable from here.
-        led = any(state["leader"] for state in self._replicas.values())
         writable = sum(not self._disk_full(name) for name in intact) >= self.majority
-        return (
-            None if writable and (quorum if self.number == CONTROL else led) else Cause.UNAVAILABLE
-        )
+        serves = quorum if self.number == CONTROL else self.led
+        return None if writable and serves else Cause.UNAVAILABLE
 
     def defect(self, name: str) -> Cause | None:
         """Why a responding member is not a caught-up voter, if it is not."""

@@ -23,6 +23,7 @@ class Cause(StrEnum):
     UNAVAILABLE = "unavailable"
     MAJORITY_LOST = "majority_lost"
     LAST_REPLICA = "last_replica"
+    VOTE_WITHHELD = "vote_withheld"
     UNREACHABLE = "unreachable"
     NOT_MEMBER = "not_member"
     # The node stays healthy: locks and queues work, and restarting it would not help.
@@ -99,6 +100,29 @@ def describe_groups(groups: list[int]) -> str:
 def disk_full(node: str) -> Reason:
     step = "free some space; the node then resumes by itself"
     return Reason(Cause.DISK_FULL, f"the disk of {node} is full", step)
+
+
+def awaits_longer_log(node: str, holders: list[str], groups: list[int]) -> Reason:
+    names = ", ".join(holders)
+    return Reason(
+        Cause.VOTE_WITHHELD,
+        f"{node} restarted, and keeps its vote in {describe_groups(groups)} for the longer log"
+        f" of {names}",
+        f"check the disk and network of {names}; if that cannot be repaired, stop {names}, and the"
+        " others elect a leader after a while",
+        tuple(groups),
+    )
+
+
+def awaits_lost_writes(node: str, groups: list[int]) -> Reason:
+    return Reason(
+        Cause.VOTE_WITHHELD,
+        f"{node} runs on an older copy of its data, and waits for the other voters of"
+        f" {describe_groups(groups)}",
+        f"start them on their data; if it is lost for good, restart {node}, which gives up the"
+        " writes that only they had",
+        tuple(groups),
+    )
 
 
 def foreign_cluster(node: str, ours: int, peer: str, theirs: int) -> Reason:

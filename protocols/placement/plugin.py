@@ -288,7 +288,6 @@ class PlacementPlugin(Replicated):
         group, us = row.group, self.port.node
         if group in groups.held():
             if row.concerns(us):
-                groups.consider_stand_in(group, row.index, row.members)
                 return False
             if groups.configured_at(group) <= row.index:
                 groups.drop(group, row.index)

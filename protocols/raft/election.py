@@ -10,6 +10,7 @@ from __future__ import annotations
 from ..plugin import NodeId
 from .group import FOREVER, Group, Role
 from .messages import PreVoted, RequestPreVote, RequestVote, TimeoutNow, Voted
+from .vote_guard import VoteGuard
 
 
 def on_election_timeout(group: Group) -> None:
@@ -19,12 +20,10 @@ def on_election_timeout(group: Group) -> None:
         group.forget_leader()
         return
     group.become_pre_candidate()
-    term, log = group.term + 1, group.log
     _count_pre_vote(group, group.node)
     if group.role is Role.PRE_CANDIDATE:
         for node in other_voters(group):
-            request = RequestPreVote(group.group, term, log.last_index, log.last_term)
-            group.turn.port.send(node, request)
+            group.turn.port.send(node, _pre_vote_request(group))
 
 
 def other_voters(group: Group) -> list[NodeId]:
@@ -32,16 +31,32 @@ def other_voters(group: Group) -> list[NodeId]:
     return [
         member.node
         for member in group.members.values()
-        if group.in_quorum(member) and member.incarnation and member.node != group.node
+        if member.voter and member.incarnation and member.node != group.node
     ]
 
 
 def guard_permits(group: Group, last_term: int, last_index: int) -> bool:
     """Whether this replica may support a candidate with that log (`vote_guard.py`)."""
-    if group.guard is None:
-        return True
+    guard = _running_guard(group)
     others = other_voters(group) if group.members else None
-    return group.guard.permits((last_term, last_index), others, group.turn.port.now())
+    return guard is None or guard.permits((last_term, last_index), others)
+
+
+def _running_guard(group: Group) -> VoteGuard | None:
+    """The guard, if any, with its clock brought up to date."""
+    if group.guard is not None:
+        step_max_s = max(group.timeout_s, group.settings.election_timeout_max_s)
+        group.guard.tick(group.turn.port.now(), step_max_s)
+    return group.guard
+
+
+def _note_log(group: Group, sender: NodeId, message: RequestPreVote | RequestVote) -> None:
+    if guard := _running_guard(group):
+        guard.on_candidate(sender, (message.last_term, message.last_index))
+
+
+def _pre_vote_request(group: Group) -> RequestPreVote:
+    return RequestPreVote(group.group, group.term + 1, group.log.last_index, group.log.last_term)
 
 
 def campaign(group: Group, transfer: bool) -> None:
@@ -62,11 +77,9 @@ def campaign(group: Group, transfer: bool) -> None:
 def on_request_pre_vote(group: Group, sender: NodeId, message: RequestPreVote) -> None:
     if group.has_recent_leader() or not group.may_vote:
         return
-    if group.guard is not None:
-        group.guard.on_candidate(sender, (message.last_term, message.last_index))
-    granted = message.term > group.term and group.log.up_to_date(
-        message.last_index, message.last_term
-    )
+    _note_log(group, sender, message)
+    up_to_date = group.log.up_to_date(message.last_index, message.last_term)
+    granted = message.term > group.term and up_to_date
     granted = granted and guard_permits(group, message.last_term, message.last_index)
     term = message.term if granted else group.term
     group.respond(sender, PreVoted(group.group, term, granted, group.incarnation))
@@ -74,6 +87,10 @@ def on_request_pre_vote(group: Group, sender: NodeId, message: RequestPreVote) -
     if behind and group.leader is not None and group.settings.hedge_s:
         # A standby noticed the leader's silence first, but cannot win. Campaign in its place.
         group.deadline = group.turn.port.now()
+    backed_off = group.timeout_s > group.settings.election_timeout_max_s
+    if not up_to_date and group.voting and backed_off:
+        # Our next request may come after the sender's restart grace, so show it our log now.
+        group.turn.port.send(sender, _pre_vote_request(group))
 
 
 def on_pre_voted(group: Group, sender: NodeId, message: PreVoted) -> None:
@@ -95,6 +112,7 @@ def _count_pre_vote(group: Group, node: NodeId) -> None:
 def on_request_vote(group: Group, sender: NodeId, message: RequestVote) -> None:
     if (not message.transfer and group.has_recent_leader()) or not group.may_vote:
         return
+    _note_log(group, sender, message)
     if message.term > group.term:
         group.become_follower(message.term, None)
     granted = (

@@ -121,7 +121,6 @@ class Group:
         self.members: dict[NodeId, Member] = {}
         self.voting = False
         self.voters = 0
-        self.stand_in: tuple[NodeId, NodeId] | None = None  # (lost voter, learner)
         # Leader state.
         self.peers: dict[NodeId, Progress] = {}
         self.voting_peers: list[Progress] = []
@@ -151,7 +150,7 @@ class Group:
         self.adopt_configuration()
 
     def new_guard(self) -> VoteGuard:
-        return VoteGuard(self.settings.restart_grace * self.settings.election_timeout_max_s)
+        return VoteGuard(self.settings)
 
     def remember_configuration(self, header: Header) -> None:
         """Add the configuration from a snapshot header."""
@@ -252,7 +251,6 @@ class Group:
         configuration = self.configuration
         members = configuration.members if configuration else ()
         self.members = {member.node: member for member in members}
-        self.stand_in = None
         self.voters = sum(member.voter for member in members)
         self.voting = self.counts(self.node, self.incarnation) and self.may_vote
         if self.role is Role.LEADER:
@@ -266,18 +264,12 @@ class Group:
         if self.role is not Role.LEADER and (self.deadline == FOREVER) is self.voting:
             self.reset_election_timer()
 
-    def in_quorum(self, member: Member | Progress) -> bool:
-        """Whether a member counts towards quorums; see `membership.appoint_stand_in`."""
-        if self.stand_in is not None and member.node in self.stand_in:
-            return member.node == self.stand_in[1]
-        return member.voter
-
     def counts(self, node: NodeId, incarnation: int) -> bool:
         """Whether this incarnation of the node is a voter."""
         member = self.members.get(node)
         return (
             member is not None
-            and self.in_quorum(member)
+            and member.voter
             and member.incarnation == incarnation
             and incarnation != 0
         )
@@ -302,7 +294,7 @@ class Group:
             if peers.get(node) is not peer:
                 peer.forget()
         self.peers, self.standbys = peers, []
-        self.voting_peers = [peer for peer in peers.values() if self.in_quorum(peer)]
+        self.voting_peers = [peer for peer in peers.values() if peer.voter]
 
     def quorum_value(self, own: int, of: Callable[[Progress], int]) -> int:
         """The highest value that a majority of the voters has reached.

@@ -142,18 +142,6 @@ class HostedGroups:
         peers = [p for p in control.peers.values() if p.round != NEVER and p.heard_beat >= recent]
         return [control.node, *(peer.node for peer in peers)]
 
-    def consider_stand_in(
-        self, group: GroupId, index: int, reported: tuple[tuple[NodeId, int, bool], ...]
-    ) -> None:
-        """Try `membership.appoint_stand_in`. The members `reported` at `index` are committed.
-
-        The report matters after a restart, when the local commit index may be too low.
-        """
-        found, at = self._groups[group], self.configured_at(group)
-        members = tuple((m.node, m.incarnation, m.voter) for m in found.members.values())
-        if at <= found.commit or (at, members) == (index, reported):
-            membership.appoint_stand_in(found, self.removed())
-
     def led(self) -> list[GroupId]:
         """The groups this node leads."""
         groups = self._groups.values()

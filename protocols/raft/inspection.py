@@ -16,14 +16,16 @@ def status(group: Group, incoming: Incoming | None) -> dict[str, Any]:
 
     `log_first` is the first entry in memory. `match` and `sending` are per peer and set on the
     leader only. `sending` and `receiving` give snapshot progress as [bytes done, total].
+    `longer_logs` are the nodes for which a restarted replica reserves its vote.
     """
-    log, last = group.log, group.snapshot
+    log, last, guard = group.log, group.snapshot, group.guard
     return {
         "role": group.role.value,
         "term": group.term,
         "leader": group.leader,
         "recovering": group.guard is not None,
         "rolled_back": group.guard is not None and group.guard.rolled_back,
+        "longer_logs": guard.holders_beyond((log.last_term, log.last_index)) if guard else [],
         "first_index": log.base + 1,
         "last_index": log.last_index,
         "commit": group.commit,

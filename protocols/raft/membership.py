@@ -7,7 +7,7 @@ differ in one member, so their majorities overlap.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 
 import msgspec
 
@@ -159,32 +159,11 @@ def consider_demotion(group: Group, peer: Progress) -> None:
         peer.rolled_back = False
         return
     healthy = group.voting + sum(is_healthy_voter(group, node) for node in group.peers)
-    # Never down to one voter: `appoint_stand_in` relies on that.
+    # Never down to one voter. Older nodes and `recover` rely on both of two having every commit.
     if group.voters > 2 and 2 * healthy > group.voters - 1:
         learner = msgspec.structs.replace(group.members[peer.node], voter=False)
         if replace(group, learner) is None:
             peer.rolled_back, peer.close_round = False, NEVER
-
-
-def appoint_stand_in(group: Group, lost: Collection[tuple[NodeId, int]]) -> None:
-    """Let the only learner count in place of the only other voter, whose disk is `lost`.
-
-    This is the state after a second disk is lost while the first is being refilled. The latest
-    configuration must be committed. Every quorum of it included this replica, so nothing is lost.
-    The other voter could have committed without us only after promoting the learner; then the
-    learner has the longer log and refuses its vote.
-    """
-    if group.stand_in or not group.voting or (group.voters, len(group.members)) != (2, 3):
-        return
-    gone = [m for m in group.members.values() if (m.node, m.incarnation) in lost]
-    if len(gone) == 1 and gone[0].voter and gone[0].node != group.node and group.leader is None:
-        learner = next(member.node for member in group.members.values() if not member.voter)
-        group.stand_in = (gone[0].node, learner)
-        group.turn.port.warn(
-            "last replica",
-            f"{gone[0].node} lost its data before {learner} was refilled. This node may have the"
-            f" only copy of group {group.group}; keep it running until 'coterie member wait' ends",
-        )
 
 
 def on_committed(group: Group) -> None:

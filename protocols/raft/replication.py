@@ -85,7 +85,7 @@ def _reject(group: Group, leader: NodeId, message: AppendEntries, term: int | No
     group.respond(leader, rejected)
 
 
-def _check_own_log(group: Group, commit: int) -> None:
+def _check_own_log(group: Group, commit: int, known_leader: bool) -> None:
     """Detect a rollback from a heartbeat's commit index, or lift the guard once caught up."""
     # A heartbeat commits only what we acknowledged. (A learner's may be for an earlier replica.)
     overrun = commit > group.log.last_index and group.voting
@@ -101,7 +101,11 @@ def _check_own_log(group: Group, commit: int) -> None:
             )
     if group.guard is not None:
         group.guard.on_leader()
-        if group.commit >= group.leader_commit and group.log.term_at(group.commit) == group.term:
+        log = group.log
+        caught_up = group.commit >= group.leader_commit and log.term_at(group.commit) == group.term
+        # A lone heartbeat may have been delayed since before a rollback.
+        longer = group.guard.holders_beyond((log.last_term, log.last_index))
+        if caught_up and known_leader and not longer:
             group.guard = None
     if group.overrun_heartbeats > 2 * VERIFY_EVERY_BEATS:
         # Leaders of the first release never lower a voter's match index. A new term resets it.
@@ -110,6 +114,7 @@ def _check_own_log(group: Group, commit: int) -> None:
 
 
 def on_heartbeat(group: Group, sender: NodeId, message: Heartbeat) -> None:
+    known_leader = group.leader == sender
     if not accept_leader(group, sender, message.term):
         return
     group.leader_commit = max(group.leader_commit, message.commit)
@@ -123,7 +128,7 @@ def on_heartbeat(group: Group, sender: NodeId, message: Heartbeat) -> None:
         if commit > group.commit:
             group.commit = commit
     group.hear_time(message.term, message.time_us)
-    _check_own_log(group, message.commit)
+    _check_own_log(group, message.commit, known_leader)
     group.respond(sender, Heard(group.group, group.term, message.round, group.incarnation))
 
 

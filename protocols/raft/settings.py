@@ -87,6 +87,16 @@ class Settings(msgspec.Struct, frozen=True):
         return max(100_000, int(self.heartbeat_s * 2e6))
 
     @property
+    def restart_grace_s(self) -> float:
+        """How long a restarted replica waits for a voter that it has not heard from."""
+        return self.restart_grace * self.election_timeout_max_s
+
+    @property
+    def longer_log_wait_s(self) -> float:
+        """How long it waits for a silent voter that has shown a longer log."""
+        return self.restart_grace_s * (1 << self.election_doublings)
+
+    @property
     def silence_beats(self) -> int:
         """Heartbeats without a quorum of responses after which a leader steps down."""
         return math.ceil(self.election_timeout_max_s / self.heartbeat_s)

@@ -295,7 +295,7 @@ def test_two_lost_disks_of_three_call_for_recovery(released):
     assert f"groups 0 to {PARTITIONS}" in error.message
 
 
-def test_a_partition_that_can_refill_itself_does_not_call_for_recovery():
+def test_a_second_lost_disk_during_a_refill_calls_for_recovery():
     cluster = Cluster()
     cluster.wipe("node2")
     cluster.starve("node2", 3)
@@ -305,10 +305,61 @@ def test_a_partition_that_can_refill_itself_does_not_call_for_recovery():
     cluster.nodes["node3"].resume()
     cluster.wipe("node3")
     cluster.run(4, unhealthy=["node2", "node3"])
-    problems, _ = cluster.diagnose()
-    assert problems["last_replica"] == (3,) and "majority_lost" not in problems
     cluster.starve("node2")
-    cluster.until_healthy()
+    cluster.run(2, unhealthy=cluster.nodes)
+    nodes = cluster.reports()
+    (error,) = diagnose(nodes, quorum=True).errors
+    assert (error.code, error.groups) == ("majority_lost", (3,))
+    assert "coterie recover" in error.next_step
+    # As a survivor of an earlier release does, which then refills the learner.
+    nodes[0][2]["raft"]["groups"]["3"] |= {"role": "leader", "leader": "node1"}
+    assert [error.code for error in diagnose(nodes, quorum=True).errors] == ["last_replica"]
+
+
+def withheld_vote(cluster, name):
+    problems = diagnose(cluster.reports(), quorum=False).problems
+    return next(p for p in problems if p.code == "vote_withheld" and p.message.startswith(name))
+
+
+def test_status_names_the_way_out_of_waiting_for_a_longer_log():
+    cluster = Cluster()
+    holder = cluster.leader(1)
+    others = cluster.others(holder)
+    for name in others:
+        cluster.nodes[name].crash()
+    cluster.write(1)
+    cluster.run(0.5)
+    for name in others:
+        cluster.sim.network.cut(name, holder, 1000)
+        cluster.nodes[name].start()
+    cluster.run(3)
+    problem = withheld_vote(cluster, others[0])
+    assert 1 in problem.groups and f"stop {holder}" in problem.next_step
+    cluster.nodes[holder].crash()
+    cluster.until(lambda: not any(map(cluster.health, others)))
+
+
+def test_status_names_the_way_out_of_waiting_for_lost_writes():
+    cluster = Cluster()
+    leader = cluster.leader(1)
+    name = cluster.others(leader)[0]
+    node = cluster.nodes[name]
+    copy = node.storage.copy()
+    cluster.write(1)
+    cluster.run(0.5)
+    node.crash()
+    node.roll_back(copy)
+    node.start()
+    cluster.starve(name, 1)
+    cluster.until(lambda: cluster.raft(name).status()["groups"][1]["rolled_back"])
+    cluster.nodes[leader].crash()
+    cluster.starve(name)
+    cluster.run(3)
+    problem = withheld_vote(cluster, name)
+    assert problem.groups == (1,) and f"restart {name}" in problem.next_step
+    cluster.nodes[name].crash()
+    cluster.nodes[name].start()
+    cluster.until(lambda: not any(map(cluster.health, cluster.others(leader))))
 
 
 def test_a_foreign_peer_makes_the_node_unhealthy_and_fails_the_status():

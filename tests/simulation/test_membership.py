@@ -300,31 +300,6 @@ def replace_disk(node):
     node.start()
 
 
-@pytest.mark.parametrize("seed", range(1, 4))
-def test_partitions_survive_a_second_lost_disk_during_the_refill(seed):
-    sim = replicated_run(seed)
-    survivor, first, second = sim.nodes.values()
-    groups = survivor.engine.log.groups
-    replace_disk(first)
-    raft = first.engine.log
-    deliver = raft.on_message
-    # Group 0 is small and refills at once; the partitions stall.
-    raft.on_message = lambda sender, m: getattr(m, "group", 0) or deliver(sender, m)
-
-    def only_group_0_is_refilled():
-        committed = all(g.configurations[-1].at <= g.commit for g in groups.values())
-        return committed and [g.voters for g in groups.values()] == [3, 2, 2]
-
-    sim.until(only_group_0_is_refilled, "the first refill")
-    second.crash()
-    second.wipe()
-    sim.until(lambda: not groups[1].leader and not groups[2].leader, "leaderless partitions")
-    second.start()
-    raft.on_message = deliver
-    sim.settle(3)
-    sim.end()
-
-
 @pytest.mark.parametrize("leader", [False, True])
 def test_a_rolled_back_node_is_refilled(leader):
     sim = replicated_run(2)

@@ -6,7 +6,7 @@ from typing import Any
 
 from coterie.protocols import replica
 from coterie.protocols.lock import granting
-from coterie.protocols.raft import catch_up, election, group, replication
+from coterie.protocols.raft import catch_up, election, group, replication, vote_guard
 from coterie.protocols.session import machine as sessions
 
 from support.safeguard_registry import Patch, safeguard
@@ -68,6 +68,12 @@ def a_vote_counts_by_incarnation(patch: Patch) -> None:
 def a_copy_begun_anew_has_no_vote_yet(patch: Patch) -> None:
     """A replica being refilled votes under the configuration from before it was dropped."""
     patch.setattr(group.Group, "may_vote", property(lambda self: True))
+
+
+@safeguard("rollback_disk")
+def seen_longer_logs_outlast_the_grace(patch: Patch) -> None:
+    """After its grace, a restarted replica ignores the longer logs that it has seen."""
+    patch.setattr(vote_guard.VoteGuard, "holders_beyond", lambda self, log: [])
 
 
 @safeguard()

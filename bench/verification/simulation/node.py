@@ -7,11 +7,9 @@ graceful stop transfers leaderships first.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol
-
-import msgspec
 
 from ....bus.codec import Ask, PeerFrame, Publish
 from ....bus.frame import Kind, Malformed
@@ -25,8 +23,7 @@ from ....nodes.storage.disk import DiskError, DiskFull
 from ....nodes.storage.maintenance import DiskMaintenance
 from ....nodes.storage.space import SpaceMonitor
 from ....nodes.storage.wal import CorruptLog
-from ....protocols.plugin import CONTROL, Failure, Request
-from ....protocols.raft.settings import Settings
+from ....protocols.plugin import CONTROL, Failure, Message, Request
 from ....protocols.records import GroupId, GroupState, Identity, Member, Record, StateRecord
 from ....protocols.users.rules import INITIAL_ADMIN
 from .clock import Clock
@@ -50,6 +47,9 @@ TRANSFER_WAIT_S, LINGER_S = 1.0, 0.1
 """The same values as in the server process."""
 
 KINDS = (Kind.PEER, Kind.PUBLISH, Kind.ASK)
+
+Screen = Callable[[str, Sequence[Message]], Sequence[Message]]
+"""Given the sender and the messages of a frame, returns those that arrive."""
 
 
 class Observer(Protocol):
@@ -105,6 +105,7 @@ class SimulatedNode:
         self.clock = Clock(self.random)
         self.life = 0
         self.rolled_back = False
+        self._screen: Screen | None = None
         self.paused_until_s = 0.0
         self.fail_in = ""
         self.ran_s = 0.0
@@ -165,7 +166,7 @@ class SimulatedNode:
             engine = assemble(
                 identity,
                 plugins,
-                self._settings(),
+                self.scenario.settings,
                 self.host.configured_for(self),
                 recovered,
                 self.random.getrandbits(62),
@@ -243,20 +244,15 @@ class SimulatedNode:
         self.storage.replace()
         self.observer.wiped(self)
 
-    def roll_back(self, disks: tuple[SimulatedDisk, SimulatedDisk]) -> None:
-        """Give the stopped node an older copy of its disks."""
+    def roll_back(
+        self, disks: tuple[SimulatedDisk, SimulatedDisk], screen: Screen | None = None
+    ) -> None:
+        """Give the stopped node an older copy of its disks. `screen` filters its peer messages
+        while `rolled_back` is set."""
         assert self.engine is None
         self.storage.disk, self.storage.snapshot_disk = disks
-        self.rolled_back = True
+        self.rolled_back, self._screen = True, screen
         self.observer.wiped(self)
-
-    def _settings(self) -> Settings:
-        """A rollback is safe only if the node reaches its peers within the restart grace. Other
-        faults could prevent that, so its grace is extended to outlast them."""
-        settings = self.scenario.settings
-        if self.rolled_back:
-            return msgspec.structs.replace(settings, restart_grace=1_000_000)
-        return settings
 
     def pause(self, until: float) -> None:
         """Suspend the process. Frames queue up and writes in flight complete."""
@@ -406,12 +402,15 @@ class SimulatedNode:
                 return
         if type(envelope) is PeerFrame:
             self.heard[envelope.sender] = self.ran_s
+            messages = envelope.messages
+            if self.rolled_back and self._screen is not None:
+                messages = self._screen(envelope.sender, messages)
             engine.receive(
                 envelope.sender,
                 envelope.incarnation,
                 envelope.to_incarnation,
                 plugin,
-                envelope.messages,
+                messages,
                 foreign=theirs != ours,
             )
         elif type(envelope) is Publish:

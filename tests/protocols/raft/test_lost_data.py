@@ -1,20 +1,21 @@
-"""Members that return with an older copy of their disk, and a second loss during a refill."""
+"""Members that return with an older copy of their disk."""
 
 from copy import deepcopy
 
 import pytest
 
-from coterie.protocols.raft import membership, replication
+from coterie.protocols.raft import replication
 from coterie.protocols.raft.group import Role
 from coterie.protocols.raft.messages import (
     Appended,
-    AppendEntries,
+    Heartbeat,
     Rejected,
     RequestVote,
     TimeoutNow,
     Voted,
 )
-from coterie.protocols.records import Member
+from coterie.protocols.raft.settings import Settings
+from coterie.protocols.raft.vote_guard import VoteGuard
 
 from support.raft_harness import RaftCluster
 
@@ -180,57 +181,97 @@ def test_a_leader_that_ignores_the_rollback_is_replaced(monkeypatch):
     assert cluster.texts("n3") == ["a"]
 
 
-def refilling():
-    """n1 leads, n2 votes, and the learner n3 lacks the entry "a"."""
-    cluster = RaftCluster(learners=["n3"])
-    cluster.turn_off_promotion()
-    cluster.elect("n1")
+def forgotten_write(seed=0):
+    """n1 and n2 commit "a" without n3. Then n1 restarts from an older copy, and n2 restarts."""
+    cluster, disks = started(seed=seed)
     isolate(cluster, "n3")
     commit(cluster, "a")
-    isolate(cluster)
+    roll_back(cluster, "n1", disks)
+    cluster.restart("n2")
     return cluster
 
 
-def lose_n1(cluster):
-    cluster.crash("n1")
-    cluster.advance(1.0)
-    membership.appoint_stand_in(cluster.group("n2"), [("n1", 101)])
-    cluster.advance(1.0)
+def keep_n2_from_winning(cluster):
+    """As with a slow disk, its vote requests never leave."""
+    cluster.cut = lambda packet: packet.sender == "n2" and type(packet.message) is RequestVote
 
 
-def test_a_learner_stands_in_for_a_lost_voter():
-    cluster = refilling()
-    lose_n1(cluster)
-    commit(cluster, "b", "n2")
-    assert cluster.texts("n2") == ["a", "b"]
-
-
-def test_a_learner_that_was_promoted_unseen_does_not_elect_the_survivor():
-    cluster = refilling()
-    cluster.cut = lambda packet: packet.to == "n2" and isinstance(packet.message, AppendEntries)
-    assert membership.replace(cluster.group("n1"), Member("n3", 103, True)) is None
-    cluster.advance(0.2)
-    commit(cluster, "b")
-    isolate(cluster, "n3")
-    lose_n1(cluster)
-    isolate(cluster)
-    cluster.fire("n2")
-    cluster.settle()
+@pytest.mark.parametrize("seed", range(4))
+def test_a_reachable_holder_is_awaited_however_long_it_cannot_win(seed):
+    cluster = forgotten_write(seed)
+    keep_n2_from_winning(cluster)
+    cluster.advance(3 * cluster.settings.longer_log_wait_s)
     assert not cluster.leaders()
-    cluster.advance(1.0)
-    assert cluster.texts("n2") == ["a", "b"]
+    assert cluster.nodes["n1"].status()["groups"][0]["longer_logs"] == ["n2"]
+    isolate(cluster)
+    cluster.advance(6.0)
+    assert [cluster.texts(name) for name in cluster.names] == [["a"]] * 3
 
 
-@pytest.mark.parametrize("reported", [False, True])
-def test_a_stand_in_needs_a_committed_configuration(reported):
-    """Otherwise the two lost voters may have committed entries without the survivor."""
-    cluster = RaftCluster()
-    cluster.elect("n1")
+def test_a_holder_that_has_backed_off_shows_its_log_when_asked():
+    cluster = forgotten_write()
+    holder = cluster.group("n2")
+    holder.elections = 5
+    holder.reset_election_timer()
+    assert holder.timeout_s > 2 * cluster.settings.restart_grace_s
+    isolate(cluster)
+    cluster.advance(6.0)
+    assert [cluster.texts(name) for name in cluster.names] == [["a"]] * 3
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_majority_elects_once_the_holder_of_a_longer_log_has_long_been_silent(seed):
+    cluster, _ = started(seed=seed)
     isolate(cluster, "n1")
-    group, hosted = cluster.group("n1"), cluster.nodes["n1"].hosted
-    membership.replace(group, Member("n3", 999, False))
-    cluster.advance(1.0)
-    hosted.removed = lambda: [("n2", 102), ("n3", 103)]
-    members = (("n1", 101, True), ("n2", 102, True), ("n3", 999, False))
-    hosted.consider_stand_in(0, hosted.configured_at(0) if reported else 1, members)
-    assert group.stand_in == (("n2", "n3") if reported else None)
+    cluster.propose("n1", "never committed")
+    cluster.settle()
+    for name in cluster.names:
+        cluster.restart(name)
+    cluster.cut = lambda packet: packet.to == "n1"
+    cluster.advance(0.5)
+    cluster.crash("n1")
+    cluster.advance(cluster.settings.longer_log_wait_s - 1.0)
+    assert not cluster.leaders()
+    cluster.advance(2.5)
+    assert len(cluster.leaders()) == 1
+
+
+def guard_after_the_grace(*events):
+    guard = VoteGuard(Settings())
+    guard.tick(0.0, 0.3)
+    for event in events:
+        event(guard)
+    assert not guard.permits((1, 5), ["n2", "n3"])
+    guard.tick(1.0, 1.0)
+    return guard
+
+
+@pytest.mark.parametrize("then", [VoteGuard.on_leader, lambda g: g.on_candidate("n2", (1, 2))])
+def test_a_delayed_message_does_not_hide_a_longer_log(then):
+    guard = guard_after_the_grace(lambda guard: guard.on_candidate("n2", (1, 9)), then)
+    assert not guard.permits((1, 5), ["n2", "n3"]) and guard.permits((1, 9), ["n2", "n3"])
+
+
+@pytest.mark.parametrize(("after_s", "copies"), [(0.0, 1), (2.0, 2)])
+def test_heartbeats_from_before_the_rollback_do_not_lift_the_guard(after_s, copies):
+    cluster = forgotten_write()
+    keep_n2_from_winning(cluster)
+    cluster.advance(after_s)
+    group = cluster.group("n1")
+    for _ in range(copies):
+        cluster.hand("n2", "n1", Heartbeat(0, group.term, group.log.last_index, 0, 1))
+    assert group.leader == "n2" and group.guard is not None
+
+
+def test_a_vote_request_shows_a_log_too():
+    cluster = forgotten_write()
+    log = cluster.group("n2").log
+    cluster.hand("n2", "n1", RequestVote(0, log.last_term + 1, log.last_index, log.last_term))
+    assert cluster.nodes["n1"].status()["groups"][0]["longer_logs"] == ["n2"]
+
+
+def test_a_pause_does_not_use_up_the_grace():
+    guard = VoteGuard(Settings())
+    for now in (0.0, 3600.0):
+        guard.tick(now, 0.3)
+        assert not guard.permits((1, 5), ["n2", "n3"])

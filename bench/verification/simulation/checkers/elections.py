@@ -26,16 +26,10 @@ def electorates(node: SimulatedNode, group: GroupId) -> list[list[str]]:
     """The voters of each of the node's latest configurations."""
     assert node.engine is not None
     raft: Any = node.engine.log
-    lost = raft.hosted.removed() if group else ()
-    found = []
-    for _, configuration, _ in raft.groups[group].configurations[-CONFIGURATIONS:]:
-        members = configuration.members
-        voters = [member for member in members if member.voter]
-        one_lost = any((member.node, member.incarnation) in lost for member in voters)
-        if one_lost and (len(voters), len(members)) == (2, 3):
-            voters = members  # the learner may stand in
-        found.append([member.node for member in voters])
-    return found
+    return [
+        [member.node for member in configuration.members if member.voter]
+        for _, configuration, _ in raft.groups[group].configurations[-CONFIGURATIONS:]
+    ]
 
 
 class ElectionChecker:

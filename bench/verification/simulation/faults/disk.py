@@ -9,6 +9,7 @@ from __future__ import annotations
 from ..disk import Call, Fate, SimulatedDisk
 from ..node import SimulatedNode
 from .injector import Faults, Kinds
+from .rollback import RollbackScreen
 
 SCRUB_S = 2.0
 """A node with a damaged disk is restarted within this time, so that it reads the damage."""
@@ -60,21 +61,51 @@ def replace_disk(faults: Faults, node: SimulatedNode) -> None:
 
 
 def rollback_disk(faults: Faults, node: SimulatedNode) -> None:
-    """The node's disks are copied now. Later it loses power and restarts from the copy."""
-    membership = faults.membership
+    """The node's disks are copied now. Later it loses power and restarts from the copy.
+
+    Mostly its vote is made to matter: a minority misses the writes in between, and the nodes that
+    have them lose power too, so that no leader notices the rollback.
+    """
+    membership, source = faults.membership, faults.random
     if not node.up or not membership.fully_replicated():
         return
     copy, members = node.storage.copy(), list(membership.wanted)
+    others = [each for each in faults.cluster.nodes.values() if each is not node]
+    holders: list[SimulatedNode] = []
+    after_s = source.random() * 2.0
+    if source.random() < 0.75:
+        after_s = source.uniform(0.05, 0.4)
+        source.shuffle(others)
+        others.sort(key=lambda each: each.leads())  # cutting off the leader would stop the writes
+        behind, holders = others[: len(others) // 2], others[len(others) // 2 :]
+        for each in behind:
+            for sender in (node, *holders):
+                faults.network.cut(sender.name, each.name, faults.scheduler.now + after_s)
 
     def restore() -> None:
         same_disk = copy[0].incarnation == node.storage.disk.incarnation
         if same_disk and members == list(membership.wanted) and _may_lose(faults, node):
             faults.count("rollback_disk", node.name)
+            screen = RollbackScreen(node)
             node.crash()
-            node.roll_back(copy)
+            node.roll_back(copy, screen)
             faults.cluster.restart(node)
+            for holder in holders:
+                _restart_slowly(faults, holder)
 
-    faults.later(faults.random.random() * 2.0, restore)
+    faults.later(after_s, restore)
+
+
+def _restart_slowly(faults: Faults, node: SimulatedNode) -> None:
+    """The node loses power. Usually its next syncs outlast the restart grace, so that it is
+    reachable but cannot win an election."""
+    node.crash()
+    faults.cluster.restart(node)
+    if faults.random.random() < 0.8:
+        storage, grace_s = node.storage, faults.scenario.settings.restart_grace_s
+        usual_s, storage.sync_s = faults.scenario.drawn.sync_s, 2 * grace_s
+        # Not `later`: the election comes after the end of a short run's faults.
+        faults.scheduler.at(faults.scheduler.now + 3.0, setattr, storage, "sync_s", usual_s)
 
 
 def bit_flip(faults: Faults, node: SimulatedNode) -> None:
@@ -163,7 +194,7 @@ KINDS: Kinds = {
     "write_error": (write_error, 0.7),
     "read_error": (read_error, 0.5),
     "replace_disk": (replace_disk, 0.4),
-    "rollback_disk": (rollback_disk, 0.8),
+    "rollback_disk": (rollback_disk, 1.5),
     "bit_flip": (bit_flip, 0.5),
     "truncate": (truncate, 0.5),
     "lose_file": (lose_file, 0.3),
