@@ -84,6 +84,8 @@ def _advice(line: str, error: str) -> str:
         return "replace the curly quotes with straight ones"
     if re.search("[\xa0\u200b\u202f\ufeff]", line):
         return "the line has a no-break or invisible space"
+    if line.lstrip().startswith("```"):
+        return "delete the lines of the Markdown code fence"
     if "\\" in line:
         return "write paths with forward slashes"
     if "array" in error or re.search(r"=\s*\[", line):

@@ -20,12 +20,14 @@ from ...protocols.records import GroupState
 from ...protocols.snapshot import DamagedSnapshot, UnknownFormat
 from ..admin.status import aligned
 from ..storage.backup import DamagedBackup, is_backup
+from ..storage.snapshots import BLOCK_BYTES
 from ..storage.verify import (
     BackupReport,
     InUse,
     LogReport,
     NoSuchLog,
     SnapshotReport,
+    is_snapshot,
     verify_backup,
     verify_log,
     verify_snapshot,
@@ -75,9 +77,15 @@ def given(file: Path) -> Iterator[Path]:
             yield file
             return
         copy = stack.enter_context(tempfile.NamedTemporaryFile(prefix="coterie-"))
-        copy.writelines(unpacked(source))
+        path, chunks = Path(copy.name), unpacked(source)
+        while copy.tell() < BLOCK_BYTES and (chunk := next(chunks, b"")):
+            copy.write(chunk)
         copy.flush()
-        yield Path(copy.name)
+        # Other input may be endless and fill the disk. Its start is enough to refuse it.
+        if is_backup(path) or is_snapshot(path):
+            copy.writelines(chunks)
+            copy.flush()
+        yield path
 
 
 @click.group()

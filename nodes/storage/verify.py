@@ -221,6 +221,15 @@ def read_lock(log: Path) -> Iterator[None]:
         os.close(lock)
 
 
+def is_snapshot(path: Path) -> bool:
+    """True if the file starts like a snapshot. Raises OSError."""
+    try:
+        _group_of(path)
+    except DamagedSnapshot:
+        return False
+    return True
+
+
 def _group_of(path: Path) -> GroupId:
     """Read the group from the header, as the file may have been renamed."""
     unpacker = msgpack.Unpacker()

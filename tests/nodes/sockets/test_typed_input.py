@@ -31,7 +31,7 @@ def run(cluster, tmp_path, monkeypatch):
     def run(*arguments, stdin=b""):
         (tmp_path / "stdin").write_bytes(stdin)
         port = cluster.endpoints[0].rpartition(":")[2]
-        where = [] if "verify" in arguments else ["--endpoints", f"LocalHost:{port}"]
+        where = [] if {"verify", "restore"} & {*arguments} else ["--endpoints", f"LocalHost:{port}"]
         with open(tmp_path / "stdin") as file, pytest.raises(SystemExit) as stopped:
             monkeypatch.setattr(sys, "stdin", file)
             try:
@@ -69,6 +69,14 @@ def test_bodies_that_would_be_misread_store_nothing(run, queue, bodies, tmp_path
 def test_oversized_input_is_not_read_whole(run, queue, command, capsys):
     code, read = run(*command.replace("Q", queue.name).split(), stdin=b"x" * (8 << 20))
     assert code == 1 and read < 2 << 20 and "1 MiB" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("command", ["verify -", "restore - --data NEW"])
+@pytest.mark.parametrize("pack", [bytes, gzip.compress])
+def test_input_that_is_no_backup_is_not_copied_whole(run, command, pack, tmp_path, capsys):
+    arguments = command.replace("NEW", str(tmp_path / "new")).split()
+    code, read = run("snapshot", *arguments, stdin=pack(b"text" + os.urandom(2 << 20)))
+    assert code == 65 and read < 1 << 20 and "it is not a" in capsys.readouterr().err
 
 
 def test_compressed_and_converted_backups(run, tmp_path, monkeypatch, capsys):
