@@ -20,7 +20,14 @@ from ...protocols.queue.plugin import QueuePlugin
 from ...protocols.raft.plugin import Raft
 from ...protocols.session.messages import Locate, Pulse, SessionList
 from ...protocols.users.messages import PLUGIN, User
-from ...protocols.users.permissions import ADMIN, ANY_USER, PERMISSIONS, permissions_of, third_party
+from ...protocols.users.permissions import (
+    ADMIN,
+    ANY_USER,
+    PERMISSIONS,
+    permissions_of,
+    rule_kind,
+    third_party,
+)
 from ...protocols.users.rules import INITIAL_ADMIN, NODE, READ, Rights, Rule, governed_by
 from ...protocols.users.table import UserTable
 from ..engine.engine import Effects, Engine
@@ -107,7 +114,7 @@ class AccessControl:
             return None
         if not user.admin:
             request = self._permitted(rights, request)
-            request.readable = partial(rights.allows, request.plugin, READ)
+            request.readable = partial(rights.allows, rule_kind(request.plugin), READ)
         if not _REWRITTEN.isdisjoint(map(type, request.operations)):
             request.operations = [self._scope(rights, o) for o in request.operations]
         request.client = scopes.scoped(user.id, request.client)

@@ -17,6 +17,8 @@ from .rules import CACHE, KINDS, LOCK, QUEUE, READ, WRITE
 
 BUILT_IN = ("raft", "session", "placement", "lock", "coordination", "queue", "mesi", users.PLUGIN)
 
+_RULE_KINDS = {"mesi": CACHE, "coordination": LOCK}
+
 
 class Permission(NamedTuple):
     """Needs a rule of `kind` and `mode` for each of `names(request)`, or for the pattern `*` if
@@ -130,6 +132,11 @@ PERMISSIONS: dict[type[Any], Permission] = {
     mesi.Attend: Permission(CACHE, READ, lambda request: [row[0] for row in request.wants.fetches]),
     mesi.Report: ANY_USER,
 }
+
+
+def rule_kind(plugin: str) -> str:
+    """The kind of the rules that govern a plugin's names."""
+    return _RULE_KINDS.get(plugin, plugin)
 
 
 def third_party(plugins: Iterable[Plugin]) -> list[Plugin]:

@@ -8,7 +8,7 @@ import ssl
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPException, HTTPSConnection
-from itertools import count
+from itertools import count, islice
 from pathlib import Path
 
 import pytest
@@ -20,6 +20,7 @@ from coterie.bus import keys
 from coterie.nodes.config.configuration import ConfigurationError, NodeConfiguration
 from coterie.nodes.gateway import permissions
 from coterie.nodes.gateway.server import Gateway, GatewayOptions
+from coterie.protocols.users.rules import KINDS
 
 from support.http_client import ask
 from support.processes import free_base, until
@@ -97,6 +98,36 @@ def test_everyday_calls_need_only_the_obvious_rule(cluster):
         assert run(cluster, "user", "grant", user.name, "--allow", "queue:no:write").exit_code == 0
         admin.queue("no").put(b"b")
         assert client.queue("no").get(timeout=30).body == b"b"
+
+
+def test_every_listing_shows_exactly_the_readable_names(cluster):
+    shown, hidden = ["shown-a", "shown-b"], "hidden-a"
+    rules = [f"{kind}:shown-{n}" for kind in KINDS for n in ("a:read", "b:write")]
+    user, everything = User(cluster, *rules), [hidden, *shown]
+
+    def named(text):
+        return sorted(set(re.findall(r"(?:shown|hidden)-[ab]", str(text))))
+
+    def at_all_nodes(path):
+        return [user.http("GET", path, node=n).body for n in range(3)]
+
+    with ThreadPoolExecutor(3) as pool, cluster.client(timeout=30) as admin, user.client() as c:
+        for name in everything:
+            admin.cache(name)["k"] = b"v"
+            admin.queue(name).put(b"")
+            admin.lock(name).acquire()
+            pool.submit(admin.lock(name).acquire)
+        until(lambda: named(admin.wait_graph()) == everything, "a waiter for each lock")
+        for listing in (c.caches, c.queues, c.locks, c.wait_graph):
+            assert named(listing()) == shown, listing
+        assert [c.caches(after=name, limit=1)[0].name for name in ("", shown[0])] == shown
+        assert named(list(islice(c.watch_locks(), 2))) == shown
+        for command in ("status", "status --json", "queue ls", "locks ls", "locks graph"):
+            assert named(run(cluster, *command.split(), key=user.key).output) == shown, command
+        for path in ("/lock", "/api/locks", "/api/queues", "/api/caches", "/api/waits"):
+            until(lambda path=path: named(user.http("GET", path).body) == shown, path)
+        for path in ("/metrics", "/metrics?format=prometheus"):  # only a queue's leader lists it
+            until(lambda path=path: named(at_all_nodes(path)) == shown, path)
 
 
 def test_a_denied_call_does_not_fail_those_batched_with_it(cluster):
