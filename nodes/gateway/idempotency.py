@@ -1,43 +1,54 @@
 """Replays the response when a request is repeated with the same Idempotency-Key.
 
-The cache is local to this node.
+The cache is local to this node. It never forgets a response early: while it is full, it refuses
+requests with new keys before they have any effect.
 """
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
+import math
+import sys
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from functools import partial
 
 from ...clients.runtime.clock import now
 from . import paths
+from .errors import HttpError
 from .routing import Request, Response
 
-CACHE_MAX, CACHE_BYTES = 1_000, 16 * 1024 * 1024
 CACHE_S = 60.0
-"""Bounds on the number, size and age of cached responses."""
+CACHE_BYTES = 256 * 1024 * 1024
+"""The requests in progress, whose number is bounded, may take the cache beyond this."""
+
+OVERHEAD_BYTES = 400
+"""Memory of a cached response, message or header, apart from its text."""
 
 
 class CachedResponse:
     """A cached response, with how often it was sent and whether any caller received it."""
 
+    __slots__ = ("confirm", "content", "expires_at", "failed", "sent", "size")
+
     def __init__(self, response: Response) -> None:
-        self.at = now()
+        self.expires_at = now() + CACHE_S
         self.content = response.content
         self.size = _size(response.content)
         self.confirm = response.confirm
+        """None once a caller has received the response."""
         self.sent = self.failed = 0
-        self.written = False
 
 
 class IdempotencyCache:
-    """The cached responses of one resource."""
+    """The cached responses of one node. Keys are scoped to their user."""
 
     def __init__(self) -> None:
-        self._cache: dict[bytes, CachedResponse] = {}
+        self._cache: OrderedDict[bytes, CachedResponse] = OrderedDict()
         self._cache_bytes = 0
         self._running: dict[bytes, asyncio.Task[Response]] = {}
+        self._timer: asyncio.TimerHandle | None = None
 
     async def once_shielded(
         self, request: Request, operation: str, handler: Callable[[], Awaitable[Response]]
@@ -68,19 +79,35 @@ class IdempotencyCache:
         if not key:
             return await handler()
         digest = fingerprint(request, operation, key)
-        found = self._lookup(digest)
+        self._expire()
+        found = self._cache.get(digest)
         if found is None:
-            response = await handler()
-            found = self._lookup(digest)
-            # With two concurrent receives, an empty result must not replace the other one.
-            if found is None or getattr(response.content, "messages", True):
-                found = CachedResponse(response)
-                self._store(digest, found)
+            self._require_space()
+            found = self._keep(digest, await handler())
         return self._replay(digest, found)
 
-    def _lookup(self, digest: bytes) -> CachedResponse | None:
-        found = self._cache.get(digest)
-        return found if found is not None and now() - found.at < CACHE_S else None
+    def _require_space(self) -> None:
+        if self._cache_bytes >= CACHE_BYTES:
+            wait_s = max(1, math.ceil(next(iter(self._cache.values())).expires_at - now()))
+            text = (
+                f"this node keeps {CACHE_BYTES >> 20} MiB of responses for Idempotency-Keys and "
+                "did nothing; retry later or at another node"
+            )
+            raise HttpError(429, "Busy", text, {"Retry-After": str(wait_s)})
+
+    def _keep(self, digest: bytes, response: Response) -> CachedResponse:
+        """Store a response. Of two concurrent receives, the first with messages counts."""
+        first = self._cache.get(digest)
+        if first is not None and getattr(first.content, "messages", True):
+            if response.confirm is not None:
+                response.confirm(False)
+            return first
+        self._forget(digest)
+        cached = self._cache[digest] = CachedResponse(response)
+        self._cache_bytes += cached.size
+        if self._timer is None:
+            self._on_timer()
+        return cached
 
     def _replay(self, digest: bytes, cached: CachedResponse) -> Response:
         """Build the response for one more caller. It is undone only if no caller receives it."""
@@ -88,22 +115,27 @@ class IdempotencyCache:
 
         def confirm(written: bool) -> None:
             cached.failed += not written
-            if cached.written:
-                return
-            cached.written = written
             if cached.confirm is not None and (written or cached.failed == cached.sent):
                 cached.confirm(written)
+                cached.confirm = None  # it may refer to the messages
                 if not written and self._cache.get(digest) is cached:
                     self._forget(digest)
 
         return Response(cached.content, confirm=confirm)
 
-    def _store(self, digest: bytes, cached: CachedResponse) -> None:
-        self._forget(digest)
-        self._cache[digest] = cached
-        self._cache_bytes += cached.size
-        while len(self._cache) > CACHE_MAX or self._cache_bytes > CACHE_BYTES:
-            self._forget(next(iter(self._cache)))
+    def _on_timer(self) -> None:
+        """Free the memory even if no more requests come."""
+        self._expire()
+        loop = asyncio.get_running_loop()
+        self._timer = loop.call_later(CACHE_S / 10, self._on_timer) if self._cache else None
+
+    def _expire(self) -> None:
+        moment = now()
+        while self._cache:
+            digest = next(iter(self._cache))
+            if self._cache[digest].expires_at > moment:
+                return
+            self._forget(digest)
 
     def _forget(self, digest: bytes) -> None:
         found = self._cache.pop(digest, None)
@@ -119,6 +151,9 @@ def fingerprint(request: Request, operation: str, key: str) -> bytes:
 
 
 def _size(content: object) -> int:
-    """Estimate a response's size. Only received messages are large."""
-    messages = getattr(content, "messages", ())
-    return 256 + sum(256 + len(m.body or m.body_base64 or "") for m in messages)
+    """Estimate a response's memory. Only received messages are large."""
+    size = OVERHEAD_BYTES
+    for message in getattr(content, "messages", ()):
+        size += OVERHEAD_BYTES + sys.getsizeof(message.body or message.body_base64)
+        size += sum(OVERHEAD_BYTES + len(k) + len(v) for k, v in message.headers.items())
+    return size

@@ -133,9 +133,9 @@ class QueueStats(msgspec.Struct):
 
 
 class QueueRoutes:
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, replayed: IdempotencyCache) -> None:
         self._cluster = cluster
-        self._idempotency = IdempotencyCache()
+        self._idempotency = replayed
 
     def routes(self) -> Sequence[Route]:
         named = parameter(

@@ -39,6 +39,7 @@ from .dashboard.overview import Overview
 from .dashboard.queues import QueueReader, QueueViews
 from .errors import RETRY_AFTER_S, HttpError, to_http_error
 from .guard import authenticate, check_origin, check_token
+from .idempotency import IdempotencyCache
 from .locks import LockRoutes
 from .openapi import document
 from .permissions import ADMIN, FILTERED, PERMISSIONS, PUBLIC
@@ -133,6 +134,7 @@ class Gateway:
         self._replica = LocalReplica(engine)
         self._queues = Shared(QueueReader(self._cluster).read)
         self._caches = Shared(lambda: read_caches(self._cluster))
+        self._idempotency = IdempotencyCache()  # outlives the users' clients
         proxied = self._routes_through(self._cluster, options.token)
         self._proxied = {route.path for route in proxied}
         about = About(status, self._cluster.answering)
@@ -161,8 +163,8 @@ class Gateway:
         resources: list[Resource] = [
             sessions,
             LockRoutes(cluster, sessions),
-            TransactionRoutes(cluster, sessions),
-            QueueRoutes(cluster),
+            TransactionRoutes(cluster, sessions, self._idempotency),
+            QueueRoutes(cluster, self._idempotency),
             CacheRoutes(cluster),
             LockViews(cluster, self._replica),
             QueueViews(cluster, self._queues),

@@ -41,10 +41,12 @@ class TransactionEnded(msgspec.Struct):
 
 
 class TransactionRoutes:
-    def __init__(self, cluster: Cluster, sessions: SessionRoutes) -> None:
+    def __init__(
+        self, cluster: Cluster, sessions: SessionRoutes, idempotency: IdempotencyCache
+    ) -> None:
         self._cluster = cluster
         self._sessions = sessions
-        self._idempotency = IdempotencyCache()
+        self._idempotency = idempotency
 
     def routes(self) -> Sequence[Route]:
         number = parameter("id", "the transaction id", type="integer", minimum=1)

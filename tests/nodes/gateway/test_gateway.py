@@ -25,6 +25,7 @@ from coterie.clients.errors import (
 from coterie.nodes.gateway import guard, paths, principals
 from coterie.nodes.gateway.dashboard.files import POLICY
 from coterie.nodes.gateway.errors import HttpError, to_http_error
+from coterie.nodes.gateway.idempotency import IdempotencyCache
 from coterie.nodes.gateway.locks import LockBody, LockRoutes
 from coterie.nodes.gateway.openapi import document
 from coterie.nodes.gateway.queues import QueueRoutes
@@ -270,5 +271,5 @@ def test_a_path_that_is_no_text_is_refused_under_a_key_too() -> None:
     nobody: Any = None
     asked = Request("POST", paths.split("/queue/\udcff"), {"Idempotency-Key": "k"}, b"")
     with pytest.raises(HttpError) as caught:
-        asyncio.run(QueueRoutes(nobody).receive(asked))
+        asyncio.run(QueueRoutes(nobody, IdempotencyCache()).receive(asked))
     assert caught.value.status == 400

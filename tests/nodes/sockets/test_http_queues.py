@@ -18,6 +18,7 @@ import pytest
 import coterie
 from coterie.nodes.gateway import paths
 from coterie.nodes.gateway.cluster import Cluster
+from coterie.nodes.gateway.idempotency import IdempotencyCache
 from coterie.nodes.gateway.queues import QueueRoutes
 from coterie.nodes.gateway.routing import Request
 
@@ -205,7 +206,7 @@ def test_an_ack_is_remembered_though_its_caller_hung_up(
 
     async def test() -> None:
         gateway = Cluster(cluster.endpoints, "test")
-        queues = QueueRoutes(gateway)
+        queues = QueueRoutes(gateway, IdempotencyCache())
         await gateway.queue(name).stats()  # so that it knows whom to ask
         before = asyncio.ensure_future(queues.ack(asked))
         for _ in range(100):  # it has left, and is hardly answered yet

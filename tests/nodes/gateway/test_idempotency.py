@@ -1,0 +1,95 @@
+"""Responses are replayed for a whole minute, however many requests come meanwhile."""
+
+import asyncio
+from itertools import count
+
+import pytest
+
+from coterie.nodes.gateway import idempotency, paths
+from coterie.nodes.gateway.errors import HttpError
+from coterie.nodes.gateway.queues import Received, ReceivedList
+from coterie.nodes.gateway.routing import Request, Response
+
+
+class Queue:
+    """Leases a new message for each receive that gets through the cache."""
+
+    def __init__(self, body=""):
+        self.cache, self.body = idempotency.IdempotencyCache(), body
+        self.ids, self.leased = count(), set()
+
+    async def receive(self, key):
+        request = Request("POST", paths.split("/queue/q"), {"Idempotency-Key": key}, b"")
+        response = await self.cache.once(request, "receive", self._lease)
+        response.confirm(True)
+        return response.content.messages[0].id
+
+    async def _lease(self):
+        await asyncio.sleep(0)
+        message = Received(str(next(self.ids)), 1, 1, 0.0, self.body)
+        self.leased.add(message.id)
+
+        def confirm(written):
+            if not written:
+                self.leased.remove(message.id)
+
+        return Response(ReceivedList([message]), confirm=confirm)
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = [0.0]
+    monkeypatch.setattr(idempotency, "now", lambda: clock[0])
+    return clock
+
+
+def test_a_response_is_replayed_for_a_minute_under_load(clock):
+    async def main():
+        queue = Queue("x" * 4096)
+        first = await queue.receive("mine")
+        for number in range(10_000):
+            await queue.receive(str(number))
+        clock[0] = 59.9
+        assert await queue.receive("mine") == first
+        clock[0] = 60.0
+        assert await queue.receive("mine") != first
+
+    asyncio.run(main())
+
+
+def test_a_full_cache_refuses_new_keys_before_they_take_effect(clock):
+    async def main():
+        queue = Queue("x" * (idempotency.CACHE_BYTES // 256))
+        ids = [await queue.receive(str(number)) for number in range(256)]
+        clock[0] = 15.0
+        with pytest.raises(HttpError) as refused:
+            await queue.receive("new")
+        assert (refused.value.status, refused.value.headers) == (429, {"Retry-After": "45"})
+        assert queue.leased == set(ids)
+        assert [await queue.receive(str(number)) for number in range(256)] == ids
+        clock[0] = 60.0
+        assert await queue.receive("new") not in ids
+
+    asyncio.run(main())
+
+
+def test_concurrent_receives_with_one_key_lease_one_message():
+    async def main():
+        queue = Queue()
+        assert await asyncio.gather(queue.receive("a"), queue.receive("a")) == ["0", "0"]
+        assert queue.leased == {"0"}
+
+    asyncio.run(main())
+
+
+def test_an_idle_cache_frees_its_responses(monkeypatch):
+    async def main():
+        queue = Queue()
+        await queue.receive("a")
+        async with asyncio.timeout(30):
+            while queue.cache._timer:
+                await asyncio.sleep(0.001)
+        assert (queue.cache._cache, queue.cache._cache_bytes) == ({}, 0)
+
+    monkeypatch.setattr(idempotency, "CACHE_S", 0.01)
+    asyncio.run(main())
