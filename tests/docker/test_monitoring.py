@@ -58,6 +58,24 @@ def test_dashboard_queries_parse(tmp_path):
     promtool("check", "rules", tmp_path / "rules.yml")
 
 
+def test_queue_throughput_counts_once_when_leadership_leaves_and_returns(tmp_path):
+    """The queue gets one message a second, and node b leads for two of the 15 s scrapes."""
+    samples = {"a": "0+15x9 stale _ 180+15x4", "b": "_x10 150 165 stale"}
+    tests = []
+    for target in TARGETS:
+        for name in re.findall(r"coterie_queues_\w+_total", target["expr"]):
+            series = [
+                {"series": f'{name}{{job="$job",queue="q",node="{node}"}}', "values": values}
+                for node, values in samples.items()
+            ]
+            query = target["expr"].replace("$__rate_interval", "2m")
+            check = {"expr": query, "eval_time": "4m", "exp_samples": [{"value": 1}]}
+            tests.append({"interval": "15s", "input_series": series, "promql_expr_test": [check]})
+    assert len(tests) == 3
+    (tmp_path / "test.yml").write_text(json.dumps({"tests": tests}))
+    promtool("test", "rules", tmp_path / "test.yml")
+
+
 @NEEDED
 @pytest.mark.slow
 def test_nodes_serve_every_named_metric_and_label():
