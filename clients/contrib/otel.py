@@ -209,16 +209,23 @@ def _with_context(rows: tuple[Row, ...], span: Span) -> tuple[Row, ...]:
 
 
 def _send(method: Method) -> Method:
-    async def put(self: AsyncQueue, rows: tuple[Row, ...], *args: Any) -> Any:
+    async def put(
+        self: AsyncQueue, rows: tuple[Row, ...], block: bool, timeout: Any, batch: bool
+    ) -> Any:
         with _ending(_messaging_span("send", self.name, SpanKind.PRODUCER)) as span:
-            ids = await method(self, _with_context(rows, span), *args)
-            if len(ids) == 1:
+            if batch:
+                span.set_attribute("messaging.batch.message_count", len(rows))
+            ids = await method(self, _with_context(rows, span), block, timeout, batch)
+            if not batch:
                 span.set_attribute("messaging.message.id", str(ids[0]))
-            else:
-                span.set_attribute("messaging.batch.message_count", len(ids))
             return ids
 
     return put
+
+
+def _creation_context(message: BaseMessage) -> trace.SpanContext:
+    sent = propagate.extract(message.headers, context.Context())
+    return trace.get_current_span(sent).get_span_context()
 
 
 def _receive(method: Method) -> Method:
@@ -228,10 +235,12 @@ def _receive(method: Method) -> Method:
             with _ending(_messaging_span("receive", str(receiver.key), SpanKind.CLIENT)) as span:
                 messages = await method(self, receiver)
                 if span.is_recording():
-                    span.set_attribute("messaging.batch.message_count", len(messages))
+                    if receiver.max_messages > 1:
+                        span.set_attribute("messaging.batch.message_count", len(messages))
+                    else:
+                        span.set_attribute("messaging.message.id", messages[0].id)
                     for message in messages[:LINKS_MAX]:
-                        sent = propagate.extract(message.headers, context.Context())
-                        if (producer := trace.get_current_span(sent).get_span_context()).is_valid:
+                        if (producer := _creation_context(message)).is_valid:
                             span.add_link(producer)
         except BaseException:
             for message in messages:  # interrupted inside the SDK
@@ -255,7 +264,11 @@ def _start_processing(message: BaseMessage) -> None:
     if message in _processing:  # a handler of `consume` has its own `with message`
         return
     parent = propagate.extract(message.headers, context.get_current())
-    span = _messaging_span("process", message._lease.queue.name, SpanKind.CONSUMER, context=parent)
+    producer, ambient = _creation_context(message), trace.get_current_span().get_span_context()
+    # The producer displaces the ambient span as the parent, so the conventions want links to both.
+    links = [trace.Link(one) for one in (producer, ambient) if one.is_valid and producer.is_valid]
+    queue = message._lease.queue.name
+    span = _messaging_span("process", queue, SpanKind.CONSUMER, context=parent, links=links)
     span.set_attribute("messaging.message.id", message.id)
     span.set_attribute("coterie.deliveries", message.deliveries)
     _processing[message] = span, context.attach(trace.set_span_in_context(span, parent))

@@ -121,6 +121,29 @@ def test_a_handler_continues_the_producers_trace(cluster, jobs, spans, sync):
     assert process.parent.span_id == receive.links[0].context.span_id == send.context.span_id
 
 
+def test_only_batch_calls_have_a_message_count(jobs, spans):
+    single = jobs.put(b"")
+    jobs.get(timeout=30)
+    jobs.put_many([b""])
+    jobs.get_many(5, timeout=30)
+    keys = ("messaging.message.id", "messaging.batch.message_count")
+    found = [tuple(map(span.attributes.get, keys)) for span in spans()]
+    assert found == [(single, None), (single, None), (None, 1), (None, 1)]
+
+
+def test_process_links_to_the_producer_and_the_surrounding_span(jobs, provider, spans):
+    jobs.put_many([b"", b""])
+    with jobs.get(timeout=30):
+        pass
+    with provider.get_tracer("app").start_as_current_span("poll") as poll, jobs.get(timeout=30):
+        pass
+    send = spans()[0].context.span_id
+    processes = [span for span in spans() if span.name.startswith("process")]
+    links = [[link.context.span_id for link in span.links] for span in processes]
+    assert links == [[send], [send, poll.context.span_id]]
+    assert [span.parent.span_id for span in processes] == [send, send]
+
+
 def test_failures_record_only_their_type(c, jobs, spans):
     with pytest.raises(coterie.Empty):
         jobs.get_nowait()
