@@ -79,7 +79,12 @@ def _name(endpoint: str) -> _Name | None:
     return _Name(match[1], match[2]) if match and not is_ip(match[1]) else None
 
 
-os.register_at_fork(after_in_child=_name.cache_clear)  # running lookups do not survive a fork
+def after_fork() -> None:
+    """Forget all names, because running lookups do not survive a fork."""
+    _name.cache_clear()
+
+
+os.register_at_fork(after_in_child=after_fork)
 
 
 def addresses(endpoint: str) -> tuple[str, ...]:

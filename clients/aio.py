@@ -31,6 +31,7 @@ from .locks.transaction import AsyncTransaction, run
 from .queues.queue import AsyncQueue
 from .queues.requests import OnFull, settings_of
 from .queues.views import all_queues, replicas
+from .runtime import forks
 from .runtime.channel import on_loop
 from .runtime.clock import now
 from .runtime.handle import Handle
@@ -74,11 +75,13 @@ class AsyncClient:
     @property
     def name(self) -> str:
         """The client's display name."""
+        forks.check()
         return self._driver.name
 
     @property
     def session_id(self) -> int | None:
         """The id of the session that holds this client's locks, or None if there is none."""
+        forks.check()
         core = self._driver.core
         return core.session.number if core is not None and core.session is not None else None
 

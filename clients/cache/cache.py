@@ -29,6 +29,7 @@ from ..core.cache import PLUGIN, WriteRequest, near_read, node_read, node_read_m
 from ..core.core import Call
 from ..core.near_writes import FlushRequest
 from ..errors import expect, result_of
+from ..runtime import forks
 from ..runtime.channel import Channel, on_loop
 from ..runtime.clock import now
 from ..runtime.pickling import Named
@@ -109,7 +110,7 @@ class AsyncCache(Named):
             return self.decoded(entry.value) if entry.version else default
         if self._dirty is not None and now() >= self._dirty.flush_at:
             await self._let_timers_run()
-        line = self._hit((self.name, key)) if self._hit is not None else None
+        line = self._hit((self.name, key)) if self._hit is not None and forks.checked[0] else None
         if line is None:
             return self.value_of(await self._fetch(key), default)
         value, loads = line.value, self._encoder.loads
@@ -170,7 +171,7 @@ class AsyncCache(Named):
         return (await self._write(mesi.Set(self.name, key, data, life_us), mesi.Written)).version
 
     def _set_locally(self, key: str, data: bytes, life_us: int) -> bool:
-        if self._lru is None or self.name in self._lost:
+        if self._lru is None or self.name in self._lost or not forks.checked[0]:
             return False
         lines, name = self._lru.lines, (self.name, key)
         try:
@@ -190,6 +191,7 @@ class AsyncCache(Named):
         result_of(result)
 
     def _raise_lost(self) -> None:
+        forks.check()
         if (error := self._lost.pop(self.name, None)) is not None:
             raise error
 
@@ -332,7 +334,8 @@ class AsyncCache(Named):
         return self._channel.driver.caches().declared
 
     def _near_is_closed(self) -> bool:
-        """Whether the near cache was never opened, or was evicted to make room for others."""
+        """Whether the near cache was never opened, was evicted for others, or is the parent's."""
+        forks.check()
         return self._lru is None or not self._lru.capacity
 
     @on_loop()
@@ -539,7 +542,7 @@ class Cache(Named, MutableMapping[str, Any]):
     def get(self, key: str, default: Any = None) -> Any:
         """Return the value of `key`, or `default` if it is absent."""
         hit = self._hit  # inlined: a coroutine would cost more than the hit itself
-        if hit is not None:
+        if hit is not None and forks.checked[0]:
             line = hit((self.name, key))
             if line is not None:
                 value = line.value

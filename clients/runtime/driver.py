@@ -39,7 +39,7 @@ from ..core.reads import ReadRequest
 from ..core.records import Session
 from ..errors import CLOSED, CoterieError, DirtyLost, Indeterminate, PermissionDenied, Unavailable
 from ..settings import Settings
-from . import lifecycle
+from . import forks, lifecycle
 from .clock import now
 from .grant import Grant, run_callback
 from .threads import OsThread, os_thread_id
@@ -90,7 +90,7 @@ class Driver:
         """By cache, lost write-backs that have not been raised yet."""
         self._plugins: list[Plugin] = []
         self._reset()
-        lifecycle.on_fork(self)
+        forks.register(self)
 
     def _reset(self) -> None:
         """Set the state that belongs to one process."""
@@ -124,13 +124,14 @@ class Driver:
 
     def future(self) -> asyncio.Future[Any]:
         """Create a future, connecting on first use. Raises `CoterieError`."""
-        loop = self._loop
+        loop = self._loop if forks.checked[0] else None
         # Cheaper than get_running_loop(), which makes a system call.
         if loop is None or not loop.is_running() or os_thread_id() != self._thread_id:
             loop = self.attach()
         return loop.create_future()
 
     def caller(self) -> object:
+        forks.check()
         if self._loop is not None and (task := asyncio.current_task(self._loop)) is not None:
             return task
         loop = asyncio._get_running_loop()  # not yet attached to it
@@ -157,6 +158,7 @@ class Driver:
         undo: Callable[[T], object] | None = None,
         releases: bool = False,
     ) -> Awaitable[T]:
+        forks.check()
         return start()
 
     @property
@@ -175,9 +177,9 @@ class Driver:
 
     def attach(self) -> asyncio.AbstractEventLoop:
         """Bind to the running loop. Raises `CoterieError`."""
+        forks.check()
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
-            lifecycle.check_fork()
             with self.mutex:
                 self._start(loop)
         self._thread_id = os_thread_id()
@@ -225,6 +227,7 @@ class Driver:
 
     def submit_soon(self, call: Call) -> None:
         """Start a call that nobody waits for. Thread-safe."""
+        forks.check()
         loop = self._loop
         if loop is not None:
             with contextlib.suppress(RuntimeError):  # the loop has closed
@@ -353,6 +356,7 @@ class Driver:
 
     async def close(self, grace_s: float = CLOSE_S) -> None:
         """End the session and close the sockets. Idempotent."""
+        forks.check()
         if self.context is not None:
             self.attach()
         self.closed = True
@@ -366,8 +370,9 @@ class Driver:
 
     def after_fork(self) -> None:
         """Start over in a forked child. What the parent holds counts as lost here."""
+        lifecycle.unregister(self)
         if self.core is not None:
-            lifecycle.inherited.append(vars(self).copy())
+            forks.inherited.append(vars(self).copy())
             if self.core.session is not None:
                 self.core.session.lost = True
         if self.cache_plugin is not None:

@@ -14,6 +14,7 @@ import msgspec
 
 from ..core.records import Session, pop_all
 from ..errors import CoterieError, LockLost, SessionExpired, Timeout, result_of, unexpected
+from . import forks
 from .clock import now
 from .pickling import refuse_pickling
 
@@ -63,6 +64,8 @@ class Grant(msgspec.Struct, frozen=True, eq=False):
     def lost(self) -> bool:
         """Whether the session expired or the grant was revoked, by `force_release` or to break a
         deadlock. Once true, it stays true."""
+        if not forks.checked[0]:
+            forks.check()
         session = self._session
         if session.is_lost(now()):
             return True

@@ -8,6 +8,7 @@ import warnings
 from typing import Any
 
 from ..settings import Settings
+from . import forks
 from .channel import Channel
 from .driver import Driver
 from .loop_thread import LoopThread
@@ -43,8 +44,11 @@ class Handle:
         return _copy, (self._id, self.driver.settings, self.thread is not None)
 
     def __del__(self) -> None:
+        if sys.is_finalizing():
+            return
+        forks.check()
         driver = getattr(self, "driver", None)  # missing if __init__ was interrupted
-        if driver is None or driver.core is None or self.closed or sys.is_finalizing():
+        if driver is None or driver.core is None or self.closed:
             return
         driver.drop()
         text = f"client {driver.name!r} was not closed; it stays connected while it holds anything"

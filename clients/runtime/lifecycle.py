@@ -1,8 +1,4 @@
-"""Process exit and fork hooks.
-
-At exit, open sessions are closed so that their locks are freed at once. A forked child leaves the
-parent's sessions and sockets alone, and its clients connect anew on first use.
-"""
+"""Closes open sessions when the process exits, so that their locks are freed at once."""
 
 from __future__ import annotations
 
@@ -12,7 +8,11 @@ import sys
 import threading
 from collections.abc import Callable
 from typing import Any, Protocol
-from weakref import WeakSet
+
+from . import forks
+
+LAST = -1_000
+"""Below the priority of all of multiprocessing's own finalizers."""
 
 
 class Started(Protocol):
@@ -23,15 +23,6 @@ class Started(Protocol):
     def close_if_dropped(self) -> None: ...
 
 
-class Forkable(Protocol):
-    def after_fork(self) -> None: ...
-
-
-inherited: list[object] = []
-"""A child's copies of its parent's loops and sockets, kept so that their finalizers never run."""
-
-_pid = os.getpid()
-_forkable: WeakSet[Forkable] = WeakSet()
 _started: set[Started] = set()
 _finalized = 0
 """PID of the multiprocessing child that has the exit hook installed."""
@@ -50,7 +41,7 @@ def register(client: Started) -> None:
     from multiprocessing.util import Finalize
 
     _finalized = os.getpid()
-    Finalize(None, _at_child_exit, exitpriority=0)
+    Finalize(None, _at_child_exit, exitpriority=LAST)
 
 
 def unregister(client: Started) -> None:
@@ -58,35 +49,19 @@ def unregister(client: Started) -> None:
 
 
 def _at_exit() -> None:
-    check_fork()
+    forks.check()
     for client in list(_started):
         client.at_exit()
     _started.clear()
 
 
 def _at_child_exit() -> None:
-    """Join non-daemon threads first, as the interpreter does: they may still use a client."""
-    for thread in threading.enumerate():
-        if not thread.daemon and thread is not threading.current_thread():
-            thread.join()
-    _at_exit()
+    """End the other threads first, since they may still use a client. Joining them is not enough:
+    a thread pool stops only in `_shutdown`, which multiprocessing would call next."""
+    try:
+        threading._shutdown()  # type: ignore[attr-defined]
+    finally:
+        _at_exit()
 
 
-def on_fork(target: Forkable) -> None:
-    """Call `target.after_fork()` in each forked child, for as long as `target` lives."""
-    check_fork()
-    _forkable.add(target)
-
-
-def check_fork() -> None:
-    """Reset everything if this is a new process. Servers that fork in C may skip Python's hooks."""
-    global _pid
-    if _pid != os.getpid():
-        for target in list(_forkable):
-            target.after_fork()
-        _started.clear()
-        _pid = os.getpid()
-
-
-os.register_at_fork(after_in_child=check_fork)
 atexit.register(_at_exit)

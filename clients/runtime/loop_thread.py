@@ -19,7 +19,7 @@ from ..core.core import Call
 from ..core.operations import ACQUIRING
 from ..core.reads import ReadRequest
 from ..errors import CLOSED, CoterieError
-from . import lifecycle
+from . import forks
 from .direct import DirectPath, Selector
 from .driver import CLOSE_S, EXIT_S, Driver
 from .grant import Grant
@@ -96,7 +96,7 @@ class LoopThread:
         driver.at_exit = lambda: self.close(EXIT_S)
         driver.close_dropped = self._stop
         self._reset()
-        lifecycle.on_fork(self)
+        forks.register(self)
 
     def _reset(self) -> None:
         self.driver.eager = True
@@ -113,7 +113,7 @@ class LoopThread:
 
     def after_fork(self) -> None:
         if self._loop is not None:
-            lifecycle.inherited.append(vars(self).copy())
+            forks.inherited.append(vars(self).copy())
         self._reset()
 
     async def request(self, call: Call, cancel: bool = False) -> Any:
@@ -163,7 +163,7 @@ class LoopThread:
             self._post(self._submit, *rest)
 
     def submit_soon(self, call: Call) -> None:
-        lifecycle.check_fork()
+        forks.check()
         if self._loop is not None:
             self._post(self.driver.submit_quietly, call)
 
@@ -216,6 +216,8 @@ class LoopThread:
         return os_thread_id() != self._thread_id
 
     def caller(self) -> object:
+        if not forks.checked[0]:
+            forks.check()
         return threading.get_ident()
 
     def held_locks(self) -> list[Grant]:
@@ -223,7 +225,7 @@ class LoopThread:
 
     def close(self, grace_s: float = CLOSE_S) -> None:
         """End the session and stop the thread. Idempotent."""
-        lifecycle.check_fork()
+        forks.check()
         if not self.can_wait():
             raise RuntimeError("close the client from another thread than its own loop's")
         try:
@@ -247,7 +249,7 @@ class LoopThread:
         return self._closed
 
     def attach(self) -> asyncio.AbstractEventLoop:
-        lifecycle.check_fork()
+        forks.check()
         loop = self._loop
         if loop is None:
             loop = self._start()

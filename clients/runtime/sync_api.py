@@ -21,6 +21,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from ..errors import CoterieError
+from . import forks
 from .channel import Channel
 from .loop_thread import ORDINARY_ERRORS
 from .threads import current_caller
@@ -46,6 +47,8 @@ def blocking(
     def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
         commits = None
         try:
+            if not forks.checked[0]:
+                forks.check()
             commits = releases and current_caller().commits
             if (
                 fast_path

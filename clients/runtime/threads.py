@@ -8,7 +8,6 @@ at import.
 from __future__ import annotations
 
 import _thread
-import os
 import signal
 import sys
 import threading
@@ -21,12 +20,12 @@ from weakref import WeakKeyDictionary
 
 from ...bus.unpatched import unpatched
 from ..arguments import refuse_awaitable
+from . import forks
 from .grant import Grant
 
 WORKERS_MAX = 8
 
 os_thread_id: Callable[[], int] = unpatched("_thread", "get_ident")
-_local = unpatched("_thread", "_local")()
 _hub: Any = None
 """The gevent hub that runs callbacks: the main thread's, if that has made a call."""
 
@@ -47,17 +46,30 @@ class Caller:
         self.stop_at_commit = False
 
 
+class _Callers:
+    """A forked child has new callers: `task_done` must not pick its parent's messages."""
+
+    def __init__(self) -> None:
+        self.after_fork()
+        forks.register(self)
+
+    def after_fork(self) -> None:
+        self.of_threads = unpatched("_thread", "_local")()
+        self.of_greenlets: WeakKeyDictionary[object, Caller] = WeakKeyDictionary()
+
+
+_callers = _Callers()
+
+
 def current_caller() -> Caller:
-    owner = sys.modules["gevent"].getcurrent() if uses_gevent() else _local
+    if uses_gevent():
+        greenlet, known = sys.modules["gevent"].getcurrent(), _callers.of_greenlets
+        return known.get(greenlet) or known.setdefault(greenlet, Caller())
     try:
-        caller: Caller = owner.coterie_caller
+        caller: Caller = _callers.of_threads.caller
     except AttributeError:
-        caller = owner.coterie_caller = Caller()
+        caller = _callers.of_threads.caller = Caller()
     return caller
-
-
-# A forked child is a new caller: `task_done` must not pick its parent's messages.
-os.register_at_fork(after_in_child=lambda: vars(_local).clear())
 
 
 class _GreenletLock:

@@ -1,6 +1,7 @@
-"""A module-level client under real gunicorn, gevent and uvicorn."""
+"""A module-level client under real gunicorn, gevent, uvicorn and uWSGI."""
 
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -11,7 +12,7 @@ from http.client import HTTPConnection
 
 import pytest
 
-from support.processes import DEADLINE_S, clean_environment
+from support.processes import DEADLINE_S, clean_environment, until
 
 pytestmark = pytest.mark.slow
 
@@ -75,6 +76,67 @@ def test_requests_take_turns_and_sigterm_ends_the_server(cluster, tmp_path, serv
         process.terminate()
         log = process.communicate(timeout=DEADLINE_S)[1]
         assert "Traceback" not in log and "SIGKILL" not in log, log
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+
+
+PRELOADED = """
+import threading, time, coterie
+client = coterie.Client(session_ttl=600, timeout=20)
+cache, grant = client.cache(NAME, near=10, write_back=True), client.lock(NAME).__enter__()
+cache["k"] = b"master"
+cache["k"]
+if not HOOKS:  # uWSGI's worker would hang if another thread had the GIL during the fork
+    parked = threading.Event()
+    client._thread._loop.call_soon_threadsafe(lambda: (parked.set(), time.sleep(600)))
+    parked.wait(), time.sleep(0.05)
+
+def application(environ, respond):
+    respond("200 OK", [])
+    return [repr(eval(FIRST_USE)).encode()]
+"""
+UWSGI = shutil.which("uwsgi", path=os.path.dirname(sys.executable))
+
+
+@pytest.mark.skipif(not UWSGI, reason="needs uWSGI: pip install uwsgi")
+@pytest.mark.parametrize(
+    ("first_use", "hooks", "result", "stored"),
+    [
+        ("cache['k']", False, b"b'new'", b"new"),
+        ("cache.set('k', b'worker') and cache.flush()", False, b"None", b"worker"),
+        ("grant.lost", False, b"True", b"new"),
+        ("cache['k'], grant.lost", True, b"(b'new', True)", b"new"),
+    ],
+    ids=["read", "write", "lock", "hooks"],
+)
+def test_a_uwsgi_worker_uses_nothing_of_its_master(
+    cluster, tmp_path, request, first_use, hooks, result, stored
+):
+    name = request.node.name
+    settings = f"NAME, FIRST_USE, HOOKS = {name, first_use, hooks}"
+    (tmp_path / "app.py").write_text(settings + PRELOADED)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = listener.getsockname()
+        flags = f"--master --need-app --module app --http-socket fd://{listener.fileno()}"
+        flags += " --py-call-uwsgi-fork-hooks" * hooks
+        process = subprocess.Popen(
+            [UWSGI, "--virtualenv", sys.prefix, *flags.split()],
+            cwd=tmp_path,
+            env=clean_environment(COTERIE_ENDPOINTS=",".join(cluster.endpoints)),
+            pass_fds=[listener.fileno()],
+            stdin=subprocess.DEVNULL,
+            start_new_session=True,
+        )
+    try:
+        with cluster.client(timeout=20) as client:
+            cache = client.cache(name)
+            until(lambda: cache.get("k"), "the master has loaded the application")
+            cache["k"] = b"new"
+            with closing(HTTPConnection(*address, timeout=DEADLINE_S)) as connection:
+                connection.request("GET", "/")
+                assert (connection.getresponse().read(), cache["k"]) == (result, stored)
     finally:
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
