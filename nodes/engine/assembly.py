@@ -54,10 +54,12 @@ def assemble(
     recovered: Mapping[GroupId, GroupState],
     seed: int,
     restore_snapshot: RestoreSnapshot | None = None,
+    supported: Versions | None = None,
 ) -> Engine:
     """Build an unstarted engine from fresh `plugins`, which exclude Raft.
 
     `restore_snapshot` is required if `recovered` names a snapshot; its errors propagate.
+    With `supported`, the node claims these versions in place of its own, as an older release would.
     """
     replicas = replicas_of(plugins, settings.digest_operations)
     held = [group for group, state in recovered.items() if state.held]
@@ -70,7 +72,8 @@ def assemble(
         elif state is not None and state.entries and state.entries[0].kind == CONFIGURATION:
             # Partitions need group 0's initial versions before its log is applied.
             replica.configure(state.entries[0].payload)
-    raft = Raft(identity, settings, replicas, recovered, configured, versions_of(plugins))
+    supported = supported or versions_of(plugins)
+    raft = Raft(identity, settings, replicas, recovered, configured, supported)
     engine = Engine(identity, plugins, raft, replicas, (Introduce, Introduced), seed)
     for plugin in plugins:
         if isinstance(plugin, PlacementPlugin):

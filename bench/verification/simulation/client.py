@@ -19,6 +19,8 @@ from .scheduler import Scheduler
 
 INBOX_FRAMES = 1_000
 GRACE_S = 60.0
+SESSION_TTL_S, TIMEOUT_S = 10.0, 5.0
+"""The defaults of `coterie.Client`."""
 FINAL_PACE_S = 0.02
 """Upper bound on the mean think time once the faults have stopped."""
 
@@ -53,14 +55,23 @@ class SimulatedClient:
         self.clock = Clock(source)
         self._inbox: deque[tuple[str, bytes]] = deque(maxlen=INBOX_FRAMES)
         self._wake_s = float("inf")
+        self.lag_s = 0.0
+        """How long a frame waits for the next turn. Frames that arrive meanwhile share it."""
+        core_source = random.Random(source.getrandbits(62))
+        session_ttl_s = source.choice((1.0, 1.0, 2.0, 3.0))
+        self.timeout_s = source.choice((0.5, 2.0, 5.0))
+        deployment = scenario.deployment
+        if deployment.production:
+            session_ttl_s, self.timeout_s = SESSION_TTL_S, TIMEOUT_S
+        self.timeout_s = max(self.timeout_s, 0.5 * deployment.slowdown)
         self.core = Core(
             list(endpoints),
             self.scenario.codec,
-            random.Random(source.getrandbits(62)),
+            core_source,
             plugins=plugins,
             name=name,
-            session_ttl=source.choice((1.0, 1.0, 2.0, 3.0)),
-            timeout=source.choice((0.5, 2.0, 5.0)),
+            session_ttl=max(session_ttl_s, deployment.slowdown),
+            timeout=self.timeout_s,
         )
 
     def now(self) -> float:
@@ -75,7 +86,10 @@ class SimulatedClient:
         if self.crashed:
             return
         self._inbox.append((sender, frame))
-        self.turn()
+        if self.lag_s:
+            self._wake(max(self.scheduler.now + self.lag_s, self.paused_until_s))
+        else:
+            self.turn()
 
     def pause(self, until: float) -> None:
         self.paused_until_s = until

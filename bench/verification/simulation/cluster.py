@@ -9,8 +9,8 @@ from __future__ import annotations
 from ....nodes.storage.disk import DiskFull
 from ....nodes.storage.wal import CorruptLog
 from ....protocols.errors import Code
-from ....protocols.plugin import Failure
-from ....protocols.records import Member
+from ....protocols.plugin import CONTROL, Failure
+from ....protocols.records import CLUSTER_VERSION, Member
 from .checkers.raft import RaftChecker
 from .network import Network
 from .node import SimulatedNode
@@ -38,6 +38,8 @@ class Cluster:
         self.trace = trace
         self.random = scenario.stream("repair")
         self.noticed = 0
+        self.installed_version = scenario.deployment.first_version
+        """The cluster version that a node supports if it starts now."""
         self.nodes: dict[str, SimulatedNode] = {}
         self.removed: dict[str, SimulatedNode] = {}
         self.wanted: dict[str, None] = {}
@@ -84,7 +86,14 @@ class Cluster:
     # Supervision
 
     def on_stop(self, node: SimulatedNode, reason: Failure) -> None:
-        """The engine stopped itself, which only a removed node may do."""
+        """The engine stopped itself, which only a removed node may do, or an old one that joins
+        after the upgrade."""
+        assert node.engine is not None
+        joining = not node.engine.replicas[CONTROL].applied or node.name not in self.wanted
+        if reason.code is Code.PLUGINS_DIFFER and node.version < CLUSTER_VERSION and joining:
+            node.crash(power=False)
+            self.restart(node)
+            return
         if reason.code is not Code.REMOVED or node.name in self.wanted:
             raise Violation(f"{node.name} stopped: {reason.text}")
         self.retire(node)

@@ -20,6 +20,7 @@ from rich.progress import track
 
 from ....clients.cli.values import Seconds
 from ....nodes.system import processor_s
+from .paths import PATHS
 from .scenario import Options
 from .simulator import KINDS, Failed, Simulation, Summary
 
@@ -65,7 +66,10 @@ def _faults(context: click.Context, parameter: click.Parameter, value: str) -> s
 @click.option(
     "--replace-disks", is_flag=True, help="Also wipe node after node, waiting only for /health."
 )
-@click.option("--users", is_flag=True, help="Enforce permissions, and add and remove users.")
+@click.option("--users", is_flag=True, help="Enforce permissions in every run, not only in some.")
+@click.option(
+    "--require-paths", is_flag=True, help="Fail if no run reaches one of the counted paths."
+)
 @click.option("--processes", type=click.IntRange(1), default=1, help="Worker processes.")
 @click.option("--trace", is_flag=True, help="Print every event (needs --seed).")
 def command(
@@ -77,6 +81,7 @@ def command(
     faults: str,
     replace_disks: bool,
     users: bool,
+    require_paths: bool,
     processes: int,
     trace: bool,
 ) -> None:
@@ -89,6 +94,8 @@ def command(
         raise click.UsageError("give --seed N or --seeds A..B")
     if trace and seed is None:
         raise click.UsageError("--trace goes with --seed")
+    if require_paths and seeds is None:
+        raise click.UsageError("--require-paths goes with --seeds")
     if replace_disks and nodes < 3:
         raise click.UsageError("--replace-disks needs at least 3 nodes")
     options = Options(seconds, nodes, groups, faults, replace_disks, users)
@@ -96,7 +103,15 @@ def command(
     if seed is not None:
         _run_one(seed, options, trace)
     elif seeds is not None:
-        _run_many(seeds, options, processes)
+        totals = _run_many(seeds, options, processes)
+        missed = [f"\n  {path}: {text}" for path, text in PATHS.items() if not totals.paths[path]]
+        if require_paths and missed:
+            click.echo(
+                f"No run reached these paths:{''.join(missed)}\n"
+                "Run more seeds, or extend the workloads and faults until one does.",
+                err=True,
+            )
+            sys.exit(1)
 
 
 class Totals:
@@ -109,6 +124,7 @@ class Totals:
         self.faults: Counter[str] = Counter()
         self.network: Counter[str] = Counter()
         self.counts: Counter[str] = Counter()
+        self.paths = dict.fromkeys(PATHS, 0)
 
     def add(self, summary: Summary, processor: float) -> None:
         self.runs += 1
@@ -126,6 +142,8 @@ class Totals:
         self.faults.update(summary.faults)
         self.network.update(summary.network)
         self.counts.update(summary.counts)
+        for path in summary.paths:
+            self.paths[path] += 1
 
     def report(self) -> str:
         rate = self.events / max(self.processor_s, 1e-9)
@@ -141,6 +159,7 @@ class Totals:
                 f"frames: {_format(self.network)}",
                 f"faults: {_format(dict(self.faults.most_common()))}; {self.torn:,} writes torn,"
                 f" {self.noticed:,} corruptions detected",
+                f"runs that reached each path: {_format(self.paths)}",
             )
         )
 
@@ -160,7 +179,7 @@ def _run_one(seed: int, options: Options, trace: bool) -> None:
     click.echo(f"{run.describe()}\nseed {seed}: no violations\n{totals.report()}")
 
 
-def _run_many(seeds: range, options: Options, processes: int) -> None:
+def _run_many(seeds: range, options: Options, processes: int) -> Totals:
     totals, began = Totals(), time.monotonic()
     console = Console(stderr=True)
     outcomes: Iterable[tuple[Summary, float] | str] = _outcomes(seeds, options, processes)
@@ -176,6 +195,7 @@ def _run_many(seeds: range, options: Options, processes: int) -> None:
         f" in {time.monotonic() - began:.0f} s with {processes} processes"
     )
     click.echo(totals.report())
+    return totals
 
 
 def _outcomes(

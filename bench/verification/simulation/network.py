@@ -70,6 +70,8 @@ class Network:
         self.sent = 0
         self.subscriptions: dict[str, tuple[bytes, ...]] = {}
         """The topic prefixes that each client subscribed to."""
+        self.node_delay_s = self.client_delay_s = 0.0
+        """The distance between nodes, and from them to clients. No fault or repair changes it."""
         self.counts = dict.fromkeys(("lost", "cut_off", "doubled", "overtaken", "late"), 0)
         self._random = source.random
         self._at = at
@@ -91,6 +93,7 @@ class Network:
             self._storm_until, self.conditions = 0.0, self._normal
         conditions, draw, counts = self.conditions, self._random, self.counts
         between_nodes = sender in self._nodes and to in self._nodes
+        now += self.node_delay_s if between_nodes else self.client_delay_s
         if conditions.late and draw() < conditions.late:
             counts["late"] += 1
             earliest = now + LATE_S

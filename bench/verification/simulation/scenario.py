@@ -13,21 +13,19 @@ import msgspec
 
 from ....bus.codec import Codec
 from ....nodes.engine.assembly import bus_codec
-from ....protocols.mesi.eviction import Eviction
 from ....protocols.placement.plugin import PlacementPlugin
 from ....protocols.plugin import Plugin
-from ....protocols.queue.messages import QueueSettings
 from ....protocols.raft.settings import Settings
 from ....protocols.registry import builtin
 from .counter import Counter, Tally
+from .mix import CacheSetup, Deployment, draw_deployment, draw_queues
 from .network import draw_conditions
-
-QUEUES = ("jobs", "mail", "logs")
 
 
 class Options(msgspec.Struct, frozen=True):
     """With `groups` 0 or `faults` "" the seed chooses. Otherwise `faults` is a comma-separated list
-    of kinds, which are injected at a high rate."""
+    of kinds, which are injected at a high rate. Setting `groups` also fixes the deployment: no link
+    delay, no upgrade, and users only if asked for."""
 
     seconds: float = 10.0
     nodes: int = 3
@@ -58,28 +56,6 @@ class Drawn(msgspec.Struct):
     """The deadlock detection mode; "" in runs without transactions."""
 
 
-class CacheSetup:
-    """A third of the partitioned runs use the cache. `lines` and `near` are the capacities of node
-    and near caches. `publication_loss` is the share of published frames that are dropped."""
-
-    def __init__(self, source: random.Random, groups: int) -> None:
-        self.enabled = groups > 1 and source.randrange(3) == 0
-        self.lines = source.choice((1, 3, 100))
-        self.near = source.choice((0, 1, 3, 100))
-        self.external = self.enabled and source.random() < 0.4
-        self.publication_loss = source.choice((0.0, 0.0, 0.2, 1.0))
-        self.eviction: Eviction = source.choice(("lru", "sieve"))
-        self.durable = source.random() < 0.6
-        # 700 bytes hold two values.
-        self.memory_bytes = 0 if self.durable else source.choice((0, 700))
-        self.share_bytes = 0 if self.external else source.choice((0, 0, 0, 700))
-        self._random = source
-
-    def delivers(self) -> bool:
-        """Draw whether the next subscriber receives a publication."""
-        return not self.publication_loss or self._random.random() >= self.publication_loss
-
-
 class Scenario:
     """The parameters of one run. `extra_plugins` makes additional plugins for each node start."""
 
@@ -92,14 +68,19 @@ class Scenario:
         self.names = [f"node{number + 1}" for number in range(options.nodes)]
         source = self.stream("world")
         self.drawn = Drawn(
-            groups=self.options.groups or source.choice((1, 1, 2, 4)),
+            groups=self.options.groups or source.choice((1, 2, 2, 2, 4)),
             encode=source.random() < 0.125,
             sync_s=source.choice((0.0003, 0.002, 0.01)),
             segment_bytes=source.choice((1_024, 2_048, 8_192, 65_536)),
             forgetful=source.random() < 0.5,
             detection=draw_detection(self.stream("detection")),
         )
-        self.settings = draw_settings(source, self.drawn.groups)
+        self.deployment = (
+            Deployment(users=options.users)
+            if options.groups
+            else draw_deployment(self.stream("deployment"), options.users)
+        )
+        self.settings = self.deployment.adjust(draw_settings(source, self.drawn.groups))
         self.conditions = draw_conditions(source)
         self.caches = CacheSetup(self.stream("caches"), self.drawn.groups)
         self.queues = draw_queues(self.stream("queues"), self.drawn.groups)
@@ -136,6 +117,9 @@ class Scenario:
             (
                 f"options   {self.options}",
                 f"drawn     {self.drawn}",
+                f"deployed  {self.deployment}",
+                f"caches    {self.caches.describe()}",
+                f"queues    {self.queues}",
                 f"network   {self.conditions}",
                 f"settings  {settings}",
             )
@@ -201,17 +185,4 @@ def draw_snapshots(source: random.Random) -> dict[str, Any]:
         "incoming_idle_s": 1.0,
         "fetches": source.choice((1, 8)),
         "digest_operations": source.choice((20, 200)),
-    }
-
-
-def draw_queues(source: random.Random, groups: int) -> dict[str, QueueSettings]:
-    """A third of the partitioned runs use queues."""
-    if groups == 1 or source.randrange(3):
-        return {}
-    return {
-        name: QueueSettings(
-            visibility_us=source.choice((1_000_000, 3_000_000)),
-            max_deliveries=source.choice((2, 20)),
-        )
-        for name in QUEUES[: source.randint(1, len(QUEUES))]
     }

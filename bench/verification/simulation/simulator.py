@@ -21,15 +21,17 @@ from .faults.injector import Faults, Kinds
 from .faults.replacement import DiskReplacer
 from .membership import Membership, Operator
 from .network import Network
+from .paths import NodePaths
 from .scenario import Options, Scenario
 from .scheduler import Scheduler
 from .trace import Trace
+from .upgrade import RollingUpgrade
 from .users import Users
 from .violation import Violation
 from .workloads.pool import ClientPool
 
 LIVENESS_S = 30.0
-"""The cluster must converge within this time after the faults stop."""
+"""The cluster must converge within this time after the faults stop, on a fast network."""
 
 KINDS: Kinds = {**process.KINDS, **network.KINDS, **disk.KINDS}
 
@@ -56,6 +58,8 @@ class Summary(msgspec.Struct):
     """Time from the end of the faults to convergence."""
     counts: dict[str, int]
     """Snapshots taken, installed and resumed under another leader; state digests compared."""
+    paths: list[str]
+    """The names of the `PATHS` that the run reached."""
 
 
 class Failed(Exception):
@@ -93,6 +97,9 @@ class Simulation:
             scenario.options.seconds + LIVENESS_S / 2,
             scenario.names,
         )
+        deployment = scenario.deployment
+        self.network.node_delay_s = deployment.node_delay_s
+        self.network.client_delay_s = deployment.client_delay_s
         cluster = self.cluster = Cluster(scenario, scheduler, self.network, self.trace)
         self.nodes = cluster.nodes
         self.checkers = Checkers(
@@ -102,7 +109,9 @@ class Simulation:
         self.operator = Operator(cluster, "operator", raw_source)
         self.membership = Membership(cluster, self.operator, scenario.stream("membership"))
         self.clients = ClientPool(cluster, self.checkers, scenario.stream("clients"), raw_source)
-        self.users = Users(cluster) if scenario.options.users else None
+        self.users = Users(cluster) if deployment.users else None
+        self.upgrade = RollingUpgrade(cluster)
+        self._paths = NodePaths(cluster, self.checkers.reached)
         self.faults = Faults(scenario, cluster, self.membership, self.clients, KINDS)
 
     def describe(self) -> str:
@@ -119,6 +128,9 @@ class Simulation:
                 str(error) if isinstance(error, Violation) else f"{type(error).__name__}: {error}"
             )
             raise Failed(self, cause) from error
+        self._paths.finish()
+        if self.users is not None and self.users.denied:
+            self.checkers.reached.add("permission_denied")
         return Summary(
             self.scenario.seed,
             self.scheduler.events,
@@ -133,6 +145,7 @@ class Simulation:
             self.cluster.noticed,
             self.scheduler.now - self.faults.end_s,
             self.cluster.checker.counts,
+            sorted(self.checkers.reached),
         )
 
     def _run_with_faults(self) -> None:
@@ -140,6 +153,8 @@ class Simulation:
         for node in self.nodes.values():
             self.scheduler.at(source.random() * 0.3, node.start)
         self.clients.start()
+        self.upgrade.start()
+        self._paths.start()
         if self.users is not None:
             self.users.start()
         self.scheduler.at(0.5 + source.random(), self.faults.start)
@@ -158,10 +173,14 @@ class Simulation:
         self.clients.finish()
         if self.users is not None:
             self.users.finishing = True
+        deployment = self.scenario.deployment
+        limit_s = LIVENESS_S * min(deployment.slowdown, 2.0)
+        if deployment.production:
+            limit_s += self.scenario.settings.return_s
         unsettled = "not begun"
         while unsettled:
-            if self.scheduler.now >= self.faults.end_s + LIVENESS_S:
-                raise Violation(f"no convergence within {LIVENESS_S:g} s: {unsettled}")
+            if self.scheduler.now >= self.faults.end_s + limit_s:
+                raise Violation(f"no convergence within {limit_s:g} s: {unsettled}")
             self.scheduler.run_until(self.scheduler.now + POLL_S)
             unsettled = self.unsettled()
 
@@ -193,6 +212,7 @@ class Simulation:
             self.clients.raw_unfinished()
             or self.membership.unplaced()
             or self.membership.lagging()
+            or self.upgrade.unfinished()
             or self.clients.unfinished(engines[0])
             or "; ".join(problem for node in nodes for problem in node.health_problems())
         )

@@ -1,4 +1,4 @@
-"""Runs a simulation with permissions on (`--users`), and checks that a removal takes effect.
+"""Runs a simulation with permissions on, and checks that a removal takes effect.
 
 A sender's name stands for its authenticated key. The workloads share one user. An admin keeps
 adding and removing a guest, who keeps sending requests.

@@ -16,15 +16,17 @@ from .....protocols.mesi.plugin import MesiPlugin
 from .....protocols.placement.ring import partition_of
 from ...histories.history import Record
 from ...histories.write_back import stale_read
+from ..mix import CacheMode
 from ..node import SimulatedNode, engines_of
+from ..scenario import Scenario
 from ..scheduler import Scheduler
 from ..store import SimulatedStore
 from ..violation import Violation
 from .base import Checker
 
-CACHE = "users"
+HOT_KEYS = ("a", "b", "c")
 
-KEYS = ("a", "b", "c", "d")
+KEYS = (*HOT_KEYS, "d", "e", "f", "g", "h")
 
 EXPIRING = "t"
 """The only key that is written with a TTL."""
@@ -38,26 +40,26 @@ UNSURE_S = 5.0
 
 
 class CacheChecker(Checker):
+    """Checks one cache. `store` is the external store, if it holds this cache's values."""
+
     def __init__(
         self,
-        nodes: Mapping[str, SimulatedNode],
+        mode: CacheMode,
+        scenario: Scenario,
         scheduler: Scheduler,
         store: SimulatedStore | None,
-        partitions: int,
     ) -> None:
-        self.nodes = nodes
+        self.mode = mode
         self.scheduler = scheduler
         self.store = store
-        self.partitions = partitions
+        self._partitions = scenario.drawn.groups - 1
+        self._memory_limited = scenario.caches.memory_bytes > 0
         self.known: dict[Name, float] = {}
         """The highest version any client saw, plus 0.5 once the key was seen absent."""
         self.history: dict[Name, deque[tuple[float, float]]] = {}
         self.values: dict[tuple[Name, int], bytes] = {}
-        self.deleting: dict[Name, bool] = {}
+        self.deleting: set[Name] = set()
         """Keys that some client tried to delete."""
-        self.counts = dict.fromkeys(("reads", "hits", "near", "bounded", "absent", "writes"), 0)
-        self.evicts = False
-        """Values may vanish, but then must not come back."""
         self.write_backs: dict[str, list[Record]] = {}
         """The history of each write-back key."""
         self._lost = (0, 0.0)
@@ -88,7 +90,6 @@ class CacheChecker(Checker):
         self._look_at_store()
         if version <= floor:
             raise Violation(f"a write of {name} has version {version} after {floor}")
-        self.counts["writes"] += 1
         if value is not None and self.values.setdefault((name, version), value) != value:
             raise Violation(f"two values of {name} have the version {version}")
         self._know(name, version)
@@ -96,15 +97,14 @@ class CacheChecker(Checker):
     def cleared(self, group: int, version: int) -> None:
         """Record a completed clear of the group's keys."""
         self._look_at_store()
-        self.counts["writes"] += 1
+        cache = self.mode.name
         for key in (*KEYS, EXPIRING):
-            if partition_of(f"{CACHE}/{key}", self.partitions) == group:
-                self._know((CACHE, key), version)
+            if partition_of(f"{cache}/{key}", self._partitions) == group:
+                self._know((cache, key), version)
 
     def read(self, who: str, name: Name, floor: float, entry: Entry) -> None:
         """Check a linearizable read against `floor`, taken when it started."""
         self._look_at_store()
-        self.counts["reads"] += 1
         if self.scheduler.now < self._lost[1]:
             return
         if not entry.version:
@@ -116,9 +116,8 @@ class CacheChecker(Checker):
         self._know(name, entry.version)
 
     def _absent(self, who: str, name: Name, floor: float) -> None:
-        self.counts["absent"] += 1
         gone, expiring = floor != int(floor) or not floor, name[1] == EXPIRING
-        lossy = self.evicts or (self.store is not None and self._lost[0])
+        lossy = self.mode.evicts or (self.store is not None and self._lost[0])
         if not (gone or expiring or lossy or name in self.deleting):
             raise Violation(f"{who} finds nothing at {name} after version {floor}")
         # Expiry is not a write: each cache expires the value by its own clock.
@@ -128,7 +127,6 @@ class CacheChecker(Checker):
     def bounded(self, who: str, name: Name, began: float, entry: Entry) -> None:
         """Check a bounded-staleness read that started at `began`."""
         self._look_at_store()
-        self.counts["bounded"] += 1
         if self.scheduler.now < self._lost[1] or not entry.version:
             return
         floor, limit = 0.0, began - BOUNDED_S * SKEW
@@ -146,6 +144,20 @@ class CacheChecker(Checker):
                 f"{who}: version {entry.version} of {name} is {entry.value!r}, {value!r}"
             )
 
+    def verify(self) -> None:
+        self._look_at_store()
+        full = self.store.was_full if self.store else self.mode.durable and self._memory_limited
+        for history in self.write_backs.values() if not self._lost[0] else ():
+            if text := stale_read(history, self.mode.evicts, full):
+                raise Violation(f"{self.mode.name}: {text}")
+
+
+class NodeCacheChecker(Checker):
+    """Checks that the nodes' homes and cachers end idle, and sampled no stale hit."""
+
+    def __init__(self, nodes: Mapping[str, SimulatedNode]) -> None:
+        self.nodes = nodes
+
     def left_over(self, engine: Engine) -> str:
         for plugin in self._plugins():
             busy = [name for home in plugin.homes.values() for name in home.writes.batches]
@@ -159,10 +171,6 @@ class CacheChecker(Checker):
         return found
 
     def verify(self) -> None:
-        self._look_at_store()
-        for history in self.write_backs.values() if not self._lost[0] else ():
-            if text := stale_read(history, self.evicts, bool(self.store and self.store.was_full)):
-                raise Violation(text)
         for plugin in self._plugins():
             stale = plugin.cacher.counts["stale"]
             if stale:

@@ -67,6 +67,7 @@ class RaftChecker:
         self.leaders: dict[tuple[GroupId, int], str] = {}
         self.committed: dict[GroupId, list[tuple[Slot, int]]] = {}
         self.elections = 0
+        self.rollbacks_reported = 0
         self.real_time = RealTimeChecker()
         self.check_every = 16
         self._turns = 0
@@ -133,6 +134,7 @@ class RaftChecker:
             if plugin == "raft":
                 self._elections.sent(node, to, messages)
         for event, reason in effects.warnings:
+            self.rollbacks_reported += event == "rollback"
             if event == "rollback" and not self._rollbacks:
                 raise Violation(f"{node.name} reports a rollback that never happened: {reason}")
         for group, leader, term in effects.led:

@@ -9,7 +9,7 @@ from ..scenario import Scenario
 from ..scheduler import Scheduler
 from ..store import SimulatedStore
 from .base import Checker
-from .cache import CacheChecker
+from .cache import CacheChecker, NodeCacheChecker
 from .counter import CounterChecker
 from .locks import LockChecker
 from .queues import QueueChecker
@@ -26,11 +26,18 @@ class Checkers:
         committed: Committed,
     ) -> None:
         count = scenario.drawn.groups - 1
+        self.reached: set[str] = set()
+        """The names of the `PATHS` that the run has reached."""
         self.locks = LockChecker()
         self.counter = CounterChecker(nodes)
         self.partitions = {group: CounterChecker(nodes, group) for group in range(1, count + 1)}
-        self.cache = CacheChecker(nodes, scheduler, store, count)
+        self.caches = {
+            mode.name: CacheChecker(mode, scenario, scheduler, store if mode.durable else None)
+            for mode in scenario.caches.modes
+        }
+        self.node_caches = NodeCacheChecker(nodes)
         self.queues = QueueChecker(nodes, scheduler, committed, list(scenario.queues), count)
 
     def __iter__(self) -> Iterator[Checker]:
-        return iter((self.locks, self.counter, self.cache, *self.partitions.values(), self.queues))
+        yield from (self.locks, self.counter, *self.caches.values(), self.node_caches)
+        yield from (*self.partitions.values(), self.queues)

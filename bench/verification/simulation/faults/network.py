@@ -7,6 +7,7 @@ from .injector import Faults, Kinds
 
 CUTS_S = (0.1, 0.5, 2.0, 4.0)
 SWIZZLE_S = 3.0
+STALL_MAX_S = 1.5
 
 
 def _cut_s(faults: Faults) -> float:
@@ -82,6 +83,18 @@ def clog(faults: Faults, node: SimulatedNode) -> None:
         faults.network.clog(node.name, other, until)
 
 
+def stall_client(faults: Faults, node: SimulatedNode) -> None:
+    """A client's connections stall in one direction or both. As over TCP, nothing is lost."""
+    client, draw = faults.random.choice(faults.clients.names()), faults.random.random()
+    until = faults.scheduler.now + faults.random.uniform(0.1, STALL_MAX_S)
+    faults.count("stall_client", f"{client} until {until:.6f}")
+    for name in faults.cluster.nodes:
+        if draw < 0.75:
+            faults.network.clog(client, name, until)
+        if draw > 0.5:
+            faults.network.clog(name, client, until)
+
+
 def storm(faults: Faults, node: SimulatedNode) -> None:
     """For a while most frames are dropped, duplicated, reordered or late."""
     faults.count("storm")
@@ -95,5 +108,6 @@ KINDS: Kinds = {
     "cut_one_way": (cut_one_way, 1.5),
     "swizzle": (swizzle, 0.5),
     "clog": (clog, 0.7),
+    "stall_client": (stall_client, 2.0),
     "storm": (storm, 0.5),
 }

@@ -62,8 +62,9 @@ class ClientPool:
             self.cluster.network,
             endpoints=list(self.cluster.nodes),
             plugins=list(dict.fromkeys(kind.plugin for kind in WORKLOADS)),
-            on_session_lost=self.checkers.locks.lost,
+            on_session_lost=self._on_session_lost,
         )
+        client.lag_s = source.choice((0.0, 0.0005, 0.003))
         client.core.locate(client.now())
         drawn = [kind for kind in WORKLOADS for _ in range(kind.draw(scenario, source))]
         for kind in drawn or [LockWorkload]:
@@ -71,6 +72,10 @@ class ClientPool:
             workload = kind(client, random.Random(source.getrandbits(62)), self.checkers)
             client.later(workload.begin)
         client.turn()
+
+    def _on_session_lost(self, client: str, session: int, left_s: float) -> None:
+        self.checkers.reached.add("session_lost")
+        self.checkers.locks.lost(client, session, left_s)
 
     @property
     def completed(self) -> int:

@@ -125,6 +125,7 @@ class TransactionWorkload(Workload):
     def _answered(self, call: Any) -> None:
         result, operation = call.result, call.operation
         if type(result) is Failure and result.code is Code.DEADLOCK:
+            self.checkers.reached.add("deadlock_victim")
             self.checker.victim(self.owner, result.detail)
             self._over(self.owner)
             return

@@ -15,8 +15,6 @@ from ...histories.history import Record
 from ..checkers.cache import CacheChecker
 from ..client import SimulatedClient
 
-COUNTERS = "counters"
-
 
 class WriteBackLoop:
     """One more loop of a client's cache workload. `CacheChecker.verify` checks its history."""
@@ -27,20 +25,23 @@ class WriteBackLoop:
         source: random.Random,
         caches: CacheClientPlugin,
         checker: CacheChecker,
+        reached: set[str],
     ) -> None:
         self._client = client
         self._random = source
         self._caches = caches
+        self._cache = checker.mode.name
+        self._reached = reached
         self._histories = checker.write_backs
         self._key = f"w{len(self._histories)}"
         self._histories[self._key] = []
         self._value = 0
         self._pace_s = source.choice((0.01, 0.05))
-        caches.open_lru(COUNTERS, source.choice((1, 10)))
+        caches.open_lru(self._cache, source.choice((1, 10)))
         client.running += 1
 
     def step(self) -> None:
-        draw, name = self._random.random(), (COUNTERS, self._key)
+        draw, name = self._random.random(), (self._cache, self._key)
         if self._client.finishing:
             self._client.ended()
         elif draw < 0.6:
@@ -49,11 +50,12 @@ class WriteBackLoop:
             call = WriteRequest(operation=write, name=name, key=partition_key(name), own=True)
             self._run("set", self._key, call)
         elif draw < 0.65:
-            self._run("flush", self._key, FlushRequest(cache=COUNTERS))
+            self._run("flush", self._key, FlushRequest(cache=self._cache))
         else:
             key = self._random.choice(list(self._histories))
             build = self._random.choice((None, node_read, self._caches.home_read))
-            read = build(COUNTERS, key, False) if build else near_read((COUNTERS, key), False)
+            name = (self._cache, key)
+            read = build(*name, False) if build else near_read(name, False)
             self._run("get", key, read)
 
     def _record(self, action: str, key: str) -> Record:
@@ -73,13 +75,16 @@ class WriteBackLoop:
         history.append(record)
 
         def ended(call: Any) -> None:
-            result, lost = call.result, self._caches.lost.pop(COUNTERS, None)
+            result, lost = call.result, self._caches.lost.pop(self._cache, None)
             if lost is not None:
+                self._reached.add("dirty_lost")
                 self._histories[self._key].append(self._done(self._record("lost", self._key)))
             if type(result) is Entry:
                 history[index] = self._done(record, int(result.value) if result.version else None)
             elif type(result) is Written:
                 history[index] = self._done(record, result.version)
+                if not result.version:
+                    self._reached.add("local_write")
             elif result is None and lost is None:
                 history[index] = self._done(record)
             self._client.after(self._random.expovariate(1 / self._pace_s), self.step)

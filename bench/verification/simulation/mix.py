@@ -1,0 +1,127 @@
+"""The features that one run combines: its caches, its queues and how its cluster is deployed."""
+
+from __future__ import annotations
+
+import random
+
+import msgspec
+
+from ....protocols.mesi.eviction import Eviction
+from ....protocols.queue.messages import QueueSettings
+from ....protocols.raft.settings import Settings
+from ....protocols.records import CLUSTER_VERSION
+
+QUEUES = ("jobs", "mail", "logs")
+
+ROUND_TRIP_S = 0.03
+"""The longest round trip that the default timeouts are used for."""
+
+
+class Deployment(msgspec.Struct, frozen=True):
+    """How the cluster is run.
+
+    - `users`: permissions are enforced.
+    - `first_version`: the cluster version that nodes support until they are upgraded.
+    - `node_delay_s`, `client_delay_s`: one-way delay between nodes, and between client and node.
+    - `production`: every setting has its default, apart from the timeouts of a slow link.
+    """
+
+    users: bool = False
+    first_version: int = CLUSTER_VERSION
+    node_delay_s: float = 0.0
+    client_delay_s: float = 0.0
+    production: bool = False
+
+    @property
+    def slowdown(self) -> float:
+        """The factor by which a client raises its timeouts."""
+        return max(1.0, 2 * max(self.node_delay_s, self.client_delay_s) / ROUND_TRIP_S)
+
+    def adjust(self, settings: Settings) -> Settings:
+        """Raise `--heartbeat` and `--election-timeout` to match the delay between nodes."""
+        if self.production:
+            settings = Settings(partitions=settings.partitions)
+        factor = max(1.0, 2 * self.node_delay_s / ROUND_TRIP_S)
+        return msgspec.structs.replace(
+            settings,
+            heartbeat_s=settings.heartbeat_s * factor,
+            election_timeout_min_s=settings.election_timeout_min_s * factor,
+            election_timeout_max_s=settings.election_timeout_max_s * factor,
+        )
+
+
+def draw_deployment(source: random.Random, users: bool) -> Deployment:
+    """With `users`, permissions are on whatever the draw."""
+    users = source.random() < 0.2 or users
+    oldest = 2 if users else 1  # Users came with version 2.
+    upgrades = source.random() < 0.25
+    delay_s = source.choice((0.01, 0.03, 0.075)) if source.random() < 0.25 else 0.0
+    nodes, clients = source.choice(((1, 1), (1, 0), (0, 1)))
+    return Deployment(
+        users=users,
+        first_version=source.randrange(oldest, CLUSTER_VERSION) if upgrades else CLUSTER_VERSION,
+        node_delay_s=nodes * delay_s,
+        client_delay_s=clients * delay_s,
+        production=source.random() < 0.1,
+    )
+
+
+class CacheMode(msgspec.Struct, frozen=True):
+    """A cache's settings, and whether clients write to it through a write-back near cache."""
+
+    name: str
+    durable: bool = True
+    max_bytes: int = 0
+    write_back: bool = False
+
+    @property
+    def evicts(self) -> bool:
+        return not self.durable or self.max_bytes > 0
+
+
+class CacheSetup:
+    """The caches of a run. Each has keys in every partition, so their modes meet in one home.
+
+    `lines` and `near` are the capacities of node and near caches. `publication_loss` is the share
+    of published frames that are dropped. `memory_bytes` limits all caches of a node.
+    """
+
+    def __init__(self, source: random.Random, groups: int) -> None:
+        self.enabled = groups > 1 and source.random() < 0.6
+        self.lines = source.choice((1, 3, 100))
+        self.near = source.choice((0, 1, 3, 100, 100))
+        self.external = self.enabled and source.random() < 0.25
+        self.publication_loss = source.choice((0.0, 0.0, 0.2, 1.0))
+        self.eviction: Eviction = source.choice(("lru", "sieve"))
+        # 700 bytes hold two values.
+        self.memory_bytes = source.choice((0, 0, 0, 0, 700, 3_000))
+        optional = (
+            (CacheMode("pages", durable=False), 0.8),
+            # An external store cannot bound a durable cache.
+            (CacheMode("recent", source.random() < 0.7 and not self.external, 700), 0.3),
+            (CacheMode("counters", write_back=True), 0.7),
+            (CacheMode("scratch", durable=False, write_back=True), 0.3),
+        )
+        modes = [CacheMode("users"), *(mode for mode, share in optional if source.random() < share)]
+        self.modes = modes if self.enabled else []
+        self._random = source
+
+    def delivers(self) -> bool:
+        """Draw whether the next subscriber receives a publication."""
+        return not self.publication_loss or self._random.random() >= self.publication_loss
+
+    def describe(self) -> str:
+        drawn = {name: value for name, value in vars(self).items() if not name.startswith("_")}
+        return str(drawn) if self.enabled else "none"
+
+
+def draw_queues(source: random.Random, groups: int) -> dict[str, QueueSettings]:
+    if groups == 1 or source.random() >= 0.4:
+        return {}
+    return {
+        name: QueueSettings(
+            visibility_us=source.choice((1_000_000, 3_000_000)),
+            max_deliveries=source.choice((2, 20)),
+        )
+        for name in QUEUES[: source.randint(1, len(QUEUES))]
+    }

@@ -1,0 +1,97 @@
+"""The rare paths of production code that a batch of runs must reach.
+
+A path counts only by its effect: a result that a client got, or state and counters that a node
+keeps anyway. Production code has no probes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from ....nodes.engine.engine import Engine
+from .cluster import Cluster
+from .node import engines_of
+
+PATHS = {
+    "version_upgrade": "a running replica switched to a newer cluster version",
+    "unsupported_request": "a request was refused because its version was not in force",
+    "permission_denied": "a node refused a user's request",
+    "snapshot_transfer": "a replica installed a snapshot from its leader",
+    "snapshot_resumed": "a snapshot transfer went on under another leader",
+    "rollback": "a node was found to have restarted from an older disk",
+    "torn_write": "a node lost power in the middle of a write",
+    "corruption": "a node refused its damaged disk",
+    "disk_full": "a node refused writes because its disk was full",
+    "session_lost": "a client lost its session",
+    "deadlock_victim": "a transaction was aborted to break a deadlock",
+    "redelivery": "a message was delivered again",
+    "dead_letter": "a message was dead-lettered",
+    "mixed_cache_modes": "one home held durable and volatile values",
+    "external_store": "the external store accepted a cache write",
+    "eviction": "a home evicted a value",
+    "near_hit": "a near cache served a read",
+    "near_bypass": "a busy client read a cold key past its near cache",
+    "paced_writes": "a busy client held writes back",
+    "local_write": "a write-back cache took a write locally",
+    "dirty_recall": "a home recalled a line, and its owner wrote it back",
+    "dirty_lost": "a client could not write a dirty line back",
+    "lease_wait": "a write waited for the lease of a silent holder to expire",
+    "slow_volatile_write": "a volatile write completed over a slow link between nodes",
+}
+
+SAMPLE_S = 0.1
+
+
+class NodePaths:
+    """Samples the nodes for the paths that only they can show, and adds them to `reached`."""
+
+    def __init__(self, cluster: Cluster, reached: set[str]) -> None:
+        self._cluster = cluster
+        self._reached = reached
+        self._versions: dict[tuple[str, int, int], int] = {}
+
+    def start(self) -> None:
+        scheduler = self._cluster.scheduler
+        for engine in engines_of(self._cluster.nodes):
+            self._reached.update(self._of_node(engine))
+        scheduler.at(scheduler.awake_s + SAMPLE_S, self.start)
+
+    def finish(self) -> None:
+        """Add the paths that the run's own counters show."""
+        cluster = self._cluster
+        nodes = (cluster.nodes | cluster.removed).values()
+        counts = {
+            "snapshot_transfer": cluster.checker.counts["installed"],
+            "snapshot_resumed": cluster.checker.counts["resumed"],
+            "rollback": cluster.checker.rollbacks_reported,
+            "torn_write": sum(node.storage.torn for node in nodes),
+            "corruption": cluster.noticed,
+        }
+        self._reached.update(path for path, count in counts.items() if count)
+
+    def _of_node(self, engine: Engine) -> Iterator[str]:
+        node = self._cluster.nodes[engine.identity.node]
+        if engine.refusing is not None:
+            yield "disk_full"
+        for group, replica in engine.replicas.items():
+            version, key = replica.moment.cluster_version, (node.name, node.life, group)
+            if replica.applied and self._versions.setdefault(key, version) < version:
+                yield "version_upgrade"
+            table: Any = replica.machines.get("queue")
+            for queue in table.queues.values() if table is not None else ():
+                if queue.redelivered:
+                    yield "redelivery"
+                if queue.store.dead:
+                    yield "dead_letter"
+        plugin: Any = engine._plugins["mesi"]
+        for home in plugin.homes.values():
+            volatile = home.backend.volatile.machine
+            if home.machine.size() and volatile.size():
+                yield "mixed_cache_modes"
+            if home.machine.evictions or volatile.evictions:
+                yield "eviction"
+            if home.invalidations.counts["lease_waits"]:
+                yield "lease_wait"
+            if home.writes.counts["recalls"] and home.writes.counts["write_backs"]:
+                yield "dirty_recall"
