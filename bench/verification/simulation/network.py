@@ -16,6 +16,8 @@ import msgspec
 LATE_S = 2.0
 """The minimum delay of a late frame."""
 
+STALL_MIN_S, STALL_MAX_S = 0.01, 0.7
+
 
 class Frame(NamedTuple):
     """An unencoded frame. Most runs skip encoding between nodes, for speed."""
@@ -26,7 +28,8 @@ class Frame(NamedTuple):
 
 
 class Conditions(msgspec.Struct):
-    """Per-frame fault probabilities, and latency in seconds."""
+    """Per-frame fault probabilities, and latency in seconds. With probability `stall`, a client's
+    frame is delayed and those behind it wait, as after a TCP retransmission."""
 
     lose: float = 0.0
     double: float = 0.0
@@ -34,10 +37,11 @@ class Conditions(msgspec.Struct):
     late: float = 0.0
     latency_s: float = 0.0005
     jitter_s: float = 0.0005
+    stall: float = 0.0
 
 
 def draw_conditions(source: random.Random) -> Conditions:
-    """A third of the runs have a perfect network apart from injected faults."""
+    """A third of the runs lose and reorder nothing, apart from injected faults."""
     bad = source.random() < 0.67
     return Conditions(
         lose=source.choice((0.0, 0.01, 0.05, 0.1)) if bad else 0.0,
@@ -46,6 +50,7 @@ def draw_conditions(source: random.Random) -> Conditions:
         late=source.choice((0.0, 0.01)) if bad else 0.0,
         latency_s=source.choice((0.0002, 0.001, 0.005)),
         jitter_s=source.choice((0.0002, 0.001, 0.01)),
+        stall=source.choice((0.0, 0.02, 0.1)),
     )
 
 
@@ -72,7 +77,9 @@ class Network:
         """The topic prefixes that each client subscribed to."""
         self.node_delay_s = self.client_delay_s = 0.0
         """The distance between nodes, and from them to clients. No fault or repair changes it."""
-        self.counts = dict.fromkeys(("lost", "cut_off", "doubled", "overtaken", "late"), 0)
+        self.counts = dict.fromkeys(
+            ("lost", "cut_off", "doubled", "overtaken", "late", "stalled"), 0
+        )
         self._random = source.random
         self._at = at
         self._deliver = deliver
@@ -112,6 +119,9 @@ class Network:
             counts["overtaken"] += 1
             at += draw() * 0.1
         else:
+            if conditions.stall and not between_nodes and draw() < conditions.stall:
+                counts["stalled"] += 1
+                at += STALL_MIN_S * (STALL_MAX_S / STALL_MIN_S) ** draw() ** 2
             # One connection delivers in order.
             at = max(at, self._last_s.get(pair, 0.0))
             if self._clogged_until:

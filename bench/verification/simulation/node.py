@@ -14,7 +14,7 @@ from typing import Any, Protocol
 from ....bus.codec import Ask, PeerFrame, Publish
 from ....bus.frame import Kind, Malformed
 from ....nodes.access.control import AccessControl
-from ....nodes.engine.assembly import assemble
+from ....nodes.engine.assembly import assemble, versions_of
 from ....nodes.engine.engine import Effects, Engine
 from ....nodes.monitoring.health import POLL_S, HealthMonitor
 from ....nodes.server.receiver import report_foreign
@@ -26,6 +26,7 @@ from ....nodes.storage.wal import CorruptLog
 from ....protocols.plugin import CONTROL, Failure, Message, Request
 from ....protocols.records import GroupId, GroupState, Identity, Member, Record, StateRecord
 from ....protocols.users.rules import INITIAL_ADMIN
+from ....protocols.versions import CLUSTER, common_versions
 from .clock import Clock
 from .disk import SimulatedDisk
 from .network import Frame, Network
@@ -67,6 +68,7 @@ class Host(Protocol):
 
     nodes: dict[str, SimulatedNode]
     store: SimulatedStore | None
+    installed_version: int
 
     def configured_for(self, node: SimulatedNode) -> list[Member]: ...
     def subscribers(self, publisher: str, topic: bytes) -> list[str]: ...
@@ -104,6 +106,8 @@ class SimulatedNode:
         self.random = scenario.stream(f"node/{name}")
         self.clock = Clock(self.random)
         self.life = 0
+        self.version = host.installed_version
+        """The cluster version that the process supports."""
         self.rolled_back = False
         self._screen: Screen | None = None
         self.paused_until_s = 0.0
@@ -155,6 +159,7 @@ class SimulatedNode:
         self.life += 1
         self._clear()
         self.paused_until_s = 0.0
+        self.version = self.host.installed_version
         disk = storage.disk
         try:
             recovered = storage.open()
@@ -171,6 +176,7 @@ class SimulatedNode:
                 recovered,
                 self.random.getrandbits(62),
                 storage.snapshots.restore,
+                common_versions(versions_of(plugins), [((CLUSTER, self.version),)]),
             )
             engine.wall_clock = lambda: self.clock.wall_at(self.scheduler.now)
         except (CorruptLog, LogGone, DiskError) as error:
@@ -180,7 +186,7 @@ class SimulatedNode:
             return
         storage.mark_verified()
         self.engine = engine
-        if self.scenario.options.users:
+        if self.scenario.deployment.users:
             trusted = dict.fromkeys(("admin", "operator", "raw"), INITIAL_ADMIN)
             engine.access = AccessControl(
                 engine,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Callable, Sequence
 
 from .....clients.core.cache import CacheClientPlugin
 from .....protocols.mesi.messages import topic
@@ -16,19 +17,19 @@ from .cache_calls import CacheCalls
 from .declaration import Declaration
 from .write_back import WriteBackLoop
 
-BURST_CALLS = 12
-"""Enough calls at once to make a client busy."""
+BURST_CALLS, BURST_S = 12, 0.002
+"""Enough overlapping calls to make a client busy."""
 
 
 class CacheWorkload(Workload):
-    """A loop makes one call at a time, and sometimes a burst, as `asyncio.gather` does."""
+    """A loop makes one call at a time, and sometimes a burst, as concurrent tasks do."""
 
     plugin = "mesi"
 
     def __init__(self, client: SimulatedClient, source: random.Random, checkers: Checkers) -> None:
         super().__init__(client, source, checkers)
         self._reads = source.choice((0.5, 0.5, 0.8, 0.95))
-        self._pace_s = source.choice((0.005, 0.02, 0.1))
+        self._pace_s = source.choice((0.01, 0.03, 0.1))
         self._bursts = source.choice((0.0, 0.02, 0.1))
         self._eager = source.choice((0.0, 0.5, 0.8))
         """How often a loop makes its next call in the turn in which the last one ended."""
@@ -88,16 +89,24 @@ class CacheWorkload(Workload):
             else:
                 self._rest()
 
+        if not burst:
+            self._call(self.random.choice(self._caches), (*HOT_KEYS, EXPIRING), self._reads, done)
+            return
+        cache, reads = self.random.choice(self._caches), self.random.choice((0.0, 0.5, 1.0))
         for _ in range(left):
-            cache = self.random.choice(self._caches)
-            key = self.random.choice(KEYS if burst else (*HOT_KEYS, EXPIRING))
-            if self.random.random() >= self._reads:
-                cache.write(key, done)
-            elif cache.lru is None and self.random.random() < 0.2:
-                cache.read_many(HOT_KEYS, done)
-            else:
-                cache.read(key, done)
-        self.client.scheduler.at(began_s, self._note_pacing)
+            self.client.after(self.random.random() * BURST_S, self._call, cache, KEYS, reads, done)
+
+    def _call(
+        self, cache: CacheCalls, keys: Sequence[str], reads: float, done: Callable[[], None]
+    ) -> None:
+        key = self.random.choice(keys)
+        if self.random.random() >= reads:
+            cache.write(key, done)
+            self.client.scheduler.at(self.client.scheduler.now, self._note_pacing)
+        elif cache.lru is None and self.random.random() < 0.2:
+            cache.read_many(HOT_KEYS, done)
+        else:
+            cache.read(key, done)
 
     def _note_pacing(self) -> None:
         """Runs after the client's turn, when only the pacer can still hold a write."""

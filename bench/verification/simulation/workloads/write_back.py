@@ -36,7 +36,7 @@ class WriteBackLoop:
         self._key = f"w{len(self._histories)}"
         self._histories[self._key] = []
         self._value = 0
-        self._pace_s = source.choice((0.01, 0.05))
+        self._pace_s = source.choice((0.005, 0.03))
         caches.open_lru(self._cache, source.choice((1, 10)))
         client.running += 1
 
@@ -44,12 +44,12 @@ class WriteBackLoop:
         draw, name = self._random.random(), (self._cache, self._key)
         if self._client.finishing:
             self._client.ended()
-        elif draw < 0.6:
+        elif draw < 0.75:
             self._value += 1
             write = Set(*name, b"%d" % self._value)
             call = WriteRequest(operation=write, name=name, key=partition_key(name), own=True)
             self._run("set", self._key, call)
-        elif draw < 0.65:
+        elif draw < 0.78:
             self._run("flush", self._key, FlushRequest(cache=self._cache))
         else:
             key = self._random.choice(list(self._histories))
