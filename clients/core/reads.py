@@ -11,7 +11,7 @@ import random
 from collections import defaultdict
 from collections.abc import Sequence
 
-from ...protocols.errors import Code
+from ...protocols.errors import STORE_FAULT, Code
 from ...protocols.mesi.messages import Get, GetMany, Read, ReadMany
 from ...protocols.plugin import Failure, Result
 from ..errors import CLOSED, Busy, CoterieError, Unavailable
@@ -128,6 +128,8 @@ class NodeReads:
             if type(result) is Failure and result.code in RETRIED and not call.node:
                 if result.code is not Code.BUSY:
                     self.homes.forget(endpoint)
+                elif STORE_FAULT in result.detail:
+                    call.cause = result.text
                 _detach_from_home(call)
                 self._retries.append(call)
                 self._retry_at = min(self._retry_at, now + self._random.uniform(*BACKOFF_S))
@@ -184,7 +186,7 @@ class NodeReads:
                 continue
             del self._open[sequence]
             text = self._core.nodes.silence(now - call.submitted_at, call.submitted_at, "answer")
-            self._core.complete(call, Unavailable(text))
+            self._core.complete(call, Unavailable(call.cause or text))
 
     def _other_node(self, slow: str) -> str:
         """Pick another known node, or a configured one if there is none."""

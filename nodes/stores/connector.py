@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Iterable
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
@@ -13,6 +14,7 @@ from redis.backoff import NoBackoff
 from redis.driver_info import DriverInfo
 from redis.exceptions import RedisClusterException, RedisError, ResponseError
 
+from .sentinels import Primary, choose_primary
 from .urls import SentinelUrl, display, parse_sentinel
 
 SOCKET_S = 1.0
@@ -46,7 +48,13 @@ class Connector:
         self._sentinel = parse_sentinel(urls[0])
         self._client: Client | None = None
         self._url = ""
-        self._attempt: asyncio.Task[Client] | None = None
+        self._primary = Primary()
+        self._attempt: asyncio.Task[None] | None = None
+
+    @property
+    def epoch(self) -> int:
+        """The Sentinel epoch of the primary that `client` has just returned; 0 without Sentinel."""
+        return self._primary.epoch
 
     @property
     def kind(self) -> str:
@@ -56,12 +64,17 @@ class Connector:
 
     async def client(self) -> Client:
         """Raises `NotConnected`. Callers share one attempt, which outlives their timeouts."""
-        if self._client is not None:
-            return self._client
-        if self._attempt is None or self._attempt.done():
-            self._attempt = asyncio.create_task(self._connect())
-            self._attempt.add_done_callback(lambda task: task.cancelled() or task.exception())
-        return await asyncio.shield(self._attempt)
+        while self._client is None or (self._sentinel and self._url != self._primary.url):
+            if self._attempt is None or self._attempt.done():
+                self._attempt = asyncio.create_task(self._connect())
+                self._attempt.add_done_callback(lambda task: task.cancelled() or task.exception())
+            await asyncio.shield(self._attempt)
+        return self._client
+
+    def require_epoch(self, epoch: int) -> None:
+        """Use no primary from before a Sentinel epoch that another node or process has seen."""
+        if self._sentinel and epoch > self._primary.epoch:
+            self._primary = Primary(epoch)
 
     async def discard(self, client: Client | None) -> None:
         """Close all connections, so that the next call looks for the primary again."""
@@ -71,9 +84,21 @@ class Connector:
 
     async def follow_sentinels(self) -> None:
         """Leave a replaced primary, which accepts writes until a sentinel demotes it."""
+        if self._sentinel and self._client:
+            await self._update_primary(self._sentinel)
+
+    async def follow_cluster(self) -> None:
+        """Start over if the URLs lead to a Redis Cluster primary that the client does not know.
+
+        redis-py replaces the URL with the announced addresses, and all of those can change at once.
+        """
         client = self._client
-        if self._sentinel and client and await _ask_sentinels(self._sentinel) != self._url:
-            await self.discard(client)
+        if isinstance(client, RedisCluster):
+            with contextlib.suppress(*ERRORS):
+                views = await _successes(map(_slots, self._urls))
+                primaries = [slot[2] for _, slots in views for slot in slots]
+                if any(h and not client.get_node(h.decode(), port) for h, port, *_ in primaries):
+                    await self.discard(client)
 
     async def close(self) -> None:
         if self._attempt is not None:
@@ -81,18 +106,35 @@ class Connector:
             await asyncio.wait([self._attempt])
         await self.discard(self._client)
 
-    async def _connect(self) -> Client:
-        urls = (await _ask_sentinels(self._sentinel),) if self._sentinel else self._urls
+    async def _connect(self) -> None:
+        urls = self._urls
+        if self._sentinel:
+            urls = (await self._update_primary(self._sentinel),)
+            if self._client is not None and urls == (self._url,):
+                return
+            await self.discard(self._client)
         try:
             servers = await _successes(map(_inspect, urls))
-            if all(server.mode == "cluster" for server in servers):
+            if not self._sentinel and all(server.mode == "cluster" for server in servers):
                 self._client = await _open_cluster(servers)
             else:
                 self._url = _only_primary(servers, len(urls))
                 self._client = _open(self._url)
         except ERRORS as error:
             raise NotConnected from error
-        return self._client
+
+    async def _update_primary(self, sentinel: SentinelUrl) -> str:
+        """Ask the sentinels and return the primary's URL. Raises `NotConnected`."""
+        before = self._primary
+        named = await _ask_sentinels(sentinel)
+        complete = len(named) == len(sentinel.sentinels) and self._primary == before
+        self._primary = choose_primary(self._primary, named, complete)
+        if not self._primary.url:
+            raise NotConnected(
+                f"the sentinels that answer have missed failover {self._primary.epoch} of "
+                f"{sentinel.service!r}; start the others, or remove lost ones from the store URL"
+            )
+        return self._primary.url
 
 
 def _only_primary(servers: list[_Server], listed: int) -> str:
@@ -110,13 +152,17 @@ def _only_primary(servers: list[_Server], listed: int) -> str:
     return next(iter(primaries.values()))
 
 
-async def _open_cluster(servers: list[_Server]) -> RedisCluster:
-    async def members(url: str) -> tuple[str, set[bytes]]:
-        async with _open(url) as client:
-            slots = await _command(client, "CLUSTER", "SLOTS")
-        return url, {node[2] for slot in slots for node in slot[2:]}
+async def _slots(url: str) -> tuple[str, list[Any]]:
+    """Return `url` and its slot ranges, each as [first, last, primary, *replicas]."""
+    async with _open(url) as client:
+        return url, await _command(client, "CLUSTER", "SLOTS")
 
-    views = await _successes(members(server.url) for server in servers)
+
+async def _open_cluster(servers: list[_Server]) -> RedisCluster:
+    views = [
+        (url, {node[2] for slot in slots for node in slot[2:]})
+        for url, slots in await _successes(_slots(server.url) for server in servers)
+    ]
     url, known = max(views, key=lambda view: len(view[1]))
     if any(ids and not ids & known for _, ids in views):
         raise NotConnected("its URLs name different Redis Clusters, which could serve stale data")
@@ -140,19 +186,19 @@ async def _inspect(url: str) -> _Server:
     return _Server(url, mode, about.get("role") != "slave", about.get("run_id", url))
 
 
-async def _ask_sentinels(sentinel: SentinelUrl) -> str:
-    """Return the primary's URL. The highest epoch wins, since a sentinel can miss a failover."""
+async def _ask_sentinels(sentinel: SentinelUrl) -> list[Primary]:
+    """Return the responses of those that answer; at least one."""
 
-    async def ask(url: str) -> tuple[int, str]:
+    async def ask(url: str) -> Primary:
         service = sentinel.service
         async with _open(url) as client:
             state = _pairs(await _command(client, "SENTINEL", "MASTER", service))
             # Unlike `state`, this names the promoted replica while the failover is still running.
             host, port = await _command(client, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", service)
-        return int(state[b"config-epoch"]), sentinel.primary(host.decode(), int(port))
+        return Primary(int(state[b"config-epoch"]), sentinel.primary(host.decode(), int(port)))
 
     try:
-        return max(await _successes(map(ask, sentinel.sentinels)))[1]
+        return await _successes(map(ask, sentinel.sentinels))
     except ERRORS as error:
         raise NotConnected(f"no sentinel names the primary of {sentinel.service!r}") from error
 

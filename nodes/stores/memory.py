@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
+import math
 from collections.abc import Callable, Iterable, Iterator
 from typing import TypeAlias
 
@@ -12,14 +12,17 @@ from ...protocols.errors import Code
 from ...protocols.mesi.messages import Name
 from ...protocols.mesi.store import (
     LOADED_BYTES,
+    NEWER,
     SAME_END,
-    WIPED_MAX,
+    STEP_KEYS,
     Fenced,
     Keep,
     Kept,
     Load,
     Loaded,
     Outcome,
+    Prune,
+    Pruned,
     RaiseFence,
     Save,
     Scan,
@@ -59,21 +62,25 @@ class MemoryStore:
         self._draw = draw
         self.run = draw()
         self.refusal: Failure | None = None
+        self.failover_epoch = 0
+        self._highest: dict[GroupId, int] = {}
         self._fences: dict[GroupId, tuple[int, str]] = {}
         self._rows: dict[GroupId, Rows] = {}
 
-    def restart(self) -> None:
-        """Model a server restart that keeps the data."""
+    def restart(self, failover: bool = False) -> None:
+        """Model a server restart, or a Sentinel failover, that keeps the data."""
         self.run = self._draw()
+        self.failover_epoch += failover
 
     def flush(self) -> None:
         """Model FLUSHALL, which also removes the fences."""
         self._fences.clear()
+        self._highest.clear()
         self._rows.clear()
 
     def carry_out(self, group: GroupId, task: Task) -> Outcome | Failure:
         if type(task) is RaiseFence:
-            return self._raise(group, task.token)
+            return self._raise(group, task)
         fence = self._fences.get(group)
         if fence is None:
             return Fenced(self.run, True)
@@ -84,57 +91,85 @@ class MemoryStore:
         now = self._clock()
         if type(task) is Load:
             return Loaded(run, tuple(_loaded(rows, task.names, now)), self.refusal)
-        if type(task) is Save:
-            for row in task.rows:
-                self._save(rows, row, now)
-            return Stored(run, self.refusal)
-        if type(task) is Wipe:
-            return self._wipe(run, rows, task, now)
-        assert isinstance(task, Tally | Scan)
-        keys = sorted(
-            key
-            for cache, key in rows
-            if cache == task.cache and _kept(_live(rows, (cache, key), now), now) is not None
-        )
+        if type(task) is Scan:
+            return _scan(run, rows, task, now)
         if type(task) is Tally:
-            return Tallied(run, len(keys), 0)
-        assert type(task) is Scan
-        start = bisect_right(keys, task.after) if task.after else 0
-        return Scanned(run, tuple(keys[start : start + task.count]), len(keys) > start + task.count)
+            live = [
+                name for name, row in rows.items() if row.value is not None and now < row.until_s
+            ]
+            return Tallied(run, sum(cache == task.cache for cache, _ in live), 0)
+        if type(task) is Prune:
+            for name in [name for name, row in rows.items() if row.until_s <= now][:STEP_KEYS]:
+                del rows[name]
+            return Pruned(run, _prune_in_us(rows.values(), now))
+        if type(task) is Wipe:
+            found = _scan(run, rows, Scan(task.cache, task.after, STEP_KEYS), now)
+            keeps = tuple(Keep(task.cache, key, task.up_to, None) for key in found.keys)
+            count = sum(rows[task.cache, key].version <= task.up_to for key in found.keys)
+            return self._write(group, keeps, task, now) or Wiped(run, count, found.after)
+        assert type(task) is Save
+        failure = self._write(group, task.rows, task, now)
+        return failure or Stored(run, self.refusal, _prune_in_us(rows.values(), now))
 
-    def _raise(self, group: GroupId, token: int) -> Outcome | Failure:
+    def _write(
+        self, group: GroupId, keeps: Iterable[Keep], task: Save | Wipe, now: float
+    ) -> Failure | None:
+        rows, failure = self._rows[group], None
+        for keep in keeps:
+            name = (keep.cache, keep.key)
+            found = _live(rows, name, now)
+            old = 0 if found is None else found.version
+            self._highest[group] = max(self._highest.get(group, 0), old, keep.version)
+            if old < keep.version or (old == keep.version and type(task) is Wipe):
+                _save(rows, keep, found, now)
+            elif old > max(keep.version, task.assigned):
+                failure = NEWER
+        return failure
+
+    def _raise(self, group: GroupId, task: RaiseFence) -> Outcome | Failure:
         fence = self._fences.get(group)
-        if fence is not None and fence[0] > token:
-            return FENCED_OUT
+        if fence is not None and fence[0] > task.token:
+            return NEWER if task.still_leader else FENCED_OUT
+        if self._highest.get(group, 0) > task.assigned:
+            return NEWER
         nonce = self._draw() if fence is None else fence[1]
-        self._fences[group] = token, nonce
-        return Fenced(f"{self.run}/{nonce}", fence is None, self.refusal)
+        self._fences[group] = task.token, nonce
+        wait_us = _prune_in_us(self._rows.get(group, {}).values(), self._clock())
+        run = f"{self.run}/{nonce}"
+        return Fenced(run, fence is None, self.refusal, wait_us, self.failover_epoch)
 
-    def _save(self, rows: Rows, keep: Keep, now: float) -> None:
-        name = (keep.cache, keep.key)
-        found = _live(rows, name, now)
-        if found is not None and found.version >= keep.version:
-            return
-        if keep.value is not None and keep.ttl_us == SAME_END:
-            if found is not None:
-                rows[name] = Row(keep.version, keep.value, found.until_s)
-            return
-        life_s = TOMBSTONE_S if keep.value is None else keep.ttl_us / 1e6
-        rows[name] = Row(keep.version, keep.value, now + life_s if life_s else float("inf"))
 
-    def _wipe(self, run: str, rows: Rows, wipe: Wipe, now: float) -> Wiped:
-        cache, after = wipe.cache, wipe.after
-        keys = sorted(
-            name[1]
-            for name in rows
-            if name[0] == cache and name[1] > after and _kept(_live(rows, name, now), now)
-        )
-        count = 0
-        for key in keys[: WIPED_MAX + 1]:
-            if rows[cache, key].version <= wipe.up_to:
-                rows[cache, key] = Row(wipe.up_to, None, now + TOMBSTONE_S)
-                count += 1
-        return Wiped(run, count, keys[WIPED_MAX] if len(keys) > WIPED_MAX else "")
+def _save(rows: Rows, keep: Keep, found: Row | None, now: float) -> None:
+    name = (keep.cache, keep.key)
+    if keep.value is not None and keep.ttl_us == SAME_END:
+        if found is not None:
+            rows[name] = Row(keep.version, keep.value, found.until_s)
+        return
+    life_s = TOMBSTONE_S if keep.value is None else keep.ttl_us / 1e6
+    rows[name] = Row(keep.version, keep.value, now + life_s if life_s else float("inf"))
+
+
+def _scan(run: str, rows: Rows, scan: Scan, now: float) -> Scanned:
+    """Expired values count toward the step until they are removed, as in Redis's index."""
+    indexed = sorted(
+        key
+        for (cache, key), row in rows.items()
+        if cache == scan.cache and key > scan.after and row.value is not None
+    )
+    keys: list[str] = []
+    for index, key in enumerate(indexed):
+        if index == STEP_KEYS or len(keys) == scan.count:
+            return Scanned(run, tuple(keys), indexed[index - 1])
+        if _live(rows, (scan.cache, key), now):
+            keys.append(key)
+        else:
+            del rows[scan.cache, key]
+    return Scanned(run, tuple(keys), "")
+
+
+def _prune_in_us(rows: Iterable[Row], now: float) -> int:
+    expiry = min((row.until_s for row in rows if row.value is not None), default=math.inf)
+    return -1 if expiry == math.inf else max(0, math.ceil((math.ceil(expiry) - now) * 1e6))
 
 
 def _live(rows: Rows, name: Name, now: float) -> Row | None:

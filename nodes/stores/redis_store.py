@@ -12,11 +12,12 @@ import time
 from collections.abc import Callable
 from contextlib import nullcontext
 from hashlib import sha1
-from typing import Any
+from typing import Any, NamedTuple
 
 from redis.exceptions import (
     AuthenticationError,
     BusyLoadingError,
+    ClusterError,
     NoScriptError,
     ReadOnlyError,
     ResponseError,
@@ -24,13 +25,16 @@ from redis.exceptions import (
 
 from ...protocols.errors import Code
 from ...protocols.mesi.store import (
-    WIPED_MAX,
+    NEWER,
+    STEP_KEYS,
     Fenced,
     Keep,
     Kept,
     Load,
     Loaded,
     Outcome,
+    Prune,
+    Pruned,
     RaiseFence,
     Save,
     Scan,
@@ -46,6 +50,7 @@ from ...protocols.plugin import CONTROL, Failure, GroupId
 from ..monitoring import logs
 from . import scripts
 from .connector import ERRORS, Connector, NotConnected
+from .dispatcher import TASK_S
 from .memory import FENCED_OUT, FULL, TOMBSTONE_S
 from .urls import display
 
@@ -57,9 +62,26 @@ REPORT_S = 3.0
 
 TOMBSTONE_MS = round(TOMBSTONE_S * 1000)
 
+_NOT_RUN = (NotConnected, ResponseError, ClusterError, BusyLoadingError, AuthenticationError)
+"""After these errors, no script can still take effect."""
+
+_REFUSALS: dict[bytes, Outcome | Failure] = {
+    b"empty": Fenced("", True),
+    b"fenced": FENCED_OUT,
+    b"newer": NEWER,
+}
+
+
+class _Reply(NamedTuple):
+    """The identity of the store that ran a script, its Sentinel epoch, and the script's results."""
+
+    run: str
+    epoch: int
+    results: list[Any]
+
 
 class _Refused(Exception):
-    """A script did nothing; `outcome` says why."""
+    """A script refused its task; `outcome` says why."""
 
     def __init__(self, outcome: Outcome | Failure) -> None:
         super().__init__(outcome)
@@ -114,8 +136,12 @@ class RedisStore:
         try:
             return await self._carry_out(at, task)
         except _Refused as refused:
+            outranked = type(task) is RaiseFence and task.still_leader
+            if refused.outcome is NEWER or (outranked and refused.outcome is FENCED_OUT):
+                self._fault.report(NEWER.text)
+                return NEWER
             return refused.outcome
-        except (NotConnected, ResponseError, BusyLoadingError, AuthenticationError) as error:
+        except _NOT_RUN as error:
             return self._failure(Code.NO_STORE, error)
         except ERRORS as error:
             writes = isinstance(task, Save | Wipe)
@@ -148,7 +174,12 @@ class RedisStore:
             self._warning.report(f"{error}, so a failover would be missed")
         used = list(self._partitions.values()) or [_Partition(self._cluster(), CONTROL)]
         for at in used if self._connector.kind == "cluster" else used[:1]:
-            refusal, policy = await self._evaluate(_CHECK, [at.fence], [])
+            try:
+                async with asyncio.timeout(TASK_S):
+                    _, (refusal, policy) = await self._evaluate(_CHECK, [at.fence], [])
+            except ERRORS:
+                await self._connector.follow_cluster()
+                raise
             self._refusal(refusal)
             if policy not in (b"", b"noeviction"):
                 self._warning.report(
@@ -180,84 +211,101 @@ class RedisStore:
 
     async def _carry_out(self, at: _Partition, task: Task) -> Outcome:
         if type(task) is RaiseFence:
-            run, empty = await self._run(
-                at,
-                _RAISE,
-                [at.fence, at.layout],
-                [number(task.token), self._draw(), scripts.LAYOUT_VERSION],
-            )
-            return Fenced(run, empty == 1, at.refusal)
+            return await self._raise_fence(at, task)
         if type(task) is Load:
             keys = [at.fence, *(at.value(*name) for name in task.names)]
-            run, *found = await self._run(at, _LOAD, keys, [number(task.token)])
+            run, _, found = await self._run(at, _LOAD, keys, [number(task.token)])
             return Loaded(run, tuple(map(decode_row, found[::2], found[1::2])), at.refusal)
         if type(task) is Save:
             return await self._save(at, task)
         if type(task) is Tally:
-            run, count = await self._run(at, _TALLY, [at.fence, *at.sets(task.cache)], [""])
+            run, _, (count,) = await self._run(at, _TALLY, [at.fence, *at.sets(task.cache)], [""])
             return Tallied(run, count, 0)
         if type(task) is Scan:
-            run, keys = await self._scan(at, "", task.cache, task.after, task.count)
-            return Scanned(run, tuple(keys[: task.count]), len(keys) > task.count)
+            return await self._scan(at, "", task)
+        if type(task) is Prune:
+            return await self._prune(at, number(task.token))
         assert type(task) is Wipe
         return await self._wipe(at, task)
 
-    async def _save(self, at: _Partition, save: Save) -> Outcome:
-        keys, arguments = [at.fence], [number(save.token)]
+    async def _raise_fence(self, at: _Partition, task: RaiseFence) -> Fenced:
+        self._connector.require_epoch(task.failover_epoch)
+        run, epoch, (empty, wait_ms) = await self._run(
+            at,
+            _RAISE,
+            [at.fence, at.state, at.prune, at.layout],
+            [number(task.token), number(task.assigned), self._draw(), scripts.LAYOUT_VERSION],
+        )
+        return Fenced(run, empty == 1, at.refusal, _to_us(wait_ms), epoch)
+
+    async def _save(self, at: _Partition, save: Save) -> Stored:
+        keys = [at.fence, at.state, at.prune]
+        arguments = [number(save.token), number(save.assigned)]
         for row in save.rows:
             keys += [at.value(row.cache, row.key), *at.sets(row.cache)]
             arguments += save_arguments(row)
-        (run,) = await self._run(at, _SAVE, keys, arguments)
-        return Stored(run, at.refusal)
+        run, _, (wait_ms,) = await self._run(at, _SAVE, keys, arguments)
+        return Stored(run, at.refusal, _to_us(wait_ms))
 
-    async def _scan(
-        self, at: _Partition, token: str, cache: str, after: str, count: int
-    ) -> tuple[str, list[str]]:
-        """Return up to `count` + 1 keys."""
-        begin = f"({after}" if after else "-"
-        run, *keys = await self._run(
-            at, _SCAN, [at.fence, *at.sets(cache)], [token, begin, str(count)]
+    async def _scan(self, at: _Partition, token: str, scan: Scan) -> Scanned:
+        begin = f"({scan.after}" if scan.after else "-"
+        run, _, (after, *keys) = await self._run(
+            at, _SCAN, [at.fence, *at.sets(scan.cache)], [token, begin, scan.count]
         )
-        return run, [key.decode() for key in keys]
+        return Scanned(run, tuple(key.decode() for key in keys), after.decode())
 
     async def _wipe(self, at: _Partition, wipe: Wipe) -> Outcome:
-        """Delete one batch only, so that Redis is not blocked."""
         token = number(wipe.token)
-        run, keys = await self._scan(at, token, wipe.cache, wipe.after, WIPED_MAX)
-        values = [at.value(wipe.cache, key) for key in keys]
-        arguments = [token, number(wipe.up_to), str(TOMBSTONE_MS), *keys]
-        run, count = await self._run(
-            at, _WIPE, [at.fence, *at.sets(wipe.cache), *values], arguments
+        found = await self._scan(at, token, Scan(wipe.cache, wipe.after, STEP_KEYS))
+        values = [at.value(wipe.cache, key) for key in found.keys]
+        run, _, (count,) = await self._run(
+            at,
+            _WIPE,
+            [at.fence, at.state, *at.sets(wipe.cache), *values],
+            [token, number(wipe.assigned), number(wipe.up_to), TOMBSTONE_MS, *found.keys],
         )
-        return Wiped(run, count, keys[-1] if len(keys) > WIPED_MAX else "")
+        # If the server changed in between, the new one may have keys that the scan did not list.
+        return Wiped(run, count, found.after) if run == found.run else Fenced("", True)
+
+    async def _prune(self, at: _Partition, token: str) -> Pruned:
+        run, _, (wait_ms, due) = await self._run(
+            at, _FIND_DUE, [at.fence, at.state, at.prune], [token, at.sets("")[1]]
+        )
+        if due:
+            sets = [name for cache in due for name in at.sets(cache.decode())]
+            await self._run(at, _PRUNE, [at.fence, at.prune, *sets], [token, *due])
+        return Pruned(run, _to_us(wait_ms))
 
     async def _run(
         self, at: _Partition, script: _Script, keys: list[Any], arguments: list[Any]
-    ) -> Any:
-        """Run a script and return the store's identity and the results. Raises `_Refused`."""
+    ) -> _Reply:
+        """Run a task's script. Raises `_Refused`."""
         writes = script in (_RAISE, _SAVE, _WIPE)
         # A concurrent write could raise the stamp of a rolled-back server and hide the loss.
         async with at.writing if writes and at.needs_stamps else nullcontext():
             stamp = arguments[0] + number(next(self._stamps)) if writes else ""
-            answer = await self._evaluate(
+            epoch, answer = await self._evaluate(
                 script, [*keys, at.stamp], [*arguments, at.acknowledged, stamp]
             )
-            if answer[0] == b"fenced":
-                raise _Refused(FENCED_OUT)
-            if answer[0] == b"empty":
-                raise _Refused(Fenced("", True))
+            if answer[0] != b"ok":
+                raise _Refused(_REFUSALS[answer[0]])
             at.acknowledged = stamp or at.acknowledged
         at.needs_stamps = answer[1].startswith(b"/")
         at.refusal = self._refusal(answer[2])
-        return [answer[1].decode(), *answer[3:]]
+        # Without INFO, only the epoch shows a failover that lost nothing.
+        return _Reply(f"{answer[1].decode()}/{epoch}", epoch, answer[3:])
 
-    async def _evaluate(self, script: _Script, keys: list[Any], arguments: list[Any]) -> Any:
+    async def _evaluate(
+        self, script: _Script, keys: list[Any], arguments: list[Any]
+    ) -> tuple[int, Any]:
+        """Return the primary's Sentinel epoch and the script's response."""
         client = await self._connector.client()
+        epoch = self._connector.epoch
         try:
             try:
-                return await client.evalsha(script.sha, len(keys), *keys, *arguments)
+                return epoch, await client.evalsha(script.sha, len(keys), *keys, *arguments)
             except NoScriptError:
-                return await client.eval(script.source, len(keys), *keys, *arguments)
+                return epoch, await client.eval(script.source, len(keys), *keys, *arguments)
         except ResponseError as error:
             if isinstance(error, ReadOnlyError) or "MASTER is down" in str(error):
                 await self._connector.discard(client)  # A demoted primary keeps its connections.
@@ -273,6 +321,7 @@ class _Script:
 _RAISE, _LOAD, _SAVE = map(_Script, (scripts.RAISE, scripts.LOAD, scripts.SAVE))
 _CHECK = _Script(scripts.CHECK)
 _TALLY, _SCAN, _WIPE = map(_Script, (scripts.TALLY, scripts.SCAN, scripts.WIPE))
+_FIND_DUE, _PRUNE = map(_Script, (scripts.FIND_DUE, scripts.PRUNE))
 
 
 class _Partition:
@@ -283,6 +332,8 @@ class _Partition:
         self.fence = f"{self._prefix}:fence"
         self.layout = f"{self._prefix}:layout"
         self.stamp = f"{self._prefix}:stamp"
+        self.state = f"{self._prefix}:state"
+        self.prune = f"{self._prefix}:prune"
         self.acknowledged = ""
         self.needs_stamps = True
         self.writing = asyncio.Lock()
@@ -303,9 +354,9 @@ def number(value: int) -> str:
 
 def save_arguments(row: Keep) -> list[Any]:
     if row.value is None:
-        return [row.key, number(row.version), "-", b"", TOMBSTONE_MS]
+        return [row.cache, row.key, number(row.version), "-", b"", TOMBSTONE_MS]
     life_ms = max(1, row.ttl_us // 1000) if row.ttl_us > 0 else row.ttl_us
-    return [row.key, number(row.version), "=", row.value, life_ms]
+    return [row.cache, row.key, number(row.version), "=", row.value, life_ms]
 
 
 def decode_row(found: bytes | None, left_ms: int) -> Kept | None:
@@ -313,7 +364,12 @@ def decode_row(found: bytes | None, left_ms: int) -> Kept | None:
     end = scripts.VERSION_DIGITS
     if found is None or found[end : end + 1] != b"=":
         return None
-    return Kept(int(found[:end]), found[end + 1 :], left_ms * 1000 if left_ms >= 0 else -1)
+    return Kept(int(found[:end]), found[end + 1 :], _to_us(left_ms))
+
+
+def _to_us(ms: int) -> int:
+    """Convert a duration; a negative one stands for none."""
+    return ms * 1000 if ms >= 0 else -1
 
 
 def _describe(error: BaseException) -> str:
@@ -327,4 +383,6 @@ def _describe(error: BaseException) -> str:
         return f"refuses the login: {text}; check the user and password in the store URL"
     if isinstance(error, ResponseError | BusyLoadingError):
         return f"refuses: {text}"
+    if isinstance(error, ClusterError):  # redis-py gave up after many TRYAGAIN or ASK responses
+        return "is moving a partition's slot; if this lasts, run 'redis-cli --cluster fix'"
     return f"does not answer: {text or type(error).__name__}"

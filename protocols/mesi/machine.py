@@ -37,6 +37,7 @@ from .messages import (
     KeyList,
     ListKeys,
     Name,
+    RecordFailover,
     Reserve,
     Reserved,
     Resolve,
@@ -105,6 +106,8 @@ class CacheMachine:
         self.settings: dict[str, Settings] = {}
         self.reserved = 0
         """The last version offset given to a home."""
+        self.failover_epoch = 0
+        """The Sentinel epoch of the external store's primary."""
         self.evictions: dict[str, int] = {}
         """By cache. A statistic, not state."""
         self.on_evicted: Callable[[Name], None] | None = None
@@ -124,6 +127,7 @@ class CacheMachine:
             Saved: self._saved,
             Configure: self._configure,
             Reserve: self._reserve,
+            RecordFailover: self._record_failover,
         }
 
     def attach(self, replica: Replica) -> None:
@@ -207,12 +211,14 @@ class CacheMachine:
         tables = [(cache, dict(table.rows)) for cache, table in self.tables.items()]
         # Settings come first: they decide how rows are stored.
         head = _settings_chunks(list(self.settings.items()), self.reserved)
-        return chain(head, _chunks(tables, list(self.unsaved.values())))
+        tail = [_encode_failover(self.failover_epoch)] if self.failover_epoch else []
+        return chain(head, _chunks(tables, list(self.unsaved.values())), tail)
 
     def restore(self, chunk: bytes) -> None:
         decoded = _decode(chunk)
         self.settings.update(decoded.settings)
         self.reserved = max(self.reserved, decoded.reserved)
+        self.failover_epoch = self.failover_epoch or decoded.failover_epoch
         for cache, rows in decoded.tables:
             for key, row in rows:
                 self._put((cache, key), row)
@@ -349,6 +355,10 @@ class CacheMachine:
     def _reserve(self, moment: Moment, operation: Reserve) -> Result:
         self.reserved += operation.count
         return Reserved(self.reserved - operation.count, self.reserved)
+
+    def _record_failover(self, moment: Moment, operation: RecordFailover) -> Result:
+        self.failover_epoch = operation.epoch
+        return Stepped(1)
 
     def _resolve(self, moment: Moment, operation: Resolve) -> Result:
         version = operation.version
@@ -494,6 +504,7 @@ class _Chunk(msgspec.Struct, array_like=True):
     unsaved: list[tuple[str, str, int, bytes | None, int, int]]
     settings: dict[str, Settings] = {}
     reserved: int = 0
+    failover_epoch: int = 0
 
 
 _decode = msgspec.msgpack.Decoder(_Chunk).decode
@@ -502,7 +513,11 @@ _decode = msgspec.msgpack.Decoder(_Chunk).decode
 def _settings_chunks(settings: list[tuple[str, Settings]], reserved: int) -> Iterator[bytes]:
     for start in range(0, len(settings), CHUNK_ROWS):
         part = dict(settings[start : start + CHUNK_ROWS])
-        yield msgspec.msgpack.encode(_Chunk([], [], part, reserved))
+        yield msgspec.msgpack.encode(((), (), part, reserved))
+
+
+def _encode_failover(epoch: int) -> bytes:
+    return msgspec.msgpack.encode(_Chunk([], [], failover_epoch=epoch))
 
 
 def _chunks(tables: list[tuple[str, dict[str, bytes]]], unsaved: list[Keep]) -> Iterator[bytes]:

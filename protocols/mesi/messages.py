@@ -219,7 +219,11 @@ class KeyList(Result, frozen=True, tag=19):
 
 class Fill(Message, frozen=True):
     """Answers a fetch in the `Wants` with this `number`. `value` is None if absent. `ttl_us` is the
-    remaining TTL, or -1 for none."""
+    remaining TTL, or -1 for none.
+
+    With `number` 0 it answers nothing: the fetch is to be retried, and `failure` is the cause to
+    report if it times out.
+    """
 
     cache: str
     key: str
@@ -506,6 +510,13 @@ class CacheList(Result, frozen=True, tag=45):
     caches: tuple[CacheUsage, ...]
 
 
+@since(3)
+class RecordFailover(Internal, frozen=True, tag=46):
+    """Record the Sentinel epoch of the external store's primary, for later homes."""
+
+    epoch: int
+
+
 MESSAGES: tuple[type[Message], ...] = (
     Read, Entry, ReadMany, Entries, Set, Add, Cas, Delete, Take, Increment, Touch, Clear, Written,
     Taken, Incremented, Cleared, Size, Sized, ListKeys, KeyList, Attend, Attended, Given, Want,
@@ -513,4 +524,5 @@ MESSAGES: tuple[type[Message], ...] = (
     Report, Reported, Get, GetMany,
     WriteBack, Owned,
     Configure, GetSettings, Settings, Reserve, Reserved, ListCaches, CacheList,
+    RecordFailover,
 )  # fmt: skip

@@ -4,6 +4,12 @@ A store refuses a task whose fencing `token` is below its fence. Tokens rise wit
 recovery. Every outcome carries the store's identity (`run`); if it changes, acknowledged writes may
 be lost. A `refusal` says why no new write should be committed. A full store still accepts a `Save`,
 because its rows are committed already.
+
+A store that is ahead of the log would ignore writes. So a task that writes carries `assigned`, a
+version that the log has reached. A `RaiseFence` fails with `NEWER` if the store has any higher one,
+and a `Save` or `Wipe` if a higher one is in its way.
+
+An outcome's `prune_in_us` says when to send a `Prune`; -1 asks for none.
 """
 
 from __future__ import annotations
@@ -12,31 +18,51 @@ from typing import TypeAlias
 
 import msgspec
 
+from ..errors import Code
 from ..plugin import Failure
 from .messages import Name
 
 SAME_END = -1
 """A `Keep.ttl_us` that retains the stored value's expiry. If that has passed, nothing is saved."""
 
-WIPED_MAX = 1_000
-"""Approximate number of keys per `Wipe`."""
+STEP_KEYS = 1_000
+"""Keys that one `Scan`, `Wipe` or `Prune` examines, including expired ones."""
+
+ANY_VERSION = (1 << 64) - 1
+
+NEWER = Failure(
+    Code.NO_STORE,
+    "the Redis store is newer than the nodes' data, as after starting them from an older copy; "
+    "stop the nodes, then start them from their latest directories, or run 'coterie recover' on "
+    "these to continue with empty caches",
+)
 
 LOADED_BYTES = 1024 * 1024
 """Approximate size limit of a `Loaded`, since a large read blocks the store."""
 
 
 class RaiseFence(msgspec.Struct, frozen=True):
-    """Refuse lower tokens from now on. Every home's first task; returns `Fenced`."""
+    """Refuse lower tokens from now on. Every home's first task; returns `Fenced`.
+
+    `failover_epoch` is the last one recorded: a primary that it has replaced must not be used.
+    `still_leader` means that this home was fenced out and has confirmed its leadership since. Then
+    no successor can have raised the fence, and the store is `NEWER`.
+    """
 
     token: int
+    assigned: int = ANY_VERSION
+    failover_epoch: int = 0
+    still_leader: bool = False
 
 
 class Fenced(msgspec.Struct, frozen=True):
-    """`empty` means that the store had no fence."""
+    """`empty` means that the store had no fence. `failover_epoch` is Sentinel's, or 0."""
 
     run: str
     empty: bool
     refusal: Failure | None = None
+    prune_in_us: int = -1
+    failover_epoch: int = 0
 
 
 class Load(msgspec.Struct, frozen=True):
@@ -82,11 +108,13 @@ class Save(msgspec.Struct, frozen=True):
 
     token: int
     rows: tuple[Keep, ...]
+    assigned: int = ANY_VERSION
 
 
 class Stored(msgspec.Struct, frozen=True):
     run: str
     refusal: Failure | None = None
+    prune_in_us: int = -1
 
 
 class Tally(msgspec.Struct, frozen=True):
@@ -110,9 +138,11 @@ class Scan(msgspec.Struct, frozen=True):
 
 
 class Scanned(msgspec.Struct, frozen=True):
+    """`after` is the cursor for the next step, or "" when done. A step may find no live key."""
+
     run: str
     keys: tuple[str, ...]
-    more: bool
+    after: str
 
 
 class Wipe(msgspec.Struct, frozen=True):
@@ -122,6 +152,7 @@ class Wipe(msgspec.Struct, frozen=True):
     cache: str
     up_to: int
     after: str = ""
+    assigned: int = ANY_VERSION
 
 
 class Wiped(msgspec.Struct, frozen=True):
@@ -132,5 +163,16 @@ class Wiped(msgspec.Struct, frozen=True):
     after: str = ""
 
 
-Task: TypeAlias = RaiseFence | Load | Save | Tally | Scan | Wipe
-Outcome: TypeAlias = Fenced | Loaded | Stored | Tallied | Scanned | Wiped
+class Prune(msgspec.Struct, frozen=True):
+    """Remove a batch of expired keys from the store's indexes. Returns `Pruned`."""
+
+    token: int
+
+
+class Pruned(msgspec.Struct, frozen=True):
+    run: str
+    prune_in_us: int
+
+
+Task: TypeAlias = RaiseFence | Load | Save | Tally | Scan | Wipe | Prune
+Outcome: TypeAlias = Fenced | Loaded | Stored | Tallied | Scanned | Wiped | Pruned

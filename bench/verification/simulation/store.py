@@ -1,7 +1,7 @@
 """The cache's external store, with the failure modes of Redis.
 
 Tasks are atomic. A task whose response is lost may have run, or may run seconds later. The server
-can be unreachable or full, restart with or without its data, or be flushed.
+can be unreachable or full, restart or fail over with or without its data, or be flushed.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ class SimulatedStore:
         elif kind != "full":
             self.restarts += 1
             self._away_until_s = now + draw.random() * 0.3
-            self.memory.restart()
+            self.memory.restart(failover=self.restarts % 2 == 1)
             if kind == "lose":
                 self.memory.flush()
         self.scheduler.at(now + draw.uniform(0.5, 3.0), self._inject)

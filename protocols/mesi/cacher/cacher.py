@@ -202,6 +202,8 @@ class Cacher:
             if flight is not None and 0 < flight.first <= fill.number:
                 self.counts["fills"] += 1
                 self._fill(flight, fill, lease if valid else None)
+            elif flight is not None and not fill.number:
+                flight.cause = fill.failure
         if lease is not None:
             self._share(grants.shared, lease)
 
@@ -383,9 +385,9 @@ class Cacher:
             if flight.waiters and now >= flight.waiters[0].arrived_at + self._timeout_s:
                 late = flight.take_timed_out(now, self._timeout_s)
                 if not flight.waiters:
-                    self._fail(flight, late, SILENT)
+                    self._fail(flight, late, flight.cause or SILENT)
                     continue
-                self.answered += [(waiter.who, SILENT) for waiter in late]
+                self.answered += [(waiter.who, flight.cause or SILENT) for waiter in late]
             retry_at = flight.sent_at + _backoff(flight.tries)
             if flight.first and now >= retry_at:
                 self.fetches.resend(flight)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from ...plugin import Failure
 from ..eviction import FOREVER, Line
 from ..messages import LINEAR, SAMPLE, Name
 
@@ -42,10 +43,12 @@ class Flight:
     """One fetch. `first` is the number of the first message that carried it, 0 while unsent.
 
     A fill must not be cached if it is older than `floor` or answers a number up to `barrier`.
+    `cause` is why the home last could not answer.
     """
 
     __slots__ = (
         "barrier",
+        "cause",
         "first",
         "floor",
         "group",
@@ -66,6 +69,7 @@ class Flight:
         self.barrier = 0
         self.sent_at = -FOREVER
         self.tries = 0
+        self.cause: Failure | None = None
 
     def take_answered(self, number: int, good: bool) -> list[Waiter]:
         """Remove the readers that arrived before message `number`, or all if the fill is `good`."""
@@ -107,7 +111,7 @@ class FetchTable:
         key = (flight.name, flight.how)
         if flight.waiters:
             flight.first = flight.floor = flight.barrier = flight.tries = 0
-            flight.sent_at = -FOREVER
+            flight.sent_at, flight.cause = -FOREVER, None
             self.unsent[key] = flight
         else:
             del self.flights[key]

@@ -17,20 +17,32 @@ import msgspec
 
 from ...errors import NOT_REMEMBERED, STORE_FAULT, Code
 from ...plugin import Failure, Request, Result
-from ..messages import Clear, Cleared, KeyList, Name, Resolve, Saved, Set, Size, Sized, Touch
+from ..messages import (
+    READS_MAX,
+    Clear,
+    Cleared,
+    KeyList,
+    Name,
+    Resolve,
+    Saved,
+    Set,
+    Size,
+    Sized,
+    Touch,
+)
 from ..store import (
     SAME_END,
     Keep,
     Kept,
     Load,
     Loaded,
-    Save,
+    Prune,
+    Pruned,
     Scan,
     Scanned,
     Stored,
     Tallied,
     Tally,
-    Wipe,
     Wiped,
 )
 from ..table import Row
@@ -47,7 +59,7 @@ from .backend import (
     retry_later,
 )
 from .resolve import cleared, resolve
-from .store_connection import ROWS_MAX, StoreConnection, first_batch, with_remaining_ttl
+from .store_connection import RESET, ROWS_MAX, StoreConnection, first_batch, with_remaining_ttl
 
 CHECKPOINT_S = 0.5
 """Interval between log entries that record which writes are saved."""
@@ -57,6 +69,8 @@ UNSAVED_BYTES_MAX = 256 << 20
 
 PROBE_S = 1.0
 """While lines are cached, check this often that the store has not lost its data."""
+
+PRUNE_RETRY_S = 1.0
 
 BACKLOG = Failure(
     Code.BUSY,
@@ -96,6 +110,7 @@ class ExternalBackend(Backend):
         self._checkpoint_at = 0.0
         self._probe_at = 0.0
         self._probing = False
+        self._pruning = False
         self._loading: dict[Name, PendingLoad] = {}
         self._to_load: list[PendingLoad] = []
         self._to_save: dict[Name, tuple[Write, Result, Keep]] = {}
@@ -142,19 +157,29 @@ class ExternalBackend(Backend):
 
     def query(self, queries: list[tuple[Request, int]], began_at: float) -> int:
         for request, position in queries:
-            query: Any = request.operations[position]
-            counts = type(query) is Size
-            task = Tally(query.cache) if counts else Scan(query.cache, query.after, query.count)
-            self._store.call(task, partial(self._on_queried, request, position))
+            self._query(request, position)
         return len(queries)
 
+    def _query(self, request: Request, position: int, after: str = "") -> None:
+        query: Any = request.operations[position]
+        done = partial(self._on_queried, request, position)
+        if not self._store.ready:  # It lost data during the read round.
+            done(self._store.fault or RESET)
+        elif type(query) is Size:
+            self._store.call(Tally(query.cache), done)
+        else:
+            count = max(1, min(query.count, READS_MAX))
+            self._store.call(Scan(query.cache, after or query.after, count), done)
+
     def _on_queried(self, request: Request, position: int, outcome: Any) -> None:
-        result: Result = outcome
         if type(outcome) is Tallied:
-            result = Sized(outcome.count, outcome.bytes)
-        elif type(outcome) is Scanned:
-            result = KeyList(outcome.keys, outcome.more)
-        self._home.reply(request, position, result)
+            self._home.reply(request, position, Sized(outcome.count, outcome.bytes))
+        elif type(outcome) is not Scanned:
+            self._home.reply(request, position, retry_later(outcome))
+        elif outcome.after and not outcome.keys:  # Clients stop at an empty page.
+            self._query(request, position, outcome.after)
+        else:
+            self._home.reply(request, position, KeyList(outcome.keys, bool(outcome.after)))
 
     def peek(self, name: Name) -> Row | None:
         keep = self._machine.unsaved.get(name)
@@ -239,8 +264,8 @@ class ExternalBackend(Backend):
         for clear in clears:
             if clear.run != store.run:  # A restarted store may have the removed keys again.
                 clear.run, clear.after = store.run, ""
-            task = Wipe(store.token, clear.write.name[0], clear.version, clear.after)
-            store.call(task, partial(self._on_wiped, clear))
+            done = partial(self._on_wiped, clear)
+            store.wipe(clear.write.name[0], clear.version, clear.after, done)
         now_us = self._port.real_time_us(self._group)
         while self._to_save:
             # A refused or repeated write finds an earlier value, which may have expired since.
@@ -250,7 +275,7 @@ class ExternalBackend(Backend):
             )
             sent = list(islice(self._to_save, len(rows)))
             saves = {name: self._to_save.pop(name) for name in sent}
-            store.call(Save(store.token, tuple(rows)), partial(self._on_saved, saves))
+            store.save(rows, partial(self._on_saved, saves))
 
     def deadline(self) -> float | None:
         if not self._store.ready:
@@ -260,7 +285,7 @@ class ExternalBackend(Backend):
             times.append(self._checkpoint_at)
         if self._to_save or self._to_wipe:
             times.append(self._store.retry_at)
-        times.append(self._next_probe())
+        times += (self._next_probe(), self._next_prune())
         return min((at for at in times if at is not None), default=None)
 
     def _next_probe(self) -> float | None:
@@ -269,18 +294,29 @@ class ExternalBackend(Backend):
             return self._probe_at - PROBE_S + RETRY_S
         return self._probe_at if self._home.has_holders() else None
 
+    def _next_prune(self) -> float | None:
+        return None if self._pruning else self._store.prune_at
+
     def on_deadline(self) -> None:
         store, now = self._store, self._port.now()
         if store.ready and (due := self._next_probe()) is not None and now >= due:
             self._probe_at = now + PROBE_S
             self._probing = True
             store.call(Load(store.token, ()), self._on_probed)
+        if store.ready and (due := self._next_prune()) is not None and now >= due:
+            self._pruning, store.prune_at = True, None
+            store.call(Prune(store.token), self._on_pruned)
         if store.ready and now >= self._checkpoint_at:
             self._checkpoint_at = now + CHECKPOINT_S
             self._checkpoint()
 
     def _on_probed(self, outcome: Any) -> None:
         self._probing = False  # `StoreConnection.call` has examined the outcome.
+
+    def _on_pruned(self, outcome: Any) -> None:
+        self._pruning = False
+        if type(outcome) is not Pruned:
+            self._store.prune_at = self._port.now() + PRUNE_RETRY_S
 
     def _checkpoint(self) -> None:
         """Log all saved versions, so that replicas can free them."""

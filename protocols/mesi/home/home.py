@@ -237,6 +237,8 @@ class Home:
         self, cacher: str, route: Route, capacity: int, number: int, now: float
     ) -> Holder | None:
         """Extend the cacher's lease, or remind it of its overdue acknowledgements."""
+        if not self.serving:
+            return None
         holder = self.directory.holder(cacher, route, capacity, now)
         if holder is None:
             return None
@@ -265,7 +267,8 @@ class Home:
     def _respond(self, write: Write, result: Result) -> None:
         operation = write.operation
         near = type(operation) in (Set, Add, Cas) and operation.number
-        if near and type(result) is Written and result.done:
+        # A grant extends the lease, which must run out while the home is suspended.
+        if near and type(result) is Written and result.done and self.serving:
             if write.write_back and write.write_back.capacity and not self.writes.contended:
                 result = self._grant_ownership(write, write.write_back.capacity, result)
             elif not write.dirty:
@@ -312,12 +315,20 @@ class Home:
         ttl_us: int = -1,
         failure: Failure | None = None,
     ) -> None:
-        """Answer a fetch. The defaults mean that the key is absent."""
+        """Answer a fetch. The defaults mean that the key is absent.
+
+        After a `failure` of the store, the reader retries until its own timeout.
+        """
         self.counts["fetches"] += 1
         as_of, how = self.backend.latest_version(fetch.name[0]), fetch.how
+        number = fetch.number
+        if failure is not None and isinstance(fetch.route, int):
+            number, failure = 0, Failure(Code.NO_STORE, failure.text)  # The near cache retries.
+        elif failure is not None:
+            failure = retry_later(failure)  # The node's client retries.
         exclusive = failure is None and how == LINEAR and self._record_reader(fetch, as_of)
         self.outbox.to_cacher(fetch.cacher, fetch.route).fills.append(
-            Fill(*fetch.name, how, fetch.number, as_of, version, value, ttl_us, exclusive, failure)
+            Fill(*fetch.name, how, number, as_of, version, value, ttl_us, exclusive, failure)
         )
 
     def written(self, writes: Sequence[Write], results: Sequence[Result]) -> None:
@@ -337,17 +348,20 @@ class Home:
         """Call `done(True)` once all committed entries are applied here, or `done(False)`."""
         self.port.read(self.group, ReadRound(self, self.port.now(), {}, [], done))
 
-    def refuse_waiting(self, failure: Failure, peers: bool) -> None:
-        """Fail the reads that wait for the home to serve. Nodes retry theirs, unless `peers`."""
-        for cacher, pending in self._wants.items():
-            if peers and not pending.requests:
-                for (name, how), number in pending.fetches.items():
-                    fetch = Fetch(cacher, pending.route, pending.capacity, name, how, number)
-                    self.fill(fetch, failure=failure)
-        self.refused(self._take_waiting(self.port.now()), failure)
+    def refuse_waiting(self, fault: Failure) -> None:
+        """Have the reads that wait for the home to serve retried, and tell them the cause."""
+        read = self._take_waiting(self.port.now())
+        for cacher, pending in read.wants.items():
+            self._unconfirmed_fetches -= len(pending.fetches)
+            self.outbox.to_cacher(cacher, pending.route).requests += pending.requests
+            for (name, how), number in pending.fetches.items():
+                fetch = Fetch(cacher, pending.route, pending.capacity, name, how, number)
+                self.fill(fetch, failure=fault)
+        for request, position in read.queries:
+            self._replies.add(request, position, retry_later(fault))
 
     def suspend(self) -> None:
-        """Stop serving until every lease granted so far has expired."""
+        """Stop serving, and extend no lease, until every lease granted so far has expired."""
         self.serving = False
         self.serving_at = self.port.clock() + HOME_LEASE_S
 

@@ -1,24 +1,31 @@
 """Fences an external store and brings it up to date before a home uses it.
 
-A new home raises the store's fence, waits until the log is applied, and replays every write that
-is not known to be saved. It starts over when a write's outcome is unknown. If the store's identity
-(`run`) changes or its fence is gone, it may have lost acknowledged writes, so the home also waits
-until all leases have expired.
+A new home takes these steps:
+
+1. Apply the log, to learn the highest version and the last failover epoch.
+2. Raise the fence. The store refuses if it is ahead of the log, or its primary is outdated.
+3. Confirm leadership. A flushed store has no fence that would stop a replaced home.
+4. Record the store's failover epoch in the log, if it has changed.
+5. Replay every write that is not known to be saved.
+
+It starts over when a write's outcome is unknown. If the store's identity (`run`) changes or its
+fence is gone, it may have lost acknowledged writes, so the home also waits until all leases have
+expired.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
 import msgspec
 
 from ...errors import Code
-from ...plugin import Failure
-from ..messages import Name
-from ..store import Fenced, Keep, Loaded, RaiseFence, Save, Stored, Task, Wipe, Wiped
-from .backend import RETRY_S, Callback, Host
+from ...plugin import Failure, Result
+from ..messages import Name, RecordFailover
+from ..store import NEWER, Fenced, Keep, Loaded, Pruned, RaiseFence, Save, Stored, Task, Wipe, Wiped
+from .backend import RETRY_S, Callback, Host, internal_command
 
 EPOCH_BITS = 32
 """Low bits of a fencing token; the high bits are the term."""
@@ -44,7 +51,14 @@ class StoreConnection:
         self.fault: Failure | None = None
         """Why nothing can be saved at present."""
         self.admit_until = 0.0
+        self.prune_at: float | None = None
+        """When the store's indexes will have expired keys."""
         self._home = home
+        self._log_applied = False
+        self._fenced_out = False
+        self._write_failed = False
+        self._assigned = 0  # The log's highest version when the fence was last raised.
+        self._store_is_newer = False
         self._recovering = False
         self._epoch = 0  # Outcomes of tasks from earlier epochs are discarded.
 
@@ -58,7 +72,19 @@ class StoreConnection:
         token = Callback(home, partial(self._on_outcome, self._epoch, done))
         home.port.store(home.group, task, token)
 
+    def save(self, rows: list[Keep], done: Callable[[Any], None]) -> None:
+        self.call(Save(self.token, tuple(rows), self._assigned), done)
+
+    def wipe(self, cache: str, version: int, after: str, done: Callable[[Any], None]) -> None:
+        # A repeated clear may meet later writes of this home.
+        self.call(Wipe(self.token, cache, version, after, self._highest_version()), done)
+
+    def _highest_version(self) -> int:
+        return self._home.port.moment(self._home.group).number
+
     def back_off(self) -> None:
+        """A write failed. Its fault stands until one succeeds, even if reads work meanwhile."""
+        self._write_failed = True
         self.retry_at = self._home.port.now() + RETRY_S
 
     def _on_outcome(self, epoch: int, done: Callable[[Any], None], outcome: Any) -> None:
@@ -67,17 +93,23 @@ class StoreConnection:
         if self.ready and epoch == self._epoch:
             if getattr(outcome, "run", self.run) != self.run or type(outcome) is Fenced:
                 self._on_data_loss()
-            elif type(outcome) is Failure and outcome.code is Code.STORE_UNSURE:
-                # The write may still land, even after a later value has expired and left no
-                # version to compare with. Fence it out first. Leases stay valid.
+            elif type(outcome) is Failure and _needs_new_fence(outcome):
                 self._epoch += 1
                 self.ready = False
         done(outcome if epoch == self._epoch else self.fault or RESET)
 
     def _observe(self, outcome: Any) -> None:
-        if type(outcome) is Failure and outcome.code is not Code.NOT_LEADER:
+        if isinstance(outcome, Fenced | Stored | Pruned) and outcome.prune_in_us >= 0:
+            due = self._home.port.now() + outcome.prune_in_us / 1e6
+            self.prune_at = due if self.prune_at is None else min(self.prune_at, due)
+        if isinstance(outcome, Fenced | Stored | Wiped):
+            self._write_failed = False
+        if type(outcome) is Failure and outcome.code is Code.NOT_LEADER:
+            self._fenced_out, self._log_applied = True, False
+        elif type(outcome) is Failure:
             self.fault = Failure(Code.NO_STORE, outcome.text)
-        elif isinstance(outcome, Fenced | Loaded | Stored):
+            self._store_is_newer |= outcome == NEWER
+        elif isinstance(outcome, Fenced | Loaded | Stored) and not self._write_failed:
             refusal = outcome.refusal
             self.fault = refusal if refusal and refusal.code is not Code.FULL else None
             self.admit_until = 0.0 if refusal else self._home.port.now() + ADMIT_S
@@ -98,25 +130,56 @@ class StoreConnection:
         due = self.recover_at()
         if due is not None and self._home.port.now() >= due:
             self._recovering = True
-            self._epoch += 1
-            self.call(RaiseFence(self.token), self._on_fenced)
+            if self._log_applied:
+                self._raise_fence()
+            else:
+                self._home.read_barrier(self._on_log_applied)
+
+    def _on_log_applied(self, confirmed: bool) -> None:
+        self._log_applied = confirmed
+        if confirmed:
+            self._raise_fence()
+        else:
+            self._fail()
+
+    def _raise_fence(self) -> None:
+        self._epoch += 1
+        # A log that passes the store's versions would not make the writes before that take effect.
+        if not self._store_is_newer:
+            self._assigned = self._highest_version()
+        failover_epoch = self._home.machine.failover_epoch
+        task = RaiseFence(self.token, self._assigned, failover_epoch, self._fenced_out)
+        self.call(task, self._on_fenced)
 
     def _on_fenced(self, outcome: Any) -> None:
         if type(outcome) is not Fenced:
             self._fail()
-        elif self._home.serving and outcome.run != self.run:
+            return
+        self._fenced_out = self._store_is_newer = False
+        if self._home.serving and outcome.run != self.run:
             self._recovering = False
             self._on_data_loss()
         else:
             self.run = outcome.run
-            self._home.read_barrier(self._on_log_applied)
+            self._home.read_barrier(partial(self._on_confirmed, outcome.failover_epoch))
 
-    def _on_log_applied(self, confirmed: bool) -> None:
-        if confirmed:
-            self.saved.clear()
-            self._replay()
-        else:
+    def _on_confirmed(self, failover_epoch: int, confirmed: bool) -> None:
+        home = self._home
+        self.saved.clear()
+        can_record = home.port.moment(home.group).cluster_version >= 3
+        if not confirmed:
             self._fail()
+        elif can_record and failover_epoch != home.machine.failover_epoch:
+            command = internal_command(RecordFailover(failover_epoch))
+            home.port.propose(home.group, command, Callback(home, self._on_recorded))
+        else:
+            self._replay()
+
+    def _on_recorded(self, results: Sequence[Result] | Failure) -> None:
+        if isinstance(results, Failure) or isinstance(results[0], Failure):
+            self._fail()
+        else:
+            self._replay()
 
     def _replay(self) -> None:
         """Repeat the next unsaved clear or batch of writes; with none left, become ready."""
@@ -130,7 +193,7 @@ class StoreConnection:
             self._replay_clear(clears[0], "")
         elif rows:
             self.saved.update(((row.cache, row.key), row.version) for row in rows)
-            self.call(Save(self.token, tuple(rows)), self._on_saved)
+            self.save(rows, self._on_saved)
         else:
             self._recovering, self.ready = False, True
 
@@ -141,8 +204,7 @@ class StoreConnection:
             self._fail()
 
     def _replay_clear(self, clear: Keep, after: str) -> None:
-        task = Wipe(self.token, clear.cache, clear.version, after)
-        self.call(task, partial(self._on_wiped, clear))
+        self.wipe(clear.cache, clear.version, after, partial(self._on_wiped, clear))
 
     def _on_wiped(self, clear: Keep, outcome: Any) -> None:
         if type(outcome) is not Wiped or outcome.run != self.run:
@@ -156,8 +218,13 @@ class StoreConnection:
     def _fail(self) -> None:
         self._recovering = False
         self.back_off()
-        # Reads would pile up during an outage. Without a fault, the next attempt or home has them.
-        self._home.refuse_waiting(self.fault or RESET, self.fault is not None)
+        self._home.refuse_waiting(self.fault or RESET)  # They would pile up during an outage.
+
+
+def _needs_new_fence(failure: Failure) -> bool:
+    # An unanswered write may still land, even after a later value has expired and left no version
+    # to compare with. Fence it out first. Leases stay valid.
+    return failure.code in (Code.STORE_UNSURE, Code.NOT_LEADER) or failure == NEWER
 
 
 def with_remaining_ttl(keep: Keep, now_us: int) -> Keep:

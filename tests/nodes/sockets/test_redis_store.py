@@ -22,13 +22,14 @@ from coterie.nodes.stores.redis_store import RedisStore
 from coterie.protocols.errors import Code
 from coterie.protocols.mesi.store import (
     SAME_END,
-    WIPED_MAX,
+    STEP_KEYS,
     Fenced,
     Keep,
     Kept,
     Load,
     Loaded,
     Outcome,
+    Prune,
     RaiseFence,
     Save,
     Scan,
@@ -102,16 +103,19 @@ def drawn_task(source: random.Random, version: int) -> Task:
     cache = source.choice(("c", "d:e"))
     token = source.choice((3, 3, 3, 3, 2, 4))
     names = tuple((cache, drawn_key(source)) for _ in range(source.randint(0, 5)))
-    kind = source.randrange(10)
+    kind = source.randrange(11)
+    assigned = source.choice((version, version, version - 5 if version > 5 else 0))
+    if kind == 10:
+        return Prune(token)
     if kind == 0:
-        return RaiseFence(source.choice((1, 3, 3, 4)))
+        return RaiseFence(source.choice((1, 3, 3, 4)), assigned)
     if kind == 1:
         return Tally(cache)
     if kind == 2:
         return Scan(cache, source.choice(("", drawn_key(source))), source.randint(1, 4))
     if kind == 3:
         after = source.choice(("", "", drawn_key(source)))
-        return Wipe(token, cache, max(1, version - source.randrange(20)), after)
+        return Wipe(token, cache, max(1, version - source.randrange(20)), after, assigned)
     if kind < 6:
         return Load(token, names)
     rows = [
@@ -124,7 +128,7 @@ def drawn_task(source: random.Random, version: int) -> Task:
         )
         for _, key in names
     ]
-    return Save(token, tuple(rows))
+    return Save(token, tuple(rows), assigned)
 
 
 def drawn_key(source: random.Random) -> str:
@@ -139,7 +143,7 @@ def comparable(outcome: Outcome | Failure) -> Any:
         rows = [row and (row.version, row.value, row.ttl_us > 0) for row in outcome.rows]
         return "Loaded", rows
     fields = {name: getattr(outcome, name) for name in outcome.__struct_fields__}
-    return type(outcome).__name__, fields | {"run": None}
+    return type(outcome).__name__, fields | {"run": None, "prune_in_us": None}
 
 
 async def compare(urls: Sequence[str], flush: Callable[[], object], seed: int) -> None:
@@ -227,9 +231,6 @@ def test_expired_values_are_absent() -> None:
             assert isinstance(tally, Tallied) and tally.count == 151
             scan = await store.carry_out(PARTITION, Scan("c", "k10", 3))
             assert isinstance(scan, Scanned) and scan.keys == ("k100", "k102", "k104")
-            for _ in range(3):  # those that come by clear up
-                await store.carry_out(PARTITION, Tally("c"))
-            assert server.ask.zcard(f"coterie:{CLUSTER:016x}:{{{PARTITION}}}:k:c") == 151
 
     on_server(test)
 
@@ -243,20 +244,19 @@ def test_a_large_cache_is_scanned_and_wiped_in_steps() -> None:
                 await save(store, *(keep(key, 9, b"v") for key in keys[start : start + 400]))
             await save(store, keep("k9999", 20, b"written after the wipe"))
             found: list[str] = []
-            scan = Scanned("", (), True)
-            while scan.more:
-                after = found[-1] if found else ""
-                outcome = await store.carry_out(PARTITION, Scan("c", after, 500))
+            scan = Scanned("", (), "a")
+            while scan.after:
+                outcome = await store.carry_out(PARTITION, Scan("c", scan.after, 500))
                 assert isinstance(outcome, Scanned)
                 scan = outcome
                 found += scan.keys
             assert found == [*keys, "k9999"]
             wiped = await store.carry_out(PARTITION, Wipe(1, "c", 10))
-            assert isinstance(wiped, Wiped) and wiped.count == WIPED_MAX + 1
+            assert isinstance(wiped, Wiped) and wiped.count == STEP_KEYS
             rest = await store.carry_out(PARTITION, Wipe(1, "c", 10, wiped.after))
-            assert isinstance(rest, Wiped) and (rest.count, rest.after) == (202, "")
+            assert isinstance(rest, Wiped) and (rest.count, rest.after) == (203, "")
             scan = await store.carry_out(PARTITION, Scan("c", "", 10))  # type: ignore[assignment]
-            assert scan.keys == ("k9999",) and not scan.more
+            assert scan.keys == ("k9999",) and not scan.after
 
     on_server(test)
 

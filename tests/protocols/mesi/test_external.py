@@ -253,7 +253,7 @@ def test_a_refused_write_does_not_restore_an_expired_value() -> None:
 
 
 def test_a_clear_counts_keys_across_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.nodes.stores.memory.WIPED_MAX", 3)
+    monkeypatch.setattr("coterie.nodes.stores.memory.STEP_KEYS", 3)
     harness = CacheHarness((), external=True)
     for number in range(10):
         harness.set(b"v", number, key=f"k{number}")
@@ -282,7 +282,7 @@ def rows_of(harness: CacheHarness) -> dict[Any, Any]:
 def test_a_clear_restarts_after_store_data_loss(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("coterie.nodes.stores.memory.WIPED_MAX", 3)
+    monkeypatch.setattr("coterie.nodes.stores.memory.STEP_KEYS", 3)
     harness = CacheHarness((), external=True)
     for number in range(10):
         harness.set(b"v", number, key=f"k{number}")
@@ -331,7 +331,7 @@ def test_unsaved_writes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert told and all(type(one) is Failure and one.code is Code.BUSY for one in told)
 
 
-def test_waiting_reads_fail_while_the_store_is_down(
+def test_waiting_reads_do_not_pile_up_while_the_store_is_down(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     harness = CacheHarness(("7",), external=True)
@@ -345,11 +345,12 @@ def test_waiting_reads_fail_while_the_store_is_down(
         home.want("7", "7", wants, (request, 0))
         harness.now += 0.02
         home.flush()
+        harness.confirm()
         while port.tasks:
             port.tasks.pop(0)[1].done(UNSURE)
         harness.settle(home)
     assert sum(len(asked.requests) for asked in home._wants.values()) < 100
-    assert told and all(type(one) is Failure and one.code is Code.NO_STORE for one in told)
+    assert {fill.failure.text for one in told for fill in one.grants.fills} == {UNSURE.text}
 
 
 def test_a_full_store_refuses_writes_before_the_commit(monkeypatch):
