@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+from itertools import islice
 from typing import Any
 
 from ...protocols.errors import Code
 from ...protocols.plugin import Failure
+from ...protocols.queue.messages import Delivery
 from ..codecs import Loads
-from ..core.queues.records import Lease, Receiver
+from ..core.queues.records import Lease, Receipt, Receiver
 from ..errors import Empty, unexpected
 from ..runtime.channel import Channel
 from ..runtime.threads import current_caller
@@ -28,7 +30,8 @@ class Inbox:
         self.channel = channel
         self._message_type = message_type
         self._caller = channel.caller if message_type is AsyncMessage else current_caller
-        self._unacked: dict[BaseMessage, object] = {}
+        self._unacked: dict[Receipt, object] = {}
+        """The thread or task that received each unsettled message."""
 
     async def receive(self, receiver: Receiver) -> list[Any]:
         """Wait for messages. Raises `Empty`. If interrupted, it leaves nothing leased."""
@@ -54,20 +57,28 @@ class Inbox:
             for lease in leases:
                 message = self._message_type(self.channel, lease, unacked, self._loads)
                 messages.append(message)
-                unacked[message] = caller
+                unacked[lease.receipt] = caller
             while len(unacked) > UNACKED_MAX:
                 with contextlib.suppress(KeyError, RuntimeError):  # raced with another thread
-                    del unacked[next(iter(unacked))]
+                    for receipt in list(islice(unacked, max(0, len(unacked) - UNACKED_MAX))):
+                        del unacked[receipt]
         except BaseException:
-            for message in messages:
-                unacked.pop(message, None)
+            for lease in leases:
+                unacked.pop(lease.receipt, None)
             raise
         return messages
 
     def oldest(self) -> BaseMessage:
-        """Return the oldest unsettled message of the calling thread or task."""
-        caller = self._caller()
-        for message, receiver in list(self._unacked.items()):
-            if receiver is caller:
-                return message
-        raise ValueError("task_done() called too many times")
+        """Return the oldest unsettled message of the calling thread or task, without its body."""
+        receipt = self._oldest_of(self._caller())
+        if receipt is None:
+            raise ValueError("task_done() called too many times")
+        delivery = Delivery(receipt.id, receipt.token, 0, b"", (), 0, 0)
+        lease = Lease(receipt.queue, delivery, 0.0, receipt=receipt)
+        return self._message_type(self.channel, lease, self._unacked)
+
+    def _oldest_of(self, caller: object) -> Receipt | None:
+        try:
+            return next((one for one, by in self._unacked.items() if by is caller), None)
+        except RuntimeError:  # another thread changed the table
+            return next((one for one, by in list(self._unacked.items()) if by is caller), None)

@@ -10,11 +10,10 @@ from typing import Any
 from ...protocols.queue.messages import ACK, EXTEND, NACK, REJECTED, RELEASE, Settlement
 from ..arguments import Duration, check_lease, check_seconds
 from ..codecs import Loads
-from ..core.queues.records import Lease, SettleRequest
+from ..core.queues.records import Lease, Receipt, SettleRequest
 from ..core.records import Call
-from ..errors import Busy, CoterieError, StaleLease, result_of
+from ..errors import Busy, CoterieError, Indeterminate, StaleLease, result_of
 from ..runtime.channel import Channel
-from ..runtime.clock import now
 from ..runtime.driver import Driver
 from ..runtime.pickling import refuse_pickling
 from ..runtime.sync_api import blocking
@@ -33,7 +32,6 @@ class BaseMessage:
         "_channel",
         "_lease",
         "_loads",
-        "_settled",
         "_unacked",
         "deliveries",
         "id",
@@ -43,13 +41,16 @@ class BaseMessage:
     __reduce__ = refuse_pickling
 
     def __init__(
-        self, channel: Channel, lease: Lease, unacked: dict[Any, object], loads: Loads | None = None
+        self,
+        channel: Channel,
+        lease: Lease,
+        unacked: dict[Receipt, object],
+        loads: Loads | None = None,
     ) -> None:
         delivery = lease.delivery
         self._channel = channel
         self._lease = lease
         self._unacked = unacked
-        self._settled = False
         self._body: Any = delivery.body
         self._loads = loads
         self.id: str = str(delivery.id)
@@ -87,21 +88,24 @@ class BaseMessage:
         return f"<message {self.id} of {self._lease.queue.name!r}, delivery {self.deliveries}>"
 
     def _request(self, verb: int, argument_us: int = 0, reason: str = "") -> SettleRequest:
-        if self._settled:
-            raise StaleLease("this message is settled already; a message is settled once")
         lease = self._lease
+        if lease.receipt.settled:
+            raise StaleLease("this message is settled already; a message is settled once")
         row = Settlement(lease.delivery.id, lease.delivery.token, verb, argument_us, reason)
         return SettleRequest(key=lease.queue.name, row=row, lease=lease)
 
-    async def _settle(self, verb: int, argument_us: int = 0, reason: str = "") -> None:
+    async def _settle(
+        self, verb: int, argument_us: int = 0, reason: str = "", persistent: bool = False
+    ) -> None:
         channel, request = self._channel, self._request(verb, argument_us, reason)
-        request.future = channel.future()
+        request.future, request.persistent = channel.future(), persistent
         try:
             channel.commit(channel.submit, request)
             self._on_result(request, await request.future)
-        except (CoterieError, asyncio.CancelledError):
+        except CoterieError:
             raise
         except BaseException:
+            request.persistent = True  # nobody is left to repeat it
             if not isinstance(request.future, asyncio.Future):  # a thread was interrupted
                 channel.submit(request)  # a no-op if the commit was reached
                 if verb != EXTEND:
@@ -117,18 +121,22 @@ class BaseMessage:
             if not extends:
                 self._mark_settled()  # redelivered, so `task_done` must skip it
             raise
-        if extends:
-            self._lease.expires_at = now() + request.row.argument_us / 1e6
-        else:
+        except Indeterminate:
+            if request.persistent:
+                self._unacked.pop(self._lease.receipt, None)
+            raise
+        if not extends:
             self._mark_settled()
 
     def _mark_settled(self) -> None:
-        self._settled = True
-        self._lease.auto_extend = False
-        self._unacked.pop(self, None)
+        receipt = self._lease.receipt
+        receipt.settled, receipt.auto_extend = True, False
+        self._unacked.pop(receipt, None)
 
     def _release_nowait(self) -> None:
-        self._channel.submit_soon(self._request(RELEASE))  # a duplicate is stale and harmless
+        request = self._request(RELEASE)
+        request.persistent = True
+        self._channel.submit_soon(request)  # a duplicate is stale and harmless
         self._mark_settled()
 
 
@@ -186,16 +194,16 @@ class AsyncMessage(BaseMessage):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        if self._settled:
+        if self._lease.receipt.settled:
             return
         if error is None:
-            await self._settle(ACK)
+            await self._settle(ACK, 0, "", True)
         elif isinstance(error, INTERRUPTS) or is_cancelled(error, self._channel.caller()):
             self._channel.commit(self._release_nowait)
         else:
             delay = min(NACK_MAX_S, NACK_S * 2.0 ** min(16, self.deliveries - 1))
             try:
-                await self._settle(NACK, round(delay * 1e6))
+                await self._settle(NACK, round(delay * 1e6), "", True)
             except CoterieError as failure:
                 error.add_note(f"{type(failure).__name__}: {failure}")
 
@@ -266,7 +274,12 @@ async def ack_all(driver: Driver, messages: Sequence[BaseMessage]) -> None:
             request.result = error
             on_done(request)
     if requests:
-        await future
+        try:
+            await future
+        except asyncio.CancelledError:
+            for request in requests:
+                request.persistent = True
+            raise
     for message, request in zip(pending, requests, strict=True):
         try:
             message._on_result(request, request.result)

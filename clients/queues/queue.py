@@ -333,6 +333,7 @@ class AsyncQueue(Named):
         """Delete the queue and its messages. Return False if it did not exist."""
         missing = Counted(0, found=False)
         counted: Counted = await self._request(DeleteQueue(self.name), Counted, missing)
+        await self._forget_prefetched()
         return counted.found
 
     async def _standing(self) -> Standing | None:
@@ -380,6 +381,11 @@ class AsyncQueue(Named):
     @on_loop()
     async def _remember_settings(self, settings: QueueSettings) -> None:
         self._channel.driver.queues().configured(self.name, settings)
+
+    @on_loop()
+    async def _forget_prefetched(self) -> None:
+        self._channel.driver.queues().deleted(self.name)
+        self._channel.driver.flush_soon()
 
     @on_loop()
     async def _location(self) -> dict[str, Any]:

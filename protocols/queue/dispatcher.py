@@ -14,7 +14,7 @@ import msgspec
 from ..errors import Code
 from ..plugin import Command, Failure, GroupId, Internal, Port, Result
 from ..replica import MEMORYLESS
-from .consumers import CONSUMER_TTL_S, CONSUMERS_MAX, Consumer, ConsumerRegistry, Share
+from .consumers import CONSUMER_TTL_S, CONSUMERS_MAX, Consumer, ConsumerRegistry, Key, Share
 from .messages import Attending, Delivered, Delivery, Lease, Leased
 from .queue import Queue
 from .records import LEASE_BYTES, STEP, Record, size
@@ -54,6 +54,8 @@ class Dispatcher:
         """By queue: messages proposed in this turn."""
         self._expected: dict[str, int] = {}
         """By queue: how the proposals in flight will change the number of available messages."""
+        self._proposed: dict[Key, int] = {}
+        """By consumer, even a departed one: messages in the proposals in flight."""
 
     def on_put(self, name: str, count: int) -> None:
         """Note a put that is being proposed, so that this turn can already lease its messages."""
@@ -95,7 +97,10 @@ class Dispatcher:
             )
         sent = consumer.sent if consumer is not None else 0
         leases = queue.store.holders.get((client, request.consumer), {})
-        return max(sent, request.known, max(leases, default=0))
+        # A proposed lease has no token yet. A higher number keeps the consumer asking, even through
+        # an outage, after which another leader may commit that lease.
+        proposed = (request.queue, client, request.consumer) in self._proposed
+        return max(sent, request.known + proposed, max(leases, default=0))
 
     def _resend(self, queue: Queue, consumer: Consumer) -> None:
         """Resend every lease that the consumer has not confirmed."""
@@ -108,6 +113,7 @@ class Dispatcher:
     def _send(self, consumer: Consumer, leased: Iterable[Record]) -> None:
         """Send deliveries, split to fit in frames."""
         now_us = self._port.log_time_us(self._group)
+        real_us = now_us + self._port.moment(self._group).outage_us
         deliveries: list[Delivery] = []
         total = 0
         for record in leased:
@@ -124,6 +130,7 @@ class Dispatcher:
                     row.wall_us,
                     left_us,
                     record.begun,
+                    max(0, record.expires_us - real_us) if row.ttl_us else None,
                 )
             )
             total += len(row.body) if not row.headers else size(row)
@@ -177,6 +184,7 @@ class Dispatcher:
                 consumer, count = share.consumer, share.count
                 leases.append(Lease(name, consumer.client, consumer.number, count, share.begun))
                 consumer.proposed += count
+                self._proposed[consumer.key] = self._proposed.get(consumer.key, 0) + count
                 total += count
             if found:
                 shares += found
@@ -193,6 +201,8 @@ class Dispatcher:
         """Release the reservations of a proposal that was applied or failed."""
         for share in proposal.shares:
             share.consumer.proposed -= share.count
+            if proposed := self._proposed.pop(share.consumer.key) - share.count:
+                self._proposed[share.consumer.key] = proposed
             self.dirty[share.consumer.queue] = None
         for name, change in proposal.expected.items():
             left = self._expected.pop(name, 0) - change

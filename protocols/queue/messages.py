@@ -164,14 +164,15 @@ class Attend(Query, frozen=True, tag=7):
 
 class Attended(Result, frozen=True, tag=8):
     """Per row: the highest token sent to the consumer in this term (at least `known`), or -1 if the
-    queue does not exist. For a departing consumer, unsent leases count too."""
+    queue does not exist. For a departing consumer, unsent and proposed leases count too."""
 
     told: tuple[int, ...]
 
 
 class Delivery(Message, frozen=True):
     """A leased message. `deliveries` includes this one. `left_us` is the lease time left when it
-    was sent. Unless `begun`, the delivery counts only after BEGIN."""
+    was sent, and `ttl_us` what was left of its ttl, if it has one. Unless `begun`, the delivery
+    counts only after BEGIN."""
 
     id: int
     token: int
@@ -181,16 +182,19 @@ class Delivery(Message, frozen=True):
     wall_us: int
     left_us: int
     begun: bool = False
+    ttl_us: int | None = None
 
 
 class Delivered(Hint, frozen=True, tag=9):
     """Deliveries in token order. `after` is the previous token sent; a consumer that lacks it
-    missed a notification and sets `Attending.again`."""
+    missed a notification and sets `Attending.again`. With `deleted` there are none: the queue was
+    deleted, so the consumer must discard what it prefetched."""
 
     queue: str
     consumer: int
     after: int
     deliveries: tuple[Delivery, ...]
+    deleted: bool = False
 
 
 class Await(Query, frozen=True, tag=10):

@@ -16,6 +16,7 @@ from typing import Any
 from ..errors import Code
 from ..plugin import Failure, Moment, Result, SessionId
 from . import snapshot
+from .consumers import CONSUMERS_MAX
 from .messages import (
     PLACES,
     ROOM,
@@ -28,6 +29,7 @@ from .messages import (
     Declare,
     Declared,
     DeleteQueue,
+    Delivered,
     Expire,
     Lease,
     Leased,
@@ -131,6 +133,8 @@ class QueueTable:
             return Counted(0, found=False)
         del self.names[bisect_left(self.names, queue.name)]
         count = queue.store.count
+        for client, consumer in islice(queue.store.holders, CONSUMERS_MAX):
+            moment.tell(client, Delivered(queue.name, consumer, 0, (), deleted=True))
         self._garbage.append(queue.delete())
         self.dirty[queue.name] = None
         return Counted(count)

@@ -131,14 +131,16 @@ class QueueCluster(PartitionedCluster):
         told_gone: dict[tuple[int, str, int], int] = {}
         for row in attend.rows:
             key = (client, row.queue, row.consumer)
-            if row.queue in table.queues and not row.credit:
+            if row.queue not in table.queues:
+                consumers.pop(key, None)
+            elif not row.credit:
                 places = table.queues[row.queue]
                 lease = self._leased_beyond(places, client, row.consumer, row.known)
                 so_far = getattr(consumers.pop(key, None), "told", row.known)
                 told_gone[key] = max(so_far, *(one.token for one in lease), 0)
                 if row.again and lease:
                     self._tell(client, self._delivered(group, row, row.known, lease))
-            elif row.queue in table.queues:
+            else:
                 old = consumers.get(key)
                 so_far, given = (old.told, old.given) if old is not None else (0, [])
                 given = [token for token in given if token > row.known]
@@ -213,6 +215,7 @@ class QueueCluster(PartitionedCluster):
             queue.Delivery(
                 h.id, h.token, h.deliveries + (not h.begun), h.row.body, h.row.headers,
                 h.row.wall_us, max(0, h.due_us - now_us), h.begun,
+                max(0, h.expires_us - now_us) if h.row.ttl_us else None,
             )
             for h in lease
         ]  # fmt: skip

@@ -10,11 +10,12 @@ from collections.abc import Iterable
 
 from ....protocols.plugin import GroupId
 from ....protocols.queue.messages import Attend, Attended, Attending, Delivered
+from ..policy import NEVER
+from .automatic import AutomaticSettlements
 from .prefetch import credit, demand, resize_prefetch
 from .receivers import Receivers
-from .records import Lease, Stream, is_denied
+from .records import Lease, Receipt, Stream, is_denied
 from .registry import QueueRegistry
-from .settlements import Settlements
 from .streams import Streams
 
 SHORTFALL_DIVISOR = 4
@@ -38,12 +39,12 @@ class FlowControl:
         registry: QueueRegistry,
         streams: Streams,
         receivers: Receivers,
-        settlements: Settlements,
+        automatic: AutomaticSettlements,
     ) -> None:
         self._registry = registry
         self._streams = streams
         self._receivers = receivers
-        self._settlements = settlements
+        self._automatic = automatic
         self._keepalives: dict[tuple[GroupId, float], list[Stream]] = {}
 
     def flush(self, now: float) -> None:
@@ -51,7 +52,7 @@ class FlowControl:
         for stream in self._streams.take_changed():
             self._receivers.dispatch(stream, now)
             self._update_credit(stream, now)
-            stream.changed = False
+            self._streams.mark_handled(stream)
 
     def _update_credit(self, stream: Stream, now: float) -> None:
         """Request a keepalive if the leader has too little or too much credit."""
@@ -71,7 +72,7 @@ class FlowControl:
     def groups(self) -> Iterable[GroupId]:
         """Return the partitions that have active streams."""
         groups: dict[GroupId, None] = {}
-        for stream in self._streams:
+        for stream in self._streams.active():
             if not stream.idle:
                 groups[self._registry.group_of(stream.queue)] = None
         groups.pop(0, None)
@@ -82,7 +83,7 @@ class FlowControl:
         group_of = self._registry.group_of
         rows: list[Attending] = []
         streams: list[Stream] = []
-        for stream in self._streams:
+        for stream in self._streams.active():
             if group_of(stream.queue) != group or not self._needs_keepalive(stream, now):
                 continue
             wanted = credit(stream)
@@ -98,6 +99,8 @@ class FlowControl:
                     stream.resend,
                 )
             )
+            if stream.allowance and not wanted:  # a delivery may be in transit, and get lost
+                stream.lingers = 1
             stream.allowance = wanted
             stream.resend = False
             if len(rows) == ROWS_MAX:
@@ -128,6 +131,7 @@ class FlowControl:
         streams = self._keepalives.pop((group, sent_at), [])
         for stream, last_sent in zip(streams, result.told, strict=False):
             if last_sent < 0:
+                self._receivers.discard_prefetched(stream.queue)
                 stream.queue.declared = False
                 stream.allowance = 0
                 stream.lingers = 0
@@ -146,6 +150,9 @@ class FlowControl:
 
     def _on_missing(self, stream: Stream, last_sent: int, now: float) -> None:
         """Request a resend if a delivery has been missing for `LOST_S`."""
+        if not stream.lingers:
+            stream.lingers = 1
+            self._streams.mark_changed(stream)
         if stream.missing_token <= stream.known_token:
             stream.missing_token, stream.missing_since = last_sent, now
         elif now - stream.missing_since >= LOST_S:
@@ -173,11 +180,16 @@ class FlowControl:
     def on_notification(self, hint: Delivered, now: float) -> None:
         """Add delivered messages to their stream's buffer, or release them if it is closed."""
         stream = self._streams.get(hint.consumer)
+        if hint.deleted:
+            if stream is not None:
+                self._receivers.discard_prefetched(stream.queue)
+            return
         if stream is None or stream.queue.name != hint.queue or not stream.open:
             queue = self._registry.queue(hint.queue)
+            known_token = self._streams.known_token(hint.consumer)
             for delivery in hint.deliveries:
-                if stream is None or delivery.token > stream.known_token:
-                    self._settlements.release(Lease(queue, delivery, now))
+                if delivery.token > known_token:  # a duplicate's message may still be in use
+                    self._automatic.release(Receipt(queue, delivery.id, delivery.token))
             return
         if hint.after > stream.known_token:
             stream.resend = True  # an earlier delivery was lost
@@ -189,7 +201,8 @@ class FlowControl:
             if delivery.token > stream.known_token:
                 stream.known_token = delivery.token
                 expires_at = now + delivery.left_us / 1e6
-                stream.buffer.append(Lease(stream.queue, delivery, expires_at))
+                ttl_at = NEVER if delivery.ttl_us is None else now + delivery.ttl_us / 1e6
+                stream.buffer.append(Lease(stream.queue, delivery, expires_at, ttl_at))
                 size += len(delivery.body)
                 count += 1
         if count:

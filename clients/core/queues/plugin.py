@@ -12,6 +12,7 @@ from ....protocols.plugin import GroupId, Hint, Query, Result
 from ....protocols.queue.messages import (
     ACK,
     DRAINED,
+    EXTEND,
     Attend,
     Attended,
     Attending,
@@ -25,6 +26,7 @@ from ....protocols.queue.messages import (
 from ...errors import CLOSED, Busy, CoterieError
 from ..core import Core
 from ..records import Call
+from .automatic import AutomaticSettlements
 from .flow_control import FlowControl
 from .leases import LeaseExtender
 from .puts import Puts
@@ -57,11 +59,12 @@ class QueueClientPlugin:
         self._registry = registry = QueueRegistry(core)
         self._waits = QueueWaits(registry)
         self._puts = Puts(registry, self._waits)
-        self._settlements = Settlements(registry)
-        self._leases = LeaseExtender(self._settlements)
+        self._automatic = automatic = AutomaticSettlements(registry)
+        self._settlements = Settlements(registry, automatic)
+        self._leases = LeaseExtender(registry, automatic)
         self._streams = Streams()
-        self._receivers = Receivers(registry, self._streams, self._settlements, self._leases)
-        self._flow = FlowControl(registry, self._streams, self._receivers, self._settlements)
+        self._receivers = Receivers(registry, self._streams, automatic, self._leases)
+        self._flow = FlowControl(registry, self._streams, self._receivers, automatic)
         self._closing = False
 
     # Called by the driver
@@ -93,7 +96,8 @@ class QueueClientPlugin:
         if type(request) is PutRequest and request.rows:
             return Put(queue.name, request.rows, request.whole)
         if type(request) is SettleRequest and request.lease and request.lease.queue is queue:
-            return Settle(queue.name, (request.row,))
+            # The extension schedule must learn of an extend.
+            return None if request.row.verb == EXTEND else Settle(queue.name, (request.row,))
         return None
 
     def submit_alone(self, request: Call, now: float) -> None:
@@ -110,6 +114,8 @@ class QueueClientPlugin:
             self._puts.submit(request)
         elif type(request) is SettleRequest:
             self._settlements.submit(request)
+            if request.row.verb == EXTEND and request.lease is not None and not request.completed:
+                self._leases.on_extend(request.lease.receipt, request.row.argument_us / 1e6, now)
         elif type(request) is Receiver:
             request.stream = self._stream_of(request, queue)
             self._receivers.submit(request, now)
@@ -142,6 +148,11 @@ class QueueClientPlugin:
         """Record a queue's new settings."""
         self._registry.queue(name).settings = settings
 
+    def deleted(self, name: str) -> None:
+        """Record that this client deleted a queue."""
+        if (queue := self._registry.queues.get(name)) is not None:
+            self._receivers.discard_prefetched(queue)
+
     def cancel(self, request: Call, now: float) -> None:
         """Abandon a request. Puts and settlements that were sent are not undone."""
         if type(request) is PutRequest:
@@ -164,6 +175,8 @@ class QueueClientPlugin:
     def flush(self, now: float) -> None:
         self._receivers.flush(now)
         self._flow.flush(now)
+        self._leases.flush(now)
+        self._automatic.flush(now)
         self._settlements.flush(now)
         self._puts.flush(now)
         self._waits.flush(now)
@@ -186,7 +199,7 @@ class QueueClientPlugin:
         if type(hint) is Delivered:
             self._flow.on_notification(hint, now)
             if self._closing:
-                self._settlements.flush(now)
+                self._automatic.close(now)
         elif type(hint) is Came:
             self._waits.on_notification(hint)
 
@@ -198,6 +211,7 @@ class QueueClientPlugin:
         times = (
             self._registry.deadlines.earliest_pending(),
             self._leases.deadline(),
+            self._automatic.deadline(),
             self._waits.deadline(),
             self._puts.deadline(),
         )
@@ -225,6 +239,7 @@ class QueueClientPlugin:
             for request in queue.joins:
                 self._registry.finish(request, error)
             queue.joins.clear()
+        self._automatic.close(now)
         self._settlements.flush(now)
         for stream in leased:
             self._withdraw_credit(stream, now)

@@ -14,7 +14,6 @@ from ....protocols.errors import Code
 from ....protocols.plugin import Failure
 from ....protocols.queue.messages import (
     BLOCK,
-    DROP_OLDEST,
     DROPPING,
     ROOM,
     Look,
@@ -82,6 +81,8 @@ class Puts:
         self._waits = waits
         self._pending: dict[str, QueueState] = {}
         self._full_queues: dict[str, QueueState] = {}
+        self._undecided: dict[QueueState, list[tuple[PutRequest, Failure]]] = {}
+        """Refused puts that would wait if their queue's policy has become `block`."""
         self._in_flight = 0
         """Batches in flight. Atomic puts are not counted and never linger."""
         self._send_at = 0.0
@@ -141,6 +142,10 @@ class Puts:
         self._finish(put, FULL)
 
     def flush(self, now: float) -> None:
+        if self._undecided:
+            undecided, self._undecided = self._undecided, {}
+            for queue, refused in undecided.items():
+                self._check_policy(queue, refused, now)
         for queue in list(self._full_queues.values()):
             self._watch_full(queue, now)
         if self._pending:
@@ -179,6 +184,10 @@ class Puts:
         self._closed = error
         for queue in self._registry.queues.values():
             self._fail_unsent(queue, error)
+        for refused in self._undecided.values():
+            for put, failure in refused:
+                self._finish(put, failure)
+        self._undecided.clear()
         self._pending.clear()
         self._full_queues.clear()
 
@@ -282,10 +291,38 @@ class Puts:
         self._pending[queue.name] = queue
 
     def _on_full(self, queue: QueueState, batch: list[PutRequest], failure: Failure) -> None:
-        may_block = queue.settings is None or queue.settings.on_full == BLOCK
+        if queue.settings is None or queue.settings.on_full == BLOCK:
+            self._block(queue, batch, failure)
+            return
+        for put in batch:
+            if put.waits and self._closed is None:
+                self._undecided.setdefault(queue, []).append((put, failure))
+            else:
+                self._finish(put, failure)
+        queue.settings_stale = True
+        self._full_queues[queue.name] = queue
+
+    def _check_policy(
+        self, queue: QueueState, refused: list[tuple[PutRequest, Failure]], now: float
+    ) -> None:
+        """Fail puts that may wait only if the queue's current policy still forbids it."""
+
+        def on_response(call: Call) -> None:
+            self._on_settings(queue, call)
+            blocks = queue.settings is not None and queue.settings.on_full == BLOCK
+            if blocks and self._closed is None:
+                self._block(queue, [put for put, _ in refused], refused[0][1])
+            else:
+                for put, failure in refused:
+                    self._finish(put, failure)
+
+        queue.settings_stale, queue.refreshed_at = False, now
+        self._registry.send(queue, Look(queue.name, exact=True), on_response, now)
+
+    def _block(self, queue: QueueState, batch: list[PutRequest], failure: Failure) -> None:
         waiting: list[PutRequest] = []
         for put in batch:
-            if put.waits and may_block:
+            if put.waits:
                 waiting.append(put)
             else:
                 self._finish(put, failure)
@@ -323,11 +360,8 @@ class Puts:
                 queue.blocked.clear()
                 for put in blocked:
                     put.blocked = False
-                if queue.settings.on_full == DROP_OLDEST:
-                    self._requeue(queue, blocked)
-                    return
-                for put in blocked:
-                    self._finish(put, FULL)
+                if blocked:
+                    self._requeue(queue, blocked)  # the new policy decides
 
     def _unblock(self, queue: QueueState) -> None:
         """Retry the first blocked puts."""

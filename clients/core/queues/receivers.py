@@ -1,7 +1,7 @@
 """Waiting receivers: hands prefetched messages to callers of `get` and to consumers.
 
-A message is handed over once, and only while its lease is valid. Its attempt is reported as begun
-unless the leader already counted it. A message that cannot be handed over is released without
+A message is handed over once, and only while its lease and ttl last. Its attempt is reported as
+begun unless the leader already counted it. A message that cannot be handed over is released without
 counting an attempt, so it does not sit here while another consumer is idle.
 """
 
@@ -11,19 +11,15 @@ from typing import Any
 
 from ....protocols.errors import Code
 from ....protocols.plugin import Failure
-from ....protocols.queue.messages import BEGIN, EXTEND, Look, Looked
+from ....protocols.queue.messages import BEGIN, Look, Looked
 from ...errors import Busy, CoterieError
 from ..records import Call
+from .automatic import AutomaticSettlements
 from .leases import LeaseExtender
 from .prefetch import resize_prefetch
-from .records import Lease, Receiver, Stream
+from .records import Lease, QueueState, Receiver, Stream
 from .registry import QueueRegistry
-from .settlements import Settlements
 from .streams import Streams
-
-FRESH_FRACTION = 0.9
-"""An already begun message is extended at handover if less than this fraction of its lease is
-left."""
 
 PROBE_S = 0.25
 REPROBE_S = 0.03
@@ -41,13 +37,13 @@ class Receivers:
         self,
         registry: QueueRegistry,
         streams: Streams,
-        settlements: Settlements,
+        automatic: AutomaticSettlements,
         leases: LeaseExtender,
     ) -> None:
         self._streams = streams
         self._leases = leases
         self._registry = registry
-        self._settlements = settlements
+        self._automatic = automatic
         self._probed: list[tuple[Receiver, object]] = []
         self._to_probe: list[Receiver] = []
         self._count = 0
@@ -82,7 +78,7 @@ class Receivers:
             self._resolve(receiver, EMPTY)
         elif isinstance(receiver.result, list):
             for lease in receiver.result:
-                self._settlements.release(lease)
+                self._automatic.release(lease.receipt)
             receiver.result = []
 
     def expire(self, receiver: Receiver, now: float) -> None:
@@ -105,6 +101,8 @@ class Receivers:
 
     def flush(self, now: float) -> None:
         """Send probes, and handle the results of probes and queue declarations."""
+        for queue in self._automatic.take_stale():
+            self.discard_prefetched(queue)
         probed, self._probed = self._probed, []
         for receiver, result in probed:
             self._on_probe(receiver, result, now)
@@ -125,19 +123,30 @@ class Receivers:
             given: list[Lease] = []
             while buffer and len(given) < receiver.max_messages:
                 lease = buffer.popleft()
-                if lease.expires_at > now:
+                if lease.expires_at > now and lease.ttl_at > now:
                     given.append(lease)
                     self._begin(stream, lease, now)
                 else:
-                    self._settlements.release(lease)
+                    self._automatic.release(lease.receipt)
             if given:
                 self._resolve(receiver, given)
                 stream.taken += len(given)
                 stream.taken_at = now
         if buffer and not (stream.open and stream.prefetch):
-            while buffer:
-                self._settlements.release(buffer.pop())
+            self._release_buffer(stream)
         resize_prefetch(stream, now)
+
+    def discard_prefetched(self, queue: QueueState) -> None:
+        """Hand over nothing more that was prefetched: the queue may have been deleted."""
+        for stream in queue.streams.values():
+            if stream.buffer or stream.prefetch:
+                self._release_buffer(stream)
+                stream.prefetch = stream.taken = 0
+                self._streams.mark_changed(stream)
+
+    def _release_buffer(self, stream: Stream) -> None:
+        while stream.buffer:
+            self._automatic.release(stream.buffer.pop().receipt)
 
     def on_caught_up(self, stream: Stream, sent_at: float) -> None:
         """End the receivers that found the queue empty before `sent_at`: nothing is in transit."""
@@ -157,9 +166,7 @@ class Receivers:
         for stream in self._streams:
             for receiver in list(stream.receivers):
                 self._resolve(receiver, error)
-            for lease in stream.buffer:
-                self._settlements.release(lease)
-            stream.buffer.clear()
+            self._release_buffer(stream)
             stream.open = False
             stream.prefetch = 0
             if stream.allowance or stream.lingers or stream.missing_token or stream.resend:
@@ -169,16 +176,9 @@ class Receivers:
         return leased
 
     def _begin(self, stream: Stream, lease: Lease, now: float) -> None:
-        settings = lease.queue.settings
-        visibility_us = 0 if settings is None else settings.visibility_us
         if not lease.delivery.begun:
-            self._settlements.automatic(lease, BEGIN)
-            lease.expires_at = max(lease.expires_at, now + visibility_us / 1e6)
-        elif lease.expires_at - now < FRESH_FRACTION * visibility_us / 1e6:
-            self._settlements.automatic(lease, EXTEND, visibility_us)
-            lease.expires_at = now + visibility_us / 1e6
-        if stream.auto_extend:
-            self._leases.add(lease, now)
+            self._automatic.add(lease.receipt, BEGIN)
+        self._leases.on_handover(lease, stream.auto_extend, now)
 
     def _enqueue(self, receiver: Receiver) -> None:
         stream = receiver.stream

@@ -10,6 +10,7 @@ import msgspec
 from ....protocols.errors import Code
 from ....protocols.plugin import Failure, GroupId, Message
 from ....protocols.queue.messages import Delivery, QueueSettings, Row, Settlement
+from ..policy import LONG_AGO, NEVER
 from ..records import Call
 
 PLUGIN = "queue"
@@ -22,7 +23,8 @@ class QueueState(msgspec.Struct, eq=False):
     - `settings`: as last reported. `settings_stale`: they may have changed since `refreshed_at`.
     - `declared`: a `Declare` succeeded or is in flight (`declaring`), ahead of other requests.
     - `unsent_puts`, `settlements`: callers' requests to send at the end of the turn.
-    - `automatic`: the plugin's own settlements to send, as (lease, verb, argument).
+    - `automatic`: unsent settlements that no caller waits for, by (token, verb).
+      `automatic_in_flight`: batches of them awaiting a response.
     - `blocked`: puts waiting for space, in order. `unblocking`: how many are being retried.
     - `get_stream`: the stream that all callers of `get` share.
     - `in_flight`, `put_bytes`: calls, and bytes of puts, awaiting a response.
@@ -39,7 +41,8 @@ class QueueState(msgspec.Struct, eq=False):
     refreshed_at: float = float("-inf")
     unsent_puts: list[PutRequest] = []
     settlements: list[SettleRequest] = []
-    automatic: list[tuple[Lease, int, int]] = []
+    automatic: dict[tuple[int, int], tuple[Receipt, Settlement]] = {}
+    automatic_in_flight: int = 0
     blocked: deque[PutRequest] = msgspec.field(default_factory=deque)
     unblocking: int = 0
     joins: list[Call] = []
@@ -54,7 +57,7 @@ class QueueState(msgspec.Struct, eq=False):
     def idle(self) -> bool:
         leaving = self.unsent_puts or self.settlements or self.automatic
         busy = leaving or self.blocked or self.joins or self.in_flight
-        return not busy and all(stream.idle for stream in self.streams.values())
+        return not busy and all(stream.evictable for stream in self.streams.values())
 
 
 UNKNOWN = QueueState("")
@@ -93,24 +96,52 @@ class PutRequest(QueueRequest, eq=False, kw_only=True):
 
 class SettleRequest(QueueRequest, eq=False, kw_only=True):
     """An ack, nack, release, reject or extend. Without a `future`, its outcome is not reported.
-    `lease` is set if this client received the message."""
+    `lease` is set if this client received the message. `persistent`: the program cannot repeat it,
+    so the client retries it even after reporting an error."""
 
     row: Settlement
     lease: Lease | None = None
+    persistent: bool = False
 
 
 class JoinRequest(QueueRequest, eq=False, kw_only=True):
     """A wait until the queue is drained."""
 
 
+class Receipt(msgspec.Struct, eq=False):
+    """A lease without its message. Schedules and retries keep this, so that they pin no body.
+
+    - `auto_extend`: extend the lease until the message is settled, next at `extend_at`.
+    - `renewing`: an extension waits for the queue's current visibility timeout.
+    - `requested_until`: the end of the lease that the program asked for with `extend`.
+    """
+
+    queue: QueueState
+    id: int
+    token: int
+    settled: bool = False
+    auto_extend: bool = False
+    extend_at: float = NEVER
+    renewing: bool = False
+    requested_until: float = LONG_AGO
+
+
+NO_RECEIPT = Receipt(UNKNOWN, 0, 0)
+
+
 class Lease(msgspec.Struct, eq=False):
-    """A message leased to this client. The lease has certainly ended at `expires_at` on the local
-    clock. With `auto_extend` it is extended until the message is settled."""
+    """A message leased to this client. On the local clock, the lease as delivered ends at
+    `expires_at` and the message's ttl at `ttl_at`."""
 
     queue: QueueState
     delivery: Delivery
     expires_at: float
-    auto_extend: bool = False
+    ttl_at: float = NEVER
+    receipt: Receipt = msgspec.field(default_factory=lambda: NO_RECEIPT)
+
+    def __post_init__(self) -> None:
+        if self.receipt is NO_RECEIPT:
+            self.receipt = Receipt(self.queue, self.delivery.id, self.delivery.token)
 
 
 class Subscription(msgspec.Struct, eq=False):
@@ -187,6 +218,11 @@ class Stream(msgspec.Struct, eq=False):
     def idle(self) -> bool:
         busy = self.receivers or self.buffer or self.prefetch or self.lingers or self.allowance
         return not busy
+
+    @property
+    def evictable(self) -> bool:
+        """An open subscription is not, even if idle: it may be busy with a message."""
+        return self.idle and (self.begun or not self.open)
 
 
 NO_STREAM = Stream(UNKNOWN, 0, True, open=False)

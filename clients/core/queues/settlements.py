@@ -1,7 +1,7 @@
 """Batches each turn's settlements (ack, nack, release, reject, extend) per queue.
 
-Each caller gets the outcome of its own message. The plugin's own settlements are submitted once; if
-one fails, the lease expires.
+Each caller gets the outcome of its own message. A persistent settlement that fails for want of a
+cluster continues as an automatic one.
 """
 
 from __future__ import annotations
@@ -10,13 +10,14 @@ from typing import Any
 
 from ....protocols.errors import Code
 from ....protocols.plugin import Failure
-from ....protocols.queue.messages import DONE, EXTEND, RELEASE, Settle, Settled, Settlement
-from ...errors import Busy
+from ....protocols.queue.messages import DONE, EXTEND, Settle, Settled
+from ...errors import Busy, Indeterminate
+from ..policy import LONG_AGO
 from ..records import Call
-from .records import Lease, QueueState, SettleRequest, is_missing
+from .automatic import BATCH_ROWS, AutomaticSettlements, is_transient
+from .records import QueueState, SettleRequest, is_missing
 from .registry import QueueRegistry
 
-BATCH_ROWS = 1_000
 SETTLING_MAX = 65_536
 """Pending settlements beyond this number raise `Busy`."""
 
@@ -35,10 +36,10 @@ INHERITED = Failure(
 class Settlements:
     """The client's pending settlements."""
 
-    def __init__(self, registry: QueueRegistry) -> None:
+    def __init__(self, registry: QueueRegistry, automatic: AutomaticSettlements) -> None:
         self._registry = registry
         self._pending: dict[str, QueueState] = {}
-        self._automatic: dict[str, QueueState] = {}
+        self._automatic = automatic
         self._count = 0
 
     def submit(self, request: SettleRequest) -> None:
@@ -47,10 +48,14 @@ class Settlements:
             self._registry.finish(request, INHERITED)
             return
         if self._count >= SETTLING_MAX:
-            _stop_extending(request)
-            raise Busy(
+            busy = Busy(
                 f"{SETTLING_MAX} messages are being settled by this client; wait for some of them"
             )
+            result = self._on_failure(request, busy)
+            if result is busy:
+                raise busy
+            self._finish(request, result)
+            return
         self._count += 1
         queue = request.queue
         queue.settlements.append(request)
@@ -60,49 +65,14 @@ class Settlements:
         self._count += 1
         self._send(request.queue, [request], now)
 
-    def automatic(self, lease: Lease, verb: int, argument_us: int = 0) -> None:
-        """Queue a begin, release or extend that no caller waits for."""
-        queue = lease.queue
-        queue.automatic.append((lease, verb, argument_us))
-        self._automatic[queue.name] = queue
-
-    def release(self, lease: Lease) -> None:
-        """Return a message to its queue without counting an attempt."""
-        self.automatic(lease, RELEASE)
-
     def flush(self, now: float) -> None:
-        if self._automatic:
-            queues, self._automatic = self._automatic, {}
-            for queue in queues.values():
-                automatic, queue.automatic = queue.automatic, []
-                for start in range(0, len(automatic), BATCH_ROWS):
-                    self._send_automatic(queue, automatic[start : start + BATCH_ROWS], now)
         if self._pending:
             queues, self._pending = self._pending, {}
             for queue in queues.values():
+                self._automatic.send_all(queue, now)
                 requests, queue.settlements = queue.settlements, []
                 for start in range(0, len(requests), BATCH_ROWS):
                     self._send(queue, requests[start : start + BATCH_ROWS], now)
-
-    def _send_automatic(
-        self, queue: QueueState, batch: list[tuple[Lease, int, int]], now: float
-    ) -> None:
-        rows = [
-            Settlement(lease.delivery.id, lease.delivery.token, verb, argument_us)
-            for lease, verb, argument_us in batch
-        ]
-        operation = Settle(queue.name, tuple(rows))
-        self._registry.send(
-            queue, operation, lambda call: self._on_automatic_response(batch, call), now
-        )
-
-    @staticmethod
-    def _on_automatic_response(batch: list[tuple[Lease, int, int]], call: Call) -> None:
-        result: Any = call.result
-        if type(result) is Settled:
-            for (lease, _, _), outcome in zip(batch, result.outcomes, strict=False):
-                if outcome != DONE:
-                    lease.auto_extend = False
 
     def _send(self, queue: QueueState, batch: list[SettleRequest], now: float) -> None:
         operation = Settle(queue.name, tuple([request.row for request in batch]))
@@ -111,21 +81,31 @@ class Settlements:
     def _on_response(self, batch: list[SettleRequest], call: Call) -> None:
         self._count -= len(batch)
         result: Any = call.result
-        finish = self._registry.finish
         if type(result) is Settled:
             for request, outcome in zip(batch, result.outcomes, strict=False):
-                if outcome != DONE and request.lease is not None:
-                    request.lease.auto_extend = False
-                if request.future is not None:
-                    finish(request, None if outcome == DONE else STALE)
+                if request.lease is not None and (outcome != DONE or request.row.verb != EXTEND):
+                    request.lease.receipt.auto_extend = False
+                self._finish(request, None if outcome == DONE else STALE)
         else:
             for request in batch:
-                _stop_extending(request)
-                if request.future is not None:
-                    finish(request, STALE if is_missing(result) else result)
+                failure = STALE if is_missing(result) else result
+                self._finish(request, self._on_failure(request, failure))
 
+    def _on_failure(self, request: SettleRequest, result: object) -> object:
+        """Handle a settlement that was not confirmed, and return the result for its caller."""
+        if request.lease is None:
+            return result
+        receipt, row = request.lease.receipt, request.row
+        if row.verb == EXTEND:
+            receipt.requested_until = LONG_AGO
+            return result
+        receipt.auto_extend = False  # the program has finished with the message
+        if not (request.persistent and is_transient(result)):
+            return result
+        self._automatic.add(receipt, row.verb, row.argument_us, row.reason)
+        cause = (result.text or result.code.name) if type(result) is Failure else result
+        return Indeterminate(f"settling the message is still being retried: {cause}")
 
-def _stop_extending(request: SettleRequest) -> None:
-    """Stop extending a message that the program has finished with but could not settle."""
-    if request.lease is not None and request.row.verb != EXTEND:
-        request.lease.auto_extend = False
+    def _finish(self, request: SettleRequest, result: object) -> None:
+        if request.future is not None:
+            self._registry.finish(request, result)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from ...errors import Busy
 from .records import QueueState, Stream
 
 STREAMS_MAX = 10_000
+
+DROPPED_MAX = 1_000
+"""Dropped streams whose last token is remembered, to recognize late duplicates."""
 
 
 class Streams:
@@ -17,6 +20,8 @@ class Streams:
         self._streams: dict[int, Stream] = {}
         self._next = 1
         self._changed: list[Stream] = []
+        self._active: dict[int, Stream] = {}
+        self._dropped: dict[int, int] = {}
 
     def __iter__(self) -> Iterator[Stream]:
         return iter(self._streams.values())
@@ -24,8 +29,17 @@ class Streams:
     def get(self, number: int) -> Stream | None:
         return self._streams.get(number)
 
+    def active(self) -> Iterable[Stream]:
+        """Return at least the streams that are not idle."""
+        return self._active.values()
+
+    def known_token(self, number: int) -> int:
+        """Return the last token received on a stream, even if it was dropped since."""
+        stream = self._streams.get(number)
+        return self._dropped.get(number, 0) if stream is None else stream.known_token
+
     def move_to_end(self, stream: Stream) -> None:
-        self._streams[stream.number] = self._streams.pop(stream.number)
+        self._active[stream.number] = self._active.pop(stream.number)
 
     def open(self, queue: QueueState, begun: bool, auto_extend: bool = False) -> Stream:
         """Open a stream on a queue. Raises `Busy`."""
@@ -37,9 +51,7 @@ class Streams:
         return stream
 
     def _drop_idle(self) -> None:
-        """Evict idle streams, but no open subscription: it may be busy with a message."""
-        streams = self._streams.values()
-        idle = [stream for stream in streams if stream.idle and (stream.begun or not stream.open)]
+        idle = [stream for stream in self._streams.values() if stream.evictable]
         if not idle:
             raise Busy(f"{STREAMS_MAX} consumers are open in this client; close some of them")
         for stream in idle:
@@ -47,6 +59,10 @@ class Streams:
 
     def drop(self, stream: Stream) -> None:
         self._streams.pop(stream.number, None)
+        self._active.pop(stream.number, None)
+        self._dropped[stream.number] = stream.known_token
+        if len(self._dropped) > DROPPED_MAX:
+            del self._dropped[next(iter(self._dropped))]
         stream.queue.streams.pop(stream.number, None)
         if stream.queue.get_stream is stream:
             stream.queue.get_stream = None
@@ -55,8 +71,14 @@ class Streams:
         if not stream.changed:
             stream.changed = True
             self._changed.append(stream)
+            self._active[stream.number] = stream
+
+    def mark_handled(self, stream: Stream) -> None:
+        stream.changed = False
+        if stream.idle or stream.number not in self._streams:
+            self._active.pop(stream.number, None)
 
     def take_changed(self) -> list[Stream]:
-        """Return the changed streams. The caller clears `changed` after handling each."""
+        """Return the changed streams. The caller passes each to `mark_handled`."""
         changed, self._changed = self._changed, []
         return changed

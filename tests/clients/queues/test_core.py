@@ -683,10 +683,10 @@ def test_task_done_names_no_message_that_is_anothers(cluster: QueueCluster) -> N
     first, second = jobs.add(got(user, "jobs", 2))
     with pytest.raises(StaleLease):
         first._on_result(first._request(EXTEND, 1_000_000), STALE)
-    assert jobs.oldest() is first, "its ack may still count"
+    assert jobs.oldest().id == first.id, "its ack may still count"
     with pytest.raises(StaleLease):
         first._on_result(first._request(ACK), STALE)
-    assert jobs.oldest() is second
+    assert jobs.oldest().id == second.id
 
 
 def test_task_done_names_no_message_of_a_thread_that_has_ended(cluster: QueueCluster) -> None:
@@ -706,7 +706,7 @@ def test_task_done_names_no_message_of_a_thread_that_has_ended(cluster: QueueClu
         thread = threading.Thread(target=work, args=(lease,))
         thread.start()
         thread.join()
-    assert [message.body for message in oldest] == [b"a", b"b"]
+    assert [message.token for message in oldest] == [lease.delivery.token for lease in buffer]
 
 
 def test_of_a_deleted_queue_every_message_is_gone(cluster: QueueCluster) -> None:

@@ -842,7 +842,7 @@ def test_auto_extend_keeps_a_message_leased(cluster: QueueCluster) -> None:
     assert 10 <= len(verbs(cluster, EXTEND)) <= 20
     assert cluster.counts("jobs") == (0, 0, 1, 0)
     assert user.settle(lease, ACK).result is None
-    lease.auto_extend = False
+    lease.receipt.auto_extend = False
     del cluster.asks[:]
     user.pass_time(5.0)
     assert verbs(cluster, EXTEND) == []
@@ -879,7 +879,7 @@ def test_a_lease_lost_in_an_outage_is_not_extended_for_ever(cluster: QueueCluste
     assert bodies(other.get("jobs")) == [b"0"]
     user.lose = lambda endpoint, frame: False
     user.pass_time(3.0)
-    assert not lease.auto_extend
+    assert not lease.receipt.auto_extend
     del cluster.asks[:]
     user.pass_time(3.0)
     assert verbs(cluster, EXTEND) == []
@@ -911,7 +911,6 @@ def test_a_program_that_extends_further_itself_is_not_cut_short(cluster: QueueCl
     subscription = iteration("jobs", auto_extend=True)
     lease: Lease = user.take(subscription).result[0]
     user.settle(lease, EXTEND, argument_us=60_000_000)
-    lease.expires_at = user.now + 60.0
     del cluster.asks[:]
     user.pass_time(30.0)
     assert verbs(cluster, EXTEND) == []

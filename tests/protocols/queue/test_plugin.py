@@ -726,3 +726,31 @@ def test_a_recall_is_looked_at_again(env: Harness) -> None:
     assert env.port.answered() == [Settled((DONE,))]
     result = env.table.apply(env.group.replica.moment, Recall("q", 7, 1, held.token))
     assert result.count == 0  # type: ignore[attr-defined]
+
+
+def attending(credit: int) -> Attend:
+    return Attend((Attending("q", 1, 0, credit, 0, False),))
+
+
+def test_a_delivery_says_what_is_left_of_its_ttl(env: Harness) -> None:
+    env.ask(Put("q", (Row(b"a", ttl_us=5 * SECOND), Row(b"b"))))
+    env.pass_time(2.0)
+    env.ask(attending(2))
+    env.rest()
+    left = [one.ttl_us for _, hint in env.hints() for one in hint.deliveries]
+    assert left == [3 * SECOND, None]
+
+
+def test_a_departing_consumer_is_not_caught_up_while_its_lease_is_proposed(env: Harness) -> None:
+    """If it left now, a lease committed after an outage would have no holder."""
+    env.ask(attending(1))
+    env.send(Put("q", (Row(b"a"),)))
+    env.turn(commit=False)
+    for _ in range(2):
+        env.send(attending(0))
+        assert env.port.answered() == [Attended((1,))]
+    env.rest()
+    env.port.answered()
+    (record,) = env.table.queues["q"].store.leased.values()
+    env.ask(Settle("q", (Settlement(record.id, record.token, ACK),)))
+    assert env.ask(attending(0)) == [Attended((0,))]

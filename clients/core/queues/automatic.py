@@ -1,0 +1,125 @@
+"""Sends the settlements that no caller waits for, until the cluster has answered each.
+
+They are begun reports, extensions and releases, and callers' settlements that went on in the
+background. Repeating one is safe: a token that has ended is stale. At most one is unsent per lease
+and verb, and few batches are in flight, so a long outage costs no more than a short one.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Any
+
+from ....protocols.errors import Code
+from ....protocols.plugin import Failure
+from ....protocols.queue.messages import BEGIN, DONE, EXTEND, RELEASE, Settle, Settled, Settlement
+from ...errors import Busy, Indeterminate, Unavailable
+from ..policy import KEEPALIVE_S, LONG_AGO, RETRYABLE
+from ..records import Call
+from .records import QueueState, Receipt
+from .registry import QueueRegistry
+
+BATCH_ROWS = 1_000
+
+BATCHES_IN_FLIGHT = 16
+"""Per queue. Further settlements wait for a response, and then share a batch."""
+
+
+def is_transient(result: object) -> bool:
+    """Return whether a settlement with this result may succeed if it is submitted again."""
+    if type(result) is Failure:
+        return result.code in RETRYABLE or result.code is Code.STALE_REQUEST
+    return isinstance(result, Busy | Indeterminate | Unavailable)
+
+
+class AutomaticSettlements:
+    """The queues that have unsent automatic settlements."""
+
+    def __init__(self, registry: QueueRegistry) -> None:
+        self._registry = registry
+        self._ready: dict[QueueState, None] = {}
+        self._failed: dict[QueueState, None] = {}
+        """These wait until `_retry_at`."""
+        self._retry_at: float | None = None
+        self._stale: dict[QueueState, None] = {}
+
+    def add(self, receipt: Receipt, verb: int, argument_us: int = 0, reason: str = "") -> None:
+        row = Settlement(receipt.id, receipt.token, verb, argument_us, reason)
+        receipt.queue.automatic[receipt.token, verb] = receipt, row
+        self._ready[receipt.queue] = None
+
+    def release(self, receipt: Receipt) -> None:
+        """Return a message to its queue without counting an attempt."""
+        receipt.settled, receipt.auto_extend = True, False
+        self.add(receipt, RELEASE)
+
+    def take_stale(self) -> dict[QueueState, None]:
+        """Return the queues that have refused to begin a prefetched message since the last call."""
+        queues, self._stale = self._stale, {}
+        return queues
+
+    def deadline(self) -> float | None:
+        return (self._retry_at or LONG_AGO) if self._failed else None
+
+    def flush(self, now: float) -> None:
+        if self._retry_at is not None and now >= self._retry_at:
+            self._ready.update(self._failed)
+            self._failed, self._retry_at = {}, None
+        if self._ready:
+            queues, self._ready = self._ready, {}
+            for queue in queues:
+                while self._may_send(queue):
+                    self._send_batch(queue, now)
+        if self._failed and self._retry_at is None:
+            self._retry_at = now + KEEPALIVE_S
+
+    def _may_send(self, queue: QueueState) -> bool:
+        room = queue.automatic_in_flight < BATCHES_IN_FLIGHT
+        return bool(queue.automatic) and room and queue not in self._failed
+
+    def send_all(self, queue: QueueState, now: float) -> None:
+        """Send a queue's settlements now, so that a caller's own cannot overtake them."""
+        for _ in range(0, len(queue.automatic), BATCH_ROWS):
+            self._send_batch(queue, now)
+
+    def close(self, now: float) -> None:
+        queues = {**self._ready, **self._failed}
+        self._ready, self._failed, self._retry_at = {}, {}, None
+        queues.update(dict.fromkeys(self._registry.queues.values()))
+        for queue in queues:
+            self.send_all(queue, now)
+
+    def _send_batch(self, queue: QueueState, now: float) -> None:
+        batch = [queue.automatic.pop(key) for key in list(islice(queue.automatic, BATCH_ROWS))]
+        queue.automatic_in_flight += 1
+        operation = Settle(queue.name, tuple([row for _, row in batch]))
+        self._registry.send(
+            queue, operation, lambda call: self._on_response(queue, batch, call), now, waits=True
+        )
+
+    def _on_response(
+        self, queue: QueueState, batch: list[tuple[Receipt, Settlement]], call: Call
+    ) -> None:
+        result: Any = call.result
+        queue.automatic_in_flight -= 1
+        if type(result) is Settled:
+            for (receipt, row), outcome in zip(batch, result.outcomes, strict=False):
+                if outcome != DONE:
+                    receipt.auto_extend = False
+                    if row.verb == BEGIN:
+                        self._stale[queue] = None
+        elif is_transient(result):
+            again = {
+                (row.token, row.verb): (receipt, row)
+                for receipt, row in batch
+                if row.verb != EXTEND or _wants_extension(receipt)
+            }
+            queue.automatic = again | queue.automatic
+            self._failed[queue] = None
+        if queue.automatic:
+            self._ready[queue] = None
+
+
+def _wants_extension(receipt: Receipt) -> bool:
+    """A repeated extension must not cut short one that the program has requested since."""
+    return not receipt.settled and receipt.requested_until == LONG_AGO

@@ -1,0 +1,349 @@
+"""A client that lives through outages, changes made by others, and many messages."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import sys
+from types import SimpleNamespace
+
+import pytest
+
+from coterie.clients.core.queues import automatic, leases
+from coterie.clients.core.queues.records import Subscription
+from coterie.clients.errors import Indeterminate
+from coterie.clients.queues.inbox import Inbox
+from coterie.clients.queues.message import AsyncMessage, Message
+from coterie.protocols.errors import Code
+from coterie.protocols.queue.messages import (
+    ACK,
+    BLOCK,
+    EXTEND,
+    NACK,
+    RELEASE,
+    Configure,
+    Declare,
+    DeleteQueue,
+    Delivered,
+    Put,
+    QueueSettings,
+    Row,
+    Settle,
+)
+
+from support.client_harness import ENDPOINTS
+from support.queue_harness import QueueClient, QueueCluster, bodies
+
+SECOND = 1_000_000
+LONG = QueueSettings(visibility_us=600 * SECOND)
+SHORT = QueueSettings(visibility_us=2 * SECOND)
+
+
+@pytest.fixture
+def cluster():
+    return QueueCluster(partitions=1)
+
+
+@pytest.fixture
+def user(cluster):
+    return QueueClient(cluster)
+
+
+def elsewhere(cluster, *operations):
+    """Apply another client's operations. Their notifications are lost."""
+    moment = cluster.replicas[1].moment
+    moment.time_us = cluster.times_us[1]
+    for operation in operations:
+        moment.number += 1
+        cluster.table("jobs").apply(moment, operation)
+    return cluster.replicas[1].take_hints()
+
+
+def fill(cluster, count, settings=LONG, **row):
+    elsewhere(cluster, Declare("jobs", settings), Put("jobs", (Row(b"x", **row),) * count))
+
+
+def prefetching(user, **options):
+    """Return a subscription with a full prefetch buffer."""
+    subscription = Subscription("jobs", LONG, **options)
+    user.settle(user.take(subscription).result[0], ACK)
+    subscription.stream.prefetch = 4
+    user.settle(user.take(subscription).result[0], ACK)
+    assert len(subscription.stream.buffer) >= 3
+    return subscription
+
+
+def record_of(cluster, lease):
+    return cluster.table("jobs").queues["jobs"].store.leased[lease.delivery.id]
+
+
+def seconds_left(cluster, lease):
+    return (record_of(cluster, lease).due_us - cluster.times_us[1]) / SECOND
+
+
+def outage(user, seconds=12.0):
+    """Continue an outage beyond the client's timeout, then end it."""
+    user.pass_time(seconds, step=0.5)
+    user.cluster.lead(1, ENDPOINTS[0])
+    user.pass_time(1.0)
+
+
+def sent_rows(cluster):
+    operations = [one for _, _, ask in cluster.asks for one in ask.operations]
+    return [row for one in operations if type(one) is Settle for row in one.rows]
+
+
+# Outages
+
+
+def test_a_begun_report_and_releases_survive_an_outage(cluster, user):
+    fill(cluster, 10)
+    subscription = prefetching(user)
+    cluster.lead(1, None)
+    (job,) = user.take(subscription).result
+    outage(user)
+    assert record_of(cluster, job).begun
+    assert cluster.counts("jobs") == (7, 0, 1, 0)
+
+
+def test_a_release_is_sent_again_after_its_request_expired(cluster, user):
+    fill(cluster, 10)
+    subscription = prefetching(user)
+    user.lose = lambda endpoint, frame: True
+    user.end(subscription)
+    cluster.times_us[1] += 100 * SECOND
+    user.lose = lambda endpoint, frame: False
+    user.pass_time(3.0)
+    assert cluster.counts("jobs") == (8, 0, 0, 0)
+
+
+def test_a_release_is_sent_again_if_the_client_had_too_many_calls(cluster, user, monkeypatch):
+    fill(cluster, 10)
+    subscription = prefetching(user)
+    with monkeypatch.context() as patch:
+        patch.setattr("coterie.clients.core.core.CALLS_MAX", 0)
+        user.core._recount()
+        user.end(subscription)
+        user.pass_time(1.0)
+    user.pass_time(1.0)
+    assert cluster.counts("jobs") == (8, 0, 0, 0)
+
+
+def channel_of(user):
+    """A channel on which a request completes after a timeout's worth of simulated time."""
+
+    def submit(request):
+        user.submit(request)
+        user.pass_time(7.0, step=0.5)
+        if request.future is not None:
+            request.future.set_result(request.result)
+
+    return SimpleNamespace(
+        future=lambda: asyncio.get_running_loop().create_future(),
+        commit=lambda step, *args: step(*args),
+        caller=lambda: None,
+        submit=submit,
+        submit_soon=submit,
+    )
+
+
+@pytest.mark.parametrize(
+    ("error", "raised", "counts"),
+    [
+        (None, Indeterminate, (0, 0, 0, 0)),
+        (ValueError, ValueError, (1, 0, 0, 0)),
+        (GeneratorExit, GeneratorExit, (1, 0, 0, 0)),
+    ],
+)
+def test_leaving_a_with_block_settles_after_an_outage(cluster, user, error, raised, counts):
+    fill(cluster, 1)
+    (message,) = Inbox(channel_of(user), AsyncMessage).add(user.get("jobs").result)
+    cluster.lead(1, None)
+    user.core.on_disconnected(ENDPOINTS[1])
+
+    async def work():
+        with pytest.raises(raised):
+            async with message:
+                if error is not None:
+                    raise error
+
+    asyncio.run(work())
+    outage(user, 1.0)
+    user.pass_time(1.0)
+    assert cluster.counts("jobs") == counts
+
+
+@pytest.mark.parametrize("verb", [ACK, NACK, RELEASE])
+def test_a_persistent_settlement_outlasts_the_limit_on_settlements(
+    cluster, user, monkeypatch, verb
+):
+    fill(cluster, 1)
+    request = user.settle_request(user.get("jobs").result[0], verb)
+    request.persistent = True
+    monkeypatch.setattr("coterie.clients.core.queues.settlements.SETTLING_MAX", 0)
+    assert type(user.submit(request).result) is Indeterminate
+    assert cluster.counts("jobs")[2] == 0
+
+
+def test_extensions_do_not_pile_up_in_an_outage(cluster, user):
+    fill(cluster, 1, SHORT)
+    (job,) = user.take(Subscription("jobs", SHORT, auto_extend=True)).result
+    cluster.lead(1, None)
+    user.pass_time(30.0, step=0.5)
+    assert user.core._partition_calls.count() <= automatic.BATCHES_IN_FLIGHT + 1
+    assert len(job.queue.automatic) == 1
+    outage(user, 0.0)
+    user.pass_time(5.0)
+    assert record_of(cluster, job).token == job.delivery.token
+
+
+def test_a_lost_prefetch_is_released_when_the_consumer_stops_taking(cluster, user):
+    fill(cluster, 5)
+    subscription = prefetching(user)
+    stream = subscription.stream
+    stream.prefetch, stream.taken_since = 50, user.now + 60  # keep this size
+    user.pass_time(0.5)
+    cluster.lose_notification = lambda hint: True
+    fill(cluster, 2)
+    user.pass_time(1.0)
+    cluster.lose_notification = lambda hint: False
+    user.pass_time(3.0)
+    assert cluster.counts("jobs") == (5, 0, 0, 0)
+
+
+def test_a_late_duplicate_does_not_release_a_running_job(cluster, user):
+    fill(cluster, 1)
+    subscription = Subscription("jobs", LONG)
+    (job,) = user.take(subscription).result
+    user.end(subscription)
+    user.pass_time(1.0)
+    cluster._tell(
+        user.core.client, Delivered("jobs", subscription.stream.number, 0, (job.delivery,))
+    )
+    user.exchange()
+    assert cluster.counts("jobs") == (0, 0, 1, 0)
+
+
+# Changes made by others
+
+
+def test_get_does_not_undo_a_shorter_visibility(cluster, user):
+    fill(cluster, 2)
+    user.get("jobs")
+    elsewhere(cluster, Configure("jobs", SHORT))
+    (lease,) = user.get("jobs").result
+    assert seconds_left(cluster, lease) == 2
+
+
+@pytest.mark.parametrize(("before", "after"), [(9, 2), (2, 9)])
+def test_auto_extend_follows_a_new_visibility(cluster, user, before, after):
+    fill(cluster, 1, QueueSettings(before * SECOND))
+    (job,) = user.take(Subscription("jobs", LONG, auto_extend=True)).result
+    elsewhere(cluster, Configure("jobs", QueueSettings(after * SECOND)))
+    user.pass_time(10.0)
+    assert {row.argument_us for row in sent_rows(cluster)} == {after * SECOND}
+    assert after / 2 < seconds_left(cluster, job) <= after
+
+
+def test_a_job_prefetched_before_the_visibility_shrank_is_extended_in_time(cluster, user):
+    fill(cluster, 10)
+    subscription = prefetching(user, auto_extend=True)
+    elsewhere(cluster, Configure("jobs", SHORT))
+    (job,) = user.take(subscription).result
+    user.pass_time(5.0)
+    assert 0 < seconds_left(cluster, job) <= 2
+
+
+def test_auto_extend_continues_after_the_program_shortens_the_lease(cluster, user):
+    fill(cluster, 1)
+    (job,) = user.take(Subscription("jobs", LONG, auto_extend=True)).result
+    user.settle(job, EXTEND, argument_us=SECOND)
+    user.pass_time(2.0)
+    assert seconds_left(cluster, job) > 500
+
+
+def test_the_first_put_after_a_switch_to_block_waits(cluster, user):
+    fill(cluster, 1, QueueSettings(max_length=1))
+    assert user.put("jobs", b"refused", waits=True).result.code is Code.FULL
+    elsewhere(cluster, Configure("jobs", QueueSettings(max_length=1, on_full=BLOCK)))
+    put = user.put("jobs", b"waits", waits=True)
+    assert not put.completed
+    user.get("jobs")
+    user.pass_time(0.5)
+    assert type(put.result) is tuple
+
+
+def test_a_prefetched_message_is_not_handed_over_after_its_ttl(cluster, user):
+    fill(cluster, 6, ttl_us=SECOND // 2)
+    subscription = prefetching(user)
+    subscription.stream.taken_since = user.now + 60
+    user.pass_time(0.6)
+    assert subscription.stream.buffer
+    user.put("jobs", b"live")
+    assert bodies(user.take(subscription)) == [b"live"]
+    assert cluster.standing("jobs").expired == 4
+
+
+@pytest.mark.parametrize("news", ["notification", "own call", "keepalive", "stale begin"])
+def test_prefetched_messages_go_with_their_queue(cluster, user, news):
+    fill(cluster, 10)
+    subscription = prefetching(user)
+    subscription.stream.taken_since = user.now + 60
+    notifications = elsewhere(cluster, DeleteQueue("jobs"))
+    if news == "keepalive":
+        user.pass_time(0.4)
+    elsewhere(cluster, Declare("jobs", LONG))
+    if news == "notification":
+        for client, notification in notifications:
+            cluster._tell(client, notification)
+    elif news == "own call":
+        user.queues.deleted("jobs")
+    elif news == "stale begin":
+        user.take(subscription)
+    user.exchange()
+    assert not user.take(subscription).completed
+
+
+# Cost
+
+
+def test_nothing_keeps_the_body_of_a_message_that_the_program_dropped(cluster, user):
+    fill(cluster, 3)
+    subscription = Subscription("jobs", LONG, auto_extend=True)
+    inbox = Inbox(None, Message)
+    _, acked, dropped = inbox.add(user.get("jobs", 3, subscription=subscription).result)
+    user.settle(acked._lease, ACK)
+    deliveries = [acked._lease.delivery, dropped._lease.delivery]
+    del acked, dropped
+    user.done.clear()
+    gc.collect()
+    assert [sys.getrefcount(deliveries[n]) for n in range(2)] == [2, 2]  # the list and the argument
+
+
+def test_the_extension_schedule_follows_the_unsettled_messages(cluster, user):
+    fill(cluster, 1_001)
+    subscription = Subscription("jobs", LONG, auto_extend=True)
+    user.take(subscription)
+    for _ in range(50):
+        for lease in user.get("jobs", 20, subscription=subscription).result:
+            user.queues.submit(user.settle_request(lease, ACK), user.now)
+        user.exchange()
+    assert len(user.queues._leases._schedule) <= 2 * leases.PRUNE_MIN
+
+
+def test_many_held_messages_are_extended_in_steps(cluster, user, monkeypatch):
+    monkeypatch.setattr(leases, "STEP", 10)
+    fill(cluster, 200, SHORT)
+    user.get("jobs", 200, subscription=Subscription("jobs", SHORT, auto_extend=True))
+    user.pass_time(3.0)
+    batches = [one for _, _, ask in cluster.asks for one in ask.operations if type(one) is Settle]
+    assert max(len(one.rows) for one in batches) == 10
+    assert cluster.counts("jobs") == (0, 0, 200, 0)
+
+
+def test_keepalives_do_not_visit_queues_that_are_no_longer_used(user):
+    for number in range(20):
+        user.put(f"jobs/{number}", b"x")
+        user.get(f"jobs/{number}")
+    user.pass_time(1.0)
+    assert not user.queues._streams.active()
