@@ -68,6 +68,7 @@ def _save(file: Path, endpoints: str, force: bool) -> BackupReport:
         if directory is None:
             with open(unfinished, "rb") as saved:
                 shutil.copyfileobj(saved, sys.stdout.buffer)
+            sys.stdout.buffer.flush()  # fail before the backup is reported as intact
         else:
             if force:
                 unfinished.replace(file)

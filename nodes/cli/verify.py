@@ -17,11 +17,19 @@ from ...bus.input_files import UnreadableFile, packing, unpacked
 from ...clients.cli.common import standard_input
 from ...clients.cli.values import ShellPath
 from ...protocols.records import GroupState
+from ...protocols.registry import BadPlugin, BrokenDistribution
 from ...protocols.snapshot import DamagedSnapshot, UnknownFormat
+from .. import identity
 from ..admin.status import aligned
+from ..config.configuration import parse_peers
+from ..server.join import PEERS_FILE, saved_peers
 from ..storage.backup import DamagedBackup, is_backup
+from ..storage.disk import DiskError
+from ..storage.dry_run import LogLost, dry_run
+from ..storage.restore import PluginsDiffer
 from ..storage.snapshots import BLOCK_BYTES
 from ..storage.verify import (
+    LOG,
     BackupReport,
     InUse,
     LogReport,
@@ -50,7 +58,7 @@ def reading(what: Path) -> Iterator[None]:
     """Map errors from reading `what` to exit codes."""
     try:
         yield
-    except (CorruptLog, ForeignLog, UnknownFormat) as error:
+    except (CorruptLog, ForeignLog, UnknownFormat, LogLost, identity.UnreadableIdentity) as error:
         raise Damaged(f"{what}: {error}") from None
     except UnreadableFile as error:
         raise Damaged(f"{what} {error}") from None
@@ -59,7 +67,7 @@ def reading(what: Path) -> Iterator[None]:
     except DamagedSnapshot as error:
         text = f"{what} is damaged: {error}; a node that needs it copies another from its peers"
         raise Damaged(text) from None
-    except (InUse, NoSuchLog) as error:
+    except (InUse, NoSuchLog, PluginsDiffer, DiskError, BadPlugin, BrokenDistribution) as error:
         raise click.ClickException(str(error)) from None
     except OSError as error:
         raise click.ClickException(f"{what}: {error.strerror or error}") from None
@@ -97,13 +105,35 @@ def wal() -> None:
 @click.argument("directory", type=ShellPath(), metavar="DIR")
 @json_option
 def verify_wal(directory: Path, as_json: bool) -> None:
-    """Check every record and checksum of the log in the data directory DIR.
+    """Check that a node would start on the data directory DIR.
 
-    The node must be stopped. Changes nothing. Exits 65 if the log is damaged.
+    Checks every record of the log, the snapshots that it names and node.json. The node must be
+    stopped. Changes nothing. Exits 65 if the directory is damaged.
     """
     with reading(directory):
         found = verify_log(directory)
+        warnings = _check_directory(directory)
+    for warning in warnings:
+        click.echo(f"warning: {warning}", err=True)
     click.echo(json.dumps(found.as_json(), indent=2) if as_json else _log(found))
+
+
+def _check_directory(directory: Path) -> list[str]:
+    """Check what a node reads besides the log's records, and return warnings."""
+    if not (directory / LOG).is_dir():
+        log = directory.resolve()
+        directory = log.parent
+        if log.name != LOG or not (directory / identity.FILE).exists():
+            return ["this log is not in use in a data directory, so only its files were checked"]
+    warnings = dry_run(directory)
+    if peers := saved_peers(directory):
+        try:
+            if identity.read(directory).node not in [peer.name for peer in parse_peers(peers)]:
+                raise ValueError("it lacks this node")
+        except ValueError as error:
+            text = f"is damaged ({error}); delete it, and --join writes it again"
+            raise Damaged(f"{directory / PEERS_FILE} {text}") from None
+    return warnings
 
 
 @click.group()

@@ -1,7 +1,7 @@
 """Offline, read-only verification of logs, snapshots and backups.
 
-It uses the node's own recovery code, so a node accepts what passes here. A log in use is refused
-because it changes while being read.
+These check the files; `dry_run.py` checks that a node accepts a whole directory. A log in use is
+refused because it changes while being read.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ import msgspec
 
 from ...protocols.mesi.messages import EXTERNAL
 from ...protocols.records import Configuration, EntryRecord, GroupId, GroupState, Snapshot
-from ...protocols.snapshot import HEADER, DamagedSnapshot, Header, Reader
+from ...protocols.snapshot import HEADER, DamagedSnapshot, Header, Reader, UnknownFormat
 from . import backup, wal
 from .replay import Replay
 from .segments import segment_name, segment_number
-from .snapshots import BLOCK_BYTES, file_name, new_digest, parse_name
+from .snapshots import BLOCK_BYTES, CorruptSnapshot, file_name, new_digest, parse_name
 from .wal_reader import recover
 
 LOG, SNAPSHOTS, LOCK = "log", "snapshots", "lock"
@@ -118,8 +118,8 @@ def uses_external_store(configuration: Configuration) -> bool:
 
 
 def verify_log(directory: Path) -> LogReport:
-    """Read the log in a node's data directory, or in the directory given. Raises `CorruptLog` or
-    `ForeignLog` if it is damaged, `InUse`, `NoSuchLog`, OSError."""
+    """Read the log in a node's data directory, or in the directory given, and the snapshots that it
+    names. Raises `CorruptLog`, `ForeignLog`, `UnknownFormat`, `InUse`, `NoSuchLog`, OSError."""
     log = directory / LOG if (directory / LOG).is_dir() else directory
     names = sorted(path.name for path in log.iterdir() if path.suffix == ".wal")
     if not names:
@@ -150,9 +150,15 @@ def verify_log(directory: Path) -> LogReport:
     ]
     kept = log.parent / SNAPSHOTS
     for group, state in groups.items():
-        if state.snapshot is not None and not (kept / file_name(group, state.snapshot)).exists():
-            reason = f"the snapshot it names, {file_name(group, state.snapshot)}, is missing"
-            raise wal.CorruptLog(numbers[-1], 0, f"group {group}: {reason}")
+        if state.snapshot is not None:
+            try:
+                verify_snapshot(kept / file_name(group, state.snapshot))
+            except FileNotFoundError:
+                raise CorruptSnapshot(group, state.snapshot, "is missing") from None
+            except UnknownFormat:
+                raise
+            except DamagedSnapshot as error:
+                raise CorruptSnapshot(group, state.snapshot, f"is damaged: {error}") from None
     return LogReport(segments, dict(sorted(groups.items())), found.torn[1], found.released)
 
 

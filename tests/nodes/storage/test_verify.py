@@ -9,6 +9,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner, Result
 
+from coterie.nodes import identity
 from coterie.nodes.cli.verify import snapshot, wal
 from coterie.nodes.storage.disk import MIB, FileDisk
 from coterie.nodes.storage.log import Log
@@ -19,6 +20,7 @@ from coterie.protocols.records import (
     Configuration,
     Entry,
     EntryRecord,
+    Identity,
     Member,
     Snapshot,
     SnapshotRecord,
@@ -44,6 +46,7 @@ def open_log(directory: Path) -> tuple[FileDisk, Log]:
 
 def fill(directory: Path) -> None:
     """A log of two segments, with a group that wrote one entry and one that wrote many."""
+    identity.save(directory, Identity(7, "node1", 1))
     disk, log = open_log(directory)
     log.write(log.encode([StateRecord(1, 2, "node1", 0), entry(1, 1, CONFIGURATION, CONFIGURED)]))
     for index in range(1, 40):
@@ -121,7 +124,8 @@ def test_a_write_that_was_torn_is_no_damage(tmp_path: Path) -> None:
     assert "were never acknowledged" in found.stdout
 
 
-def test_a_snapshot_that_is_missing_is_found(tmp_path: Path) -> None:
+@pytest.mark.parametrize("damage", [Path.unlink, lambda path: path.write_bytes(b"short")])
+def test_a_copy_of_a_log_is_checked_with_its_snapshots(tmp_path: Path, damage) -> None:
     fill(tmp_path)
     kept = keep_snapshot(tmp_path)
     disk, log = open_log(tmp_path)
@@ -129,9 +133,11 @@ def test_a_snapshot_that_is_missing_is_found(tmp_path: Path) -> None:
     log.write(log.encode([SnapshotRecord(0, Snapshot(39, 2, size, digest))]))
     log.close()
     disk.close()
-    assert verify_wal(tmp_path).exit_code == 0
-    kept.unlink()
-    found = verify_wal(tmp_path)
+    (tmp_path / identity.FILE).unlink()
+    found = verify_wal(tmp_path / "log")
+    assert found.exit_code == 0 and "only its files were checked" in found.output
+    damage(kept)
+    found = verify_wal(tmp_path / "log")
     assert found.exit_code == 65
     assert kept.name in found.output
 
