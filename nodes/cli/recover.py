@@ -82,8 +82,8 @@ def _warnings(report: RecoveryReport) -> Iterator[str]:
             yield f"{survivor.directory} was a learner in {groups} and may be far behind"
     if doubtful := [group for group in report.sources if not report.has_every_write(group)]:
         yield (
-            f"acknowledged writes may be missing from {describe_groups(doubtful)}: the lost or"
-            " damaged nodes could commit without the survivors"
+            f"acknowledged writes may be missing from {describe_groups(doubtful)}: no majority"
+            " of the voters survived undamaged, so the others could commit without the survivors"
         )
     if report.missing:
         yield (

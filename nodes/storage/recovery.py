@@ -42,14 +42,20 @@ class RecoveryReport(NamedTuple):
     missing: list[GroupId]
 
     def has_every_write(self, group: GroupId) -> bool:
-        """True if every majority of the group's voters includes an undamaged survivor."""
-        configuration = self.sources[group].configuration
+        """True if a majority of the group's voters survived with all that they acknowledged.
+
+        Half is too few, though it meets every majority. A configuration takes effect when it is
+        appended, so the other half can commit as soon as it adds a voter or drops one of ours.
+        """
+        copy, configuration = self.sources[group]
         intact = {
             survivor.identity.node
             for survivor in self.survivors
-            if survivor.votes_in(configuration) and not survivor.problems
+            if survivor.votes_in(configuration)
+            and not survivor.problems
+            and survivor.dropped_at.get(group, 0) <= copy.last.index
         }
-        return 2 * len(intact) >= sum(member.voter for member in configuration.members)
+        return 2 * len(intact) > sum(member.voter for member in configuration.members)
 
 
 def recover_cluster(

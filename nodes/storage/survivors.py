@@ -61,6 +61,8 @@ class Survivor:
         self.directory = directory
         self.copies: list[Copy] = []
         self.problems: list[str] = []
+        self.dropped_at: dict[GroupId, int] = {}
+        """For a replica that it dropped, the index of the configuration that excluded it."""
         for suffix in ("", identity.ASIDE):
             snapshots = directory / (SNAPSHOTS + suffix)
             self._read_log(directory / (LOG + suffix), snapshots)
@@ -102,6 +104,7 @@ class Survivor:
         except OSError as error:
             self.problems.append(f"{log.name} cannot be read to its end ({error.strerror})")
         for group, state in replay.complete_groups().items():
+            self.dropped_at[group] = max(state.floor, self.dropped_at.get(group, 0))
             if state.held:
                 copy = Copy(self, group, snapshots, state.snapshot, state.entries, state.commit)
                 self.copies.append(copy)

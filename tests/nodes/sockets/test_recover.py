@@ -5,19 +5,31 @@ import re
 import shutil
 from pathlib import Path
 
+import msgspec
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 
 import coterie
 from coterie.nodes import identity
+from coterie.nodes.admin.status import collect
 from coterie.nodes.cli.recover import recover
 from coterie.nodes.storage.disk import FileDisk
 from coterie.nodes.storage.log import Log
 from coterie.nodes.storage.restore import RISE
 from coterie.nodes.storage.verify import verify_log, verify_snapshot
-from coterie.protocols.records import NOOP, DropRecord, Entry, EntryRecord, StateRecord
+from coterie.protocols.raft.membership import encode
+from coterie.protocols.records import (
+    CONFIGURATION,
+    NOOP,
+    Configuration,
+    DropRecord,
+    Entry,
+    EntryRecord,
+    StateRecord,
+)
 
-from support.processes import free_base
+from support.processes import free_base, until
 
 pytestmark = pytest.mark.slow
 
@@ -130,6 +142,50 @@ def test_lost_partitions_start_empty_above_earlier_restores(old, new, tmp_path):
         assert set() < set(cache.items()) < set(VALUES.items())
         cache.set_many(VALUES)
         assert dict(cache.items()) == VALUES
+
+
+def configure(node, group, change):
+    """Append a configuration with changed members."""
+    entries = groups(node)[group].entries
+    last, payload = entries[-1], [e.payload for e in entries if e.kind == CONFIGURATION][-1]
+    old = msgspec.msgpack.decode(payload, type=Configuration)
+    new = encode(replace(old, members=tuple(map(change, old.members))))
+    entry = Entry(last.index + 1, last.term, last.time_us, CONFIGURATION, new)
+    append(node, [EntryRecord(group, entry)])
+
+
+def test_one_of_two_voters_cannot_know_that_the_learner_was_not_promoted(old, new):
+    for group in groups(old / "node1"):
+        configure(old / "node1", group, lambda m: replace(m, voter=m.node != "node3"))
+    output = run(old / "node1", to=new)
+    assert "may be missing from groups 0 to 12" in output and "every write" not in output
+
+
+def test_a_survivor_that_dropped_its_replica_later_does_not_vouch_for_an_older_copy(old, new):
+    state = groups(old / "node2")[5]
+    floor = state.entries[-1].index + 10
+    append(old / "node2", [DropRecord(5), StateRecord(5, state.term, state.vote, 0, floor)])
+    assert "may be missing from group 5:" in run(old / "node2", old / "node3", to=new)
+
+
+def test_the_step_that_status_names_recovers_from_a_second_lost_disk(old, new):
+    """node3 is still a learner in the partitions when node2 loses its disk."""
+    for group in range(1, 13):
+        configure(old / "node1", group, lambda m: replace(m, voter=m.node != "node3"))
+    shutil.rmtree(old / "node2")
+    with coterie.LocalCluster(3, data_dir=old) as cluster:
+
+        def lost():
+            errors = collect(cluster.endpoints).diagnosis.errors
+            return next((error for error in errors if error.code == "majority_lost"), None)
+
+        until(lost, "the diagnosis")
+        assert lost().groups == tuple(range(1, 13)) and "coterie recover" in lost().next_step
+    run(old, to=new)
+    with coterie.LocalCluster(1, data_dir=new) as cluster, cluster.client(timeout=30) as client:
+        assert dict(client.cache("values").items()) == VALUES
+        jobs = client.queue("jobs")
+        assert [jobs.get(timeout=30).body for _ in VALUES] == list(VALUES.values())
 
 
 def test_a_damaged_log_is_used_up_to_the_damage(old, new):
