@@ -75,7 +75,9 @@ def diagnose(nodes: Sequence[Node], quorum: bool, earlier: Sequence[Node] = ()) 
         for report in answers
         if report["cluster"] not in (0, cluster)
     ]
-    problems += group_reasons((group.number, group.outage(quorum)) for group in groups)
+    problems += group_reasons(
+        (group.number, group.outage(quorum, bool(earlier))) for group in groups
+    )
     if quorum and not partitions:
         problems.append(Reason(Cause.UNAVAILABLE, "the partitions are not created yet", "retry"))
     leaderless = [group.number for group in groups if not group.led]
@@ -172,7 +174,7 @@ class _Group:
         # A follower's word counts: the leader may only be unreachable from here.
         self.led = any(state["leader"] for state in self._replicas.values())
 
-    def outage(self, quorum: bool) -> Cause | None:
+    def outage(self, quorum: bool, sampled_before: bool) -> Cause | None:
         """Why the group cannot serve, if it cannot."""
         intact = [name for name in self._voters if not self._wiped(name)]
         if self._voters and len(intact) < self.majority:
@@ -182,7 +184,20 @@ class _Group:
             return Cause.LAST_REPLICA if heals else Cause.MAJORITY_LOST
         writable = sum(not self._disk_full(name) for name in intact) >= self.majority
         serves = quorum if self.number == CONTROL else self.led
-        return None if writable and serves else Cause.UNAVAILABLE
+        stalled = sampled_before and self._stalled()
+        return None if writable and serves and not stalled else Cause.UNAVAILABLE
+
+    def _stalled(self) -> bool:
+        """Whether the leader has long had entries to commit, and still commits none."""
+        return any(
+            state["role"] == "leader"
+            and state["commit"] <= self._goal < state["last_index"]
+            and any(
+                reason.code == Cause.BEHIND and self.number in reason.groups
+                for reason in _own_reasons(self._reports[name])
+            )
+            for name, state in self._replicas.items()
+        )
 
     def defect(self, name: str) -> Cause | None:
         """Why a responding member is not a caught-up voter, if it is not."""

@@ -16,14 +16,17 @@ from ...bus.keys import KeyPath
 from ...protocols.plugin import Result
 from ...protocols.session.messages import Describe, Described, Locate
 from ...protocols.versions import CLUSTER
-from ..monitoring.reasons import Cause, version_mismatch
+from ..monitoring.reasons import OUTAGES, Cause, version_mismatch
 from .diagnosis import Diagnosis, Node, diagnose
-from .probe import NodeProbe, await_leader, located, members_known
+from .probe import NodeProbe, await_leader, located, members_known, reads
 
 if TYPE_CHECKING:
     from rich.table import Table
 
 ANSWER_WAIT_S = 0.5
+PATIENCE_S = 1.5
+"""How long nodes get to respond before their silence is believed."""
+
 READ_WAIT_S = 1.0
 """Longer than an election takes."""
 
@@ -55,6 +58,11 @@ class Status(NamedTuple):
         return self.quorum and not self.diagnosis.errors
 
     @property
+    def available(self) -> bool:
+        """Whether all data is available."""
+        return self.quorum and all(p.code not in OUTAGES for p in self.diagnosis.problems)
+
+    @property
     def answering(self) -> int:
         return sum(report is not None for _, _, report in self.nodes)
 
@@ -76,9 +84,12 @@ class Observer:
     def __exit__(self, *exception: object) -> None:
         self._probe.close()
 
-    def sample(self, *, wait_s: float = ANSWER_WAIT_S, read: bool = True) -> Status:
+    def sample(
+        self, *, wait_s: float = ANSWER_WAIT_S, read: bool = True, trust_followers: bool = False
+    ) -> Status:
         """Discover the members and collect their reports. Without `read`, a claim to lead is taken
-        on trust. Raises ValueError for an invalid endpoint."""
+        on trust. With `trust_followers`, so is a leader that has followers but does not respond to
+        us. Raises ValueError for an invalid endpoint."""
         probe = self._probe
         heard = located(probe.ask(self._given, Locate(), timeout_s=wait_s, enough=members_known))
         names = {e: answer.node for e, answer in heard.items()}
@@ -105,10 +116,10 @@ class Observer:
             nodes += [("?", e, None) for e in self._given if not answers.get(e)]
         nodes.sort(key=lambda node: node[:2])
         leader = _claimed(nodes)
-        if read and heard:  # includes silent nodes: the majority is counted among all
-            deadline = time.monotonic() + READ_WAIT_S
-            serving = await_leader(probe, [endpoint for _, endpoint, _ in nodes], deadline)
-            leader = serving.node if serving is not None else ""
+        if read and heard:
+            leader = self._serving(nodes, leader, max(READ_WAIT_S, wait_s))
+        if trust_followers and not leader:
+            leader = _followed(nodes)
         diagnosis = diagnose(nodes, leader != "", self._baseline)
         if mismatches := [version_mismatch(*item) for item in probe.mismatches.items()]:
             others = diagnosis.problems if answering else ()
@@ -118,17 +129,34 @@ class Observer:
             self._baseline = [node for node in nodes if node[2]]
         return Status(nodes, leader, leader != "", diagnosis)
 
+    def _serving(self, nodes: Sequence[Node], claimed: str, wait_s: float) -> str:
+        """The node that serves a read of group 0, or ""."""
+        # Ask directly first: a search begins with timeouts that are too short for a slow link.
+        for name, endpoint, report in nodes:
+            if (
+                report
+                and name == claimed
+                and reads(self._probe, endpoint, report["cluster"], wait_s)
+            ):
+                return name
+        endpoints = [endpoint for _, endpoint, _ in nodes]  # a majority counts silent nodes too
+        serving = await_leader(self._probe, endpoints, time.monotonic() + READ_WAIT_S)
+        return serving.node if serving is not None else ""
+
 
 def collect(endpoints: Sequence[str], keys: KeyPath | None = None) -> Status:
     """Poll until passing problems are gone, for at most about `SETTLE_S`. Raises ValueError for an
     invalid endpoint."""
-    deadline = time.monotonic() + SETTLE_S
+    deadline, wait_s = time.monotonic() + SETTLE_S, ANSWER_WAIT_S
     with Observer(endpoints, keys) as observer:
         while True:
-            status = observer.sample()
+            status = observer.sample(wait_s=wait_s)
             settled = all(problem.code in LASTING for problem in status.diagnosis.problems)
-            if settled or not status.answering or time.monotonic() > deadline:
+            # A slow link looks like a silent node at first.
+            hopeless = not status.answering and wait_s == PATIENCE_S
+            if settled or hopeless or time.monotonic() > deadline:
                 return status
+            wait_s = ANSWER_WAIT_S if status.available else PATIENCE_S
             time.sleep(0.05)
 
 
@@ -140,6 +168,12 @@ def _claimed(nodes: Sequence[Node]) -> str:
         if control.get("role") == "leader" and control["term"] > latest:
             latest, leader = control["term"], name
     return leader
+
+
+def _followed(nodes: Sequence[Node]) -> str:
+    """A silent node that a responding one follows in group 0, or ""."""
+    leaders = {_groups(report).get("0", {}).get("leader") for _, _, report in nodes}
+    return next((name for name, _, report in nodes if report is None and name in leaders), "")
 
 
 def _described(answer: Result | None) -> dict[str, Any] | None:

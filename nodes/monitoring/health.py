@@ -15,8 +15,9 @@ from ...protocols.placement.ring import place
 from ...protocols.plugin import CONTROL, GroupId
 from ...protocols.raft.group import FOREVER, Group, Role
 from ...protocols.raft.plugin import Raft
+from ...protocols.raft.replication import VERIFY_EVERY_BEATS
 from ...protocols.records import VOTERS_MAX, Member
-from .reasons import Cause, Reason, foreign_cluster, group_reasons
+from .reasons import Cause, Reason, foreign_cluster, group_reasons, unheard
 
 POLL_S = 0.25
 """How often to call `check`. Rarer calls shorten the allowances."""
@@ -27,12 +28,19 @@ ELECTION_TIMEOUTS = 8
 LAG_S = 5.0
 """How far a replica that had caught up may fall behind."""
 
+IDLE_APPENDS_VERSION = 2
+"""Below this cluster version, a leader may send an idle follower nothing but heartbeats."""
+
 
 class _Progress:
     """Tracks how far one replica trails its leader.
 
-    Lag is measured in time, since entries range from bytes to a megabyte: note the leader's commit
-    index, and see when the replica has stored and applied it.
+    Lag is measured in time, since entries range from bytes to a megabyte: note the last index that
+    it knows of, and see when the replica has stored and applied it. That includes uncommitted
+    entries, since a group whose disks hang still has a leader.
+
+    Heartbeats alone prove nothing: a leader also sends them to a follower that it does not hear.
+    One that it hears gets appends, which are empty while the group is idle.
     """
 
     def __init__(self, group: Group) -> None:
@@ -41,10 +49,17 @@ class _Progress:
         self._led_at = self._leaderless_at = -FOREVER
         self._led_since = FOREVER
         self._goal: tuple[int, float] | None = None
-        self._current_as_of = -FOREVER
+        self._current_as_of = self._excused_at = -FOREVER
+        verify_s = VERIFY_EVERY_BEATS * group.settings.heartbeat_s
+        self._appends_s = max(LAG_S, self._election_s + 2 * verify_s)
+        self.unheard = False
+        """It has long followed a leader that sends no appends."""
 
-    def check(self, now: float) -> Cause | None:
+    def check(self, now: float, idle_appends: bool) -> Cause | None:
+        """`idle_appends`: whether every leader sends them."""
         group = self.group
+        if group.role is Role.LEADER:
+            self._excused_at = now
         if group.leader is None:
             self._leaderless_at, self._led_since = now, FOREVER
         else:
@@ -55,18 +70,26 @@ class _Progress:
             return Cause.NO_LEADER
         self._check_goal()
         if self._goal is None and self._knows_commit(now):
-            self._goal = max(group.commit, group.leader_commit), now
+            self._goal = _last_known(group), now
             self._check_goal()
+        since = now - self._appends_s
+        silent = idle_appends and max(group.append_heard_at, self._excused_at) < since
+        self.unheard = silent and self._led_since < since
+        if silent:
+            return Cause.BEHIND
         if group.guard is not None:  # restarted or rolled back, and its vote is still restricted
             return Cause.BEHIND
         return Cause.BEHIND if now - self._current_as_of > max(LAG_S, self._election_s) else None
 
     def excuse(self, now: float) -> None:
         """Start the lag allowance anew."""
-        self._goal, self._current_as_of = None, now
+        self._goal = None
+        self._current_as_of = self._excused_at = now
 
     def _check_goal(self) -> None:
-        if self._goal is not None and _stored(self.group) >= self._goal[0]:
+        group = self.group
+        # A new leader may have truncated the log.
+        if self._goal is not None and _stored(group) >= min(self._goal[0], _last_known(group)):
             self._current_as_of = self._goal[1]
             self._goal = None
 
@@ -104,7 +127,11 @@ class HealthMonitor:
             for row, nodes in zip(table.groups.values(), target, strict=True):
                 cause = self._partition_cause(row, self._node in nodes, lag.get(row.group), now)
                 causes.append((row.group, cause))
-        reasons = [*self._node_reasons(table), *group_reasons(causes, self._node)]
+        cut_off = [n for n, cause in causes if cause is Cause.BEHIND and self._unheard(n)]
+        reasons = list(self._node_reasons(table))
+        reasons += group_reasons((pair for pair in causes if pair[0] not in cut_off), self._node)
+        if cut_off:
+            reasons.append(unheard(self._node, cut_off))
         self._proven |= not reasons
         return reasons
 
@@ -112,7 +139,11 @@ class HealthMonitor:
         known = {progress.group: progress for progress in self._progress.values()}
         groups = self._raft.groups
         self._progress = {n: known.get(group) or _Progress(group) for n, group in groups.items()}
-        return {number: progress.check(now) for number, progress in self._progress.items()}
+        idle_appends = groups[CONTROL].replica.moment.cluster_version >= IDLE_APPENDS_VERSION
+        return {n: progress.check(now, idle_appends) for n, progress in self._progress.items()}
+
+    def _unheard(self, group: GroupId) -> bool:
+        return self._progress[group].unheard and group not in self._raft.snapshots.incoming
 
     def _node_reasons(self, table: PlacementTable) -> Iterator[Reason]:
         """The problems that do not belong to one group."""
@@ -161,6 +192,10 @@ class HealthMonitor:
         # replaced our disk watches only us.
         replaced = any(node == self._node for node, _ in removed)
         return Cause.UNDER_REPLICATED if replaced and not complete_without_us else None
+
+
+def _last_known(group: Group) -> int:
+    return max(group.log.last_index, group.leader_commit)
 
 
 def _stored(group: Group) -> int:

@@ -30,15 +30,10 @@ class Cause(StrEnum):
     STORE = "store"
 
 
-CLUSTER_ERRORS = frozenset(
-    {
-        Cause.UNAVAILABLE,
-        Cause.MAJORITY_LOST,
-        Cause.LAST_REPLICA,
-        Cause.FOREIGN_CLUSTER,
-        Cause.VERSION_MISMATCH,
-    }
-)
+OUTAGES = frozenset({Cause.UNAVAILABLE, Cause.MAJORITY_LOST, Cause.LAST_REPLICA})
+"""Some data is unavailable."""
+
+CLUSTER_ERRORS = OUTAGES | {Cause.FOREIGN_CLUSTER, Cause.VERSION_MISMATCH}
 """Data is unavailable or members disagree: `coterie status` exits 1. The others are warnings."""
 
 WAIT = "run 'coterie member wait' before you stop another node"
@@ -100,6 +95,16 @@ def describe_groups(groups: list[int]) -> str:
 def disk_full(node: str) -> Reason:
     step = "free some space; the node then resumes by itself"
     return Reason(Cause.DISK_FULL, f"the disk of {node} is full", step)
+
+
+def unheard(node: str, groups: list[int]) -> Reason:
+    return Reason(
+        Cause.BEHIND,
+        f"{node} gets heartbeats but no entries in {describe_groups(groups)}, so its responses do"
+        " not seem to reach the leader",
+        f"check that {node} can connect to its peers: firewall, routes and host names",
+        tuple(groups),
+    )
 
 
 def awaits_longer_log(node: str, holders: list[str], groups: list[int]) -> Reason:

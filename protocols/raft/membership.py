@@ -13,7 +13,7 @@ import msgspec
 
 from ..errors import Code
 from ..plugin import CONTROL, Failure
-from ..records import CONFIGURATION, NOOP, Configuration, Member, NodeId
+from ..records import CONFIGURATION, NOOP, Configuration, Member
 from .election import is_healthy_voter
 from .group import Group, Role
 from .messages import Introduce

@@ -116,8 +116,10 @@ class Cluster:
         return nodes
 
     def diagnose(self, released=False):
+        earlier = self.reports(released)
         self.run(0.2)
-        found = diagnose(self.reports(released), any(n.leads() for n in self.nodes.values()))
+        quorum = any(node.leads() for node in self.nodes.values())
+        found = diagnose(self.reports(released), quorum, earlier)
         return {problem.code: problem.groups for problem in found.problems}, found.tolerates
 
 
@@ -262,6 +264,48 @@ def test_a_node_whose_disk_hangs_becomes_unhealthy_after_the_allowance():
     cluster.run(LAG_S - 1, healthy=[name])
     cluster.run(1)
     assert cluster.health(name) == {"behind": (1,)}
+
+
+def test_a_node_that_restarts_and_cannot_send_never_becomes_healthy():
+    cluster = Cluster()
+    cluster.nodes["node2"].crash()
+    cluster.run(1)
+    for other in cluster.others("node2"):
+        cluster.sim.network.cut("node2", other, 100)
+    cluster.nodes["node2"].start()
+    cluster.run(LAG_S + 2, healthy=cluster.others("node2"), unhealthy=["node2"])
+
+
+def test_a_node_that_cannot_send_becomes_unhealthy_even_while_idle():
+    cluster = Cluster()
+    for other in cluster.others("node2"):
+        cluster.sim.network.cut("node2", other, cluster.sim.scheduler.now + 2 * LAG_S)
+    cluster.run(LAG_S + 2, healthy=cluster.others("node2"))
+    (reason,) = cluster.reasons("node2")
+    assert (reason.code, reason.groups) == ("behind", tuple(range(PARTITIONS + 1)))
+    assert "can connect to its peers" in reason.next_step
+    assert cluster.diagnose() == ({"behind": reason.groups}, 0)
+    cluster.until_healthy()
+
+
+def test_an_idle_follower_of_the_first_release_needs_no_appends():
+    cluster = Cluster()
+    cluster.raft("node2").replicas[0].moment.cluster_version = 1
+    cluster.starve("node2", *range(PARTITIONS + 1))
+    cluster.run(LAG_S + 2, healthy=["node2"])
+
+
+def test_a_group_that_has_a_leader_but_cannot_commit_is_unavailable():
+    cluster = Cluster()
+    for name in cluster.others(cluster.leader(1)):
+        cluster.raft(name).on_durable = lambda write_number: None
+    cluster.write(1)
+    cluster.run(LAG_S - 1, healthy=cluster.nodes)
+    assert not diagnose(cluster.reports(), True, cluster.reports()).errors
+    cluster.run(1.5)
+    assert all(1 in cluster.health(name)["behind"] for name in cluster.nodes)
+    (error,) = diagnose(cluster.reports(), True, cluster.reports()).errors
+    assert (error.code, error.groups) == ("unavailable", (1,))
 
 
 @both_releases

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from time import monotonic
+from functools import partial
+from time import monotonic, sleep
 from typing import Literal
 
 import msgspec
@@ -13,7 +14,7 @@ import msgspec
 from ....clients.errors import PermissionDenied
 from ....protocols.users.rules import Rights
 from ...admin.diagnosis import Report
-from ...admin.status import Observer, Status, commit_indexes, lag
+from ...admin.status import PATIENCE_S, SETTLE_S, Observer, Status, commit_indexes, lag
 from ...monitoring.history import PERIOD_S, SAMPLES
 from ...monitoring.reasons import Cause, Reason
 from ..about import StoreHealth
@@ -22,8 +23,8 @@ from ..routing import Route
 from .listing import Shared
 from .queries import NoQuery, route
 
-PATIENCE_S = 1.5
-"""How long a node gets to respond before it is first shown as unreachable."""
+PAUSE_S = 0.1
+"""Between the samples that confirm an outage."""
 
 
 class NodeCache(msgspec.Struct):
@@ -95,6 +96,7 @@ class Overview:
         self._thread = ThreadPoolExecutor(1, "dashboard")
         self._observer: Observer | None = None
         self._silent: set[str] = set()
+        self._available = True
         self._shared = Shared(self._read)
         self._histories: dict[str, tuple[float, list[list[float]]]] = {}
 
@@ -120,18 +122,25 @@ class Overview:
     def _sample(self) -> Status:
         if self._observer is None:
             self._observer = Observer(self._endpoints, self._keys or None)
+        # The cluster may work although this node cannot reach its leader's client port.
+        sample = partial(self._observer.sample, trust_followers=True)
+        # An election is not an outage. A known outage need not be confirmed for that long.
+        deadline = monotonic() + (SETTLE_S if self._available else 0.0)
         try:
-            status = self._observer.sample()
+            status = sample()
             # Confirm bad news: a busy node can be late, and always trails a first sample.
             behind = any(problem.code == Cause.BEHIND for problem in status.diagnosis.problems)
-            if _silent(status) - self._silent:
-                status = self._observer.sample(wait_s=PATIENCE_S)
+            if _silent(status) - self._silent or not status.available:
+                status = sample(wait_s=PATIENCE_S)
             elif behind:
-                status = self._observer.sample()
+                status = sample()
+            while not status.available and monotonic() < deadline:
+                sleep(PAUSE_S)
+                status = sample(wait_s=PATIENCE_S)
         except PermissionDenied:
             self._disconnect()
             raise
-        self._silent = _silent(status)
+        self._silent, self._available = _silent(status), status.available
         if self._silent:
             self._disconnect()  # the keys may have been rotated
         return status
@@ -143,7 +152,7 @@ class Overview:
         count = max((report["placement"]["partitions"] for report in reports.values()), default=0)
         overview = ClusterOverview(
             self._node,
-            "unavailable" if not status.ok else "degraded" if problems else "healthy",
+            "unavailable" if not status.available else "degraded" if problems else "healthy",
             status.diagnosis.tolerates,
             problems,
             [_node(*node, commits) for node in status.nodes],
@@ -151,7 +160,8 @@ class Overview:
             _totals(list(reports.values()), count),
             self._history(reports),
         )
-        return overview, sum(report["queue"]["count"] for report in reports.values())
+        queues = sum(report["queue"]["count"] for report in reports.values())
+        return overview, queues if status.available else 0  # the end of an outage shows at once
 
     def _history(self, reports: dict[str, Report]) -> list[LoadSample]:
         """Align the nodes' samples by age. Those of a node that failed stay until they are old."""
