@@ -408,7 +408,7 @@ class SimulatedNode:
                 return
         if type(envelope) is PeerFrame:
             self.heard[envelope.sender] = self.ran_s
-            messages = envelope.messages
+            messages: Sequence[Message] = envelope.messages
             if self.rolled_back and self._screen is not None:
                 messages = self._screen(envelope.sender, messages)
             engine.receive(
