@@ -7,6 +7,7 @@ import itertools
 import json
 import os
 import signal
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,21 +15,25 @@ import pytest
 
 from coterie.bench.verification.chaos.faults import KINDS
 from coterie.bench.verification.chaos.log import Log
+from coterie.bench.verification.chaos.mix import Mix
 from coterie.bench.verification.chaos.namespaces import missing
 from coterie.bench.verification.chaos.workloads import queue
 from coterie.bench.verification.chaos.workloads.base import ClientConfig, Work
 from coterie.bench.verification.histories.history import decode
+from coterie.protocols.versions import CLUSTER_VERSION
 
 from support.processes import coterie, running, until
+from support.redis_server import NEEDED
 
 pytestmark = pytest.mark.slow
 
-DEADLINE_S = 120.0
+DEADLINE_S = 240.0
+QUICK = ("--link-delay", 0, "--tasks", 4)
 
 
 def chaos(cwd: Path, *options: object) -> tuple[int, dict[str, object], str]:
     """Return the exit code, the report and the progress output."""
-    ran = coterie("chaos", "--json", *options, cwd=cwd, deadline_s=DEADLINE_S)
+    ran = coterie("chaos", "--json", *QUICK, *options, cwd=cwd, deadline_s=DEADLINE_S)
     assert ran.stdout, ran.stderr
     return ran.returncode, json.loads(ran.stdout), ran.stderr
 
@@ -58,7 +63,7 @@ def test_a_disk_that_forgets_its_syncs_is_seen(tmp_path: Path) -> None:
     """What must be able to fail: a power loss takes what the disk said it had synced."""
     code, report, told = chaos(
         tmp_path, "--minutes", 1, "--round", 7, "--seed", 5, "--faults", "power-loss",
-        "--forget-syncs", 10, "--workload", "fence",
+        "--forget-syncs", 10, "--workload", "fence", "--clients", 2, "--api", "async",
     )  # fmt: skip
     assert code == 1, f"{report}\n{told}"
     assert "cannot be explained" in told
@@ -77,17 +82,53 @@ def test_a_lost_or_outdated_disk_loses_nothing(tmp_path, fault):
     assert report["messages"]["acknowledged"] > 0
 
 
+def test_sync_and_forked_clients_work_through_an_upgrade(tmp_path):
+    code, report, output = chaos(
+        tmp_path, "--minutes", 0.15, "--nodes", 1, "--seed", 1, "--workload", "cache",
+        "--clients", 2, "--api", "sync,fork", "--secure", "--upgrade-from", 2,
+        "--faults", "upgrade",
+    )  # fmt: skip
+    assert code == 0, f"{report}\n{output}"
+    assert "keys, 0 ms link delay, upgrade from cluster version 2" in output
+    assert report["cluster_versions"] == [2, CLUSTER_VERSION]
+    reached = {"direct writes", "forks", "forks without Python's hooks"}
+    assert reached <= report["reached"].keys()
+
+
+def test_jobs_keep_their_leases_through_an_outage(tmp_path):
+    code, report, output = chaos(
+        tmp_path, "--minutes", 0.05, "--nodes", 1, "--seed", 1, "--workload", "jobs",
+        "--clients", 1, "--faults", "outage",
+    )  # fmt: skip
+    assert code == 0, f"{report}\n{output}"
+    assert report["faults"] == {"outage": 1} and report["reached"]["lease audits"] == 1
+    assert report["operations"].keys() & {"jobs: extend refused", "jobs: extend unknown"}
+
+
+@NEEDED
+def test_a_flush_of_redis_loses_only_what_it_may(tmp_path):
+    code, report, output = chaos(
+        tmp_path, "--minutes", 0.05, "--nodes", 1, "--seed", 1, "--workload", "cache",
+        "--clients", 2, "--store", "redis", "--faults", "redis-flush",
+    )  # fmt: skip
+    assert code == 0, f"{report}\n{output}"
+    assert report["faults"] == {"redis-flush": 1} and report["operations"]["cache: get done"]
+
+
 def test_a_slow_drain_does_not_report_grouped_messages_as_lost(cluster, tmp_path, monkeypatch):
     clock = itertools.count(step=int(queue.STALL_S * 1e9 / 10))
     monkeypatch.setattr(queue, "now", lambda: next(clock))
     path, workload = tmp_path / "history", queue.QueueWorkload()
-    config = ClientConfig("drain", "queue", 0, 1, 0, True, 1, cluster.endpoints, str(path), 1, 10.0)
+    config = ClientConfig(
+        name="drain", workload="queue", part=0, round=1, began=0, finish=True, seed=1,
+        endpoints=cluster.endpoints, file=str(path), api="async", mix=Mix(),
+    )  # fmt: skip
 
     async def fill_and_drain():
         async with cluster.async_client() as client:
-            work = Work(config, client, Log(config.file), 0)
-            for number in range(15):
-                await queue._put(work, number)
+            work = Work(config, client, Log(config.file), 0, "drain", threading.Event())
+            for _ in range(15):
+                await queue._put(work)
             await workload.finish(work)
 
     asyncio.run(fill_and_drain())
@@ -116,10 +157,12 @@ def stats() -> Iterator[tuple[int, int]]:
             yield int(path.parent.name), int(fields[1])
 
 
-def test_nothing_is_left_when_it_is_killed(tmp_path: Path) -> None:
+@pytest.mark.parametrize("store", ["embedded", pytest.param("redis", marks=NEEDED)])
+def test_nothing_is_left_when_it_is_killed(tmp_path: Path, store: str) -> None:
     mounts = Path("/proc/self/mountinfo").read_text()
     options = ("--minutes", 5, "--faults", "pause", "--clients", 1, "--data", tmp_path)
-    with running("chaos", *options, cwd=tmp_path) as process:
+    options += ("--workload", "lock,cache", "--api", "fork", "--store", store)
+    with running("chaos", *QUICK, *options, cwd=tmp_path) as process:
 
         def at_work() -> bool:
             assert process.poll() is None, (tmp_path / "output").read_text()

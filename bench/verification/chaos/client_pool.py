@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
@@ -19,11 +20,12 @@ from ..histories.history import Record, decode
 from . import client
 from .client import END_S
 from .cluster import Sandbox
-from .log import now
+from .log import counted, now
+from .mix import Mix
 from .namespaces import inside
+from .workloads import WORKLOADS
 from .workloads.base import ClientConfig
 
-SESSION_TTL_S = 2.0
 FINISHER = 99
 """The `part` of the client that runs a workload's final step."""
 
@@ -54,7 +56,9 @@ class ClientPool:
         endpoints: Callable[[], list[str]],
         seed: int,
         round: int,
+        mix: Mix,
     ) -> None:
+        self._mix = mix
         self._sandbox = sandbox
         self._round = round
         self._began = now()
@@ -67,16 +71,25 @@ class ClientPool:
         self.all: list[Client] = []
         """Includes killed clients."""
 
-    def start(self, workload: str, part: int, tasks: int, *, finish: bool = False) -> Client:
+    def start(self, workload: str, part: int, *, finish: bool = False) -> Client:
         """Start a client process. With `finish` it runs only the workload's final step."""
         with self._mutex:
             name = f"{workload}{part}" if part < 100 else f"{workload}{part % 100}-{part // 100}"
             path = self._directory / f"{name}.jsonl"
             output_path = self._directory / f"{name}.txt"
             config = ClientConfig(
-                name, workload, part, self._round, self._began, finish, self._seed,
-                self._endpoints(), str(path), tasks, SESSION_TTL_S,
-            )  # fmt: skip
+                name=name,
+                workload=workload,
+                part=part,
+                round=self._round,
+                began=self._began,
+                finish=finish,
+                seed=self._seed,
+                endpoints=self._endpoints(),
+                file=str(path),
+                api="async" if finish else self._api(workload, part % 100),
+                mix=self._mix,
+            )
             host = self._sandbox.host(f"{workload}{part % 100}")
             process = (
                 self._spawn(config, output_path)
@@ -86,6 +99,13 @@ class ClientPool:
             started = Client(config, process, path, output_path)
             self.all.append(started)
             return started
+
+    def _api(self, workload: str, part: int) -> str:
+        """Rotate through the APIs, so that every workload meets each within a few rounds."""
+        if WORKLOADS[workload].async_only:
+            return "async"
+        turn = self._round + part + list(WORKLOADS).index(workload)
+        return self._mix.apis[turn % len(self._mix.apis)]
 
     def _spawn(self, config: ClientConfig, output_path: Path) -> subprocess.Popen[bytes]:
         with open(output_path, "wb") as output:
@@ -108,7 +128,7 @@ class ClientPool:
         one.process.kill()
         one.process.wait()
         config = one.config
-        self.start(config.workload, config.part + 100, config.tasks)
+        self.start(config.workload, config.part + 100)
 
     def pause(self, one: Client) -> None:
         one.process.send_signal(signal.SIGSTOP)
@@ -160,7 +180,7 @@ class ClientPool:
 
     def finish(self, workload: str, timeout_s: float) -> None:
         """Run a workload's final step in a new client and wait for it."""
-        one = self.start(workload, FINISHER, 1, finish=True)
+        one = self.start(workload, FINISHER, finish=True)
         with contextlib.suppress(subprocess.TimeoutExpired):
             one.process.wait(timeout_s)
         if one.process.poll() is None:
@@ -176,6 +196,11 @@ class ClientPool:
             if one.process.stdin is not None:
                 with contextlib.suppress(BrokenPipeError):
                     one.process.stdin.close()
+
+    def reached(self) -> Counter[str]:
+        """The clients by API, and the events that they counted."""
+        found = Counter(f"{c.config.api} clients" for c in self.all if not c.config.finish)
+        return sum((counted(one.history) for one in self.all), found)
 
     def records(self, workload: str) -> list[Record]:
         """The combined history of a workload's clients."""

@@ -11,6 +11,7 @@ import json
 import shutil
 import sys
 import tempfile
+import threading
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -22,8 +23,9 @@ from ....nodes.local.cluster import LocalCluster
 from ....nodes.local.launcher import Launcher, environment
 from ....nodes.local.layout import NodePlan
 from ....protocols.plugin import CONTROL
-from . import node
+from . import node, release
 from .damage import Lost, flip, power_off, truncate
+from .mix import Mix
 from .namespaces import enter, inside, missing, mount_memory, own_mounts, resize_memory
 from .network import Host, Network, mount_point
 
@@ -67,12 +69,21 @@ class Sandbox:
 
 
 class ChaosLaunch(Launcher):
-    """Starts each node on its own host and disk."""
+    """Starts each node on its own host and disk. Those in `old` are not upgraded yet."""
 
-    def __init__(self, sandbox: Sandbox, *arguments: Any, **keywords: Any) -> None:
-        program = ("-m", node.__name__)
-        super().__init__(*arguments, program=program, remove=True, **keywords)
+    def __init__(
+        self, sandbox: Sandbox, mix: Mix, old: set[int], *arguments: Any, **keywords: Any
+    ) -> None:
+        super().__init__(*arguments, remove=True, **keywords)
         self._sandbox = sandbox
+        self._old = old
+        self._starting = threading.Lock()
+        self._new_program = ("-m", node.__name__)
+        self._old_program = (
+            release.program(Path(mix.release), self.directory / "release")
+            if mix.release
+            else (*self._new_program, node.SUPPORTS, str(mix.first_version))
+        )
 
     def start(self, index: int) -> None:
         name = self.plans[index].name
@@ -81,22 +92,41 @@ class ChaosLaunch(Launcher):
             home.mkdir()
             mount_memory(home, DISK_BYTES)
         host = self._sandbox.host(name)
-        if host is None:
-            super().start(index)
-        else:
-            inside(host.namespace, lambda: super(ChaosLaunch, self).start(index))
+        with self._starting:
+            self._program = self._old_program if index in self._old else self._new_program
+            if host is None:
+                super().start(index)
+            else:
+                inside(host.namespace, lambda: super(ChaosLaunch, self).start(index))
 
 
 class ChaosCluster(LocalCluster):
-    """A `LocalCluster` with disk faults."""
+    """A `LocalCluster` with disk faults and upgrades."""
 
     def __init__(
-        self, sandbox: Sandbox, nodes: int, env: Mapping[str, str] | None = None, keys: bool = False
+        self, sandbox: Sandbox, nodes: int, mix: Mix, store: str, env: Mapping[str, str]
     ) -> None:
-        own = {"COTERIE_SEGMENT_BYTES": str(SEGMENT_BYTES)}
-        super().__init__(nodes, env={**own, **(env or {})}, keys=keys)
+        own = {"COTERIE_SEGMENT_BYTES": str(SEGMENT_BYTES), **mix.node_timeouts()}
+        super().__init__(nodes, store=store, env={**own, **env}, keys=mix.keys)
         self.sandbox = sandbox
+        self.mix = mix
         self._count = nodes
+        self._old = set(range(nodes)) if mix.upgrades else set()
+
+    @property
+    def old(self) -> list[int]:
+        """The nodes that are not upgraded yet."""
+        return [index for index in self.indexes if index in self._old]
+
+    def upgrade(self, index: int) -> None:
+        """Let the node run this checkout from its next start on."""
+        self._old.discard(index)
+
+    def version(self) -> int:
+        """The highest cluster version in force at a node, or 0 if none responds."""
+        with Administration(self.endpoints, keys=self.keys) as cluster:
+            statuses = cluster.described().values()
+        return max((status.get("cluster_version", 1) for status in statuses), default=0)
 
     @property
     def indexes(self) -> list[int]:
@@ -244,7 +274,9 @@ class ChaosCluster(LocalCluster):
         directory = Path(tempfile.mkdtemp(prefix="coterie-chaos-", dir=self.sandbox.directory))
         plans = [self._next_plan(number) for number in range(1, self._count + 1)]
         options = [] if self.sandbox.network is None else ["--insecure"]  # with keys: plain HTTP
-        return ChaosLaunch(self.sandbox, plans, directory, options=options, env=self._env)
+        return ChaosLaunch(
+            self.sandbox, self.mix, self._old, plans, directory, options=options, env=self._env
+        )
 
 
 def _behind(described: Mapping[str, Mapping[str, Any]], incarnations: Mapping[str, int]) -> str:

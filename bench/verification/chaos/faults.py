@@ -1,17 +1,15 @@
 """The faults of a chaos run.
 
 Each is a generator: it injects the fault, yields its duration in seconds, and undoes it when
-resumed. Data is destroyed on one node at a time, and the cluster recovers before the next.
+resumed. The end of a round cuts that duration short. A fault that cannot begin yields nothing. Data
+is destroyed on one node at a time, and the cluster recovers before the next.
 """
 
 from __future__ import annotations
 
-import contextlib
 import random
 import tempfile
-import threading
 import time
-from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -20,128 +18,18 @@ from typing import NamedTuple, TypeAlias
 from ....clients.errors import CoterieError
 from ....nodes.local.cluster import NodeNotRunning
 from ....nodes.server.main import EXIT_DATA
-from .client_pool import ClientPool
+from . import redis_faults
 from .cluster import RUNNER, ChaosCluster
-from .log import now
 from .network import Network
+from .redis_servers import REDIS_HOST
 from .switch import Link
+from .testbed import Broken, Testbed, wait_until
 
-CONVERGE_S = 120.0
-"""How long the cluster may take to converge after a fault."""
-
-TIMELINE_MAX = 2000
 FULL = "disk full"
 """What a node logs when its disk is full."""
 
-
-class Broken(RuntimeError):
-    """A node failed unexpectedly, or the cluster did not recover."""
-
-
-class Testbed:
-    """What faults act on, and their statistics. Threads reserve nodes with `take`."""
-
-    def __init__(
-        self, cluster: ChaosCluster, network: Network | None, *, torn: bool = True
-    ) -> None:
-        self.cluster = cluster
-        self.torn = torn
-        """Whether a power loss may keep some sectors of a write and drop others."""
-        self.network = network
-        self.clients: ClientPool | None = None
-        self.counts: Counter[str] = Counter()
-        self.timeline: deque[str] = deque(maxlen=TIMELINE_MAX)
-        """The latest fault events, timed by the same clock as the histories."""
-        self.events: Counter[str] = Counter()
-        """Observed effects, such as detected corruption and lost bytes."""
-        self.members = threading.Lock()
-        """Held during membership changes and during faults that involve all members."""
-        self._mutex = threading.Lock()
-        self._joined = set(cluster.indexes)
-        self._taken: set[int] = set()
-
-    def note(self, what: str) -> None:
-        self.timeline.append(f"{now()} {what}")
-
-    def take(self, source: random.Random) -> int | None:
-        """Reserve a running node, often the leader. Return None if none is free."""
-        with self._mutex:
-            there = [i for i in self.cluster.indexes if i in self._joined]
-            free = [i for i in there if i not in self._taken and self.cluster.running(i)]
-            if not free:
-                return None
-            chosen: int | None = source.choice(free)
-        if source.random() < 0.4:
-            leader = self.cluster.leads()
-            chosen = leader if leader in free else chosen
-        with self._mutex:
-            if chosen is None or chosen in self._taken:
-                return None
-            self._taken.add(chosen)
-            return chosen
-
-    def joined(self, index: int) -> None:
-        """Make a new node eligible for faults."""
-        with self._mutex:
-            self._joined.add(index)
-
-    def release(self, index: int) -> None:
-        with self._mutex:
-            self._taken.discard(index)
-
-    def restart(self, index: int, *expected: int) -> bool:
-        """Restart a node. If it exits with an `expected` code, restart it on an empty disk and
-        return False."""
-        self.note(f"start {self.cluster.name(index)}")
-        try:
-            self.cluster.restart(index)
-        except CoterieError as error:
-            code = self.cluster.exit_code(index)
-            if code not in expected:
-                raise Broken(f"{self.cluster.name(index)} failed to restart: {error}") from None
-            self.cluster.wipe(index)
-            self.cluster.restart(index)
-            return False
-        return True
-
-    def restart_all(self) -> None:
-        """Start all stopped nodes in parallel."""
-        down = [i for i in self.cluster.indexes if not self.cluster.running(i)]
-        with ThreadPoolExecutor(max(len(down), 1)) as pool:
-            list(pool.map(self.restart, down))
-
-    def await_converged(self) -> None:
-        _wait("no convergence", self.cluster.unconverged)
-
-    def await_healthy(self, *indexes: int) -> None:
-        _wait("not healthy", lambda: "".join(map(self.cluster.unhealthy, indexes)))
-
-    @contextlib.contextmanager
-    def reserved(self, index: int) -> Iterator[None]:
-        """Reserve a particular node, waiting for other faults to release it."""
-
-        def reserve() -> str:
-            with self._mutex:
-                if index in self._taken:
-                    return self.cluster.name(index)
-                self._taken.add(index)
-                return ""
-
-        _wait("still held by another fault", reserve)
-        try:
-            yield
-        finally:
-            self.release(index)
-
-
-def _wait(failure: str, problem: Callable[[], str]) -> None:
-    """Poll until `problem` returns "". Raises `Broken`."""
-    deadline = time.monotonic() + CONVERGE_S
-    while found := problem():
-        if time.monotonic() > deadline:
-            raise Broken(f"{failure} after {CONVERGE_S:g} s: {found}")
-        time.sleep(0.1)
-
+BEYOND_TIMEOUT_S = (1.5, 5.0)
+"""By how much an outage outlasts the clients' timeout."""
 
 Fault: TypeAlias = Callable[[Testbed, random.Random], Iterator[float]]
 
@@ -192,6 +80,48 @@ def kill_all(testbed: Testbed, source: random.Random) -> Iterator[float]:
 
 def power_loss(testbed: Testbed, source: random.Random) -> Iterator[float]:
     yield from _all_down(testbed, source, power=True)
+
+
+def outage(testbed: Testbed, source: random.Random) -> Iterator[float]:
+    """All nodes stay down for longer than the clients' timeout. Then each fails once more, so that
+    every partition has a failover while the jobs from before the outage still run."""
+    began = False
+    for hold_s in _all_down(testbed, source, power=False):
+        began = True
+        yield hold_s
+        _outlast_timeout(testbed, source)
+    for index in testbed.cluster.indexes if began else ():
+        yield 1.5
+        if testbed.members.acquire(blocking=False):
+            try:
+                if index in testbed.cluster.indexes:
+                    testbed.note(f"restart {testbed.cluster.name(index)}")
+                    testbed.restart(index)
+            finally:
+                testbed.members.release()
+
+
+def _outlast_timeout(testbed: Testbed, source: random.Random) -> None:
+    """Unlike a yielded duration, this is not cut short."""
+    time.sleep(testbed.cluster.mix.timeout_s + source.uniform(*BEYOND_TIMEOUT_S))
+
+
+def upgrade(testbed: Testbed, source: random.Random) -> Iterator[float]:
+    """Restart one old node with this checkout."""
+    cluster = testbed.cluster
+    if time.monotonic() < testbed.upgraded_at + testbed.upgrade_step_s or not cluster.old:
+        return
+    with testbed.members:
+        if not cluster.old:  # The last one has left meanwhile.
+            return
+        index = source.choice(cluster.old)
+        with testbed.reserved(index):
+            testbed.note(f"upgrade {cluster.name(index)}")
+            source.choice((cluster.stop, cluster.kill))(index)
+            cluster.upgrade(index)
+            yield source.uniform(0.0, 1.0)
+            testbed.restart(index)
+    testbed.upgraded_at = time.monotonic()
 
 
 def _all_down(testbed: Testbed, source: random.Random, *, power: bool) -> Iterator[float]:
@@ -302,7 +232,7 @@ def _await_replicated(cluster: ChaosCluster, without: int) -> None:
             goals[group] = min(last, goals.get(group, last))  # an uncommitted tail may be cut
         return ", ".join(f"group {g}" for g, own in positions.items() if min(own)[0] < goals[g])
 
-    _wait("not replicated", behind)
+    wait_until("not replicated", behind)
 
 
 def full(testbed: Testbed, source: random.Random) -> Iterator[float]:
@@ -331,6 +261,22 @@ def cut(testbed: Testbed, source: random.Random) -> Iterator[float]:
 
 def cut_one_way(testbed: Testbed, source: random.Random) -> Iterator[float]:
     yield from _link(testbed, source, Link(cut=True), both=False)
+
+
+def cut_clients(testbed: Testbed, source: random.Random) -> Iterator[float]:
+    """Cut the clients off for longer than their timeout, while the cluster works."""
+    network, nodes = testbed.network, _nodes(testbed)
+    assert network is not None
+    clients = [name for name in _everybody(network) if name not in (*nodes, REDIS_HOST)]
+    try:
+        testbed.note("cut the clients off")
+        network.set(clients, nodes, Link(cut=True))
+        network.set(nodes, clients, Link(cut=True))
+        yield 0.0
+        _outlast_timeout(testbed, source)
+    finally:
+        testbed.note("all links work")
+        network.heal()
 
 
 def delay(testbed: Testbed, source: random.Random) -> Iterator[float]:
@@ -385,7 +331,7 @@ def _nodes(testbed: Testbed) -> list[str]:
 
 
 def _everybody(network: Network) -> list[str]:
-    """All node and client hosts. The runner is never cut off."""
+    """The hosts of nodes, clients and Redis. The runner is never cut off."""
     return [name for name in list(network.hosts) if name != RUNNER]
 
 
@@ -450,8 +396,8 @@ def _leave(testbed: Testbed, source: random.Random) -> None:
 
 
 class Kind(NamedTuple):
-    """Faults of one `lane` run in sequence and lanes run concurrently. `needs` names the sandbox
-    feature that the fault requires."""
+    """Faults of one `lane` run in sequence and lanes run concurrently. `needs` names the
+    feature of the sandbox or the mix that the fault requires."""
 
     fault: Fault
     lane: str
@@ -466,11 +412,13 @@ KINDS: dict[str, Kind] = {
     "pause": Kind(pause, "processes", 4),
     "kill-all": Kind(kill_all, "processes", 1),
     "power-loss": Kind(power_loss, "processes", 2),
+    "outage": Kind(outage, "processes", 2),
     "flip": Kind(flip, "processes", 1, nodes_min=3),
     "truncate": Kind(truncate, "processes", 1, nodes_min=3),
     "full": Kind(full, "processes", 1, "disks"),
     "cut": Kind(cut, "network", 3, "network"),
     "cut-one-way": Kind(cut_one_way, "network", 2, "network"),
+    "cut-clients": Kind(cut_clients, "network", 1, "network"),
     "delay": Kind(delay, "network", 2, "network"),
     "lose": Kind(lose, "network", 2, "network"),
     "swizzle": Kind(swizzle, "network", 1, "network"),
@@ -479,4 +427,12 @@ KINDS: dict[str, Kind] = {
     "members": Kind(members, "members", 1),
     "replace-disks": Kind(replace_disks, "members", 2, nodes_min=3),
     "rollback": Kind(rollback, "members", 1, nodes_min=3),
+    "upgrade": Kind(upgrade, "upgrade", 1, "upgrade"),
+    "redis-restart": Kind(redis_faults.restart, "redis", 2, "redis"),
+    "redis-pause": Kind(redis_faults.pause, "redis", 1, "redis"),
+    "redis-flush": Kind(redis_faults.flush, "redis", 2, "redis"),
+    "redis-rollback": Kind(redis_faults.rollback, "redis", 1, "redis"),
+    "redis-failover": Kind(redis_faults.failover, "redis", 2, "redis"),
+    "redis-switchover": Kind(redis_faults.switchover, "redis", 2, "redis"),
+    "kill-sentinels": Kind(redis_faults.kill_sentinels, "redis", 1, "redis"),
 }

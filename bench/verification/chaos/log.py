@@ -6,8 +6,11 @@ that may have taken effect.
 
 from __future__ import annotations
 
+import itertools
 import os
 import time
+from collections import Counter
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -15,19 +18,28 @@ import msgspec
 from ....clients.errors import CoterieError, is_definite
 from ..histories.history import Record, Value, encode
 
+EVENTS = ".events"
+
 
 class Log:
+    """Threads and forked children may share it."""
+
     def __init__(self, path: str) -> None:
-        self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-        self._number = 0
+        flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
+        self._file = os.open(path, flags, 0o600)
+        self._events = os.open(Path(path).with_suffix(EVENTS), flags, 0o600)
+        self._numbers = itertools.count(1)
+
+    def count(self, event: str) -> None:
+        """Note something that the report should count."""
+        os.write(self._events, f"{event}\n".encode())
 
     def begin(self, process: str, key: str, action: str, **arguments: Value) -> Record:
         """Record an invocation."""
-        self._number += 1
         return self.write(
             Record(
                 process=process,
-                number=self._number,
+                number=next(self._numbers),
                 key=key,
                 action=action,
                 arguments=arguments,
@@ -53,6 +65,12 @@ class Log:
         """Append a record, which supersedes earlier lines for the same operation."""
         os.write(self._file, encode(record))
         return record
+
+
+def counted(history: Path) -> Counter[str]:
+    """The events that were counted beside a history file."""
+    path = history.with_suffix(EVENTS)
+    return Counter(path.read_text().splitlines() if path.exists() else ())
 
 
 def now() -> int:

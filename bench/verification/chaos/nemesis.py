@@ -5,10 +5,12 @@ from __future__ import annotations
 import random
 import threading
 import time
+from collections import deque
 from collections.abc import Sequence
 
 from .cluster import Sandbox
-from .faults import KINDS, Broken, Testbed
+from .faults import KINDS
+from .testbed import Broken, Testbed
 
 QUIET_S = (0.3, 2.5)
 """The range of the pause between two faults of a lane."""
@@ -21,7 +23,7 @@ def available(
     lacking: dict[str, str] = {}
     for kind in kinds:
         needs = KINDS[kind].needs
-        if needs and sandbox.missing:
+        if needs in ("network", "disks") and sandbox.missing:
             lacking[kind] = sandbox.missing
         elif needs == "disks" and not sandbox.disks:
             lacking[kind] = "it needs disks in memory: leave out --data"
@@ -30,16 +32,40 @@ def available(
     return [kind for kind in kinds if kind not in lacking], lacking
 
 
+class Deck:
+    """The order of one lane's faults, across rounds. Every kind comes once before any repeats.
+    After that, each pass has every kind as often as its weight says."""
+
+    def __init__(self, kinds: Sequence[str], source: random.Random) -> None:
+        self._weighted = [kind for kind in kinds for _ in range(KINDS[kind].weight)]
+        self._source = source
+        self._next = deque(source.sample(kinds, len(kinds)))
+
+    def draw(self) -> str:
+        if not self._next:
+            self._next.extend(self._source.sample(self._weighted, len(self._weighted)))
+        return self._next.popleft()
+
+    def put_back(self, kind: str) -> None:
+        """Try a fault that could not begin again, after the next one."""
+        self._next.insert(1, kind)
+
+
+def decks(kinds: Sequence[str], seed: int) -> dict[str, Deck]:
+    """A deck for each lane."""
+    lanes: dict[str, list[str]] = {}
+    for kind in kinds:
+        lanes.setdefault(KINDS[kind].lane, []).append(kind)
+    return {lane: Deck(own, random.Random(f"{seed}/{lane}")) for lane, own in lanes.items()}
+
+
 class Nemesis:
     """The faults of one round, from `begin` to `end`."""
 
-    def __init__(self, testbed: Testbed, kinds: Sequence[str], seed: str) -> None:
+    def __init__(self, testbed: Testbed, lanes: dict[str, Deck], seed: str) -> None:
         self._testbed = testbed
         self._stopping = threading.Event()
         self._errors: list[BaseException] = []
-        lanes: dict[str, list[str]] = {}
-        for kind in kinds:
-            lanes.setdefault(KINDS[kind].lane, []).append(kind)
         self._threads = [
             threading.Thread(
                 target=self._run, args=(own, random.Random(f"{seed}/{lane}")), name=f"chaos-{lane}"
@@ -72,18 +98,19 @@ class Nemesis:
                 raise Broken(f"{ended}:\n{cluster.log_tail(index)}")
         self._testbed.await_converged()
         self._testbed.await_healthy(*cluster.indexes)
+        self._testbed.await_serving()
 
-    def _run(self, kinds: list[str], source: random.Random) -> None:
-        weights = [KINDS[kind].weight for kind in kinds]
+    def _run(self, deck: Deck, source: random.Random) -> None:
         try:
             while not self._stopping.wait(source.uniform(*QUIET_S)):
-                (kind,) = source.choices(kinds, weights)
-                began = False
+                kind, began = deck.draw(), False
                 for hold_s in KINDS[kind].fault(self._testbed, source):
                     if not began:
                         self._testbed.counts[kind] += 1
                     began = True
                     self._stopping.wait(hold_s)
+                if not began:
+                    deck.put_back(kind)
         except BaseException as error:
             self._errors.append(error)
             self._stopping.set()

@@ -91,8 +91,14 @@ class Network:
                     self._links.update({(number, other): link for other in to if other != number})
             self._tell_links()
 
+    def delay_all(self, delay_s: float, but: Iterable[str]) -> None:
+        """Add a lasting delay to all links, also of later hosts, except those of some hosts."""
+        with self._mutex:
+            nearby = [self.hosts[name].number for name in but if name in self.hosts]
+            self._tell({"delay_s": delay_s, "nearby": nearby})
+
     def heal(self) -> None:
-        """Restore all links."""
+        """Undo `set` on all links."""
         with self._mutex:
             self._links.clear()
             self._tell_links()

@@ -8,6 +8,8 @@ Each sync is delayed by `SYNC_S`; on tmpfs a power loss would otherwise never fi
 
 `COTERIE_CHAOS_FORGETS=N` also undoes the last N syncs. That loses acknowledged data, which the
 history checkers must detect.
+
+With `--supports N` as its first arguments, the node supports cluster versions only up to N.
 """
 
 from __future__ import annotations
@@ -23,10 +25,12 @@ from typing import NamedTuple
 
 import msgspec
 
+from ....nodes.engine import assembly
 from ....nodes.storage import data_directory as storage
 from ....nodes.storage.disk import FileDisk
 
 FORGETS = "COTERIE_CHAOS_FORGETS"
+SUPPORTS = "--supports"
 WRITE, APPEND = "write", "append"
 SYNC_S = 0.002
 _LENGTH = struct.Struct("<Q")
@@ -141,7 +145,10 @@ def main() -> None:
     setattr(storage, FileDisk.__name__, UndoLogDisk)
     from ....nodes.cli.commands import node
 
-    node.main(args=sys.argv[1:], prog_name="coterie node")
+    arguments = sys.argv[1:]
+    if arguments[0] == SUPPORTS:
+        vars(assembly)["CLUSTER_VERSION"], arguments = int(arguments[1]), arguments[2:]
+    node.main(args=arguments, prog_name="coterie node")
 
 
 if __name__ == "__main__":

@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping
 from typing import Any
 
 import msgspec
 
+from .mix import Mix
 from .workloads.base import CheckResult
 
 
 class Report(msgspec.Struct):
     """Totals of all rounds. `result` is "linearizable", "violated" or "broken" (a process failed or
-    the cluster did not recover). `lacking` lists the faults that could not run."""
+    the cluster did not recover). `lacking` lists the faults that could not run, and
+    `not_reached` those whose turn did not come."""
 
     nodes: int
     seed: int
+    mix: Mix = Mix()
     seconds: float = 0.0
     rounds: int = 0
     result: str = "linearizable"
@@ -32,8 +36,20 @@ class Report(msgspec.Struct):
     failures: list[str] = []
     lacking: dict[str, str] = {}
     on_disk: str = ""
+    reached: dict[str, int] = {}
+    not_reached: list[str] = []
+    cluster_versions: list[int] = []
+    """Those that were in force, in order."""
+
+    def reach(self, counts: Mapping[str, int]) -> None:
+        self.reached = dict(sorted((Counter(self.reached) + Counter(counts)).items()))
+
+    def saw_version(self, version: int) -> None:
+        if version not in self.cluster_versions:
+            self.cluster_versions.append(version)
 
     def add(self, workload: str, checked: CheckResult) -> None:
+        self.reach(checked.reached)
         self.keys += checked.keys
         self.undecided += checked.undecided
         self.configurations += checked.configurations
@@ -77,9 +93,13 @@ class Report(msgspec.Struct):
             f"{self.result}: {self.nodes} nodes, {self.seconds / 60:.1f} minutes, "
             f"{self.rounds} rounds, seed {self.seed}, disk: {self.on_disk}",
             *([self.reason] if self.reason else []),
+            f"{'mix':<12}{self.mix}",
             *row("operations", self.operations),
             *row("messages", self.messages),
             *row("faults", dict(sorted(self.faults.items()))),
+            *([f"{'not reached':<12}{', '.join(self.not_reached)}"] if self.not_reached else []),
+            *row("reached", self.reached),
+            f"{'versions':<12}cluster version {' → '.join(map(str, self.cluster_versions))}",
             *row("seen", dict(sorted(self.events.items()))),
             *row("packets", self.packets),
             f"{'histories':<12}{self.keys} checked, {self.undecided} undecided, "

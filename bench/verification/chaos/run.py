@@ -6,34 +6,46 @@ Failing histories are kept with their diagrams.
 
 from __future__ import annotations
 
+import contextlib
 import shutil
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
 
 from ....clients.errors import Unavailable
+from ....protocols.versions import CLUSTER_VERSION
 from ...clusters import as_user
 from . import workloads
 from .client_pool import ClientDied, ClientPool
-from .cluster import ChaosCluster, Sandbox
-from .faults import Broken, Testbed
-from .nemesis import Nemesis, available
+from .cluster import RUNNER, ChaosCluster, Sandbox
+from .mix import Mix
+from .nemesis import Nemesis, available, decks
 from .node import FORGETS
+from .redis_servers import REDIS_HOST, RedisServers
 from .report import Report
+from .testbed import Broken, Testbed, wait_until
 
 START_S = 60.0
 RECOVERY_S = 60.0
 """Every client must make progress within this time after the last fault."""
 
 OPERATIONS_AFTER = 3
-COMPACTION_RETRY_S = 50.0
+PROGRESS_S = 50.0
 """The minimum interval between progress lines."""
 
 FINISH_S = 300.0
 """Time limit for a workload's final step. After it the result is undecided."""
+
+LONG_MINUTES = 5.0
+"""A run of this length goes on until it has had a power loss, if that fault is chosen."""
+
+OVERTIME_S = 10.0
+"""The length of a round that is added for such a power loss, or to complete an upgrade."""
+
+UPGRADE_STEP_MAX_S = 60.0
 
 
 class Options(msgspec.Struct, frozen=True):
@@ -48,21 +60,25 @@ class Options(msgspec.Struct, frozen=True):
     round_s: float
     directory: Path | None
     failures: Path
-    clients: int = 2
-    tasks: int = 4
+    mix: Mix
     forgets: int = 0
-    secure: bool = False
 
 
 class Run:
     def __init__(self, options: Options, tell: Callable[[str], None]) -> None:
         self._options = options
         self._tell = tell
-        self._sandbox = Sandbox(options.directory, [options.failures])
-        kinds, lacking = available(self._sandbox, options.faults, options.nodes)
-        self._kinds: Sequence[str] = kinds
+        mix = options.mix
+        self._sandbox = Sandbox(options.directory, [options.failures, Path(mix.release)])
+        self._kinds, lacking = available(self._sandbox, options.faults, options.nodes)
+        if mix.delay_s and self._sandbox.missing:
+            lacking["link delay"] = self._sandbox.missing
+            mix = msgspec.structs.replace(mix, delay_s=0.0)
+        self._mix = mix
+        self._decks = decks(self._kinds, options.seed)
         where = "in memory" if self._sandbox.disks else str(self._sandbox.directory)
-        self.report = Report(options.nodes, options.seed, lacking=lacking, on_disk=where)
+        self.report = Report(options.nodes, options.seed, mix, lacking=lacking, on_disk=where)
+        tell(f"mix: {mix}")
         self._workloads = {name: workloads.WORKLOADS[name]() for name in options.workloads}
         for kind, why in lacking.items():
             tell(f"left out: {kind}: {why}")
@@ -70,37 +86,75 @@ class Run:
     def go(self) -> Report:
         """Run rounds until the time is up or one fails."""
         options = self._options
-        env = {FORGETS: str(options.forgets)} if options.forgets else {}
         try:
-            with (
-                ChaosCluster(self._sandbox, options.nodes, env, options.secure) as cluster,
-                as_user(cluster),
-            ):
-                # A lying disk drops its last writes whole, since they were not concurrent.
-                testbed = Testbed(cluster, self._sandbox.network, torn=not options.forgets)
+            with contextlib.ExitStack() as stack:
+                testbed = self._set_up(stack)
                 began = told = time.monotonic()
                 left_s = 60 * options.minutes
-                while self.report.good and left_s > 0:
+                while self.report.good and (left_s > 0 or self._incomplete(testbed)):
+                    seconds = max(left_s, 1.0) if left_s > 0 else OVERTIME_S
                     try:
-                        self._round(testbed, min(options.round_s, max(left_s, 1.0)))
+                        self._round(testbed, min(options.round_s, seconds))
                     except (Broken, ClientDied, Unavailable) as error:
                         self._broken(testbed, str(error))
                     now = time.monotonic()
                     self.report.seconds = now - began
                     left_s = 60 * options.minutes - self.report.seconds
-                    if now - told > COMPACTION_RETRY_S or not self.report.good:
+                    if now - told > PROGRESS_S or not self.report.good:
                         told = now
                         self._tell(self.report.progress())
-        except Unavailable as error:
+        except (Broken, Unavailable) as error:
             self.report.result, self.report.reason = "broken", str(error)
         finally:
             self._sandbox.close()
         return self.report
 
+    def _set_up(self, stack: contextlib.ExitStack) -> Testbed:
+        options, mix, sandbox = self._options, self._mix, self._sandbox
+        redis = None
+        if mix.store == "redis":
+            redis = stack.enter_context(contextlib.closing(RedisServers(sandbox)))
+            wait_until("Redis did not start", redis.unsettled)
+        if sandbox.network is not None:
+            sandbox.network.delay_all(mix.delay_s, but=(RUNNER, REDIS_HOST))
+        env = {FORGETS: str(options.forgets)} if options.forgets else {}
+        store = redis.url if redis else mix.store
+        cluster = stack.enter_context(ChaosCluster(sandbox, options.nodes, mix, store, env))
+        stack.enter_context(as_user(cluster))
+        return Testbed(
+            cluster,
+            sandbox.network,
+            redis,
+            # A lying disk drops its last writes whole, since they were not concurrent.
+            torn=not options.forgets,
+            # The second half of the run is at the new version.
+            upgrade_step_s=min(30 * options.minutes / options.nodes, UPGRADE_STEP_MAX_S),
+        )
+
+    def _incomplete(self, testbed: Testbed) -> bool:
+        long = self._options.minutes >= LONG_MINUTES
+        return bool(testbed.cluster.old) or (long and "power-loss" in self.report.not_reached)
+
+    def _await_version(self, testbed: Testbed) -> int:
+        """Wait for the cluster version that all nodes support, and return it."""
+        cluster = testbed.cluster
+        expected = self._mix.first_version if cluster.old else CLUSTER_VERSION
+
+        def differs() -> str:
+            found = cluster.version()
+            return "" if found == expected else f"it is {found}"
+
+        wait_until(f"no cluster version {expected}", differs)
+        self.report.saw_version(expected)
+        return expected
+
     def _round(self, testbed: Testbed, seconds: float) -> None:
         report, options = self.report, self._options
         report.rounds += 1
         seed = f"{options.seed}/{report.rounds}"
+        version = self._await_version(testbed)
+        running = [name for name, one in self._workloads.items() if one.cluster_version <= version]
+        testbed.losses.clear()
         with tempfile.TemporaryDirectory(
             prefix="round-", dir=testbed.cluster.data_dir
         ) as directory:
@@ -110,14 +164,15 @@ class Run:
                 lambda: testbed.cluster.endpoints,
                 options.seed,
                 report.rounds,
+                self._mix,
             )
             testbed.clients = clients
             try:
-                for name in options.workloads:
-                    for part in range(options.clients):
-                        clients.start(name, part, options.tasks)
+                for name in running:
+                    for part in range(self._mix.clients):
+                        clients.start(name, part)
                 self._await(clients, "before the faults", START_S)
-                nemesis = Nemesis(testbed, self._kinds, seed)
+                nemesis = Nemesis(testbed, self._decks, seed)
                 nemesis.begin()
                 try:
                     nemesis.wait(seconds)
@@ -129,10 +184,12 @@ class Run:
                 waited_s = time.monotonic() - healed
                 report.went_on_s_max = max(report.went_on_s_max, waited_s)
                 clients.end()
-                for name in options.workloads:
-                    if name in workloads.FINISHES:
+                for name in running:
+                    if self._workloads[name].finishes:
                         clients.finish(name, FINISH_S)
+                report.reach(clients.reached())
                 self._check(clients, testbed)
+                self._await_version(testbed)
             finally:
                 clients.close()
 
@@ -143,13 +200,14 @@ class Run:
 
     def _count(self, testbed: Testbed) -> None:
         self.report.faults = dict(testbed.counts)
+        self.report.not_reached = [kind for kind in self._kinds if not testbed.counts[kind]]
         self.report.events = dict(testbed.events)
         if self._sandbox.network is not None:
             self.report.packets = self._sandbox.network.counts()
 
     def _check(self, clients: ClientPool, testbed: Testbed) -> None:
         for name, workload in self._workloads.items():
-            checked = workload.check(clients.records(name))
+            checked = workload.check(clients.records(name), testbed.losses)
             self.report.add(name, checked)
             if checked.failures:
                 where = self._keep(testbed)
@@ -172,6 +230,8 @@ class Run:
         where = self._options.failures / f"seed{self.report.seed}-round{self.report.rounds}"
         where.mkdir(parents=True, exist_ok=True)
         for path in testbed.cluster.data_dir.glob("*.log"):
+            shutil.copy(path, where)
+        for path in testbed.redis.directory.glob("*.log") if testbed.redis else ():
             shutil.copy(path, where)
         (where / "faults.txt").write_text("\n".join(testbed.timeline) + "\n", encoding="utf-8")
         return where

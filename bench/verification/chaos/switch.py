@@ -35,11 +35,17 @@ class Link(NamedTuple):
     jitter_s: float = 0.0
 
 
+WORKING = Link()
+
+
 class Switch:
     """The forwarding logic, without I/O. `due` returns delayed packets as (host, packet)."""
 
     def __init__(self, source: random.Random) -> None:
         self.links: dict[tuple[int, int], Link] = {}
+        self.delay_s = 0.0
+        """Added to every link between two hosts that are not `nearby`."""
+        self.nearby: set[int] = set()
         self.counts: Counter[str] = Counter()
         self._random = source
         self._delayed: list[tuple[float, int, int, bytes]] = []
@@ -50,22 +56,21 @@ class Switch:
             return None
         sender = int.from_bytes(packet[14:16], "big")
         to = int.from_bytes(packet[18:20], "big")
-        link = self.links.get((sender, to))
-        if link is None:
-            self.counts["passed"] += 1
-            return to
+        link = self.links.get((sender, to), WORKING)
+        far = sender not in self.nearby and to not in self.nearby
+        delay_s = link.delay_s + (self.delay_s if far else 0.0)
         if link.cut:
             self.counts["cut"] += 1
             return None
         if link.loss and self._random.random() < link.loss:
             self.counts["lost"] += 1
             return None
-        if link.delay_s or link.jitter_s:
+        if delay_s or link.jitter_s:
             if len(self._delayed) >= DELAYED_MAX:
                 self.counts["lost"] += 1
                 return None
             self.counts["delayed"] += 1
-            at = now + link.delay_s + self._random.random() * link.jitter_s
+            at = now + delay_s + self._random.random() * link.jitter_s
             heapq.heappush(self._delayed, (at, self.counts["delayed"], to, packet))
             return None
         self.counts["passed"] += 1
@@ -136,6 +141,8 @@ def _handle_control(
         device = devices.pop(message["gone"])
         poll.unregister(device)
         os.close(device)
+    if "delay_s" in message:
+        switch.delay_s, switch.nearby = message["delay_s"], set(message["nearby"])
     if "links" in message:
         switch.links = {(a, b): Link(*link) for a, b, link in message["links"]}
     control.send(json.dumps(switch.counts).encode())

@@ -35,7 +35,7 @@ def explain(records: Sequence[Record], model: Model, initial: State | None = Non
     answered = sorted((r for r in records if r.until is not None), key=lambda r: r.until or 0)
 
     def explained(start: int | None, end: int, state: State) -> bool:
-        search = Search(_within(records, start, end), model, state, CONFIGURATIONS_MAX)
+        search = Search(within(records, start, end), model, state, CONFIGURATIONS_MAX)
         return search.run() is not False
 
     ends = [record.until or 0 for record in answered]
@@ -46,14 +46,14 @@ def explain(records: Sequence[Record], model: Model, initial: State | None = Non
     anything = model.anything()
     good = _first(len(starts), lambda place: explained(starts[place], end, anything))
     start = starts[max(good - 1, 0)]
-    inside = [r for r in _within(records, start, end) if r.until is not None]
+    inside = [r for r in within(records, start, end) if r.until is not None]
     names = {record.name for record in inside}
     reaching = [r for r in records if r.name not in names and _reaches(r, start, end)]
     own = [record for record in records if record.name in names]
     return Window(start, end, culprit, own, reaching, from_initial=good == 0)
 
 
-def _within(records: Sequence[Record], start: int | None, end: int) -> list[Record]:
+def within(records: Sequence[Record], start: float | None, end: float) -> list[Record]:
     """Restrict a history to a window. Operations that overlap an edge become optional."""
     seen = []
     for record in records:
@@ -66,7 +66,7 @@ def _within(records: Sequence[Record], start: int | None, end: int) -> list[Reco
     return seen
 
 
-def _reaches(record: Record, start: int | None, end: int) -> bool:
+def _reaches(record: Record, start: float | None, end: float) -> bool:
     over = record.until is not None and start is not None and record.until < start
     return record.invoked <= end and not over
 

@@ -1,4 +1,6 @@
-"""Checks the history of a write-back key, whose one writer sets it to 1, 2, 3 and so on.
+"""Checks the history of a write-back key, whose one writer sets it to rising numbers.
+
+The writer may be a process and its forked children, if they take turns.
 
 Actions: `set(value)` returns its version, 0 if it was local; `get` returns the value or None;
 `flush`; and `lost`, when the writer got `DirtyLost` for the key. Times are nanoseconds.
@@ -12,6 +14,7 @@ from typing import Any
 
 from ....protocols.mesi.cacher.dirty import MARGIN_S
 from .history import Record
+from .store_losses import Loss, between
 
 LEASED_NS = int(0.97 * MARGIN_S * 1e9)
 """The writer's lease holds for at least this long after a local write."""
@@ -26,6 +29,7 @@ def stale_read(history: Sequence[Record], evicts: bool, full: bool = False) -> s
     # These may take effect at any later time.
     unknown = {r.arguments["value"] for r in records if r.action == "set" and r.outcome != "done"}
     writer = {r.process for r in records if r.action == "set"}
+    owner = ""  # A flush stores only the local value of its own process.
     times = [-1]
     # At each time: the highest stored value, the latest local one, and the end of its lease.
     states = [(0, 0, 0)]
@@ -43,12 +47,22 @@ def stale_read(history: Sequence[Record], evicts: bool, full: bool = False) -> s
             stored = max(stored, record.arguments["value"])
         elif record.action == "set":
             local, leased_until = record.arguments["value"], record.invoked + LEASED_NS
+            owner = record.process
         elif record.action == "flush":
-            stored = max(stored, local)
+            stored = max(stored, local if record.process == owner else 0)
         elif record.action == "lost":
             local = 0
         elif record.process not in writer:
             stored = max(stored, record.result or 0)
         times.append(record.returned)
         states.append((stored, local, leased_until))
+    return ""
+
+
+def stale_read_between(history: Sequence[Record], losses: Sequence[Loss]) -> str:
+    """Like `stale_read` for a durable key, in each period in which its store lost nothing."""
+    for start, end in between(losses):
+        part = [r for r in history if r.until is None or start < r.invoked <= r.until < end]
+        if text := stale_read(part, evicts=False):
+            return text
     return ""

@@ -49,6 +49,15 @@ def test_what_is_delayed_comes_in_its_time() -> None:
     assert switch.due(10.2) == [(2, packet(1, 2))]
 
 
+def test_the_lasting_delay_adds_to_faults_and_spares_nearby_hosts() -> None:
+    switch = Switch(random.Random(1))
+    switch.delay_s, switch.nearby, switch.links[2, 3] = 0.25, {1}, Link(delay_s=0.5)
+    assert [switch.take(packet(*ends), 0.0) for ends in ((1, 2), (2, 1))] == [2, 1]
+    assert [switch.take(packet(*ends), 0.0) for ends in ((2, 3), (3, 2))] == [None, None]
+    assert switch.due(0.24) == [] and switch.due(0.74) == [(2, packet(3, 2))]
+    assert switch.due(0.75) == [(3, packet(2, 3))]
+
+
 def test_some_are_lost_and_too_many_are_not_kept() -> None:
     switch = Switch(random.Random(1))
     switch.links[1, 2] = Link(loss=0.3)
@@ -249,7 +258,13 @@ def test_a_cluster_is_whole_when_all_follow(described: dict[str, Any], found: st
 
 
 def test_every_fault_says_what_it_needs() -> None:
-    assert {kind.needs for kind in faults.KINDS.values()} == {"", "network", "disks"}
+    assert {kind.needs for kind in faults.KINDS.values()} == {
+        "",
+        "network",
+        "disks",
+        "upgrade",
+        "redis",
+    }
     assert len(faults.KINDS) >= 16
 
 

@@ -3,6 +3,7 @@
 from .base import Workload
 from .cache import CacheWorkload, VolatileWorkload
 from .fence import FenceWorkload
+from .jobs import JobsWorkload
 from .lock import LockWorkload
 from .queue import QueueWorkload
 from .write_back import WriteBackWorkload
@@ -11,10 +12,8 @@ WORKLOADS: dict[str, type[Workload]] = {
     "lock": LockWorkload,
     "fence": FenceWorkload,
     "queue": QueueWorkload,
+    "jobs": JobsWorkload,
     "cache": CacheWorkload,
     "volatile": VolatileWorkload,
     "write-back": WriteBackWorkload,
 }
-
-FINISHES = ("queue", "cache", "volatile", "write-back")
-"""The workloads that have a final step."""

@@ -3,18 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
+import math
 import random
+import threading
+import time
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Protocol
 
 import msgspec
 
 from .....clients.aio import AsyncClient
+from .....protocols.placement.ring import partition_of
 from ...histories.history import Record, Value
+from ...histories.store_losses import Loss
 from ..log import Log
+from ..mix import PARTITIONS, Mix
+
+REST_STEP_S = 0.1
 
 
-class ClientConfig(msgspec.Struct, frozen=True):
+class ClientConfig(msgspec.Struct, frozen=True, kw_only=True):
     """`name` is unique in the round and `part` numbers the clients of a workload. `began` is the
     start of the round. With `finish` the client runs only the workload's final step."""
 
@@ -27,37 +36,61 @@ class ClientConfig(msgspec.Struct, frozen=True):
     seed: int
     endpoints: list[str]
     file: str
-    tasks: int
-    session_ttl_s: float
+    api: str
+    mix: Mix
 
 
 class Work:
     """The context of one workload task. `process` is its name in the history."""
 
-    def __init__(self, config: ClientConfig, client: AsyncClient, log: Log, task: int) -> None:
-        self.process = f"{config.name}.{task}"
+    def __init__(
+        self,
+        config: ClientConfig,
+        client: AsyncClient,
+        log: Log,
+        task: int,
+        name: str,
+        ending: threading.Event,
+    ) -> None:
+        self.process = f"{name}.{task}"
         self.config = config
         self.client = client
         self.log = log
         self.task = task
-        self.source = random.Random(f"{config.seed}/{config.name}/{task}")
-        self.ending = asyncio.Event()
+        self.source = random.Random(f"{config.seed}/{config.round}/{self.process}")
+        self.until = math.inf
+        """When the task's turn ends. A forking client runs the same task again later."""
+        self._ending = ending
+        self._numbers = itertools.count(1)
 
     @property
     def running(self) -> bool:
-        return not self.ending.is_set()
+        return not self._ending.is_set() and time.monotonic() < self.until
 
     def begin(self, key: str, action: str, **arguments: Value) -> Record:
         return self.log.begin(self.process, key, action, **arguments)
 
+    def unique(self) -> str:
+        """A text that no other call in this round returns."""
+        return f"{self.process}/{next(self._numbers)}"
+
+    def cache_key(self, cache: str, stem: str) -> str:
+        """A key in one of the partitions that all caches of this run share."""
+        return key_in(range(1, self.config.mix.cache_partitions + 1), cache, stem)
+
     async def rest(self, mean_s: float) -> None:
-        """Sleep for a random time, or until the round ends."""
-        pause_s = min(self.source.expovariate(1 / mean_s), 10 * mean_s)
-        try:
-            async with asyncio.timeout(pause_s):
-                await self.ending.wait()
-        except TimeoutError:
-            pass
+        """Sleep for a random time, or until the task should end."""
+        until = time.monotonic() + min(self.source.expovariate(1 / mean_s), 10 * mean_s)
+        while True:
+            await asyncio.sleep(min(until - time.monotonic(), REST_STEP_S))
+            if not self.running or time.monotonic() >= until:
+                return
+
+
+def key_in(partitions: Sequence[int], cache: str, stem: str) -> str:
+    """The first key that starts with `stem` and belongs to one of the partitions."""
+    keys = (f"{stem}#{number}" for number in itertools.count())
+    return next(key for key in keys if partition_of(f"{cache}/{key}", PARTITIONS) in partitions)
 
 
 class CheckResult(msgspec.Struct):
@@ -72,19 +105,30 @@ class CheckResult(msgspec.Struct):
     messages: dict[str, int] = {}
     """Queue messages by outcome."""
     failures: list[tuple[str, str, str]] = []
+    reached: dict[str, int] = {}
+    """Rare situations that the history contains."""
 
 
-class Workload(Protocol):
+class Workload(ABC):
     """`work` and `finish` run in client processes, `check` in the runner."""
 
+    finishes = False
+    """Whether it has a final step."""
+    cluster_version = 1
+    """It sits out the rounds that begin at a lower version."""
+    async_only = False
+    tasks_per_thread = 2
+    """How many tasks share the thread of a sync client. Each blocks the others during its calls."""
+
+    @abstractmethod
     async def work(self, work: Work) -> None:
-        """Run and record operations until the round ends."""
-        ...
+        """Run and record operations while `work.running`."""
 
     async def finish(self, work: Work) -> None:
-        """The final step, after all other clients exited. Called for `FINISHES` only."""
-        ...
+        """The final step, after all other clients exited."""
+        raise NotImplementedError
 
-    def check(self, records: Sequence[Record]) -> CheckResult:
-        """Check the combined history of a round. Rounds are checked in order."""
-        ...
+    @abstractmethod
+    def check(self, records: Sequence[Record], losses: Sequence[Loss] = ()) -> CheckResult:
+        """Check the combined history of a round, in which the Redis store had these `losses`.
+        Rounds are checked in order."""

@@ -10,35 +10,47 @@ from collections.abc import Sequence
 from typing import Any
 
 from .....clients.errors import CoterieError
-from ...histories.history import Record, Value
+from ...histories.history import Record, Value, by_key
 from ...histories.models import Register, VolatileRegister
+from ...histories.store_losses import Loss, between, wrong_read
+from ...histories.window import within
 from ..log import now
-from .base import CheckResult, Work
-from .checking import ModelChecker
+from .base import CheckResult, Work, Workload
+from .checking import FAILURES_MAX, outcomes, pictures, search
 
 KEYS, NUMBERS = 5, 2
 """Keys of an epoch, and how many of them are counters."""
 
 EPOCH_S = 3.0
-NEAR = 50
 
 
-class CacheWorkload:
+class CacheWorkload(Workload):
+    finishes = True
     durable = True
 
-    def __init__(self) -> None:
-        model = Register() if self.durable else VolatileRegister()
+    def check(self, records: Sequence[Record], losses: Sequence[Loss] = ()) -> CheckResult:
         # Each round uses new keys, so no state carries over.
-        self._checker = ModelChecker(model, lambda state, records: state, late=False)
-
-    def check(self, records: Sequence[Record]) -> CheckResult:
-        return self._checker.check(records)
+        checked = CheckResult(operations=len(records), counts=outcomes(records))
+        model = Register() if self.durable else VolatileRegister()
+        for key, own in by_key(records).items():
+            if not losses or not self.durable:  # Volatile values are not in the store.
+                search(checked, own, model, model.initial())
+                continue
+            if (violation := wrong_read(own, losses)) and len(checked.failures) < FAILURES_MAX:
+                checked.failures += pictures(key, [violation])
+            for number, (start, end) in enumerate(between(losses)):
+                if part := within(own, start, end):
+                    search(checked, part, model, model.anything() if number else model.initial())
+        return checked
 
     async def work(self, work: Work) -> None:
         one = Task(work, self.durable)
+        # A forked child begins with the lines that its parent read last.
+        await one.get_current()
         while work.running:
             await one.step()
             await work.rest(0.02)
+        await one.get_current()
 
     async def finish(self, work: Work) -> None:
         """Read every key of the round once more."""
@@ -50,6 +62,7 @@ class CacheWorkload:
 
 class VolatileWorkload(CacheWorkload):
     durable = False
+    cluster_version = 2
 
 
 class Task:
@@ -58,16 +71,16 @@ class Task:
     def __init__(self, work: Work, durable: bool) -> None:
         self._work = work
         client: Any = work.client
-        near = NEAR if work.config.part % 2 else 0
-        self._cache = client.cache("chaos" if durable else "volatile", near=near, durable=durable)
+        near = work.config.mix.near if work.config.part % 2 or work.config.api == "fork" else 0
+        self._name = "chaos" if durable else "volatile"
+        self._cache = client.cache(self._name, near=near, durable=durable)
         self._seen: dict[str, int] = {}
-        self._number = 0
 
     def epoch(self) -> int:
         return int((now() - self._work.config.began) / 1e9 // EPOCH_S)
 
     def _key(self, epoch: int, number: int) -> str:
-        return f"{self._work.config.round}/{epoch}/{number}"
+        return self._work.cache_key(self._name, f"{self._work.config.round}/{epoch}/{number}")
 
     async def step(self) -> None:
         source, epoch = self._work.source, self.epoch()
@@ -82,33 +95,41 @@ class Task:
         else:
             await self._write(self._key(epoch, number))
 
+    async def get_current(self) -> None:
+        for number in self._work.source.sample(range(KEYS), KEYS):
+            await self.get(self.epoch(), number)
+
     async def get(self, epoch: int, number: int) -> None:
         key = self._key(epoch, number)
         asked = self._work.begin(key, "get")
-        result: Value = None
         try:
-            entry = await self._cache.get_with_meta(key)
-        except KeyError:
-            pass
+            value, version = await self._read(key)
         except CoterieError as error:
             self._work.log.failed(asked, error)
             return
-        else:
-            value = entry.value.decode()
-            result = {
-                "value": int(value) if number < NUMBERS else value,
-                "version": entry.version,
-            }
-            self._seen[key] = entry.version
+        result: Value = None
+        if value is not None:
+            result = {"value": int(value) if number < NUMBERS else value.decode()}
+            if version is not None:
+                result["version"] = self._seen[key] = version
         self._work.log.done(asked, result)
+
+    async def _read(self, key: str) -> tuple[bytes | None, int | None]:
+        """Only `get` takes the fast paths, and only `get_with_meta` shows the version."""
+        if self._work.source.random() < 0.5:
+            return await self._cache.get(key), None
+        try:
+            entry = await self._cache.get_with_meta(key)
+        except KeyError:
+            return None, None
+        return entry.value, entry.version
 
     async def _incr(self, key: str) -> None:
         by = self._work.source.randint(1, 3)
         await self._call(key, "incr", lambda: self._cache.incr(key, by), by=by)
 
     async def _write(self, key: str) -> None:
-        self._number += 1
-        value = f"{self._work.process}/{self._number}"
+        value = self._work.unique()
         body, cache, draw = value.encode(), self._cache, self._work.source.random()
         version = self._seen.get(key)
         if draw < 0.15:

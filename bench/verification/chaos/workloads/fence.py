@@ -13,8 +13,9 @@ from .....clients.errors import CoterieError, StaleToken
 from ...histories.history import Record
 from ...histories.linearizability import State
 from ...histories.models import Fence, Rising
+from ...histories.store_losses import Loss
 from ..log import now
-from .base import CheckResult, Work
+from .base import CheckResult, Work, Workload
 from .checking import ModelChecker
 
 KEYS = 48
@@ -23,12 +24,12 @@ BELOW = 0.5
 """The share of checks that must be rejected."""
 
 
-class FenceWorkload:
+class FenceWorkload(Workload):
     def __init__(self) -> None:
         self._checker = ModelChecker(Fence(), _carry, late=True)
         self._passed: dict[str, int] = {}
 
-    def check(self, records: Sequence[Record]) -> CheckResult:
+    def check(self, records: Sequence[Record], losses: Sequence[Loss] = ()) -> CheckResult:
         return self._checker.check(records)
 
     async def work(self, work: Work) -> None:
@@ -52,9 +53,6 @@ class FenceWorkload:
         else:
             work.log.done(asked, True)
             self._passed[key] = token
-
-    async def finish(self, work: Work) -> None:
-        """Nothing is left to do."""
 
 
 def _carry(state: State, records: Sequence[Record]) -> State:

@@ -15,8 +15,9 @@ from .....clients.errors import CoterieError, LockLost, Timeout
 from ...histories.history import Record
 from ...histories.linearizability import State
 from ...histories.models import Held, Lock
+from ...histories.store_losses import Loss
 from ..log import now
-from .base import CheckResult, Work
+from .base import CheckResult, Work, Workload
 from .checking import ModelChecker
 
 KEYS = 6
@@ -25,20 +26,19 @@ STEP_S = 0.004
 """How often a holder checks that it still has the lock."""
 
 
-class LockWorkload:
+class LockWorkload(Workload):
+    tasks_per_thread = 1  # Another task could block the thread on a lock that this one holds.
+
     def __init__(self) -> None:
         self._checker = ModelChecker(Lock(), _carry, late=False)
 
-    def check(self, records: Sequence[Record]) -> CheckResult:
+    def check(self, records: Sequence[Record], losses: Sequence[Loss] = ()) -> CheckResult:
         return self._checker.check(records)
 
     async def work(self, work: Work) -> None:
         while work.running:
             await _take(work)
             await work.rest(0.01)
-
-    async def finish(self, work: Work) -> None:
-        """Nothing is left to do."""
 
 
 async def _take(work: Work) -> None:

@@ -6,18 +6,18 @@ Elsewhere reordering is only counted, because an unseen delivery may have been r
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
 from .....clients.errors import CoterieError, Empty
 from ...histories.history import Record, by_key
-from ...histories.models import ended, words
-from ...histories.picture import in_svg, in_text, picture_of
-from ...histories.queues import QueueVerdict, check_queue
+from ...histories.queues import check_queue
+from ...histories.store_losses import Loss
 from ..log import now
-from .base import CheckResult, Work
-from .checking import FAILURES_MAX, outcomes
+from .base import CheckResult, Work, Workload
+from .checking import FAILURES_MAX, outcomes, pictures
 
 VISIBILITY_S = 3.0
 MANY = 5
@@ -29,14 +29,19 @@ COUNTED = (
 PRODUCERS = 4
 """One task in this many is a producer."""
 
+BACKLOG = 200
+"""Producers wait while more messages are ready, so that the final drain is short."""
 
-class QueueWorkload:
+
+class QueueWorkload(Workload):
+    finishes = True
+
     async def work(self, work: Work) -> None:
-        step = _put if work.task % PRODUCERS == 0 else _get
-        number = 0
         while work.running:
-            number += 1
-            await step(work, number)
+            if work.task % PRODUCERS:
+                await _take(work, settle=False)
+            else:
+                await _produce(work)
             await work.rest(0.03)
 
     async def finish(self, work: Work) -> None:
@@ -60,7 +65,7 @@ class QueueWorkload:
         work.log.done(asked, [message.body.decode() for message in [*dead, *waiting]])
         await queue.delete()
 
-    def check(self, records: Sequence[Record]) -> CheckResult:
+    def check(self, records: Sequence[Record], losses: Sequence[Loss] = ()) -> CheckResult:
         checked = CheckResult(operations=len(records), counts=outcomes(records))
         for key, own in by_key(records).items():
             drained = any(r.action == "remaining" and r.outcome == "done" for r in own)
@@ -70,7 +75,7 @@ class QueueWorkload:
             sums = Counter(checked.messages)
             sums.update({name: getattr(verdict, name) for name in COUNTED})
             checked.messages = dict(sums)
-            checked.failures += _pictures(key, verdict)[:FAILURES_MAX]
+            checked.failures += pictures(key, verdict.violations[:FAILURES_MAX])
         return checked
 
 
@@ -83,11 +88,19 @@ def _queue(work: Work) -> Any:
     return client.queue(_key(work), visibility=VISIBILITY_S)
 
 
-async def _put(work: Work, number: int) -> None:
+async def _produce(work: Work) -> None:
+    await _put(work)
+    if work.source.random() < 0.1:
+        with contextlib.suppress(CoterieError):
+            while work.running and (await _queue(work).stats())["ready"] > BACKLOG:
+                await work.rest(0.1)
+
+
+async def _put(work: Work) -> None:
     source, queue, key = work.source, _queue(work), _key(work)
     group = work.process if source.random() < 0.5 else None
     count = MANY if source.random() < 0.2 else 1
-    bodies = [f"{work.process}/{number}/{place}" for place in range(count)]
+    bodies = [work.unique() for _ in range(count)]
     more = {} if group is None else {"group": group}
     asked = [work.begin(key, "put", body=body, **more) for body in bodies]
     try:
@@ -101,10 +114,6 @@ async def _put(work: Work, number: int) -> None:
         return
     for record, message_id in zip(asked, ids, strict=True):
         work.log.done(record, message_id)
-
-
-async def _get(work: Work, number: int) -> None:
-    await _take(work, settle=False)
 
 
 async def _take(work: Work, *, settle: bool) -> bool:
@@ -143,17 +152,3 @@ async def _act(work: Work, action: Any, name: str, body: str, token: int) -> Non
         work.log.failed(asked, error)
     else:
         work.log.done(asked, True)
-
-
-def _pictures(key: str, verdict: QueueVerdict) -> list[tuple[str, str, str]]:
-    found = []
-    for violation in verdict.violations:
-        title = f"{key}: {violation.kind}: {violation.text}"
-        drawn = picture_of(title, violation.records, _describe)
-        found.append((title, in_text(drawn), in_svg(drawn)))
-    return found
-
-
-def _describe(record: Record) -> str:
-    asked = " ".join(words(value) for value in record.arguments.values())
-    return f"{record.action} {asked}".rstrip() + ended(record)

@@ -1,26 +1,31 @@
 """Write-back workload: one client counts up a key, and the others read it.
 
-Each client's first task writes, in a durable and a volatile cache.
+Each client's first task writes, in a durable and a volatile cache. A forked child continues with
+its parent's keys, so the values come from the clock.
 """
 
 from __future__ import annotations
 
 import contextlib
-import itertools
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 
 from .....clients.cache.cache import AsyncCache
 from .....clients.errors import CoterieError, DirtyLost
 from ...histories.history import Record
-from ...histories.write_back import stale_read
-from .base import CheckResult, Work
+from ...histories.store_losses import Loss
+from ...histories.write_back import stale_read, stale_read_between
+from ..log import now
+from .base import CheckResult, Work, Workload
 
 DURABLE, VOLATILE = "back", "back-volatile"
 
 
-class WriteBackWorkload:
-    def check(self, records: Sequence[Record]) -> CheckResult:
+class WriteBackWorkload(Workload):
+    finishes = True
+    cluster_version = 2
+
+    def check(self, records: Sequence[Record], losses: Sequence[Loss] = ()) -> CheckResult:
         by_key = defaultdict(list)
         for record in records:
             by_key[record.key].append(record)
@@ -32,7 +37,12 @@ class WriteBackWorkload:
         )
         result = CheckResult(len(by_key), len(records), counts=dict(counts))
         for key, history in by_key.items():
-            if text := stale_read(history, key.startswith(VOLATILE)):
+            volatile = key.startswith(VOLATILE)
+            if (
+                text := stale_read(history, True)
+                if volatile
+                else stale_read_between(history, losses)
+            ):
                 result.failures.append((key, text, ""))
         return result
 
@@ -58,18 +68,23 @@ def _caches(work: Work, near: int) -> list[AsyncCache]:
     ]
 
 
+def _own_key(work: Work, cache: AsyncCache) -> str:
+    return work.cache_key(cache.name, work.config.name)
+
+
 async def _write(work: Work) -> None:
-    caches, key, values = _caches(work, 10), work.config.name, itertools.count(1)
+    caches = _caches(work, 10)
     while work.running:
         flush = work.source.random() < 0.03
-        await _step(work, work.source.choice(caches), key, 0 if flush else next(values))
+        await _step(work, work.source.choice(caches), 0 if flush else now())
         await work.rest(0.01)
     for cache in caches:
-        await _step(work, cache, key, 0)
+        await _step(work, cache, 0)
 
 
-async def _step(work: Work, cache: AsyncCache, key: str, value: int) -> None:
+async def _step(work: Work, cache: AsyncCache, value: int) -> None:
     """Set the value, or flush if it is 0."""
+    key = _own_key(work, cache)
     name = f"{cache.name}/{key}"
     record = work.begin(name, "set" if value else "flush", value=value)
     try:
@@ -86,8 +101,10 @@ async def _read_all(work: Work, times: int) -> None:
     for cache in _caches(work, work.source.choice((0, 10))):
         await work.rest(0.02)
         with contextlib.suppress(CoterieError):
-            for key in [key async for key in cache if key != work.config.name] * times:
+            for key in [key async for key in cache if key != _own_key(work, cache)] * times:
                 record = work.begin(f"{cache.name}/{key}", "get")
                 value = await cache.get(key)
                 work.log.done(record, value and int(value))
                 await work.rest(0.05)
+                if times > 1 and not work.running:
+                    return

@@ -1,0 +1,100 @@
+"""The features that one run combines. They are drawn from its seed, unless a flag pins them."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import msgspec
+
+from ....protocols.versions import CLUSTER_VERSION
+
+PARTITIONS = 12
+APIS = ("async", "sync", "threads", "fork")
+"""How a client process calls the cluster. See `client.py`."""
+
+USERS_SINCE = 2
+"""The cluster version that a run with keys needs, because its clients are a user."""
+
+
+class Mix(msgspec.Struct, frozen=True, kw_only=True):
+    """The defaults are the plainest mix."""
+
+    keys: bool = False
+    delay_s: float = 0.0
+    """The one-way delay of every link between nodes and clients."""
+    clients: int = 2
+    """Processes per workload."""
+    tasks: int = 4
+    """Concurrent tasks or threads per process."""
+    apis: tuple[str, ...] = ("async",)
+    """The clients of a workload take turns through these, round by round."""
+    cache_partitions: int = PARTITIONS
+    """The keys of all caches, whatever their mode, are in this many partitions."""
+    near: int = 50
+    """Lines per near cache."""
+    first_version: int = CLUSTER_VERSION
+    """The cluster version that the nodes support until they are upgraded."""
+    release: str = ""
+    """The source of an older release, which the nodes run until they are upgraded."""
+    store: str = "embedded"
+
+    @property
+    def upgrades(self) -> bool:
+        return self.first_version < CLUSTER_VERSION or bool(self.release)
+
+    @property
+    def timeout_s(self) -> float:
+        """The clients' timeout."""
+        return 5.0 + 40 * self.delay_s
+
+    @property
+    def session_ttl_s(self) -> float:
+        return 2.0 + 40 * self.delay_s
+
+    def node_timeouts(self) -> dict[str, str]:
+        """Environment variables that match Raft's timeouts to the round trip."""
+        round_trip_ms = round(2000 * self.delay_s)
+        election_ms = max(150, 7 * round_trip_ms)
+        return {
+            "COTERIE_HEARTBEAT": str(max(50, round_trip_ms * 4 // 3)),
+            "COTERIE_ELECTION_TIMEOUT": f"{election_ms}-{2 * election_ms}",
+        }
+
+    def __str__(self) -> str:
+        upgrade = f"upgrade from {self.release or f'cluster version {self.first_version}'}"
+        parts = (
+            f"{self.store} store",
+            "keys" if self.keys else "no keys",
+            f"{1000 * self.delay_s:g} ms link delay",
+            upgrade if self.upgrades else "no upgrade",
+            f"{self.clients} clients of {self.tasks} tasks ({'/'.join(self.apis)})",
+            f"all cache modes in {self.cache_partitions} of {PARTITIONS} partitions",
+            f"near caches of {self.near} lines",
+        )
+        return ", ".join(parts)
+
+
+def draw(seed: int, *, must_upgrade: bool = False, **pinned: Any) -> Mix:
+    """Draw the fields of `Mix` that are not pinned. None pins nothing.
+
+    Pinning one field changes another only where the two could not run together.
+    """
+    source = random.Random(f"{seed}/mix")
+    pinned = {name: value for name, value in pinned.items() if value is not None}
+    older = source.randrange(1, CLUSTER_VERSION)
+    upgrades = source.random() < 0.5 or must_upgrade
+    if pinned.get("keys"):
+        older = max(older, USERS_SINCE)
+    first_version = pinned.get("first_version", older if upgrades else CLUSTER_VERSION)
+    drawn = {
+        "first_version": first_version,
+        "keys": source.random() < 0.5 and first_version >= USERS_SINCE,
+        "delay_s": source.choice((0.0, 0.0, 0.0, 0.002, 0.02, 0.075)),
+        "clients": source.choice((2, 2, 3)),
+        "tasks": source.choice((2, 4, 8)),
+        "apis": tuple(source.sample(APIS, len(APIS))),
+        "cache_partitions": source.choice((1, 1, 3, PARTITIONS)),
+        "near": source.choice((3, 50)),
+    }
+    return Mix(**drawn | pinned)

@@ -1,0 +1,124 @@
+"""What a chaos run draws from its seed, and how flags pin it."""
+
+import random
+from collections import Counter
+from pathlib import Path
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+
+import coterie
+from coterie.bench.verification.chaos import command
+from coterie.bench.verification.chaos.faults import KINDS
+from coterie.bench.verification.chaos.mix import Mix, draw
+from coterie.bench.verification.chaos.nemesis import Deck
+from coterie.bench.verification.chaos.report import Report
+from coterie.bench.verification.chaos.workloads.base import key_in
+from coterie.protocols.placement.ring import partition_of
+from coterie.protocols.versions import CLUSTER_VERSION
+
+SEEDS = range(60)
+
+
+@pytest.fixture
+def parse(monkeypatch):
+    """Run the command without a cluster, and return its options or its error."""
+    seen = []
+
+    class Run:
+        def __init__(self, options, tell):
+            seen.append(options)
+
+        def go(self):
+            return Report(3, 1)
+
+    def parse(*arguments):
+        result = CliRunner().invoke(command.chaos, list(map(str, arguments)))
+        return result.output if result.exit_code else seen.pop()
+
+    monkeypatch.setattr(command, "Run", Run)
+    monkeypatch.setattr(command.signal, "signal", lambda *_: None)
+    return parse
+
+
+def test_seeds_vary_every_part_of_the_mix_and_repeat():
+    mixes = [draw(seed) for seed in SEEDS]
+    assert mixes == [draw(seed) for seed in SEEDS]
+    fixed = {name for name in Mix.__struct_fields__ if len({getattr(m, name) for m in mixes}) == 1}
+    assert fixed == {"release", "store"}
+    assert {mix.first_version for mix in mixes} == set(range(1, CLUSTER_VERSION + 1))
+
+
+def test_pinning_a_part_leaves_the_others_as_drawn():
+    for seed in SEEDS:
+        assert draw(seed, delay_s=0.1) == msgspec.structs.replace(draw(seed), delay_s=0.1)
+
+
+@pytest.mark.parametrize("pinned", [{}, {"keys": True}, {"first_version": 1}])
+def test_keys_never_meet_a_cluster_version_without_users(pinned):
+    assert not any(m.keys and m.first_version == 1 for m in (draw(s, **pinned) for s in SEEDS))
+
+
+def test_timeouts_rise_with_the_link_delay():
+    assert list(Mix().node_timeouts().values()) == ["50", "150-300"]
+    assert list(Mix(delay_s=0.075).node_timeouts().values()) == ["200", "1050-2100"]
+    assert (Mix().timeout_s, Mix(delay_s=0.075).timeout_s) == (5.0, 8.0)
+
+
+def test_flags_pin_their_part(parse):
+    flags = ("--secure", "--clients", 5, "--tasks", 3, "--link-delay", "10ms", "--api", "fork")
+    for seed in range(8):
+        mix = parse("--seed", seed, *flags).mix
+        assert (mix.keys, mix.clients, mix.tasks, mix.delay_s) == (True, 5, 3, 0.01)
+        assert mix.apis == ("fork",)
+        assert not parse("--seed", seed, "--no-secure").mix.keys
+
+
+def test_a_list_of_faults_decides_whether_there_is_an_upgrade(parse):
+    for seed in range(8):
+        assert not parse("--seed", seed, "--faults", "kill").mix.upgrades
+        assert parse("--seed", seed, "--faults", "upgrade").mix.upgrades
+    assert parse("--faults", "kill", "--upgrade-from", 1).faults == ("kill", "upgrade")
+    default = parse("--upgrade-from", "none").faults
+    assert "power-loss" in default and not {"upgrade", "redis-flush"} & set(default)
+
+
+def test_a_release_is_asked_for_its_cluster_version(parse):
+    source = Path(coterie.__file__).parent
+    mix = parse("--upgrade-from", source).mix
+    assert (mix.first_version, mix.release, mix.upgrades) == (CLUSTER_VERSION, str(source), True)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "error"),
+    [
+        (("--faults", "redis-flush"), "redis-flush needs --store redis"),
+        (("--faults", "upgrade", "--upgrade-from", "none"), "upgrade needs an older version"),
+        (("--upgrade-from", CLUSTER_VERSION), "the older cluster versions are 1 to"),
+        (("--upgrade-from", Path(__file__).parent), "is not a checkout of coterie"),
+        (("--upgrade-from", 1, "--secure"), "--secure needs an upgrade from cluster version 2"),
+    ],
+)
+def test_flags_that_cannot_work_are_refused(parse, arguments, error):
+    assert error in parse(*arguments)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_every_fault_comes_once_before_any_repeats_and_then_by_its_weight(seed):
+    deck = Deck(list(KINDS), random.Random(seed))
+    assert sorted(deck.draw() for _ in KINDS) == sorted(KINDS)
+    weights = {name: kind.weight for name, kind in KINDS.items()}
+    assert Counter(deck.draw() for _ in range(sum(weights.values()))) == weights
+
+
+def test_a_fault_that_could_not_begin_is_tried_again_soon():
+    deck = Deck(["kill", "stop", "pause", "power-loss"], random.Random(1))
+    deck.put_back(first := deck.draw())
+    assert [deck.draw() == first for _ in range(2)] == [False, True]
+
+
+def test_keys_of_different_caches_share_the_chosen_partition():
+    for cache in ("chaos", "volatile"):
+        keys = {key_in([1], cache, str(stem)) for stem in range(20)}
+        assert len(keys) == 20 and {partition_of(f"{cache}/{key}", 12) for key in keys} == {1}
