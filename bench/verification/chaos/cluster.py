@@ -36,6 +36,8 @@ SEGMENT_BYTES = 1 << 20
 """Small, so that compaction and snapshots are frequent."""
 
 RUNNER = "runner"
+WAIT_S = 15.0
+"""The timeout of the runner's own requests, which a slow machine must not make fail."""
 
 
 class Sandbox:
@@ -126,7 +128,7 @@ class ChaosCluster(LocalCluster):
         """The highest cluster version in force at a node, or 0 if none responds."""
         with Administration(self.endpoints, keys=self.keys) as cluster:
             statuses = cluster.described().values()
-        return max((status.get("cluster_version", 1) for status in statuses), default=0)
+        return max((status["raft"].get("cluster_version", 1) for status in statuses), default=0)
 
     @property
     def indexes(self) -> list[int]:
@@ -195,7 +197,8 @@ class ChaosCluster(LocalCluster):
         """Return "" if the node's `/health` is 200, else the response or the error."""
         address = self._running.plans[index].http_url.removeprefix("http://")
         try:
-            with contextlib.closing(http.client.HTTPConnection(address, timeout=2.0)) as connection:
+            connection = http.client.HTTPConnection(address, timeout=WAIT_S)
+            with contextlib.closing(connection):
                 connection.request("GET", "/health")
                 response = connection.getresponse()
                 body = response.read().decode()
@@ -242,7 +245,7 @@ class ChaosCluster(LocalCluster):
         if down:
             return f"{', '.join(down)} does not run"
         try:
-            with Administration(self.endpoints, 1.0, keys=self.keys) as cluster:
+            with Administration(self.endpoints, WAIT_S, keys=self.keys) as cluster:
                 described = cluster.described()
                 silent = sorted(set(plans) - set(described))
                 if silent:

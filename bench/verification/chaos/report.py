@@ -99,7 +99,7 @@ class Report(msgspec.Struct):
             *row("faults", dict(sorted(self.faults.items()))),
             *([f"{'not reached':<12}{', '.join(self.not_reached)}"] if self.not_reached else []),
             *row("reached", self.reached),
-            f"{'versions':<12}cluster version {' → '.join(map(str, self.cluster_versions))}",
+            f"{'versions':<12}{' → '.join(map(str, self.cluster_versions))}",
             *row("seen", dict(sorted(self.events.items()))),
             *row("packets", self.packets),
             f"{'histories':<12}{self.keys} checked, {self.undecided} undecided, "

@@ -177,8 +177,10 @@ class Run:
                 try:
                     nemesis.wait(seconds)
                 finally:
-                    nemesis.end()
-                    self._count(testbed)
+                    try:
+                        nemesis.end()
+                    finally:
+                        self._count(testbed)
                 healed = time.monotonic()
                 self._await(clients, "after the faults", RECOVERY_S)
                 waited_s = time.monotonic() - healed

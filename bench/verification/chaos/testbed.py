@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from ....clients.errors import CoterieError
 from ..histories.store_losses import Loss
 from .client_pool import ClientPool
-from .cluster import ChaosCluster
+from .cluster import WAIT_S, ChaosCluster
 from .log import now
 from .mix import PARTITIONS
 from .network import Network
@@ -130,7 +130,7 @@ class Testbed:
 
         def probe() -> str:
             problem = "a write had no effect"
-            with self.cluster.client() as client:
+            with self.cluster.client(timeout=WAIT_S) as client:
                 cache = client.cache(PROBES)
                 try:
                     cache.set_many(dict.fromkeys(left.values(), value))
