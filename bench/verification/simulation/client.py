@@ -12,6 +12,7 @@ from typing import Any
 
 from ....bus.frame import Kind
 from ....clients.core.core import Call, Core
+from ....clients.errors import Indeterminate, Unavailable
 from .clock import Clock
 from .network import Network
 from .scenario import Scenario
@@ -51,6 +52,8 @@ class SimulatedClient:
         self.paused_until_s = 0.0
         self.running = 0
         self.completed = 0
+        self.timed_out_s = 0.0
+        """When a call last failed for want of a response."""
         self.pace_s = source.choice((0.02, 0.1, 0.3))
         self.clock = Clock(source)
         self._inbox: deque[tuple[str, bytes]] = deque(maxlen=INBOX_FRAMES)
@@ -124,6 +127,8 @@ class SimulatedClient:
             for call in completed:
                 if call.future is not None:
                     self.completed += 1
+                    if isinstance(call.result, Unavailable | Indeterminate):
+                        self.timed_out_s = self.scheduler.now
                     call.future(call)
             completed = core.take_completed()
         lost = core.take_losses()

@@ -38,6 +38,8 @@ class Cluster:
         self.trace = trace
         self.random = scenario.stream("repair")
         self.noticed = 0
+        self.down_until_s = 0.0
+        """No node is restarted before this time."""
         self.installed_version = scenario.deployment.first_version
         """The cluster version that a node supports if it starts now."""
         self.nodes: dict[str, SimulatedNode] = {}
@@ -108,8 +110,9 @@ class Cluster:
         def start() -> None:
             if node.life != life or node.up or self.nodes.get(node.name) is not node:
                 return
-            if self.scheduler.asleep:
-                self.scheduler.at(self.scheduler.awake_s, start)
+            ready_s = max(self.scheduler.awake_s, self.down_until_s)
+            if self.scheduler.now < ready_s:
+                self.scheduler.at(ready_s, start)
                 return
             node.start()
 

@@ -13,6 +13,9 @@ from ....protocols.records import CLUSTER_VERSION
 
 QUEUES = ("jobs", "mail", "logs")
 
+LONG_LEASE_US = 3_600_000_000
+"""Outlasts any run, so that no expiry hides a lease that the client has forgotten."""
+
 ROUND_TRIP_S = 0.03
 """The longest round trip that the default timeouts are used for."""
 
@@ -120,7 +123,7 @@ def draw_queues(source: random.Random, groups: int) -> dict[str, QueueSettings]:
         return {}
     return {
         name: QueueSettings(
-            visibility_us=source.choice((1_000_000, 3_000_000)),
+            visibility_us=source.choice((1_000_000, 3_000_000, LONG_LEASE_US)),
             max_deliveries=source.choice((2, 20)),
         )
         for name in QUEUES[: source.randint(1, len(QUEUES))]

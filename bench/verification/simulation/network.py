@@ -77,6 +77,8 @@ class Network:
         """The topic prefixes that each client subscribed to."""
         self.node_delay_s = self.client_delay_s = 0.0
         """The distance between nodes, and from them to clients. No fault or repair changes it."""
+        self.disturbed_s: dict[str, float] = {}
+        """By client, until when its frames were dropped or clogged."""
         self.counts = dict.fromkeys(
             ("lost", "cut_off", "doubled", "overtaken", "late", "stalled"), 0
         )
@@ -95,6 +97,7 @@ class Network:
         pair = (sender, to)
         if self._cut_until and now < self._cut_until.get(pair, 0.0):
             self.counts["cut_off"] += 1
+            self._disturb(sender, to, now)
             return
         if self._storm_until and now >= self._storm_until:
             self._storm_until, self.conditions = 0.0, self._normal
@@ -103,6 +106,7 @@ class Network:
         now += self.node_delay_s if between_nodes else self.client_delay_s
         if conditions.late and draw() < conditions.late:
             counts["late"] += 1
+            self._disturb(sender, to, now)
             earliest = now + LATE_S
             at = earliest + draw() * max(0.0, self.end_s - earliest)
             self._at(at, self._deliver, sender, to, frame)
@@ -110,6 +114,7 @@ class Network:
                 return
         if conditions.lose and draw() < conditions.lose:
             counts["lost"] += 1
+            self._disturb(sender, to, now)
             return
         if between_nodes and conditions.double and draw() < conditions.double:
             counts["doubled"] += 1
@@ -129,6 +134,11 @@ class Network:
             self._last_s[pair] = at
         self._at(at, self._deliver, sender, to, frame)
 
+    def _disturb(self, sender: str, to: str, until: float) -> None:
+        for name in (sender, to):
+            if name not in self._nodes:
+                self.disturbed_s[name] = max(until, self.disturbed_s.get(name, 0.0))
+
     def join(self, node: str) -> None:
         self._nodes[node] = None
 
@@ -139,6 +149,7 @@ class Network:
     def clog(self, sender: str, to: str, until: float) -> None:
         """Hold back frames in one direction until the given time."""
         self._clogged_until[sender, to] = until
+        self._disturb(sender, to, until)
 
     def storm(self, until: float) -> None:
         """Apply the worst conditions until the given time."""

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 from .....nodes.engine.engine import Engine
 from .....protocols.placement.ring import partition_of
+from .....protocols.queue.messages import QueueSettings
 from .....protocols.queue.queue import Queue
+from .....protocols.queue.records import Record as Message
+from .....protocols.scopes import scoped
 from ...histories.history import Outcome, Record, Value
 from ...histories.queues import check_queue
 from ..client import SimulatedClient
+from ..mix import LONG_LEASE_US
 from ..node import SimulatedNode, engines_of
 from ..scheduler import Scheduler
 from ..violation import Violation
@@ -41,19 +45,28 @@ class PendingOperation:
         )  # fmt: skip
 
 
+def _describe(queue: Queue) -> str:
+    leased = [
+        held.row.body.decode() + ("" if held.begun else " (not begun)")
+        for held in queue.store.leased.values()
+    ]
+    return f"{queue.name} has {queue.store.length} waiting and {len(leased)} leased {leased[:5]}"
+
+
 class QueueChecker(Checker):
     def __init__(
         self,
         nodes: Mapping[str, SimulatedNode],
         scheduler: Scheduler,
         committed: Committed,
-        names: Sequence[str],
+        settings: Mapping[str, QueueSettings],
         partitions: int,
     ) -> None:
         self.nodes = nodes
         self.scheduler = scheduler
         self.committed = committed
-        self.names = names
+        self.names = list(settings)
+        self._long = [name for name, of in settings.items() if of.visibility_us == LONG_LEASE_US]
         self.partitions = partitions
         self.notes: dict[str, list[PendingOperation]] = {name: [] for name in self.names}
         self.counts = dict.fromkeys(("put", "delivered", "redelivered", "acknowledged"), 0)
@@ -74,7 +87,7 @@ class QueueChecker(Checker):
         return note
 
     def left(self) -> list[str]:
-        """The queues that hold anything other than dead letters."""
+        """The queues that hold anything but dead letters and the long jobs of crashed workers."""
         return [name for name in self.names if not self._is_drained(name)]
 
     def coming(self) -> bool:
@@ -82,21 +95,38 @@ class QueueChecker(Checker):
         return any(count and not client.crashed for client, count in self.puts_in_flight.items())
 
     def undone(self) -> str:
-        """Name the queues that are not drained, or return ""."""
-        left = self.left()
-        return f"queues are not drained: {', '.join(left)}" if left else ""
+        """Describe the queues that are not drained, or return ""."""
+        left = [_describe(queue) for name in self.left() for queue in self.current(name)[:1]]
+        return f"queues are not drained: {'; '.join(left)}" if left else ""
 
-    def _is_drained(self, name: str) -> bool:
-        """Consult only up-to-date replicas: a node that just restarted has applied little."""
+    def current(self, name: str) -> list[Queue]:
+        """The queue on each up-to-date replica that has it."""
+        found = [self._queue(engine, name) for engine in self._up_to_date(name)]
+        return [queue for queue in found if queue is not None]
+
+    def _up_to_date(self, name: str) -> list[Engine]:
+        """A node that just restarted has applied little."""
         group = self._group(name)
         committed = len(self.committed.get(group, ()))
-        up_to_date = [
+        return [
             engine
             for engine in engines_of(self.nodes)
             if group in engine.replicas and engine.replicas[group].applied >= committed
         ]
-        found = [queue for engine in up_to_date if (queue := self._queue(engine, name))]
-        return bool(up_to_date) and all(queue.drained() for queue in found)
+
+    def _is_drained(self, name: str) -> bool:
+        return bool(self._up_to_date(name)) and all(
+            not queue.store.length and len(self._abandoned(queue)) == len(queue.store.leased)
+            for queue in self.current(name)
+        )
+
+    def _abandoned(self, queue: Queue) -> list[Message]:
+        """The jobs of crashed workers whose leases outlast the run. Any other lease must end."""
+        if queue.name not in self._long:
+            return []
+        crashed = [scoped(0, each.core.client) for each in self.puts_in_flight if each.crashed]
+        leased = queue.store.leased.values()
+        return [held for held in leased if held.begun and scoped(0, held.client) in crashed]
 
     def _group(self, name: str) -> int:
         return partition_of(name, self.partitions)
@@ -109,13 +139,14 @@ class QueueChecker(Checker):
     def verify(self) -> None:
         """Check the complete histories."""
         for name in self.names:
-            dead: list[Any] = []
+            remaining: list[Any] = []
             for engine in engines_of(self.nodes):
                 queue = self._queue(engine, name)
                 if queue is not None:
-                    dead = [held.row.body.decode() for held in queue.store.dead.values()]
+                    kept = (*queue.store.dead.values(), *self._abandoned(queue))
+                    remaining = [held.row.body.decode() for held in kept]
             end = self.note(name, "the end", "remaining")
-            end.end(self.now_us, "done", dead)
+            end.end(self.now_us, "done", remaining)
             records = [note.record(number, name) for number, note in enumerate(self.notes[name])]
             verdict = check_queue(records)
             for violation in verdict.violations:

@@ -36,7 +36,7 @@ class Checkers:
             for mode in scenario.caches.modes
         }
         self.node_caches = NodeCacheChecker(nodes)
-        self.queues = QueueChecker(nodes, scheduler, committed, list(scenario.queues), count)
+        self.queues = QueueChecker(nodes, scheduler, committed, scenario.queues, count)
 
     def __iter__(self) -> Iterator[Checker]:
         yield from (self.locks, self.counter, *self.caches.values(), self.node_caches)

@@ -13,6 +13,7 @@ from .injector import Faults, Kinds
 PAUSE_MIN_S, PAUSE_MAX_S = 0.001, 10.0
 SLEEP_MIN_S, SLEEP_MAX_S = 60.0, 5_400.0
 CLOCK_S = 4.0
+OUTAGES_MAX = 2
 
 
 def crash(faults: Faults, node: SimulatedNode) -> None:
@@ -53,6 +54,24 @@ def crash_in_turn(faults: Faults, node: SimulatedNode) -> None:
 def power_cut(faults: Faults, node: SimulatedNode) -> None:
     """All nodes lose power at once."""
     faults.count("power_cut")
+    _cut_power(faults)
+
+
+def outage(faults: Faults, node: SimulatedNode) -> None:
+    """All nodes lose power for longer than any client's timeout. The run is that much longer."""
+    cluster, now = faults.cluster, faults.scheduler.now
+    if now < cluster.down_until_s or faults.counts.get("outage", 0) >= OUTAGES_MAX:
+        return
+    seconds = faults.clients.longest_timeout_s() * faults.random.uniform(1.1, 1.6)
+    faults.count("outage", f"{seconds:.1f} s")
+    cluster.down_until_s = now + seconds
+    faults.end_s += seconds
+    faults.network.end_s += seconds
+    _cut_power(faults)
+    faults.later(seconds, lambda: faults.clients.note_outage(now))
+
+
+def _cut_power(faults: Faults) -> None:
     for each in list(faults.cluster.nodes.values()):
         if each.up:
             each.crash()
@@ -157,6 +176,7 @@ KINDS: Kinds = {
     "crash_in_turn": (crash_in_turn, 1.5),
     "kill": (kill, 0.7),
     "power_cut": (power_cut, 0.3),
+    "outage": (outage, 1.0),
     "pause": (pause, 2.0),
     "sleep": (sleep, 0.1),
     "restart": (restart, 0.7),

@@ -121,6 +121,14 @@ class ClientPool:
         for client in self._living():
             client.pause(max(until, client.paused_until_s))
 
+    def longest_timeout_s(self) -> float:
+        return max(client.timeout_s for client in self._living())
+
+    def note_outage(self, began_s: float) -> None:
+        """An outage ends now. It was a long one if a call that began in it timed out."""
+        if any(client.timed_out_s >= began_s + client.timeout_s for client in self._living()):
+            self.checkers.reached.add("long_outage")
+
     # Shutdown
 
     def finish(self) -> None:

@@ -1,12 +1,14 @@
 """Queue workload: producers, and consumers that ack, nack, stall or crash.
 
 Every body is unique, so each message can be traced. Once the faults stop, the consumers drain
-everything except dead letters.
+everything except dead letters. Where leases outlast the run, that also shows that no message stays
+leased without a holder.
 """
 
 from __future__ import annotations
 
 import random
+from functools import partial
 from typing import Any
 
 from .....clients.core.queues.plugin import QueueClientPlugin
@@ -30,13 +32,21 @@ from .....protocols.queue.messages import (
     Settlement,
 )
 from ...histories.history import Value
+from ..checkers.jobs import RunningJob
 from ..checkers.queues import PendingOperation
 from ..checkers.suite import Checkers
 from ..client import SimulatedClient
+from ..mix import LONG_LEASE_US
 from ..scenario import Scenario
 from .base import Workload, may_have_happened
 
 VERBS = {ACK: "ack", NACK: "nack", RELEASE: "release", REJECTED: "reject"}
+
+BACKLOG = 30
+"""The size of an occasional large put, which lets a fast consumer start to prefetch."""
+
+FAST_S = 0.002
+JOB_MAX_S = 12.0
 
 
 class QueueWorkload(Workload):
@@ -52,6 +62,8 @@ class QueueWorkload(Workload):
         client.core.add_plugin(self.queues)
         self.checker.puts_in_flight[self.client] = 0
         self._tap: Subscription | None = None
+        self._fast = source.random() < 0.6
+        self._backlogs = source.choice((0, 1, 2))
 
     @classmethod
     def draw(cls, scenario: Scenario, source: random.Random) -> int:
@@ -59,8 +71,7 @@ class QueueWorkload(Workload):
 
     def begin(self) -> None:
         """Start the loops. At least one consumes, so that the queues drain in the end."""
-        kinds = [self._put, self._get, self._iterate]
-        more = [self.random.choice(kinds) for _ in range(self.random.randint(1, 3))]
+        more = self.random.sample((self._put, self._get, self._iterate), self.random.randint(1, 3))
         self.client.running += len(more)
         for chain in (self._get, *more):
             self.client.later(chain)
@@ -80,8 +91,13 @@ class QueueWorkload(Workload):
             return
         name = self._name()
         rows, notes = [], []
-        for _ in range(self.random.choice((1, 1, 3))):
-            row = self._row()
+        count = self.random.choice((1, 1, 3))
+        if self._backlogs and self.random.random() < 0.1:
+            count, self._backlogs = BACKLOG, self._backlogs - 1
+        # A crashed worker's long lease would block its group for good.
+        groups = self.settings[name].visibility_us < LONG_LEASE_US and count < BACKLOG
+        for _ in range(count):
+            row = self._row(groups)
             more: dict[str, Value] = {"group": row.group} if row.group else {}
             if row.delay_us:
                 more["delay"] = row.delay_us
@@ -97,14 +113,14 @@ class QueueWorkload(Workload):
         self.checker.puts_in_flight[self.client] += 1
         self._submit(request, lambda call: self._has_put(call.result, notes))
 
-    def _row(self) -> Row:
-        draw = self.random.random
+    def _row(self, groups: bool) -> Row:
+        draw, group = self.random.random, f"{self.client.name}/{self.random.randint(1, 2)}"
         return Row(
             self.checker.body().encode(),
             delay_us=round(draw() * 2e6) if draw() < 0.1 else 0,
             priority=self.random.randint(-1, 1) if draw() < 0.2 else 0,
             dedup_id=f"d{self.checker.bodies}" if draw() < 0.2 else "",
-            group=f"{self.client.name}/{self.random.randint(1, 2)}" if draw() < 0.4 else "",
+            group=group if groups and draw() < 0.4 else "",
         )
 
     def _has_put(self, result: Any, notes: list[PendingOperation]) -> None:
@@ -136,7 +152,7 @@ class QueueWorkload(Workload):
             key=name, defaults=self.settings[name], max_messages=self.random.choice((1, 1, 4)),
             deadline=client.now() + self.random.random() * 2.0, waits=True,
         )  # fmt: skip
-        self._submit(receiver, lambda call: self._has_got(name, call.result, self._get))
+        self._submit(receiver, lambda call: self._has_got(name, call.result, None))
 
     def _iterate(self) -> None:
         """Consume with prefetching, and sometimes leave the loop."""
@@ -150,7 +166,7 @@ class QueueWorkload(Workload):
                 name, self.settings[name], auto_extend=self.random.random() < 0.3
             )
         tap = self._tap
-        if client.finishing or self.random.random() < 0.1:
+        if client.finishing or self.random.random() < (0.02 if self._fast else 0.1):
             self._tap = None
             self._submit(
                 Unsubscribe(key=tap.name, subscription=tap),
@@ -161,9 +177,9 @@ class QueueWorkload(Workload):
             key=tap.name, defaults=tap.defaults, subscription=tap,
             deadline=client.now() + self.random.random() * 2.0, waits=True,
         )  # fmt: skip
-        self._submit(receiver, lambda call: self._has_got(tap.name, call.result, self._iterate))
+        self._submit(receiver, lambda call: self._has_got(tap.name, call.result, tap))
 
-    def _has_got(self, name: str, result: Any, go_on: Any) -> None:
+    def _has_got(self, name: str, result: Any, tap: Subscription | None) -> None:
         if isinstance(result, list):
             for held in result:
                 delivery = held.delivery
@@ -173,11 +189,29 @@ class QueueWorkload(Workload):
                     "deliveries": delivery.deliveries,
                 }  # fmt: skip
                 note.end(self.checker.now_us, "done", found)
-                self._work(name, held)
-        self.client.later(go_on)
+                self._work(name, held, tap is not None and tap.auto_extend)
+        if tap is None:
+            self.client.later(self._get)
+        elif self._fast and isinstance(result, list):
+            # After a break, the next message comes from a prefetch buffer that filled meanwhile.
+            rests = not self.client.finishing and self.random.random() < 0.05
+            self.client.after(self.random.random() * 2.0 if rests else FAST_S, self._iterate)
+        else:
+            self.client.later(self._iterate)
 
-    def _work(self, name: str, held: Lease) -> None:
-        """Settle the message after a think time."""
+    def _work(self, name: str, held: Lease, extended: bool) -> None:
+        """Settle the message after a think time, or after a long job."""
+        client, delivery = self.client, held.delivery
+        visibility_us = self.settings[name].visibility_us
+        # A lease of 1 s leaves a worker too little time to find a new leader.
+        lasts = visibility_us == LONG_LEASE_US or (extended and visibility_us > 1_000_000)
+        if lasts and not client.finishing and self.random.random() < 0.2:
+            if not delivery.begun:
+                self.checkers.reached.add("prefetched_job")
+            work_s = self.random.random() * JOB_MAX_S
+            finish = partial(self._settle, name, held, ACK)
+            RunningJob(client, self.checker, name, delivery, work_s, finish).watch()
+            return
         draw = self.random.random()
         if self.client.finishing or draw < 0.7:
             verb = ACK
