@@ -58,6 +58,8 @@ class SimulatedClient:
         self.clock = Clock(source)
         self._inbox: deque[tuple[str, bytes]] = deque(maxlen=INBOX_FRAMES)
         self._wake_s = float("inf")
+        self.before_flush: Callable[[], None] | None = None
+        """Runs between a turn's input and its output, as the application's tasks may."""
         self.lag_s = 0.0
         """How long a frame waits for the next turn. Frames that arrive meanwhile share it."""
         core_source = random.Random(source.getrandbits(62))
@@ -122,6 +124,8 @@ class SimulatedClient:
         deadline = core.deadline()
         if deadline is not None and deadline <= now:
             core.on_deadline(now)
+        if self.before_flush is not None:
+            self.before_flush()
         completed = core.take_completed()
         while completed:
             for call in completed:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from .....clients.core.cache import CacheClientPlugin
 from .....protocols.mesi.messages import topic
@@ -15,7 +16,7 @@ from ..scenario import Scenario
 from .base import Workload
 from .cache_calls import CacheCalls
 from .declaration import Declaration
-from .write_back import WriteBackLoop
+from .write_back import WriteBackLoops
 
 BURST_CALLS, BURST_S = 12, 0.002
 """Enough overlapping calls to make a client busy."""
@@ -34,7 +35,9 @@ class CacheWorkload(Workload):
         self._eager = source.choice((0.0, 0.5, 0.8))
         """How often a loop makes its next call in the turn in which the last one ended."""
         self._lines = client.scenario.caches.near if source.random() < 0.75 else 0
+        self._races = source.choice((0.0, 0.3, 0.6))
         self._caches: list[CacheCalls] = []
+        self._racers: dict[str, Callable[[str], None]] = {}
         self._plugin = CacheClientPlugin(
             client.core,
             client.now,
@@ -43,6 +46,7 @@ class CacheWorkload(Workload):
             client.timeout_s,
         )
         client.core.add_plugin(self._plugin)
+        client.before_flush = self._race_invalidations
 
     @classmethod
     def draw(cls, scenario: Scenario, source: random.Random) -> int:
@@ -61,9 +65,12 @@ class CacheWorkload(Workload):
         client, checker = self.client, self.checkers.caches[mode.name]
         arguments = (client, self.random, self._plugin, checker, self.checkers.reached)
         if mode.write_back:
-            WriteBackLoop(*arguments).step()
+            loops = WriteBackLoops(*arguments)
+            self._racers[mode.name] = loops.race
+            loops.start()
         else:
             self._caches.append(CacheCalls(*arguments, self._lines))
+            self._racers[mode.name] = partial(self._race, self._caches[-1])
         if mode.write_back or self._lines:
             subscriptions = client.network.subscriptions
             subscriptions[client.name] = (*subscriptions.get(client.name, ()), topic(mode.name))
@@ -107,6 +114,18 @@ class CacheWorkload(Workload):
             cache.read_many(HOT_KEYS, done)
         else:
             cache.read(key, done)
+
+    def _race_invalidations(self) -> None:
+        """Use a key in the turn that acknowledges its invalidation, which chance rarely does."""
+        cacher = self._plugin.cacher
+        if cacher is not None and not self.client.finishing:
+            for cache, key in [name for acks in cacher.invalidator.acks.values() for name in acks]:
+                if key and cache in self._racers and self.random.random() < self._races:
+                    self._racers[cache](key)
+
+    def _race(self, cache: CacheCalls, key: str) -> None:
+        self.client.running += 1
+        self._call(cache, (key,), 0.5, self.client.ended)
 
     def _note_pacing(self) -> None:
         """Runs after the client's turn, when only the pacer can still hold a write."""

@@ -15,9 +15,11 @@ from ...histories.history import Record
 from ..checkers.cache import CacheChecker
 from ..client import SimulatedClient
 
+WRITE_PACE_S, READ_PACE_S = 0.05, 0.08
 
-class WriteBackLoop:
-    """One more loop of a client's cache workload. `CacheChecker.verify` checks its history."""
+
+class WriteBackLoops:
+    """A writing and a reading loop on one client. `CacheChecker.verify` checks their history."""
 
     def __init__(
         self,
@@ -36,27 +38,46 @@ class WriteBackLoop:
         self._key = f"w{len(self._histories)}"
         self._histories[self._key] = []
         self._value = 0
-        self._pace_s = source.choice((0.005, 0.03))
+        self._writing = False
         caches.open_lru(self._cache, source.choice((1, 10)))
-        client.running += 1
 
-    def step(self) -> None:
-        draw, name = self._random.random(), (self._cache, self._key)
+    def start(self) -> None:
+        self._client.running += 2
+        self._write_step()
+        self._read_step()
+
+    def race(self, key: str) -> None:
+        """Write now if `key` is this client's own."""
+        if key == self._key and not self._writing:
+            self._set()
+
+    def _write_step(self) -> None:
+        """The history check needs the writes of a key to follow one another."""
+        if not self._writing:
+            if self._client.finishing:
+                self._client.ended()
+                return
+            if self._random.random() < 0.95:
+                self._set()
+            else:
+                self._run("flush", self._key, FlushRequest(cache=self._cache))
+        self._client.after(self._random.expovariate(1 / WRITE_PACE_S), self._write_step)
+
+    def _set(self) -> None:
+        self._value += 1
+        name = (self._cache, self._key)
+        write = Set(*name, b"%d" % self._value)
+        call = WriteRequest(operation=write, name=name, key=partition_key(name), own=True)
+        self._run("set", self._key, call)
+
+    def _read_step(self) -> None:
         if self._client.finishing:
             self._client.ended()
-        elif draw < 0.75:
-            self._value += 1
-            write = Set(*name, b"%d" % self._value)
-            call = WriteRequest(operation=write, name=name, key=partition_key(name), own=True)
-            self._run("set", self._key, call)
-        elif draw < 0.78:
-            self._run("flush", self._key, FlushRequest(cache=self._cache))
-        else:
-            key = self._random.choice(list(self._histories))
-            build = self._random.choice((None, node_read, self._caches.home_read))
-            name = (self._cache, key)
-            read = build(*name, False) if build else near_read(name, False)
-            self._run("get", key, read)
+            return
+        key = self._random.choice(list(self._histories))
+        name = (self._cache, key)
+        build = self._random.choice((None, node_read, self._caches.home_read))
+        self._run("get", key, build(*name, False) if build else near_read(name, False))
 
     def _record(self, action: str, key: str) -> Record:
         now = int(self._client.scheduler.now * 1e9)
@@ -74,20 +95,25 @@ class WriteBackLoop:
         index, record = len(history), self._record(action, key)
         history.append(record)
 
-        def ended(call: Any) -> None:
+        def on_read(call: Any) -> None:
+            entry = call.result
+            if type(entry) is Entry:
+                history[index] = self._done(record, int(entry.value) if entry.version else None)
+            self._client.after(self._random.expovariate(1 / READ_PACE_S), self._read_step)
+
+        def on_written(call: Any) -> None:
             result, lost = call.result, self._caches.lost.pop(self._cache, None)
+            self._writing = False
             if lost is not None:
                 self._reached.add("dirty_lost")
-                self._histories[self._key].append(self._done(self._record("lost", self._key)))
-            if type(result) is Entry:
-                history[index] = self._done(record, int(result.value) if result.version else None)
-            elif type(result) is Written:
+                history.append(self._done(self._record("lost", key)))
+            if type(result) is Written:
                 history[index] = self._done(record, result.version)
                 if not result.version:
                     self._reached.add("local_write")
             elif result is None and lost is None:
                 history[index] = self._done(record)
-            self._client.after(self._random.expovariate(1 / self._pace_s), self.step)
 
-        call.future = ended
+        self._writing |= action != "get"
+        call.future = on_read if action == "get" else on_written
         self._caches.submit(call, self._client.now())
