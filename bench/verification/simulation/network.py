@@ -46,11 +46,11 @@ def draw_conditions(source: random.Random) -> Conditions:
     return Conditions(
         lose=source.choice((0.0, 0.01, 0.05, 0.1)) if bad else 0.0,
         double=source.choice((0.0, 0.02, 0.1)) if bad else 0.0,
-        reorder=source.choice((0.0, 0.02, 0.2)) if bad else 0.0,
+        reorder=source.choice((0.0, 0.02, 0.02, 0.2)) if bad else 0.0,
         late=source.choice((0.0, 0.01)) if bad else 0.0,
         latency_s=source.choice((0.0002, 0.001, 0.005)),
         jitter_s=source.choice((0.0002, 0.001, 0.01)),
-        stall=source.choice((0.0, 0.02, 0.1)),
+        stall=source.choice((0.0, 0.0, 0.02)),
     )
 
 
@@ -89,6 +89,7 @@ class Network:
         self._cut_until: dict[tuple[str, str], float] = {}
         self._clogged_until: dict[tuple[str, str], float] = {}
         self._storm_until = 0.0
+        self._racing: dict[str, bool] = {}
         self._last_s: dict[tuple[str, str], float] = {}
 
     def send(self, now: float, sender: str, to: str, frame: Any) -> None:
@@ -120,13 +121,13 @@ class Network:
             counts["doubled"] += 1
             self._at(now + conditions.latency_s + draw() * 0.1, self._deliver, sender, to, frame)
         at = now + conditions.latency_s + draw() * conditions.jitter_s
-        if conditions.reorder and draw() < conditions.reorder:
+        if conditions.reorder and (self._racing.pop(sender, False) or draw() < conditions.reorder):
             counts["overtaken"] += 1
             at += draw() * 0.1
         else:
             if conditions.stall and not between_nodes and draw() < conditions.stall:
                 counts["stalled"] += 1
-                at += STALL_MIN_S * (STALL_MAX_S / STALL_MIN_S) ** draw() ** 2
+                at += STALL_MIN_S * (STALL_MAX_S / STALL_MIN_S) ** draw()
             # One connection delivers in order.
             at = max(at, self._last_s.get(pair, 0.0))
             if self._clogged_until:
@@ -150,6 +151,10 @@ class Network:
         """Hold back frames in one direction until the given time."""
         self._clogged_until[sender, to] = until
         self._disturb(sender, to, until)
+
+    def reorder_next(self, sender: str) -> None:
+        """Let later frames overtake the sender's next one, if this network reorders at all."""
+        self._racing[sender] = self.conditions.reorder > 0
 
     def storm(self, until: float) -> None:
         """Apply the worst conditions until the given time."""

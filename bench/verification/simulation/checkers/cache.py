@@ -7,7 +7,7 @@ read may be 250 ms behind that. An absence is checked where only a deletion can 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from .....nodes.engine.engine import Engine
@@ -62,6 +62,8 @@ class CacheChecker(Checker):
         """Keys that some client tried to delete."""
         self.write_backs: dict[str, list[Record]] = {}
         """The history of each write-back key."""
+        self.on_written: list[Callable[[Name], None]] = []
+        """Called when a write has returned."""
         self._lost = (0, 0.0)
 
     def floor(self, name: Name) -> float:
@@ -93,6 +95,8 @@ class CacheChecker(Checker):
         if value is not None and self.values.setdefault((name, version), value) != value:
             raise Violation(f"two values of {name} have the version {version}")
         self._know(name, version)
+        for listener in self.on_written:
+            listener(name)
 
     def cleared(self, group: int, version: int) -> None:
         """Record a completed clear of the group's keys."""

@@ -38,6 +38,8 @@ class Faults:
         self.random = scenario.stream("faults")
         self.counts: dict[str, int] = {}
         self.mean_s = self.random.choice((0.25, 0.5, 1.0, 2.0))
+        if scenario.caches.enabled:
+            self.mean_s *= 2  # A cache serves nothing for a second after each election.
         self.healed = False
         self._kinds = kinds
         # Swarm testing: each run enables a random subset, so rare faults dominate some runs.

@@ -35,7 +35,7 @@ class CacheWorkload(Workload):
         self._eager = source.choice((0.0, 0.5, 0.8))
         """How often a loop makes its next call in the turn in which the last one ended."""
         self._lines = client.scenario.caches.near if source.random() < 0.75 else 0
-        self._races = source.choice((0.0, 0.3, 0.6))
+        self._races = source.choice((0.2, 0.5, 0.8))
         self._caches: list[CacheCalls] = []
         self._racers: dict[str, Callable[[str], None]] = {}
         self._plugin = CacheClientPlugin(
@@ -116,12 +116,15 @@ class CacheWorkload(Workload):
             cache.read(key, done)
 
     def _race_invalidations(self) -> None:
-        """Use a key in the turn that acknowledges its invalidation, which chance rarely does."""
+        """Use a key in the turn that acknowledges its invalidation, and let either message arrive
+        first. Chance alone rarely does."""
         cacher = self._plugin.cacher
         if cacher is not None and not self.client.finishing:
             for cache, key in [name for acks in cacher.invalidator.acks.values() for name in acks]:
                 if key and cache in self._racers and self.random.random() < self._races:
                     self._racers[cache](key)
+                    if self.random.random() < 0.5:
+                        self.client.network.reorder_next(self.client.name)
 
     def _race(self, cache: CacheCalls, key: str) -> None:
         self.client.running += 1

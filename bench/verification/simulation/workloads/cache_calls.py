@@ -55,6 +55,13 @@ class CacheCalls:
         self._cache = checker.mode.name
         self._number = 0
         self.lru = plugin.open_lru(self._cache, lines) if lines else None
+        checker.on_written.append(self._look_up)
+
+    def _look_up(self, name: Name) -> None:
+        """Try the near cache as soon as any client's write has returned. A miss costs nothing."""
+        if self.lru is not None and not self._client.crashed and (line := self.lru.hit(name)):
+            entry = Entry(line.version, line.value or b"", line.state)
+            self._checker.read(self._client.name, name, self._checker.floor(name), entry)
 
     def read(self, key: str, done: Callable[[], None]) -> None:
         client, checker = self._client, self._checker
