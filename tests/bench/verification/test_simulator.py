@@ -9,14 +9,18 @@ import pytest
 from click.testing import CliRunner
 
 from coterie.__main__ import cli
+from coterie.bench.verification.simulation import command
 from coterie.bench.verification.simulation.checkers.counter import CounterChecker
 from coterie.bench.verification.simulation.checkers.locks import Belief, LockChecker
 from coterie.bench.verification.simulation.disk import SECTOR, SimulatedDisk
+from coterie.bench.verification.simulation.mix import Deployment
 from coterie.bench.verification.simulation.network import LATE_S, Conditions, Network
-from coterie.bench.verification.simulation.scenario import Options
+from coterie.bench.verification.simulation.paths import PATHS
+from coterie.bench.verification.simulation.scenario import Options, Scenario
 from coterie.bench.verification.simulation.simulator import Failed, Simulation
 from coterie.bench.verification.simulation.violation import Violation
 from coterie.protocols.commands import Window
+from coterie.protocols.raft.settings import Settings
 
 
 class Client:
@@ -150,6 +154,46 @@ def test_a_cut_is_one_way_and_ends() -> None:
     assert len(deliveries(Conditions(), ("b", "a"))) == 200
 
 
+def test_a_stall_delays_a_clients_frames_and_keeps_their_order() -> None:
+    came = []
+    network = Network(
+        random.Random(1), Conditions(stall=0.1), lambda *event: came.append(event), None, 10.0, "a"
+    )
+    for number in range(200):
+        network.send(number / 100, "client", "a", number)
+    assert [event[-1] for event in sorted(came, key=lambda event: event[0])] == list(range(200))
+    assert max(event[0] - event[-1] / 100 for event in came) > 0.1
+    assert not network.disturbed_s
+
+
+def test_link_delay_outlasts_the_repair_of_faults() -> None:
+    came = []
+    network = Network(random.Random(1), Conditions(), lambda *e: came.append(e[0]), None, 9.0, "ab")
+    network.node_delay_s, network.client_delay_s = 0.075, 0.03
+    network.heal()
+    network.send(0.0, "a", "b", 0)
+    network.send(0.0, "a", "client", 0)
+    assert came == pytest.approx([0.075, 0.03], abs=0.001)
+
+
+def test_seeds_combine_the_features() -> None:
+    runs = [Scenario(seed, Options()) for seed in range(1, 161)]
+    mixed = [run for run in runs if len({mode.durable for mode in run.caches.modes}) == 2]
+    assert any(run.queues and run.drawn.detection for run in mixed)
+    assert any(run.caches.external for run in mixed)
+    assert any(len(run.caches.modes) == 5 for run in mixed)
+    assert {run.deployment.users for run in mixed} == {False, True}
+    assert {run.deployment.first_version for run in mixed} == {1, 2, 3}
+    assert any(run.deployment.node_delay_s == 0.075 for run in mixed)
+    assert any(run.settings == Settings(partitions=run.drawn.groups - 1) for run in mixed)
+
+
+def test_choosing_the_groups_fixes_the_deployment() -> None:
+    for seed in range(20):
+        assert Scenario(seed, Options(groups=2)).deployment == Deployment()
+        assert Scenario(seed, Options(users=True)).deployment.users
+
+
 def belief(client: Any, token: int, shared: bool = False) -> Belief:
     return Belief(client, "lock", shared, token, None)
 
@@ -226,6 +270,19 @@ def test_the_command_prints_every_event() -> None:
     assert " frame " in run.output and " start " in run.output
 
 
+def test_the_command_fails_if_a_required_path_is_not_reached(monkeypatch) -> None:
+    arguments = ["simulate", "--seeds", "1..1", "--seconds", "0.5", "--groups", "1", "--users"]
+    run = CliRunner().invoke(cli, [*arguments, "--require-paths"])
+    assert run.exit_code == 1
+    assert "1 permission_denied" in run.output and "0 paced_writes" in run.output
+    assert f"paced_writes: {PATHS['paced_writes']}" in run.output
+    assert "permission_denied:" not in run.output
+
+    counted = dict.fromkeys(Simulation(1, Options(0.5, groups=1, users=True)).run().paths, "")
+    monkeypatch.setattr(command, "PATHS", counted)
+    assert CliRunner().invoke(cli, [*arguments, "--require-paths"]).exit_code == 0
+
+
 def test_the_command_shares_seeds_among_processes() -> None:
     arguments = ["simulate", "--seeds", "1..4", "--seconds", "1", "--processes", "2"]
     run = CliRunner().invoke(cli, arguments)
@@ -241,6 +298,7 @@ def test_the_command_shares_seeds_among_processes() -> None:
         ["--seeds", "2..1"],
         ["--seed", "1", "--nodes", "2", "--replace-disks"],
         ["--seeds", "1..2", "--trace"],
+        ["--seed", "1", "--require-paths"],
         ["--seed", "1", "--faults", "flood"],
     ],
 )
