@@ -31,7 +31,7 @@ COMMANDS: dict[str, tuple[str, str, str]] = {
     "node": (".nodes.cli.commands", "node", "Run one node in this process."),
     "config": (".nodes.cli.config", "config", "Check a node's settings."),
     "status": (".nodes.cli.status", "status", "Show the nodes, partitions and queues."),
-    "member": (".nodes.cli.members", "member", "List, add and remove nodes."),
+    "member": (".nodes.cli.member_check", "member", "List, add and remove nodes."),
     "user": (".nodes.cli.users", "user", "Add, list and remove users."),
     "leader": (".nodes.cli.members", "leader", "Transfer leadership."),
     "top": (".nodes.cli.top", "top", "Show live per-second rates of each node."),

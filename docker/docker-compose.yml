@@ -12,6 +12,8 @@
 
 x-node: &node
   image: coterie:latest
+  # No policy exempts an exit code, so a removed node restarts until you remove its container. It
+  # cannot rejoin by itself, because it has COTERIE_PEERS and not COTERIE_JOIN.
   restart: unless-stopped
   init: true
   depends_on: [redis]

@@ -1,4 +1,4 @@
-# Three nodes with keys. docs/deployment.md has the steps.
+# Nodes with keys and HTTPS. docs/deployment.md has the steps to install and to scale them.
 apiVersion: v1
 kind: Secret
 metadata:
@@ -19,6 +19,7 @@ spec:
     - {name: client, port: 7001}
     - {name: peer, port: 7101}
     - {name: publish, port: 7201}
+    - {name: https, port: 8001}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -35,6 +36,7 @@ metadata:
   name: coterie
 spec:
   serviceName: coterie
+  # This alone does not change the membership: see "Scale the StatefulSet" in docs/deployment.md.
   replicas: 3
   # OrderedReady would wait forever: the first node cannot become ready alone.
   podManagementPolicy: Parallel
@@ -68,13 +70,25 @@ spec:
         - name: coterie
           image: coterie:latest  # build docker/Dockerfile, push it and name it here
           imagePullPolicy: IfNotPresent
-          args: [node]
+          # A pod beyond the first three lists itself, so scaling restarts no other pod. It does not
+          # use --join, with which a removed pod would add itself again once its volume is empty.
+          command:
+            - sh
+            - -c
+            - |
+              case $COTERIE_PEERS in
+                *"$COTERIE_NAME="*) ;;
+                *) COTERIE_PEERS="$COTERIE_PEERS, $COTERIE_NAME=$POD_ADDRESS" ;;
+              esac
+              exec coterie node
           env:
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: COTERIE_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - name: COTERIE_PEERS
+            - name: POD_ADDRESS
+              value: $(COTERIE_NAME).coterie.$(NAMESPACE).svc:7001
+            - name: COTERIE_PEERS  # the nodes that create the cluster; the same at any size
               value: >-
                 coterie-0=coterie-0.coterie.$(NAMESPACE).svc:7001,
                 coterie-1=coterie-1.coterie.$(NAMESPACE).svc:7001,
@@ -83,39 +97,36 @@ spec:
             - {name: COTERIE_KEYS, value: /etc/coterie/node.key}
             - {name: COTERIE_DATA, value: /data/node}
             - {name: COTERIE_HTTP_PORT, value: "8001"}
+            - {name: COTERIE_HTTP_TLS_CERT, value: /etc/coterie-tls/tls.crt}
+            - {name: COTERIE_HTTP_TLS_KEY, value: /etc/coterie-tls/tls.key}
+            # Writes are refused at these limits, well before the container runs out of memory.
+            - {name: COTERIE_QUEUE_MEMORY_BYTES, value: 256MiB}
+            - {name: COTERIE_CACHE_MEMORY_BYTES, value: 256MiB}
             - {name: COTERIE_ENDPOINTS, value: $(COTERIE_PEERS)}  # for kubectl exec
           ports:
             - {name: client, containerPort: 7001}
             - {name: peer, containerPort: 7101}
             - {name: publish, containerPort: 7201}
-          # HTTP listens on loopback, so the probes run inside the container. /live needs no quorum.
+            - {name: https, containerPort: 8001}
+          # The probes need no token, and /live needs no quorum.
           startupProbe:
-            exec: &live
-              command:
-                - python3
-                - -c
-                - &probe >-
-                  import http.client, os, sys;
-                  c = http.client.HTTPConnection("127.0.0.1", int(os.environ["COTERIE_HTTP_PORT"]));
-                  c.request("GET", sys.argv[1]);
-                  sys.exit(c.getresponse().status != 200)
-                - /live
+            httpGet: {scheme: HTTPS, port: https, path: /live}
             periodSeconds: 3
             timeoutSeconds: 5
             failureThreshold: 200
           livenessProbe:
-            exec: *live
+            httpGet: {scheme: HTTPS, port: https, path: /live}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            exec:
-              command: [python3, -c, *probe, /health]
+            httpGet: {scheme: HTTPS, port: https, path: /health}
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 2
           resources:  # no CPU limit: throttling causes elections
-            requests: {cpu: 500m, memory: 1Gi}
+            requests: {cpu: 500m, memory: 2Gi}
+            limits: {memory: 2Gi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -123,6 +134,7 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: keys, mountPath: /etc/coterie, readOnly: true}
+            - {name: tls, mountPath: /etc/coterie-tls, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       volumes:
         - name: keys
@@ -130,6 +142,8 @@ spec:
             secretName: coterie-keys
             defaultMode: 288  # 0440
             items: [{key: node.key, path: node.key}]
+        - name: tls
+          secret: {secretName: coterie-tls, defaultMode: 288}
         - {name: tmp, emptyDir: {}}
   volumeClaimTemplates:
     - metadata:

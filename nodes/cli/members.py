@@ -184,7 +184,10 @@ def remove(name: str, endpoints: str, wait: bool, timeout: float | None, as_json
     if as_json:
         click.echo(json.dumps({"node": name, "removed": row is None}))
     elif row is None:
-        click.echo(f"{name} is no longer a member; delete its data after it has exited")
+        click.echo(
+            f"{name} is no longer a member. Disable its service, remove its container or scale "
+            "its StatefulSet down, and only then delete its data"
+        )
     else:
         click.echo(f"{name} is leaving and its partitions are moving; see: coterie member ls")
 

@@ -152,8 +152,11 @@ class HealthMonitor:
         row = table.nodes.get(self._node)
         if row is None or row.state == "joining":
             message = f"{self._node} has not finished joining a cluster"
-            peers = ", ".join(self._raft.bootstrap.waiting_for()) or "its peers"
-            yield Reason(Cause.JOINING, message, f"if this lasts, check that it can reach {peers}")
+            silent = ", ".join(self._raft.bootstrap.waiting_for())
+            step = f"if this lasts, check that it can reach {silent or 'its peers'}"
+            if silent:
+                step += f". If they already form a cluster, {self._raft.bootstrap.how_to_add()}"
+            yield Reason(Cause.JOINING, message, step)
 
     def _control_cause(self, table: PlacementTable, lag: Cause | None) -> Cause | None:
         control = self._raft.groups[CONTROL]

@@ -94,7 +94,22 @@ class Bootstrap:
         self.try_bootstrap()
         if not self.cluster and not self.decided and port.now() >= self.warn_at:
             self.warn_at = port.now() + WARN_EVERY_S
-            port.warn("waiting", f"this node is in no cluster yet; {self._why_waiting()}")
+            why = self._why_waiting()
+            if self.waiting_for():
+                why += f". If they already form a cluster, {self.how_to_add()}"
+            port.warn("waiting", f"this node is in no cluster yet; {why}")
+
+    def how_to_add(self) -> str:
+        """A running cluster does not respond to a node that it does not know, so to that node it
+        looks the same as stopped peers."""
+        us = self.us()
+        host = us.peer_endpoint.removeprefix("tcp://").rpartition(":")[0]
+        endpoints = (us.client_endpoint, us.peer_endpoint, us.publish_endpoint)
+        address = ":".join([host, *(endpoint.rpartition(":")[2] for endpoint in endpoints)])
+        return (
+            f"add this node: 'coterie member add {us.node} {address}' (on Kubernetes, see 'Scale"
+            " the StatefulSet' in docs/deployment.md)"
+        )
 
     def waiting_for(self) -> list[NodeId]:
         """The configured peers that a node without a cluster does not know to be empty."""
@@ -154,7 +169,10 @@ class Bootstrap:
     def on_introduced(self, message: Introduced) -> None:
         """Join the responder's cluster, or count the responder as empty."""
         if message.removed and message.asker == self.identity.incarnation:
-            text = "this node was removed from its cluster; to add it again, empty its directory"
+            text = (
+                "this node was removed from its cluster; disable its service or scale its"
+                " StatefulSet down. To add it again, empty its directory"
+            )
             self.turn.port.stop(Failure(Code.REMOVED, text))
             return
         if self.cluster or self.decided:

@@ -1,7 +1,7 @@
-"""Validates the files in docker/, and runs their settings and probes on local processes."""
+"""Validates the unit, the Compose file and the ignore lists, and runs Compose's settings."""
 
 import contextlib
-import os
+import fnmatch
 import re
 import shutil
 import subprocess
@@ -15,25 +15,14 @@ from click.testing import CliRunner
 import coterie
 from coterie.__main__ import cli
 
+from support import private_dns
 from support.http_client import ask
-from support.processes import clean_environment, free_base, running, until
 from support.processes import coterie as command
+from support.processes import free_base, running, until
 from support.redis_server import NEEDED, redis_server
 
 DOCKER = Path(__file__).resolve().parents[2] / "docker"
-KUBERNETES = {d["kind"]: d for d in yaml.safe_load_all((DOCKER / "kubernetes.yaml").read_text())}
-POD = KUBERNETES["StatefulSet"]["spec"]["template"]["spec"]
 SERVICES = yaml.safe_load((DOCKER / "docker-compose.yml").read_text())["services"]
-
-RESOLVER = """
-import pathlib, socket
-numeric = socket.getaddrinfo
-def getaddrinfo(host, port, *arguments, **options):
-    record = pathlib.Path(__file__).with_name(host.partition(".")[0])
-    host = record.read_text() if record.exists() else host
-    return numeric(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
-socket.getaddrinfo = getaddrinfo
-"""
 
 
 class Containers(contextlib.ExitStack):
@@ -42,9 +31,7 @@ class Containers(contextlib.ExitStack):
     def __init__(self, directory):
         super().__init__()
         self.directory, self.dns = directory, directory / "dns"
-        self.dns.mkdir()
-        (self.dns / "sitecustomize.py").write_text(RESOLVER)
-        self.path = os.pathsep.join([str(self.dns), clean_environment().get("PYTHONPATH", "")])
+        self.path = private_dns.install(self.dns)
         self.base, self.processes, self.starts = free_base(), {}, 0
 
     def environment(self, given):
@@ -115,61 +102,18 @@ def test_the_systemd_unit_is_valid(tmp_path):
     assert CliRunner().invoke(cli, f"config check {flags}").exit_code == 0
 
 
-@pytest.mark.slow
-def test_kubernetes_schemas():
-    from kubernetes_validate import ValidationError, validate
-
-    for document in KUBERNETES.values():
-        validate(document, "1.32", strict=True)
-    with pytest.raises(ValidationError):
-        validate({**KUBERNETES["Service"], "spec": {"clusterIp": "None"}}, "1.32", strict=True)
-
-
-def test_pods_start_and_resolve_before_they_are_ready():
-    assert KUBERNETES["StatefulSet"]["spec"]["podManagementPolicy"] == "Parallel"
-    assert KUBERNETES["Service"]["spec"]["publishNotReadyAddresses"]
-
-
-@pytest.mark.slow
-def test_pods_bootstrap_and_restart_at_new_addresses(containers, tmp_path):
-    (container,) = POD["containers"]
-    CliRunner().invoke(cli, ["init", "--peers", "a=host:7001", "--out", str(tmp_path / "keys")])
-    key = tmp_path / "keys/a/node.key"
-    key.chmod(POD["volumes"][0]["secret"]["defaultMode"])
-
-    def pod(index):
-        fields, found = {"metadata.name": f"coterie-{index}", "metadata.namespace": "test"}, {}
-        for each in container["env"]:
-            value = each.get("value") or fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
-            found[each["name"]] = re.sub(r"\$\((\w+)\)", lambda name: found[name[1]], value)
-        return {**found, "COTERIE_KEYS": str(key), "COTERIE_HTTP_PORT": str(8001 + index)}
-
-    def passes(probe):
-        arguments = [sys.executable, *container[probe]["exec"]["command"][1:]]
-        return subprocess.run(arguments, env=containers.environment(pod(0))).returncode == 0
-
-    def execute(*arguments):
-        done = command(*arguments, cwd=tmp_path, **containers.environment(pod(0)))
-        assert done.returncode == 0, done.stderr
-        return done.stdout
-
-    containers.start(pod(0))
-    containers.wait("/live", [0])
-    assert passes("startupProbe") and passes("livenessProbe") and not passes("readinessProbe")
-    containers.start(pod(1))
-    containers.start(pod(2), "::1")
-    containers.wait()
-    execute("queue", "put", "jobs", "kept")
-    assert "3 of 3" in execute("status")
-    for index in (2, 1, 0):
-        containers.stop(f"coterie-{index}")
-        containers.start(pod(index))
-        containers.wait()
-    containers.stop()
-    for index in range(3):
-        containers.start(pod(index))
-    until(lambda: containers.wait() or passes("readinessProbe"), "the first pod is ready")
-    assert execute("queue", "get", "jobs") == "kept"
+@pytest.mark.parametrize("folder", ["", "docker/", "nodes/cli/"])
+def test_git_and_docker_ignore_keys_and_data(folder, tmp_path):
+    secrets = ["cluster/node1/coterie.toml", "web.key", "new-data/node1/node.json", "old.backup"]
+    secrets = [folder + name for name in secrets]
+    shutil.copy(DOCKER.parent / ".gitignore", tmp_path)
+    validate("git", "init", "--quiet", tmp_path)
+    ignored = validate("git", "-C", tmp_path, "check-ignore", *secrets, "nodes/local/cluster.py")
+    assert ignored.stdout.split() == secrets
+    patterns = (DOCKER.parent / ".dockerignore").read_text().splitlines()
+    anywhere = [pattern.removeprefix("**/") for pattern in patterns if pattern.startswith("**/")]
+    for secret in secrets:
+        assert any(fnmatch.filter(secret.split("/"), pattern) for pattern in anywhere)
 
 
 def service(number, redis_url, **changes):
@@ -195,6 +139,32 @@ def test_compose_keeps_volumes_with_fixed_addresses_and_the_embedded_store(conta
     containers.start(service(3, no_redis))
     containers.wait()
     assert containers.http(2, "GET", "/cache/c/k").body == b"kept"
+
+
+@pytest.mark.slow
+def test_a_removed_compose_node_stays_removed_when_docker_restarts_it(containers, tmp_path):
+    def member(*arguments):
+        done = command("member", *arguments, cwd=tmp_path, **containers.environment(settings(1)))
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def settings(number):
+        return service(number, "embedded")
+
+    for n in "123":
+        containers.start(settings(n), "127.0.0.1")
+    containers.wait()
+    (tmp_path / "output").write_text("")
+    member("remove", "node3", "--wait")
+    assert containers.processes["node3"].wait(60) == 76
+    containers.start(settings(3), "127.0.0.1")
+    assert containers.processes["node3"].wait(60) == 76
+    shutil.rmtree(tmp_path / "node3")
+    containers.start(settings(3), "127.0.0.1")
+    until(lambda: "member add node3" in (tmp_path / "output").read_text(), "it names the next step")
+    containers.wait("/live", [2])
+    assert b"coterie member add node3" in containers.http(2, "GET", "/health").body
+    assert "node3" not in member("ls")
 
 
 @pytest.mark.slow

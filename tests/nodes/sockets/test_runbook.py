@@ -1,6 +1,8 @@
-"""Runs the scripts of docs/runbook.md. Only its Setup section is replaced, by local processes."""
+"""Runs the scripts of docs/runbook.md on nodes that are installed as docker/coterie.service says.
 
-import json
+Each host is a folder. Only ssh, sudo, systemctl and pip are replaced, by shell functions.
+"""
+
 import re
 import shutil
 import subprocess
@@ -11,7 +13,7 @@ import pytest
 import coterie
 from coterie.nodes.ports import find_free
 
-from support.processes import clean_environment, processes_of
+from support.processes import clean_environment, processes_of, until
 from support.releases import ROOT, export_release
 
 pytestmark = pytest.mark.slow
@@ -19,55 +21,109 @@ pytestmark = pytest.mark.slow
 NODES = ("node1", "node2", "node3")
 SECTIONS = (ROOT / "docs" / "runbook.md").read_text().split("\n## ")[1:]
 SCRIPTS = {s.partition("\n")[0]: "".join(re.findall(r"```sh\n(.*?)```", s, re.S)) for s in SECTIONS}
+RESTORE = SCRIPTS["Restore"] + SCRIPTS["Start the new cluster"]
+UNIT = dict(re.findall(r"(?m)^(\w+)=(.*)", (ROOT / "docker" / "coterie.service").read_text()))
+STATE = f"/var/lib/{UNIT['StateDirectory']}"
 
-SETUP = """
-set -e
+HOSTS = r"""
 coterie() { "$PYTHON" -P -m coterie "$@"; }
-on() { shift; "$@"; }
-start_node() {
-    (
-        PYTHONPATH=$PWD/$1.release:$PYTHONPATH "$PYTHON" -P -m coterie node --name $1 \
-            --peers $PEERS --data $DATA/$1 --http-port 0 &
-        echo $! >$1.pid
-        wait
-        rm $1.pid
-    ) >>$1.log 2>&1 &
+rooted() { printf '%s\n' "$*" | sed -E "s#/(var/lib|etc)/#$root&#g"; }
+ssh() ( root=$PWD/$1; shift; eval "$(rooted "$@")" )
+sudo() {
+    case $* in
+        "-u $User "*) shift 2; "$@" ;;
+        "systemctl enable --now coterie")
+            test -e $root/active || { touch $root/active; service & } ;;
+        "systemctl disable --now coterie")
+            touch $root/stopping
+            while test -e $root/active; do
+                pid=$(cat $root/pid 2>/dev/null) && rm -f $root/pid && kill $pid || sleep 0.02
+            done
+            rm $root/stopping ;;
+        "$BIN/pip install "*) rm -rf $root/release ;;
+        *) echo "unexpected: sudo $*" >&2; return 1 ;;
+    esac
 }
-stop_node() {
-    test ! -e $1.pid || kill $(cat $1.pid)
-    while test -e $1.pid; do sleep 0.02; done
+service() {
+    exec >>$root/log 2>&1
+    set +e
+    umask $UMask
+    mkdir -p $root$STATE
+    arguments=$(cat $root/release/arguments 2>/dev/null || rooted "${ExecStart#* coterie }")
+    until test -e $root/stopping; do
+        COTERIE_KEYS= PYTHONPATH=$root/release:$PYTHONPATH "$PYTHON" -P -m coterie $arguments \
+            --http-port 0 &
+        echo $! >$root/pid
+        wait $!
+        code=$?
+        rm -f $root/pid
+        echo $code >>$root/exits
+        case " 0 $RestartPreventExitStatus " in *" $code "*) break ;; esac
+        sleep $RestartSec
+    done
+    rm $root/active
 }
-upgrade_node() { rm -rf $1.release; }
 """
 
 
 class Site:
     def __init__(self, directory):
-        self.directory, self.data = directory, directory / "data"
-        ports = find_free(9)
-        addresses = (":".join(map(str, ports[n::3])) for n in range(3))
+        self.directory = directory
+        ports = find_free(12)
+        self.addresses = [":".join(map(str, ["127.0.0.1", *ports[n::4]])) for n in range(4)]
         self.endpoints = ",".join(f"tcp://127.0.0.1:{port}" for port in ports[:3])
+        self.peers = ",".join(map("=".join, zip(NODES, self.addresses, strict=False)))
+        self.keys = directory / "cluster" / "admin.key"
+        assert UNIT["Restart"] == "on-failure"
         self.env = clean_environment(
+            **UNIT,
             PYTHON=sys.executable,
-            NODES=" ".join(NODES),
-            PEERS=",".join(f"{n}=127.0.0.1:{a}" for n, a in zip(NODES, addresses, strict=True)),
-            COTERIE_BOOTSTRAP="all",
-            DATA=str(self.data),
-            COTERIE_ENDPOINTS=self.endpoints,
+            STATE=STATE,
+            BIN=UNIT["Environment"].removeprefix("PATH=").partition(":")[0],
         )
+        self.setup = f"{HOSTS}{SCRIPTS['Setup']}PEERS={self.peers}\n"
         self.token = self.written = 0
+        self.run("coterie init --peers $PEERS --out cluster")
+        for node in NODES:
+            shutil.copytree(directory / "cluster" / node, directory / node / "etc" / "coterie")
 
     def run(self, script, code=0):
         done = subprocess.run(
-            ["sh", "-c", SETUP + script],
-            cwd=self.directory, env=self.env, capture_output=True, text=True, timeout=120,
+            ["sh", "-c", self.setup + script.replace("--timeout 600", "--timeout 60")],
+            cwd=self.directory, env=self.env, capture_output=True, text=True, timeout=300,
         )  # fmt: skip
         assert done.returncode == code, done.stdout + done.stderr
         return done.stdout + done.stderr
 
+    def start(self):
+        self.run("for node in $NODES; do start_node $node; done; coterie member wait --timeout 60")
+
+    def data(self, node):
+        return self.directory / f"{node}{STATE}"
+
+    def configure_to_join(self, number):
+        folder = self.directory / f"node{number}" / "etc" / "coterie"
+        shutil.copytree(self.directory / "cluster" / "node1", folder, dirs_exist_ok=True)
+        (folder / "coterie.toml").write_text(
+            f'name = "node{number}"\njoin = "{self.endpoints}"\nkeys = "node.key"\n'
+            f'bind = "{self.addresses[number - 1]}"\n'
+        )
+
+    def install(self, release):
+        source = self.directory / release
+        source.mkdir()
+        if not export_release(source, release):
+            pytest.skip("the released commit is not in the git history: git fetch --unshallow")
+        for node in NODES:
+            metadata = self.directory / node / "release" / "coterie-0.1.0.dev0.dist-info"
+            metadata.mkdir(parents=True)
+            (metadata / "METADATA").write_text("Name: coterie\nVersion: 0.1.0.dev0\n")
+            metadata.with_name("coterie").symlink_to(source)
+
     def check_and_write(self):
         """Everything written so far is there, and fencing tokens still rise."""
-        with coterie.Client(self.endpoints, timeout=30) as client, client.lock("lock") as grant:
+        client = coterie.Client(self.endpoints, timeout=30, keys=self.keys)
+        with client, client.lock("lock") as grant:
             assert grant.token > self.token
             self.token = grant.token
             for name in "abcdefghijkl":
@@ -82,48 +138,95 @@ class Site:
 def site(tmp_path):
     site = Site(tmp_path)
     yield site
-    site.run("for node in $NODES; do stop_node $node; done")
-    assert processes_of(site.data) == []
+    site.run("mkdir -p node4; for node in $NODES node4; do stop_node $node; done")
+    until(lambda: processes_of(tmp_path) == [], "the nodes have exited")
 
 
-def test_upgrade_from_the_released_version_and_restore_its_backup(site, tmp_path_factory):
-    released = tmp_path_factory.mktemp("released")
-    if not export_release(released):
-        pytest.skip("the released commit is not in the git history: git fetch --unshallow")
-    for node in NODES:
-        (site.directory / f"{node}.release").mkdir()
-        (site.directory / f"{node}.release" / "coterie").symlink_to(released)
-    site.run("for node in $NODES; do start_node $node; done; coterie member wait")
+def test_upgrade_from_the_released_unit_and_restore_its_backup(site):
+    site.install("95bde2d")
+    site.start()
     site.check_and_write()
-
-    def upgraded():
-        status = json.loads(site.run("coterie status --json"))
-        return {"health" in n["status"]["process"] for n in status["nodes"] if n["answers"]}
-
-    assert upgraded() == {False}
-    site.run(SCRIPTS["Upgrade"])
-    assert upgraded() == {True}
+    output = site.run("upgrade_node() { :; }\n" + SCRIPTS["Upgrade"], code=1)
+    assert "node1 runs 0.1.0.dev0" in output
+    assert "already exists" in site.run(SCRIPTS["Upgrade"], code=1)
+    site.run("rm before-upgrade.backup\n" + SCRIPTS["Upgrade"])
     site.check_and_write()
-    site.run(SCRIPTS["Restore"] + SCRIPTS["Start the new cluster"])
+    for number in (1, 2, 3):  # as when every first node has been replaced
+        site.configure_to_join(number)
+    site.run(RESTORE)
     site.written = 1
+    site.check_and_write()
+    assert len(list(site.data("node1").glob("old/*/node.json"))) == 1
+
+
+def test_upgrade_from_the_first_release_which_has_no_keys_or_config_file(site):
+    site.install("b7ca848")
+    site.keys = ""
+    site.setup += f"export COTERIE_KEYS= COTERIE_ENDPOINTS={site.endpoints}\n"
+    for node in NODES:
+        arguments = f"node --name {node} --peers {site.peers} --data {site.data(node)}"
+        (site.directory / node / "release" / "arguments").write_text(arguments)
+        config = site.directory / node / "etc" / "coterie" / "coterie.toml"
+        config.write_text(config.read_text().replace('keys = "node.key"', ""))
+    site.start()
+    site.check_and_write()
+    site.run(SCRIPTS["Upgrade"])
     site.check_and_write()
 
 
 def test_rolling_restart_then_one_lost_disk_then_two(site):
-    site.run("for node in $NODES; do start_node $node; done")
+    site.start()
     site.check_and_write()
     assert "tolerates 1 more node failure" in site.run(SCRIPTS["Rolling restart"])
     site.check_and_write()
     output = site.run("stop_node node2; coterie member wait --timeout 0", code=75)
     assert "node2 does not answer" in output
     assert "nodes that are down: node2" in site.run("coterie member remove node3", code=69)
+    before = (site.data("node2") / "node.json").read_text()
     assert "tolerates 0 more node failures" in site.run(SCRIPTS["Replace a disk"])
+    assert (site.data("node2") / "node.json").read_text() != before
     site.run("stop_node node3")  # now every write needs the refilled node
     site.check_and_write()
 
     site.run("stop_node node2")
     for node in NODES[1:]:
-        shutil.rmtree(site.data / node)
+        shutil.rmtree(site.data(node))
     assert "coterie recover" in site.run("coterie member wait --timeout 0", code=69)
     site.run(SCRIPTS["Lost majority"] + SCRIPTS["Start the new cluster"])
+    site.check_and_write()
+
+
+def test_a_step_without_effect_fails_and_loses_nothing(site):
+    site.start()
+    site.run("coterie snapshot save before-upgrade.backup\n" + SCRIPTS["Restore"])
+    site.check_and_write()
+    no_stop, elsewhere = "stop_node() { :; }\n", "DATA=/var/lib/elsewhere\n"
+    for mistake, section, code, message in (
+        (no_stop, "Rolling restart", 1, "node1 is still running"),
+        (no_stop, "Replace a disk", 1, "node2 is still running"),
+        (no_stop, "Start the new cluster", 1, "node3 is still running"),
+        ("NODES='node1 node2'\n", "Rolling restart", 1, "also has node3"),
+        ("NODES='node1 node2 node3 nod4'\n", "Upgrade", 1, "has no node nod4"),
+        ("NODES=\n", "Start the new cluster", 64, "Missing argument"),
+        (elsewhere, "Replace a disk", 2, "elsewhere/node.json"),
+        (elsewhere, "Start the new cluster", 1, "but new-data/node1 holds cluster"),
+    ):
+        assert message in site.run(mistake + SCRIPTS[section], code)
+    assert (site.directory / "new-data").exists()
+    site.check_and_write()
+
+
+def test_a_removed_node_is_not_restarted(site):
+    site.start()
+    site.configure_to_join(4)
+    site.run("start_node node4")
+    until(lambda: "node4" in site.run("coterie member ls"), "node4 has joined", 90)
+    site.run("coterie member wait --timeout 60")
+    site.check_and_write()
+    remove, _, rest = SCRIPTS["Remove a node"].partition("stop_node")
+    site.run(remove)
+    until(lambda: not (site.directory / "node4" / "active").exists(), "the service has ended")
+    assert (site.directory / "node4" / "exits").read_text() == "76\n"
+    site.run(f"node=node4; stop_node{rest}coterie member check $NODES --all")
+    assert list(site.data("node4").iterdir()) == []
     site.check_and_write()

@@ -1,0 +1,145 @@
+"""Validates docker/kubernetes.yaml, and follows docs/deployment.md with it on local processes."""
+
+import contextlib
+import re
+import shutil
+import subprocess
+import sys
+
+import pytest
+import yaml
+
+from coterie.bus.parsing import size
+from coterie.nodes.ports import find_free
+
+from support.http_client import ask
+from support.kubernetes import Kubernetes
+from support.releases import ROOT
+
+MANIFEST = ROOT / "docker" / "kubernetes.yaml"
+DOCUMENTS = {d["kind"]: d for d in yaml.safe_load_all(MANIFEST.read_text())}
+GUIDE = (ROOT / "docs" / "deployment.md").read_text().split("## Kubernetes")[1].split("\n## ")[0]
+INSTALL, SCALE_UP, SCALE_DOWN = re.findall(r"```sh\n(.*?)```", GUIDE, re.S)
+COTERIE = "kubectl exec coterie-0 -- coterie"
+QUEUES = "a b c d e f"
+
+
+@pytest.fixture
+def kubernetes(tmp_path):
+    if sys.platform != "linux":
+        pytest.skip("needs all of 127.0.0.0/8")
+    if shutil.which("openssl") is None:
+        pytest.skip("openssl is not installed")
+    (tmp_path / "docker").mkdir()
+    shutil.copy(MANIFEST, tmp_path / "docker")
+    with contextlib.closing(Kubernetes(tmp_path)) as found:
+        found.run(INSTALL)
+        yield found
+
+
+@pytest.mark.slow
+def test_schemas():
+    from kubernetes_validate import ValidationError, validate
+
+    for document in DOCUMENTS.values():
+        validate(document, "1.32", strict=True)
+    with pytest.raises(ValidationError):
+        validate({**DOCUMENTS["Service"], "spec": {"clusterIp": "None"}}, "1.32", strict=True)
+
+
+def test_pods_start_and_resolve_before_they_are_ready():
+    assert DOCUMENTS["StatefulSet"]["spec"]["podManagementPolicy"] == "Parallel"
+    assert DOCUMENTS["Service"]["spec"]["publishNotReadyAddresses"]
+
+
+def test_queues_and_caches_are_bounded_well_below_the_memory_limit():
+    (container,) = DOCUMENTS["StatefulSet"]["spec"]["template"]["spec"]["containers"]
+    env = {each["name"]: each.get("value") for each in container["env"]}
+    stored = size(env["COTERIE_QUEUE_MEMORY_BYTES"]) + size(env["COTERIE_CACHE_MEMORY_BYTES"])
+    assert size(container["resources"]["limits"]["memory"]) >= 4 * stored
+
+
+@pytest.mark.slow
+def test_pods_restart_at_new_addresses_and_prometheus_scrapes_them(kubernetes, tmp_path):
+    kubernetes.run(f"{COTERIE} queue put jobs kept")
+    for pod in reversed(kubernetes.wanted):
+        kubernetes.delete_pods(pod)
+        kubernetes.wait_until_ready()
+    kubernetes.delete_pods(*kubernetes.wanted)
+    kubernetes.wait_until_ready()
+    assert kubernetes.run("coterie queue get jobs --keys web.key") == "kept"
+    with prometheus(kubernetes, tmp_path / "cluster") as nodes:
+        kubernetes.until(lambda: nodes("coterie_healthy") == kubernetes.wanted, "a scrape")
+        kubernetes.until(lambda: nodes("coterie_queues_ready"), "the queue's metrics")
+
+
+@contextlib.contextmanager
+def prometheus(kubernetes, folder):
+    """Run the shipped job. Its discovery is replaced by the targets that it would find."""
+    if shutil.which("prometheus") is None:
+        pytest.skip("prometheus is not installed")
+    monitoring = ROOT / "docker" / "monitoring"
+    for name in ("alerts.yml", "prometheus-kubernetes.yml"):
+        shutil.copy(monitoring / name, folder)
+    file = folder / "prometheus-kubernetes.yml"
+    subprocess.run(["promtool", "check", "config", file], check=True, capture_output=True)
+    config = yaml.safe_load(file.read_text())
+    (job,) = config["scrape_configs"]
+    (discovery,) = job.pop("dns_sd_configs")
+    assert discovery["names"][0].startswith(DOCUMENTS["Service"]["metadata"]["name"] + ".default.")
+    targets = [f"{address}:{discovery['port']}" for address in kubernetes.addresses.values()]
+    job["static_configs"] = [{"targets": list(map(kubernetes.move_ports, targets))}]
+    job["scrape_interval"] = "2s"
+    file.write_text(yaml.safe_dump(config))
+    address = f"127.0.0.1:{find_free(1)[0]}"
+
+    def nodes_with(metric):
+        with contextlib.suppress(OSError):
+            reply = ask(f"http://{address}", "GET", f"/api/v1/query?query={metric}")
+            if reply.status == 200:
+                return sorted(one["metric"]["node"] for one in reply.json["data"]["result"])
+
+    command = ["prometheus", f"--config.file={file}", f"--web.listen-address={address}"]
+    with subprocess.Popen([*command, f"--storage.tsdb.path={folder}/tsdb"]) as process:
+        try:
+            yield nodes_with
+        finally:
+            process.kill()
+
+
+@pytest.mark.slow
+def test_three_nodes_become_five_and_three_and_five_again(kubernetes, tmp_path):
+    def members_are(count):
+        names = " ".join(f"coterie-{ordinal}" for ordinal in range(count))
+        kubernetes.wait_until_ready()
+        kubernetes.run(f"{COTERIE} member check {names} --all")
+
+    kubernetes.run(f"for queue in {QUEUES}; do {COTERIE} queue put $queue $queue; done")
+    start_pods, loop, add = SCALE_UP.partition("for pod")
+    kubernetes.run(start_pods)
+    hint = "coterie member add coterie-3 coterie-3.coterie.default.svc:"
+    kubernetes.until(lambda: hint in kubernetes.log("coterie-3"), "the pod names the next step")
+    assert "Scale the StatefulSet" in kubernetes.log("coterie-3")
+    assert kubernetes.passes("coterie-3", "startupProbe")
+    assert kubernetes.passes("coterie-3", "livenessProbe")
+    assert not kubernetes.passes("coterie-3", "readinessProbe")
+    assert "tolerates 1 more node failure" in kubernetes.run(loop + add)
+    members_are(5)
+
+    remove, sed, stop_pods = SCALE_DOWN.partition("sed")
+    kubernetes.run(remove)
+    removed = "removed from its cluster"
+    kubernetes.until(lambda: kubernetes.log("coterie-4").count(removed) > 1, "a restart is refused")
+    kubernetes.run(sed + stop_pods)
+    members_are(3)
+
+    kubernetes.run(SCALE_UP)
+    members_are(5)
+    assert [kubernetes.starts.count(f"coterie-{ordinal}") for ordinal in range(3)] == [1, 1, 1]
+
+    # An emptied pod is refilled although the leader is not among its peers.
+    kubernetes.run(f"{COTERIE} leader transfer coterie-4")
+    kubernetes.delete_pods("coterie-3")
+    shutil.rmtree(tmp_path / "claims" / "data-coterie-3")
+    members_are(5)
+    assert kubernetes.run(f"for q in {QUEUES}; do {COTERIE} queue get $q; done") == "abcdef"
