@@ -28,6 +28,7 @@ from .messages import (
     WaitCondition,
     WaitEvent,
 )
+from .names import Names
 from .store import (
     BARRIER,
     CONDITION,
@@ -53,8 +54,9 @@ class Semaphores:
     """A permit is free or held by one session. A bounded semaphore has a fixed total; an unbounded
     one gains a permit when a session releases one it did not hold."""
 
-    def __init__(self, store: PrimitiveStore, waiters: Waiters) -> None:
+    def __init__(self, store: PrimitiveStore, names: Names, waiters: Waiters) -> None:
         self._store = store
+        self._names = names
         self._waiters = waiters
 
     def take(self, moment: Moment, operation: TakePermit) -> Result:
@@ -98,7 +100,7 @@ class Semaphores:
         name, value, bounded = operation.name, operation.value, operation.bounded
         key = (SEMAPHORE, name)
         new = Primitive(SEMAPHORE, name, size=value, bounded=bounded, free=value)
-        primitive = self._waiters.join(moment, key, new)
+        primitive = self._names.join(moment, key, new)
         if isinstance(primitive, Failure):
             return primitive
         stored, given = (_permits(one.size, one.bounded) for one in (primitive, new))
@@ -133,8 +135,9 @@ def _permits(value: int, bounded: bool) -> str:
 class Signals:
     """Events and conditions. Both wake every wait up to an operation number."""
 
-    def __init__(self, store: PrimitiveStore, waiters: Waiters) -> None:
+    def __init__(self, store: PrimitiveStore, names: Names, waiters: Waiters) -> None:
         self._store = store
+        self._names = names
         self._waiters = waiters
 
     def set_event(self, moment: Moment, operation: SetEvent) -> Result:
@@ -152,7 +155,7 @@ class Signals:
 
     def _join_event(self, moment: Moment, name: str) -> Primitive | Failure:
         new = Primitive(EVENT, name, flag=name in self._store.durable_events)
-        return self._waiters.join(moment, (EVENT, name), new)
+        return self._names.join(moment, (EVENT, name), new)
 
     def _flag_event(self, moment: Moment, name: str, flag: bool) -> Result:
         key = (EVENT, name)
@@ -183,7 +186,7 @@ class Signals:
 
     def wait_condition(self, moment: Moment, operation: WaitCondition) -> Result:
         key = (CONDITION, operation.name)
-        primitive = self._waiters.join(moment, key, Primitive(CONDITION, operation.name))
+        primitive = self._names.join(moment, key, Primitive(CONDITION, operation.name))
         return primitive if isinstance(primitive, Failure) else self._waiters.enqueue(moment, key)
 
     def notify(self, moment: Moment, operation: NotifyCondition) -> Result:
@@ -215,8 +218,9 @@ class Signals:
 class Barriers:
     """The last party to arrive wakes the others. A broken barrier fails waits until reset."""
 
-    def __init__(self, store: PrimitiveStore, waiters: Waiters) -> None:
+    def __init__(self, store: PrimitiveStore, names: Names, waiters: Waiters) -> None:
         self._store = store
+        self._names = names
         self._waiters = waiters
 
     def wait(self, moment: Moment, operation: WaitBarrier) -> Result:
@@ -261,7 +265,7 @@ class Barriers:
 
     def _barrier(self, moment: Moment, name: str, parties: int) -> Primitive | Failure:
         key = (BARRIER, name)
-        primitive = self._waiters.join(moment, key, Primitive(BARRIER, name, size=parties))
+        primitive = self._names.join(moment, key, Primitive(BARRIER, name, size=parties))
         if isinstance(primitive, Failure) or primitive.size == parties:
             return primitive
         return settings_differ(key, f"{primitive.size} parties", f"{parties} parties")
@@ -276,8 +280,9 @@ class Barriers:
 class Elections:
     """Candidates lead one at a time, in arrival order, under increasing tokens."""
 
-    def __init__(self, store: PrimitiveStore, waiters: Waiters) -> None:
+    def __init__(self, store: PrimitiveStore, names: Names, waiters: Waiters) -> None:
         self._store = store
+        self._names = names
         self._waiters = waiters
 
     def campaign(self, moment: Moment, operation: Campaign) -> Result:
@@ -285,7 +290,7 @@ class Elections:
         contested = key in self._store.held or key in self._store.queues
         if contested and not operation.wait:
             return WOULD_BLOCK
-        primitive = self._waiters.join(moment, key, Primitive(ELECTION, operation.name))
+        primitive = self._names.join(moment, key, Primitive(ELECTION, operation.name))
         if isinstance(primitive, Failure):
             return primitive
         if contested:

@@ -2,7 +2,7 @@
 
 Waits are served in FIFO order. When a session ends, its permits, leaderships and waits are
 released, and any barrier it waited at breaks. Until that cleanup, its waits are not overtaken. A
-primitive is deleted with the last session that used it; a condition or election with its last wait
+primitive is deleted with its last user (see `names.py`); a condition or election with its last wait
 or leader; a fence never. A durable event's flag outlives its primitive.
 
 One command wakes at most `STEP` waits, and the leader proposes `GoOn` for the rest. Failure texts
@@ -49,6 +49,7 @@ from .messages import (
     WaitEvent,
     Waiting,
 )
+from .names import Names
 from .primitives import BROKEN, BROKEN_BARRIER, Barriers, Elections, Semaphores, Signals
 from .store import (
     BARRIER,
@@ -75,11 +76,12 @@ class CoordinationTable:
 
     def __init__(self) -> None:
         self.store = PrimitiveStore()
+        self._names = Names(self.store)
         self._waiters = Waiters(self.store)
-        self.semaphores = Semaphores(self.store, self._waiters)
-        self.signals = Signals(self.store, self._waiters)
-        self.barriers = Barriers(self.store, self._waiters)
-        self.elections = Elections(self.store, self._waiters)
+        self.semaphores = Semaphores(self.store, self._names, self._waiters)
+        self.signals = Signals(self.store, self._names, self._waiters)
+        self.barriers = Barriers(self.store, self._names, self._waiters)
+        self.elections = Elections(self.store, self._names, self._waiters)
         self._apply: dict[type[Any], Callable[[Moment, Any], Result]] = {
             TakePermit: self.semaphores.take,
             GivePermits: self.semaphores.give,
@@ -108,7 +110,9 @@ class CoordinationTable:
         return self.store.release()
 
     def apply(self, moment: Moment, operation: Any) -> Result:
-        return self._apply[type(operation)](moment, operation)
+        result = self._apply[type(operation)](moment, operation)
+        self._names.finish(moment, result)
+        return result
 
     def query(self, moment: Moment, query: Any) -> Result:
         kind = type(query)

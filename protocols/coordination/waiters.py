@@ -9,11 +9,9 @@ from msgspec.structs import replace
 from ..errors import Code
 from ..plugin import Failure, Moment, Result, SessionId
 from .messages import Waiting, WokenLater
-from .store import KINDS, Key, Primitive, PrimitiveStore, Row
+from .store import KINDS, Key, PrimitiveStore, Row
 
-PRIMITIVES_MAX = 100_000
 WAITS_PER_PRIMITIVE_MAX = 10_000
-PRIMITIVES_PER_SESSION_MAX = 10_000
 
 ROWS_PER_SESSION_MAX = 100_000
 """Waits, permits and leaderships of one session."""
@@ -22,46 +20,19 @@ STEP = 1_000
 """Waits served by one command."""
 
 WOULD_BLOCK = Failure(Code.WOULD_BLOCK, "it is not to be had at once")
-_NO_SESSION = Failure(Code.MALFORMED, "only a session waits or holds; open one first")
 _SESSION_FULL = Failure(
     Code.NO_ROOM, f"the session waits for or holds {ROWS_PER_SESSION_MAX} things; let some go"
 )
-_TOO_MANY_USED = Failure(
-    Code.NO_ROOM,
-    f"the session uses {PRIMITIVES_PER_SESSION_MAX} names until it ends; use another client",
-)
-_PRIMITIVES_FULL = Failure(Code.NO_ROOM, f"{PRIMITIVES_MAX} names are in use; retry later")
 _QUEUE_FULL = Failure(Code.NO_ROOM, f"{WAITS_PER_PRIMITIVE_MAX} wait here already; retry later")
 
 
 class Waiters:
-    """Admits sessions to primitives, queues their waits and wakes them."""
+    """Queues sessions' waits and wakes them."""
 
     def __init__(self, store: PrimitiveStore) -> None:
         self._store = store
         self.alive: Mapping[SessionId, object] = {}
         """A view of the live sessions."""
-
-    def join(self, moment: Moment, key: Key, new: Primitive) -> Primitive | Failure:
-        """Return the primitive, creating it from `new` if needed, and register the session."""
-        session = moment.session
-        if session == 0:
-            return _NO_SESSION
-        primitive = self._store.primitives.get(key)
-        uses = self._store.uses.get(session, {})
-        if key in uses:
-            assert primitive is not None
-            return primitive
-        if len(uses) >= PRIMITIVES_PER_SESSION_MAX:
-            return _TOO_MANY_USED
-        if primitive is None:
-            if len(self._store.primitives) >= PRIMITIVES_MAX:
-                return _PRIMITIVES_FULL
-            primitive = new
-        elif (primitive.size, primitive.bounded) != (new.size, new.bounded):
-            return primitive  # a session with different settings does not become a user
-        self._store.use(session, primitive)
-        return primitive
 
     def session_full(self, session: SessionId) -> Failure | None:
         return (

@@ -1,7 +1,7 @@
 """The rules of one queue: put, lease, settle, expire, redrive and purge.
 
-Puts. A refused row is not stored. Messages dropped to make room are counted; one put drops a
-bounded number and is retried if that was not enough.
+Puts. A refused row is not stored, and from cluster version 3 drops nothing. Messages dropped to
+make room are counted; one put drops a bounded number and is retried if that was not enough.
 
 Leases. A settlement with the wrong token is STALE and changes nothing. An expired lease stays valid
 until the message is leased again; a settled one does not. A delivery counts once it has begun, and
@@ -149,7 +149,14 @@ class Queue:
                 return _BIG
         return None
 
-    def _make_room(self, count: int, total: int, *, ready: bool = False) -> Failure | None:
+    def _fits_after_dropping(self, count: int, total: int) -> bool:
+        settings, store = self.settings, self.store
+        long = settings.max_length and store.pinned + count > settings.max_length
+        return not long and not (0 < settings.max_bytes < store.pinned_bytes + total)
+
+    def _make_room(
+        self, moment: Moment, count: int, total: int, *, ready: bool = False
+    ) -> Failure | None:
         """Drop old messages if the settings allow it (only ready ones with `ready`). Return a
         failure if there is still no room."""
         while True:
@@ -157,6 +164,8 @@ class Queue:
             if refused is None or refused is _TOO_LARGE:
                 return refused
             if self.settings.on_full != DROP_OLDEST:
+                return refused
+            if moment.cluster_version >= 3 and not self._fits_after_dropping(count, total):
                 return refused
             if not self._drops_left:
                 return _DROPPING
@@ -176,7 +185,7 @@ class Queue:
                 new[row.dedup_id] = None
             count += 1
             total += size(row)
-        refused = self._make_room(count, total) if count else None
+        refused = self._make_room(moment, count, total) if count else None
         if refused is not None:
             return refused
         return Stored(tuple(self._place(first, rows, moment, checked=True)[0]))
@@ -221,11 +230,12 @@ class Queue:
         """Make room for `row` in addition to `run`, which is not stored yet."""
         total = size(row)
         # The run's rows are ready too, so they must be dropped before any delayed message.
-        refused = self._make_room(len(run.rows) + 1, run.total + total, ready=bool(run.rows))
+        count = len(run.rows) + 1
+        refused = self._make_room(moment, count, run.total + total, ready=bool(run.rows))
         if refused is None or not run.rows:
             return refused
         self._put_run(run, moment)  # so that the first of them may be dropped
-        return self._make_room(1, total)
+        return self._make_room(moment, 1, total)
 
     def _put_run(self, run: _Run, moment: Moment) -> None:
         if run.rows:
@@ -242,7 +252,7 @@ class Queue:
         self.store.charge(row)
         at_us = moment.real_time_us
         if row.delay_us:
-            self.store.put_delayed(Record(message, row, at_us, due_us=at_us + row.delay_us))
+            self._delay(Record(message, row, at_us), moment, row.delay_us)
         else:
             self.store.put_waiting(Record(message, row, at_us))
 
@@ -452,11 +462,18 @@ class Queue:
     def _requeue(self, record: Record, moment: Moment, delay_us: int = 0) -> None:
         """Requeue at the original position, now or after a delay, unless the ttl has passed."""
         if delay_us > 0:
-            self.store.put_delayed(replace(record, due_us=moment.real_time_us + delay_us))
+            self._delay(record, moment, delay_us)
         elif record.row.ttl_us and record.expires_us <= moment.real_time_us:
             self._expire_ttl(record)
         else:
             self.store.put_waiting(replace(record, due_us=0))
+
+    def _delay(self, record: Record, moment: Moment, delay_us: int) -> None:
+        """A delay ends with the ttl at the latest, so that an expired message blocks nothing."""
+        due_us = moment.real_time_us + delay_us
+        if record.row.ttl_us and moment.cluster_version >= 3:
+            due_us = min(due_us, record.expires_us)
+        self.store.put_delayed(replace(record, due_us=due_us))
 
     def _dead_letter(self, record: Record, reason: str, *, token: int = 0) -> None:
         store = self.store

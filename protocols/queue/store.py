@@ -39,10 +39,13 @@ class Shared:
 
 
 class Group(msgspec.Struct, gc=False):
-    """A group's waiting and delayed messages. `offered` is the one in `order`, or 0."""
+    """A group's waiting and delayed messages. `offered` is the one in `order`, or 0. `ready` and
+    `ready_bytes` measure the waiting ones."""
 
     ids: SortedKeys[int]
     offered: int = 0
+    ready: int = 0
+    ready_bytes: int = 0
 
 
 class MessageStore:
@@ -68,6 +71,8 @@ class MessageStore:
         self.order: SortedKeys[int] = SortedKeys()
         self.delayed: OrderedDict[int, Record] = OrderedDict()
         self.groups: dict[str, Group] = {}
+        self.pinned = self.pinned_bytes = 0
+        """Ready messages behind a leased message of their group. They are never dropped."""
 
     @property
     def ready(self) -> int:
@@ -109,6 +114,7 @@ class MessageStore:
             self.shared.ttl.add(record.expires_us, record.id, self)
         if row.group:
             self._join_group(record)
+            self._count_ready(row, 1)
         else:
             self.order.add(record.rank)
 
@@ -119,6 +125,7 @@ class MessageStore:
         if row.ttl_us:
             self.shared.ttl.drop(record.expires_us, record.id)
         if row.group:
+            self._count_ready(row, -1)
             self._leave_group(record)
         else:
             self.order.remove(record.rank)
@@ -167,6 +174,7 @@ class MessageStore:
         self._holder(record.client, record.consumer)[record.token] = record.id
         if record.row.group:
             self.in_flight[record.row.group] = record.id
+            self._pin(record.row.group, 1)
             self._offer(record.row.group)
 
     def take_leased(self, record: Record) -> None:
@@ -179,6 +187,7 @@ class MessageStore:
         group = record.row.group
         if group and self.in_flight.get(group) == record.id:
             del self.in_flight[group]
+            self._pin(group, -1)
             self._offer(group)
 
     def _holder(self, client: int, consumer: int) -> dict[int, int]:
@@ -261,6 +270,19 @@ class MessageStore:
         else:
             del self.groups[name]
 
+    def _count_ready(self, row: Row, sign: int) -> None:
+        group, total = self.groups[row.group], sign * size(row)
+        group.ready += sign
+        group.ready_bytes += total
+        if row.group in self.in_flight:
+            self.pinned += sign
+            self.pinned_bytes += total
+
+    def _pin(self, name: str, sign: int) -> None:
+        if (group := self.groups.get(name)) is not None:
+            self.pinned += sign * group.ready
+            self.pinned_bytes += sign * group.ready_bytes
+
     def _offer(self, name: str) -> None:
         """Offer the first of the group, if it may be leased, and no other."""
         group = self.groups.get(name)
@@ -317,6 +339,8 @@ class MessageStore:
         assert self.bytes == sum(map(size, rows))
         in_flight = {h.row.group: h.id for h in self.leased.values() if h.row.group}
         assert in_flight == self.in_flight, f"{self.name}: more than one of a group is under way"
+        pinned = [size(h.row) for h in self.waiting.values() if h.row.group in in_flight]
+        assert (self.pinned, self.pinned_bytes) == (len(pinned), sum(pinned))
         firsts: dict[str, int] = {}
         for record in waiting:
             if record.row.group:

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from coterie.protocols.coordination import names, primitives, table, waiters
 from coterie.protocols.coordination import plugin as plugins
-from coterie.protocols.coordination import primitives, table, waiters
 from coterie.protocols.coordination.messages import (
     BarrierState,
     BreakBarrier,
@@ -457,8 +457,8 @@ def test_one_without_a_session_gets_nothing(env: Harness) -> None:
 
 def test_limits(env: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(waiters, "WAITS_PER_PRIMITIVE_MAX", 1)
-    monkeypatch.setattr(waiters, "PRIMITIVES_PER_SESSION_MAX", 2)
-    monkeypatch.setattr(waiters, "PRIMITIVES_MAX", 3)
+    monkeypatch.setattr(names, "PRIMITIVES_PER_SESSION_MAX", 2)
+    monkeypatch.setattr(names, "PRIMITIVES_MAX", 3)
     monkeypatch.setattr(waiters, "ROWS_PER_SESSION_MAX", 3)
     monkeypatch.setattr(table, "FENCES_MAX", 1)
     env.ask(0, TakePermit("s"))
@@ -476,11 +476,51 @@ def test_limits(env: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     assert env.ask(0, CheckFence("f", 2)) == FencePassed()
 
 
+@pytest.mark.parametrize("limit", ["PRIMITIVES_PER_SESSION_MAX", "PRIMITIVES_MAX"])
+def test_names_that_hold_nothing_make_room_at_a_limit(env, monkeypatch, limit):
+    monkeypatch.setattr(names, limit, 6)
+    env.ask(0, SetEvent("set"))
+    env.ask(0, TakePermit("held"))
+    env.ask(0, GivePermits("raised", 0))
+    env.ask(0, BreakBarrier("broken", 2))
+    env.ask(0, WaitEvent("awaited"))
+    for job in map(str, range(5)):
+        assert env.ask(0, SetEvent(f"done{job}", durable=True)).is_set
+        assert env.ask(0, SetEvent(job)).is_set
+        env.ask(0, ClearEvent(job))
+        env.ask(0, TakePermit(job, 1, True))
+        env.ask(0, GivePermits(job, 1, True))
+        assert env.ask(0, WaitBarrier(job, 1)) == Passed(0)
+    assert len(env.table.store.primitives) == 6
+    assert all(env.query(InspectEvent(name)).is_set for name in ("set", "done0", "done4"))
+    assert env.query(InspectSemaphore("held")).held == 1
+    assert env.query(InspectSemaphore("raised")).free == 1
+    assert env.query(InspectBarrier("broken")).broken
+    assert env.query(InspectEvent("awaited")).waiting == 1
+
+
+def test_a_recently_cleared_event_stays_in_use_at_the_limit(env, monkeypatch):
+    monkeypatch.setattr(names, "PRIMITIVES_PER_SESSION_MAX", 2)
+    monkeypatch.setattr(names, "FORGET_STEP", 1)
+    for name in ("ready", "a", "ready", "b"):
+        env.ask(0, ClearEvent(name))
+    env.ask(1, SetEvent("ready"))
+    env.end(1)
+    assert env.query(InspectEvent("ready")).is_set
+
+
+def test_cluster_version_2_forgets_no_name(env, monkeypatch):
+    monkeypatch.setattr(names, "PRIMITIVES_PER_SESSION_MAX", 1)
+    env.group.replica.moment.cluster_version = 2
+    assert code(env.ask(0, GivePermits("s", 1, True))) is Code.NOT_HELD
+    assert code(env.ask(0, SetEvent("e"))) is Code.NO_ROOM
+
+
 def test_names_without_settings_are_used_only_while_somebody_waits_or_leads(
     env: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A program may have a condition or an election for each of its orders, for years."""
-    monkeypatch.setattr(waiters, "PRIMITIVES_PER_SESSION_MAX", 2)
+    monkeypatch.setattr(names, "PRIMITIVES_PER_SESSION_MAX", 2)
     for order in range(5):
         waits = [env.ask(0, WaitCondition(f"c{order}")).wait for _ in range(2)]
         assert env.ask(1, NotifyCondition(f"c{order}")) == Notified(1)

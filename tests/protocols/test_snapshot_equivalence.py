@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from coterie.protocols.coordination import messages as things
+from coterie.protocols.coordination import names as name_limits
 from coterie.protocols.coordination import waiters
 from coterie.protocols.lock import granting, table
 from coterie.protocols.lock import messages as locks
@@ -163,4 +164,12 @@ def test_coordination(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(waiters, "STEP", 3)
     monkeypatch.setattr(session_machine, "STEP", 4)
     monkeypatch.setattr(session_machine, "EXPIRY_STEP", 2)
+    Twins(seed).live("coordination", any_coordination, serve_on)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_coordination_at_the_limits_on_names(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(name_limits, "PRIMITIVES_PER_SESSION_MAX", 5)
+    monkeypatch.setattr(name_limits, "PRIMITIVES_MAX", 7)
+    monkeypatch.setattr(name_limits, "FORGET_STEP", 2)
     Twins(seed).live("coordination", any_coordination, serve_on)

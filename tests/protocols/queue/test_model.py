@@ -107,8 +107,8 @@ class NaiveQueue:
         ]
         return sorted(found, key=lambda m: (-m.row.priority, m.id))
 
-    def full(self, count: int, total: int) -> str:
-        given, now = self.settings, self.at("ready", "delayed")
+    def full(self, count: int, total: int, now: list[Message]) -> str:
+        given = self.settings
         length, present = len(now), sum(size(m.row) for m in now)
         if given.max_length and count > given.max_length:
             return "large"
@@ -119,7 +119,11 @@ class NaiveQueue:
         return "full" if given.max_bytes and present + total > given.max_bytes else ""
 
     def make_room(self, count: int, total: int) -> bool:
-        while (why := self.full(count, total)) == "full":
+        flying = {m.row.group for m in self.at("leased")} - {""}
+        staying = [m for m in self.at("ready") if m.row.group in flying]
+        if self.full(count, total, staying):
+            return False
+        while (why := self.full(count, total, self.at("ready", "delayed"))) == "full":
             if self.settings.on_full != DROP_OLDEST or not self.drops:
                 return False
             oldest = sorted(self.open(), key=lambda m: m.id) or sorted(
@@ -162,7 +166,7 @@ class NaiveQueue:
                 self.known.append((row.dedup_id, message.id, time_us))
                 del self.known[:-DEDUP_MAX]
             if row.delay_us:
-                self.move(message, "delayed", time_us + row.delay_us)
+                self.back(message, time_us, row.delay_us)
             self.messages.append(message)
             self.counts["put"] += 1
             ids.append(message.id)
@@ -235,7 +239,8 @@ class NaiveQueue:
 
     def back(self, message: Message, time_us: int, delay_us: int) -> None:
         if delay_us:
-            self.move(message, "delayed", time_us + delay_us)
+            ends = [message.at_us + message.row.ttl_us] if message.row.ttl_us else []
+            self.move(message, "delayed", min([time_us + delay_us, *ends]))
         elif message.row.ttl_us and message.at_us + message.row.ttl_us <= time_us:
             self.messages.remove(message)
             self.counts["expired"] += 1

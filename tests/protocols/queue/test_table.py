@@ -801,3 +801,32 @@ def test_what_was_taken_of_a_batch_does_not_stay_in_memory(partition: Partition)
     assert len(lane.batches[0].rows) <= 1 + TAKEN_BYTES_MAX // 10_000
     assert partition.queue("q").store.fresh.oldest()[0] == stored.ids[-1]
     partition.apply(Purge("q"))
+
+
+@pytest.mark.parametrize(("version", "dropped"), [(2, 2), (3, 0)])
+@pytest.mark.parametrize("limit", ["max_length", "max_bytes"])
+def test_a_put_that_cannot_fit_drops_nothing(limit: str, version: int, dropped: int) -> None:
+    env = Partition()
+    env.moment.cluster_version = version
+    env.declare(on_full=DROP_OLDEST, **{limit: 5})
+    env.put(*[b"g"] * 4, group="g")
+    env.lease()
+    env.put(b"a", b"b")
+    assert env.put(b"x", b"y", b"z", whole=True).code is Code.FULL
+    assert env.queue().dropped == dropped
+    assert len(env.put(b"x", b"y", whole=True).ids) == 2
+
+
+@pytest.mark.parametrize(("version", "following"), [(2, []), (3, [b"second"])])
+@pytest.mark.parametrize("delayed_by", ["put", "nack"])
+def test_a_delay_ends_with_the_ttl(delayed_by: str, version: int, following: list[bytes]) -> None:
+    env = Partition()
+    env.moment.cluster_version = version
+    env.declare()
+    env.put(b"first", group="g", ttl_us=SECOND, delay_us=600 * SECOND * (delayed_by == "put"))
+    env.put(b"second", group="g")
+    for record in env.lease():
+        env.settle("nack", record, argument_us=600 * SECOND)
+    env.pass_time(1.1)
+    assert env.bodies() == following
+    assert env.queue().expired == len(following)
