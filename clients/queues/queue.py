@@ -247,11 +247,12 @@ class AsyncQueue(Named):
 
     async def configure(self, /, **settings: Any) -> None:
         """Change the given settings for all clients. See `Client.queue` for their names."""
-        stored = await self._request(Declare(self.name, self._defaults), Declared)
-        current = settings_dict(stored.settings)
-        unknown = [name for name in settings if name not in current]
+        known = settings_dict(self._defaults)
+        unknown = [name for name in settings if name not in known]
         if unknown:
-            raise TypeError(f"a queue has no setting {unknown[0]!r}; it has {', '.join(current)}")
+            raise TypeError(f"a queue has no setting {unknown[0]!r}; it has {', '.join(known)}")
+        settings_of(**{**known, **settings})  # a refused call must not create the queue
+        stored = await self._request(Declare(self.name, self._defaults), Declared)
         wanted = None
         while stored.settings != wanted:  # retry if another client changed them
             before = stored.settings

@@ -193,7 +193,8 @@ def locks(table):
 
 def primitives(table):
     """Everything but the order of last use."""
-    return [sorted(map(repr, part)) for part in table.store.parts()]
+    _, uses, *rest = table.store.parts()
+    return dict(table.store.primitives), sorted(uses), rest
 
 
 VIEWS = {"lock": locks, "coordination": primitives}
@@ -217,8 +218,8 @@ def is_first_use(plugin, before, after, result):
     """An unsuccessful try is an answer, and makes its session a user of the primitive."""
     if plugin.name != "coordination" or result.code not in (Code.WOULD_BLOCK, Code.BROKEN_BARRIER):
         return False
-    rows_fences_and_events = slice(2, None)
-    return after[plugin.name][rows_fences_and_events] == before[plugin.name][rows_fences_and_events]
+    (old, _, old_rest), (new, _, new_rest) = before[plugin.name], after[plugin.name]
+    return old_rest == new_rest and all(old[key] == new[key] for key in old.keys() & new.keys())
 
 
 @pytest.fixture

@@ -640,6 +640,28 @@ def test_a_task_that_waited_for_a_cancelled_one_has_failed(
     assert isinstance(told[0]["exception"], asyncio.CancelledError)
 
 
+def test_a_refused_configure_does_not_create_the_queue(q: coterie.Queue) -> None:
+    with pytest.raises(ValueError, match="on_full"):
+        q.configure(on_full="ignore")
+    assert not q.delete()
+
+
+def test_delete_discards_what_other_clients_prefetched(cluster, q, monkeypatch) -> None:
+    monkeypatch.setattr("coterie.clients.core.queues.flow_control.HOLD_S", 1e9)
+    q.put_many([b"old"] * 10)
+    with cluster.client() as other:
+        messages = other.queue(q.name).messages()
+        next(messages)
+        stream = messages._impl._subscription.stream
+        stream.taken_since, stream.prefetch = float("inf"), 20
+        next(messages)
+        until(lambda: len(stream.buffer) == 8)
+        q.delete()
+        q.put(b"new")
+        until(lambda: all(lease.delivery.body == b"new" for lease in list(stream.buffer)))
+        assert next(messages).body == b"new"
+
+
 def test_two_clients_that_configure_at_once_lose_nothing(q: coterie.Queue) -> None:
     def change(name: str) -> None:
         for number in range(1, 21):
