@@ -655,10 +655,10 @@ def test_delete_discards_what_other_clients_prefetched(cluster, q, monkeypatch) 
         stream = messages._impl._subscription.stream
         stream.taken_since, stream.prefetch = float("inf"), 20
         next(messages)
-        until(lambda: len(stream.buffer) == 8)
+        until(lambda: len(stream.buffer) == 8, "the prefetch")
         q.delete()
         q.put(b"new")
-        until(lambda: all(lease.delivery.body == b"new" for lease in list(stream.buffer)))
+        until(lambda: not stream.prefetch, "the notification")
         assert next(messages).body == b"new"
 
 
