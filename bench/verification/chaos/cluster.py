@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from ....clients.errors import CoterieError
+from ....clients.errors import CoterieError, Unavailable
 from ....nodes.admin.administration import CLOSE_ENTRIES, Administration
 from ....nodes.identity import FILE
 from ....nodes.local.cluster import LocalCluster
@@ -36,6 +36,7 @@ SEGMENT_BYTES = 1 << 20
 """Small, so that compaction and snapshots are frequent."""
 
 RUNNER = "runner"
+START_WAITS = 4
 WAIT_S = 15.0
 """The timeout of the runner's own requests, which a slow machine must not make fail."""
 
@@ -272,6 +273,14 @@ class ChaosCluster(LocalCluster):
         if host is None:
             return super()._next_plan(number)
         return NodePlan(name, PORT, PEER_PORT, PUBLISH_PORT, HTTP_PORT, host=host.address)
+
+    @staticmethod
+    def _await_answer(launch: Launcher, index: int) -> None:
+        """Wait longer than `LocalCluster` does: the run itself makes the machine slow."""
+        for _ in range(START_WAITS - 1):
+            with contextlib.suppress(Unavailable):
+                return LocalCluster._await_answer(launch, index)
+        LocalCluster._await_answer(launch, index)
 
     def _new_launch(self) -> Launcher:
         directory = Path(tempfile.mkdtemp(prefix="coterie-chaos-", dir=self.sandbox.directory))

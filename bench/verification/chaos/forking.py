@@ -43,6 +43,12 @@ def _exit_at_eof(pipe: int) -> None:
     os._exit(0)
 
 
+def _fill(pipe: int) -> None:
+    left = PARKING_BYTES
+    while left:  # SIGSTOP cuts a write short.
+        left -= os.write(pipe, bytes(left))
+
+
 def _fork_from_c(client: Client) -> int:
     """Fork while the client's thread is blocked in a write to a full pipe.
 
@@ -50,7 +56,7 @@ def _fork_from_c(client: Client) -> int:
     could deadlock, whatever the client does.
     """
     reader, writer = os.pipe()
-    client._thread.attach().call_soon_threadsafe(os.write, writer, bytes(PARKING_BYTES))
+    client._thread.attach().call_soon_threadsafe(_fill, writer)
     left = PARKING_BYTES - len(os.read(reader, 1))
     pid: int = ctypes.PyDLL(None).fork()
     while pid and left:

@@ -40,15 +40,21 @@ class Deck:
         self._weighted = [kind for kind in kinds for _ in range(KINDS[kind].weight)]
         self._source = source
         self._next = deque(source.sample(kinds, len(kinds)))
+        self._owed: deque[str] = deque()
+        self._retried = False
 
     def draw(self) -> str:
+        self._retried = bool(self._owed) and not self._retried
+        if self._retried:
+            return self._owed.popleft()
         if not self._next:
             self._next.extend(self._source.sample(self._weighted, len(self._weighted)))
         return self._next.popleft()
 
     def put_back(self, kind: str) -> None:
-        """Try a fault that could not begin again, after the next one."""
-        self._next.insert(1, kind)
+        """Try a fault that could not begin again. Such faults get every second turn."""
+        if kind not in self._owed:
+            self._owed.append(kind)
 
 
 def decks(kinds: Sequence[str], seed: int) -> dict[str, Deck]:

@@ -112,10 +112,13 @@ def test_every_fault_comes_once_before_any_repeats_and_then_by_its_weight(seed):
     assert Counter(deck.draw() for _ in range(sum(weights.values()))) == weights
 
 
-def test_a_fault_that_could_not_begin_is_tried_again_soon():
-    deck = Deck(["kill", "stop", "pause", "power-loss"], random.Random(1))
-    deck.put_back(first := deck.draw())
-    assert [deck.draw() == first for _ in range(2)] == [False, True]
+def test_faults_that_cannot_begin_are_retried_without_starving_the_others():
+    deck, drawn = Deck(list(KINDS), random.Random(1)), []
+    for _ in range(2 * len(KINDS)):
+        drawn.append(deck.draw())
+        if drawn[-1] in (drawn[0], "power-loss", "kill-all"):
+            deck.put_back(drawn[-1])
+    assert drawn[1] == drawn[0] and set(drawn) == set(KINDS)
 
 
 def test_keys_of_different_caches_share_the_chosen_partition():
