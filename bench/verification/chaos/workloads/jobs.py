@@ -12,6 +12,7 @@ import contextlib
 import time
 from collections.abc import Sequence
 
+from .....clients.core.queues import prefetch
 from .....clients.errors import CoterieError, Empty, StaleLease
 from .....clients.queues.message import AsyncMessage
 from ...histories.history import Record, by_key
@@ -22,8 +23,9 @@ from .checking import FAILURES_MAX, outcomes, pictures
 
 VISIBILITY_S = 6 * 3600.0
 BACKLOG = 200
-JOB_S = 0.01
-"""Short enough for the client to prefetch."""
+JOB_S = 0.03
+PREFETCH_S = 1.0
+"""Replaces the client's own value, with which a slow machine or link would never prefetch."""
 
 RUNNING = 8
 """The worker acknowledges a job once it has started at least this many more."""
@@ -42,6 +44,7 @@ class JobsWorkload(Workload):
 
     async def work(self, work: Work) -> None:
         if work.task == 0:
+            prefetch.PREFETCH_S = PREFETCH_S
             await Jobs(work).run()
 
     def check(self, records: Sequence[Record], losses: Sequence[Loss] = ()) -> CheckResult:
