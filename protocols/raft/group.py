@@ -102,6 +102,7 @@ class Group:
         self.timeout_s = 0.0
         self.elections = 0  # terms started since a leader was last known
         self.heard_at = self.append_heard_at = -FOREVER
+        self.following_since = FOREVER  # the current leader, without an election timeout
         self.leader_commit = 0  # the highest commit index heard, even beyond our log
         self.guard = self.new_guard() if turn.restarted and self.settings.restart_grace else None
         self.overrun_heartbeats = 0  # consecutive heartbeats that commit beyond our log

@@ -32,10 +32,11 @@ def accept_leader(group: Group, leader: NodeId, term: int) -> bool:
     if term < group.term:
         group.respond(leader, Heard(group.group, group.term, 0, group.incarnation))
         return False
+    now = group.turn.port.now()
     if term > group.term or group.role is not Role.FOLLOWER or group.leader != leader:
         assert term > group.term or group.role is not Role.LEADER, f"two leaders in term {term}"
         group.become_follower(term, leader)
-    now = group.turn.port.now()
+        group.following_since = now
     group.heard_at = now
     group.deadline = now + group.timeout_s
     return True
@@ -85,7 +86,7 @@ def _reject(group: Group, leader: NodeId, message: AppendEntries, term: int | No
     group.respond(leader, rejected)
 
 
-def _check_own_log(group: Group, commit: int, known_leader: bool) -> None:
+def _check_own_log(group: Group, commit: int) -> None:
     """Detect a rollback from a heartbeat's commit index, or lift the guard once caught up."""
     # A heartbeat commits only what we acknowledged. (A learner's may be for an earlier replica.)
     overrun = commit > group.log.last_index and group.voting
@@ -103,9 +104,10 @@ def _check_own_log(group: Group, commit: int, known_leader: bool) -> None:
         group.guard.on_leader()
         log = group.log
         caught_up = group.commit >= group.leader_commit and log.term_at(group.commit) == group.term
-        # A lone heartbeat may have been delayed since before a rollback.
+        # A few heartbeats may have been delayed since before a rollback; a lasting stream is not.
+        alive = group.heard_at - group.following_since >= group.settings.election_timeout_max_s
         longer = group.guard.holders_beyond((log.last_term, log.last_index))
-        if caught_up and known_leader and not longer:
+        if caught_up and alive and not longer:
             group.guard = None
     if group.overrun_heartbeats > 2 * VERIFY_EVERY_BEATS:
         # Leaders of the first release never lower a voter's match index. A new term resets it.
@@ -114,7 +116,6 @@ def _check_own_log(group: Group, commit: int, known_leader: bool) -> None:
 
 
 def on_heartbeat(group: Group, sender: NodeId, message: Heartbeat) -> None:
-    known_leader = group.leader == sender
     if not accept_leader(group, sender, message.term):
         return
     group.leader_commit = max(group.leader_commit, message.commit)
@@ -128,7 +129,7 @@ def on_heartbeat(group: Group, sender: NodeId, message: Heartbeat) -> None:
         if commit > group.commit:
             group.commit = commit
     group.hear_time(message.term, message.time_us)
-    _check_own_log(group, message.commit, known_leader)
+    _check_own_log(group, message.commit)
     group.respond(sender, Heard(group.group, group.term, message.round, group.incarnation))
 
 

@@ -252,14 +252,16 @@ def test_a_delayed_message_does_not_hide_a_longer_log(then):
     assert not guard.permits((1, 5), ["n2", "n3"]) and guard.permits((1, 9), ["n2", "n3"])
 
 
-@pytest.mark.parametrize(("after_s", "copies"), [(0.0, 1), (2.0, 2)])
-def test_heartbeats_from_before_the_rollback_do_not_lift_the_guard(after_s, copies):
+@pytest.mark.parametrize(("log_seen", "heartbeats"), [(False, 3), (True, 10)])
+def test_heartbeats_from_before_the_rollback_do_not_lift_the_guard(log_seen, heartbeats):
     cluster = forgotten_write()
     keep_n2_from_winning(cluster)
-    cluster.advance(after_s)
+    cluster.advance(2.0 * log_seen)
+    isolate(cluster, "n1")
     group = cluster.group("n1")
-    for _ in range(copies):
-        cluster.hand("n2", "n1", Heartbeat(0, group.term, group.log.last_index, 0, 1))
+    for number in range(heartbeats):
+        cluster.hand("n2", "n1", Heartbeat(0, group.term, group.log.last_index, 0, number))
+        cluster.advance(0.05)
     assert group.leader == "n2" and group.guard is not None
 
 
