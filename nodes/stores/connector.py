@@ -52,9 +52,9 @@ class Connector:
         self._attempt: asyncio.Task[None] | None = None
 
     @property
-    def epoch(self) -> int:
-        """The Sentinel epoch of the primary that `client` has just returned; 0 without Sentinel."""
-        return self._primary.epoch
+    def epoch(self) -> int | None:
+        """The Sentinel epoch of the primary that `client` has just returned, if it has one."""
+        return self._primary.epoch if self._sentinel else None
 
     @property
     def kind(self) -> str:

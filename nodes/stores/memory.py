@@ -62,7 +62,7 @@ class MemoryStore:
         self._draw = draw
         self.run = draw()
         self.refusal: Failure | None = None
-        self.failover_epoch = 0
+        self.failover_epoch: int | None = None
         self._highest: dict[GroupId, int] = {}
         self._fences: dict[GroupId, tuple[int, str]] = {}
         self._rows: dict[GroupId, Rows] = {}
@@ -70,7 +70,8 @@ class MemoryStore:
     def restart(self, failover: bool = False) -> None:
         """Model a server restart, or a Sentinel failover, that keeps the data."""
         self.run = self._draw()
-        self.failover_epoch += failover
+        if failover:
+            self.failover_epoch = (self.failover_epoch or 0) + 1
 
     def flush(self) -> None:
         """Model FLUSHALL, which also removes the fences."""

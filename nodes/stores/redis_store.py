@@ -14,6 +14,7 @@ from contextlib import nullcontext
 from hashlib import sha1
 from typing import Any, NamedTuple
 
+from redis.asyncio.cluster import RedisCluster
 from redis.exceptions import (
     AuthenticationError,
     BusyLoadingError,
@@ -76,7 +77,7 @@ class _Reply(NamedTuple):
     """The identity of the store that ran a script, its Sentinel epoch, and the script's results."""
 
     run: str
-    epoch: int
+    epoch: int | None
     results: list[Any]
 
 
@@ -293,11 +294,11 @@ class RedisStore:
         at.needs_stamps = answer[1].startswith(b"/")
         at.refusal = self._refusal(answer[2])
         # Without INFO, only the epoch shows a failover that lost nothing.
-        return _Reply(f"{answer[1].decode()}/{epoch}", epoch, answer[3:])
+        return _Reply(f"{answer[1].decode()}/{epoch or 0}", epoch, answer[3:])
 
     async def _evaluate(
         self, script: _Script, keys: list[Any], arguments: list[Any]
-    ) -> tuple[int, Any]:
+    ) -> tuple[int | None, Any]:
         """Return the primary's Sentinel epoch and the script's response."""
         client = await self._connector.client()
         epoch = self._connector.epoch
@@ -309,6 +310,11 @@ class RedisStore:
         except ResponseError as error:
             if isinstance(error, ReadOnlyError) or "MASTER is down" in str(error):
                 await self._connector.discard(client)  # A demoted primary keeps its connections.
+            raise
+        except AttributeError as error:
+            # redis-py 8.2 cannot follow an ASK to a new server that owns no slot yet.
+            if isinstance(client, RedisCluster) and "'NoneType'" in str(error):
+                raise ClusterError(error) from error
             raise
 
 

@@ -56,13 +56,13 @@ class RaiseFence(msgspec.Struct, frozen=True):
 
 
 class Fenced(msgspec.Struct, frozen=True):
-    """`empty` means that the store had no fence. `failover_epoch` is Sentinel's, or 0."""
+    """`empty` means that the store had no fence. `failover_epoch` is None without Sentinel."""
 
     run: str
     empty: bool
     refusal: Failure | None = None
     prune_in_us: int = -1
-    failover_epoch: int = 0
+    failover_epoch: int | None = None
 
 
 class Load(msgspec.Struct, frozen=True):

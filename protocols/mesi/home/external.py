@@ -292,7 +292,8 @@ class ExternalBackend(Backend):
         # During a fault no write is admitted, so none would notice its end.
         if self._store.fault is not None and not self._probing:
             return self._probe_at - PROBE_S + RETRY_S
-        return self._probe_at if self._home.has_holders() else None
+        # An idle partition must record a failover too, or its next home could miss it.
+        return self._probe_at if self._home.has_holders() or self._store.has_sentinels else None
 
     def _next_prune(self) -> float | None:
         return None if self._pruning else self._store.prune_at

@@ -51,6 +51,7 @@ class StoreConnection:
         self.fault: Failure | None = None
         """Why nothing can be saved at present."""
         self.admit_until = 0.0
+        self.has_sentinels = False
         self.prune_at: float | None = None
         """When the store's indexes will have expired keys."""
         self._home = home
@@ -161,7 +162,8 @@ class StoreConnection:
             self._on_data_loss()
         else:
             self.run = outcome.run
-            self._home.read_barrier(partial(self._on_confirmed, outcome.failover_epoch))
+            self.has_sentinels = outcome.failover_epoch is not None
+            self._home.read_barrier(partial(self._on_confirmed, outcome.failover_epoch or 0))
 
     def _on_confirmed(self, failover_epoch: int, confirmed: bool) -> None:
         home = self._home

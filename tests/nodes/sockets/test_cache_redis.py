@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import contextlib
 import json
+import shutil
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from urllib.request import urlopen
 
@@ -20,7 +22,7 @@ import pytest
 import coterie
 from coterie.protocols.placement.ring import partition_of
 
-from support.processes import until
+from support.processes import free_base, until
 from support.redis_server import NEEDED, RedisServer, redis_cluster, redis_server
 from support.register import OUTAGES, Registers
 
@@ -227,7 +229,7 @@ def test_store_faults_reach_users_with_their_cause():
 
         cluster.restart(0)  # The new homes cannot even fence the store.
         with pytest.raises(coterie.Unavailable, match="refuses the login"):
-            cache.get("new")
+            far.get("new")
         with pytest.raises(coterie.Unavailable, match="refuses the login"):
             far.set("new", b"9")
         server.ask.config_set("requirepass", "secret")
@@ -241,3 +243,63 @@ def test_write_back(clients: list[coterie.Client]) -> None:
     assert other.incr("k") == 6
     owner.flush()
     assert owner["k"] == b"6"
+
+
+def test_calls_wait_for_a_redis_restart():
+    with (
+        redis_server(append=True) as server,
+        coterie.LocalCluster(1, store=server.url) as cluster,
+        cluster.client(timeout=60) as client,
+        ThreadPoolExecutor(6) as pool,
+    ):
+        far, near, rows = client.cache("c"), client.cache("d", near=5), {"a": b"1", "b": b"2"}
+        far.set_many(rows)
+        client.cache("d").set_many(rows)
+        server.kill()
+        calls = [
+            pool.submit(far.get, "a"),
+            pool.submit(near.get, "b"),
+            pool.submit(far.get_many, rows),
+            pool.submit(len, far),
+            pool.submit(sorted, far),
+            pool.submit(client.cache("e").incr, "n"),
+        ]
+
+        def failed_tasks():
+            with urlopen(cluster.http[0] + "/metrics?format=prometheus") as response:
+                lines = response.read().decode().splitlines()
+            return sum(float(line.split()[-1]) for line in lines if 'outcome="no_store"' in line)
+
+        until(lambda: failed_tasks() > 50, "several retries")
+        server.start()
+        assert [call.result() for call in calls] == [b"1", b"2", rows, 2, ["a", "b"], 1]
+
+
+@pytest.mark.parametrize("step", ["latest directories", "recover"])
+def test_nodes_from_an_older_copy_are_refused_with_a_step_that_works(redis, tmp_path, step):
+    @contextlib.contextmanager
+    def cache_in(directory, timeout=30):
+        with (
+            coterie.LocalCluster(1, data_dir=tmp_path / directory, store=redis.url) as cluster,
+            cluster.client(timeout=timeout) as client,
+        ):
+            yield client.cache("c")
+
+    with cache_in("latest") as cache:
+        cache["k"] = b"first"
+    shutil.copytree(tmp_path / "latest", tmp_path / "copy")
+    with cache_in("latest") as cache:
+        for _ in range(20):
+            cache["k"] = b"last"
+    with cache_in("copy", timeout=5) as cache:
+        for call in (lambda: cache.get("k"), lambda: cache.set("k", b"ignored")):
+            with pytest.raises(coterie.Unavailable, match=f"newer than the nodes.*{step}"):
+                call()
+    if step == "recover":
+        command = ["recover", tmp_path / "copy", "--data", tmp_path / "recovered"]
+        port = str(free_base())
+        subprocess.run([sys.executable, "-m", "coterie", *command, "--port", port], check=True)
+    with cache_in("recovered" if step == "recover" else "latest") as cache:
+        assert cache.get("k") == (None if step == "recover" else b"last")
+        cache["k"] = b"new"
+        assert cache["k"] == b"new"

@@ -17,10 +17,12 @@ from typing import Any
 import pytest
 import redis
 
+from coterie.nodes.stores import redis_store, scripts
 from coterie.nodes.stores.memory import MemoryStore
 from coterie.nodes.stores.redis_store import RedisStore
 from coterie.protocols.errors import Code
 from coterie.protocols.mesi.store import (
+    NEWER,
     SAME_END,
     STEP_KEYS,
     Fenced,
@@ -58,6 +60,7 @@ pytestmark = NEEDED
 
 CLUSTER = 0xC07E
 PARTITION = 7
+PREFIX = f"coterie:{CLUSTER:016x}:{{{PARTITION}}}"
 
 
 @asynccontextmanager
@@ -688,3 +691,254 @@ def test_a_certificate_must_name_the_host(tmp_path):
             await raised(store)
 
     on_server(test)
+
+
+# --- failover epochs --------------------------------------------------------------------------
+
+
+def test_a_replaced_primary_is_never_used_again():
+    async def test(old):
+        with redis_server() as new, redis_sentinel(old) as stale, redis_sentinel(new, 1) as current:
+            url = sentinel_url(stale, current)
+            async with store_at(url) as store, store_at(url) as restarted:
+                assert (await raised(store)).failover_epoch == 1
+                current.kill()
+                await store.check()
+                await raised(store, 2)
+                refused = await restarted.carry_out(PARTITION, RaiseFence(3, failover_epoch=1))
+                assert "missed failover 1" in refused.text
+                assert code(await restarted.carry_out(1, RaiseFence(1))) is Code.NO_STORE
+                assert not old.ask.dbsize()
+                current.start()
+                assert not (await raised(restarted, 3)).empty
+
+    on_server(test)
+
+
+def test_sentinels_that_all_lost_their_epoch_are_believed():
+    async def test(server):
+        with redis_sentinel(server) as sentinel:
+            async with store_at(sentinel_url(sentinel)) as store:
+                fenced = await store.carry_out(PARTITION, RaiseFence(1, failover_epoch=9))
+                assert fenced.failover_epoch == 0
+
+    on_server(test)
+
+
+# --- a store that is ahead of the log ---------------------------------------------------------
+
+
+def test_a_newer_store_is_refused_and_keeps_its_fence():
+    async def test(server):
+        async with store_at(server.url) as store:
+            await raised(store, 2)
+            await save(store, keep("k", 9, b"v"), token=2)
+            assert await store.carry_out(PARTITION, RaiseFence(3, assigned=8)) == NEWER
+            assert await store.carry_out(PARTITION, RaiseFence(1, still_leader=True)) == NEWER
+            assert store.status()["failure"] == NEWER.text
+            assert type(await store.carry_out(PARTITION, RaiseFence(2, assigned=9))) is Fenced
+
+    on_server(test)
+
+
+def test_newer_values_from_released_nodes_swallow_no_write():
+    async def test(server):
+        for task in (Save(1, (keep("k", 5, b"new"),), 4), Wipe(1, "c", 5, "", 5)):
+            server.flush()
+            async with store_at(server.url) as store:
+                await raised(store)
+                for key, version in (("k", 9), ("tie", 3)):
+                    server.ask.set(f"{PREFIX}:v:c\0{key}", b"%020d=old" % version)
+                    server.ask.zadd(f"{PREFIX}:k:c", {key: 0})
+                await save(store, keep("tie", 3, b"new"))
+                assert await load(store, "tie") == [(3, b"new")]
+                assert await store.carry_out(PARTITION, task) == NEWER
+                assert await store.carry_out(PARTITION, RaiseFence(2, assigned=5)) == NEWER
+
+    on_server(test)
+
+
+# --- bounded work and space -------------------------------------------------------------------
+
+
+def add_expired(server, cache, count):
+    """Fill a cache's indexes as a mass expiry leaves them."""
+    keys = [f"k{number:05d}" for number in range(count)]
+    server.ask.zadd(f"{PREFIX}:k:{cache}", dict.fromkeys(keys, 0))
+    server.ask.zadd(f"{PREFIX}:x:{cache}", dict.fromkeys(keys, 1))
+
+
+async def prune_all(store, token=1):
+    while (await store.carry_out(PARTITION, Prune(token))).prune_in_us >= 0:
+        await asyncio.sleep(0.01)
+
+
+@pytest.mark.parametrize("kind", [Scan, Wipe, Prune])
+def test_each_step_examines_a_bounded_number_of_expired_keys(kind):
+    async def test(server):
+        async with store_at(server.url) as store:
+            await raised(store)
+            await save(store, keep("z", 1, b"v"))
+            add_expired(server, "c", 2 * STEP_KEYS + 10)
+            server.ask.zadd(f"{PREFIX}:prune", {"c": 0})
+            task = {Scan: Scan("c", "", 5), Wipe: Wipe(1, "c", 2), Prune: Prune(1)}[kind]
+            for left in (STEP_KEYS + 10, 10, 0):
+                outcome = await store.carry_out(PARTITION, task)
+                assert server.ask.zcard(f"{PREFIX}:x:c") == left
+                assert kind is Prune or bool(outcome.after) == bool(left)
+            assert server.ask.zcard(f"{PREFIX}:k:c") == (kind is not Wipe)
+
+    on_server(test)
+
+
+def test_a_cache_with_only_expired_keys_is_cleared_in_one_step():
+    async def test(server):
+        async with store_at(server.url) as store:
+            await raised(store)
+            add_expired(server, "c", 3 * STEP_KEYS)
+            wiped = await store.carry_out(PARTITION, Wipe(1, "c", 2))
+            assert (wiped.count, wiped.after) == (0, "") and not server.ask.keys("*:c")
+
+    on_server(test)
+
+
+def test_pruning_is_due_only_when_a_key_expires():
+    async def test(server):
+        async with store_at(server.url) as store:
+            assert (await raised(store)).prune_in_us == -1
+            assert (await save(store, keep("kept", 1, b"v"))).prune_in_us == -1
+            assert (await save(store, keep("k", 2, b"v", 3_600_000_000))).prune_in_us > 3e9
+            assert (await raised(store, 2)).prune_in_us > 3e9
+            stored = await save(store, keep("k", 3, b"v", 1_000), token=2)
+            assert 0 <= stored.prune_in_us <= 1_001_000
+            server.ask.config_set("maxmemory", 1)
+            await prune_all(store, 2)
+            assert server.ask.zrange(f"{PREFIX}:k:c", 0, -1) == [b"kept"]
+            assert not server.ask.exists(f"{PREFIX}:x:c")
+
+    on_server(test)
+
+
+def test_indexes_that_a_released_node_wrote_are_found_and_pruned():
+    async def test(server):
+        async with store_at(without_info(server)) as store:
+            await raised(store)
+            server.ask.mset({f"foreign{number}": 1 for number in range(3 * STEP_KEYS)})
+            server.ask.set(f"{PREFIX}:fence", b"%020d:word" % 2)
+            for number in range(scripts.PRUNED_CACHES + 5):
+                add_expired(server, f"c{number}*", 2)
+            assert (await raised(store, 3)).prune_in_us == 0
+            await prune_all(store, 3)
+            assert not server.ask.keys(f"{PREFIX}:[kx]:*")
+            assert (await raised(store, 4)).prune_in_us == -1
+
+    on_server(test)
+
+
+TEXT_ONLY = """
+local real = redis
+local function checked(call)
+    return function(...)
+        for _, argument in ipairs({...}) do assert(type(argument) == 'string', 'not text') end
+        return call(...)
+    end
+end
+local redis = {call = checked(real.call), pcall = checked(real.pcall)}
+"""
+
+
+def test_scripts_pass_only_text_to_commands(monkeypatch):
+    """Redis 7.2.0 to 7.2.4 write round numbers with an exponent, and then reject them."""
+    for name, script in list(vars(redis_store).items()):
+        if isinstance(script, redis_store._Script):
+            monkeypatch.setattr(redis_store, name, redis_store._Script(TEXT_ONLY + script.source))
+
+    async def test(server):
+        await compare([server.url], server.flush, 8)
+        server.flush()
+        server.ask.set(f"{PREFIX}:fence", b"%020d:word" % 1)
+        async with store_at(server.url) as store:
+            await raised(store)
+            await save(store, keep("z", 1, b"v", 100_000_000_000))
+            assert 9e7 < server.ask.pttl(f"{PREFIX}:v:c\0z") <= 1e8
+            add_expired(server, "c", 5)
+            await store.carry_out(PARTITION, Prune(1))
+            assert server.ask.zcard(f"{PREFIX}:k:c") == 1
+
+    on_server(test)
+
+
+# --- changes to a Redis Cluster ---------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def cluster_node(*arguments):
+    with contextlib.closing(RedisServer(clustered=True, append=True)) as server:
+        server.arguments = list(arguments)
+        server.start()
+        yield server
+
+
+def wait_for_cluster(server):
+    until(lambda: b"state:ok" in server.ask.execute_command("CLUSTER", "INFO"), "a cluster")
+
+
+@pytest.mark.slow
+def test_a_redis_cluster_is_found_again_at_new_addresses():
+    async def test(server):
+        server.ask.execute_command("CLUSTER ADDSLOTSRANGE", 0, 16383)
+        wait_for_cluster(server)
+        async with store_at(server.url) as store:
+            await raised(store)
+            await save(store, keep("k", 5, b"v"))
+            server.ask.config_set("cluster-announce-ip", "127.0.0.3", "bind", "127.0.0.1 127.0.0.3")
+            server.ask.client_kill_filter(_type="normal")
+            with pytest.raises((redis.RedisError, redis.exceptions.RedisClusterException)):
+                await store.check()
+            assert await load(store, "k") == [(5, b"v")]
+
+    with cluster_node("--cluster-announce-ip", "127.0.0.2") as server:
+        server.ask.config_set("bind", "127.0.0.1 127.0.0.2")
+        asyncio.run(test(server))
+
+
+@pytest.mark.slow
+def test_a_slot_moves_key_by_key_to_a_new_server():
+    async def test(source, target):
+        async def attempt(task):
+            outcome = await store.carry_out(PARTITION, task)
+            if isinstance(outcome, Failure):
+                assert outcome.code is Code.NO_STORE and "moving" in outcome.text
+            elif isinstance(outcome, Loaded):
+                assert outcome.rows == (Kept(5, b"v"),)[: len(task.names)]
+            else:
+                assert type(outcome) is Stored
+
+        def command(server, *words):
+            return server.ask.execute_command("CLUSTER", *words)
+
+        async with store_at(source.url) as store:
+            await raised(store)
+            await save(store, keep("k", 5, b"v"))
+            slot = command(source, "KEYSLOT", PREFIX)
+            command(target, "SETSLOT", slot, "IMPORTING", command(source, "MYID"))
+            command(source, "SETSLOT", slot, "MIGRATING", command(target, "MYID"))
+            await raised(store)
+            assert await load(store, "k") == [(5, b"v")]
+            for key in sorted(source.ask.keys()):
+                source.ask.migrate("127.0.0.1", target.port, key, 0, 5000)
+                tasks = Load(1, ()), Load(1, (("c", "k"),)), Save(1, (keep("new", 6, b"w"),))
+                await asyncio.gather(*map(attempt, tasks))
+            for server in (target, source):
+                command(server, "SETSLOT", slot, "NODE", command(target, "MYID"))
+            assert not (await fence_when_possible(store)).empty
+            assert await load(store, "k", "new", token=2) == [(5, b"v"), None]
+
+    with cluster_node() as source, cluster_node() as target:
+        source.ask.execute_command("CLUSTER ADDSLOTSRANGE", 0, 16383)
+        target.ask.execute_command("CLUSTER MEET", "127.0.0.1", source.port)
+        wait_for_cluster(source)
+        wait_for_cluster(target)
+        until(lambda: len(source.ask.execute_command("CLUSTER NODES")) == 2, "both nodes")
+        until(lambda: b"handshake" not in source.ask.execute_command("CLUSTER", "NODES"), "its id")
+        asyncio.run(test(source, target))

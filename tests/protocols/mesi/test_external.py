@@ -8,11 +8,23 @@ import msgspec
 import pytest
 
 from coterie.nodes.stores.memory import FULL, MemoryStore
-from coterie.protocols.errors import NOT_REMEMBERED, Code
+from coterie.protocols.errors import NOT_REMEMBERED, STORE_FAULT, Code
 from coterie.protocols.mesi.home.external import CHECKPOINT_S
-from coterie.protocols.mesi.messages import LINEAR, Delete, Increment, Read, Set, Wants
-from coterie.protocols.mesi.store import Load, Loaded, RaiseFence, Save, Wipe
-from coterie.protocols.mesi.timing import TAKEOVER_S
+from coterie.protocols.mesi.machine import CacheMachine
+from coterie.protocols.mesi.messages import (
+    LINEAR,
+    Delete,
+    Increment,
+    KeyList,
+    ListKeys,
+    Read,
+    Set,
+    Size,
+    Wants,
+    WriteBack,
+)
+from coterie.protocols.mesi.store import NEWER, Keep, Load, Loaded, Prune, RaiseFence, Save, Wipe
+from coterie.protocols.mesi.timing import HOME_LEASE_S, TAKEOVER_S
 from coterie.protocols.plugin import Failure, Request, Result
 
 from support.cache_harness import CACHE, GROUP, UNSURE, CacheHarness
@@ -377,3 +389,220 @@ def test_a_read_behind_an_unsaved_write_gets_the_cause(monkeypatch):
     harness.read("a")
     harness.run()
     assert failures == [fault]
+
+
+def pass_time(harness, seconds):
+    for _ in range(round(seconds / 0.1)):
+        harness.tick(0.1)
+        harness.run()
+
+
+def record_responses(harness, monkeypatch):
+    responses = []
+    monkeypatch.setattr(
+        harness, "answered", lambda client, number, result: responses.append(result)
+    )
+    return responses
+
+
+def record_tasks(harness, monkeypatch):
+    tasks, carry_out = [], harness.store.carry_out
+    monkeypatch.setattr(
+        harness.store, "carry_out", lambda group, task: tasks.append(task) or carry_out(group, task)
+    )
+    return tasks
+
+
+def query(harness, operation):
+    harness.home.query(Request("mesi", 99, 0, GROUP, 0, 0, [1], [operation], "route"), 0)
+    harness.tick(0)
+
+
+def notice_a_flush(harness):
+    """Flush the store, and let only a probe through."""
+    harness.store.flush()
+    connection = harness.home.backend.durable._store
+    connection.call(Load(connection.token, ()), lambda outcome: None)
+    harness.carry_out()
+    assert not harness.home.serving
+
+
+@pytest.mark.parametrize("write", [Set(CACHE, "w", b"x"), WriteBack(CACHE, "w", b"x", 0, 0, 100)])
+def test_a_write_that_ends_during_a_suspension_extends_no_lease(write):
+    harness = CacheHarness(("1", "slow"), external=True)
+    harness.read("1")
+    harness.read("slow", "w")
+    harness.run()
+    holder = harness.home.directory.holders["1"]
+    harness.cut_off = ("slow",)
+    harness.write_near("1", write, 1)
+    harness.run()
+    notice_a_flush(harness)
+    harness.cut_off = ()
+    harness.now += 0.5
+    harness.home.on_deadline()  # resends the invalidation
+    harness.settle(harness.home)
+    harness.run()
+    assert harness.results[1, 1].version and holder.until <= harness.home.serving_at
+
+
+def test_a_read_round_that_ends_during_a_suspension_extends_no_lease():
+    harness = CacheHarness(("a",), external=True)
+    harness.read("a")
+    harness.run()
+    harness.tick(0.4)
+    while harness.ports[1].tasks:
+        harness.carry_out()
+    harness.deliver()  # the renewal
+    assert harness.ports[1].reads
+    notice_a_flush(harness)
+    harness.now += 0.05
+    harness.confirm()
+    assert harness.home.directory.holders["a"].until <= harness.home.serving_at
+
+
+def test_a_count_is_not_taken_from_a_store_that_awaits_replay(monkeypatch):
+    harness = CacheHarness((), external=True)
+    responses = record_responses(harness, monkeypatch)
+    harness.tick(0.4)
+    query(harness, Size(CACHE))
+    notice_a_flush(harness)
+    harness.confirm()
+    assert not harness.ports[1].tasks and [one.code for one in responses] == [Code.BUSY]
+
+
+def test_an_idle_home_records_a_failover_for_the_next_home(monkeypatch):
+    harness = CacheHarness((), external=True)
+    harness.store.failover_epoch = 0
+    replaced(harness)
+    harness.run()
+    harness.store.run, harness.store.failover_epoch = "the promoted replica", 1
+    pass_time(harness, 1.2 + HOME_LEASE_S)
+    restored = CacheMachine()
+    for chunk in harness.log.machine.snapshot():
+        restored.restore(chunk)
+    assert restored.failover_epoch == 1
+    tasks = record_tasks(harness, monkeypatch)
+    replaced(harness)
+    harness.run()
+    assert [task.failover_epoch for task in tasks if type(task) is RaiseFence] == [1]
+
+
+def test_a_failover_is_not_recorded_before_cluster_version_3():
+    harness = CacheHarness((), external=True)
+    harness.log.moment.cluster_version = 2
+    harness.store.restart(failover=True)
+    replaced(harness)
+    harness.run()
+    assert harness.home.serving and not list(harness.log.machine.snapshot())
+
+
+@pytest.mark.parametrize("ahead", ["version", "fence", "unrecorded version"])
+def test_a_store_that_is_ahead_of_the_log_is_refused_until_it_is_emptied(ahead, monkeypatch):
+    harness = CacheHarness((), external=True)
+    if ahead == "fence":
+        harness.store.carry_out(GROUP, RaiseFence(LAST))
+    else:
+        harness.store.carry_out(GROUP, Save(LAST, (Keep(CACHE, "k", 50, b"later"),)))
+    if ahead == "unrecorded version":  # as a released node leaves it
+        harness.store._highest.clear()
+    responses = record_responses(harness, monkeypatch)
+    replaced(harness)
+    harness.run()
+    harness.set(b"new", 1)
+    pass_time(harness, 0.5)
+    harness.log.moment.number += 100  # other plugins go on
+    pass_time(harness, 0.5)
+    harness.set(b"new", 2)
+    harness.run()
+    assert responses and all(one.text == NEWER.text for one in responses)
+    harness.store.flush()
+    pass_time(harness, 2)
+    harness.set(b"newest", 3)
+    harness.run()
+    assert responses[-1].done and stored(harness, "k") == [b"newest"]
+
+
+def test_a_repeated_clear_may_meet_later_writes():
+    harness = CacheHarness((), external=True)
+    harness.clear(1)
+    harness.run()
+    harness.set(b"v", 2)
+    harness.run()
+    del harness.results[99, 1]
+    harness.retry(1)
+    harness.run()
+    assert (99, 1) in harness.results and stored(harness, "k") == [b"v"]
+
+
+def test_a_listing_goes_on_past_steps_with_only_expired_keys(monkeypatch):
+    monkeypatch.setattr("coterie.nodes.stores.memory.STEP_KEYS", 2)
+    harness = CacheHarness((), external=True)
+    for number in range(6):
+        harness.ask(Set(CACHE, f"k{number}", b"v", ttl_us=1000 * (number < 5)), number)
+    harness.run()
+    responses = record_responses(harness, monkeypatch)
+    harness.now += 0.01
+    query(harness, ListKeys(CACHE))
+    harness.run()
+    assert responses == [KeyList(("k5",), False)]
+
+
+@pytest.mark.parametrize("new_home", [False, True])
+def test_expired_keys_are_pruned_and_then_the_store_is_left_alone(new_home, monkeypatch):
+    monkeypatch.setattr("coterie.nodes.stores.memory.STEP_KEYS", 2)
+    harness = CacheHarness((), external=True)
+    for number in range(6):
+        harness.ask(Set(CACHE, f"k{number}", b"v", ttl_us=5_000_000 * (number < 5)), number)
+    pass_time(harness, 1.5)
+    if new_home:
+        replaced(harness)
+        harness.run()
+    tasks = record_tasks(harness, monkeypatch)
+    pass_time(harness, 1)
+    assert not tasks
+    pass_time(harness, 5)
+    assert list(rows_of(harness)) == [(CACHE, "k5")]
+    assert [type(task) for task in tasks] == [Prune] * 3 and harness.home.deadline() is None
+
+
+def test_readers_are_told_to_retry_after_a_store_fault(monkeypatch):
+    harness = CacheHarness(("7",), external=True)
+    responses = record_responses(harness, monkeypatch)
+    fault = Failure(Code.NO_STORE, "Redis is loading")
+    monkeypatch.setattr(harness.store, "carry_out", lambda group, task: fault)
+    monkeypatch.setattr(harness, "ended", lambda waiter, result: responses.append(result))
+    harness.read("7")
+    query(harness, Size(CACHE))
+    harness.run()
+    assert responses == [Failure(Code.BUSY, fault.text, (STORE_FAULT,))] * 2
+
+
+@pytest.mark.parametrize(("outage_s", "read"), [(1, (0, "E")), (4, (-1, "Redis is loading"))])
+def test_a_near_cache_retries_until_its_timeout(outage_s, read, monkeypatch):
+    harness = CacheHarness(("7",), external=True)
+    harness.readers["7"].cacher._timeout_s = 3
+    want, fault = harness.home.want, Failure(Code.NO_STORE, "Redis is loading")
+    monkeypatch.setattr(harness.home, "want", lambda name, _, wants: want(name, 7, wants))
+    with monkeypatch.context() as patch:
+        patch.setattr(harness.store, "carry_out", lambda group, task: fault)
+        harness.read("7")
+        pass_time(harness, outage_s)
+    pass_time(harness, 1)
+    assert harness.reads == [("7", *read)]
+
+
+def test_new_writes_are_refused_while_only_reads_work(monkeypatch):
+    harness = CacheHarness((), external=True)
+    responses = record_responses(harness, monkeypatch)
+    fault, carry_out = Failure(Code.NO_STORE, "the slot is moving"), harness.store.carry_out
+    monkeypatch.setattr(
+        harness.store,
+        "carry_out",
+        lambda g, task: fault if type(task) is Save else carry_out(g, task),
+    )
+    harness.set(b"v", 1)
+    pass_time(harness, 0.5)
+    harness.set(b"v", 2, key="other")
+    harness.run()
+    assert [one.text for one in responses] == [fault.text]
