@@ -6,6 +6,7 @@ until the round ends, so that a later loss is detected.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from typing import Any
 
@@ -56,8 +57,7 @@ class CacheWorkload(Workload):
         """Read every key of the round once more."""
         one = Task(work, self.durable)
         for epoch in range(one.epoch() + 1):
-            for number in range(KEYS):
-                await one.get(epoch, number)
+            await asyncio.gather(*(one.get(epoch, number) for number in range(KEYS)))
 
 
 class VolatileWorkload(CacheWorkload):
