@@ -42,11 +42,10 @@ from .base import Workload, may_have_happened
 
 VERBS = {ACK: "ack", NACK: "nack", RELEASE: "release", REJECTED: "reject"}
 
-BACKLOG = 30
-"""The size of an occasional large put, which lets a fast consumer start to prefetch."""
+BACKLOG, FAST_S = 50, 0.008
+"""A consumer starts to prefetch only if it takes messages this fast, and for this many."""
 
-FAST_S = 0.002
-JOB_MAX_S = 12.0
+JOB_MAX_S, BREAK_MAX_S = 12.0, 4.0
 
 
 class QueueWorkload(Workload):
@@ -62,8 +61,8 @@ class QueueWorkload(Workload):
         client.core.add_plugin(self.queues)
         self.checker.puts_in_flight[self.client] = 0
         self._tap: Subscription | None = None
-        self._fast = source.random() < 0.6
-        self._backlogs = source.choice((0, 1, 2))
+        self._fast = source.random() < 0.35
+        self._had_backlog = False
 
     @classmethod
     def draw(cls, scenario: Scenario, source: random.Random) -> int:
@@ -71,7 +70,9 @@ class QueueWorkload(Workload):
 
     def begin(self) -> None:
         """Start the loops. At least one consumes, so that the queues drain in the end."""
-        more = self.random.sample((self._put, self._get, self._iterate), self.random.randint(1, 3))
+        more = [self._put, self._iterate]
+        if not self._fast:
+            more = self.random.sample([*more, self._get], self.random.randint(1, 3))
         self.client.running += len(more)
         for chain in (self._get, *more):
             self.client.later(chain)
@@ -92,8 +93,8 @@ class QueueWorkload(Workload):
         name = self._name()
         rows, notes = [], []
         count = self.random.choice((1, 1, 3))
-        if self._backlogs and self.random.random() < 0.1:
-            count, self._backlogs = BACKLOG, self._backlogs - 1
+        if self._fast and self._tap and not self._had_backlog and self.random.random() < 0.2:
+            name, count, self._had_backlog = self._tap.name, BACKLOG, True
         # A crashed worker's long lease would block its group for good.
         groups = self.settings[name].visibility_us < LONG_LEASE_US and count < BACKLOG
         for _ in range(count):
@@ -166,7 +167,7 @@ class QueueWorkload(Workload):
                 name, self.settings[name], auto_extend=self.random.random() < 0.3
             )
         tap = self._tap
-        if client.finishing or self.random.random() < (0.02 if self._fast else 0.1):
+        if client.finishing or self.random.random() < (0.01 if self._fast else 0.1):
             self._tap = None
             self._submit(
                 Unsubscribe(key=tap.name, subscription=tap),
@@ -193,9 +194,12 @@ class QueueWorkload(Workload):
         if tap is None:
             self.client.later(self._get)
         elif self._fast and isinstance(result, list):
-            # After a break, the next message comes from a prefetch buffer that filled meanwhile.
-            rests = not self.client.finishing and self.random.random() < 0.05
-            self.client.after(self.random.random() * 2.0 if rests else FAST_S, self._iterate)
+            # During a break the prefetch buffer stays full, whatever happens to the cluster.
+            buffered = tap.stream is not None and tap.stream.buffer
+            rests = buffered and not self.client.finishing and self.random.random() < 0.3
+            self.client.after(
+                self.random.random() * BREAK_MAX_S if rests else FAST_S, self._iterate
+            )
         else:
             self.client.later(self._iterate)
 
@@ -205,7 +209,8 @@ class QueueWorkload(Workload):
         visibility_us = self.settings[name].visibility_us
         # A lease of 1 s leaves a worker too little time to find a new leader.
         lasts = visibility_us == LONG_LEASE_US or (extended and visibility_us > 1_000_000)
-        if lasts and not client.finishing and self.random.random() < 0.2:
+        share = 0.1 if delivery.begun else 0.6
+        if lasts and not client.finishing and self.random.random() < share:
             if not delivery.begun:
                 self.checkers.reached.add("prefetched_job")
             work_s = self.random.random() * JOB_MAX_S
