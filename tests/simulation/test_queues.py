@@ -7,8 +7,11 @@ from typing import Any
 
 import pytest
 
+from coterie.bench.verification.simulation.mix import LONG_LEASE_US
 from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Failed, Simulation
+from coterie.clients.core.queues import automatic
+from coterie.clients.core.queues.registry import QueueRegistry
 from coterie.protocols.plugin import Command, Failure, Moment, Request
 from coterie.protocols.queue import plugin, snapshot
 from coterie.protocols.queue.messages import DONE
@@ -45,6 +48,17 @@ def test_a_primary_cut_off_from_the_others_takes_no_puts() -> None:
     for _, sim in zip(range(2), runs(100, Options(groups=3, faults="isolate")), strict=False):
         sim.run()
         assert sim.faults.counts["isolate"] > 0
+
+
+def test_a_long_outage_exposes_settlements_that_are_sent_only_once(monkeypatch: Patch) -> None:
+    send = QueueRegistry.send
+    monkeypatch.setattr(QueueRegistry, "send", lambda *arguments, waits=False: send(*arguments))
+    monkeypatch.setattr(automatic, "is_transient", lambda result: False)
+    with pytest.raises(Failed, match=r"lost the lease of its running job|0 waiting and \d+ leased"):
+        for _, sim in zip(range(3 * SEEDS_MAX), runs(1, Options()), strict=False):
+            leases = [settings.visibility_us for settings in sim.scenario.queues.values()]
+            if LONG_LEASE_US in leases and sim.faults.weights["outage"]:
+                sim.run()
 
 
 SAFEGUARDS: list[Callable[[Patch], None]] = []

@@ -71,6 +71,8 @@ class QueueChecker(Checker):
         self.notes: dict[str, list[PendingOperation]] = {name: [] for name in self.names}
         self.counts = dict.fromkeys(("put", "delivered", "redelivered", "acknowledged"), 0)
         self.puts_in_flight: dict[SimulatedClient, int] = {}
+        self.resting: dict[SimulatedClient, bool] = {}
+        """Whether a client's consumer is taking a break with messages in its prefetch buffer."""
         self.bodies = 0
 
     @property
@@ -93,6 +95,10 @@ class QueueChecker(Checker):
     def coming(self) -> bool:
         """Whether a put is in flight. Consumers must not stop before it completes."""
         return any(count and not client.crashed for client, count in self.puts_in_flight.items())
+
+    def prefetched(self) -> bool:
+        """Whether a job will begin from a prefetch buffer soon."""
+        return any(rests and not client.crashed for client, rests in self.resting.items())
 
     def undone(self) -> str:
         """Describe the queues that are not drained, or return ""."""

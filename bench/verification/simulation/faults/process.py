@@ -58,9 +58,18 @@ def power_cut(faults: Faults, node: SimulatedNode) -> None:
 
 
 def outage(faults: Faults, node: SimulatedNode) -> None:
-    """All nodes lose power for longer than any client's timeout. The run is that much longer."""
+    """All nodes lose power for longer than any client's timeout. The run is that much longer.
+
+    With queues, it waits a few seconds for a moment at which a job will begin during the outage.
+    """
     cluster, now = faults.cluster, faults.scheduler.now
+    if faults.scheduler.asleep:
+        return
     if now < cluster.down_until_s or faults.counts.get("outage", 0) >= OUTAGES_MAX:
+        return
+    early = faults.scenario.queues and not faults.clients.checkers.queues.prefetched()
+    if early and faults.random.random() < 0.95:
+        faults.later(0.2, lambda: outage(faults, node))
         return
     seconds = faults.clients.longest_timeout_s() * faults.random.uniform(1.1, 1.6)
     faults.count("outage", f"{seconds:.1f} s")

@@ -158,6 +158,7 @@ class QueueWorkload(Workload):
     def _iterate(self) -> None:
         """Consume with prefetching, and sometimes leave the loop."""
         client = self.client
+        self.checker.resting[client] = False
         if self._tap is None:
             if client.finishing:
                 client.ended()
@@ -196,10 +197,10 @@ class QueueWorkload(Workload):
         elif self._fast and isinstance(result, list):
             # During a break the prefetch buffer stays full, whatever happens to the cluster.
             buffered = tap.stream is not None and tap.stream.buffer
-            rests = buffered and not self.client.finishing and self.random.random() < 0.3
-            self.client.after(
-                self.random.random() * BREAK_MAX_S if rests else FAST_S, self._iterate
-            )
+            rests = bool(buffered) and not self.client.finishing and self.random.random() < 0.3
+            self.checker.resting[self.client] = rests
+            rest_s = self.random.random() * BREAK_MAX_S if rests else FAST_S
+            self.client.after(rest_s, self._iterate)
         else:
             self.client.later(self._iterate)
 
