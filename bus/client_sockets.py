@@ -19,6 +19,7 @@ from .keys import KeyFile
 from .loop_socket import LoopSocket, SocketSet, has_port
 from .options import RawContext, RawSocket, new_socket
 from .reconnect import Connector, out_of_descriptors
+from .watchdog import Watchdog
 
 OUTBOX_MESSAGES = 16
 """Messages that wait for a connection, for each endpoint."""
@@ -44,15 +45,21 @@ class ClientSockets(SocketSet):
         keys: KeyFile | None = None,
         on_refused: Callable[[str], None] = lambda _: None,
         on_disconnected: Callable[[str], None] = lambda _: None,
+        probe: Callable[[str], None] = lambda _: None,
     ) -> None:
-        """`on_refused` gets the cause when a node refuses the keys and no other is connected."""
+        """`on_refused` gets the cause when a node refuses the keys and no other is connected.
+        `probe` must send a request to an endpoint that has been silent (see `watchdog.py`)."""
         super().__init__(context, loop, on_readable, Credentials(context, keys))
         self.secure = self.credentials.secure
         self._on_refused = on_refused
         self._on_disconnected = on_disconnected
+        self._probe = probe
+        self._watchdogs: dict[str, Watchdog] = {}
         self._attempts: dict[str, bool] = {}
         self._links: dict[str, LoopSocket] = {}
         self._publishers: dict[str, LoopSocket] = {}
+        self._subscribers: dict[str, Connector] = {}
+        """What keeps each of `_publishers` connected."""
         self._invalid: set[str] = set()
         """Publishers whose endpoint ZeroMQ rejected."""
         self._topics: dict[bytes, None] = {}
@@ -76,11 +83,20 @@ class ClientSockets(SocketSet):
         )
         wrap = partial(LoopSocket, self, prefixed=False, outbox=OUTBOX_MESSAGES)
         try:
-            self._links[endpoint] = Connector(self, endpoint, create, wrap).socket
+            connector = Connector(self, endpoint, create, wrap)
         except zmq.ZMQError as error:
             if out_of_descriptors(error):
                 raise
             raise ValueError(f"cannot connect to {endpoint!r}: {error}") from error
+        self._links[endpoint] = link = connector.socket
+        on_silent, probe = partial(self._on_silent, connector), partial(self._probe, endpoint)
+        self._watchdogs[endpoint] = Watchdog(self.loop, link, on_silent, probe)
+
+    def _on_silent(self, connector: Connector) -> None:
+        """A SUB cannot tell that it is stuck, but is likely to go through the same proxy."""
+        self.counters["silent_connection"] += 1
+        for each in (connector, *self._subscribers.values()):
+            each.drop()
 
     def on_attempt(self, endpoint: str, connected: bool) -> None:
         if endpoint in self._links:
@@ -101,6 +117,7 @@ class ClientSockets(SocketSet):
         link = self._links.pop(endpoint, None)
         self._attempts.pop(endpoint, None)
         if link is not None:
+            self._watchdogs.pop(endpoint).close()
             link.close(LINGER_MS)
 
     def send(self, endpoint: str, *frames: bytes) -> bool:
@@ -109,6 +126,7 @@ class ClientSockets(SocketSet):
         if link is None:
             self.counters["send_unreachable"] += 1
             return False
+        self._watchdogs[endpoint].on_sent(max(map(len, frames), default=0))
         return link.send(*frames)
 
     def connected(self, endpoint: str) -> bool:
@@ -120,6 +138,8 @@ class ClientSockets(SocketSet):
         """(endpoint, frame) pairs from up to `limit` messages, read round-robin."""
         self._announced = False
         parts = _round_robin(self._links, limit)
+        for endpoint, _, _ in parts:
+            self._watchdogs[endpoint].on_received()
         return [(endpoint, frame) for endpoint, _, part in parts for frame in unbundle(part)]
 
     def listen(self, publishers: Mapping[str, None], topics: Mapping[bytes, None]) -> None:
@@ -135,6 +155,7 @@ class ClientSockets(SocketSet):
             return
         for endpoint in [known for known in self._publishers if known not in wanted]:
             self._publishers.pop(endpoint).close()
+            del self._subscribers[endpoint]
         ended = [topic for topic in self._topics if topic not in topics]
         begun = [topic for topic in topics if topic not in self._topics]
         for link in self._publishers.values():
@@ -161,7 +182,8 @@ class ClientSockets(SocketSet):
 
         wrap = partial(LoopSocket, self, prefixed=True)
         try:
-            self._publishers[endpoint] = Connector(self, endpoint, create, wrap).socket
+            self._subscribers[endpoint] = connector = Connector(self, endpoint, create, wrap)
+            self._publishers[endpoint] = connector.socket
         except zmq.ZMQError as error:
             if not out_of_descriptors(error):  # otherwise retried in the next turn
                 self._invalid.add(endpoint)

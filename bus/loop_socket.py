@@ -124,7 +124,7 @@ class LoopSocket:
         """Called with the connection's descriptor for each prefixed message."""
         self.authenticated = False
         """Whether the sender's public key is appended to each prefix."""
-        self._connected = True
+        self.connected = True
         self._unread: list[tuple[bytes, bytes]] = []
         self._writable = False
         self._owner = owner
@@ -142,7 +142,7 @@ class LoopSocket:
 
     def set_connected(self, connected: bool) -> None:
         """While disconnected, sends go to the outbox or are dropped."""
-        self._connected = connected
+        self.connected = connected
         self.needs_poll = True
         self._owner.touch()
 
@@ -173,6 +173,11 @@ class LoopSocket:
         if self.look():
             self._owner.announce()
 
+    def poll(self) -> bool:
+        """As `look`, outside a turn: the owner is notified of any input."""
+        self._owner.touch()
+        return self.look()
+
     def look(self) -> bool:
         """Poll EVENTS and flush the outbox. Returns True if the socket is readable."""
         if monotonic() >= self.monitor.check_at and self._stuck():
@@ -180,7 +185,7 @@ class LoopSocket:
         self.needs_poll = False
         try:
             events = int(self.raw.get(EVENTS))
-            while self._outbox and self._connected and events & POLLOUT:
+            while self._outbox and self.connected and events & POLLOUT:
                 sent = self._send_oldest()
                 events = int(self.raw.get(EVENTS))
                 if not sent:
@@ -188,7 +193,7 @@ class LoopSocket:
         except zmq.ZMQError as error:
             self._failed(error)
             return False
-        self._writable = self._connected and bool(events & POLLOUT)
+        self._writable = self.connected and bool(events & POLLOUT)
         self.readable = bool(events & POLLIN or self._unread)
         return self.readable
 
@@ -225,7 +230,7 @@ class LoopSocket:
         return all(map(self._send_or_keep, messages(frames)))
 
     def _send_or_keep(self, frames: Sequence[bytes]) -> bool:
-        if self._connected and not self._outbox:
+        if self.connected and not self._outbox:
             try:
                 return self._send(frames)
             except zmq.Again:
@@ -332,14 +337,15 @@ class LoopSocket:
         self._owner.remove(self)
         self._owner.loop.remove_reader(self._descriptor)
         self._outbox.clear()
-        self.monitor.close(linger_ms if self._connected else 0)
+        self.monitor.close(linger_ms if self.connected else 0)
 
 
 class SendOnly(LoopSocket):
-    """A socket whose input is dropped and counted under `cause`."""
+    """A socket whose input is dropped, and counted under `cause` unless `expects` accepts it."""
 
     def __init__(self, owner: SocketSet, monitor: Monitor, cause: str) -> None:
         super().__init__(owner, monitor, prefixed=False)
+        self.expects: Callable[[bytes], bool] = lambda _: False
         self._cause = cause
         self._sends = 0
 
@@ -351,7 +357,9 @@ class SendOnly(LoopSocket):
 
     def look(self) -> bool:
         if super().look():
-            self._owner.counters[self._cause] += len(self.receive(DISCARDED_PER_POLL))
+            for _, frame in self.receive(DISCARDED_PER_POLL):
+                if not self.expects(frame):
+                    self._owner.counters[self._cause] += 1
             self.readable = False
             super()._touched()  # there may be more
         return False

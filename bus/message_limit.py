@@ -14,6 +14,7 @@ import sys
 import termios
 from dataclasses import dataclass
 
+from .descriptors import borrowed
 from .loop_socket import LoopSocket, SocketSet
 
 WATCH_BYTES = 1024 * 1024
@@ -52,7 +53,7 @@ class MessageLimit:
             d: watch for d, watch in self._watched.items() if connections.get(d) == watch.connection
         }
         for descriptor, connection in connections.items():
-            sent = _bytes_read(descriptor) - self._marks[connection]
+            sent = bytes_read(descriptor) - self._marks[connection]
             watch = self._watched.get(descriptor)
             if watch is None:
                 if sent > WATCH_BYTES:
@@ -78,16 +79,13 @@ class MessageLimit:
             self._socket.on_message = None
 
 
-def _bytes_read(descriptor: int) -> int:
+def bytes_read(descriptor: int) -> int:
     """How much libzmq has read from a TCP connection, or 0 if that is unknown."""
     if sys.platform != "linux":
         return 0
     try:
-        borrowed = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, descriptor)
-        try:
-            info = borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_RECEIVED.size)
-        finally:
-            borrowed.detach()
+        with borrowed(descriptor) as tcp:
+            info = tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_RECEIVED.size)
         unread = fcntl.ioctl(descriptor, termios.FIONREAD, bytes(4))
         return int(_BYTES_RECEIVED.unpack(info)[0]) - int.from_bytes(unread, sys.byteorder)
     except (OSError, struct.error):

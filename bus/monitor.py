@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import os
 import select
 import socket
 import struct
@@ -20,6 +21,7 @@ from typing import NamedTuple
 
 import zmq
 
+from .descriptors import borrowed
 from .options import RawSocket
 from .unpatched import unpatched
 
@@ -99,7 +101,11 @@ class Monitor:
         self._stuck = False
         self._open: dict[int, int] = {}
         self.on_handshake_failed: Callable[[HandshakeFailure], None] = lambda _: None
-        self._pair = open_events(raw, _EVENTS | HANDSHAKE_FAILED)
+        self.on_accepted: Callable[[int], None] = lambda _: None
+        """Called with the descriptor of each incoming connection."""
+        self.listening: int | None = None
+        """The descriptor of the listening socket, once that is bound."""
+        self._pair = open_events(raw, _EVENTS | HANDSHAKE_FAILED | zmq.EVENT_LISTENING)
         self._descriptor = int(self._pair.get(zmq.FD))
         self._poller = unpatched("select", "poll")()
         self._poller.register(self._descriptor, select.POLLIN)
@@ -120,15 +126,21 @@ class Monitor:
         """The open connections' descriptors, each with a number that is never reused."""
         return dict(self._open)
 
-    def disconnect(self, descriptor: int, connection: int) -> None:
+    def update(self) -> None:
+        """Bring `connections` up to date without waiting for the loop."""
+        self._read_events()
+
+    def disconnect(self, descriptor: int, connection: int, how: int = socket.SHUT_RDWR) -> None:
         """Shut down one of `connections`. To libzmq it looks as if the other end had."""
-        with (
-            contextlib.suppress(OSError),
-            socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM) as duplicate,
-        ):
+        with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+            # Without a duplicate, at worst a newer connection gets this descriptor and is closed.
+            target = descriptor
+            with contextlib.suppress(OSError):
+                target = os.dup(descriptor)
+                stack.callback(os.close, target)
             self._read_events()  # libzmq reports a disconnect before it frees the descriptor
             if self._open.get(descriptor) == connection:
-                duplicate.shutdown(socket.SHUT_RDWR)
+                stack.enter_context(borrowed(target)).shutdown(how)
 
     def _find_stuck(self) -> bool:
         self._read_events()
@@ -153,6 +165,11 @@ class Monitor:
             if event & _OPENED:
                 self._poller.register(descriptor, 0)  # reports only errors and hang-ups
                 self._open[descriptor] = next(_serial)
+                if event == zmq.EVENT_ACCEPTED:
+                    self.on_accepted(descriptor)
+                continue
+            if event == zmq.EVENT_LISTENING:
+                self.listening = descriptor
                 continue
             if event == zmq.EVENT_DISCONNECTED:
                 self._poller.unregister(descriptor)
@@ -167,5 +184,6 @@ class Monitor:
         self._loop.remove_reader(self._descriptor)
         self._poller = unpatched("select", "poll")()
         self._open.clear()
+        self.listening = None
         close_events(self.raw, self._pair)
         self.raw.close(linger_ms)

@@ -24,7 +24,9 @@ import zmq
 
 from .authenticator import CLIENTS, NODES, Authenticator
 from .bundle import bundle
+from .connection_limit import ConnectionLimit
 from .credentials import Credentials
+from .descriptors import FOR_CLIENTS, FOR_PEERS
 from .frame import CLIENT_FRAME_BYTES, PEER_FRAME_BYTES
 from .keys import KEY_LENGTH, KeyFile, Keys
 from .loop_socket import (
@@ -37,6 +39,7 @@ from .loop_socket import (
 )
 from .message_limit import CHECK_S, MessageLimit
 from .options import RawContext, RawSocket, new_socket
+from .peer_link import WANTS_ACKS, Acknowledger, PeerLink
 from .reconnect import Connector, Listener, out_of_descriptors
 from .traffic import Traffic
 
@@ -77,7 +80,7 @@ class NodeSockets(SocketSet):
         for endpoint in (clients, peers, publish):
             if keys is None and not insecure and not is_loopback(endpoint):
                 raise NotLoopback(endpoint)
-        self._peers: dict[str, tuple[LoopSocket, LoopSocket]] = {}
+        self._peers: dict[str, PeerLink] = {}
         self._clients_traffic, self._peers_traffic = Traffic(), Traffic()
         self._published_traffic = Traffic()
         router = partial(LoopSocket, self, prefixed=True)
@@ -86,6 +89,8 @@ class NodeSockets(SocketSet):
         self._own_route = _route_to(name) if name else b""
         self.access = Authenticator(context, loop, keys)
         self._limit_timer = loop.call_later(CHECK_S, self._check_limits)
+        self._acknowledger = Acknowledger(loop, lambda *ack: self._peer_router.send_to(*ack))
+        self.connection_limit = ConnectionLimit(self)
         bound: list[Listener] = []
         self._listeners = bound
         try:
@@ -105,6 +110,8 @@ class NodeSockets(SocketSet):
         self._client_router, self._peer_router, self._publisher = (
             listener.socket for listener in bound
         )
+        for listener, kept in zip(bound, (FOR_CLIENTS, FOR_PEERS, FOR_CLIENTS), strict=True):
+            self.connection_limit.guard(listener, kept)
         self._client_router.authenticated = keys is not None
         self._limits = (
             MessageLimit(self, self._client_router, CLIENT_FRAME_BYTES),
@@ -154,6 +161,7 @@ class NodeSockets(SocketSet):
         received = self._peer_router.receive(limit)
         if received:
             self._peers_traffic.received(received)
+            self._acknowledger.on_received(received)
         frames = [
             frame
             for route, frame in received
@@ -176,7 +184,7 @@ class NodeSockets(SocketSet):
         self._announced = False
         frames: list[tuple[bytes, bytes]] = []
         for node in list(self._peers):
-            subscriber = self._peers[node][1]
+            subscriber = self._peers[node].subscriber
             if not (subscriber.readable or subscriber.needs_poll):
                 continue
             received = subscriber.receive(limit - len(frames))
@@ -194,7 +202,7 @@ class NodeSockets(SocketSet):
         if link is None:
             self.counters["send_unreachable"] += 1
             return False
-        if not link[0].send(*frames):
+        if not link.send(frames):
             return False
         for frame in frames:
             self._peers_traffic.sent(frame)
@@ -219,6 +227,11 @@ class NodeSockets(SocketSet):
         self._published_traffic.sent(frame)
         return True
 
+    def connections(self) -> dict[str, int]:
+        """The number of incoming connections by role."""
+        counts = (len(listener.socket.monitor.connections()) for listener in self._listeners)
+        return dict(zip(("clients", "peers", "publish"), counts, strict=True))
+
     def traffic(self) -> dict[str, dict[str, int]]:
         """Traffic counters by role."""
         return {
@@ -231,21 +244,21 @@ class NodeSockets(SocketSet):
         """Connect to a peer, replacing any earlier connection. An invalid endpoint acts as an
         unreachable one. Returns False when out of file descriptors; retry later."""
         self.disconnect_peer(node)
-        sockets: list[LoopSocket] = []
+        connectors: list[Connector] = []
         try:
             for kind, endpoint, queue, wrap in (
                 (zmq.DEALER, peers, 128, partial(SendOnly, self, cause="unsolicited")),
                 (zmq.SUB, publish, 10_000, partial(LoopSocket, self, prefixed=True)),
             ):
                 create = partial(self._peer_socket, node, kind, endpoint, queue)
-                sockets.append(Connector(self, endpoint, create, wrap).socket)
+                connectors.append(Connector(self, endpoint, create, wrap))
         except zmq.ZMQError as error:
-            for socket in sockets:
-                socket.close()
+            for connector in connectors:
+                connector.socket.close()
             exhausted = out_of_descriptors(error)
             self.counters["no_descriptor" if exhausted else "no_endpoint"] += 1
             return not exhausted
-        self._peers[node] = sockets[0], sockets[1]
+        self._peers[node] = PeerLink(self, *connectors)
         return True
 
     def _peer_socket(self, node: str, kind: int, endpoint: str, queue: int) -> RawSocket:
@@ -256,16 +269,19 @@ class NodeSockets(SocketSet):
         if kind == zmq.SUB:
             raw.set(zmq.SUBSCRIBE, b"")
         else:
-            raw.set(zmq.ROUTING_ID, _route_to(node) + secrets.token_bytes(16))
+            raw.set(zmq.ROUTING_ID, _route_to(node) + secrets.token_bytes(16) + WANTS_ACKS)
         return raw
 
     def disconnect_peer(self, node: str) -> None:
         """Close the connections to a peer and drop what was queued for it. Idempotent."""
-        for socket in self._peers.pop(node, ()):
-            socket.close()
+        if link := self._peers.pop(node, None):
+            link.close()
 
     def close(self) -> None:
-        self._peers.clear()
+        for node in list(self._peers):
+            self.disconnect_peer(node)
+        self._acknowledger.close()
         self._limit_timer.cancel()
+        self.connection_limit.close()
         super().close()
         self.access.close()

@@ -112,6 +112,11 @@ class Connector:
         self._owner.counters["socket_replaced"] += 1
         self._on_connected(False)
 
+    def drop(self) -> None:
+        """Give up the current connection, if there is one, and make another."""
+        if self.socket.connected:
+            self._on_connected(False)
+
     def _on_handshake_failed(self, failure: HandshakeFailure) -> None:
         if not self._handshake_failed:
             self._handshake_failed = True
@@ -145,6 +150,8 @@ class Listener:
 
     def __init__(self, owner: SocketSet, endpoint: str, create: Create, wrap: Wrap) -> None:
         """Raises `BindFailed`, and leaves the socket for `owner` to close."""
+        self.on_accepted: Callable[[int], None] = lambda _: None
+        """Called with the descriptor of each incoming connection."""
         self._owner, self._create = owner, create
         self._backoff = _Backoff(owner.loop)
         self.socket = wrap(self._open())
@@ -152,7 +159,9 @@ class Listener:
         self.endpoint = bind(self.socket.raw, endpoint)
 
     def _open(self) -> Monitor:
-        return Monitor(self._owner.loop, self._create(), self._on_stuck)
+        monitor = Monitor(self._owner.loop, self._create(), self._on_stuck)
+        monitor.on_accepted = lambda descriptor: self.on_accepted(descriptor)
+        return monitor
 
     def _on_stuck(self) -> None:
         self._owner.counters["socket_replaced"] += 1

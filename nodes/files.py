@@ -5,6 +5,8 @@ import fcntl
 import os
 from pathlib import Path
 
+from .descriptors import with_descriptors
+
 
 def sync_file(file: int) -> None:
     """Make a file durable. On macOS, `fsync` alone leaves the data in the drive's cache."""
@@ -29,7 +31,7 @@ def sync_data(file: int) -> None:
 def replace_file(path: Path, text: str) -> None:
     """Replace a small file atomically and durably."""
     temporary = path.with_name(f".{path.name}.new")
-    with open(temporary, "w", encoding="utf-8") as file:
+    with with_descriptors(open, temporary, "w", encoding="utf-8") as file:
         file.write(text)
         file.flush()
         sync_file(file.fileno())
@@ -39,7 +41,7 @@ def replace_file(path: Path, text: str) -> None:
 
 def sync_directory(directory: Path) -> None:
     """Make changes to the directory's entries durable."""
-    file = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    file = with_descriptors(os.open, directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         sync_file(file)
     finally:

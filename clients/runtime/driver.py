@@ -24,10 +24,12 @@ import zmq
 from ...bus import resolver
 from ...bus.bundle import unbundle
 from ...bus.client_sockets import ClientSockets
+from ...bus.descriptors import new_context
 from ...bus.frame import PEER_FRAME_BYTES
 from ...bus.options import connect, new_socket
 from ...protocols.coordination.messages import ClearEvent, GivePermits, SetEvent
 from ...protocols.plugin import Plugin, Query
+from ...protocols.session.messages import Locate
 from ..core.cache import CacheClientPlugin, WriteRequest
 from ..core.core import CONTROL_PLUGINS, Call, Core
 from ..core.direct import Attempt
@@ -459,7 +461,7 @@ class Driver:
             )
         if self.context is None:
             try:
-                self.context = zmq.Context()
+                self.context = new_context()
             except zmq.ZMQError as error:
                 raise Unavailable(f"this process has no file descriptor left: {error}") from error
             self.core = self._new_core()
@@ -477,6 +479,7 @@ class Driver:
             self.settings.keys,
             self._on_refused,
             self._on_disconnected,
+            self._probe,
         )
         self.secure = self._sockets.secure
         self._schedule_flush()
@@ -512,6 +515,11 @@ class Driver:
     def _on_disconnected(self, endpoint: str) -> None:
         if self.core is not None:
             self.core.on_disconnected(endpoint)
+
+    def _probe(self, endpoint: str) -> None:
+        if self.core is not None:
+            self.core.query_node(endpoint, "session", [self.core.new_sequence()], [Locate()])
+            self._schedule_flush()
 
     def _on_refused(self, cause: str) -> None:
         """Fail every call, because the nodes refuse the keys. The next call connects anew."""

@@ -20,7 +20,7 @@ LINE_BYTES_MAX = 4_096
 FIELD_BYTES_MAX = 8_190
 FIELDS_MAX = 64
 
-_FULL = b'{"error":"Busy","message":"the node has its limit of %d connections; retry later"}\n'
+_FULL = b'{"error":"Busy","message":"the node has %s; retry later"}\n'
 _FULL_HEAD = (
     b"HTTP/1.1 503 Service Unavailable\r\nServer: coterie\r\nRetry-After: 1\r\n"
     b"Content-Type: application/json\r\nConnection: close\r\nContent-Length: %d\r\n\r\n"
@@ -87,10 +87,8 @@ class Listener(web.Server):
 
     def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
         super().connection_made(handler, transport)
-        if len(self._all) >= self._limit and not self._evict():
-            self.refused += 1
-            body = _FULL % self._limit
-            transport.write(_FULL_HEAD % len(body) + body)
+        if len(self._all) >= self._limit and not self.evict():
+            transport.write(self.refusal(f"its limit of {self._limit} connections"))
             transport.close()
             return
         self._all.add(handler)
@@ -102,7 +100,13 @@ class Listener(web.Server):
         super().connection_lost(handler, exc)
         self._forget(handler)
 
-    def _evict(self) -> bool:
+    def refusal(self, cause: str) -> bytes:
+        """Count a refused connection, and return the response for it."""
+        self.refused += 1
+        body = _FULL % cause.encode()
+        return _FULL_HEAD % len(body) + body
+
+    def evict(self) -> bool:
         """Close the connection that has been idle longest."""
         longest = next(iter(self._idle), None)
         if longest is None:

@@ -18,16 +18,18 @@ from typing import Any
 import msgspec
 from aiohttp import HttpVersion11, web
 
+from ...bus import descriptors
 from ...clients.errors import CoterieError
 from ...protocols.users.messages import User
 from ...protocols.users.rules import NODE, Rights
 from ..access.control import OUT_OF_DATE, AccessControl
 from ..config.configuration import NodeConfiguration
 from ..config.tls import server_context
+from ..descriptors import with_descriptors
 from ..engine.engine import Engine
-from ..ports import BACKLOG
 from . import paths
 from .about import About
+from .acceptor import Acceptor
 from .caches import CacheRoutes
 from .cluster import Cluster
 from .connections import CONNECTIONS_MAX, Listener
@@ -52,17 +54,12 @@ from .users import UserClients
 BODY_S = 10.0
 """Timeout for reading a request body."""
 
-HANDSHAKE_S = 3.0
-
 DELIVERY_S = 10.0
 """Timeout for writing a response that has a `confirm` callback."""
 
 REQUESTS_MAX = 768
 """Concurrent requests, including long polls. Below `CONNECTIONS_MAX`, so that health checks can
 always connect."""
-
-ACCEPTED = 64
-"""Connections accepted per loop iteration, so that a flood does not stall the node."""
 
 UNGUARDED = ("health", "live")
 ANONYMOUS = Rights(User(""))
@@ -96,9 +93,9 @@ async def serve(
         configuration.http_hosts,
         keys=str(configuration.keys or ""),
     )
-    gateway = Gateway(options, status, access, engine)
-    certificate = configuration.http_tls_cert
-    tls = server_context(certificate, configuration.http_tls_key) if certificate else None
+    gateway = with_descriptors(Gateway, options, status, access, engine)
+    certificate, key = configuration.http_tls_cert, configuration.http_tls_key
+    tls = with_descriptors(server_context, certificate, key) if certificate else None
     try:
         await gateway.start(listening, tls)
         return await stopped
@@ -149,7 +146,7 @@ class Gateway:
         self._encode = msgspec.json.Encoder().encode
         self._in_flight = 0
         self._responses: Counter[int] = Counter()
-        self._server: asyncio.Server | None = None
+        self._acceptor: Acceptor | None = None
         self._listener: Listener | None = None
 
     def _connect(self, user: User) -> tuple[Cluster, list[Route]]:
@@ -174,20 +171,14 @@ class Gateway:
 
     async def start(self, listening: socket.socket, tls: ssl.SSLContext | None = None) -> None:
         loop = asyncio.get_running_loop()
-        self._listener = Listener(self._handle, self._failed, loop, CONNECTIONS_MAX)
-        self._server = await loop.create_server(
-            self._listener,
-            sock=listening,
-            backlog=ACCEPTED,
-            ssl=tls,
-            ssl_handshake_timeout=HANDSHAKE_S if tls else None,
-        )
-        listening.listen(BACKLOG)  # asyncio uses one value for the backlog and the batch size
+        most = min(CONNECTIONS_MAX, descriptors.limit() // 2)  # the rest is for the bus
+        self._listener = Listener(self._handle, self._failed, loop, most)
+        self._acceptor = Acceptor(listening, self._listener, tls)
 
     async def close(self) -> None:
         """Stop listening, drop the connections, end the gateway's session."""
-        if self._server is not None:
-            self._server.close()
+        if self._acceptor is not None:
+            self._acceptor.close()
         if self._listener is not None:
             await self._listener.shutdown(0.1)
         if self._users is not None:

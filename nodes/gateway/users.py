@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from ...bus import descriptors
 from ...protocols.users.messages import User
 from ..access.control import AccessControl
 from .cluster import Cluster
@@ -17,6 +18,9 @@ from .routing import Handler, Request, Response, Route
 
 CLIENTS_MAX = 128
 """Beyond this, the least recently used idle client is closed."""
+
+DESCRIPTORS_PER_CLIENT = 64
+"""Lowers that number under a small limit of open files. A client takes up to about half as many."""
 
 
 @dataclass
@@ -46,11 +50,15 @@ class UserClients:
             client.in_flight -= 1
 
     def _open(self, user: User) -> _Client:
+        most = max(1, min(CLIENTS_MAX, descriptors.limit() // DESCRIPTORS_PER_CLIENT))
         for idle in [number for number, client in self._clients.items() if not client.in_flight]:
-            if len(self._clients) >= CLIENTS_MAX or self._access.rights_of(idle) is None:
+            if len(self._clients) >= most or self._access.rights_of(idle) is None:
                 self._close(idle)
-        if len(self._clients) >= CLIENTS_MAX:
-            text = f"{CLIENTS_MAX} users have requests in progress at this node; retry later"
+        if descriptors.lowest_free() >= descriptors.ceiling(descriptors.FOR_HTTP):
+            text = "this node has no file descriptors to spare for another user; retry later"
+            raise HttpError(429, "Busy", text, {"Retry-After": RETRY_AFTER_S})
+        if len(self._clients) >= most:
+            text = f"{most} users have requests in progress at this node; retry later"
             raise HttpError(429, "Busy", text, {"Retry-After": RETRY_AFTER_S})
         cluster, routes = self._connect(user)
         return _Client(cluster, {(route.method, route.path): route.handler for route in routes})

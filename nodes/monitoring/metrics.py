@@ -54,6 +54,11 @@ def document(status: Mapping[str, Any]) -> dict[str, Any]:
             "durability": process["durability"],
         },
         "bus": process["bus"],
+        "connections": {
+            **process["connections"],
+            "descriptor_limit": process["descriptor_limit"],
+            "refusing": process["refusing_connections"],
+        },
         "store": process.get("store"),
         "dropped": process["dropped"],
         "proposals": status["proposals"],
@@ -216,6 +221,14 @@ def _of_bus(node: str, process: Mapping[str, Any]) -> Iterator[Metric]:
         "coterie_dropped", "Frames and messages dropped, by cause.", ("node", "cause"),
         {(node, cause): count for cause, count in process["dropped"].items()},
     )  # fmt: skip
+    yield _gauge("coterie_bus_connections", "Incoming connections.", ("node", "role"), {
+        (node, role): count for role, count in process["connections"].items()
+    })  # fmt: skip
+    for name, text in (
+        ("descriptor_limit", "The limit of open files."),
+        ("refusing_connections", "1 while too few descriptors are free for another client."),
+    ):
+        yield _gauge(f"coterie_{name}", text, ("node",), {(node,): int(process[name])})
     for unit in ("frames", "bytes"):
         yield _counter(
             f"coterie_bus_{unit}",

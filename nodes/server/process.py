@@ -24,6 +24,7 @@ from typing import Any, cast
 import msgspec
 import zmq
 
+from ...bus import descriptors
 from ...bus.node_sockets import NodeSockets
 from ...protocols.errors import Code
 from ...protocols.migrations import UnsupportedVersion
@@ -31,6 +32,7 @@ from ...protocols.plugin import Failure, Plugin
 from ...protocols.raft.settings import Settings
 from .. import identity as identities
 from ..config.configuration import NodeConfiguration
+from ..descriptors import freed_by, with_descriptors
 from ..engine.assembly import assemble, bus_codec
 from ..engine.engine import Effects, Engine
 from ..monitoring import logs
@@ -95,6 +97,8 @@ class NodeProcess:
         self._version = version("coterie")
         self._began_s = monotonic_s()
 
+        raise_descriptor_limit()
+        self._waiting = contextlib.ExitStack()
         self._context: zmq.Context[Any] = zmq.Context(io_threads=1)
         with contextlib.ExitStack() as undo:
             undo.callback(self._context.term)
@@ -122,7 +126,10 @@ class NodeProcess:
                 keys=configuration.keys,
             )
             undo.callback(self._sockets.close)
-            self._http = http_socket(configuration)
+            self._sockets.connection_limit.on_change = self._on_connection_limit
+            self._waiting.enter_context(freed_by(self._sockets.connection_limit.enforce))
+            undo.callback(self._waiting.close)
+            self._http = with_descriptors(http_socket, configuration)
             if self._http is not None:
                 undo.callback(self._http.close)
             self.engine = self._assemble(plugins)
@@ -207,7 +214,7 @@ class NodeProcess:
         if not urls:
             return None
         # Imported only when needed, to keep start-up fast.
-        store = import_module("..stores.redis_store", __package__)
+        store = with_descriptors(import_module, "..stores.redis_store", __package__)
         opened = store.RedisStore(
             urls, lambda: self.engine.identity.cluster, lambda: os.urandom(8).hex()
         )
@@ -227,7 +234,6 @@ class NodeProcess:
         # The log thread must not wait the default 5 ms for the GIL after a sync: that costs a third
         # of the throughput at 128 clients.
         sys.setswitchinterval(SWITCH_S)
-        raise_descriptor_limit()
         collector = Collector(loop)
         collector.begin()
         try:
@@ -245,7 +251,9 @@ class NodeProcess:
             if self._http is None or not await self._http_is_needed(self._http):
                 return await self._stopped
             # Imported in a thread so that Raft starts at once; HTTP connections queue meanwhile.
-            gateway = await asyncio.to_thread(import_module, "..gateway.server", __package__)
+            gateway = await asyncio.to_thread(
+                with_descriptors, import_module, "..gateway.server", __package__
+            )
             own = self._sockets.clients_endpoint
             serving = gateway.serve(
                 self.configuration,
@@ -284,6 +292,7 @@ class NodeProcess:
         self._writer.close()
         self._maintenance.close()
         self._disk_thread.close()
+        self._waiting.close()
         self._storage.disk.close()
         self._context.term()
 
@@ -419,6 +428,19 @@ class NodeProcess:
             logs.log(logs.error, "disk full", reason=failure.text)
         self._schedule()
 
+    def _on_connection_limit(self, full: bool) -> None:
+        if full:
+            logs.log(
+                logs.warning,
+                "refusing connections",
+                reason="too few file descriptors are free; "
+                "find the program that leaks clients, or raise the limit of open files",
+                limit=descriptors.limit(),
+                connections=sum(self._sockets.connections().values()),
+            )
+        else:
+            logs.log(logs.info, "accepting connections")
+
     def _on_parent(self, parent: int) -> None:
         if not os.read(parent, 1):
             self._loop.remove_reader(parent)
@@ -469,6 +491,9 @@ class NodeProcess:
                 "log_backlog": self._writer.backlog,
                 "store": self._storing.status(),
                 "bus": self._sockets.traffic(),
+                "connections": self._sockets.connections(),
+                "descriptor_limit": descriptors.limit(),
+                "refusing_connections": self._sockets.connection_limit.full,
                 "dropped": self._dropped(),
             },
         }

@@ -3,7 +3,8 @@
 Writes are durable only after `sync`. Creating, renaming and removing are durable on return. A
 failed write or sync is never retried, because the kernel may drop the data and then report success
 (Rebello et al., "Can Applications Recover from fsync Failures?", USENIX ATC 2020). The one
-exception is a write refused for lack of space, which drops nothing.
+exception is a write refused for lack of space, which drops nothing. Opening a file waits for a free
+descriptor (see `descriptors.py`).
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from pathlib import Path
 from typing import Protocol
 
 from ...protocols.errors import Code
+from ..descriptors import is_exhaustion, with_descriptors
 from ..files import sync_data, sync_directory, sync_file
 
 MIB = 1 << 20
@@ -59,6 +61,12 @@ class DiskFull(DiskError):
         self.room = room
 
 
+class NoDescriptor(DiskError):
+    """A file could not be opened, outside a running node. The disk is not at fault."""
+
+    advice = "Raise the limit of open files (ulimit -n) and try again"
+
+
 class DirectoryInUse(Exception):
     """Another process holds the directory. `pid` is its id, 0 if it is not known."""
 
@@ -76,6 +84,8 @@ def disk_error(operation: str, cause: OSError) -> DiskError:
     """Convert an OSError to a typed error."""
     if cause.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
         return DiskFull(operation, cause)
+    if is_exhaustion(cause):
+        return NoDescriptor(operation, cause)
     return DiskFailed(operation, cause)
 
 
@@ -158,7 +168,7 @@ class FileDisk:
         # Write real zeros. With fallocate, the first write to each block would update metadata and
         # make fdatasync cost a second write.
         path = self.directory / name
-        file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
+        file = with_descriptors(os.open, path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
         try:
             for start in range(0, size, MIB):
                 _write(file, start, _BLOCK[: size - start])
@@ -197,17 +207,17 @@ class FileDisk:
 
     def read_at(self, name: str, offset: int, size: int) -> bytes:
         # A descriptor of its own: another thread may remove the file meanwhile.
-        file = os.open(self.directory / name, os.O_RDONLY)
+        file = with_descriptors(os.open, self.directory / name, os.O_RDONLY)
         try:
             return os.pread(file, size, offset)
         finally:
             os.close(file)
 
     def read(self, name: str) -> bytes:
-        return (self.directory / name).read_bytes()
+        return with_descriptors((self.directory / name).read_bytes)
 
     def names(self) -> list[str]:
-        return sorted(set(os.listdir(self.directory)) - {_LOCK, _RESERVE})
+        return sorted(set(with_descriptors(os.listdir, self.directory)) - {_LOCK, _RESERVE})
 
     def remove(self, name: str) -> None:
         file = self._files.pop(name, None)
@@ -238,7 +248,7 @@ class FileDisk:
             self._lock = -1
 
     def _hold(self) -> int:
-        lock = os.open(self.directory / _LOCK, os.O_RDWR | os.O_CREAT, 0o600)
+        lock = with_descriptors(os.open, self.directory / _LOCK, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -257,7 +267,7 @@ class FileDisk:
         if not size or (path.exists() and path.stat().st_size >= size):
             return  # a smaller file is left over from a crash
         self._check_space(size)
-        file = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
+        file = with_descriptors(os.open, path, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             if not hasattr(os, "posix_fallocate"):
                 for start in range(0, size, MIB):
@@ -280,7 +290,7 @@ class FileDisk:
     def _file(self, name: str) -> int:
         file = self._files.get(name)
         if file is None:
-            file = self._files[name] = os.open(self.directory / name, os.O_RDWR)
+            file = self._files[name] = with_descriptors(os.open, self.directory / name, os.O_RDWR)
         return file
 
 

@@ -66,6 +66,8 @@ def status() -> dict[str, Any]:
             "insecure": False, "client_endpoint": "tcp://127.0.0.1:7001", **counters.status(),
             "log_write_ms_p50": 0.3, "log_write_ms_p99": 1.5, "log_backlog": 0, "health": [],
             "bus": {"clients": traffic, "peers": traffic, "publish": traffic},
+            "connections": {"clients": 3, "peers": 2, "publish": 2},
+            "descriptor_limit": 8192, "refusing_connections": False,
             "dropped": dict(counters.dropped),
         },
     }  # fmt: skip

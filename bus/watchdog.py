@@ -1,0 +1,76 @@
+"""Detects a connection whose bytes are accepted but never arrive, as behind a stuck proxy.
+
+TCP keepalive cannot, because the proxy answers it. So a connection that has sent something must
+also receive something. One that sends nothing is not watched, and costs no timer and no traffic.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from .loop_socket import LoopSocket
+from .message_limit import bytes_read
+
+CHECK_S = 0.5
+PROBE_S = 2.0
+SILENCE_S = 5.0
+
+SLOWEST_BYTES_PER_S = 100_000
+"""A large frame extends the limit by the time that it takes to send at this rate."""
+
+
+class Watchdog:
+    """Calls `on_silent` if nothing is received for `SILENCE_S` after a send. Before that it calls
+    `probe`, which should send a request that is sure to get a response."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        socket: LoopSocket,
+        on_silent: Callable[[], None],
+        probe: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._loop, self._socket, self._on_silent, self._probe = loop, socket, on_silent, probe
+        self._timer: asyncio.TimerHandle | None = None
+        self._largest = 0
+        """The size of the largest frame sent since the last one was received; 0 if none."""
+        self._checks = 0
+        """Silent checks in a row. Unlike a clock, this ignores a stall of our own process."""
+        self._bytes_read = 0
+        self._monitor = socket.monitor
+        """Identifies the connection that was sent on."""
+
+    def on_sent(self, size: int) -> None:
+        if size > self._largest:
+            self._largest, self._monitor = size, self._socket.monitor
+            if self._timer is None:
+                self._timer = self._loop.call_later(CHECK_S, self._check)
+
+    def on_received(self) -> None:
+        self._largest = self._checks = 0
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _check(self) -> None:
+        self._timer = None
+        if not self._socket.connected or self._socket.monitor is not self._monitor:
+            self.on_received()
+        if not self._largest:
+            return
+        self._checks = 0 if self._has_input() else self._checks + 1
+        if self._checks * CHECK_S >= SILENCE_S + self._largest / SLOWEST_BYTES_PER_S:
+            self.on_received()
+            self._on_silent()
+            return
+        self._timer = self._loop.call_later(CHECK_S, self._check)
+        if self._checks == round(PROBE_S / CHECK_S):
+            self._probe()
+
+    def _has_input(self) -> bool:
+        """Whether a message waits to be read, or a part of one has arrived."""
+        before = self._bytes_read
+        self._bytes_read = sum(map(bytes_read, self._socket.monitor.connections()))
+        return self._socket.poll() or self._bytes_read != before

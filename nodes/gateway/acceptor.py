@@ -1,0 +1,88 @@
+"""Accepts HTTP connections while the node has file descriptors to spare.
+
+`loop.create_server` cannot refuse a connection before its TLS handshake has ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import ssl
+
+from ...bus import descriptors
+from .connections import Listener
+
+HANDSHAKE_S = 3.0
+
+ACCEPTED = 64
+"""Connections accepted per loop iteration, so that a flood does not stall the node."""
+
+PAUSE_S = 0.1
+"""The wait after a failed `accept`, which would fail again at once."""
+
+
+class Acceptor:
+    """Passes the connections of `listening` to `listener`, until `close` closes that socket."""
+
+    def __init__(
+        self, listening: socket.socket, listener: Listener, tls: ssl.SSLContext | None
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._listening, self._listener, self._tls = listening, listener, tls
+        self._starting: set[asyncio.Task[None]] = set()
+        self._timer: asyncio.TimerHandle | None = None
+        listening.setblocking(False)
+        self._resume()
+
+    def _resume(self) -> None:
+        self._loop.add_reader(self._listening.fileno(), self._accept)
+
+    def _accept(self) -> None:
+        for _ in range(ACCEPTED):
+            try:
+                connection, _ = self._listening.accept()
+            except (BlockingIOError, ConnectionAbortedError):
+                return
+            except OSError:
+                self._loop.remove_reader(self._listening.fileno())
+                self._timer = self._loop.call_later(PAUSE_S, self._resume)
+                return
+            connection.setblocking(False)
+            if self._admits(connection.fileno()):
+                task = self._loop.create_task(self._start(connection))
+                self._starting.add(task)
+                task.add_done_callback(self._starting.discard)
+            else:
+                self._refuse(connection)
+
+    def _admits(self, descriptor: int) -> bool:
+        """Just above the ceiling, a connection may still take the place of an idle one."""
+        if descriptor < descriptors.ceiling(descriptors.FOR_HTTP):
+            return True
+        return self._listener.evict() and descriptor < descriptors.ceiling(descriptors.FOR_PEERS)
+
+    def _refuse(self, connection: socket.socket) -> None:
+        response = self._listener.refusal("no file descriptor to spare")
+        with connection, contextlib.suppress(OSError):
+            if self._tls is None:
+                connection.send(response)
+                connection.recv(65_536)  # closing with unread input would reset the connection
+
+    async def _start(self, connection: socket.socket) -> None:
+        timeout_s = HANDSHAKE_S if self._tls else None
+        try:
+            await self._loop.connect_accepted_socket(
+                self._listener, connection, ssl=self._tls, ssl_handshake_timeout=timeout_s
+            )
+        except OSError:  # the handshake failed, or the client has left
+            connection.close()
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        for task in self._starting:
+            task.cancel()
+        if self._listening.fileno() >= 0:
+            self._loop.remove_reader(self._listening.fileno())
+            self._listening.close()

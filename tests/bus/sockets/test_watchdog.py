@@ -1,0 +1,221 @@
+"""Connections through a proxy that accepts bytes and forwards none, or forwards them slowly."""
+
+import asyncio
+import contextlib
+from functools import partial
+
+import pytest
+import zmq
+
+import coterie
+from coterie.bus import node_sockets, peer_link, watchdog
+from coterie.bus.client_sockets import ClientSockets
+from coterie.bus.node_sockets import NodeSockets
+
+from support.processes import eventually
+
+FREE = "tcp://127.0.0.1:*"
+LIMIT_S = 0.4
+
+
+@pytest.fixture(autouse=True)
+def short_limits(monkeypatch):
+    monkeypatch.setattr(watchdog, "CHECK_S", LIMIT_S / 30)
+    monkeypatch.setattr(watchdog, "PROBE_S", LIMIT_S / 5)
+    monkeypatch.setattr(watchdog, "SILENCE_S", LIMIT_S)
+    monkeypatch.setattr(peer_link, "ACK_S", LIMIT_S / 10)
+
+
+class Proxy:
+    def __init__(self, target):
+        self.port = int(target.rpartition(":")[2])
+        self.connections = self.stuck = self.bytes = 0
+        self.pause_s = 0
+        """After each 1,000 bytes."""
+
+    def stick(self):
+        """Existing connections forward nothing more, not even their end."""
+        self.stuck = self.connections
+
+    async def serve(self, reader, writer):
+        self.connections = number = self.connections + 1
+        from_target, to_target = await asyncio.open_connection("127.0.0.1", self.port)
+        pump = partial(self.pump, number)
+        with contextlib.suppress(asyncio.CancelledError, OSError):
+            await asyncio.gather(pump(reader, to_target), pump(from_target, writer))
+        writer.close(), to_target.close()
+
+    async def pump(self, number, reader, writer):
+        while data := await reader.read(1_000):
+            self.bytes += len(data)
+            if number > self.stuck:
+                writer.write(data)
+            await asyncio.sleep(self.pause_s)
+
+
+class Rig:
+    def __init__(self, stack):
+        self.stack, self.loop = stack, asyncio.get_running_loop()
+        self.requests, self.responses, self.published, self.probes = [], [], [], []
+        self.respond = lambda request: request
+
+    async def proxy(self, target):
+        proxy = Proxy(target)
+        server = await asyncio.start_server(proxy.serve, "127.0.0.1", 0)
+        self.stack.callback(server.close)
+        proxy.endpoint = f"tcp://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        return proxy
+
+    def start(self, kind, turn, **options):
+        context = self.stack.enter_context(zmq.Context())
+        sockets = kind(context, self.loop, lambda: self.loop.call_soon(turn, sockets), **options)
+        self.stack.callback(sockets.close)
+        return sockets
+
+    def node(self):
+        def turn(node):
+            self.requests += node.receive_peers(999)
+            self.published += node.receive_published(999)
+            for route, request in node.receive_clients(999):
+                if response := self.respond(request):
+                    node.send_client(route, response)
+
+        return self.start(NodeSockets, turn, clients=FREE, peers=FREE, publish=FREE)
+
+    async def client_and_node(self):
+        def turn(client):
+            self.responses += [frame for _, frame in client.receive(999)]
+            self.published += client.receive_published(999)
+
+        def probe(endpoint):
+            self.probes.append(endpoint)
+            client.send(endpoint, b"probe")
+
+        node, client = self.node(), self.start(ClientSockets, turn, probe=probe)
+        self.dealer = await self.proxy(node.clients_endpoint)
+        self.sub = await self.proxy(node.publish_endpoint)
+        client.connect(self.dealer.endpoint)
+        client.listen({self.sub.endpoint: None}, {b"t": None})
+        self.send = partial(client.send, self.dealer.endpoint)
+        await self.works(node, self.responses, b"first")
+        return client, node
+
+    async def peers(self):
+        sender, receiver = self.node(), self.node()
+        self.dealer = await self.proxy(receiver.peers_endpoint)
+        self.sub = await self.proxy(receiver.publish_endpoint)
+        sender.connect_peer("receiver", self.dealer.endpoint, self.sub.endpoint)
+        self.send = partial(sender.send_peer, "receiver")
+        await self.works(receiver, self.requests, b"first")
+        return sender, receiver
+
+    async def works(self, node, arrived, frame):
+        def delivered():
+            self.send(frame), node.publish(b"t", frame)
+            return frame in arrived and (b"t", frame) in self.published
+
+        await eventually(delivered, f"{frame} arrives on both connections")
+
+
+def with_rig(test):
+    async def main():
+        with contextlib.ExitStack() as stack:
+            await test(Rig(stack))
+
+    def run():
+        asyncio.run(main())
+
+    return run
+
+
+@with_rig
+async def test_a_client_replaces_stuck_connections_every_time(rig):
+    client, node = await rig.client_and_node()
+    for frame in (b"second", b"third"):
+        rig.dealer.stick(), rig.sub.stick()
+        await rig.works(node, rig.responses, frame)
+    assert client.counters["silent_connection"] >= 2
+
+
+@with_rig
+async def test_an_idle_client_sends_nothing_and_one_ignored_request_only_causes_a_probe(rig):
+    await rig.client_and_node()
+    rig.respond = lambda request: request != b"ignored" and request
+    rig.send(b"ignored"), rig.send(b"last")
+    await eventually(lambda: b"last" in rig.responses, "earlier responses")
+    rig.send(b"ignored")
+    await eventually(lambda: b"probe" in rig.responses, "a probe")
+    before = rig.dealer.bytes
+    await asyncio.sleep(2 * LIMIT_S)
+    assert (rig.dealer.connections, rig.dealer.bytes) == (1, before)
+
+
+@pytest.mark.parametrize("large", ["request", "response"])
+def test_a_large_frame_on_a_slow_link_is_not_cut_off(large):
+    async def test(rig):
+        await rig.client_and_node()
+        rig.dealer.pause_s = LIMIT_S / 50
+        sizes = {"request": 1, "response": 1, large: 100_000}
+        request, response = b"?" * sizes["request"], b"!" * sizes["response"]
+        rig.respond = {request: response}.get
+        rig.send(request)
+        await eventually(lambda: rig.send(b"keepalive") and response in rig.responses, large)
+        assert rig.dealer.connections == 1
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(watchdog, "SLOWEST_BYTES_PER_S", 10_000)
+        with_rig(test)()
+
+
+@with_rig
+async def test_a_node_replaces_stuck_connections_to_a_peer(rig):
+    sender, receiver = await rig.peers()
+    for frame in (b"second", b"third"):
+        await eventually(lambda: sender._peers["receiver"]._confirmed, "an acknowledgement")
+        rig.dealer.stick(), rig.sub.stick()
+        await rig.works(receiver, rig.requests, frame)
+
+
+@pytest.mark.parametrize("old", [None, "sender", "receiver"])
+def test_peers_of_any_release_keep_a_working_connection(monkeypatch, old):
+    if old:
+        monkeypatch.setattr(node_sockets if old == "sender" else peer_link, "WANTS_ACKS", b"other")
+
+    async def test(rig):
+        sender, _ = await rig.peers()
+        for _ in range(20):
+            rig.send(b"heartbeat")
+            await asyncio.sleep(LIMIT_S / 10)
+        assert rig.dealer.connections == 1 and not sender.counters["unsolicited"]
+        assert sender._peers["receiver"]._confirmed == (old is None)
+
+    with_rig(test)()
+
+
+@with_rig
+async def test_a_downgraded_peer_is_soon_left_connected(rig):
+    sender, receiver = await rig.peers()
+    link = sender._peers["receiver"]
+    await eventually(lambda: link._confirmed, "an acknowledgement")
+    receiver._acknowledger._send = lambda *_: None
+    await eventually(lambda: rig.send(b"heartbeat") and not link._acknowledges, "no more watching")
+    assert sender.counters["silent_connection"] == 2
+
+
+@pytest.mark.slow
+@with_rig
+async def test_a_sync_client_recovers_its_direct_and_its_main_connection(rig):
+    cluster = rig.stack.enter_context(coterie.LocalCluster(1))
+    proxy = await rig.proxy(cluster.endpoints[0])
+
+    def use():
+        with coterie.Client(proxy.endpoint, timeout=30, session_ttl=60) as client:
+            cache, count, driver = client.cache("c"), 0, client._driver
+            with client.lock("held") as grant:
+                while not client._thread._direct._sockets.open:
+                    count = cache.incr("n")
+                proxy.stick()
+                assert cache.incr("n") == count + 1 and not grant.lost
+            assert driver._sockets.counters["silent_connection"]
+
+    await asyncio.to_thread(use)
