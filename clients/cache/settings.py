@@ -2,19 +2,28 @@
 
 from __future__ import annotations
 
+import math
 from typing import NamedTuple
 
 from ...protocols.mesi import messages as mesi
+from ...protocols.mesi.settings import HAS_KEYS, NO_SETTINGS, loses_keys
+from ...protocols.plugin import Message
 from ..arguments import check_name
 from ..core.cache import PLUGIN
 from ..core.core import Call
-from ..errors import PermissionDenied, SettingsDiffer, Unsupported, expect
+from ..errors import Indeterminate, PermissionDenied, SettingsDiffer, Unavailable, Unsupported, expect
 from ..runtime.channel import Channel
-from .requests import broadcast, partitions
+from ..runtime.clock import now
+from .requests import broadcast, request_all
 
 DECLARED_MAX = 20_000
 SHARE_MIN = 1_024
 """The least `max_bytes` per partition."""
+
+RECHECK_S = 1.0
+"""How long a client relies on settings that it could not store."""
+
+CLEARS_MAX = 10
 
 
 class Wanted(NamedTuple):
@@ -27,6 +36,13 @@ class Wanted(NamedTuple):
     @property
     def is_default(self) -> bool:
         return self.durable is not False and not self.max_bytes
+
+
+class Declared(NamedTuple):
+    """Until when a declaration holds, and whether it does for writes too."""
+
+    until: float
+    writes: bool
 
 
 class CacheInfo(NamedTuple):
@@ -53,50 +69,119 @@ def wanted(cache: str, durable: bool | None, max_bytes: int | None) -> Wanted | 
     return None if durable is None and max_bytes is None else Wanted(cache, durable, max_bytes)
 
 
-async def declare(channel: Channel, want: Wanted) -> None:
+async def declare(channel: Channel, want: Wanted) -> Declared:
     """Store the settings, or compare them with the stored ones. Raises `SettingsDiffer`."""
-    cache, count = want.cache, len(await partitions(channel))
-    results = await broadcast(channel, mesi.GetSettings(cache))
+    results = await broadcast(channel, mesi.GetSettings(want.cache))
     if want.is_default and any(isinstance(result, Unsupported) for result in results):
-        return  # such a cluster has only durable caches
+        return Declared(now() + RECHECK_S, writes=True)  # such a cluster has only durable caches
     found = [expect(result, mesi.Settings) for result in results]
-    first = found[0]
     try:
-        if not first.stored:
-            first = await _create(channel, want, count)
-        if want.durable not in (None, first.durable) or want.max_bytes not in (
-            None,
-            first.max_bytes,
+        if not _is_complete(found):
+            found = await _store(channel, want, found)
+    except PermissionDenied:  # a user who may only read leaves this to the first writer
+        _compare(want, found)
+        return Declared(now() + RECHECK_S, writes=False)
+    _compare(want, found)
+    if not _is_complete(found):
+        raise _split(want.cache)
+    return Declared(math.inf, writes=True)
+
+
+def _is_complete(found: list[mesi.Settings]) -> bool:
+    return found[0].stored and all(settings == found[0] for settings in found)
+
+
+def _compare(want: Wanted, found: list[mesi.Settings]) -> None:
+    for one in found:
+        if one.stored and (
+            want.durable not in (None, one.durable) or want.max_bytes not in (None, one.max_bytes)
         ):
             raise SettingsDiffer(
-                f"cache {cache!r} exists with durable={first.durable} and "
-                f"max_bytes={first.max_bytes or None}; omit these arguments or use another name"
+                f"cache {want.cache!r} exists with durable={one.durable} and "
+                f"max_bytes={one.max_bytes or None}; omit these arguments or use another name"
             )
-        if not all(settings.stored for settings in found):
-            configure = mesi.Configure(cache, first.durable, first.max_bytes, count)
-            for result in await broadcast(channel, configure):
-                expect(result, mesi.Settings)
-    except PermissionDenied:
-        pass  # a user who may only read leaves this to the first writer
 
 
-async def _create(channel: Channel, want: Wanted, count: int) -> mesi.Settings:
-    """Partition 1 decides between concurrent creators."""
+def _split(cache: str) -> SettingsDiffer:
+    return SettingsDiffer(
+        f"cache {cache!r} has different settings in different partitions, and may lose keys. Use "
+        "another name, or upgrade every node: cluster version 3 makes it durable, with no max_bytes"
+    )
+
+
+async def _store(channel: Channel, want: Wanted, found: list[mesi.Settings]) -> list[mesi.Settings]:
+    """Have partition 1 decide, and return the settings of every partition."""
+    cache, count, was_empty = want.cache, len(found), False
+    if not found[0].stored:
+        decided, was_empty = await _create(channel, want, count)
+    else:
+        again = mesi.Configure(cache, found[0].durable, found[0].max_bytes, count)
+        decided = expect(await channel.request(Call(PLUGIN, again, group=1), True), mesi.Settings)
+    _compare(want, [decided])
+    try:
+        results = await broadcast(channel, mesi.GetSettings(cache))
+        found = [expect(result, mesi.Settings) for result in results]
+        if not _is_complete(found):
+            found = await _distribute(channel, cache, decided, found, was_empty=was_empty)
+    except Unavailable as error:
+        text = f"the settings of cache {cache!r} may be stored; use it again to finish: {error}"
+        raise Indeterminate(text) from None
+    return found
+
+
+async def _distribute(
+    channel: Channel,
+    cache: str,
+    decided: mesi.Settings,
+    found: list[mesi.Settings],
+    *,
+    was_empty: bool,
+) -> list[mesi.Settings]:
+    """At cluster version 2, partition 1 stores settings only for itself, and cannot take them back.
+
+    If the cache `was_empty` when this call began, its keys were written during the call. A volatile
+    cache may lose those, which is better than leaving it volatile in some partitions.
+    """
+    missing = [group for group, settings in enumerate(found, 1) if not settings.stored]
+    if loses_keys(decided) and not was_empty:
+        sizes = await _send(channel, missing, mesi.Size(cache))
+        if any(expect(size, mesi.Sized).count for size in sizes):
+            raise _split(cache)
+    configure = mesi.Configure(cache, decided.durable, decided.max_bytes, len(found))
+    results = await _send(channel, missing, configure)
+    for group, result in zip(missing, results, strict=True):
+        for _ in range(CLEARS_MAX if was_empty and not decided.durable else 0):
+            if isinstance(result, SettingsDiffer):
+                _, result = await _send(channel, [group], mesi.Clear(cache), configure)
+        if isinstance(result, SettingsDiffer):
+            raise _split(cache)
+        found[group - 1] = expect(result, mesi.Settings)
+    return found
+
+
+async def _send(channel: Channel, groups: list[int], *operations: Message) -> list[object]:
+    calls = [Call(PLUGIN, operation, group=group) for group in groups for operation in operations]
+    return await request_all(channel, calls)
+
+
+async def _create(channel: Channel, want: Wanted, count: int) -> tuple[mesi.Settings, bool]:
+    """Return the decision, which may be a concurrent creator's, and whether the cache was empty."""
     if want.max_bytes and want.max_bytes < count * SHARE_MIN:
         least = f"{count * SHARE_MIN}, which is {SHARE_MIN} for each partition"
         raise ValueError(f"max_bytes={want.max_bytes} must be at least {least}")
     sizes = [] if want.is_default else await broadcast(channel, mesi.Size(want.cache))
     call = Call(PLUGIN, mesi.GetSettings(want.cache), group=1)
-    if not any(expect(size, mesi.Sized).count for size in sizes):
+    has_keys = any(expect(size, mesi.Sized).count for size in sizes)
+    if not has_keys:
         durable = want.durable is not False
         call.operation = mesi.Configure(want.cache, durable, want.max_bytes or 0, count)
-    settings = expect(await channel.request(call, True), mesi.Settings)
-    if not settings.stored:
+    result = await channel.request(call, True)
+    if result in (HAS_KEYS, NO_SETTINGS):
         raise SettingsDiffer(
             f"cache {want.cache!r} already holds durable keys, with no max_bytes; "
             "open it without settings and clear() it, or use another name"
         )
-    return settings
+    return expect(result, mesi.Settings), bool(sizes) and not has_keys
 
 
 async def list_caches(channel: Channel, after: str, limit: int) -> list[CacheInfo]:

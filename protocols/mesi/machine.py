@@ -30,6 +30,7 @@ from .messages import (
     Clear,
     Cleared,
     Configure,
+    DecideSettings,
     Delete,
     Expire,
     Increment,
@@ -37,6 +38,7 @@ from .messages import (
     KeyList,
     ListKeys,
     Name,
+    PrepareSettings,
     RecordFailover,
     Reserve,
     Reserved,
@@ -52,28 +54,23 @@ from .messages import (
     Touch,
     Written,
 )
+from .settings import NO_SETTINGS, Decision, SettingsTable
 from .store import Keep
 from .table import DEADLINE_BYTES, ROW_BYTES, Row, Table, memory_needed, pack, unpack
 
 BYTES_MAX = 1 << 30
 """Size limit of a partition, counting `ROW_BYTES` of overhead per value."""
 
-SETTINGS_MAX = 10_000
 STEP = 1_000
 CHUNK_ROWS, CHUNK_BYTES = 1_000, 1 << 20
 INTEGER_MAX = (1 << 63) - 1
 
 FULL = Failure(Code.FULL, "this partition's cache takes no more; delete some, or set a ttl")
 NO_NUMBER = Failure(Code.MALFORMED, "the value is no decimal number of at most 64 bits")
-HAS_KEYS = Failure(
-    Code.SETTINGS_DIFFER, "the cache already holds durable keys; clear it or use another name"
-)
-TOO_MANY_SETTINGS = Failure(
-    Code.FULL, f"{SETTINGS_MAX} caches already have settings; reuse one, with a key prefix"
-)
 NOW_VOLATILE = Failure(Code.STALE_REQUEST, "the cache became volatile; send the write again")
+PREPARED = Failure(Code.STALE_REQUEST, "the cache's settings were changing; send the write again")
 
-_DEFAULTS = Settings()
+_STEPS = (PrepareSettings, DecideSettings)
 _NUMBER = re.compile(rb"-?[0-9]{1,19}")
 
 
@@ -103,7 +100,8 @@ class CacheMachine:
         self.deadlines = Deadlines()
         self.bytes = 0
         self.memory = 0
-        self.settings: dict[str, Settings] = {}
+        self.declarations = SettingsTable()
+        self.settings = self.declarations.stored
         self.reserved = 0
         """The last version offset given to a home."""
         self.failover_epoch = 0
@@ -126,6 +124,8 @@ class CacheMachine:
             Resolve: self._resolve,
             Saved: self._saved,
             Configure: self._configure,
+            PrepareSettings: self._prepare,
+            DecideSettings: self._decide,
             Reserve: self._reserve,
             RecordFailover: self._record_failover,
         }
@@ -148,13 +148,13 @@ class CacheMachine:
         return None if packed is None else unpack(packed)
 
     def settings_of(self, cache: str) -> Settings:
-        return self.settings.get(cache, _DEFAULTS)
+        return self.settings.get(cache, NO_SETTINGS)
 
     def is_volatile(self, cache: str) -> bool:
-        return not self.settings.get(cache, _DEFAULTS).durable
+        return not self.settings.get(cache, NO_SETTINGS).durable
 
     def share_of(self, cache: str) -> int:
-        return self.settings.get(cache, _DEFAULTS).share_bytes
+        return self.settings.get(cache, NO_SETTINGS).share_bytes
 
     def query(self, moment: Moment, query: Any) -> Result:
         table = self.tables.get(query.cache)
@@ -181,12 +181,13 @@ class CacheMachine:
         kind = type(operation)
         if self._volatile:
             self._moment = moment
-        elif (
-            self.settings
-            and kind is not Configure
-            and self.is_volatile(getattr(operation, "cache", ""))
-        ):
-            return NOW_VOLATILE  # proposed before the home had applied the setting
+        elif (self.settings or self.declarations.prepared) and kind not in _STEPS:
+            # The home holds such writes back, unless it proposed them before it knew.
+            cache = getattr(operation, "cache", "")
+            if cache in self.declarations.prepared:
+                return PREPARED
+            if kind is not Configure and self.is_volatile(cache):
+                return NOW_VOLATILE
         return self._apply[kind](moment, operation)
 
     def end_session(self, moment: Moment, session: SessionId, limit: int) -> int:
@@ -211,12 +212,13 @@ class CacheMachine:
         tables = [(cache, dict(table.rows)) for cache, table in self.tables.items()]
         # Settings come first: they decide how rows are stored.
         head = _settings_chunks(list(self.settings.items()), self.reserved)
+        decisions = _decision_chunks(list(self.declarations.decisions()))
         tail = [_encode_failover(self.failover_epoch)] if self.failover_epoch else []
-        return chain(head, _chunks(tables, list(self.unsaved.values())), tail)
+        return chain(head, decisions, _chunks(tables, list(self.unsaved.values())), tail)
 
     def restore(self, chunk: bytes) -> None:
         decoded = _decode(chunk)
-        self.settings.update(decoded.settings)
+        self.declarations.restore(decoded.settings, decoded.decisions)
         self.reserved = max(self.reserved, decoded.reserved)
         self.failover_epoch = self.failover_epoch or decoded.failover_epoch
         for cache, rows in decoded.tables:
@@ -238,6 +240,7 @@ class CacheMachine:
             assert table.rows, "a cache without keys leaves nothing"
             assert list(table.order) == sorted(table.rows)
             assert self.is_volatile(cache) == self._volatile
+            assert cache not in self.declarations.prepared
             assert table.memory <= (self.share_of(cache) or table.memory)
             rows = {key: unpack(packed) for key, packed in table.rows.items()}
             assert table.bytes == sum(len(k.encode()) + len(r.value) for k, r in rows.items())
@@ -342,15 +345,20 @@ class CacheMachine:
         return Stepped(count)
 
     def _configure(self, moment: Moment, operation: Configure) -> Result:
-        cache, max_bytes = operation.cache, operation.max_bytes
-        if cache not in self.settings:
-            if cache in self.tables and (max_bytes or not operation.durable):
-                return HAS_KEYS
-            if len(self.settings) >= SETTINGS_MAX:
-                return TOO_MANY_SETTINGS
-            share = max_bytes // max(1, operation.partitions)
-            self.settings[cache] = Settings(True, operation.durable, max_bytes, share)
-        return self.settings[cache]
+        return self.declarations.configure(operation, operation.cache in self.tables)
+
+    def _prepare(self, moment: Moment, operation: PrepareSettings) -> Result:
+        return self.declarations.prepare(operation, operation.cache in self.tables)
+
+    def _decide(self, moment: Moment, operation: DecideSettings) -> Result:
+        cache = operation.cache
+        before = self.settings_of(cache)
+        result = self.declarations.decide(operation)
+        if not before.durable and not self.is_volatile(cache):
+            moment.number += self.reserved  # Skips the volatile versions, so that versions rise.
+        if before.share_bytes and not self.share_of(cache) and cache in self.tables:
+            self.memory -= self.tables[cache].stop_evicting()
+        return result
 
     def _reserve(self, moment: Moment, operation: Reserve) -> Result:
         self.reserved += operation.count
@@ -505,6 +513,7 @@ class _Chunk(msgspec.Struct, array_like=True):
     settings: dict[str, Settings] = {}
     reserved: int = 0
     failover_epoch: int = 0
+    decisions: list[Decision] = []
 
 
 _decode = msgspec.msgpack.Decoder(_Chunk).decode
@@ -518,6 +527,13 @@ def _settings_chunks(settings: list[tuple[str, Settings]], reserved: int) -> Ite
 
 def _encode_failover(epoch: int) -> bytes:
     return msgspec.msgpack.encode(_Chunk([], [], failover_epoch=epoch))
+
+
+def _decision_chunks(decisions: list[Decision]) -> Iterator[bytes]:
+    for start in range(0, len(decisions), CHUNK_ROWS):
+        yield msgspec.msgpack.encode(
+            _Chunk([], [], decisions=decisions[start : start + CHUNK_ROWS])
+        )
 
 
 def _chunks(tables: list[tuple[str, dict[str, bytes]]], unsaved: list[Keep]) -> Iterator[bytes]:

@@ -453,7 +453,7 @@ class Configure(Operation, frozen=True, tag=39):
     """Store the settings of a cache that has none. Returns the stored `Settings`.
 
     Each of the `partitions` gets an equal share of `max_bytes` (0: no limit). A cache that has keys
-    accepts only the defaults.
+    accepts only the defaults. From cluster version 3, partition 1 stores them in all or none.
     """
 
     cache: str
@@ -517,6 +517,48 @@ class RecordFailover(Internal, frozen=True, tag=46):
     epoch: int
 
 
+Attempt: TypeAlias = tuple[int, int]
+"""Orders the attempts to decide a cache's settings: the coordinator's term, and a counter."""
+
+
+@since(3)
+class PrepareSettings(Internal, frozen=True, tag=47):
+    """Vote on `wanted`. Returns the `Settings` that the partition has so far, or a refusal."""
+
+    cache: str
+    attempt: Attempt
+    wanted: Settings
+
+
+@since(3)
+class DecideSettings(Internal, frozen=True, tag=48):
+    """Make the `outcome` final if it is `stored`, or else abort the attempts up to this one. A
+    `Failure` is only returned. Settings that are already final are returned instead."""
+
+    cache: str
+    attempt: Attempt
+    outcome: Settings | Failure
+
+
+class RunStep(Message, frozen=True, tag=49):
+    """From the home of partition 1 to the home of `group`, which logs the step."""
+
+    group: int
+    step: PrepareSettings | DecideSettings
+
+
+class StepDone(Message, frozen=True, tag=50):
+    group: int
+    step: PrepareSettings | DecideSettings
+    result: Settings | Failure
+
+
+class RequestDecision(Message, frozen=True, tag=51):
+    """From a home to that of partition 1: the settings of these caches are not final here."""
+
+    caches: tuple[str, ...]
+
+
 MESSAGES: tuple[type[Message], ...] = (
     Read, Entry, ReadMany, Entries, Set, Add, Cas, Delete, Take, Increment, Touch, Clear, Written,
     Taken, Incremented, Cleared, Size, Sized, ListKeys, KeyList, Attend, Attended, Given, Want,
@@ -525,4 +567,5 @@ MESSAGES: tuple[type[Message], ...] = (
     WriteBack, Owned,
     Configure, GetSettings, Settings, Reserve, Reserved, ListCaches, CacheList,
     RecordFailover,
+    PrepareSettings, DecideSettings, RunStep, StepDone, RequestDecision,
 )  # fmt: skip

@@ -30,7 +30,7 @@ from .eviction import Eviction
 from .home.directory import Route
 from .home.embedded import EmbeddedBackend
 from .home.external import ExternalBackend
-from .home.home import Home, ReadRound
+from .home.home import LOST, Home, ReadRound
 from .machine import CacheMachine
 from .memory import Memory
 from .messages import (
@@ -38,6 +38,7 @@ from .messages import (
     EXTERNAL,
     MESSAGES,
     Attend,
+    Configure,
     Get,
     GetMany,
     GetSettings,
@@ -56,8 +57,11 @@ from .messages import (
     Redirect,
     Report,
     Reported,
+    RequestDecision,
+    RunStep,
     Set,
     Size,
+    StepDone,
     Want,
     Wants,
     topic,
@@ -65,6 +69,7 @@ from .messages import (
 from .reads import HomeReads, NodeReads
 from .replies import Replies, part
 from .routes import Routes
+from .settings_coordinator import SettingsCoordinator
 from .status import retire, summary
 from .validation import validate
 
@@ -126,6 +131,7 @@ class MesiPlugin:
         self._reads = NodeReads(self.cacher, self.lru, self._replies)
         self._home_reads = HomeReads(port, {} if self._external else self.homes, self._reads)
         self._routes = Routes(port)
+        self._settings = SettingsCoordinator(port, self.homes, self._replies)
 
     def machine(self, group: GroupId) -> CacheMachine | None:
         return CacheMachine(self._cleared) if group != CONTROL else None
@@ -224,6 +230,9 @@ class MesiPlugin:
             home.query(request, position)
         elif kind in _QUERIES:
             self._replies.add(request, position, _WRONG_GROUP)
+        elif kind is Configure and self._settings.coordinates(home):
+            self._changed = True
+            self._settings.configure(home, request, position)
         else:
             home.write(request, position)
 
@@ -273,6 +282,8 @@ class MesiPlugin:
             own = message.cacher == self.cacher.name
             if own and self._routes.redirected(message.group, sender, message.home, now):
                 self.cacher.led(message.group)
+        elif kind in (RunStep, StepDone, RequestDecision):
+            self._settings.on_message(sender, message)
 
     # The log
 
@@ -319,6 +330,7 @@ class MesiPlugin:
             home.close()
             retire(home, self._retired)
             del self.homes[group]
+            self._settings.on_closed(group, LOST)
         if leader == self.port.node and group not in self.homes:
             backend = ExternalBackend if self._external else EmbeddedBackend
             home = Home(
@@ -391,8 +403,7 @@ class MesiPlugin:
         if self._partly_flushed and not self._changed:
             return self._deadline
         found = self.cacher.deadline()
-        for home in self.homes.values():
-            due = home.deadline()
+        for due in [self._settings.deadline(), *[home.deadline() for home in self.homes.values()]]:
             if due is not None and (found is None or due < found):
                 found = due
         self._deadline = found
@@ -407,6 +418,7 @@ class MesiPlugin:
         self._again = False
         now = self.port.now()
         self.cacher.on_deadline(now)
+        self._settings.on_deadline()
         for home in self.homes.values():
             due = home.deadline()
             if due is not None and due <= now:

@@ -44,6 +44,13 @@ class Table(msgspec.Struct):
     def empty(cls, evicts: bool) -> Table:
         return cls(OrderedDict() if evicts else {}, SortedKeys(), ROW_BYTES + evicts * QUEUE_BYTES)
 
+    def stop_evicting(self) -> int:
+        """Drop the eviction queue, and return the memory that this frees."""
+        freed = (self.row_bytes - ROW_BYTES) * len(self.rows)
+        self.rows, self.row_bytes = dict(self.rows), ROW_BYTES
+        self.memory -= freed
+        return freed
+
     def mark_used(self, key: str) -> None:
         if type(self.rows) is OrderedDict:
             self.rows.move_to_end(key)

@@ -22,6 +22,7 @@ from ..messages import (
     Add,
     Attended,
     Cas,
+    DecideSettings,
     Entry,
     Fill,
     Grants,
@@ -121,7 +122,11 @@ class Home:
 
     def write(self, request: Request, position: int) -> None:
         operation: Any = request.operations[position]
-        if self.backend.remote and (fault := self.backend.fault(operation.cache)):
+        if (
+            self.backend.remote
+            and request.client
+            and (fault := self.backend.fault(operation.cache))
+        ):
             self._replies.add(request, position, retry_later(fault))
             return
         self.writes.submit(request, position, not self.serving)
@@ -266,6 +271,11 @@ class Home:
 
     def _respond(self, write: Write, result: Result) -> None:
         operation = write.operation
+        if type(operation) is DecideSettings:
+            self.backend.participant.finished(
+                operation, None if type(result) is Failure else result
+            )
+            return
         near = type(operation) in (Set, Add, Cas) and operation.number
         # A grant extends the lease, which must run out while the home is suspended.
         if near and type(result) is Written and result.done and self.serving:
@@ -333,6 +343,9 @@ class Home:
 
     def written(self, writes: Sequence[Write], results: Sequence[Result]) -> None:
         """The writes were stored or refused."""
+        if writes and not writes[0].request.client and type(writes[0].operation) is Set:
+            self.backend.participant.copied(writes)
+            return
         self.backend.written(writes)
         self.writes.applied(writes, results)
 

@@ -17,6 +17,7 @@ from ..messages import (
     CacheUsage,
     Cas,
     Configure,
+    DecideSettings,
     GetSettings,
     Increment,
     ListCaches,
@@ -27,6 +28,7 @@ from ..messages import (
 from ..table import Row, memory_needed
 from .backend import Backend, Callback, Fetch, Host, Write, client_command
 from .embedded import QUERIES_S
+from .settings_participant import SettingsParticipant
 from .volatile import VolatileBackend
 
 NODE_FULL = Failure(
@@ -44,11 +46,14 @@ class Router(Backend):
     def __init__(self, home: Host, durable: Backend, memory: Memory) -> None:
         self.durable = durable
         self.volatile = VolatileBackend(home, memory)
+        self.participant = SettingsParticipant(home, durable, self.volatile)
         self.remote = durable.remote
         self._home = home
         self._machine = home.machine
         self._memory = memory
         self._admitted: dict[tuple[int, int], int] = {}
+        self._held: dict[str, list[Write]] = {}
+        """By cache, the writes that wait for the decision on its settings."""
 
     @property
     def ready(self) -> bool:  # type: ignore[override]
@@ -114,7 +119,11 @@ class Router(Backend):
     # Writes
 
     def write(self, write: Write) -> None:
-        if type(write.operation) is Configure:
+        if type(write.operation) is DecideSettings:
+            self.participant.write(write)
+        elif write.name[0] in self._machine.declarations.prepared:
+            self._held.setdefault(write.name[0], []).append(write)
+        elif type(write.operation) is Configure:
             self._configure(write)
         elif self._machine.is_volatile(write.name[0]):
             self.volatile.write(write)
@@ -123,10 +132,15 @@ class Router(Backend):
         else:
             self._home.written([write], [NODE_FULL])
 
+    def refusal(self, operation: Configure) -> Failure | None:
+        """Why the backends cannot provide these settings."""
+        evicts_in_store = self.remote and operation.durable and operation.max_bytes
+        return STORE_CANNOT_EVICT if evicts_in_store else None
+
     def _configure(self, write: Write) -> None:
         home, operation = self._home, write.operation
-        if self.remote and operation.durable and operation.max_bytes:
-            home.written([write], [STORE_CANNOT_EVICT])
+        if refusal := self.refusal(operation):
+            home.written([write], [refusal])
         else:
             token = Callback(home, partial(self._on_configured, write))
             home.port.propose(
@@ -159,6 +173,11 @@ class Router(Backend):
             self._memory.durable += applied  # until it is measured again
 
     def propose_writes(self) -> None:
+        if self._held:
+            prepared = self._machine.declarations.prepared
+            for cache in [cache for cache in self._held if cache not in prepared]:
+                for write in self._held.pop(cache):
+                    self.write(write)
         self.volatile.propose_writes()
         self.durable.propose_writes()
 

@@ -64,6 +64,13 @@ class VolatileBackend(Backend):
         self._windows.clear()
         self._memory.machines.remove(self.machine)
 
+    def take(self, cache: str) -> dict[str, bytes]:
+        """Remove a cache and return its packed rows."""
+        table = self.machine.tables.get(cache)
+        rows = {} if table is None else dict(table.rows)
+        self._change(Clear(cache))
+        return rows
+
     # Reads
 
     def look(self, name: Name, clock: float) -> Row | None:

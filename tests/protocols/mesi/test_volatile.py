@@ -3,6 +3,7 @@
 from coterie.protocols.mesi import machine as m
 from coterie.protocols.mesi.home import volatile
 from coterie.protocols.mesi.messages import Configure, Reserve, Set
+from coterie.protocols.mesi.settings import HAS_KEYS
 from coterie.protocols.mesi.timing import ROUND_S
 from coterie.protocols.plugin import Moment
 
@@ -58,7 +59,7 @@ def test_volatile_values_bypass_an_external_store():
 def test_a_write_that_races_with_the_setting_is_never_hidden():
     write, configure = Set(CACHE, "k", b"v"), Configure(CACHE, False, 0, 1)
     for first, second, failure in (
-        (write, configure, m.HAS_KEYS),
+        (write, configure, HAS_KEYS),
         (configure, write, m.NOW_VOLATILE),
     ):
         machine = m.CacheMachine()

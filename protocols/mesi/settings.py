@@ -1,0 +1,121 @@
+"""The replicated settings of the caches in one partition.
+
+Partition 1 decides a cache's settings for all partitions; see `settings_coordinator.py`.
+
+| State | Entered by | Meaning |
+|---|---|---|
+| None | An abort | Durable, with no limit |
+| Prepared | `PrepareSettings` | It has no keys here, and takes no write until the decision |
+| Stored | `Configure`, as in cluster version 2 | In force here, but other partitions may differ |
+| Final | `DecideSettings` | The same in every partition, for good |
+
+Failure texts enter snapshots and state digests; they must not change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TypeAlias
+
+from ..errors import Code
+from ..plugin import Failure
+from .messages import Attempt, Configure, DecideSettings, PrepareSettings, Settings
+
+SETTINGS_MAX = 10_000
+
+HAS_KEYS = Failure(
+    Code.SETTINGS_DIFFER, "the cache already holds durable keys; clear it or use another name"
+)
+TOO_MANY_SETTINGS = Failure(
+    Code.FULL, f"{SETTINGS_MAX} caches already have settings; reuse one, with a key prefix"
+)
+
+NO_SETTINGS, DURABLE = Settings(), Settings(stored=True)
+
+Decision: TypeAlias = tuple[str, Attempt | None]
+"""A snapshot row: a cache and the attempt that it is prepared for, or None if it is final."""
+
+
+def requested(operation: Configure) -> Settings:
+    share = operation.max_bytes // max(1, operation.partitions)
+    return Settings(True, operation.durable, operation.max_bytes, share)
+
+
+def loses_keys(settings: Settings) -> bool:
+    return not settings.durable or settings.max_bytes > 0
+
+
+class SettingsTable:
+    def __init__(self) -> None:
+        self.stored: dict[str, Settings] = {}
+        """Stored and final settings."""
+        self.final: dict[str, None] = {}
+        self.prepared: dict[str, Attempt] = {}
+        self.undecided: dict[str, None] = {}
+        """An index of the caches that are prepared, or may lose keys without being final."""
+
+    def configure(self, operation: Configure, has_keys: bool) -> Settings | Failure:
+        cache, wanted = operation.cache, requested(operation)
+        if cache not in self.stored:
+            if refusal := self._refusal(wanted, has_keys):
+                return refusal
+            self.stored[cache] = wanted
+            self._index(cache)
+        return self.stored[cache]
+
+    def prepare(self, operation: PrepareSettings, has_keys: bool) -> Settings | Failure:
+        cache = operation.cache
+        if cache in self.stored or not operation.wanted.stored:
+            return self.stored.get(cache, NO_SETTINGS)
+        if refusal := self._refusal(operation.wanted, has_keys):
+            return refusal
+        if loses_keys(operation.wanted):
+            self.prepared[cache] = max(operation.attempt, self.prepared.get(cache, (0, 0)))
+            self._index(cache)
+        return NO_SETTINGS
+
+    def decide(self, operation: DecideSettings) -> Settings | Failure:
+        cache = operation.cache
+        if cache in self.final:
+            return self.stored[cache]
+        if isinstance(operation.outcome, Failure):
+            return operation.outcome
+        if operation.outcome.stored:
+            self.stored[cache], self.final[cache] = operation.outcome, None
+            self.prepared.pop(cache, None)
+        elif self.prepared.get(cache, (0, 0)) <= operation.attempt:
+            self.prepared.pop(cache, None)
+        self._index(cache)
+        return operation.outcome
+
+    def final_of(self, cache: str) -> Settings | None:
+        return self.stored[cache] if cache in self.final else None
+
+    def _refusal(self, wanted: Settings, has_keys: bool) -> Failure | None:
+        if has_keys and loses_keys(wanted):
+            return HAS_KEYS
+        if len(self.stored) + len(self.prepared) >= SETTINGS_MAX:
+            return TOO_MANY_SETTINGS
+        return None
+
+    def _index(self, cache: str) -> None:
+        unverified = cache not in self.final and loses_keys(self.stored.get(cache, NO_SETTINGS))
+        if unverified or cache in self.prepared:
+            self.undecided[cache] = None
+        else:
+            self.undecided.pop(cache, None)
+
+    def decisions(self) -> Iterator[Decision]:
+        yield from self.final.items()
+        yield from self.prepared.items()
+
+    def restore(self, stored: dict[str, Settings], decisions: list[Decision]) -> None:
+        self.stored.update(stored)
+        for cache in stored:
+            self._index(cache)
+        for cache, attempt in decisions:
+            if attempt is None:
+                self.final[cache] = None
+            else:
+                self.prepared[cache] = attempt
+            self._index(cache)

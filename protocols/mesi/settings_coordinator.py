@@ -1,0 +1,241 @@
+"""Decides each cache's settings for all partitions at once, by two-phase commit.
+
+The home of partition 1 coordinates, and the decision in its log is the commit point. A partition
+that is left prepared asks for the outcome, which is an abort unless that log has a decision.
+
+A partition also asks about settings that were stored without this protocol. If the partitions then
+disagree, the cache is *split*, and becomes durable with no limit, so that it loses no more keys.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import islice
+
+from ..errors import Code
+from ..plugin import Failure, GroupId, Message, NodeId, Port, Request, Result
+from .home.backend import Write
+from .home.home import Home
+from .messages import (
+    Attempt,
+    DecideSettings,
+    PrepareSettings,
+    RequestDecision,
+    RunStep,
+    Settings,
+    StepDone,
+)
+from .replies import Replies
+from .settings import DURABLE, NO_SETTINGS, requested
+
+COORDINATOR: GroupId = 1
+SINCE = 3
+"""The cluster version of this protocol."""
+
+RESEND_S = 0.25
+PHASE_S = 2.0
+"""A phase ends without the partitions that have not responded by then."""
+
+REQUEST_S, REQUESTS_MAX = 0.5, 100
+"""How often a home asks for decisions, and for how many caches."""
+
+TRANSACTIONS_MAX = 2_000
+
+UNDECIDED = Failure(
+    Code.BUSY, "the partitions have not agreed on the cache's settings yet; retry later"
+)
+
+
+@dataclass(slots=True)
+class Transaction:
+    """`step` goes to the partitions in `waiting`; None while the decision is being logged."""
+
+    cache: str
+    attempt: Attempt
+    wanted: Settings
+    write: Write | None
+    """The client's `Configure`, unless a partition asked."""
+    step: PrepareSettings | DecideSettings | None = None
+    waiting: list[GroupId] = field(default_factory=list)
+    votes: list[Settings | Failure] = field(default_factory=list)
+    ends_at: float = 0.0
+    result: Result = UNDECIDED
+
+
+def outcome_of(wanted: Settings, votes: Sequence[Settings | Failure]) -> Settings | Failure:
+    """Decide from the votes of all partitions."""
+    if any(isinstance(vote, Settings) and vote.stored for vote in votes):
+        return votes[0] if all(vote == votes[0] for vote in votes) else DURABLE
+    return next((vote for vote in votes if isinstance(vote, Failure)), wanted)
+
+
+class SettingsCoordinator:
+    """Runs on every node, since it also carries the messages of the node's other homes."""
+
+    def __init__(self, port: Port, homes: Mapping[GroupId, Home], replies: Replies) -> None:
+        self._port = port
+        self._homes = homes
+        self._replies = replies
+        self._transactions: dict[str, Transaction] = {}
+        self._started = 0
+        self._to_self: list[Message] = []
+        self._resend_at = self._request_at = 0.0
+
+    def coordinates(self, home: Home) -> bool:
+        return home.group == COORDINATOR and self._is_in_force(home)
+
+    def _is_in_force(self, home: Home) -> bool:
+        return self._port.moment(home.group).cluster_version >= SINCE
+
+    def configure(self, home: Home, request: Request, position: int) -> None:
+        """Accept a client's `Configure`."""
+        write = Write(request, position, self._port.now())
+        cache = write.name[0]
+        known = home.machine.declarations.final_of(cache) or home.backend.refusal(write.operation)
+        running = self._transactions.get(cache)
+        if running is not None and running.write and running.write.identity == write.identity:
+            running.write = write
+        elif known is not None:
+            self._replies.add(request, position, known)
+        elif not self._begin(home, cache, requested(write.operation), write):
+            self._replies.add(request, position, UNDECIDED)
+
+    def on_message(self, sender: NodeId, message: Message) -> None:
+        if isinstance(message, RunStep):
+            if (home := self._homes.get(message.group)) is not None:
+                home.backend.participant.run(message.step, partial(self._respond, sender, message))
+        elif (home := self._homes.get(COORDINATOR)) is None or not self._is_in_force(home):
+            return
+        elif isinstance(message, StepDone):
+            self._on_step_done(home, message)
+        elif isinstance(message, RequestDecision):
+            for cache in message.caches:
+                self._begin(home, cache, NO_SETTINGS, None)
+
+    def on_closed(self, group: GroupId, failure: Failure) -> None:
+        """This node's home of `group` has closed."""
+        if group == COORDINATOR:
+            for transaction in list(self._transactions.values()):
+                transaction.result = failure
+                self._end(transaction)
+
+    # The phases
+
+    def _begin(self, home: Home, cache: str, wanted: Settings, write: Write | None) -> bool:
+        if cache in self._transactions or len(self._transactions) >= TRANSACTIONS_MAX:
+            return False
+        self._started += 1
+        attempt = (home.term, self._started)
+        transaction = self._transactions[cache] = Transaction(cache, attempt, wanted, write)
+        if (final := home.machine.declarations.final_of(cache)) is not None:
+            self._start_phase(transaction, DecideSettings(cache, attempt, final))
+        else:
+            self._start_phase(transaction, PrepareSettings(cache, attempt, wanted))
+        return True
+
+    def _start_phase(
+        self, transaction: Transaction, step: PrepareSettings | DecideSettings
+    ) -> None:
+        now = self._port.now()
+        transaction.step, transaction.ends_at = step, now + PHASE_S
+        transaction.waiting = list(range(1, max(1, self._port.partitions()) + 1))
+        if len(self._transactions) == 1:
+            self._resend_at = now + RESEND_S
+        self._send_step(transaction)
+
+    def _on_step_done(self, home: Home, done: StepDone) -> None:
+        transaction = self._transactions.get(done.step.cache)
+        if transaction and transaction.step == done.step and done.group in transaction.waiting:
+            transaction.waiting.remove(done.group)
+            transaction.votes.append(done.result)
+            if not transaction.waiting:
+                self._end_phase(home, transaction)
+
+    def _end_phase(self, home: Home, transaction: Transaction) -> None:
+        if isinstance(transaction.step, DecideSettings):
+            self._end(transaction)
+            return
+        outcome: Settings | Failure = NO_SETTINGS
+        write = None
+        if not transaction.waiting and len(transaction.votes) == self._port.partitions():
+            # Logged under the client's number, so that a late copy of a refused request fails too.
+            outcome, write = outcome_of(transaction.wanted, transaction.votes), transaction.write
+        transaction.step = None
+        decide = DecideSettings(transaction.cache, transaction.attempt, outcome)
+        home.backend.participant.run(decide, partial(self._on_logged, home, transaction), write)
+
+    def _on_logged(self, home: Home, transaction: Transaction, result: Result | None) -> None:
+        if home.closed:
+            return
+        if result is None:  # It may still be committed, so nobody may be told to abort.
+            transaction.result = Failure(Code.LEADER_LOST, UNDECIDED.text)
+            self._end(transaction)
+            return
+        final = home.machine.declarations.final_of(transaction.cache)
+        transaction.result = final or (result if isinstance(result, Failure) else UNDECIDED)
+        step = DecideSettings(transaction.cache, transaction.attempt, final or NO_SETTINGS)
+        self._start_phase(transaction, step)
+
+    def _end(self, transaction: Transaction) -> None:
+        del self._transactions[transaction.cache]
+        if (write := transaction.write) is not None:
+            self._replies.add(write.request, write.position, transaction.result)
+
+    # Messages
+
+    def _send_step(self, transaction: Transaction) -> None:
+        if transaction.step is not None:
+            for group in transaction.waiting:
+                self._send_to_home(group, RunStep(group, transaction.step))
+
+    def _respond(self, to: NodeId, request: RunStep, result: Result | None) -> None:
+        if isinstance(result, Settings | Failure):
+            self._send(to, StepDone(request.group, request.step, result))
+
+    def _send_to_home(self, group: GroupId, message: Message) -> None:
+        """A node without a replica of the group does not know its leader, and sends to all."""
+        leader, _ = self._port.leader(group)
+        for node in [leader] if leader else [member.node for member in self._port.members()]:
+            self._send(node, message)
+
+    def _send(self, to: NodeId, message: Message) -> None:
+        if to == self._port.node:
+            self._to_self.append(message)
+        else:
+            self._port.send(to, message)
+
+    # Time
+
+    def _undecided(self) -> list[Home]:
+        return [
+            home
+            for home in self._homes.values()
+            if home.machine.declarations.undecided and self._is_in_force(home)
+        ]
+
+    def deadline(self) -> float | None:
+        if self._to_self:
+            return self._port.now()
+        if self._transactions:
+            return self._resend_at
+        return self._request_at if self._undecided() else None
+
+    def on_deadline(self) -> None:
+        messages, self._to_self = self._to_self, []
+        for message in messages:
+            self.on_message(self._port.node, message)
+        now = self._port.now()
+        if self._transactions and now >= self._resend_at:
+            self._resend_at = now + RESEND_S
+            for transaction in list(self._transactions.values()):
+                if transaction.step is not None and now >= transaction.ends_at:
+                    self._end_phase(self._homes[COORDINATOR], transaction)
+                else:
+                    self._send_step(transaction)
+        if now >= self._request_at:
+            self._request_at = now + REQUEST_S
+            for home in self._undecided():
+                caches = islice(home.machine.declarations.undecided, REQUESTS_MAX)
+                self._send_to_home(COORDINATOR, RequestDecision(tuple(caches)))

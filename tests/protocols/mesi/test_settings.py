@@ -1,0 +1,154 @@
+"""One decision on a cache's settings for all partitions, and the repair of split caches."""
+
+import random
+
+import pytest
+
+from coterie.protocols.mesi.messages import Clear, Configure, Set, Settings, Size, Written
+from coterie.protocols.mesi.settings import DURABLE, HAS_KEYS, NO_SETTINGS
+from coterie.protocols.plugin import Failure
+
+from support.settings_cluster import GROUPS, SettingsCluster
+
+VOLATILE = Settings(True, False)
+MAKE_VOLATILE = Configure("c", False, 0, 3)
+
+
+@pytest.fixture(params=[False, True], ids=["embedded", "external"])
+def external(request):
+    return request.param
+
+
+def test_settings_reach_every_partition_before_the_response(external):
+    cluster = SettingsCluster(external)
+    assert cluster.call(1, MAKE_VOLATILE) == VOLATILE
+    assert cluster.settings("c") == [VOLATILE] * 3
+
+
+@pytest.mark.parametrize("age_s", [0, 2])
+def test_a_refusal_by_one_partition_changes_none(external, age_s):
+    cluster = SettingsCluster(external)
+    cluster.call(3, Set("c", "k", b"v"))
+    cluster.run(age_s)
+    assert cluster.call(1, MAKE_VOLATILE) == HAS_KEYS
+    assert cluster.settings("c") == [NO_SETTINGS] * 3
+    cluster.call(3, Clear("c"))
+    assert cluster.call(1, MAKE_VOLATILE) == VOLATILE
+
+
+def test_a_late_copy_of_a_refused_request_changes_nothing():
+    cluster = SettingsCluster()
+    cluster.call(3, Set("c", "k", b"v"))
+    sequence = cluster.send(1, MAKE_VOLATILE)
+    cluster.run(1)
+    cluster.call(3, Clear("c"))
+    cluster.send(1, MAKE_VOLATILE, sequence)
+    cluster.run(1)
+    assert cluster.settings("c") == [NO_SETTINGS] * 3
+
+
+def test_a_write_waits_for_the_abort_after_the_coordinator_is_lost():
+    cluster = SettingsCluster()
+    cluster.send(1, MAKE_VOLATILE)
+    while not cluster.logs[2].machine.declarations.prepared:
+        cluster.step()
+    cluster.elect(1, "n3")
+    assert cluster.call(2, Set("c", "k", b"v")).done
+    assert cluster.settings("c") == [NO_SETTINGS] * 3
+
+
+def test_a_split_cache_becomes_durable_with_its_values_and_rising_versions(external):
+    cluster = SettingsCluster(external, version=2)
+    cluster.call(3, Set("c", "k", b"v"))
+    for group in 1, 2:
+        cluster.call(group, MAKE_VOLATILE)
+    writes = [cluster.send(2, Set("c", f"k{n}", b"v", n % 2 * 10**9)) for n in range(600)]
+    cluster.run(2)
+    assert cluster.settings("c") == [VOLATILE, VOLATILE, NO_SETTINGS]
+
+    cluster.set_version(3)
+    cluster.run(4)
+    assert cluster.settings("c") == [DURABLE] * 3
+    assert len(cluster.notes) == 2
+    cluster.elect(2, "n1")
+    assert cluster.call(2, Size("c")).count == 600
+    assert cluster.call(2, Set("c", "k0", b"w")).version > cluster.results[writes[-1]].version
+
+
+def test_versions_rise_over_a_repair_that_has_no_values_to_copy():
+    cluster = SettingsCluster(version=2)
+    cluster.call(2, MAKE_VOLATILE)
+    versions = [cluster.call(2, Set("c", "k", b"v")).version for _ in range(30)]
+    cluster.elect(2, "n1")
+    cluster.set_version(3)
+    cluster.run(3)
+    assert cluster.call(2, Set("c", "k", b"w")).version > max(versions)
+
+
+def test_a_limit_in_some_partitions_is_lifted():
+    cluster = SettingsCluster(version=2)
+    cluster.call(2, Configure("c", True, 6_000, 3))
+    cluster.call(2, Set("c", "first", b"v"))
+    cluster.set_version(3)
+    cluster.run(2)
+    for key in ("first", *"abcdefghij", "first"):
+        cluster.call(2, Set("c", key, bytes(500)))
+    cluster.elect(2, "n1")
+    assert cluster.call(2, Size("c")).count == 11
+
+
+def test_settings_that_agree_survive_the_upgrade(external):
+    cluster = SettingsCluster(external, version=2)
+    for group in GROUPS:
+        cluster.call(group, MAKE_VOLATILE)
+    cluster.set_version(3)
+    cluster.run(2)
+    assert [log.machine.declarations.final_of("c") for log in cluster.logs.values()] == [
+        VOLATILE
+    ] * 3
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_partitions_agree_despite_races_lost_messages_and_failovers(seed):
+    source, cluster = random.Random(seed), SettingsCluster()
+    caches = [f"c{n}" for n in range(6)]
+    sent = {}
+    for cache in caches:
+        for _ in range(80):
+            draw, place = source.random(), source.randrange(len(cluster.pending) or 1)
+            message = cluster.pending and cluster.pending[place][0] is None
+            if draw < 0.06:
+                wanted = source.choice([(False, 0), (False, 0), (True, 1 << 20), (True, 0)])
+                operation = Configure(cache, *wanted, 3)
+                sent[cluster.send(1, operation)] = 1, operation
+            elif draw < 0.1:
+                group, operation = source.choice(GROUPS), Set(cache, "k", b"v")
+                sent[cluster.send(group, operation)] = group, operation
+            elif draw < 0.12:
+                node = source.choice(list(cluster.plugins))
+                cluster.elect(source.choice(GROUPS), node, keep=source.random() < 0.5)
+            elif draw < 0.15:
+                cluster.now += source.choice([0.3, 1.2])
+            elif draw < 0.2 and message:
+                cluster.pending.pop(place)
+            elif draw < 0.25 and message:
+                cluster.pending.append(cluster.pending[place])
+            else:
+                cluster.step(place)
+    cluster.run(4)
+
+    assert not cluster.notes, "no cache was ever split"
+    for cache in caches:
+        settings, *others = cluster.settings(cache)
+        assert others == [settings] * 2
+        results = {n: cluster.results[n] for n, (_, one) in sent.items() if one.cache == cache}
+        declared = [r for n, r in results.items() if type(sent[n][1]) is Configure]
+        assert all(result == settings for result in declared if type(result) is not Failure)
+        if all(result == HAS_KEYS for result in declared):
+            assert settings == NO_SETTINGS
+        for n, result in results.items():
+            if type(result) is Written and settings.durable:
+                assert cluster.logs[sent[n][0]].machine.look((cache, "k"))
+    for log in cluster.logs.values():
+        log.machine.check()
+        assert not log.machine.declarations.undecided
