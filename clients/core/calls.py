@@ -19,7 +19,9 @@ class Deadlines:
     entries and has doubled, which costs constant amortized time.
     """
 
-    def __init__(self, prune_above: int) -> None:
+    def __init__(self, prune_above: int, lengthen: Callable[[float], float] = float) -> None:
+        """`lengthen` adapts a wait for a response to the network."""
+        self.lengthen = lengthen
         self._heap: list[tuple[float, int, Call]] = []
         self._added = 0
         self._limit = self._prune_above = prune_above
@@ -38,7 +40,7 @@ class Deadlines:
 
     def allow_grace(self, call: Call, now: float) -> bool:
         """Postpone the deadline and return True if the call is within `RESPONSE_GRACE_S`."""
-        if now >= call.submitted_at + RESPONSE_GRACE_S:
+        if now >= call.submitted_at + self.lengthen(RESPONSE_GRACE_S):
             return False
         self.set(call, now + RESPONSE_GRACE_S / 10)
         return True

@@ -85,7 +85,7 @@ class Core:
 
         self._outbox = outbox = Outbox(codec, self.client, nodes)
         self._discovery = discovery = Discovery(outbox.locate, source)
-        self._deadlines = Deadlines(prune_above=2 * CALLS_MAX)
+        self._deadlines = Deadlines(2 * CALLS_MAX, nodes.allowing_for_distance)
         self._completions = completions = Completions()
         self._abandoned = abandoned = AbandonedCalls()
 

@@ -14,6 +14,9 @@ from .policy import LONG_AGO, NEVER
 PARTITION_COUNT = 0
 """Used in place of a partition number while the number of partitions is unknown."""
 
+RECENT = 8
+"""Responses count for so many broadcasts, which take at least 400 ms: longer than a round trip."""
+
 
 class Discovery:
     """`broadcast` sends `Locate` to all nodes and returns its sequence number."""
@@ -24,18 +27,21 @@ class Discovery:
         """Partitions whose leader is unknown or unresponsive."""
         self._broadcast = broadcast
         self._random = source
-        self._recent = (0, 0)
+        self._recent: dict[int, float] = {}
+        """The sequence numbers of the last broadcasts, and when they were sent if that is known."""
         self._sent_at = self._missing_since = LONG_AGO
 
     def locate(self, now: float) -> None:
         """Broadcast now, and repeat until `stop`."""
         self._sent_at = now
         self.next_at = now + self._random.uniform(0.05, 0.15)
-        self.probe()
+        self.probe(now)
 
-    def probe(self) -> None:
+    def probe(self, now: float = LONG_AGO) -> None:
         """Broadcast once."""
-        self._recent = (self._broadcast(), self._recent[0])
+        self._recent[self._broadcast()] = now
+        if len(self._recent) > RECENT:
+            del self._recent[next(iter(self._recent))]
 
     def start(self, now: float) -> None:
         """Broadcast now, or shortly if the last broadcast was very recent."""
@@ -47,9 +53,9 @@ class Discovery:
     def stop(self) -> None:
         self.next_at = NEVER
 
-    def is_recent(self, sequence: int) -> bool:
-        """Return whether a response belongs to one of the last two broadcasts."""
-        return sequence in self._recent
+    def sent_at(self, sequence: int) -> float | None:
+        """Return when a broadcast was sent, or None if it is not one of the last `RECENT`."""
+        return self._recent.get(sequence)
 
     def search(self, partition: int, now: float) -> None:
         """Keep broadcasting until this partition is `found`."""

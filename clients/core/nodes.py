@@ -16,6 +16,9 @@ ENDPOINTS_MAX = 64
 DISK_FULL_S = 2.0
 """How long a report of a full disk counts. A client that waits for a leader asks more often."""
 
+RESPONSE_MAX_S = 0.6
+"""A slower response is taken for an outage, not for distance."""
+
 
 class Nodes:
     """Known endpoints, and the control group's leader, term and log time."""
@@ -29,6 +32,8 @@ class Nodes:
         self.cluster = 0
         self.log_time_us = 0
         self.log_time_at: float | None = None
+        self.response_s = 0.0
+        """The longest recent response time of discovery and of the session's own requests."""
         self.answered_at: dict[str, float] = {}
         self.located: dict[str, tuple[float, Located]] = {}
         self.supported: dict[str, tuple[int, dict[str, int]]] = {}
@@ -113,6 +118,14 @@ class Nodes:
         """Record a lower bound on the control group's log time."""
         if log_time_us >= self.log_time_us:
             self.log_time_us, self.log_time_at = log_time_us, now
+
+    def observe_response(self, seconds: float) -> None:
+        if 0 <= seconds <= RESPONSE_MAX_S:
+            self.response_s = max(seconds, 0.8 * self.response_s)
+
+    def allowing_for_distance(self, seconds: float) -> float:
+        """Lengthen a wait for a response that suffices on a local network."""
+        return seconds + 2 * self.response_s
 
     def redirect(self, hint: str | None) -> bool:
         """Drop the current leader. Return True if `hint` names another with a known endpoint."""

@@ -73,10 +73,12 @@ class AsyncBarrier(Named):
         call.queued = self._driver.future()
         self._driver.submit(call)
         try:
-            wanted_s = None if limit == -1 else max(limit, RESPONSE_GRACE_S)
+            assert self._driver.core is not None
+            lengthen = self._driver.core.nodes.allowing_for_distance
+            wanted_s = None if limit == -1 else max(limit, lengthen(RESPONSE_GRACE_S))
             await asyncio.wait([call.future], timeout=wanted_s)
             late = not call.completed
-            async with asyncio.timeout(BREAK_S if late else None):
+            async with asyncio.timeout(lengthen(BREAK_S) if late else None):
                 if late:
                     await self._break_on_timeout(call)
                 result = await call.future

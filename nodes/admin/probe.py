@@ -54,8 +54,12 @@ PAUSE_MS = 10
 RESOLVE_S = 6.0
 """How long the first request waits for DNS. glibc tries its second server after 5 s."""
 
-CONNECT_S = 1.0
-"""An older socket with no connection is recreated: libzmq gives up after a protocol error."""
+CONNECT_S = 1.5
+"""Time for a handshake and the first response, which take five round trips with keys. An older
+socket with no connection is recreated: libzmq gives up after a protocol error."""
+
+SILENT_S = 10.0
+"""A node that let `CONNECT_S` pass is not given that much again for this long."""
 
 
 class NodeProbe:
@@ -68,7 +72,10 @@ class NodeProbe:
         self._credentials = Credentials(self._context, key_file)
         self._accepted = False
         self._failures: dict[str, zmq.Socket[Any]] = {}
-        """By endpoint, the socket that reports failed handshakes."""
+        """By endpoint, the socket that reports connections and failed handshakes."""
+        self._first_response_by: dict[str, float] = {}
+        """For nodes that accepted a connection and have not responded on it."""
+        self._round_trip_s: dict[str, float] = {}
         self._retry_at: dict[str, float] = {}
         self._sockets: dict[str, zmq.Socket[Any]] = {}
         self._created: dict[str, float] = {}
@@ -119,7 +126,8 @@ class NodeProbe:
     ) -> dict[str, Result]:
         """Send `query` to every endpoint and return the responses (failures too) by endpoint.
 
-        `enough` ends the wait early, so that a dead or paused node costs no time. Raises
+        `timeout_s` is for a local network; a new connection and a distant node get more. `enough`
+        ends the wait early, so that a dead or paused node costs no time. Raises
         `PermissionDenied` if a node refuses the keys and none has accepted them.
         """
         self._sequence += 1
@@ -132,19 +140,22 @@ class NodeProbe:
         if self._sequence == 1:
             resolver.wait_for_any(asked, time.monotonic() + RESOLVE_S)
         deadline = time.monotonic() + timeout_s
-        while waiting and time.monotonic() <= deadline:
-            for endpoint, socket in self._poll(waiting, deadline):
+        sent_at: dict[str, float] = {}
+        while waiting and time.monotonic() <= (last := self._extend(deadline, waiting)):
+            for endpoint, socket in self._poll(waiting, last):
                 if socket is self._failures[endpoint]:
-                    self._on_handshake_failed(endpoint)
-                    if endpoint in refusals or waiting[endpoint] == zmq.POLLIN:
+                    failed = self._on_event(endpoint)
+                    if failed and (endpoint in refusals or waiting[endpoint] == zmq.POLLIN):
                         del waiting[endpoint]
                 elif waiting[endpoint] == zmq.POLLOUT:
                     self._send(socket, frame)
-                    waiting[endpoint] = zmq.POLLIN
+                    waiting[endpoint], sent_at[endpoint] = zmq.POLLIN, time.monotonic()
                 else:
                     self._receive(socket, endpoint, answers)
                     if socket.get(zmq.RCVMORE):  # no node sends this, and reading on can abort
                         self._drop(endpoint)
+                    if endpoint in answers:
+                        self._on_response(endpoint, time.monotonic() - sent_at[endpoint])
                     if endpoint in answers or endpoint not in self._sockets:
                         del waiting[endpoint]
                     if enough is not None and enough(answers):
@@ -156,6 +167,17 @@ class NodeProbe:
         if not self._accepted and (causes := [refusals[e] for e in asked if e in refusals]):
             raise PermissionDenied(causes[0])
         return answers
+
+    def _extend(self, deadline: float, endpoints: Iterable[str]) -> float:
+        """Allow for the distance to these nodes, and for their handshakes."""
+        return max(
+            max(deadline + 2 * self._round_trip_s.get(e, 0.0), self._first_response_by.get(e, 0.0))
+            for e in endpoints
+        )
+
+    def _on_response(self, endpoint: str, seconds: float) -> None:
+        self._first_response_by.pop(endpoint, None)
+        self._round_trip_s[endpoint] = min(seconds, self._round_trip_s.get(endpoint, CONNECT_S))
 
     def _poll(self, waiting: Mapping[str, int], deadline: float) -> Iterable[tuple[str, Any]]:
         """Wait for each endpoint's event or failed handshake. Return the sockets that are ready."""
@@ -177,11 +199,18 @@ class NodeProbe:
         ready = poller.poll(math.ceil(left_s * 1000))
         return {endpoints[socket]: socket for socket, _ in ready}.items()
 
-    def _on_handshake_failed(self, endpoint: str) -> None:
-        failure = HandshakeFailure.of(*read_event(self._failures[endpoint]))
-        self._credentials.on_failure(endpoint, failure)
-        self._retry_at[endpoint] = time.monotonic() + RETRY_MIN_S
+    def _on_event(self, endpoint: str) -> bool:
+        """Handle a new connection, or a failed handshake. True for the latter."""
+        event, now = read_event(self._failures[endpoint]), time.monotonic()
+        if event[0] == zmq.EVENT_CONNECTED:
+            if now >= self._first_response_by.get(endpoint, -math.inf) + SILENT_S:
+                needed_s = 8 * self._round_trip_s.get(endpoint, CONNECT_S)
+                self._first_response_by[endpoint] = now + min(needed_s, CONNECT_S)
+            return False
+        self._credentials.on_failure(endpoint, HandshakeFailure.of(*event))
+        self._retry_at[endpoint] = now + RETRY_MIN_S
         self._drop(endpoint)
+        return True
 
     def _send(self, socket: Any, frame: bytes) -> None:
         try:
@@ -220,7 +249,7 @@ class NodeProbe:
             socket.set(zmq.RECONNECT_IVL, PAUSE_MS)
             socket.set(zmq.RECONNECT_IVL_MAX, 0)  # no backoff: find a starting node at once
             self._credentials.begin(socket, endpoint)
-            failures = open_events(socket, HANDSHAKE_FAILED)
+            failures = open_events(socket, HANDSHAKE_FAILED | zmq.EVENT_CONNECTED)
             try:
                 # The best address of each family. IMMEDIATE skips one that does not connect.
                 for address in {"[" in a: a for a in resolver.addresses(endpoint)[::-1]}.values():

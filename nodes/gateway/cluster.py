@@ -99,6 +99,11 @@ class Cluster:
     async def close(self) -> None:
         await self._driver.close(CLOSE_S)
 
+    def lengthen(self, seconds: float) -> float:
+        """Adapt a wait for a response to the distance between the nodes."""
+        core = self._driver.core
+        return seconds if core is None else core.nodes.allowing_for_distance(seconds)
+
     async def answering(self) -> int:
         """Return how many members respond right now."""
         driver = self._driver
@@ -112,7 +117,7 @@ class Cluster:
         def count() -> int:
             return sum(nodes.answered_at.get(e, -1.0) >= sent_at for e in nodes.distinct())
 
-        await driver.until(lambda: count() == len(nodes.distinct()), PROBE_S)
+        await driver.until(lambda: count() == len(nodes.distinct()), self.lengthen(PROBE_S))
         return count()
 
     # Sessions
@@ -199,7 +204,7 @@ class Cluster:
             if shared.call.state != DONE:  # it was already sent
                 # A transaction must wait for the confirmation, or it could continue at another node
                 # with a grant that the cancellation removes. Our session's ttl bounds the wait.
-                limit = None if shared.key.transaction else CANCEL_S
+                limit = None if shared.key.transaction else self.lengthen(CANCEL_S)
                 await asyncio.wait([shared.call.future], timeout=limit)
 
     def renew(self, shared: _SharedAcquire) -> None:
@@ -340,8 +345,9 @@ class Acquisition:
         future, loop = shared.call.future, asyncio.get_running_loop()
         while not future.done():
             left_s = deadline - loop.time()
-            if -RESPONSE_GRACE_S < left_s <= 0 and shared.call.state in (UNSENT, SENT):
-                left_s += RESPONSE_GRACE_S  # a tiny timeout can still acquire a free lock
+            grace_s = cluster.lengthen(RESPONSE_GRACE_S)
+            if -grace_s < left_s <= 0 and shared.call.state in (UNSENT, SENT):
+                left_s += grace_s  # a tiny timeout can still acquire a free lock
             if left_s <= 0:
                 await cluster.withdraw(shared)
                 if shared.key.transaction and future.done():

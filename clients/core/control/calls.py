@@ -247,7 +247,7 @@ class ControlCalls:
         elif call.state != SENT or not deadlines.allow_grace(call, now):
             self.cancel(call, now)
             if not owned:
-                deadlines.set(call, now + CANCEL_GRACE_S)
+                deadlines.set(call, now + deadlines.lengthen(CANCEL_GRACE_S))
 
     def undo(self, call: Call, now: float) -> None:
         """Release whatever a completed call acquired, in the background."""

@@ -108,7 +108,8 @@ class ControlChannel:
     def _on_sessionless(self, endpoint: str, sequence: int, result: Message, now: float) -> None:
         if isinstance(result, Located):
             self._nodes.supported[endpoint] = (sequence, dict(result.supported))
-            if self._discovery.is_recent(sequence):
+            if (sent_at := self._discovery.sent_at(sequence)) is not None:
+                self._nodes.observe_response(now - sent_at)
                 self._on_located(endpoint, result, now)
                 self._on_leaders(endpoint, result.led, result.partitions, now)
         elif (keepalive := self._sessions.pop_keepalive(sequence)) is not None:

@@ -1,0 +1,241 @@
+"""Every feature at a round trip of 150 ms, between the nodes and from each client to them."""
+
+import json
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import coterie
+
+from support.http_client import ask
+from support.processes import until
+from support.slow_links import TOKEN, SlowCluster
+
+pytestmark = pytest.mark.slow
+
+HEADERS = {"Authorization": f"Bearer {TOKEN}"}
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with SlowCluster(tmp_path_factory.mktemp("slow"), 0.15) as cluster:
+        with client(cluster, timeout=60) as c:
+            c.cache("warm").set_many({f"k{n}": b"v" for n in range(100)})
+        yield cluster
+
+
+def client(cluster, **options):
+    return coterie.Client(cluster.endpoints[0], **{"keys": cluster.keys, **options})
+
+
+def together(cluster, *checks):
+    """Run the checks at once, since they mostly wait. Each gets two new clients."""
+
+    def run(check):
+        with client(cluster) as a, client(cluster) as b:
+            check(a, b)
+
+    with ThreadPoolExecutor(len(checks)) as pool:
+        errors = [future.exception() for future in [pool.submit(run, one) for one in checks]]
+    if any(errors):
+        raise BaseExceptionGroup("on slow links", [error for error in errors if error])
+
+
+def in_background(function, *arguments):
+    pool = ThreadPoolExecutor(1)
+    try:
+        return pool.submit(function, *arguments)
+    finally:
+        pool.shutdown(wait=False)
+
+
+def test_locks_and_coordination(cluster):
+    def locks(a, b):
+        first, second = a.lock("l"), b.lock("l")
+        assert first.acquire(blocking=False)
+        assert not second.acquire(timeout=0.5)
+        assert not a.locks("l")[0].waiters
+        waiting = in_background(second.acquire)
+        first.release()
+        assert waiting.result(30)
+        b.close()
+        assert first.acquire(blocking=False)
+
+    def short_timeouts(a, b):
+        for timeout in 0, 0.01, 0.2:
+            assert a.lock(f"free{timeout}").acquire(timeout=timeout)
+            assert a.semaphore(f"free{timeout}").acquire(timeout=timeout)
+        a.event("set").set()
+        assert a.event("set").wait(0)
+        assert a.event("set").wait(0.01)
+        assert a.barrier("alone", 1).wait(0.01) == 0
+
+    def short_session(a, b):
+        with client(cluster, session_ttl=3) as c, c.lock("kept") as grant:
+            time.sleep(5)
+            grant.ensure_held()
+
+    def deadlock(a, b):
+        older, younger = a.transaction(), b.transaction()
+        older.lock("x")
+        younger.lock("y")
+        waiting = in_background(older.lock, "y")
+        with pytest.raises(coterie.Deadlock):
+            younger.lock("x")
+        assert waiting.result(30)
+        older.commit()
+
+    def coordination(a, b):
+        waiting = in_background(a.barrier("b", 2).wait)
+        assert {b.barrier("b", 2).wait(), waiting.result(30)} == {0, 1}
+        with pytest.raises(coterie.BrokenBarrier):
+            a.barrier("b", 2).wait(0.5)
+        grant = a.election("e").campaign(b"a")
+        assert next(b.election("e").observe()).token == grant.token
+        b.fence("f").check(grant.token)
+        condition = a.condition(a.lock("c"))
+        with condition:
+            assert not condition.wait(0.1)
+
+    def status(a, b):
+        assert [node["answers"] for node in a.status()["nodes"]] == [True] * 3
+
+    together(cluster, locks, short_timeouts, short_session, deadlock, coordination, status)
+
+
+def test_queues(cluster):
+    def polling(a, b):
+        a.queue("polled").put_many([b"1", b"2", b"3"])
+        queue = b.queue("polled")
+        for body, timeout in (b"1", 0), (b"2", 2):
+            with queue.get(timeout=timeout) as message:
+                assert (message.body, message.deliveries) == (body, 1)
+        queue.get_nowait().ack()
+        with pytest.raises(coterie.Empty):
+            queue.get_nowait()
+        queue.join()
+
+    def consuming(a, b):
+        seen = []
+
+        def work(message):
+            time.sleep(3 * (message.body == b"0"))
+            seen.append((message.body, message.deliveries))
+
+        bodies = [b"%d" % n for n in range(50)]
+        with b.queue("work", visibility=2).consume(work, concurrency=4):
+            a.queue("work").put_many(bodies)
+            a.queue("work").join()
+        assert sorted(seen) == sorted((body, 1) for body in bodies)
+
+    together(cluster, polling, consuming)
+
+
+def test_caches(cluster):
+    def mode(name, **options):
+        def check(a, b):
+            near, far = a.cache(name, near=10, **options), b.cache(name)
+            for value in b"1", b"2":
+                near["k"] = value
+                assert far["k"] == value
+                far["k"] = value * 2
+                assert near["k"] == value * 2
+            assert far.incr("n") == 1
+            assert near.get_many(["k", "n"]) == {"k": b"22", "n": b"1"}
+            assert far.clear() == 2
+            assert near.get("k") is None
+
+        return check
+
+    def leases_last_under_writes(a, b):
+        near, keys = a.cache("hot", near=1_000), [f"k{n}" for n in range(400)]
+        near.get_many(keys)
+        with ThreadPoolExecutor(40) as pool:
+            writes = []
+            for key in keys[100:]:
+                writes.append(pool.submit(b.cache("hot").set, key, b"v"))
+                time.sleep(0.01)
+        assert all(write.result() for write in writes)
+        before = near.stats()["near"]["hits"]
+        near.get_many(keys[:100])
+        assert near.stats()["near"]["hits"] == before + 100
+
+    def write_back(a, b):
+        cache, local = a.cache("progress", near=10, write_back=True), 0
+        for n in range(20):
+            local += cache.set("k", b"%d" % n) == 0
+            if n % 5 == 4:
+                assert b.cache("progress")["k"] == b"%d" % n
+            time.sleep(0.03)
+        cache.flush()
+        assert local
+
+    def bounded(a, b):
+        b.cache("bounded")["k"] = b"v"
+        assert a.cache("bounded", near=10, consistency="bounded")["k"] == b"v"
+        assert a.cache("bounded", consistency="bounded")["k"] == b"v"
+        assert a.cache("bounded").memoize()(abs)(-1) == 1
+
+    together(
+        cluster,
+        mode("durable", durable=True),
+        mode("volatile", durable=False),
+        mode("evicting", max_bytes=1 << 20),
+        mode("volatile-write-back", durable=False, write_back=True),
+        leases_last_under_writes,
+        write_back,
+        bounded,
+    )
+
+
+def test_http(cluster):
+    def call(node, method, path, body=None):
+        reply = ask(cluster.http[node], method, path, body, headers=HEADERS)
+        assert reply.status < 300, (path, reply)
+        return reply
+
+    for node in range(3):
+        until(lambda n=node: call(n, "GET", "/health").json["answering"] == 3, "three responses")
+        held = call(node, "POST", f"/lock/h{node}", {"timeout": 0.01, "ttl": 5}).json
+        call(0, "DELETE", f"/lock/h{node}?session={held['session']}&token={held['token']}")
+        call(node, "PUT", "/cache/h/k", b"%d" % node)
+        assert call(0, "GET", "/cache/h/k").body == b"%d" % node
+        call(node, "POST", "/queue/h", b"job")
+        assert b"job" in call(node, "POST", "/queue/h/receive", {}).body
+
+
+def test_status_and_backup(cluster):
+    status = json.loads(cluster.run("status", "--json"))
+    assert [node["answers"] for node in status["nodes"]] == [True] * 3
+    assert not status["problems"]
+    assert "silent" not in cluster.run("top")
+    cluster.run("snapshot", "save", "backup")
+    cluster.run("snapshot", "verify", "backup")
+
+
+def test_commands(cluster):
+    cluster.run("lock", "command", "--timeout", "0", "--", "true")
+    cluster.run("queue", "put", "command", "job")
+    assert "job" in cluster.run("queue", "get", "command")
+    assert "n2" in cluster.run("cache", "stats", "warm")
+
+
+def test_users(cluster):
+    cluster.run("user", "add", "web", "--allow", "cache:web:write", "--out", "web.key")
+    with client(cluster, keys=cluster.directory / "web.key") as c:
+        c.cache("web").set_many({f"k{n}": b"v" for n in range(30)})
+        cluster.run("user", "remove", "web")
+        with pytest.raises(coterie.PermissionDenied):
+            until(lambda: not c.cache("web").get("k0"), "the removal")
+
+
+def test_membership(cluster):
+    join = cluster.endpoints[0].removeprefix("tcp://")
+    with cluster.node(3, "--join", join, "--advertise", cluster.addresses[3]):
+        until(lambda: "n3" in cluster.run("member", "ls"), "the new member")
+        cluster.run("member", "wait", "n3")
+        cluster.run("leader", "transfer", "n1")
+        cluster.run("member", "remove", "n3", "--wait")
+    with client(cluster) as c:
+        assert len(c.cache("warm")) == 100
