@@ -44,6 +44,9 @@ MESSAGE_BYTES_MAX = 1024 * 1024
 STATUS_S = 0.5
 """How long `status` waits for nodes that may be down."""
 
+CONNECT_S = 2.5
+"""The first `status` may wait for two handshakes: with a given node, then with the others."""
+
 
 class AsyncClient:
     """A cluster client for asyncio, used by one event loop at a time.
@@ -68,6 +71,7 @@ class AsyncClient:
         return self._channel
 
     def __setstate__(self, handle: Handle) -> None:
+        self._connected_by = 0.0
         self._channel = handle
         self._driver = handle.driver
         self._third_party: dict[str, Plugin] | None = None
@@ -268,7 +272,12 @@ class AsyncClient:
         def answered() -> bool:
             return all(nodes.located.get(e, (-1.0,))[0] >= asked_at for e in nodes.distinct())
 
-        await self._driver.until(answered, STATUS_S)
+        self._connected_by = self._connected_by or asked_at + CONNECT_S
+        deadline = max(asked_at + nodes.allowing_for_distance(STATUS_S), self._connected_by)
+        while not await self._driver.until(answered, min(STATUS_S, deadline - now())):
+            if now() >= deadline:
+                break
+            self._driver.locate()  # reaches the members that the responses have named
         listed: list[dict[str, Any]] = []
         for endpoint in nodes.distinct():
             at, located = nodes.located.get(endpoint, (-1.0, None))

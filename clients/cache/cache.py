@@ -25,7 +25,15 @@ from ...protocols.mesi.eviction import Line, LruCache
 from ...protocols.plugin import Failure, Message
 from ..arguments import Duration, check_name
 from ..codecs import Codec, encoder_of
-from ..core.cache import PLUGIN, WriteRequest, near_read, node_read, node_read_many, partition_key
+from ..core.cache import (
+    PLUGIN,
+    Declared,
+    WriteRequest,
+    near_read,
+    node_read,
+    node_read_many,
+    partition_key,
+)
 from ..core.core import Call
 from ..core.near_writes import FlushRequest
 from ..errors import expect, result_of
@@ -260,7 +268,7 @@ class AsyncCache(Named):
         """Delete all keys and return their count. Not atomic: if some partitions fail, the first
         error is raised."""
         if self._wanted:
-            await self._declare(self._wanted)
+            await self._declare(self._wanted, writing=True)
         results = await broadcast(self._channel, mesi.Clear(self.name))
         failure = first_failure(results)
         if failure is not None:
@@ -318,18 +326,19 @@ class AsyncCache(Named):
     def _pages(self) -> KeyPages:
         return KeyPages(self._channel, self.name)
 
-    async def _declare(self, want: Wanted) -> None:
-        """Declare the settings once per client and cluster."""
+    async def _declare(self, want: Wanted, *, writing: bool = False) -> None:
+        """Declare the settings, until that has succeeded once for this client and cluster."""
         plugin = self._channel.driver.cache_plugin
-        if plugin is None or want not in plugin.declared:
+        known = plugin.declared.get(want) if plugin is not None else None
+        if known is None or (writing and not known.writes) or known.until <= now():
             declared = await self._declared()
-            await declare(self._channel, want)
+            known = await declare(self._channel, want)
             if len(declared) >= DECLARED_MAX:
                 declared.clear()
-            declared[want] = None
+            declared[want] = known
 
     @on_loop()
-    async def _declared(self) -> dict[object, None]:
+    async def _declared(self) -> dict[object, Declared]:
         self._channel.driver.attach()
         return self._channel.driver.caches().declared
 
@@ -368,7 +377,7 @@ class AsyncCache(Named):
     async def _write(self, operation: Any, kind: type[T]) -> T:
         call = self._write_call(operation)
         if self._wanted:
-            await self._declare(self._wanted)
+            await self._declare(self._wanted, writing=True)
         if self._near and self._near_is_closed():
             await self._open_near()
         result = await self._channel.request(call, True)
@@ -381,7 +390,7 @@ class AsyncCache(Named):
     async def _write_all(self, operations: list[Any]) -> list[Any]:
         calls = [self._write_call(operation) for operation in operations]
         if self._wanted:
-            await self._declare(self._wanted)
+            await self._declare(self._wanted, writing=True)
         if self._near and self._near_is_closed():
             await self._open_near()
         results = await request_all(self._channel, calls)

@@ -9,9 +9,16 @@ from ...protocols.mesi import messages as mesi
 from ...protocols.mesi.settings import HAS_KEYS, NO_SETTINGS, loses_keys
 from ...protocols.plugin import Message
 from ..arguments import check_name
-from ..core.cache import PLUGIN
+from ..core.cache import PLUGIN, Declared
 from ..core.core import Call
-from ..errors import Indeterminate, PermissionDenied, SettingsDiffer, Unavailable, Unsupported, expect
+from ..errors import (
+    Indeterminate,
+    PermissionDenied,
+    SettingsDiffer,
+    Unavailable,
+    Unsupported,
+    expect,
+)
 from ..runtime.channel import Channel
 from ..runtime.clock import now
 from .requests import broadcast, request_all
@@ -36,13 +43,6 @@ class Wanted(NamedTuple):
     @property
     def is_default(self) -> bool:
         return self.durable is not False and not self.max_bytes
-
-
-class Declared(NamedTuple):
-    """Until when a declaration holds, and whether it does for writes too."""
-
-    until: float
-    writes: bool
 
 
 class CacheInfo(NamedTuple):

@@ -27,6 +27,9 @@ if TYPE_CHECKING:
     from ..locks.lock import Lock
     from ..sync import Client
 
+CONNECT_S = 2.0
+"""However short --timeout is, reaching a distant cluster may take this long."""
+
 
 @click.command()
 @endpoints_option
@@ -46,7 +49,7 @@ def lock(name: str, shared: bool, timeout: float | None, command: tuple[str, ...
     """
     from .child_process import Guard, Signalled
 
-    client_timeout = TIMEOUT_S if timeout is None else min(TIMEOUT_S, max(timeout, 0.5))
+    client_timeout = TIMEOUT_S if timeout is None else min(TIMEOUT_S, max(timeout, CONNECT_S))
     guard = Guard(command)
     try:
         with guard.signals(), connected(client_timeout) as client:

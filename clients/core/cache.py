@@ -11,6 +11,7 @@ import random
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import islice
+from typing import NamedTuple
 
 from ...protocols.errors import Code
 from ...protocols.mesi.cacher import SILENT, Cacher
@@ -46,6 +47,13 @@ NEAR_CACHES_MAX = 1_000
 """Only this many recently opened caches keep a near cache. Some programs open one per user."""
 
 
+class Declared(NamedTuple):
+    """Until when a declaration of a cache's settings holds, and whether it does for writes too."""
+
+    until: float
+    writes: bool
+
+
 class CacheClientPlugin:
     """Implements `ClientPlugin` for caches."""
 
@@ -68,8 +76,8 @@ class CacheClientPlugin:
         self.lost: dict[str, DirtyLost] = {}
         """By cache, the losses that are not reported yet. A driver may substitute its own dict."""
         self._writes: NearWrites | None = None
-        self.declared: dict[object, None] = {}
-        """Cache settings that this cluster has accepted."""
+        self.declared: dict[object, Declared] = {}
+        """By the settings that the program gave, what this cluster made of them."""
         self._busy = False
         """Many calls were pending at the last flush."""
         self._lrus: dict[str, LruCache] = {}

@@ -26,6 +26,9 @@ REPROBE_S = 0.03
 """A non-blocking receiver first probes whether the queue has messages. If it then loses the race
 for one, it probes again, for at most `PROBE_S` in total."""
 
+DELIVERY_PROBES, PROBE_MAX_S = 4, 1.0
+"""On a slow link, that time grows by this many times the duration of the first probe."""
+
 RECEIVERS_MAX = 65_536
 EMPTY = Failure(Code.WOULD_BLOCK, "the queue has no message ready")
 
@@ -83,7 +86,7 @@ class Receivers:
 
     def expire(self, receiver: Receiver, now: float) -> None:
         """Time out a receiver. After a very short wait, first probe for an available message."""
-        end = receiver.submitted_at + PROBE_S
+        end = receiver.submitted_at + PROBE_S + DELIVERY_PROBES * receiver.probe_s
         if now < end:
             self._probe(receiver)
             self._registry.deadlines.set(receiver, end)
@@ -220,6 +223,7 @@ class Receivers:
     def _on_probe(self, receiver: Receiver, result: Any, now: float) -> None:
         """Act on a probe. Even if the queue is empty, a delivery may already be in transit."""
         receiver.probing = False
+        receiver.probe_s = receiver.probe_s or min(now - receiver.submitted_at, PROBE_MAX_S)
         if receiver.completed:
             return
         waits = receiver in receiver.stream.receivers

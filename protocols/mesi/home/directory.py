@@ -18,8 +18,9 @@ CAPACITY_MAX = 1_000_000
 HOLDERS_MAX = 10_000
 """Leases per home. Further cachers get answers that they may not cache."""
 
-GRACE_S = 0.05
-"""An acknowledgement is overdue after this long. Under write load one is always in flight."""
+GRACE_S = 0.2
+"""An acknowledgement is overdue after this long, which must exceed a round trip: under write load
+one is always in flight."""
 
 SWEEP = 1_000
 """Rows of ended sessions freed per turn."""

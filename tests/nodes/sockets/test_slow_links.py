@@ -26,7 +26,7 @@ def cluster(tmp_path_factory):
 
 
 def client(cluster, **options):
-    return coterie.Client(cluster.endpoints[0], **{"keys": cluster.keys, **options})
+    return coterie.Client(cluster.endpoints[0], **{"keys": cluster.keys, "timeout": 15, **options})
 
 
 def together(cluster, *checks):
@@ -232,8 +232,8 @@ def test_users(cluster):
 
 def test_membership(cluster):
     join = cluster.endpoints[0].removeprefix("tcp://")
-    with cluster.node(3, "--join", join, "--advertise", cluster.addresses[3]):
-        until(lambda: "n3" in cluster.run("member", "ls"), "the new member")
+    with cluster.node(3, "--join", join):
+        until(lambda: "n3" in cluster.run("member", "ls"), "the new member", 60)
         cluster.run("member", "wait", "n3")
         cluster.run("leader", "transfer", "n1")
         cluster.run("member", "remove", "n3", "--wait")
