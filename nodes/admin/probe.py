@@ -17,7 +17,7 @@ from ...bus.credentials import Credentials
 from ...bus.frame import PEER_FRAME_BYTES, Kind, Malformed, VersionMismatch
 from ...bus.keys import KeyPath, find
 from ...bus.monitor import HANDSHAKE_FAILED, HandshakeFailure, close_events, open_events, read_event
-from ...bus.options import connect, new_socket
+from ...bus.options import HANDSHAKE_S, connect, new_socket
 from ...bus.reconnect import RETRY_MIN_S
 from ...clients.errors import PermissionDenied
 from ...protocols.placement.messages import (
@@ -55,8 +55,7 @@ RESOLVE_S = 6.0
 """How long the first request waits for DNS. glibc tries its second server after 5 s."""
 
 CONNECT_S = 1.5
-"""Time for a handshake and the first response, which take five round trips with keys. An older
-socket with no connection is recreated: libzmq gives up after a protocol error."""
+"""Time for a handshake and the first response, which take five round trips with keys."""
 
 SILENT_S = 10.0
 """A node that let `CONNECT_S` pass is not given that much again for this long."""
@@ -150,6 +149,8 @@ class NodeProbe:
                 elif waiting[endpoint] == zmq.POLLOUT:
                     self._send(socket, frame)
                     waiting[endpoint], sent_at[endpoint] = zmq.POLLIN, time.monotonic()
+                    if endpoint not in self._round_trip_s:  # the handshake shows that it runs
+                        self._first_response_by[endpoint] = sent_at[endpoint] + CONNECT_S
                 else:
                     self._receive(socket, endpoint, answers)
                     if socket.get(zmq.RCVMORE):  # no node sends this, and reading on can abort
@@ -161,6 +162,9 @@ class NodeProbe:
                     if enough is not None and enough(answers):
                         return answers
         for endpoint in waiting:
+            connected = endpoint in self._first_response_by and endpoint in self._sockets
+            if connected and waiting[endpoint] == zmq.POLLOUT and not self._overdue(endpoint):
+                continue  # its handshake may end in time for the next request
             self._drop(endpoint)  # discards a late response and a pending reconnect
             if waiting[endpoint] == zmq.POLLOUT and (tried := resolver.addresses(endpoint)):
                 resolver.demote(endpoint, tried[0])
@@ -265,7 +269,8 @@ class NodeProbe:
         return socket
 
     def _overdue(self, endpoint: str) -> bool:
-        return time.monotonic() - self._created[endpoint] > CONNECT_S
+        """A socket without a connection must be recreated: libzmq stops after a protocol error."""
+        return time.monotonic() - self._created[endpoint] > HANDSHAKE_S
 
     def _drop(self, endpoint: str) -> None:
         self._created.pop(endpoint, None)

@@ -32,6 +32,8 @@ PATHS = {
     "mixed_cache_modes": "one home held durable and volatile values",
     "external_store": "the external store accepted a cache write",
     "eviction": "a home evicted a value",
+    "settings_refused": "a cache's settings were refused because a partition had its keys",
+    "settings_repaired": "a cache with different settings in its partitions became durable",
     "near_hit": "a near cache served a read",
     "near_bypass": "a busy client read a cold key past its near cache",
     "paced_writes": "a busy client held writes back",

@@ -65,12 +65,12 @@ def test_a_split_cache_is_reported_at_version_2_and_repaired_by_the_upgrade(tmp_
             c.cache("c", durable=False).get("k")
         with pytest.raises(coterie.SettingsDiffer, match="durable=False"):
             c.cache("c", durable=True).get("k")
-    with coterie.LocalCluster(1, data_dir=tmp_path / "data") as cluster:
-        with cluster.client(timeout=30) as c:
-            until(lambda: c.caches()[0].durable, "the repair")
-            c.cache("c").set_many(KEYS)
-            cluster.restart(0)
-            assert c.cache("c", durable=True).get_many(KEYS) == KEYS
+    upgraded = coterie.LocalCluster(1, data_dir=tmp_path / "data")
+    with upgraded as cluster, cluster.client(timeout=30) as c:
+        until(lambda: c.caches()[0].durable, "the repair")
+        c.cache("c").set_many(KEYS)
+        cluster.restart(0)
+        assert c.cache("c", durable=True).get_many(KEYS) == KEYS
 
 
 def test_settings_that_a_reader_could_not_store_are_not_remembered(tmp_path):

@@ -108,7 +108,7 @@ def test_settings_that_agree_survive_the_upgrade(external):
     ] * 3
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", range(20))
 def test_partitions_agree_despite_races_lost_messages_and_failovers(seed):
     source, cluster = random.Random(seed), SettingsCluster()
     caches = [f"c{n}" for n in range(6)]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from .....protocols.mesi.messages import Settings
 from ..node import SimulatedNode
 from ..scenario import Scenario
 from ..scheduler import Scheduler
@@ -35,6 +36,8 @@ class Checkers:
             mode.name: CacheChecker(mode, scenario, scheduler, store if mode.durable else None)
             for mode in scenario.caches.modes
         }
+        self.settings: dict[tuple[str, int], Settings] = {}
+        """The first settings that a client saw, by cache and group (0: any)."""
         self.node_caches = NodeCacheChecker(nodes)
         self.queues = QueueChecker(nodes, scheduler, committed, scenario.queues, count)
 

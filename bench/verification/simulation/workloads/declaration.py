@@ -7,7 +7,9 @@ from collections.abc import Callable
 from .....clients.core.core import Call
 from .....protocols.errors import Code
 from .....protocols.mesi.messages import Configure, Settings
+from .....protocols.mesi.settings import DURABLE
 from .....protocols.plugin import Failure
+from .....protocols.records import CLUSTER_VERSION
 from ..client import SimulatedClient
 from ..mix import CacheMode
 from ..violation import Violation
@@ -53,7 +55,10 @@ class Declaration:
     def _on_response(self, call: Call) -> None:
         result, mode = call.result, self._mode
         if type(result) is Settings:
-            if (result.durable, result.max_bytes) != (mode.durable, mode.max_bytes):
+            # An upgrade repairs a declaration that is under way.
+            upgrades = self._client.scenario.deployment.first_version < CLUSTER_VERSION
+            differs = (result.durable, result.max_bytes) != (mode.durable, mode.max_bytes)
+            if differs and not (upgrades and result == DURABLE):
                 raise Violation(f"group {call.group} has {result} for {mode}")
             self._client.after(0, self._send, call.group + 1)
             return

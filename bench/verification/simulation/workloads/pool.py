@@ -11,6 +11,7 @@ from ..client import SimulatedClient
 from ..cluster import Cluster
 from .base import Workload
 from .cache import CacheWorkload
+from .cache_settings import CacheSettingsWorkload
 from .counter import CounterWorkload
 from .locks import LockWorkload
 from .partitions import PartitionWorkload, RawCounterClient
@@ -24,6 +25,7 @@ WORKLOADS: tuple[type[Workload], ...] = (
     PartitionWorkload,
     QueueWorkload,
     CacheWorkload,
+    CacheSettingsWorkload,
 )
 """The order affects the random draws, so changing it changes what every seed does."""
 
