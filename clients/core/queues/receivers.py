@@ -24,7 +24,7 @@ from .streams import Streams
 PROBE_S = 0.25
 REPROBE_S = 0.03
 """A non-blocking receiver first probes whether the queue has messages. If it then loses the race
-for one, it probes again, for at most `PROBE_S` in total."""
+for one, it probes again, for `PROBE_S` after the first response."""
 
 DELIVERY_PROBES, PROBE_MAX_S = 4, 1.0
 """On a slow link, that time grows by this many times the duration of the first probe."""
@@ -86,7 +86,7 @@ class Receivers:
 
     def expire(self, receiver: Receiver, now: float) -> None:
         """Time out a receiver. After a very short wait, first probe for an available message."""
-        end = receiver.submitted_at + PROBE_S + DELIVERY_PROBES * receiver.probe_s
+        end = receiver.probe_until or receiver.submitted_at + PROBE_S
         if now < end:
             self._probe(receiver)
             self._registry.deadlines.set(receiver, end)
@@ -223,7 +223,9 @@ class Receivers:
     def _on_probe(self, receiver: Receiver, result: Any, now: float) -> None:
         """Act on a probe. Even if the queue is empty, a delivery may already be in transit."""
         receiver.probing = False
-        receiver.probe_s = receiver.probe_s or min(now - receiver.submitted_at, PROBE_MAX_S)
+        if not receiver.probe_until:
+            took_s = min(now - receiver.submitted_at, PROBE_MAX_S)
+            receiver.probe_until = now + PROBE_S + DELIVERY_PROBES * took_s
         if receiver.completed:
             return
         waits = receiver in receiver.stream.receivers

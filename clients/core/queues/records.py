@@ -174,8 +174,8 @@ class Receiver(QueueRequest, eq=False, kw_only=True):
     max_messages: int = 1
     nonblocking: bool = False
     probing: bool = False
-    probe_s: float = 0.0
-    """How long the first probe took."""
+    probe_until: float = 0.0
+    """Set when the first probe is answered."""
     empty_at: float | None = None
 
 

@@ -29,3 +29,11 @@ def test_it_resends_to_a_silent_holder_until_the_lease_expires():
     assert now == HOME_LEASE_S
     assert set(sent[2:]) == {"b"}
     assert list(directory.holders) == ["a"]
+
+
+def test_an_acknowledgement_on_a_slow_link_does_not_cost_the_lease():
+    directory = Directory()
+    holder = directory.holder("a", "a", 10, 0.0)
+    directory.owe(holder, NAME, 5, 0.0)
+    assert directory.extend_lease(holder, 0.16)
+    assert not directory.extend_lease(holder, 0.3)
