@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from coterie.protocols.mesi.cacher.invalidation import Invalidator
 from coterie.protocols.mesi.home.router import Router
+from coterie.protocols.mesi.settings import SettingsTable
+from coterie.protocols.mesi.settings_coordinator import SettingsCoordinator
 
 from support.safeguard_registry import Patch, safeguard
 
@@ -22,3 +24,28 @@ def writer_lines_use_the_invalidation_scale(patch: Patch) -> None:
 
     patch.setattr(Router, "latest_version", with_offset)
     patch.setattr(Invalidator, "take_acks", take_acks)
+
+
+@safeguard(test="protocols/mesi/test_settings.py::test_a_refusal_by_one_partition_changes_none")
+def settings_need_every_partition(patch: Patch) -> None:
+    """Each partition stores settings by itself."""
+    patch.setattr(SettingsCoordinator, "coordinates", lambda self, home: False)
+
+
+@safeguard(test="protocols/mesi/test_settings.py::test_a_limit_in_some_partitions_is_lifted")
+def split_caches_are_repaired(patch: Patch) -> None:
+    """Homes never ask for a decision."""
+    patch.setattr(SettingsCoordinator, "_undecided", lambda self: [])
+
+
+@safeguard(test="protocols/mesi/test_settings.py::test_a_write_waits_for_the_decision")
+def a_prepared_cache_takes_no_write(patch: Patch) -> None:
+    """A partition votes for new settings and goes on taking durable writes."""
+    prepare = SettingsTable.prepare
+
+    def unlocked(self, operation, has_keys):
+        vote = prepare(self, operation, has_keys)
+        self.prepared.clear()
+        return vote
+
+    patch.setattr(SettingsTable, "prepare", unlocked)

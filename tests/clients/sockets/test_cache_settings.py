@@ -1,5 +1,7 @@
 """Declaring a cache's settings on real nodes, with a write that races with the declaration."""
 
+import asyncio
+
 import pytest
 from click.testing import CliRunner
 
@@ -8,7 +10,6 @@ from coterie.__main__ import cli
 from coterie.clients.cache import settings
 from coterie.clients.core.core import Call
 from coterie.protocols.mesi.messages import Configure, Set, Size
-from coterie.protocols.placement.ring import partition_of
 
 from support.processes import until
 from support.releases import Installation
@@ -38,6 +39,12 @@ def version_2(tmp_path):
     return coterie.LocalCluster(1, data_dir=tmp_path / "data", env=installation.env)
 
 
+async def declare_in_partition_1(cluster):
+    """As a client does that is interrupted."""
+    async with cluster.async_client(timeout=30) as c:
+        await c.cache("c").ask(Call("mesi", Configure("c", False, 0, 12), group=1))
+
+
 def test_a_refused_cache_stays_durable(racing_write):
     with coterie.LocalCluster(1) as cluster, cluster.client(timeout=30) as c:
         for _ in range(2):
@@ -58,8 +65,7 @@ def test_at_version_2_a_racing_write_does_not_split_the_cache(tmp_path, racing_w
 
 def test_a_split_cache_is_reported_at_version_2_and_repaired_by_the_upgrade(tmp_path):
     with version_2(tmp_path) as cluster, cluster.client(timeout=30) as c:
-        key = next(key for key in KEYS if partition_of(key, 12) == 1)
-        c.call("mesi", Configure("c", False, 0, 12), key=key)
+        asyncio.run(declare_in_partition_1(cluster))
         c.cache("c").set_many(KEYS)
         with pytest.raises(coterie.SettingsDiffer, match="different partitions"):
             c.cache("c", durable=False).get("k")

@@ -47,6 +47,16 @@ def test_a_late_copy_of_a_refused_request_changes_nothing():
     assert cluster.settings("c") == [NO_SETTINGS] * 3
 
 
+def test_a_write_waits_for_the_decision():
+    cluster = SettingsCluster()
+    cluster.send(1, MAKE_VOLATILE)
+    while not cluster.logs[2].moment.number:
+        cluster.step()
+    assert cluster.call(2, Set("c", "k", b"v")).done
+    assert cluster.settings("c") == [VOLATILE] * 3
+    assert cluster.call(2, Size("c")).count == 1
+
+
 def test_a_write_waits_for_the_abort_after_the_coordinator_is_lost():
     cluster = SettingsCluster()
     cluster.send(1, MAKE_VOLATILE)
