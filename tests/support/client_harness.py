@@ -234,6 +234,7 @@ class FakeDriver:
 
     def __init__(self, client: CoreClient) -> None:
         self.client = client
+        self.core = client.core
         self.permits: dict[str, Any] = {}
         self.leader: str | None = None
         self.mutex = threading.RLock()

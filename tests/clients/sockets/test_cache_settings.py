@@ -71,7 +71,8 @@ def test_a_split_cache_is_reported_at_version_2_and_repaired_by_the_upgrade(tmp_
             c.cache("c", durable=False).get("k")
         with pytest.raises(coterie.SettingsDiffer, match="durable=False"):
             c.cache("c", durable=True).get("k")
-    upgraded = coterie.LocalCluster(1, data_dir=tmp_path / "data")
+    env = Installation(tmp_path / "version-3").env
+    upgraded = coterie.LocalCluster(1, data_dir=tmp_path / "data", env=env)
     with upgraded as cluster, cluster.client(timeout=30) as c:
         until(lambda: c.caches()[0].durable, "the repair")
         c.cache("c").set_many(KEYS)
