@@ -14,13 +14,13 @@ from ..scenario import Scenario
 from ..violation import Violation
 from .base import Workload
 
-NAME_S = 1.5
-"""All clients use the same two names for this long."""
+NAME_S = {"contested": 1.5, "split": 5.0}
+"""All clients use the same name of each kind for this long."""
 
 
 class CacheSettingsWorkload(Workload):
     """A "contested" cache is declared at partition 1 and never shows two settings. A "split" one is
-    declared at any partition, as an interrupted old client leaves it, and may become durable."""
+    declared at another partition, as an interrupted old client leaves it, and may become durable."""
 
     plugin = "mesi"
 
@@ -30,7 +30,7 @@ class CacheSettingsWorkload(Workload):
 
     @classmethod
     def draw(cls, scenario: Scenario, source: random.Random) -> int:
-        return int(scenario.caches.enabled and source.random() < 0.4)
+        return int(scenario.caches.enabled and source.random() < 0.6)
 
     def begin(self) -> None:
         client, source = self.client, self.random
@@ -39,7 +39,7 @@ class CacheSettingsWorkload(Workload):
             return
         atomic = client.scenario.deployment.first_version == CLUSTER_VERSION
         kind = source.choice(("contested", "split")) if atomic else "split"
-        cache = f"{kind}-{int(client.scheduler.now / NAME_S)}"
+        cache = f"{kind}-{int(client.scheduler.now / NAME_S[kind])}"
         operation = source.choice(
             (
                 Configure(cache, False, 0, 1),
@@ -49,8 +49,9 @@ class CacheSettingsWorkload(Workload):
                 GetSettings(cache),
             )
         )
-        first = kind == "contested" and type(operation) is Configure
-        group = 1 if first else source.randint(1, self._partitions)
+        group = source.randint(1, self._partitions)
+        if type(operation) is Configure:
+            group = 1 if kind == "contested" else self._partitions
         client.submit("mesi", operation, lambda call: self._check(cache, call), group=group)
 
     def _check(self, cache: str, call: Call) -> None:
