@@ -32,10 +32,10 @@ READ_WAIT_S = 1.0
 
 COLUMNS = (
     "NODE", "ENDPOINT", "ROLE", "TERM", "LED", "LOG", "APPLIED", "LAG", "FSYNC P99", "MEMORY",
-    "DURABILITY", "INSECURE",
+    "DURABILITY", "INSECURE", "VERSION",
 )  # fmt: skip
 NUMBERS = ("TERM", "LED", "LOG", "APPLIED", "LAG", "FSYNC P99", "MEMORY")
-OPTIONAL_COLUMNS = ("LOG", "APPLIED", "DURABILITY", "LED", "MEMORY", "FSYNC P99", "TERM")
+OPTIONAL_COLUMNS = ("LOG", "APPLIED", "VERSION", "DURABILITY", "LED", "MEMORY", "FSYNC P99", "TERM")
 """Columns that a narrow terminal drops, in this order."""
 
 SETTLE_S = 3.0
@@ -250,8 +250,8 @@ def to_table(status: Status, width: int) -> Table:
         style = {"leader": "green", "silent": "red"}.get(role, "")
         # Text, not markup: the cells come from remote nodes.
         cells = [Text(cell, style=style if column < 3 else "") for column, cell in enumerate(row)]
-        if row[-1] == "yes":
-            cells[-1].stylize("yellow")
+        if row[insecure := COLUMNS.index("INSECURE")] == "yes":
+            cells[insecure].stylize("yellow")
         table.add_row(*[cells[place] for place in places])
     return table
 
@@ -340,4 +340,5 @@ def _row(
         f"{process['memory_bytes'] / 2**20:.1f} MiB",
         process["durability"],
         "yes" if process["insecure"] else "no",
+        process.get("version", "0.1.0.dev0"),  # the first release does not report it
     ]

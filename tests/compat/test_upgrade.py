@@ -11,7 +11,7 @@ import pytest
 
 import coterie
 from coterie.nodes.admin.administration import Administration
-from coterie.nodes.admin.status import collect, summary
+from coterie.nodes.admin.status import collect, rows, summary
 from coterie.nodes.ports import find_free
 from coterie.protocols.versions import CLUSTER_VERSION
 
@@ -185,6 +185,8 @@ def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(
             if n == 1:
                 line = f"cluster version {CLUSTER_VERSION} waits for an upgrade of node2"
                 until(lambda line=line: line in summary(collect(nodes.endpoints)), line)
+                releases = [row[-1] for row in rows(collect(nodes.endpoints))]
+                assert releases == [coterie.__version__] * 2 + ["0.1.0.dev0"]
         assert all(int(finish(load)) > 0 for load in loads)
         old.application("check", nodes.endpoints, release)
         upgrades[0].run("-c", readme_example().replace("tcp://127.0.0.1:7001", nodes.endpoints[0]))

@@ -25,7 +25,8 @@ def node(name: str, *, role: str = "follower", applied: int = 10, **process: Any
         "process": {
             "pid": 7, "log_write_ms_p99": 1.25, "memory_bytes": 3 << 20, "durability": "fsync",
             "insecure": False, "turns": 10, "operations": 100, "cpu_s": 1.0, "dropped": {},
-            "bus": {"clients": empty, "peers": empty}, "answers": {}, **process,
+            "bus": {"clients": empty, "peers": empty}, "answers": {}, "version": "0.2.0",
+            **process,
         },
     }  # fmt: skip
     return name, f"tcp://{name}:7001", report
@@ -51,6 +52,7 @@ def test_status_row() -> None:
     assert (second["LED"], second["APPLIED"], second["LAG"]) == ("0/2", "14", "3")
     assert (first["FSYNC P99"], first["MEMORY"]) == ("1.2 ms", "3.0 MiB")
     assert (first["DURABILITY"], first["INSECURE"]) == ("fsync", "no")
+    assert first["VERSION"] == "0.2.0"
 
 
 def test_a_silent_node_is_shown_as_silent() -> None:

@@ -1,6 +1,7 @@
 """Runs programs and nodes with a released coterie or with this checkout."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -32,6 +33,10 @@ class Installation:
         for module in (plugins or source).glob("examples/*/coterie_*.py"):
             shutil.copy(module, directory)
         (directory / "coterie").symlink_to(source)
+        version = re.search(r"^version = (.*)", (source / "setup.cfg").read_text(), re.M)[1]
+        metadata = directory / f"coterie-{version}.dist-info"
+        metadata.mkdir()
+        (metadata / "METADATA").write_text(f"Name: coterie\nVersion: {version}\n")
 
     def customize(self, source):
         """Run `source` at the start of every process."""
