@@ -13,7 +13,7 @@ import msgspec
 from ...bus import parsing
 from ...clients.cache.cache import AsyncCache
 from ...clients.cache.requests import ttl_us
-from ...clients.errors import Busy
+from ...clients.errors import Busy, Unsupported
 from ...protocols.mesi.messages import Cas, Set, Written
 from ...protocols.plugin import Operation
 from . import paths
@@ -113,16 +113,27 @@ class CacheRoutes:
         version = (
             await _version(cache, key) if conditions else int(await cache.get(key) is not None)
         )
+        can_replace = True
         for _ in range(ATTEMPTS):
             conditions.require(version)
+            # A write that accepts any version cannot lose a race with other writers.
+            replace = can_replace and version > 0 and conditions.outlast(version)
             operation: Operation = Set(cache.name, key, request.body, life_us)
             if conditions or not version:
-                operation = Cas(cache.name, key, request.body, version, life_us)
-            written = await cache._write(operation, Written)
+                operation = Cas(
+                    cache.name, key, request.body, version, life_us, any_version=replace
+                )
+            try:
+                written = await cache._write(operation, Written)
+            except Unsupported:
+                if not replace:
+                    raise
+                can_replace = False  # before cluster version 3
+                continue
             if written.done:
                 headers = {"ETag": etag(written.version)}
                 return Response(KeyWritten(written.version), 200 if version else 201, headers)
-            version = await _version(cache, key)
+            version = written.version
         raise Busy("the key keeps changing and nothing was written; retry")
 
     async def delete(self, request: Request) -> Response:

@@ -36,6 +36,11 @@ class Preconditions:
         weak = {"*", etag(version), f"W/{etag(version)}"}
         return not (version and self.none_match and self.none_match & weak)
 
+    def outlast(self, version: int) -> bool:
+        """Whether they also hold for every later version of the key. Versions only rise."""
+        excluded = (re.fullmatch(r'(?:W/)?"([0-9]{1,20})"', tag) for tag in self.none_match or ())
+        return self.match in (None, {"*"}) and all(int(e[1]) < version for e in excluded if e)
+
     def require(self, version: int) -> None:
         if not (self.if_match(version) and self.if_none_match(version)):
             state = f"has the ETag {etag(version)}" if version else "does not exist"

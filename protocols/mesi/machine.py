@@ -280,7 +280,7 @@ class CacheMachine:
     def _cas(self, moment: Moment, operation: Cas) -> Result:
         row = self.look((operation.cache, operation.key))
         version = row.version if row is not None else 0
-        if version != operation.version:
+        if not operation.matches(version):
             return Written(False, version)
         return self._set(moment, operation)
 

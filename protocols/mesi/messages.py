@@ -103,8 +103,10 @@ class Add(Operation, frozen=True, tag=5):
     tell: bool = False
 
 
+@since(3, "any_version")
 class Cas(Operation, frozen=True, tag=6):
-    """Write only if the version is still this one (0: absent)."""
+    """Write only if the version is still this one (0: absent), or with `any_version` if the key
+    exists."""
 
     cache: str
     key: str
@@ -112,6 +114,10 @@ class Cas(Operation, frozen=True, tag=6):
     version: int
     ttl_us: int = 0
     number: int = 0
+    any_version: bool = False
+
+    def matches(self, version: int) -> bool:
+        return version != 0 if self.any_version else version == self.version
 
 
 class Delete(Operation, frozen=True, tag=7):

@@ -56,8 +56,7 @@ def resolve(operation: Any, row: Kept | None) -> Resolve | Failure:
             return Resolve(cache, key, False, None, 0, TAKEN, True, version, row.value)
         return refuses()
     if kind is Cas:
-        fits = version == operation.version
-        return keeps(operation.value, operation.ttl_us) if fits else refuses()
+        return keeps(operation.value, operation.ttl_us) if operation.matches(version) else refuses()
     if kind is Delete:
         return keeps(None, 0) if row is not None else refuses()
     if kind is Take:

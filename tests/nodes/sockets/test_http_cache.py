@@ -132,6 +132,16 @@ def test_concurrent_writers_have_one_winner(cluster, name):
     assert race(**{"If-Match": tag}) == [200] + [412] * 5
 
 
+@pytest.mark.parametrize("condition", [{"If-Match": "*"}, {"If-None-Match": '"0"'}])
+def test_a_condition_that_stays_true_never_loses_a_race(cluster, name, condition):
+    where = path(name, "k")
+    put(cluster.http[0], where, b"v")
+    with ThreadPoolExecutor(48) as pool:
+        replies = list(pool.map(lambda url: put(url, where, b"v", **condition), cluster.http * 48))
+    assert {reply.status for reply in replies} == {200}
+    assert len({reply.headers["etag"] for reply in replies}) == len(replies)
+
+
 def test_a_value_written_with_a_ttl_ends(cluster: coterie.LocalCluster, name: str) -> None:
     url = cluster.http[0]
     assert put(url, path(name, "k") + "?ttl=1h", b"v").status == 201

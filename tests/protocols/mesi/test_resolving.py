@@ -31,7 +31,8 @@ def drawn(source: random.Random, version: int) -> Any:
     if kind < 3:
         return Add("c", "k", value, tell=kind == 1)
     if kind == 3:
-        return Cas("c", "k", value, source.choice((version, 0, version + 1)))
+        expected = source.choice((version, 0, version + 1))
+        return Cas("c", "k", value, expected, any_version=source.random() < 0.3)
     increment = Increment("c", "k", 2, must_exist=source.random() < 0.5)
     return (Delete("c", "k"), Take("c", "k"), increment, Touch("c", "k"))[kind - 4]
 

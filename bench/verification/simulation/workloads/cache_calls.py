@@ -146,7 +146,8 @@ class CacheCalls:
             checker.deleting.add((cache, key))
             return Delete(cache, key) if draw < 0.1 else Take(cache, key)
         if draw < 0.25:
-            return Cas(cache, key, value, int(checker.known.get((cache, key), 0)))
+            version = int(checker.known.get((cache, key), 0))
+            return Cas(cache, key, value, version, any_version=draw < 0.17)
         if draw < 0.3:
             return Add(cache, key, value)
         if draw < 0.35 and self._client.scenario.caches.lines == 1:
