@@ -13,6 +13,7 @@ from typing import Any
 from .....nodes.engine.engine import Engine
 from .....protocols.mesi.messages import Entry, Name
 from .....protocols.mesi.plugin import MesiPlugin
+from .....protocols.mesi.settings import loses_keys
 from .....protocols.placement.ring import partition_of
 from ...histories.history import Record
 from ...histories.write_back import stale_read
@@ -157,7 +158,7 @@ class CacheChecker(Checker):
 
 
 class NodeCacheChecker(Checker):
-    """Checks that the nodes' homes and cachers end idle, and sampled no stale hit."""
+    """Checks that homes and cachers end idle, agree on all settings and sampled no stale hit."""
 
     def __init__(self, nodes: Mapping[str, SimulatedNode]) -> None:
         self.nodes = nodes
@@ -167,6 +168,17 @@ class NodeCacheChecker(Checker):
             busy = [name for home in plugin.homes.values() for name in home.writes.batches]
             if busy or plugin.cacher.flights:
                 return f"the cache is busy: {busy} {list(plugin.cacher.flights)}"
+        return self._unsettled_settings()
+
+    def _unsettled_settings(self) -> str:
+        machines = [home.machine for plugin in self._plugins() for home in plugin.homes.values()]
+        for machine in machines:
+            if machine.declarations.undecided:
+                return f"the settings of {list(machine.declarations.undecided)} are undecided"
+            for cache, ours in machine.settings.items():
+                found = [other.settings_of(cache) for other in machines]
+                if loses_keys(ours) and any(settings != ours for settings in found):
+                    return f"the partitions disagree on the settings of {cache!r}: {found}"
         return ""
 
     def _plugins(self) -> list[MesiPlugin]:
