@@ -48,6 +48,9 @@ CONTROL_PLUGINS = ("lock", "coordination")
 CALLS_MAX = 65_536
 """Pending calls beyond this number raise `Busy`."""
 
+DEADLINES_MIN = 1_024
+"""Deadlines to keep before pruning those of completed calls."""
+
 
 class Core:
     """One client. Admits calls and passes each event to the control group or the partitions."""
@@ -85,7 +88,7 @@ class Core:
 
         self._outbox = outbox = Outbox(codec, self.client, nodes)
         self._discovery = discovery = Discovery(outbox.locate, source)
-        self._deadlines = Deadlines(2 * CALLS_MAX, nodes.allowing_for_distance)
+        self._deadlines = Deadlines(DEADLINES_MIN, nodes.allowing_for_distance)
         self._completions = completions = Completions()
         self._abandoned = abandoned = AbandonedCalls()
 

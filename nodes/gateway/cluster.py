@@ -139,7 +139,7 @@ class Cluster:
 
     def forget_session(self, principal: int) -> None:
         """End, in the background, a session whose id no caller received."""
-        self._submit(Call("session", EndSession(0), principal=principal))
+        self._submit(Call("session", EndSession(0), waits=True, principal=principal))
 
     # Locks
 
@@ -251,7 +251,7 @@ class Cluster:
 
     def forget_transaction(self, principal: int, transaction: int) -> None:
         """Abort, in the background, a transaction whose id no caller received."""
-        self._submit(Call("lock", Abort(transaction), principal=principal))
+        self._submit(Call("lock", Abort(transaction), waits=True, principal=principal))
 
     # Calls
 

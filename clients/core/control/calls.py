@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 from ....protocols.errors import Code
 from ....protocols.lock.messages import Abort, BeginTransaction
 from ....protocols.plugin import Cancel, Failure, Message
+from ....protocols.session.messages import EndSession
 from ...errors import CLOSED, CoterieError, Indeterminate, Timeout
 from ..calls import AbandonedCalls, Completions, Deadlines
 from ..operations import (
@@ -336,7 +337,10 @@ class ControlCalls:
                 self._withdraw_for(undo.principal, undo.plugin, wait)
 
     def _fail_or_resubmit(self, call: Call) -> None:
-        if call.target is not None or call.completed:
+        if call.principal and call.waits and type(call.operation) in (Abort, EndSession):
+            call.session = None  # the principal's session outlives ours, and a repeat is harmless
+            self.resubmit(call)
+        elif call.target is not None or call.completed:
             self.finish(call, None)
         elif call.state == CANCELLING and not owner_or_grant(call.operation):
             self.finish(call, Timeout("not granted in time"))

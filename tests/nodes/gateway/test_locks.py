@@ -157,3 +157,33 @@ def test_a_tiny_timeout_still_gets_what_is_available(monkeypatch: pytest.MonkeyP
         return await waiting
 
     assert asyncio.run(run())
+
+
+@pytest.mark.parametrize("what", ["transaction", "session"])
+def test_background_cleanup_outlasts_the_gateways_session(what: str) -> None:
+    cluster = Cluster()
+    client = CoreClient(cluster, plugins=("session", *CONTROL_PLUGINS))
+    driver: Any = FakeDriver(client)
+    proxy = gateway.Cluster(["tcp://n1:7001"], "http@n1")
+    proxy._driver = driver
+
+    def ask(plugin: str, operation: Any) -> Any:
+        call = Call(plugin, operation, principal=ALICE)
+        client.core.submit(call, client.now)
+        client.exchange()
+        return call.result
+
+    ask("session", OpenSession(1, 600_000_000, "web"))
+    transaction = ask("lock", BeginTransaction()).transaction
+    ask("lock", Acquire("a", owner=transaction))
+    leader = cluster.leader
+    cluster.elect(None)
+    if what == "session":
+        proxy.forget_session(ALICE)
+    else:
+        proxy.forget_transaction(ALICE, transaction)
+    client.pass_time(12.0)
+    assert cluster.locks() == {"a": 1}
+    cluster.elect(leader)
+    client.pass_time(3.0)
+    assert cluster.locks() == {}
