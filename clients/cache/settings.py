@@ -112,10 +112,14 @@ def _split(cache: str) -> SettingsDiffer:
 async def _store(channel: Channel, want: Wanted, found: list[mesi.Settings]) -> list[mesi.Settings]:
     """Have partition 1 decide, and return the settings of every partition."""
     cache, count, was_empty = want.cache, len(found), False
+    if want.max_bytes and want.max_bytes < count * SHARE_MIN:
+        least = f"{count * SHARE_MIN}, which is {SHARE_MIN} for each partition"
+        raise ValueError(f"max_bytes={want.max_bytes} must be at least {least}")
     if not found[0].stored:
         decided, was_empty = await _create(channel, want, count)
     else:
-        again = mesi.Configure(cache, found[0].durable, found[0].max_bytes, count)
+        durable = found[0].durable if want.durable is None else want.durable
+        again = mesi.Configure(cache, durable, want.max_bytes or found[0].max_bytes, count)
         decided = expect(await channel.request(Call(PLUGIN, again, group=1), True), mesi.Settings)
     _compare(want, [decided])
     try:
@@ -166,9 +170,6 @@ async def _send(channel: Channel, groups: list[int], *operations: Message) -> li
 
 async def _create(channel: Channel, want: Wanted, count: int) -> tuple[mesi.Settings, bool]:
     """Return the decision, which may be a concurrent creator's, and whether the cache was empty."""
-    if want.max_bytes and want.max_bytes < count * SHARE_MIN:
-        least = f"{count * SHARE_MIN}, which is {SHARE_MIN} for each partition"
-        raise ValueError(f"max_bytes={want.max_bytes} must be at least {least}")
     sizes = [] if want.is_default else await broadcast(channel, mesi.Size(want.cache))
     call = Call(PLUGIN, mesi.GetSettings(want.cache), group=1)
     has_keys = any(expect(size, mesi.Sized).count for size in sizes)

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import msgspec
 
+from ...protocols.mesi.machine import CacheMachine
 from ...protocols.migrations import UnsupportedVersion
 from ...protocols.placement.machine import PlacementTable
 from ...protocols.placement.messages import Found
@@ -153,6 +154,8 @@ def _restore_groups(
             _detach_sessions(replica)
             configuration = initial
         else:
+            if isinstance(caches := replica.machines.get("mesi"), CacheMachine):
+                caches.declarations.reopen()
             configuration = table.initial_configuration(group, initial.cluster)
         stream = replica.snapshot(term, replica.applied, encode(configuration))
         holders = [nodes[member.node] for member in configuration.members]

@@ -560,9 +560,10 @@ class StepDone(Message, frozen=True, tag=50):
 
 
 class RequestDecision(Message, frozen=True, tag=51):
-    """From a home to that of partition 1: the settings of these caches are not final here."""
+    """From a home to that of partition 1: the settings of these caches are not final here.
+    Each comes with the settings that were final before a restore, if any."""
 
-    caches: tuple[str, ...]
+    caches: tuple[tuple[str, Settings], ...]
 
 
 MESSAGES: tuple[type[Message], ...] = (

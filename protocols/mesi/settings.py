@@ -8,6 +8,7 @@ Partition 1 decides a cache's settings for all partitions; see `settings_coordin
 | Prepared | `PrepareSettings` | It has no keys here, and takes no write until the decision |
 | Stored | `Configure`, as in cluster version 2 | In force here, but other partitions may differ |
 | Final | `DecideSettings` | The same in every partition, for good |
+| Reopened | A restore | It was final, but the other partitions may be from an earlier time |
 
 Failure texts enter snapshots and state digests; they must not change.
 """
@@ -35,6 +36,9 @@ NO_SETTINGS, DURABLE = Settings(), Settings(stored=True)
 Decision: TypeAlias = tuple[str, Attempt | None]
 """A snapshot row: a cache and the attempt that it is prepared for, or None if it is final."""
 
+REOPENED: Attempt = (0, 0)
+"""Takes the place of the attempt in the row of a reopened cache."""
+
 
 def requested(operation: Configure) -> Settings:
     share = operation.max_bytes // max(1, operation.partitions)
@@ -51,6 +55,7 @@ class SettingsTable:
         """Stored and final settings."""
         self.final: dict[str, None] = {}
         self.prepared: dict[str, Attempt] = {}
+        self.reopened: dict[str, None] = {}
         self.undecided: dict[str, None] = {}
         """An index of the caches that are prepared, or may lose keys without being final."""
 
@@ -82,11 +87,24 @@ class SettingsTable:
             return operation.outcome
         if operation.outcome.stored:
             self.stored[cache], self.final[cache] = operation.outcome, None
+            self.reopened.pop(cache, None)
             self.prepared.pop(cache, None)
         elif self.prepared.get(cache, (0, 0)) <= operation.attempt:
             self.prepared.pop(cache, None)
         self._index(cache)
         return operation.outcome
+
+    def reopen(self) -> None:
+        """Have all settings decided again, because this partition joins a restored cluster."""
+        caches = [*self.final, *self.prepared]
+        self.reopened |= self.final
+        self.final, self.prepared = {}, {}
+        for cache in caches:
+            self._index(cache)
+
+    def proposal(self, cache: str) -> Settings:
+        """The settings that other partitions should take if they can; only a decision counts."""
+        return self.stored[cache] if cache in self.reopened else NO_SETTINGS
 
     def final_of(self, cache: str) -> Settings | None:
         return self.stored[cache] if cache in self.final else None
@@ -108,6 +126,7 @@ class SettingsTable:
     def decisions(self) -> Iterator[Decision]:
         yield from self.final.items()
         yield from self.prepared.items()
+        yield from ((cache, REOPENED) for cache in self.reopened)
 
     def restore(self, stored: dict[str, Settings], decisions: list[Decision]) -> None:
         self.stored.update(stored)
@@ -116,6 +135,8 @@ class SettingsTable:
         for cache, attempt in decisions:
             if attempt is None:
                 self.final[cache] = None
+            elif attempt == REOPENED:
+                self.reopened[cache] = None
             else:
                 self.prepared[cache] = attempt
             self._index(cache)

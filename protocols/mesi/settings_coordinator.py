@@ -66,6 +66,8 @@ class Transaction:
 
 def outcome_of(wanted: Settings, votes: Sequence[Settings | Failure]) -> Settings | Failure:
     """Decide from the votes of all partitions."""
+    if wanted.stored and all(vote in (wanted, NO_SETTINGS) for vote in votes):
+        return wanted
     if any(isinstance(vote, Settings) and vote.stored for vote in votes):
         return votes[0] if all(vote == votes[0] for vote in votes) else DURABLE
     return next((vote for vote in votes if isinstance(vote, Failure)), wanted)
@@ -111,8 +113,8 @@ class SettingsCoordinator:
         elif isinstance(message, StepDone):
             self._on_step_done(home, message)
         elif isinstance(message, RequestDecision):
-            for cache in message.caches:
-                self._begin(home, cache, NO_SETTINGS, None)
+            for cache, wanted in message.caches:
+                self._begin(home, cache, wanted, None)
 
     def on_closed(self, group: GroupId, failure: Failure) -> None:
         """This node's home of `group` has closed."""
@@ -237,5 +239,7 @@ class SettingsCoordinator:
         if now >= self._request_at:
             self._request_at = now + REQUEST_S
             for home in self._undecided():
-                caches = islice(home.machine.declarations.undecided, REQUESTS_MAX)
-                self._send_to_home(COORDINATOR, RequestDecision(tuple(caches)))
+                table = home.machine.declarations
+                caches = islice(table.undecided, REQUESTS_MAX)
+                request = RequestDecision(tuple((one, table.proposal(one)) for one in caches))
+                self._send_to_home(COORDINATOR, request)

@@ -127,6 +127,8 @@ class Router(Backend):
             self._configure(write)
         elif self._machine.is_volatile(write.name[0]):
             self.volatile.write(write)
+        elif write.name[0] in self.volatile.taken and (done := self.volatile.earlier_result(write)):
+            self._home.written([write], [done])
         elif self.remote or not self._memory.limit or self._admit(write):
             self.durable.write(write)
         else:

@@ -46,6 +46,8 @@ class VolatileBackend(Backend):
         self.machine.settings = home.machine.settings
         self.machine.on_evicted = home.evicted
         self.offset = 0
+        self.taken: set[str] = set()
+        """The caches that have become durable under this home."""
         self._block_end = 0
         self._home = home
         self._port = home.port
@@ -69,7 +71,14 @@ class VolatileBackend(Backend):
         table = self.machine.tables.get(cache)
         rows = {} if table is None else dict(table.rows)
         self._change(Clear(cache))
+        self.taken.add(cache)
         return rows
+
+    def earlier_result(self, write: Write) -> Result | None:
+        """The result of a write that was applied here before its cache was taken."""
+        client, sequence = write.identity
+        window = self._windows.get(client)
+        return None if window is None else window.answers.get(sequence)
 
     # Reads
 

@@ -4,7 +4,15 @@ import random
 
 import pytest
 
-from coterie.protocols.mesi.messages import Clear, Configure, Set, Settings, Size, Written
+from coterie.protocols.mesi.messages import (
+    Clear,
+    Configure,
+    Increment,
+    Set,
+    Settings,
+    Size,
+    Written,
+)
 from coterie.protocols.mesi.settings import DURABLE, HAS_KEYS, NO_SETTINGS
 from coterie.protocols.plugin import Failure
 
@@ -93,6 +101,31 @@ def test_versions_rise_over_a_repair_that_has_no_values_to_copy():
     cluster.set_version(3)
     cluster.run(3)
     assert cluster.call(2, Set("c", "k", b"w")).version > max(versions)
+
+
+def test_a_retry_over_a_repair_is_not_applied_again():
+    cluster = SettingsCluster(version=2)
+    cluster.call(2, MAKE_VOLATILE)
+    sequence = cluster.send(2, Increment("c", "n"))
+    cluster.run(1)
+    cluster.set_version(3)
+    cluster.run(2)
+    cluster.send(2, Increment("c", "n"), sequence)
+    assert cluster.call(2, Increment("c", "n")).value == 2
+
+
+@pytest.mark.parametrize(("had_key", "expected"), [(False, VOLATILE), (True, DURABLE)])
+def test_a_restore_reconciles_a_partition_from_before_the_decision(had_key, expected):
+    cluster, earlier = SettingsCluster(), SettingsCluster()
+    cluster.call(1, MAKE_VOLATILE)
+    if had_key:
+        earlier.call(1, Set("c", "k", b"v"))
+    cluster.logs[1].machine = earlier.logs[1].machine
+    for group, log in cluster.logs.items():
+        log.machine.declarations.reopen()
+        cluster.elect(group, "n1")
+    cluster.run(4)
+    assert cluster.settings("c") == [expected] * 3
 
 
 def test_a_limit_in_some_partitions_is_lifted():

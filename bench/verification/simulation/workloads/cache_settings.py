@@ -20,7 +20,7 @@ NAME_S = {"contested": 1.5, "split": 5.0}
 
 class CacheSettingsWorkload(Workload):
     """A "contested" cache is declared at partition 1 and never shows two settings. A "split" one is
-    declared at another partition, as an interrupted old client leaves it, and may become durable."""
+    declared at another partition, as by an interrupted old client, and may become durable."""
 
     plugin = "mesi"
 
