@@ -106,6 +106,24 @@ def one_name_per_module() -> Iterator[None]:
     assert not loaded_twice()
 
 
+@pytest.fixture(scope="module", autouse=True)
+def no_client_outlives_its_module() -> Iterator[None]:
+    """The Celery and Django adapters keep their clients open for the life of the process. Their
+    threads would connect and allocate in the middle of later tests that watch the whole process."""
+    yield
+    lifecycle = sys.modules.get("coterie.clients.runtime.lifecycle")
+    for driver in list(lifecycle._started) if lifecycle else ():
+        if driver.at_exit != driver.close_without_loop:  # it has a thread
+            driver.at_exit()
+    for module, caches in {
+        "celery.cluster": ["cluster_at"],
+        "django": ["_shared_client", "_shared_cache"],
+    }.items():
+        if adapter := sys.modules.get(f"coterie.clients.contrib.{module}"):
+            for cache in caches:
+                getattr(adapter, cache).cache_clear()
+
+
 @pytest.fixture(scope="session")
 def cluster() -> Iterator[coterie.LocalCluster]:
     """Three node processes that all tests share. A test that injects faults uses `whole`."""

@@ -135,14 +135,14 @@ def test_every_code_has_a_public_error_that_keeps_its_promise(code: Code) -> Non
 
 
 def test_making_a_client_does_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    threads = threading.active_count()
+    threads = set(threading.enumerate())
     monkeypatch.setenv("COTERIE_ENDPOINTS", "tcp://127.0.0.1:1, tcp://127.0.0.1:2")
     for kind in (coterie.Client, coterie.AsyncClient):
         client = kind()
         client.lock("a")
         assert client._driver.core is None if kind is coterie.AsyncClient else True
         assert client.session_id is None and client.name
-    assert threading.active_count() == threads
+    assert set(threading.enumerate()) <= threads
 
 
 def test_endpoints_come_from_argument_environment_or_default(

@@ -92,26 +92,29 @@ def test_a_denied_client_recovers_once_its_file_is_corrected(secure, tmp_path):
 
 
 def test_every_socket_of_a_client_is_encrypted(secure, monkeypatch):
+    """Other clients in this process are told apart by their contexts."""
     connect, connected = zmq.Socket.connect, []
 
     def record(raw, address):
         if address.startswith("tcp:"):
-            connected.append((raw.mechanism, raw.routing_id))
+            connected.append((raw.context, raw.mechanism))
         return connect(raw, address)
 
     monkeypatch.setattr(zmq.Socket, "connect", record)
     with secure.client() as client:
         client.cache("c", near=10).get("k")
-        until(lambda: client.cache("d").incr("n") and connected[-1][1], "a direct socket")
+        direct, contexts = client._thread._direct._sockets, [client._driver.context]
+        until(lambda: client.cache("d").incr("n") and direct.open, "a direct socket")
 
     async def leave_open():
         client = secure.async_client(session_ttl=600)
         return client, await client.lock("left").acquire()
 
     client, _grant = asyncio.run(leave_open())
+    contexts.append(client._driver.context)
     client._driver.close_without_loop()
     asyncio.run(client.close())
-    assert {mechanism for mechanism, _ in connected} == {zmq.CURVE}
+    assert {mechanism for context, mechanism in connected if context in contexts} == {zmq.CURVE}
 
 
 def test_a_local_cluster_ignores_the_keys_of_the_environment(secure, monkeypatch):
