@@ -14,6 +14,7 @@ from ...bus import resolver
 from ...bus.bundle import unbundle
 from ...bus.codec import Answer, Codec, Vocabulary
 from ...bus.credentials import Credentials
+from ...bus.descriptors import new_context
 from ...bus.frame import PEER_FRAME_BYTES, Kind, Malformed, VersionMismatch
 from ...bus.keys import KeyPath, find
 from ...bus.monitor import HANDSHAKE_FAILED, HandshakeFailure, close_events, open_events, read_event
@@ -67,7 +68,7 @@ class NodeProbe:
     def __init__(self, keys: KeyPath | None = None) -> None:
         """`keys` is as for `Client`."""
         key_file = find(keys)
-        self._context: zmq.Context[Any] = zmq.Context()
+        self._context: zmq.Context[Any] = new_context()
         self._credentials = Credentials(self._context, key_file)
         self._accepted = False
         self._failures: dict[str, zmq.Socket[Any]] = {}
