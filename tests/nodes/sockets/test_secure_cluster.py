@@ -97,14 +97,19 @@ def test_every_socket_of_a_client_is_encrypted(secure, monkeypatch):
 
     def record(raw, address):
         if address.startswith("tcp:"):
-            connected.append((raw.context, raw.mechanism))
+            connected.append((raw.context, raw.mechanism, raw.routing_id))
         return connect(raw, address)
 
     monkeypatch.setattr(zmq.Socket, "connect", record)
     with secure.client() as client:
         client.cache("c", near=10).get("k")
-        direct, contexts = client._thread._direct._sockets, [client._driver.context]
-        until(lambda: client.cache("d").incr("n") and direct.open, "a direct socket")
+        contexts = [client._driver.context]
+
+        def has_direct_socket():
+            client.cache("d").incr("n")
+            return any(route for context, _, route in connected if context in contexts)
+
+        until(has_direct_socket, "a direct socket")
 
     async def leave_open():
         client = secure.async_client(session_ttl=600)
@@ -114,7 +119,7 @@ def test_every_socket_of_a_client_is_encrypted(secure, monkeypatch):
     contexts.append(client._driver.context)
     client._driver.close_without_loop()
     asyncio.run(client.close())
-    assert {mechanism for context, mechanism in connected if context in contexts} == {zmq.CURVE}
+    assert {mechanism for context, mechanism, _ in connected if context in contexts} == {zmq.CURVE}
 
 
 def test_a_local_cluster_ignores_the_keys_of_the_environment(secure, monkeypatch):
