@@ -44,6 +44,9 @@ END_S = 60.0
 TURN_S = (0.5, 2.0)
 """How long a forking client, or its child, works at a time."""
 
+TURN_DELAYS = 60
+"""A turn is longer by this many link delays."""
+
 
 class ClientProcess:
     def __init__(self, config: ClientConfig) -> None:
@@ -100,7 +103,7 @@ class ClientProcess:
         source = random.Random(f"{config.seed}/{config.round}/{config.name}")
 
         def take_turn(works: Sequence[Work]) -> None:
-            until = time.monotonic() + source.uniform(*TURN_S)
+            until = time.monotonic() + source.uniform(*TURN_S) + TURN_DELAYS * config.mix.delay_s
             for work in works:
                 work.until = until
             asyncio.run(self._work(works))

@@ -47,11 +47,14 @@ class CacheWorkload(Workload):
     async def work(self, work: Work) -> None:
         one = Task(work, self.durable)
         # A forked child begins with the lines that its parent read last.
-        await one.get_current()
+        warms = work.config.api == "fork" and work.task == 0
+        if warms:
+            await one.get_current()
         while work.running:
             await one.step()
             await work.rest(0.02)
-        await one.get_current()
+        if warms:
+            await one.get_current()
 
     async def finish(self, work: Work) -> None:
         """Read every key of the round once more."""
