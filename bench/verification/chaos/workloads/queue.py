@@ -6,6 +6,7 @@ Elsewhere reordering is only counted, because an unseen delivery may have been r
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import Sequence
@@ -29,7 +30,7 @@ COUNTED = (
 PRODUCERS = 4
 """One task in this many is a producer."""
 
-BACKLOG = 200
+BACKLOG = 50
 """Producers wait while more messages are ready, so that the final drain is short."""
 
 
@@ -53,10 +54,13 @@ class QueueWorkload(Workload):
         queue, key = _queue(work), _key(work)
         until = now() + int(STALL_S * 1e9)
         while now() < until:
-            stats = await queue.stats()
-            if not any(stats[state] for state in ("ready", "delayed", "leased")):
-                break
-            if await _take(work, settle=True):
+            available = min(await queue.qsize(), BACKLOG)
+            if not available:
+                stats = await queue.stats()
+                if not any(stats[state] for state in ("ready", "delayed", "leased")):
+                    break
+            takes = [_take(work, settle=True) for _ in range(available or 1)]
+            if any(await asyncio.gather(*takes)):
                 until = now() + int(STALL_S * 1e9)
         # Record the remaining messages, so that they do not count as lost.
         asked = work.begin(key, "remaining")
