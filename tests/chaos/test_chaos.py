@@ -7,19 +7,24 @@ import itertools
 import json
 import os
 import signal
+import subprocess
+import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from coterie.bench.verification.chaos.blocking import count_direct_calls
 from coterie.bench.verification.chaos.faults import KINDS
-from coterie.bench.verification.chaos.log import Log
+from coterie.bench.verification.chaos.log import Log, counted
 from coterie.bench.verification.chaos.mix import Mix
 from coterie.bench.verification.chaos.namespaces import missing
 from coterie.bench.verification.chaos.workloads import queue
 from coterie.bench.verification.chaos.workloads.base import ClientConfig, Work
 from coterie.bench.verification.histories.history import decode
+from coterie.clients.runtime import direct
+from coterie.clients.runtime.direct import DirectPath
 from coterie.protocols.versions import CLUSTER_VERSION
 
 from support.processes import coterie, running, until
@@ -91,8 +96,42 @@ def test_sync_and_forked_clients_work_through_an_upgrade(tmp_path):
     assert code == 0, f"{report}\n{output}"
     assert "keys, 0 ms link delay, upgrade from cluster version 2" in output
     assert report["cluster_versions"] == [2, CLUSTER_VERSION]
-    reached = {"direct writes", "forks", "forks without Python's hooks"}
-    assert reached <= report["reached"].keys()
+    assert {"sync clients", "fork clients"} <= report["reached"].keys()
+
+
+def test_calls_on_the_direct_path_are_counted(cluster, tmp_path, monkeypatch):
+    for name in ("read", "write"):  # So that they are restored.
+        monkeypatch.setattr(DirectPath, name, getattr(DirectPath, name))
+    monkeypatch.setattr(direct, "PATIENCE_MS", 10_000)
+    count_direct_calls(Log(str(tmp_path / "history")))
+    with cluster.client(timeout=30) as client:
+        cache = client.cache("direct")
+
+        def both_counted():
+            cache["k"] = b"v"
+            assert cache["k"] == b"v"
+            return counted(tmp_path / "history").keys() >= {"direct reads", "direct writes"}
+
+        until(both_counted, "direct calls", DEADLINE_S)
+
+
+FORKS = """
+import os, sys, coterie
+from coterie.bench.verification.chaos.forking import in_child
+
+os.register_at_fork(after_in_child=lambda: os.write(1, b"hook "))
+with coterie.Client(sys.argv[1], keys="") as client:
+    for hooks in (True, False):
+        in_child(client, lambda: os.write(1, b"child "), hooks=hooks)
+    in_child(client, lambda: 1 / 0, hooks=False)
+"""
+
+
+def test_a_fork_from_c_skips_the_hooks_and_a_failed_child_fails_its_parent(cluster):
+    command = [sys.executable, "-P", "-c", FORKS, cluster.endpoints[0]]
+    ran = subprocess.run(command, capture_output=True, timeout=DEADLINE_S)
+    assert ran.stdout == b"hook child child "
+    assert b"ZeroDivisionError" in ran.stderr and b"a forked child ended with 1" in ran.stderr
 
 
 def test_jobs_keep_their_leases_through_an_outage(tmp_path):
