@@ -49,8 +49,9 @@ class Server:
         self.name = name
         self.port = port
         self.directory = owner.directory / name
+        # It retries, because a sentinel closes all connections of a server that it reconfigures.
         self.client: Any = redis.Redis(
-            owner.address, port, socket_timeout=30.0, retry=Retry(NoBackoff(), 0), protocol=2
+            owner.address, port, socket_timeout=30.0, retry=Retry(NoBackoff(), 2), protocol=2
         )
         self._owner = owner
         self.directory.mkdir()

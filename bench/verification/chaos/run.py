@@ -14,6 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
+from redis import RedisError
 
 from ....clients.errors import Unavailable
 from ....protocols.versions import CLUSTER_VERSION
@@ -95,7 +96,7 @@ class Run:
                     seconds = max(left_s, 1.0) if left_s > 0 else OVERTIME_S
                     try:
                         self._round(testbed, min(options.round_s, seconds))
-                    except (Broken, ClientDied, Unavailable) as error:
+                    except (Broken, ClientDied, Unavailable, RedisError) as error:
                         self._broken(testbed, str(error))
                     now = time.monotonic()
                     self.report.seconds = now - began
