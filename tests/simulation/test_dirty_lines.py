@@ -16,5 +16,5 @@ def test_the_removal_gives_a_stale_read(owner, name, monkeypatch):
     monkeypatch.setattr(owner, name, lambda *arguments: None)
     with pytest.raises(Failed, match=r"reads \d+ from w\d+ after"):
         for seed in range(1, 200):
-            if Scenario(seed, OPTIONS, list).caches.enabled:
+            if any(mode.write_back for mode in Scenario(seed, OPTIONS).caches.modes):
                 simulate(seed, OPTIONS)

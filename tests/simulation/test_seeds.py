@@ -17,7 +17,8 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_each_fault_alone_and_often(kind: str) -> None:
-    summary = simulate(7, Options(seconds=4.0, faults=kind))
+    """Without partitions, because some faults skip or wait in runs with caches or queues."""
+    summary = simulate(7, Options(seconds=4.0, groups=1, faults=kind))
     assert summary.faults.get(kind, 0) > 0 or kind == "replace_disk"
 
 
