@@ -78,7 +78,8 @@ class AsyncBarrier(Named):
             wanted_s = None if limit == -1 else max(limit, lengthen(RESPONSE_GRACE_S))
             await asyncio.wait([call.future], timeout=wanted_s)
             late = not call.completed
-            async with asyncio.timeout(lengthen(BREAK_S) if late else None):
+            # Two requests in a row: the arrival, then the break.
+            async with asyncio.timeout(2 * lengthen(BREAK_S / 2) if late else None):
                 if late:
                     await self._break_on_timeout(call)
                 result = await call.future

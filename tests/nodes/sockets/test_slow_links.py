@@ -216,7 +216,7 @@ def test_membership(cluster):
     join = cluster.endpoints[0].removeprefix("tcp://")
     with cluster.node(3, "--join", join):
         until(lambda: "n3" in cluster.run("member", "ls"), "the new member", 60)
-        cluster.run("member", "wait", "n3")
+        cluster.run("member", "wait")
         cluster.run("leader", "transfer", "n1")
         cluster.run("member", "remove", "n3", "--wait")
     with client(cluster) as c:
