@@ -19,7 +19,7 @@ from typing import Any
 from ....clients.errors import CoterieError, Unavailable
 from ....nodes.admin.administration import CLOSE_ENTRIES, Administration
 from ....nodes.identity import FILE
-from ....nodes.local.cluster import LocalCluster
+from ....nodes.local.cluster import START_WAIT_S, LocalCluster
 from ....nodes.local.launcher import Launcher, environment
 from ....nodes.local.layout import NodePlan
 from ....protocols.plugin import CONTROL
@@ -37,6 +37,8 @@ SEGMENT_BYTES = 1 << 20
 
 RUNNER = "runner"
 START_WAITS = 4
+"""A node gets this many of `LocalCluster`'s start-up timeouts, since the machine may be slow."""
+
 WAIT_S = 15.0
 """The timeout of the runner's own requests, which a slow machine must not make fail."""
 
@@ -274,9 +276,11 @@ class ChaosCluster(LocalCluster):
             return super()._next_plan(number)
         return NodePlan(name, PORT, PEER_PORT, PUBLISH_PORT, HTTP_PORT, host=host.address)
 
+    def _await_start(self, launch: Launcher, deadline: float) -> None:
+        super()._await_start(launch, deadline + (START_WAITS - 1) * START_WAIT_S)
+
     @staticmethod
     def _await_answer(launch: Launcher, index: int) -> None:
-        """Wait longer than `LocalCluster` does: the run itself makes the machine slow."""
         for _ in range(START_WAITS - 1):
             with contextlib.suppress(Unavailable):
                 return LocalCluster._await_answer(launch, index)

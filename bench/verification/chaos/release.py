@@ -22,8 +22,10 @@ def program(source: Path, directory: Path) -> tuple[str, ...]:
     directory.mkdir()
     (directory / "coterie").symlink_to(source)
     module = f"coterie.{_node_module(source)}"
-    code = f"import sys; sys.path.insert(0, {str(directory)!r}); from {module} import main; main()"
-    return "-c", code
+    code = ["import sys", f"sys.path.insert(0, {str(directory)!r})"]
+    if cluster_version(source) == 1:  # That release has no such flag.
+        code += ["at = sys.argv.index('--bootstrap')", "del sys.argv[at : at + 2]"]
+    return "-c", "; ".join([*code, f"from {module} import main", "main()"])
 
 
 def _node_module(source: Path) -> str:
