@@ -22,6 +22,7 @@ SEGMENT_RANGE = (MEBIBYTE, 1024 * MEBIBYTE)
 MEMORY_RANGE = (MEBIBYTE, 1 << 40)
 EMBEDDED = "embedded"
 """No external store: cache values are replicated by Raft."""
+STORE_URLS_MAX = 100
 LINES_MAX = 1_000_000
 
 
@@ -155,6 +156,8 @@ def store_urls(text: str) -> tuple[str, ...]:
     text = parsing.clean(text)
     if text.lower() == EMBEDDED:
         return ()
+    if text.count("://") > STORE_URLS_MAX:
+        raise InvalidSecret(f"has more than {STORE_URLS_MAX} URLs; a few of the nodes are enough")
     # Imported only when needed, because redis-py is slow to load.
     parse = import_module("..stores.urls", __package__).parse
     try:

@@ -74,6 +74,7 @@ WRONG = {
     "truncated": gzip.compress(TEXT.encode())[:-9],
     "1 MiB": gzip.compress(b"#" * (2 << 20)),
     "Markdown": b"```toml\nname = 'a'\n```",
+    "more than 100 URLs": b'store = "redis' + b"://" * 10_000 + b'"',
     "2 files": zipped("", ""),
     "line 3 (peers): write a list": b"peers = [\n'a=localhost:1'\n'b=localhost:2']",
     "dotted key of more than 16 parts at line 2": b"# a.b\n" + b"a." * 100_000 + b"a = 1",
