@@ -335,7 +335,13 @@ def _await(
     total = 0
     with _progress_bar(f"{name} {verb}") as show:
         while True:
-            now = Progress(cluster.members(), cluster.ring())
+            try:
+                now = Progress(cluster.members(), cluster.ring())
+            except Unavailable:
+                # The change goes on after an election, so use the time that was given.
+                if deadline is None or time.monotonic() >= deadline:
+                    raise
+                continue
             total = max(total, now.ring.remaining)
             show(total - now.ring.remaining, total, "" if done(now) else _pending(now, name))
             if done(now):

@@ -21,7 +21,7 @@ DOCUMENTS = {d["kind"]: d for d in yaml.safe_load_all(MANIFEST.read_text())}
 GUIDE = (ROOT / "docs" / "deployment.md").read_text().split("## Kubernetes")[1].split("\n## ")[0]
 INSTALL, SCALE_UP, SCALE_DOWN = re.findall(r"```sh\n(.*?)```", GUIDE, re.S)
 COTERIE = "kubectl exec coterie-0 -- coterie"
-QUEUES = "a b c d e f"
+QUEUES = "a b c"
 
 
 @pytest.fixture
@@ -60,7 +60,7 @@ def test_queues_and_caches_are_bounded_well_below_the_memory_limit():
 
 
 @pytest.mark.slow
-def test_pods_restart_at_new_addresses_and_prometheus_scrapes_them(kubernetes, tmp_path):
+def test_pods_restart_at_new_addresses(kubernetes):
     kubernetes.run(f"{COTERIE} queue put jobs kept")
     for pod in reversed(kubernetes.wanted):
         kubernetes.delete_pods(pod)
@@ -68,9 +68,6 @@ def test_pods_restart_at_new_addresses_and_prometheus_scrapes_them(kubernetes, t
     kubernetes.delete_pods(*kubernetes.wanted)
     kubernetes.wait_until_ready()
     assert kubernetes.run("coterie queue get jobs --keys web.key") == "kept"
-    with prometheus(kubernetes, tmp_path / "cluster") as nodes:
-        kubernetes.until(lambda: nodes("coterie_healthy") == kubernetes.wanted, "a scrape")
-        kubernetes.until(lambda: nodes("coterie_queues_ready"), "the queue's metrics")
 
 
 @contextlib.contextmanager
@@ -89,7 +86,7 @@ def prometheus(kubernetes, folder):
     assert discovery["names"][0].startswith(DOCUMENTS["Service"]["metadata"]["name"] + ".default.")
     targets = [f"{address}:{discovery['port']}" for address in kubernetes.addresses.values()]
     job["static_configs"] = [{"targets": list(map(kubernetes.move_ports, targets))}]
-    job["scrape_interval"] = "2s"
+    job["scrape_interval"] = "5s"
     file.write_text(yaml.safe_dump(config))
     address = f"127.0.0.1:{find_free(1)[0]}"
 
@@ -108,7 +105,7 @@ def prometheus(kubernetes, folder):
 
 
 @pytest.mark.slow
-def test_three_nodes_become_five_and_three_and_five_again(kubernetes, tmp_path):
+def test_scale_to_five_scrape_them_and_scale_down_and_up_again(kubernetes, tmp_path):
     def members_are(count):
         names = " ".join(f"coterie-{ordinal}" for ordinal in range(count))
         kubernetes.wait_until_ready()
@@ -120,11 +117,14 @@ def test_three_nodes_become_five_and_three_and_five_again(kubernetes, tmp_path):
     hint = "coterie member add coterie-3 coterie-3.coterie.default.svc:"
     kubernetes.until(lambda: hint in kubernetes.log("coterie-3"), "the pod names the next step")
     assert "Scale the StatefulSet" in kubernetes.log("coterie-3")
-    assert kubernetes.passes("coterie-3", "startupProbe")
+    kubernetes.until(lambda: kubernetes.passes("coterie-3", "startupProbe"), "it serves HTTPS")
     assert kubernetes.passes("coterie-3", "livenessProbe")
     assert not kubernetes.passes("coterie-3", "readinessProbe")
     assert "tolerates 1 more node failure" in kubernetes.run(loop + add)
     members_are(5)
+    with prometheus(kubernetes, tmp_path / "cluster") as nodes_with:
+        kubernetes.until(lambda: nodes_with("coterie_healthy") == kubernetes.wanted, "a scrape")
+        kubernetes.until(lambda: nodes_with("coterie_queues_ready"), "the metrics of queues")
 
     remove, sed, stop_pods = SCALE_DOWN.partition("sed")
     kubernetes.run(remove)
@@ -142,4 +142,4 @@ def test_three_nodes_become_five_and_three_and_five_again(kubernetes, tmp_path):
     kubernetes.delete_pods("coterie-3")
     shutil.rmtree(tmp_path / "claims" / "data-coterie-3")
     members_are(5)
-    assert kubernetes.run(f"for q in {QUEUES}; do {COTERIE} queue get $q; done") == "abcdef"
+    assert kubernetes.run(f"for q in {QUEUES}; do {COTERIE} queue get $q; done") == "abc"

@@ -89,7 +89,8 @@ class Kubernetes:
             time.sleep(0.05)
 
     def wait_until_ready(self):
-        self.until(lambda: all(self.passes(pod, "readinessProbe") for pod in self.wanted), "ready")
+        for pod in self.wanted:
+            self.until(lambda pod=pod: self.passes(pod, "readinessProbe"), f"{pod} is ready")
 
     def passes(self, pod, probe):
         """Like the kubelet, it uses the pod's address and does not verify the certificate."""

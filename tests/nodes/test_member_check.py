@@ -1,0 +1,59 @@
+"""`coterie member check` and `--wait`, on given responses."""
+
+from importlib.metadata import version
+from unittest.mock import Mock
+
+import pytest
+from click.testing import CliRunner
+
+from coterie.clients.errors import Unavailable
+from coterie.nodes import identity
+from coterie.nodes.admin.status import Observer, Status
+from coterie.nodes.cli.member_check import check
+from coterie.nodes.cli.members import _await
+from coterie.protocols.records import Identity
+
+
+def report(name, cluster, release):
+    return name, "", {"node": name, "cluster": cluster, "process": {"version": release}}
+
+
+NODES = [report("a", 1, version("coterie")), report("b", 2, "0.1.0.dev0"), ("c", "", None)]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code", "text"),
+    [
+        ("a b", 0, "a, b: running"),
+        ("a --upgraded --data DIR", 0, "on the data from"),
+        ("c --stopped", 0, "c: stopped"),
+        ("c", 1, "c does not respond"),
+        ("a c --stopped", 1, "a is still running"),
+        ("typo --stopped", 1, "has no node typo"),
+        ("a b --all", 1, "also has c"),
+        ("b --upgraded", 1, "b runs 0.1.0.dev0"),
+        ("b --data DIR", 1, "b is in cluster 0000000000000002"),
+        ("a --data DIR/b", 1, "is not a node's data directory"),
+        ("c --stopped --upgraded", 64, "cannot be combined"),
+    ],
+)
+def test_each_expectation_is_checked(arguments, code, text, tmp_path, monkeypatch):
+    monkeypatch.setattr(Observer, "sample", lambda *_, **__: Status(NODES, "a", True))
+    for name in "ab":
+        (tmp_path / name).mkdir()
+        identity.save(tmp_path / name, Identity(1, name, 1))
+    done = CliRunner().invoke(check, arguments.replace("DIR", str(tmp_path)))
+    assert done.exit_code == code and text in done.output
+
+
+def test_a_wait_outlasts_a_gap_in_leadership_only_within_its_timeout():
+    def wait(timeout):
+        cluster = Mock(**{"ring.return_value.remaining": 0})
+        cluster.members.side_effect = [Unavailable("no leader"), ()]
+        _await(cluster, "a", "is leaving", lambda now: not now.members, timeout)
+        return cluster.members.call_count
+
+    assert wait(600) == 2
+    for timeout in (0, None):
+        with pytest.raises(Unavailable):
+            wait(timeout)
