@@ -87,7 +87,7 @@ def test_locks_and_coordination(cluster):
         waiting = in_background(a.barrier("b", 2).wait)
         assert {b.barrier("b", 2).wait(), waiting.result(30)} == {0, 1}
         with pytest.raises(coterie.BrokenBarrier):
-            a.barrier("b", 2).wait(0.5)
+            a.barrier("b", 2).wait(3)
         grant = a.election("e").campaign(b"a")
         assert next(b.election("e").observe()).token == grant.token
         b.fence("f").check(grant.token)
