@@ -9,7 +9,8 @@ It gives up only on voters that are unreachable; otherwise a bare majority could
 - For a voter that it has not heard from, it waits for a grace period.
 - For a voter that showed a longer log, it waits until that voter has been silent for as many of
   the longest election timeouts. A candidate with a slow disk backs off that far.
-- With proof of a rollback, it waits without limit. A restart discards the proof.
+- With proof of a rollback, it waits without limit for a majority of the others. A restart discards
+  the proof.
 """
 
 from __future__ import annotations
@@ -73,10 +74,12 @@ class VoteGuard:
             self._waiting_since_s = self._clock_s
         if self.holders_beyond(log):
             return False
-        if not self.rolled_back and self._clock_s >= self._waiting_since_s + self._grace_s:
+        grace_over = self._clock_s >= self._waiting_since_s + self._grace_s
+        if grace_over and not self.rolled_back:
             return True
-        if others is None or any(seen > log for seen in self._logs.values()):
+        if others is None or any(shown > log for shown in self._logs.values()):
             return False
-        # Every past quorum that included this replica must have another member among those seen.
-        needed = min(len(others), len(others) // 2 + 1)
-        return sum(node in self._logs for node in others) >= needed
+        seen = sum(node in self._logs for node in others)
+        # A majority of the others meets every past quorum that included this replica. But its
+        # members may be rolled back too, so all get the grace.
+        return seen == len(others) or (grace_over and 2 * seen > len(others))

@@ -277,3 +277,32 @@ def test_a_pause_does_not_use_up_the_grace():
     for now in (0.0, 3600.0):
         guard.tick(now, 0.3)
         assert not guard.permits((1, 5), ["n2", "n3"])
+
+
+@pytest.mark.parametrize("nodes", [4, 5])
+def test_two_rolled_back_nodes_wait_for_a_holder_that_campaigns_last(nodes):
+    cluster, disks = started(nodes)
+    isolate(cluster, "n4", "n5")
+    commit(cluster, "a")
+    for name in ("n1", "n2"):
+        roll_back(cluster, name, disks)
+    for name in cluster.names:
+        cluster.restart(name)
+    isolate(cluster, "n3")
+    cluster.advance(cluster.settings.restart_grace_s - 0.1)
+    isolate(cluster)
+    cluster.advance(2.0)
+    assert [cluster.texts(name) for name in cluster.names] == [["a"]] * nodes
+
+
+def test_with_proof_of_a_rollback_it_gives_up_on_one_voter_of_five_but_not_on_two():
+    guard, others = VoteGuard(Settings()), ["n2", "n3", "n4", "n5"]
+    guard.rolled_back = True
+    guard.tick(0.0, 0.3)
+    for node in ("n2", "n3"):
+        guard.on_candidate(node, (1, 5))
+    assert not guard.permits((1, 5), others)
+    guard.tick(1.0, 1.0)
+    assert not guard.permits((1, 5), others)
+    guard.on_candidate("n4", (1, 5))
+    assert guard.permits((1, 5), others)
