@@ -7,7 +7,8 @@
     per peer SUB     connected  that peer's publications in
 
 Each role has its own socket and limits. A frame that cannot be sent at once is dropped and counted:
-Raft tolerates loss and clients retry.
+Raft tolerates loss and clients retry. Raft's vote guard relies on that: no frame from before a
+peer's restart may reach the new process.
 
 A peer DEALER's routing id names the node it is meant for. A stale DNS record can lead to another
 member, which must not count a vote that was granted to someone else.
@@ -44,6 +45,9 @@ from .reconnect import Connector, Listener, out_of_descriptors
 from .traffic import Traffic
 
 _RECIPIENT = b"to "
+
+PEER_RETRY_MAX_S = 0.25
+"""A restarted peer must hear from us within its restart grace, or it counts us as unreachable."""
 
 SUBSCRIPTION_BYTES = 1024
 """A longer subscription disconnects its sender."""
@@ -251,7 +255,7 @@ class NodeSockets(SocketSet):
                 (zmq.SUB, publish, 10_000, partial(LoopSocket, self, prefixed=True)),
             ):
                 create = partial(self._peer_socket, node, kind, endpoint, queue)
-                connectors.append(Connector(self, endpoint, create, wrap))
+                connectors.append(Connector(self, endpoint, create, wrap, PEER_RETRY_MAX_S))
         except zmq.ZMQError as error:
             for connector in connectors:
                 connector.socket.close()

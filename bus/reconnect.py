@@ -42,14 +42,14 @@ def out_of_descriptors(error: zmq.ZMQError) -> bool:
 class _Backoff:
     """One pending retry, with exponential backoff."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, max_s: float = RETRY_MAX_S) -> None:
         self.delay_s = RETRY_MIN_S
-        self._loop = loop
+        self._loop, self._max_s = loop, max_s
         self._timer: asyncio.TimerHandle | None = None
 
     def schedule(self, retry: Callable[[], None]) -> None:
         self.after(self.delay_s * _jitter.uniform(0.75, 1), retry)
-        self.delay_s = min(2 * self.delay_s, RETRY_MAX_S)
+        self.delay_s = min(2 * self.delay_s, self._max_s)
 
     def after(self, delay_s: float, retry: Callable[[], None]) -> None:
         self.cancel()
@@ -63,10 +63,13 @@ class _Backoff:
 class Connector:
     """Keeps `socket` connected until it is closed, with a new ZeroMQ socket for every attempt."""
 
-    def __init__(self, owner: SocketSet, endpoint: str, create: Create, wrap: Wrap) -> None:
+    def __init__(
+        self, owner: SocketSet, endpoint: str, create: Create, wrap: Wrap,
+        retry_max_s: float = RETRY_MAX_S,
+    ) -> None:  # fmt: skip
         """Raises `zmq.ZMQError` for an invalid endpoint or when out of file descriptors."""
         self._owner, self._endpoint, self._create = owner, endpoint, create
-        self._backoff = _Backoff(owner.loop)
+        self._backoff = _Backoff(owner.loop, retry_max_s)
         self._handshake_failed = False
         self._address = endpoint
         self.socket = wrap(self._open())

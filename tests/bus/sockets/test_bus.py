@@ -20,6 +20,7 @@ from typing import Any
 import pytest
 import zmq
 
+from coterie.bus import reconnect
 from coterie.bus.client_sockets import OUTBOX_MESSAGES, ClientSockets
 from coterie.bus.frame import CLIENT_FRAME_BYTES
 from coterie.bus.loop_socket import (
@@ -32,6 +33,7 @@ from coterie.bus.loop_socket import (
     messages,
 )
 from coterie.bus.node_sockets import NodeSockets
+from coterie.protocols.raft.settings import Settings
 
 from support.processes import DEADLINE_S, eventually
 
@@ -550,6 +552,53 @@ def test_both_sides_find_a_restarted_node_again() -> None:
                 )
 
     run(test)
+
+
+def test_frames_queued_for_a_peer_do_not_reach_it_after_its_restart() -> None:
+    """The vote guard would take an old vote request for the sender's present log."""
+
+    async def test() -> None:
+        node, other = Node(), Node()
+        async with closing(other):
+            peers, publish = node.sockets.peers_endpoint, node.sockets.publish_endpoint
+            other.sockets.connect_peer("node", peers, publish)
+            await eventually(lambda: other.sockets.send_peer("node", b"old"), "a connection")
+            node.close()
+            for _ in range(50):  # the sender's loop has not seen the connection end
+                assert other.sockets.send_peer("node", b"old")
+            node = Node(FREE, peers, publish)
+            async with closing(node):
+
+                def arrived() -> bool:
+                    other.sockets.send_peer("node", b"new")
+                    return bool(node.from_peers)
+
+                await eventually(arrived, "a new connection")
+                assert set(node.from_peers) == {b"new"}
+
+    run(test)
+
+
+def test_a_peer_that_was_down_for_long_is_reached_within_its_restart_grace(monkeypatch) -> None:
+    delays, after = [], reconnect._Backoff.after
+
+    def at_once(backoff, delay_s, retry):
+        delays.append(delay_s)
+        after(backoff, 0.0, retry)
+
+    async def test() -> None:
+        node, other = Node(), Node()
+        async with closing(other):
+            peers, publish = node.sockets.peers_endpoint, node.sockets.publish_endpoint
+            node.close()
+            monkeypatch.setattr(reconnect._Backoff, "after", at_once)
+            other.sockets.connect_peer("node", peers, publish)
+            await eventually(lambda: len(delays) > 20, "the longest backoff")
+
+    run(test)
+    # After the connection, there must be time for a vote request and one repeat.
+    settings = Settings()
+    assert max(delays) + 2 * settings.election_timeout_max_s < settings.restart_grace_s
 
 
 def test_a_node_may_go_while_its_answers_are_half_read() -> None:

@@ -45,7 +45,7 @@ class RollbackScreen:
         if isinstance(message, RequestPreVote | RequestVote):
             log, key = (message.last_term, message.last_index), (sender, message.group)
             if log < self._durable.get(key, log):
-                return False  # sent before the rollback, so it does not show a reachable node
+                return False  # sent before the restart, which ends a real connection
             if isinstance(message, RequestPreVote):
                 self._shown[key] = log, self._node.now()
                 return True
