@@ -51,6 +51,9 @@ class Bootstrap:
         self.reported: dict[NodeId, int] = {}  # each peer's cluster id; 0 if it is empty
         self.consenting: dict[NodeId, Member] = {}
         self.asked: list[NodeId] = []
+        self.unlisted: tuple[NodeId, ...] = ()
+        """The last node of our cluster that introduced itself and is missing from our
+        configuration. It may be the leader, and only the leader can record us."""
         self.majority_at = FOREVER
         self.warn_at = FOREVER
         self.deadline = FOREVER
@@ -88,7 +91,7 @@ class Bootstrap:
         port, settings = self.turn.port, self.turn.settings
         self.deadline = port.now() + settings.introduce_s
         message = self.introduction()
-        for node in dict.fromkeys((*self.turn.configured, *self.members())):
+        for node in dict.fromkeys((*self.turn.configured, *self.members(), *self.unlisted)):
             if node != self.identity.node:
                 port.send(node, message)
         self.try_bootstrap()

@@ -74,14 +74,14 @@ def should_route_to(control: Group, message: Introduce, removed: bool) -> bool:
     """Whether messages for the sender's name should go to the address it announced.
 
     True for the recorded incarnation, and for a removed one whose name is unused. While no other
-    node leads, our configuration may be stale, so any node of our cluster is believed.
+    node leads, our configuration may be stale or missing, so any node of our cluster is believed.
     """
     newcomer = message.member
     recorded = control.members.get(newcomer.node)
-    if recorded is None or removed:
-        return recorded is None and removed
+    if removed:
+        return recorded is None
     unsure = bool(message.cluster) and control.leader in (None, newcomer.node)
-    return unsure or recorded.incarnation in (0, newcomer.incarnation)
+    return unsure or (recorded is not None and recorded.incarnation in (0, newcomer.incarnation))
 
 
 def stable_configuration(group: Group) -> tuple[int, Configuration] | None:

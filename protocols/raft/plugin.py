@@ -274,6 +274,8 @@ class Raft:
         removed = membership.removed(control, newcomer)
         if membership.should_route_to(control, message, removed):
             self.port.introduced(newcomer)
+            if recorded is None and not removed:
+                self.bootstrap.unlisted = (newcomer.node,)
         self.bootstrap.answer(message, recorded.incarnation if recorded else 0, removed)
         if not message.cluster or not newcomer.incarnation or removed:
             return

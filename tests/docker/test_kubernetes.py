@@ -137,10 +137,9 @@ def test_scale_to_five_scrape_them_and_scale_down_and_up_again(kubernetes, tmp_p
     members_are(5)
     assert [kubernetes.starts.count(f"coterie-{ordinal}") for ordinal in range(3)] == [1, 1, 1]
 
-    # An emptied pod is refilled once one of its configured peers leads.
+    # An emptied pod is refilled by a leader that its settings do not list.
     kubernetes.run(f"{COTERIE} leader transfer coterie-4")
     kubernetes.delete_pods("coterie-3")
     shutil.rmtree(tmp_path / "claims" / "data-coterie-3")
-    kubernetes.run(f"{COTERIE} leader transfer coterie-0")
     members_are(5)
     assert kubernetes.run(f"for q in {QUEUES}; do {COTERIE} queue get $q; done") == "abc"

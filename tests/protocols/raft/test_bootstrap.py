@@ -410,3 +410,34 @@ def test_a_foreign_peer_is_reported_until_it_falls_silent():
 def test_stray_frames_of_an_unrelated_cluster_are_no_conflict(sender):
     cluster = bootstrapped()
     assert not send_foreign_frames(cluster, sender) and not cluster.ports["n1"].warnings
+
+
+@pytest.mark.parametrize("disk", ["empty", "from before the leader joined"])
+def test_a_node_catches_up_from_a_leader_that_its_settings_do_not_list(disk: str) -> None:
+    cluster = RaftCluster(5)
+    cluster.elect("n1")
+    five = tuple(cluster.group("n1").members.values())
+
+    def reconfigure(members):
+        assert cluster.nodes["n1"].reconfigure(0, members) is None
+        cluster.advance(1.0)
+
+    def has_no_socket(packet):
+        known = {m.node for m in (*cluster.configured, *cluster.ports["n3"].reached)}
+        return packet.sender == "n3" and packet.to not in known | set(cluster.group("n3").members)
+
+    cluster.crash("n5")
+    reconfigure(five[:4])
+    cluster.crash("n3")
+    cluster.wipe("n5", 205)
+    reconfigure((*five[:4], Member("n5", 0, False)))
+    cluster.advance(3.0)
+    assert cluster.nodes["n1"].hand_over(0, "n5")
+    cluster.advance(1.0)
+    assert cluster.leaders() == ["n5"]
+    cluster.configured, cluster.cut = cluster.configured[:3], has_no_socket
+    cluster.wipe("n3", 203) if disk == "empty" else cluster.boot("n3")
+    cluster.propose("n5", "news")
+    cluster.advance(6.0)
+    assert cluster.leaders() == ["n5"]
+    assert cluster.texts("n3") == ["news"] and cluster.group("n3").voting
