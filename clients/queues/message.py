@@ -120,7 +120,8 @@ class BaseMessage:
         except StaleLease:
             if not extends:
                 self._mark_settled()  # redelivered, so `task_done` must skip it
-            raise
+            if not (request.row.verb == ACK and self._lease.receipt.acked):
+                raise
         except Indeterminate:
             if request.persistent:
                 self._unacked.pop(self._lease.receipt, None)

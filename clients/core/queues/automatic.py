@@ -7,12 +7,24 @@ and verb, and few batches are in flight, so a long outage costs no more than a s
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from itertools import islice
 from typing import Any
 
 from ....protocols.errors import Code
 from ....protocols.plugin import Failure
-from ....protocols.queue.messages import BEGIN, DONE, EXTEND, RELEASE, Settle, Settled, Settlement
+from ....protocols.queue.messages import (
+    ACK,
+    BEGIN,
+    DONE,
+    EXTEND,
+    NACK,
+    REJECTED,
+    RELEASE,
+    Settle,
+    Settled,
+    Settlement,
+)
 from ...errors import Busy, Indeterminate, Unavailable
 from ..policy import KEEPALIVE_S, LONG_AGO, RETRYABLE
 from ..records import Call
@@ -23,6 +35,9 @@ BATCH_ROWS = 1_000
 
 BATCHES_IN_FLIGHT = 16
 """Per queue. Further settlements wait for a response, and then share a batch."""
+
+VERBS = (BEGIN, EXTEND, ACK, NACK, REJECTED, RELEASE)
+"""In the order that they can occur for one lease."""
 
 
 def is_transient(result: object) -> bool:
@@ -69,7 +84,7 @@ class AutomaticSettlements:
             queues, self._ready = self._ready, {}
             for queue in queues:
                 while self._may_send(queue):
-                    self._send_batch(queue, now)
+                    self._send(queue, list(islice(queue.automatic, BATCH_ROWS)), now)
         if self._failed and self._retry_at is None:
             self._retry_at = now + KEEPALIVE_S
 
@@ -77,20 +92,27 @@ class AutomaticSettlements:
         room = queue.automatic_in_flight < BATCHES_IN_FLIGHT
         return bool(queue.automatic) and room and queue not in self._failed
 
-    def send_all(self, queue: QueueState, now: float) -> None:
-        """Send a queue's settlements now, so that a caller's own cannot overtake them."""
-        for _ in range(0, len(queue.automatic), BATCH_ROWS):
-            self._send_batch(queue, now)
+    def send_ahead(self, queue: QueueState, tokens: Iterable[int], now: float) -> None:
+        """Send these leases' settlements now, so that a caller's own cannot overtake them."""
+        if queue.automatic:
+            keys = ((token, verb) for token in dict.fromkeys(tokens) for verb in VERBS)
+            self._send(queue, [key for key in keys if key in queue.automatic], now)
 
     def close(self, now: float) -> None:
         queues = {**self._ready, **self._failed}
         self._ready, self._failed, self._retry_at = {}, {}, None
         queues.update(dict.fromkeys(self._registry.queues.values()))
         for queue in queues:
-            self.send_all(queue, now)
+            self._send(queue, list(queue.automatic), now)
 
-    def _send_batch(self, queue: QueueState, now: float) -> None:
-        batch = [queue.automatic.pop(key) for key in list(islice(queue.automatic, BATCH_ROWS))]
+    def _send(self, queue: QueueState, keys: list[tuple[int, int]], now: float) -> None:
+        taken = [queue.automatic.pop(key) for key in keys]
+        for start in range(0, len(taken), BATCH_ROWS):
+            self._send_batch(queue, taken[start : start + BATCH_ROWS], now)
+
+    def _send_batch(
+        self, queue: QueueState, batch: list[tuple[Receipt, Settlement]], now: float
+    ) -> None:
         queue.automatic_in_flight += 1
         operation = Settle(queue.name, tuple([row for _, row in batch]))
         self._registry.send(
@@ -108,6 +130,8 @@ class AutomaticSettlements:
                     receipt.auto_extend = False
                     if row.verb == BEGIN:
                         self._stale[queue] = None
+                elif row.verb == ACK:
+                    receipt.acked = True
         elif is_transient(result):
             again = {
                 (row.token, row.verb): (receipt, row)

@@ -111,6 +111,7 @@ class JoinRequest(QueueRequest, eq=False, kw_only=True):
 class Receipt(msgspec.Struct, eq=False):
     """A lease without its message. Schedules and retries keep this, so that they pin no body.
 
+    - `acked`: an ack that went on in the background succeeded, so a repeated one does too.
     - `auto_extend`: extend the lease until the message is settled, next at `extend_at`.
     - `renewing`: an extension waits for the queue's current visibility timeout.
     - `requested_until`: the end of the lease that the program asked for with `extend`.
@@ -120,6 +121,7 @@ class Receipt(msgspec.Struct, eq=False):
     id: int
     token: int
     settled: bool = False
+    acked: bool = False
     auto_extend: bool = False
     extend_at: float = NEVER
     renewing: bool = False

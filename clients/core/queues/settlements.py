@@ -11,7 +11,7 @@ from typing import Any
 from ....protocols.errors import Code
 from ....protocols.plugin import Failure
 from ....protocols.queue.messages import DONE, EXTEND, Settle, Settled
-from ...errors import Busy, Indeterminate
+from ...errors import Busy, Indeterminate, Unavailable, unexpected
 from ..policy import LONG_AGO
 from ..records import Call
 from .automatic import BATCH_ROWS, AutomaticSettlements, is_transient
@@ -31,6 +31,17 @@ INHERITED = Failure(
     "the message was received before fork(), or from a cluster that has since been replaced; "
     "it cannot be settled here",
 )
+
+
+class RetryingUnavailable(Indeterminate, Unavailable):
+    """A settlement goes on in the background. Programs may catch this by its cause too."""
+
+
+class RetryingBusy(Indeterminate, Busy):
+    """Like `RetryingUnavailable`, after a limit was reached."""
+
+
+_RETRYING: dict[type, type[Indeterminate]] = {Unavailable: RetryingUnavailable, Busy: RetryingBusy}
 
 
 class Settlements:
@@ -69,8 +80,8 @@ class Settlements:
         if self._pending:
             queues, self._pending = self._pending, {}
             for queue in queues.values():
-                self._automatic.send_all(queue, now)
                 requests, queue.settlements = queue.settlements, []
+                self._automatic.send_ahead(queue, (one.row.token for one in requests), now)
                 for start in range(0, len(requests), BATCH_ROWS):
                     self._send(queue, requests[start : start + BATCH_ROWS], now)
 
@@ -103,8 +114,9 @@ class Settlements:
         if not (request.persistent and is_transient(result)):
             return result
         self._automatic.add(receipt, row.verb, row.argument_us, row.reason)
-        cause = (result.text or result.code.name) if type(result) is Failure else result
-        return Indeterminate(f"settling the message is still being retried: {cause}")
+        cause = unexpected(result)
+        kind = _RETRYING.get(type(cause), Indeterminate)
+        return kind(f"settling the message is still being retried: {cause}")
 
     def _finish(self, request: SettleRequest, result: object) -> None:
         if request.future is not None:

@@ -11,7 +11,7 @@ import pytest
 
 from coterie.clients.core.queues import automatic, leases
 from coterie.clients.core.queues.records import Subscription
-from coterie.clients.errors import Indeterminate
+from coterie.clients.errors import Busy, Indeterminate, Unavailable
 from coterie.clients.queues.inbox import Inbox
 from coterie.clients.queues.message import AsyncMessage, Message
 from coterie.protocols.errors import Code
@@ -173,6 +173,24 @@ def test_leaving_a_with_block_settles_after_an_outage(cluster, user, error, rais
     assert cluster.counts("jobs") == counts
 
 
+def test_a_program_may_catch_unavailable_from_a_with_block_and_ack_again(cluster, user):
+    fill(cluster, 1)
+    (message,) = Inbox(channel_of(user), AsyncMessage).add(user.get("jobs").result)
+    cluster.lead(1, None)
+    user.core.on_disconnected(ENDPOINTS[1])
+    user.pass_time(1.0)
+
+    async def work():
+        with pytest.raises(Unavailable):
+            async with message:
+                pass
+        outage(user, 1.0)
+        assert cluster.counts("jobs") == (0, 0, 0, 0)
+        await message.ack()
+
+    asyncio.run(work())
+
+
 @pytest.mark.parametrize("verb", [ACK, NACK, RELEASE])
 def test_a_persistent_settlement_outlasts_the_limit_on_settlements(
     cluster, user, monkeypatch, verb
@@ -181,7 +199,8 @@ def test_a_persistent_settlement_outlasts_the_limit_on_settlements(
     request = user.settle_request(user.get("jobs").result[0], verb)
     request.persistent = True
     monkeypatch.setattr("coterie.clients.core.queues.settlements.SETTLING_MAX", 0)
-    assert type(user.submit(request).result) is Indeterminate
+    error = user.submit(request).result
+    assert isinstance(error, Indeterminate) and isinstance(error, Busy)
     assert cluster.counts("jobs")[2] == 0
 
 
@@ -195,6 +214,26 @@ def test_extensions_do_not_pile_up_in_an_outage(cluster, user):
     outage(user, 0.0)
     user.pass_time(5.0)
     assert record_of(cluster, job).token == job.delivery.token
+
+
+def test_callers_settlements_do_not_push_other_extensions_past_the_limit(cluster, user):
+    fill(cluster, 2, SHORT)
+    subscription = Subscription("jobs", SHORT, auto_extend=True)
+    running, finished = user.get("jobs", 2, subscription=subscription).result
+    cluster.lead(1, None)
+    for _ in range(30):
+        user.settle(finished, ACK)
+        user.pass_time(1.0, step=0.5)
+    assert running.queue.automatic_in_flight <= automatic.BATCHES_IN_FLIGHT
+
+
+def test_a_nack_does_not_overtake_the_begun_report(cluster, user, monkeypatch):
+    fill(cluster, 10)
+    subscription = prefetching(user)
+    monkeypatch.setattr(automatic, "BATCHES_IN_FLIGHT", 0)
+    (job,) = user.take(subscription).result
+    user.settle(job, NACK, argument_us=60 * SECOND)
+    assert cluster.table("jobs").queues["jobs"].store.delayed[job.delivery.id].deliveries == 1
 
 
 def test_a_lost_prefetch_is_released_when_the_consumer_stops_taking(cluster, user):
