@@ -180,7 +180,9 @@ class Simulation:
         unsettled = "not begun"
         while unsettled:
             if self.scheduler.now >= self.faults.end_s + limit_s:
-                raise Violation(f"no convergence within {limit_s:g} s: {unsettled}")
+                # Busy consumers keep the logs moving, which can hide a stuck queue.
+                causes = "; ".join(filter(None, (unsettled, self.checkers.queues.undone())))
+                raise Violation(f"no convergence within {limit_s:g} s: {causes}")
             self.scheduler.run_until(self.scheduler.now + POLL_S)
             unsettled = self.unsettled()
 

@@ -150,7 +150,7 @@ class ClientPool:
         living = self._living()
         busy = [client.name for client in living if client.running]
         if busy:
-            return f"workloads still run: {', '.join(busy)}; {self.checkers.queues.undone()}"
+            return f"workloads still run: {', '.join(busy)}"
         sessions = self.sessions()
         if not self._closing:
             waiting: str = next(
