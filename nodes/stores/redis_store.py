@@ -58,8 +58,11 @@ from .urls import display
 CHECK_S = 1.0
 """Interval between health checks."""
 
-REPORT_S = 3.0
-"""A problem stays in the status this long after it was last seen."""
+REPORT_CHECKS = 3
+"""A problem stays in the status for this many checks after it was last seen."""
+
+LOG_S = 3.0
+"""Minimum interval between log lines while a problem keeps changing."""
 
 TOMBSTONE_MS = round(TOMBSTONE_S * 1000)
 
@@ -90,21 +93,28 @@ class _Refused(Exception):
 
 
 class _Problem:
-    """The latest problem of one kind. It ends by time, as other partitions may succeed."""
+    """The latest problem of one kind, or "".
+
+    One success does not end it, as other partitions may still fail. Neither does time alone, as
+    nothing is learned while a check hangs or the node is stalled.
+    """
 
     def __init__(self) -> None:
-        self._text = self._logged = ""
-        self._until = self._quiet_until = 0.0
-
-    def current(self) -> str:
-        return self._text if time.monotonic() < self._until else ""
+        self.text = self._logged = ""
+        self._checks_left = 0
+        self._quiet_until = 0.0
 
     def report(self, text: str) -> None:
         now = time.monotonic()
-        if now >= self._until or (text != self._logged and now >= self._quiet_until):
-            self._logged, self._quiet_until = text, now + REPORT_S
+        if not self.text or (text != self._logged and now >= self._quiet_until):
+            self._logged, self._quiet_until = text, now + LOG_S
             logs.log(logs.warning, "store", reason=text)
-        self._text, self._until = text, now + REPORT_S
+        self.text, self._checks_left = text, REPORT_CHECKS
+
+    def count_check(self) -> None:
+        self._checks_left -= 1
+        if self._checks_left <= 0:
+            self.text = ""
 
 
 class RedisStore:
@@ -155,14 +165,14 @@ class RedisStore:
         await self._connector.close()
 
     def status(self) -> dict[str, Any]:
-        fault, full = self._fault.current(), self._full.current()
+        fault, full = self._fault.text, self._full.text
         return {
             "url": ",".join(map(display, self._urls)),
             "kind": self._connector.kind,
             "up": bool(self._connector.kind) and not fault,
             "full": bool(full),
             "failure": fault or full,
-            "warning": self._warning.current(),
+            "warning": self._warning.text,
         }
 
     # Health
@@ -194,6 +204,8 @@ class RedisStore:
                 await self.check()
             except Exception as error:  # Whatever went wrong, monitoring must go on.
                 self._failure(Code.NO_STORE, error)
+            for problem in (self._fault, self._full, self._warning):
+                problem.count_check()
             await asyncio.sleep(CHECK_S)
 
     def _failure(self, code: Code, error: Exception) -> Failure:

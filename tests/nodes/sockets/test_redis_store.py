@@ -10,8 +10,10 @@ import contextlib
 import itertools
 import random
 import subprocess
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -458,6 +460,21 @@ def test_a_redis_that_evicts_is_warned_of(caplog: pytest.LogCaptureFixture) -> N
         async with store_at(server.url) as store:
             await store.check()
         assert "maxmemory-policy is allkeys-lru" in str([r.__dict__ for r in caplog.records])
+
+    on_server(test)
+
+
+def test_a_fault_is_reported_until_checks_succeed_however_late_they_run(monkeypatch):
+    async def test(server):
+        async with store_at(server.url) as store:
+            await raised(store, 2)
+            await store.carry_out(PARTITION, RaiseFence(1, still_leader=True))
+            later = time.monotonic() + 60  # as on a stalled node
+            monkeypatch.setattr(redis_store, "time", SimpleNamespace(monotonic=lambda: later))
+            assert store.status()["failure"] == NEWER.text
+            monkeypatch.setattr(redis_store, "CHECK_S", 0)
+            store.start_monitor(asyncio.get_running_loop())
+            await eventually(lambda: store.status()["up"], "the end of the fault")
 
     on_server(test)
 
