@@ -220,6 +220,7 @@ class ExternalBackend(Backend):
         result = results if isinstance(results, Failure) else results[0]
         keep = self._machine.unsaved.get(write.name)
         if isinstance(result, Cleared):
+            self._store.running_clears.add(result.version)
             self._to_wipe.append(PendingClear(write, result.version))
         elif isinstance(result, Failure) or keep is None:
             self._home.written([write], [result])
@@ -242,6 +243,7 @@ class ExternalBackend(Backend):
             clear.count += outcome.count
             clear.after = outcome.after
             if not outcome.after:
+                self._store.running_clears.remove(clear.version)
                 self._store.saved[clear.write.name] = clear.version
                 self._home.written([clear.write], [Cleared(clear.count, clear.version)])
                 return
@@ -293,7 +295,8 @@ class ExternalBackend(Backend):
         if self._store.fault is not None and not self._probing:
             return self._probe_at - PROBE_S + RETRY_S
         # An idle partition must record a failover too, or its next home could miss it.
-        return self._probe_at if self._home.has_holders() or self._store.has_sentinels else None
+        has_sentinels = self._store.failover_epoch is not None
+        return self._probe_at if has_sentinels or self._home.has_holders() else None
 
     def _next_prune(self) -> float | None:
         return None if self._pruning else self._store.prune_at

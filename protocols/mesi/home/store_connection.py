@@ -48,10 +48,13 @@ class StoreConnection:
         self.retry_at = 0.0
         self.saved: dict[Name, int] = {}
         """Versions that the store has, although the log may not say so yet."""
+        self.running_clears: set[int] = set()
+        """Their versions. They resume by themselves after a recovery, and keep their counts."""
         self.fault: Failure | None = None
         """Why nothing can be saved at present."""
         self.admit_until = 0.0
-        self.has_sentinels = False
+        self.failover_epoch: int | None = None
+        """Of the primary that was fenced last; None without Sentinel."""
         self.prune_at: float | None = None
         """When the store's indexes will have expired keys."""
         self._home = home
@@ -94,7 +97,7 @@ class StoreConnection:
         if self.ready and epoch == self._epoch:
             if getattr(outcome, "run", self.run) != self.run or type(outcome) is Fenced:
                 self._on_data_loss()
-            elif type(outcome) is Failure and _needs_new_fence(outcome):
+            elif _needs_new_fence(outcome) or self._must_record_failover():
                 self._epoch += 1
                 self.ready = False
         done(outcome if epoch == self._epoch else self.fault or RESET)
@@ -161,18 +164,22 @@ class StoreConnection:
             self._recovering = False
             self._on_data_loss()
         else:
-            self.run = outcome.run
-            self.has_sentinels = outcome.failover_epoch is not None
-            self._home.read_barrier(partial(self._on_confirmed, outcome.failover_epoch or 0))
+            self.run, self.failover_epoch = outcome.run, outcome.failover_epoch
+            self._home.read_barrier(self._on_confirmed)
 
-    def _on_confirmed(self, failover_epoch: int, confirmed: bool) -> None:
+    def _must_record_failover(self) -> bool:
+        """For a home that is ready, this becomes true when the cluster reaches version 3."""
+        home = self._home
+        changed = (self.failover_epoch or 0) != home.machine.failover_epoch
+        return changed and home.port.moment(home.group).cluster_version >= 3
+
+    def _on_confirmed(self, confirmed: bool) -> None:
         home = self._home
         self.saved.clear()
-        can_record = home.port.moment(home.group).cluster_version >= 3
         if not confirmed:
             self._fail()
-        elif can_record and failover_epoch != home.machine.failover_epoch:
-            command = internal_command(RecordFailover(failover_epoch))
+        elif self._must_record_failover():
+            command = internal_command(RecordFailover(self.failover_epoch or 0))
             home.port.propose(home.group, command, Callback(home, self._on_recorded))
         else:
             self._replay()
@@ -188,8 +195,7 @@ class StoreConnection:
         home = self._home
         now_us = home.port.real_time_us(home.group)
         left = [k for n, k in home.machine.unsaved.items() if self.saved.get(n) != k.version]
-        # A clear that this home is running resumes by itself, and keeps its count.
-        clears = [k for k in left if not k.key and not home.is_writing((k.cache, ""))]
+        clears = [k for k in left if not k.key and k.version not in self.running_clears]
         rows = first_batch([with_remaining_ttl(keep, now_us) for keep in left if keep.key])
         if clears:
             self._replay_clear(clears[0], "")
@@ -223,10 +229,12 @@ class StoreConnection:
         self._home.refuse_waiting(self.fault or RESET)  # They would pile up during an outage.
 
 
-def _needs_new_fence(failure: Failure) -> bool:
+def _needs_new_fence(outcome: Any) -> bool:
+    if type(outcome) is not Failure:
+        return False
     # An unanswered write may still land, even after a later value has expired and left no version
     # to compare with. Fence it out first. Leases stay valid.
-    return failure.code in (Code.STORE_UNSURE, Code.NOT_LEADER) or failure == NEWER
+    return outcome.code in (Code.STORE_UNSURE, Code.NOT_LEADER) or outcome == NEWER
 
 
 def with_remaining_ttl(keep: Keep, now_us: int) -> Keep:

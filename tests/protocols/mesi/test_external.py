@@ -488,13 +488,17 @@ def test_an_idle_home_records_a_failover_for_the_next_home(monkeypatch):
     assert [task.failover_epoch for task in tasks if type(task) is RaiseFence] == [1]
 
 
-def test_a_failover_is_not_recorded_before_cluster_version_3():
+def test_a_failover_is_recorded_only_once_the_cluster_reaches_version_3():
     harness = CacheHarness((), external=True)
     harness.log.moment.cluster_version = 2
     harness.store.restart(failover=True)
     replaced(harness)
     harness.run()
+    pass_time(harness, 1.2)
     assert harness.home.serving and not list(harness.log.machine.snapshot())
+    harness.log.moment.cluster_version = 3
+    pass_time(harness, 1.2)
+    assert harness.log.machine.failover_epoch == 1 and harness.home.backend.ready
 
 
 @pytest.mark.parametrize("ahead", ["version", "fence", "unrecorded version"])
@@ -533,6 +537,34 @@ def test_a_repeated_clear_may_meet_later_writes():
     harness.retry(1)
     harness.run()
     assert (99, 1) in harness.results and stored(harness, "k") == [b"v"]
+
+
+@pytest.mark.parametrize("rollback", [False, True])
+def test_a_finished_clear_is_replayed_while_it_waits_for_a_holder(rollback):
+    """Left for a later recovery, it would delete values that near caches hold by then."""
+    harness = CacheHarness(("slow",), external=True)
+    harness.set(b"v", 1)
+    harness.run()
+    harness.read("slow")
+    harness.run()
+    before, harness.cut_off = rows_of(harness), ("slow",)
+    harness.clear(2)
+    harness.run()
+    assert stored(harness, "k") == [None] and (99, 2) not in harness.results
+    if rollback:
+        harness.store._rows[GROUP] = before
+        harness.store.restart()
+    connection = harness.home.backend.durable._store
+    connection.call(Load(connection.token, ()), lambda outcome: None)
+    harness.carry_out(unsure=True)
+    harness.run()
+    harness.cut_off = ()
+    harness.now += HOME_LEASE_S
+    harness.home.flush()
+    harness.run()
+    pass_time(harness, 2)
+    assert harness.results[99, 2].count == 1 and stored(harness, "k") == [None]
+    assert not harness.log.machine.unsaved
 
 
 def test_a_listing_goes_on_past_steps_with_only_expired_keys(monkeypatch):
