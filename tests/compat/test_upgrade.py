@@ -17,6 +17,7 @@ from coterie.protocols.versions import CLUSTER_VERSION
 
 from support.processes import coterie as command
 from support.processes import free_base, until
+from support.redis_server import NEEDED, redis_server
 from support.releases import (
     FIXTURES,
     PROGRAMS,
@@ -199,6 +200,37 @@ def test_rolling_upgrade_under_load_fails_no_call_and_loses_no_write(
     for new in upgrades:
         for position, found in digests(new).items():
             assert len(found | released[position]) == 1, position
+
+
+@NEEDED
+@pytest.mark.parametrize("release", ["95bde2d"], indirect=True)
+def test_old_and_new_homes_take_turns_on_one_redis(old, new, release, tmp_path):
+    keys = [f"k{n}" for n in range(60)]
+    with redis_server() as server, contextlib.closing(Nodes(tmp_path, 3)) as nodes:
+        for installation in (old, new):
+            installation.env["COTERIE_STORE"] = server.url
+            installation.configure_raft(digest_operations=10)  # A node that differs stops.
+        for n in (2, 1, 0):
+            nodes.start(n, old)
+        old.application("write", nodes.endpoints, release)
+        with (
+            coterie.Client(nodes.endpoints, timeout=60) as writer,
+            coterie.Client(nodes.endpoints, timeout=60) as reader,
+        ):
+            cache, near = writer.cache("mixed"), reader.cache("mixed", near=100)
+            writer.cache("brief").set_many(dict.fromkeys(keys, b""), ttl=0.5)
+            for step, (n, version) in enumerate([(0, new), (1, new), (0, old), (2, new), (0, new)]):
+                nodes.start(n, version)
+                until(nodes.replicated, f"node{n}", 60)
+                assert cache.clear() == (len(keys) if step else 0) and not near.get_many(keys)
+                values = dict.fromkeys(keys, b"%d" % step)
+                cache.set_many(values)
+                assert near.get_many(keys) == values
+                assert writer.cache("steps").incr("count") == step + 1
+        until(lambda: not server.ask.keys("*:[kx]:brief"), "pruning of the old homes' indexes")
+        old.application("check", nodes.endpoints, release)
+        nodes.check()
+    assert not any("is newer" in log.read_text() for log in tmp_path.glob("node*.log"))
 
 
 def with_tallies_2(installation):
