@@ -266,6 +266,17 @@ def test_a_node_whose_disk_hangs_becomes_unhealthy_after_the_allowance():
     assert cluster.health(name) == {"behind": (1,)}
 
 
+def test_a_deposed_leader_does_not_wait_for_its_truncated_entries():
+    cluster = Cluster()
+    name = cluster.leader(1)
+    for other in cluster.others(name):
+        cluster.sim.network.cut(name, other, cluster.sim.scheduler.now + 1)
+    for _ in range(20):
+        cluster.write(1)
+    cluster.run(LAG_S + 2)
+    assert cluster.health(name) == {}
+
+
 def test_a_node_that_restarts_and_cannot_send_never_becomes_healthy():
     cluster = Cluster()
     cluster.nodes["node2"].crash()

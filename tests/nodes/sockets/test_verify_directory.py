@@ -20,6 +20,7 @@ from coterie.nodes.storage.restore import restore_backup
 from coterie.nodes.storage.verify import verify_log
 from coterie.nodes.storage.wal import CorruptLog, ForeignLog
 from coterie.protocols.raft.settings import Settings
+from coterie.protocols.records import NOOP, Entry, EntryRecord
 
 pytestmark = pytest.mark.slow
 
@@ -129,3 +130,18 @@ def test_a_missing_plugin_is_not_called_damage(directory, monkeypatch):
     monkeypatch.setattr(dry_run, "installed", lambda external: plugins)
     result = verify(directory)
     assert result.exit_code == 1 and "install that plugin" in result.output
+
+
+def test_an_unsynced_log_from_an_earlier_boot_gets_a_warning(directory):
+    options = {"data": str(directory), "peers": PEERS, "durability": "relaxed"}
+    storage = open_storage(NodeConfiguration.from_options({}, **options))
+    snapshot = storage.recovered[1].snapshot
+    record = EntryRecord(1, Entry(snapshot.index + 1, snapshot.term, 0, NOOP))
+    storage.log.write(storage.log.encode([record]))
+    crashed = copy(directory, directory.with_name("crashed"))
+    storage.log.close()
+    storage.disk.close()
+    assert "set it aside" not in verify(crashed).output
+    (crashed / identity.BOOT).write_text("another boot")
+    assert "set it aside" in verify(crashed).output
+    assert not node_starts(crashed)

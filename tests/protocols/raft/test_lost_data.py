@@ -10,6 +10,7 @@ from coterie.protocols.raft.messages import (
     Appended,
     Heartbeat,
     Rejected,
+    RequestPreVote,
     RequestVote,
     TimeoutNow,
     Voted,
@@ -255,10 +256,11 @@ def test_a_delayed_message_does_not_hide_a_longer_log(then):
 @pytest.mark.parametrize(("log_seen", "heartbeats"), [(False, 3), (True, 10)])
 def test_heartbeats_from_before_the_rollback_do_not_lift_the_guard(log_seen, heartbeats):
     cluster = forgotten_write()
-    keep_n2_from_winning(cluster)
-    cluster.advance(2.0 * log_seen)
     isolate(cluster, "n1")
-    group = cluster.group("n1")
+    group, log = cluster.group("n1"), cluster.group("n2").log
+    if log_seen:
+        request = RequestPreVote(0, group.term + 1, log.last_index, log.last_term)
+        cluster.hand("n2", "n1", request)
     for number in range(heartbeats):
         cluster.hand("n2", "n1", Heartbeat(0, group.term, group.log.last_index, 0, number))
         cluster.advance(0.05)
