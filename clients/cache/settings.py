@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 from ...protocols.mesi import messages as mesi
 from ...protocols.mesi.settings import HAS_KEYS, NO_SETTINGS, loses_keys
-from ...protocols.plugin import Message
 from ..arguments import check_name
 from ..core.cache import PLUGIN, Declared
 from ..core.core import Call
@@ -21,7 +20,7 @@ from ..errors import (
 )
 from ..runtime.channel import Channel
 from ..runtime.clock import now
-from .requests import broadcast, request_all
+from .requests import broadcast
 
 DECLARED_MAX = 20_000
 SHARE_MIN = 1_024
@@ -29,8 +28,6 @@ SHARE_MIN = 1_024
 
 RECHECK_S = 1.0
 """How long a client relies on settings that it could not store."""
-
-CLEARS_MAX = 10
 
 
 class Wanted(NamedTuple):
@@ -111,69 +108,55 @@ def _split(cache: str) -> SettingsDiffer:
 
 async def _store(channel: Channel, want: Wanted, found: list[mesi.Settings]) -> list[mesi.Settings]:
     """Have partition 1 decide, and return the settings of every partition."""
-    cache, count, was_empty = want.cache, len(found), False
+    cache, count = want.cache, len(found)
     if want.max_bytes and want.max_bytes < count * SHARE_MIN:
         least = f"{count * SHARE_MIN}, which is {SHARE_MIN} for each partition"
         raise ValueError(f"max_bytes={want.max_bytes} must be at least {least}")
     if not found[0].stored:
-        decided, was_empty = await _create(channel, want, count)
+        decided = await _create(channel, want, count)
     else:
         durable = found[0].durable if want.durable is None else want.durable
         again = mesi.Configure(cache, durable, want.max_bytes or found[0].max_bytes, count)
         decided = expect(await channel.request(Call(PLUGIN, again, group=1), True), mesi.Settings)
     _compare(want, [decided])
     try:
-        results = await broadcast(channel, mesi.GetSettings(cache))
-        found = [expect(result, mesi.Settings) for result in results]
-        if not _is_complete(found):
-            found = await _distribute(channel, cache, decided, found, was_empty=was_empty)
+        found = await _settings(channel, cache)
+        return found if _is_complete(found) else await _distribute(channel, cache, decided)
     except Unavailable as error:
         text = f"the settings of cache {cache!r} may be stored; use it again to finish: {error}"
         raise Indeterminate(text) from None
-    return found
 
 
-async def _distribute(
-    channel: Channel,
-    cache: str,
-    decided: mesi.Settings,
-    found: list[mesi.Settings],
-    *,
-    was_empty: bool,
-) -> list[mesi.Settings]:
+async def _distribute(channel: Channel, cache: str, decided: mesi.Settings) -> list[mesi.Settings]:
     """At cluster version 2, partition 1 stores settings only for itself, and cannot take them back.
 
-    If the cache `was_empty` when this call began, its keys were written during the call. A volatile
-    cache may lose those, which is better than leaving it volatile in some partitions.
+    If another partition has durable keys by now, the split is reported and not widened.
     """
-    missing = [group for group, settings in enumerate(found, 1) if not settings.stored]
-    if loses_keys(decided) and not was_empty:
-        sizes = await _send(channel, missing, mesi.Size(cache))
-        if any(expect(size, mesi.Sized).count for size in sizes):
-            raise _split(cache)
+    sizes = await _sizes(channel, cache)
+    # Read after the sizes, which may count keys that were written once another client had finished.
+    found = await _settings(channel, cache)
+    has_keys = any(size and not one.stored for size, one in zip(sizes, found, strict=True))
+    if has_keys and loses_keys(decided):
+        raise _split(cache)
     configure = mesi.Configure(cache, decided.durable, decided.max_bytes, len(found))
-    results = await _send(channel, missing, configure)
-    for group, result in zip(missing, results, strict=True):
-        for _ in range(CLEARS_MAX if was_empty and not decided.durable else 0):
-            if isinstance(result, SettingsDiffer):
-                _, result = await _send(channel, [group], mesi.Clear(cache), configure)
-        if isinstance(result, SettingsDiffer):
-            raise _split(cache)
-        found[group - 1] = expect(result, mesi.Settings)
-    return found
+    results = await broadcast(channel, configure)
+    if any(isinstance(result, SettingsDiffer) for result in results):
+        raise _split(cache)
+    return [expect(result, mesi.Settings) for result in results]
 
 
-async def _send(channel: Channel, groups: list[int], *operations: Message) -> list[object]:
-    calls = [Call(PLUGIN, operation, group=group) for group in groups for operation in operations]
-    return await request_all(channel, calls)
+async def _settings(channel: Channel, cache: str) -> list[mesi.Settings]:
+    return [expect(one, mesi.Settings) for one in await broadcast(channel, mesi.GetSettings(cache))]
 
 
-async def _create(channel: Channel, want: Wanted, count: int) -> tuple[mesi.Settings, bool]:
-    """Return the decision, which may be a concurrent creator's, and whether the cache was empty."""
-    sizes = [] if want.is_default else await broadcast(channel, mesi.Size(want.cache))
+async def _sizes(channel: Channel, cache: str) -> list[int]:
+    return [expect(one, mesi.Sized).count for one in await broadcast(channel, mesi.Size(cache))]
+
+
+async def _create(channel: Channel, want: Wanted, count: int) -> mesi.Settings:
+    """Return the decision, which may be a concurrent creator's."""
     call = Call(PLUGIN, mesi.GetSettings(want.cache), group=1)
-    has_keys = any(expect(size, mesi.Sized).count for size in sizes)
-    if not has_keys:
+    if want.is_default or not any(await _sizes(channel, want.cache)):
         durable = want.durable is not False
         call.operation = mesi.Configure(want.cache, durable, want.max_bytes or 0, count)
     result = await channel.request(call, True)
@@ -182,7 +165,7 @@ async def _create(channel: Channel, want: Wanted, count: int) -> tuple[mesi.Sett
             f"cache {want.cache!r} already holds durable keys, with no max_bytes; "
             "open it without settings and clear() it, or use another name"
         )
-    return expect(result, mesi.Settings), bool(sizes) and not has_keys
+    return expect(result, mesi.Settings)
 
 
 async def list_caches(channel: Channel, after: str, limit: int) -> list[CacheInfo]:

@@ -55,12 +55,28 @@ def test_a_refused_cache_stays_durable(racing_write):
         assert c.cache("c", durable=True).get_many(KEYS) == KEYS
 
 
-def test_at_version_2_a_racing_write_does_not_split_the_cache(tmp_path, racing_write):
+def test_at_version_2_a_racing_write_is_kept_and_the_split_reported(tmp_path, racing_write):
     with version_2(tmp_path) as cluster, cluster.client(timeout=30) as c:
-        c.cache("c", durable=False).set_many(KEYS)
-        assert len(c.cache("c")) == len(KEYS)
+        with pytest.raises(coterie.SettingsDiffer, match="different partitions"):
+            c.cache("c", durable=False).get("k")
         cluster.restart(0)
-        assert len(c.cache("c")) == 0
+        assert list(c.cache("c")) == ["late"]
+
+
+def test_at_version_2_keys_from_a_faster_declaration_are_no_split(tmp_path, monkeypatch):
+    broadcast = settings.broadcast
+
+    async def after_the_other_client(channel, operation):
+        if type(operation) is Size:
+            await broadcast(channel, Configure("c", False, 0, 12))
+            await channel.request(Call("mesi", Set("c", "k", b"v"), group=5), True)
+        return await broadcast(channel, operation)
+
+    with version_2(tmp_path) as cluster, cluster.client(timeout=30) as c:
+        asyncio.run(declare_in_partition_1(cluster))
+        monkeypatch.setattr(settings, "broadcast", after_the_other_client)
+        assert c.cache("c", durable=False).get("absent") is None
+        assert list(c.cache("c")) == ["k"]
 
 
 def test_a_split_cache_is_reported_at_version_2_and_repaired_by_the_upgrade(tmp_path):
