@@ -56,8 +56,8 @@ class SettingsTable:
         self.final: dict[str, None] = {}
         self.prepared: dict[str, Attempt] = {}
         self.reopened: dict[str, None] = {}
-        self.undecided: dict[str, None] = {}
-        """An index of the caches that are prepared, or may lose keys without being final."""
+        self.unverified: dict[str, None] = {}
+        """An index of the caches that may lose keys without being final."""
 
     def configure(self, operation: Configure, has_keys: bool) -> Settings | Failure:
         cache, wanted = operation.cache, requested(operation)
@@ -72,11 +72,10 @@ class SettingsTable:
         cache = operation.cache
         if cache in self.stored or not operation.wanted.stored:
             return self.stored.get(cache, NO_SETTINGS)
-        if refusal := self._refusal(operation.wanted, has_keys):
+        if cache not in self.prepared and (refusal := self._refusal(operation.wanted, has_keys)):
             return refusal
         if loses_keys(operation.wanted):
             self.prepared[cache] = max(operation.attempt, self.prepared.get(cache, (0, 0)))
-            self._index(cache)
         return NO_SETTINGS
 
     def decide(self, operation: DecideSettings) -> Settings | Failure:
@@ -96,15 +95,17 @@ class SettingsTable:
 
     def reopen(self) -> None:
         """Have all settings decided again, because this partition joins a restored cluster."""
-        caches = [*self.final, *self.prepared]
         self.reopened |= self.final
         self.final, self.prepared = {}, {}
-        for cache in caches:
+        for cache in self.reopened:
             self._index(cache)
 
     def proposal(self, cache: str) -> Settings:
         """The settings that other partitions should take if they can; only a decision counts."""
         return self.stored[cache] if cache in self.reopened else NO_SETTINGS
+
+    def has_undecided(self) -> bool:
+        return bool(self.prepared or self.unverified)
 
     def final_of(self, cache: str) -> Settings | None:
         return self.stored[cache] if cache in self.final else None
@@ -117,11 +118,10 @@ class SettingsTable:
         return None
 
     def _index(self, cache: str) -> None:
-        unverified = cache not in self.final and loses_keys(self.stored.get(cache, NO_SETTINGS))
-        if unverified or cache in self.prepared:
-            self.undecided[cache] = None
+        if cache not in self.final and loses_keys(self.stored.get(cache, NO_SETTINGS)):
+            self.unverified[cache] = None
         else:
-            self.undecided.pop(cache, None)
+            self.unverified.pop(cache, None)
 
     def decisions(self) -> Iterator[Decision]:
         yield from self.final.items()

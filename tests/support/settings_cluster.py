@@ -125,13 +125,13 @@ class SettingsCluster:
         for plugin in self.plugins.values():
             plugin.on_leader(group, node, term + 1)
 
-    def send(self, group, operation, sequence=None):
+    def send(self, group, operation, sequence=None, done_below=0):
         """Return the sequence number under which the result will appear."""
         self._sequence += 1
         sequence = sequence or self._sequence
         node, term = self.leaders[group]
         not_after_us = stamped(int(self.now + 60) * 1_000_000, term)
-        request = Request("mesi", 9, 0, group, 0, not_after_us, [sequence], [operation])
+        request = Request("mesi", 9, 0, group, done_below, not_after_us, [sequence], [operation])
         self.plugins[node].on_request(request)
         self.turn()
         return sequence

@@ -144,12 +144,14 @@ class Router(Backend):
         if refusal := self.refusal(operation):
             home.written([write], [refusal])
         else:
+            self.participant.configuring.add(operation.cache)
             token = Callback(home, partial(self._on_configured, write))
             home.port.propose(
                 home.group, client_command([write], write.request, [operation]), token
             )
 
     def _on_configured(self, write: Write, results: Sequence[Result] | Failure) -> None:
+        self.participant.configuring.discard(write.name[0])
         self._home.written([write], [results] if isinstance(results, Failure) else results)
 
     def _admit(self, write: Write) -> bool:

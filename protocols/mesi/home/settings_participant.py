@@ -40,6 +40,8 @@ class SettingsParticipant:
     """Its own writes have client 0. The home passes them to `write`, `copied` and `finished`."""
 
     def __init__(self, home: Host, durable: Backend, volatile: VolatileBackend) -> None:
+        self.configuring: set[str] = set()
+        """The caches for which a client's `Configure` is proposed and not yet applied."""
         self._home = home
         self._port = home.port
         self._durable = durable
@@ -55,6 +57,9 @@ class SettingsParticipant:
             return
         if (final := home.machine.declarations.final_of(step.cache)) is not None:
             done(final)
+            return
+        if step.cache in self.configuring:
+            done(None)  # The cache may be about to turn volatile. The step will be sent again.
             return
         self._running[step] = done
         outcome = step.outcome if isinstance(step, DecideSettings) else None

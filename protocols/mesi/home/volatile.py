@@ -78,7 +78,9 @@ class VolatileBackend(Backend):
         """The result of a write that was applied here before its cache was taken."""
         client, sequence = write.identity
         window = self._windows.get(client)
-        return None if window is None else window.answers.get(sequence)
+        if window is None:
+            return None
+        return LATE if sequence < window.done_below else window.answers.get(sequence)
 
     # Reads
 

@@ -4,16 +4,21 @@ import random
 
 import pytest
 
+from coterie.protocols.mesi import settings, settings_coordinator
 from coterie.protocols.mesi.messages import (
     Clear,
     Configure,
+    DecideSettings,
     Increment,
+    PrepareSettings,
+    RunStep,
     Set,
     Settings,
     Size,
     Written,
 )
 from coterie.protocols.mesi.settings import DURABLE, HAS_KEYS, NO_SETTINGS
+from coterie.protocols.mesi.settings_coordinator import REPAIR_DELAY_S
 from coterie.protocols.plugin import Failure
 
 from support.settings_cluster import GROUPS, SettingsCluster
@@ -85,7 +90,7 @@ def test_a_split_cache_becomes_durable_with_its_values_and_rising_versions(exter
     assert cluster.settings("c") == [VOLATILE, VOLATILE, NO_SETTINGS]
 
     cluster.set_version(3)
-    cluster.run(4)
+    cluster.run(REPAIR_DELAY_S + 4)
     assert cluster.settings("c") == [DURABLE] * 3
     assert len(cluster.notes) == 2
     cluster.elect(2, "n1")
@@ -99,7 +104,7 @@ def test_versions_rise_over_a_repair_that_has_no_values_to_copy():
     versions = [cluster.call(2, Set("c", "k", b"v")).version for _ in range(30)]
     cluster.elect(2, "n1")
     cluster.set_version(3)
-    cluster.run(3)
+    cluster.run(REPAIR_DELAY_S + 3)
     assert cluster.call(2, Set("c", "k", b"w")).version > max(versions)
 
 
@@ -109,7 +114,7 @@ def test_a_retry_over_a_repair_is_not_applied_again():
     sequence = cluster.send(2, Increment("c", "n"))
     cluster.run(1)
     cluster.set_version(3)
-    cluster.run(2)
+    cluster.run(REPAIR_DELAY_S + 2)
     cluster.send(2, Increment("c", "n"), sequence)
     assert cluster.call(2, Increment("c", "n")).value == 2
 
@@ -133,7 +138,7 @@ def test_a_limit_in_some_partitions_is_lifted():
     cluster.call(2, Configure("c", True, 6_000, 3))
     cluster.call(2, Set("c", "first", b"v"))
     cluster.set_version(3)
-    cluster.run(2)
+    cluster.run(REPAIR_DELAY_S + 2)
     for key in ("first", *"abcdefghij", "first"):
         cluster.call(2, Set("c", key, bytes(500)))
     cluster.elect(2, "n1")
@@ -149,6 +154,74 @@ def test_settings_that_agree_survive_the_upgrade(external):
     assert [log.machine.declarations.final_of("c") for log in cluster.logs.values()] == [
         VOLATILE
     ] * 3
+
+
+def test_a_declaration_that_is_in_progress_at_the_upgrade_can_finish():
+    cluster = SettingsCluster(version=2)
+    cluster.call(1, MAKE_VOLATILE)
+    cluster.set_version(3)
+    cluster.run(1.5)
+    assert [cluster.call(group, MAKE_VOLATILE) for group in (2, 3)] == [VOLATILE] * 2
+    cluster.run(REPAIR_DELAY_S + 1)
+    assert cluster.settings("c") == [VOLATILE] * 3
+
+
+@pytest.mark.parametrize("durable", [False, True])
+def test_a_retry_over_the_upgrade_gets_the_first_result(durable):
+    cluster, operation = SettingsCluster(version=2), Configure("c", durable, 0, 3)
+    sequence = cluster.send(1, operation)
+    cluster.run(0.1)
+    first = cluster.results.pop(sequence)
+    cluster.set_version(3)
+    cluster.send(1, operation, sequence)
+    cluster.run(0.3)
+    assert cluster.results[sequence] == first
+
+
+def test_settings_that_cannot_be_compared_do_not_hold_up_a_prepared_cache(monkeypatch):
+    monkeypatch.setattr(settings_coordinator, "REQUESTS_MAX", 1)
+    cluster = SettingsCluster(version=2)
+    for group in 1, 2:
+        cluster.call(group, Configure("older", False, 0, 3))
+    cluster.plugins["n3"].on_leader(3, None, 2)
+    cluster.set_version(3)
+    cluster.send(1, MAKE_VOLATILE)
+    while not cluster.logs[2].machine.declarations.prepared:
+        cluster.step()
+    cluster.elect(1, "n2")
+    assert cluster.call(2, Set("c", "k", b"v")).done
+
+
+def test_a_prepared_partition_repeats_its_vote_at_the_limit(monkeypatch):
+    monkeypatch.setattr(settings, "SETTINGS_MAX", 1)
+    table, step = settings.SettingsTable(), PrepareSettings("c", (1, 1), VOLATILE)
+    assert [table.prepare(step, has_keys=False) for _ in range(2)] == [NO_SETTINGS] * 2
+
+
+def test_a_late_copy_of_a_volatile_write_is_not_applied_after_a_repair():
+    cluster = SettingsCluster(version=2)
+    cluster.call(2, MAKE_VOLATILE)
+    old = cluster.send(2, Set("c", "k", b"old"))
+    cluster.run(0.1)
+    cluster.send(2, Set("c", "k", b"new"), done_below=old + 1)
+    cluster.set_version(3)
+    cluster.run(REPAIR_DELAY_S + 2)
+    cluster.send(2, Set("c", "k", b"old"), old)
+    cluster.run(0.1)
+    assert cluster.logs[2].machine.look(("c", "k")).value == b"new"
+
+
+def test_a_write_is_kept_when_a_late_declaration_races_with_the_repair():
+    cluster = SettingsCluster()
+    cluster.send(2, MAKE_VOLATILE)
+    write = cluster.send(2, Set("c", "k", b"v"))
+    repair = RunStep(2, DecideSettings("c", (1, 1), DURABLE))
+    for _ in range(2):  # The coordinator resends it.
+        cluster.plugins["n2"].on_message("n1", repair)
+        cluster.run(0.25)
+    assert cluster.results[write].done
+    assert cluster.logs[2].machine.settings_of("c") == DURABLE
+    assert cluster.call(2, Size("c")).count == 1
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -182,16 +255,16 @@ def test_partitions_agree_despite_races_lost_messages_and_failovers(seed):
 
     assert not cluster.notes, "no cache was ever split"
     for cache in caches:
-        settings, *others = cluster.settings(cache)
-        assert others == [settings] * 2
+        decided, *others = cluster.settings(cache)
+        assert others == [decided] * 2
         results = {n: cluster.results[n] for n, (_, one) in sent.items() if one.cache == cache}
         declared = [r for n, r in results.items() if type(sent[n][1]) is Configure]
-        assert all(result == settings for result in declared if type(result) is not Failure)
+        assert all(result == decided for result in declared if type(result) is not Failure)
         if all(result == HAS_KEYS for result in declared):
-            assert settings == NO_SETTINGS
+            assert decided == NO_SETTINGS
         for n, result in results.items():
-            if type(result) is Written and settings.durable:
+            if type(result) is Written and decided.durable:
                 assert cluster.logs[sent[n][0]].machine.look((cache, "k"))
     for log in cluster.logs.values():
         log.machine.check()
-        assert not log.machine.declarations.undecided
+        assert not log.machine.declarations.has_undecided()

@@ -173,8 +173,8 @@ class NodeCacheChecker(Checker):
     def _unsettled_settings(self) -> str:
         machines = [home.machine for plugin in self._plugins() for home in plugin.homes.values()]
         for machine in machines:
-            if machine.declarations.undecided:
-                return f"the settings of {list(machine.declarations.undecided)} are undecided"
+            if undecided := [*machine.declarations.prepared, *machine.declarations.unverified]:
+                return f"the settings of {undecided} are undecided"
             for cache, ours in machine.settings.items():
                 found = [other.settings_of(cache) for other in machines]
                 if loses_keys(ours) and any(settings != ours for settings in found):
