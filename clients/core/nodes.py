@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from ...protocols.records import Member
 from ...protocols.session.messages import Located
+from .policy import LONG_AGO
 
 ENDPOINTS_MAX = 64
 """Endpoints learned beyond this number are ignored."""
@@ -17,7 +18,10 @@ DISK_FULL_S = 2.0
 """How long a report of a full disk counts. A client that waits for a leader asks more often."""
 
 RESPONSE_MAX_S = 0.6
-"""A slower response is taken for an outage, not for distance."""
+"""A slower response counts as this long, since it may be due to an outage."""
+
+RESPONSE_HALF_LIFE_S = 1.0
+"""The estimate falls with time. Counting responses would let many quick ones hide the commits."""
 
 
 class Nodes:
@@ -34,6 +38,7 @@ class Nodes:
         self.log_time_at: float | None = None
         self.response_s = 0.0
         """The longest recent response time of discovery and of the session's own requests."""
+        self._observed_at = LONG_AGO
         self.answered_at: dict[str, float] = {}
         self.located: dict[str, tuple[float, Located]] = {}
         self.supported: dict[str, tuple[int, dict[str, int]]] = {}
@@ -119,9 +124,12 @@ class Nodes:
         if log_time_us >= self.log_time_us:
             self.log_time_us, self.log_time_at = log_time_us, now
 
-    def observe_response(self, seconds: float) -> None:
-        if 0 <= seconds <= RESPONSE_MAX_S:
-            self.response_s = max(seconds, 0.8 * self.response_s)
+    def observe_response(self, sent_at: float, now: float) -> None:
+        if sent_at == LONG_AGO:  # the time is unknown
+            return
+        seconds = min(now - sent_at, RESPONSE_MAX_S)
+        share = 0.5 ** (max(0.0, now - self._observed_at) / RESPONSE_HALF_LIFE_S)
+        self.response_s, self._observed_at = max(seconds, share * self.response_s), now
 
     def allowing_for_distance(self, seconds: float) -> float:
         """Lengthen a wait for a response that suffices on a local network."""

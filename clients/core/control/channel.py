@@ -109,7 +109,7 @@ class ControlChannel:
         if isinstance(result, Located):
             self._nodes.supported[endpoint] = (sequence, dict(result.supported))
             if (sent_at := self._discovery.sent_at(sequence)) is not None:
-                self._nodes.observe_response(now - sent_at)
+                self._nodes.observe_response(sent_at, now)
                 self._on_located(endpoint, result, now)
                 self._on_leaders(endpoint, result.led, result.partitions, now)
         elif (keepalive := self._sessions.pop_keepalive(sequence)) is not None:

@@ -62,7 +62,7 @@ class SessionManager:
 
     def on_opened(self, call: Call, opened: SessionOpened, now: float) -> None:
         self.opening = None
-        self._nodes.observe_response(now - call.submitted_at)
+        self._nodes.observe_response(call.submitted_at, now)
         ttl_s = opened.ttl_us / 1e6
         sent_at = call.submitted_at
         session = Session(opened.session, ttl_s, sent_at, sent_at + LOST_AFTER * ttl_s)
@@ -124,7 +124,7 @@ class SessionManager:
         session, calls = keepalive.session, self._calls
         if session is not calls.session:
             return False
-        self._nodes.observe_response(now - keepalive.sent_at)
+        self._nodes.observe_response(keepalive.sent_at, now)
         if not response.alive:
             self.lose(session, now)
             return False

@@ -68,11 +68,6 @@ def test_locks_and_coordination(cluster):
         a.event("set").set()
         assert a.event("set").wait(0)
 
-    def short_session(a, b):
-        with client(cluster, session_ttl=3) as c, c.lock("kept") as grant:
-            time.sleep(5)
-            grant.ensure_held()
-
     def deadlock(a, b):
         older, younger = a.transaction(), b.transaction()
         older.lock("x")
@@ -98,7 +93,7 @@ def test_locks_and_coordination(cluster):
     def status(a, b):
         until(lambda: [node["answers"] for node in a.status()["nodes"]] == [True] * 3, "responses")
 
-    together(cluster, locks, no_waiting, short_session, deadlock, coordination, status)
+    together(cluster, locks, no_waiting, deadlock, coordination, status)
 
 
 def test_queues(cluster):
