@@ -37,7 +37,7 @@ class PeerLink:
 
     def send(self, frames: Sequence[bytes]) -> bool:
         """Returns False if the frames were dropped."""
-        if self._acknowledges:
+        if self._acknowledges and self._dealer.connected:  # otherwise the frames are dropped
             self._watchdog.on_sent(max(map(len, frames), default=0))
         return self._dealer.send(*frames)
 

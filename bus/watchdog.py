@@ -19,6 +19,12 @@ SILENCE_S = 5.0
 SLOWEST_BYTES_PER_S = 100_000
 """A large frame extends the limit by the time that it takes to send at this rate."""
 
+SMALL_BYTES = 16_384
+"""Frames up to this size get no extension."""
+
+TRANSIT_MAX_S = 60.0
+"""How long a large frame may count as still in transit behind other large frames."""
+
 
 class Watchdog:
     """Calls `on_silent` if nothing is received for `SILENCE_S` after a send. Before that it calls
@@ -33,8 +39,11 @@ class Watchdog:
     ) -> None:
         self._loop, self._socket, self._on_silent, self._probe = loop, socket, on_silent, probe
         self._timer: asyncio.TimerHandle | None = None
-        self._largest = 0
-        """The size of the largest frame sent since the last one was received; 0 if none."""
+        self._waiting = False
+        """Whether something was sent after the last frame was received."""
+        self._extension_s = self._in_transit_until = 0.0
+        """For the largest frame that may be in transit. A response does not end the extension,
+        because it may belong to an earlier request."""
         self._checks = 0
         """Silent checks in a row. Unlike a clock, this ignores a stall of our own process."""
         self._bytes_read = 0
@@ -42,26 +51,36 @@ class Watchdog:
         """Identifies the connection that was sent on."""
 
     def on_sent(self, size: int) -> None:
-        if size > self._largest:
-            self._largest, self._monitor = size, self._socket.monitor
+        if size > SMALL_BYTES:
+            self._extend(size / SLOWEST_BYTES_PER_S)
+        if not self._waiting:
+            self._waiting, self._monitor = True, self._socket.monitor
             if self._timer is None:
                 self._timer = self._loop.call_later(CHECK_S, self._check)
 
     def on_received(self) -> None:
-        self._largest = self._checks = 0
+        self._waiting, self._checks = False, 0
 
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
 
+    def _extend(self, seconds: float) -> None:
+        now = self._loop.time()
+        self._extension_s = max(self._extension_s, seconds)
+        until = max(now, self._in_transit_until) + seconds
+        self._in_transit_until = min(until, now + TRANSIT_MAX_S)
+
     def _check(self) -> None:
         self._timer = None
         if not self._socket.connected or self._socket.monitor is not self._monitor:
             self.on_received()
-        if not self._largest:
+        if not self._waiting:
             return
+        if not self._checks and self._loop.time() >= self._in_transit_until:
+            self._extension_s = 0.0
         self._checks = 0 if self._has_input() else self._checks + 1
-        if self._checks * CHECK_S >= SILENCE_S + self._largest / SLOWEST_BYTES_PER_S:
+        if self._checks * CHECK_S >= SILENCE_S + self._extension_s:
             self.on_received()
             self._on_silent()
             return

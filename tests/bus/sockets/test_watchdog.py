@@ -157,8 +157,8 @@ def test_a_large_frame_on_a_slow_link_is_not_cut_off(large):
         rig.dealer.pause_s = LIMIT_S / 50
         sizes = {"request": 1, "response": 1, large: 100_000}
         request, response = b"?" * sizes["request"], b"!" * sizes["response"]
-        rig.respond = {request: response}.get
-        rig.send(request)
+        rig.respond = {b"earlier": b"answered", request: response}.get
+        rig.send(b"earlier"), rig.send(request)
         await eventually(lambda: rig.send(b"keepalive") and response in rig.responses, large)
         assert rig.dealer.connections == 1
 
@@ -174,6 +174,19 @@ async def test_a_node_replaces_stuck_connections_to_a_peer(rig):
         await eventually(lambda: sender._peers["receiver"]._confirmed, "an acknowledgement")
         rig.dealer.stick(), rig.sub.stick()
         await rig.works(receiver, rig.requests, frame)
+
+
+@with_rig
+async def test_a_frame_dropped_while_connecting_needs_no_acknowledgement(rig):
+    sender, _ = await rig.peers()
+    link = sender._peers["receiver"]
+    await eventually(lambda: link._confirmed, "an acknowledgement")
+    await asyncio.sleep(LIMIT_S / 2)  # for the last one
+    link._dealer.set_connected(False)  # as during the handshake
+    assert not rig.send(b"vote")
+    link._dealer.set_connected(True)
+    await eventually(lambda: link._watchdog._timer is None, "nothing is watched")
+    assert not sender.counters["silent_connection"]
 
 
 @pytest.mark.parametrize("old", [None, "sender", "receiver"])
