@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import _socket
 import contextlib
-import errno
 import os
 import resource
 import socket
@@ -19,6 +18,7 @@ from typing import Any
 
 import zmq
 
+from .exhaustion import is_exhaustion
 from .options import RawContext
 
 RESERVE_MAX = 256
@@ -49,7 +49,7 @@ def lowest_free() -> int:
     try:
         descriptor = os.open(os.devnull, os.O_RDONLY)
     except OSError as error:
-        return NONE_FREE if error.errno in (errno.EMFILE, errno.ENFILE) else 0
+        return NONE_FREE if is_exhaustion(error) else 0
     os.close(descriptor)
     return descriptor
 
@@ -62,7 +62,7 @@ def new_context() -> RawContext:
             for _ in range(CONTEXT_DESCRIPTORS):
                 held.callback(os.close, os.open(os.devnull, os.O_RDONLY))
     except OSError as error:
-        if error.errno in (errno.EMFILE, errno.ENFILE):
+        if is_exhaustion(error):
             raise zmq.ZMQError(error.errno) from error
     context: RawContext = zmq.Context()
     context.socket(zmq.PAIR).close()

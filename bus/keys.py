@@ -20,6 +20,7 @@ import zmq
 from zmq.utils import z85
 
 from . import parsing, toml_text
+from .exhaustion import is_exhaustion
 from .input_files import UnreadableFile, read_text
 
 VERSION = 1
@@ -92,8 +93,13 @@ class KeyFile:
         stamp = self._read_stamp()
         if stamp == self._stamp:
             return
-        self._stamp = stamp
-        old, new = self.current, load(self.path)
+        previous, self._stamp = self._stamp, stamp
+        try:
+            old, new = self.current, load(self.path)
+        except KeyFileError as error:
+            if is_exhaustion(error):  # the file is not at fault, so read it again next time
+                self._stamp = previous
+            raise
         if old.is_node(old.public) and not (new.is_node(new.public) and old.is_node(new.public)):
             raise KeyFileError(
                 f"{self.path} holds a key that the other nodes may not know; "

@@ -7,18 +7,17 @@ A burst of connections can take the last one before the node refuses them. Unlik
 from __future__ import annotations
 
 import contextlib
-import errno
-import os
 import threading
 import time
 from collections.abc import Callable, Iterator
 from typing import ParamSpec, TypeVar
 
+from ..bus.exhaustion import is_exhaustion
+
 P = ParamSpec("P")
 T = TypeVar("T")
 
 RETRY_S = 0.01
-_EXHAUSTED = (errno.EMFILE, errno.ENFILE)
 
 _on_exhausted: Callable[[], None] | None = None
 
@@ -47,12 +46,3 @@ def with_descriptors(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwa
                 raise
         on_exhausted()
         time.sleep(RETRY_S)
-
-
-def is_exhaustion(error: BaseException) -> bool:
-    """Whether a lack of descriptors caused this error."""
-    if isinstance(error, OSError) and error.errno is not None:
-        return error.errno in _EXHAUSTED
-    if isinstance(error, ImportError) and os.strerror(errno.EMFILE) in str(error):  # from dlopen
-        return True
-    return error.__context__ is not None and is_exhaustion(error.__context__)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from ...bus import descriptors
 from ...bus.keys import KeyFileError
 from ...bus.node_sockets import NodeSockets
 from ..monitoring import logs
@@ -27,8 +26,6 @@ class KeyWatcher:
         for reason in refusals - self._refusals:
             logs.log(logs.warning, "refused by a peer", reason=reason)
         self._refusals = refusals
-        if descriptors.lowest_free() == descriptors.NONE_FREE:
-            return  # a change that cannot be read counts as an invalid one
         try:
             if keys := self._sockets.reload_keys():
                 logs.log(logs.info, "keys reloaded", key=keys.public)

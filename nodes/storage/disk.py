@@ -15,8 +15,9 @@ import os
 from pathlib import Path
 from typing import Protocol
 
+from ...bus.exhaustion import is_exhaustion
 from ...protocols.errors import Code
-from ..descriptors import is_exhaustion, with_descriptors
+from ..descriptors import with_descriptors
 from ..files import sync_data, sync_directory, sync_file
 
 MIB = 1 << 20

@@ -1,5 +1,6 @@
 """Key files and the steps of a rotation."""
 
+import errno
 import gzip
 import itertools
 import pickle
@@ -132,6 +133,20 @@ def test_a_node_keeps_its_keys_when_the_file_goes_wrong(path, change):
         file.reload()
     file.reload()
     assert file.current == NODE
+
+
+def test_a_change_that_was_missed_for_lack_of_descriptors_is_read_later(path, monkeypatch):
+    def exhausted(*_):
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    file = keys.KeyFile(path)
+    before = file.current
+    path.write_text(path.read_text() + "\n")
+    with monkeypatch.context() as patch, pytest.raises(keys.KeyFileError, match="open files"):
+        patch.setattr("builtins.open", exhausted)
+        file.reload()
+    file.reload()
+    assert file.current is not before
 
 
 @pytest.mark.parametrize("admin", [False, True])
