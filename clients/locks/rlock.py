@@ -11,6 +11,7 @@ from typing import Any
 
 from ...protocols.lock.messages import Granted
 from ..core.records import Call
+from ..runtime import forks
 from ..runtime.channel import Channel
 from ..runtime.grant import Grant
 from ..runtime.sync_api import blocking
@@ -30,6 +31,7 @@ class AsyncRLock(AsyncLock):
     @classmethod
     def _named(cls, channel: Channel, name: str) -> AsyncRLock:
         """Return the client's one object for a name. Two would be separate owners."""
+        forks.check()  # an inherited mutex may be held
         known = channel.driver.rlocks
         with channel.driver.mutex:
             lock: AsyncRLock = known.get(name) or known.setdefault(name, cls(channel, name))

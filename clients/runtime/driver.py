@@ -373,12 +373,13 @@ class Driver:
     def after_fork(self) -> None:
         """Start over in a forked child. What the parent holds counts as lost here."""
         lifecycle.unregister(self)
-        if self.core is not None:
+        core, caches = self.core, self.cache_plugin  # a finalizer may run this method meanwhile
+        if core is not None:
             forks.inherited.append(vars(self).copy())
-            if self.core.session is not None:
-                self.core.session.lost = True
-        if self.cache_plugin is not None:
-            self.cache_plugin.forget()
+            if core.session is not None:
+                core.session.lost = True
+        if caches is not None:
+            caches.forget()
         for lock in list(self.rlocks.values()):
             lock._held.clear()
         for permits in self.permits.values():

@@ -9,6 +9,7 @@ from support.processes import DEADLINE_S, clean_environment, ended, user_program
 
 PRELUDE = """
 import asyncio, mmap, os, sys, threading, traceback
+from concurrent.futures import ThreadPoolExecutor
 
 def register_at_fork(register=os.register_at_fork, **hooks):
     if not sys._getframe(1).f_globals["__name__"].startswith("coterie"):
@@ -112,6 +113,8 @@ in_child(lambda: not rlock.acquire(False))
 in_child(lambda: not rlock._is_owned())
 in_child(lambda: raises(RuntimeError, rlock.release))
 in_child(lambda: c.session_id is None)
+with c._driver.mutex:  # held by another thread than the child's
+    in_child(lambda: ThreadPoolExecutor().submit(c.rlock, name).result(20))
 in_child(lambda: c.name != parent)
 in_child(lambda: raises(coterie.StaleLease, message.ack))
 in_child(lambda: raises(ValueError, queue.task_done))
@@ -124,6 +127,20 @@ for _ in range(20):
 in_child(lambda: next(messages).ack() is None)  # a prefetched one would be stale
 next(messages).ack()
 message.ack(), lock.release(), rlock.release()
+"""
+
+FINALIZER = """
+from coterie.clients.runtime import forks
+
+class Collecting(list):
+    def append(self, item):
+        dropped.clear()  # as the garbage collector may, at any allocation
+        super().append(item)
+
+grant, dropped = c.lock(name).__enter__(), [coterie.Client()]
+forks.inherited = Collecting()
+forks._targets = [c._driver, *forks._targets]
+in_child(lambda: grant.lost and c.session_id is None)
 """
 
 RUNNING_LOOP = """
@@ -149,6 +166,7 @@ SLOW = pytest.mark.slow
         pytest.param(WRITES, "page", id="writes"),
         pytest.param(WRITES, "pid", id="writes-by-pid", marks=SLOW),
         pytest.param(HELD, "page", id="held", marks=SLOW),
+        pytest.param(FINALIZER, "page", id="finalizer", marks=SLOW),
         pytest.param(RUNNING_LOOP, "page", id="running-loop", marks=SLOW),
     ],
 )
