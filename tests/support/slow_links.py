@@ -56,7 +56,7 @@ class Relays:
     async def _serve(self, near: socket.socket, port: int) -> None:
         with near, socket.socket() as far, contextlib.suppress(OSError, ExceptionGroup):
             far.setblocking(False)
-            await asyncio.sleep(2 * self._delay_s)
+            await self._hold(self._loop.time() + 2 * self._delay_s)
             await self._loop.sock_connect(far, ("127.0.0.1", port))
             async with asyncio.TaskGroup() as tasks:
                 for source, target in (near, far), (far, near):
@@ -64,6 +64,12 @@ class Relays:
                     chunks: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue()
                     tasks.create_task(self._read(source, chunks))
                     tasks.create_task(self._write(chunks, target))
+
+    async def _hold(self, due: float) -> None:
+        """The link's latency, up to a time of the loop's clock."""
+        arrived = asyncio.Event()
+        self._loop.call_at(due, arrived.set)
+        await arrived.wait()
 
     async def _read(self, source: socket.socket, chunks: asyncio.Queue) -> None:
         while True:
@@ -78,7 +84,7 @@ class Relays:
     async def _write(self, chunks: asyncio.Queue, target: socket.socket) -> None:
         while True:
             due, data = await chunks.get()
-            await asyncio.sleep(due - self._loop.time())
+            await self._hold(due)
             if not data:
                 target.shutdown(socket.SHUT_WR)
                 return

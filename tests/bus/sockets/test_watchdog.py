@@ -30,8 +30,8 @@ class Proxy:
     def __init__(self, target):
         self.port = int(target.rpartition(":")[2])
         self.connections = self.stuck = self.bytes = 0
-        self.pause_s = 0
-        """After each 1,000 bytes."""
+        self.slow = False
+        """Whether it forwards only 1,000 bytes per 8 ms."""
 
     def stick(self):
         """Existing connections forward nothing more, not even their end."""
@@ -50,7 +50,8 @@ class Proxy:
             self.bytes += len(data)
             if number > self.stuck:
                 writer.write(data)
-            await asyncio.sleep(self.pause_s)
+            if self.slow:
+                await asyncio.sleep(0.008)
 
 
 class Rig:
@@ -139,14 +140,14 @@ async def test_a_client_replaces_stuck_connections_every_time(rig):
 
 @with_rig
 async def test_an_idle_client_sends_nothing_and_one_ignored_request_only_causes_a_probe(rig):
-    await rig.client_and_node()
+    client, _ = await rig.client_and_node()
     rig.respond = lambda request: request != b"ignored" and request
     rig.send(b"ignored"), rig.send(b"last")
     await eventually(lambda: b"last" in rig.responses, "earlier responses")
     rig.send(b"ignored")
     await eventually(lambda: b"probe" in rig.responses, "a probe")
-    before = rig.dealer.bytes
-    await asyncio.sleep(2 * LIMIT_S)
+    before, watched = rig.dealer.bytes, client._watchdogs[rig.dealer.endpoint]
+    await eventually(lambda: watched._timer is None, "nothing is watched")
     assert (rig.dealer.connections, rig.dealer.bytes) == (1, before)
 
 
@@ -154,7 +155,7 @@ async def test_an_idle_client_sends_nothing_and_one_ignored_request_only_causes_
 def test_a_large_frame_on_a_slow_link_is_not_cut_off(large):
     async def test(rig):
         await rig.client_and_node()
-        rig.dealer.pause_s = LIMIT_S / 50
+        rig.dealer.slow = True
         sizes = {"request": 1, "response": 1, large: 100_000}
         request, response = b"?" * sizes["request"], b"!" * sizes["response"]
         rig.respond = {b"earlier": b"answered", request: response}.get
@@ -178,10 +179,10 @@ async def test_a_node_replaces_stuck_connections_to_a_peer(rig):
 
 @with_rig
 async def test_a_frame_dropped_while_connecting_needs_no_acknowledgement(rig):
-    sender, _ = await rig.peers()
+    sender, receiver = await rig.peers()
     link = sender._peers["receiver"]
     await eventually(lambda: link._confirmed, "an acknowledgement")
-    await asyncio.sleep(LIMIT_S / 2)  # for the last one
+    await eventually(lambda: not (receiver._acknowledger._timer or link._watchdog._timer), "quiet")
     link._dealer.set_connected(False)  # as during the handshake
     assert not rig.send(b"vote")
     link._dealer.set_connected(True)
@@ -196,9 +197,8 @@ def test_peers_of_any_release_keep_a_working_connection(monkeypatch, old):
 
     async def test(rig):
         sender, _ = await rig.peers()
-        for _ in range(20):
-            rig.send(b"heartbeat")
-            await asyncio.sleep(LIMIT_S / 10)
+        # At 5 ms each, these take over twice the limit.
+        await eventually(lambda: rig.send(b"beat") and rig.requests.count(b"beat") > 160, "beats")
         assert rig.dealer.connections == 1 and not sender.counters["unsolicited"]
         assert sender._peers["receiver"]._confirmed == (old is None)
 

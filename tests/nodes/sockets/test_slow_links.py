@@ -112,7 +112,9 @@ def test_queues(cluster):
         seen = []
 
         def work(message):
-            time.sleep(3 * (message.body == b"0"))
+            if message.body == b"0":
+                expired_at = time.monotonic() + 3
+                until(lambda: time.monotonic() > expired_at, "an unextended lease has expired")
             seen.append((message.body, message.deliveries))
 
         bodies = [b"%d" % n for n in range(50)]
@@ -146,7 +148,8 @@ def test_caches(cluster):
             cache.set("k", b"%d" % n)
             if n % 5 == 4:
                 assert b.cache("progress")["k"] == b"%d" % n
-            time.sleep(0.03)
+            elif n % 5 == 2:
+                until(lambda: not a._driver.cache_plugin.has_dirty_lines(), "the write-back")
         cache.flush()
 
     def bounded(a, b):
