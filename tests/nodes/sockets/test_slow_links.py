@@ -3,6 +3,7 @@
 import json
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 
@@ -29,17 +30,22 @@ def client(cluster, **options):
     return coterie.Client(cluster.endpoints[0], **{"keys": cluster.keys, "timeout": 15, **options})
 
 
+def at_once(*checks):
+    """Run the checks in threads, since they mostly wait."""
+    with ThreadPoolExecutor(len(checks)) as pool:
+        errors = [future.exception() for future in [pool.submit(one) for one in checks]]
+    if any(errors):
+        raise BaseExceptionGroup("on slow links", [error for error in errors if error])
+
+
 def together(cluster, *checks):
-    """Run the checks at once, since they mostly wait. Each gets two new clients."""
+    """Run the checks at once, each with two new clients."""
 
     def run(check):
         with client(cluster) as a, client(cluster) as b:
             check(a, b)
 
-    with ThreadPoolExecutor(len(checks)) as pool:
-        errors = [future.exception() for future in [pool.submit(run, one) for one in checks]]
-    if any(errors):
-        raise BaseExceptionGroup("on slow links", [error for error in errors if error])
+    at_once(*[partial(run, one) for one in checks])
 
 
 def in_background(function, *arguments):
@@ -96,7 +102,7 @@ def test_locks_and_coordination(cluster):
     together(cluster, locks, no_waiting, deadlock, coordination, status)
 
 
-def test_queues(cluster):
+def test_queues_and_caches(cluster):
     def polling(a, b):
         a.queue("polled").put_many([b"1", b"2", b"3"])
         queue = b.queue("polled")
@@ -123,10 +129,6 @@ def test_queues(cluster):
             a.queue("work").join()
         assert sorted(seen) == sorted((body, 1) for body in bodies)
 
-    together(cluster, polling, consuming)
-
-
-def test_caches(cluster):
     def mode(name, **options):
         def check(a, b):
             near, far = a.cache(name, near=10, **options), b.cache(name)
@@ -160,6 +162,8 @@ def test_caches(cluster):
 
     together(
         cluster,
+        polling,
+        consuming,
         mode("durable", durable=True),
         mode("volatile", durable=False),
         mode("evicting", max_bytes=1 << 20),
@@ -169,45 +173,49 @@ def test_caches(cluster):
     )
 
 
-def test_http(cluster):
+def test_http_and_commands(cluster):
     def call(node, method, path, body=None):
         reply = ask(cluster.http[node], method, path, body, headers=HEADERS)
         assert reply.status < 300, (path, reply)
         return reply
 
-    for node in range(3):
-        until(lambda n=node: call(n, "GET", "/health").json["answering"] == 3, "three responses")
-        held = call(node, "POST", f"/lock/h{node}", {"timeout": 0}).json
-        call(0, "DELETE", f"/lock/h{node}?session={held['session']}&token={held['token']}")
-        call(node, "PUT", "/cache/h/k", b"%d" % node)
-        assert call(0, "GET", "/cache/h/k").body == b"%d" % node
-        call(node, "POST", "/queue/h", b"job")
-        assert b"job" in call(node, "POST", "/queue/h/receive", {}).body
+    def http(node):
+        name = f"h{node}"
+        until(lambda: call(node, "GET", "/health").json["answering"] == 3, "three responses")
+        held = call(node, "POST", f"/lock/{name}", {"timeout": 0}).json
+        call(0, "DELETE", f"/lock/{name}?session={held['session']}&token={held['token']}")
+        call(node, "PUT", f"/cache/{name}/k", b"%d" % node)
+        assert call(0, "GET", f"/cache/{name}/k").body == b"%d" % node
+        call(node, "POST", f"/queue/{name}", b"job")
+        assert b"job" in call(node, "POST", f"/queue/{name}/receive", {}).body
 
+    def status():
+        status = json.loads(cluster.run("status", "--json"))
+        assert [node["answers"] for node in status["nodes"]] == [True] * 3
+        assert not status["problems"]
+        assert "silent" not in cluster.run("top")
 
-def test_status_and_backup(cluster):
-    status = json.loads(cluster.run("status", "--json"))
-    assert [node["answers"] for node in status["nodes"]] == [True] * 3
-    assert not status["problems"]
-    assert "silent" not in cluster.run("top")
-    cluster.run("snapshot", "save", "backup")
-    cluster.run("snapshot", "verify", "backup")
+    def backup():
+        cluster.run("snapshot", "save", "backup")
+        cluster.run("snapshot", "verify", "backup")
 
+    def lock_and_cache():
+        cluster.run("lock", "command", "--timeout", "10", "--", "true")
+        assert "n2" in cluster.run("cache", "stats", "warm")
 
-def test_commands(cluster):
-    cluster.run("lock", "command", "--timeout", "10", "--", "true")
-    cluster.run("queue", "put", "command", "job")
-    assert "job" in cluster.run("queue", "get", "command")
-    assert "n2" in cluster.run("cache", "stats", "warm")
+    def queue():
+        cluster.run("queue", "put", "command", "job")
+        assert "job" in cluster.run("queue", "get", "command")
 
+    def users():
+        cluster.run("user", "add", "web", "--allow", "cache:web:write", "--out", "web.key")
+        with client(cluster, keys=cluster.directory / "web.key") as c:
+            c.cache("web").set_many({f"k{n}": b"v" for n in range(30)})
+            cluster.run("user", "remove", "web")
+            with pytest.raises(coterie.PermissionDenied):
+                until(lambda: not c.cache("web").get("k0"), "the removal")
 
-def test_users(cluster):
-    cluster.run("user", "add", "web", "--allow", "cache:web:write", "--out", "web.key")
-    with client(cluster, keys=cluster.directory / "web.key") as c:
-        c.cache("web").set_many({f"k{n}": b"v" for n in range(30)})
-        cluster.run("user", "remove", "web")
-        with pytest.raises(coterie.PermissionDenied):
-            until(lambda: not c.cache("web").get("k0"), "the removal")
+    at_once(status, backup, lock_and_cache, queue, users, *[partial(http, n) for n in range(3)])
 
 
 def test_membership(cluster):
