@@ -20,6 +20,7 @@ from aiohttp import HttpVersion11, web
 
 from ...bus import descriptors
 from ...clients.errors import CoterieError
+from ...clients.runtime.wire_codec import codec_for
 from ...protocols.users.messages import User
 from ...protocols.users.rules import NODE, Rights
 from ..access.control import OUT_OF_DATE, AccessControl
@@ -93,6 +94,8 @@ async def serve(
         configuration.http_hosts,
         keys=str(configuration.keys or ""),
     )
+    # Or the first request would build it, and stall Raft and the cache leases on this loop.
+    await asyncio.to_thread(codec_for, [])
     gateway = with_descriptors(Gateway, options, status, access, engine)
     certificate, key = configuration.http_tls_cert, configuration.http_tls_key
     tls = with_descriptors(server_context, certificate, key) if certificate else None

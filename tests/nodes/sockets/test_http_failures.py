@@ -12,6 +12,7 @@ from coterie.nodes.gateway import cluster as gateway_cluster
 
 from support.http_client import Reply, ask, at_own_gateway, look, open_session, release, take
 from support.processes import until
+from support.releases import Installation
 
 pytestmark = pytest.mark.slow
 
@@ -111,3 +112,20 @@ def test_a_node_that_was_paused_answers_for_what_others_did(whole: coterie.Local
     until(lambda: health(whole.http[follower]).status == 200, "the node is back")
     assert take(whole.http[follower], "meanwhile", session=session).json == taken
     assert release(whole.http[follower], "meanwhile", session, taken["token"]).status == 200
+
+
+def test_the_first_request_builds_no_codec_on_the_nodes_loop(tmp_path) -> None:
+    """That takes long enough to cost a write-back lease on a busy machine."""
+    node, threads = Installation(tmp_path / "node"), tmp_path / "threads"
+    node.customize(
+        "import threading\n"
+        "from coterie.clients.runtime import wire_codec\n"
+        "def build(plugins, build=wire_codec._build):\n"
+        f"    with open({str(threads)!r}, 'a') as file:\n"
+        "        print(threading.current_thread() is threading.main_thread(), file=file)\n"
+        "    return build(plugins)\n"
+        "wire_codec._build = build"
+    )
+    with coterie.LocalCluster(1, env=node.env) as cluster:
+        assert ask(cluster.http[0], "GET", "/cache/a/k").status == 404
+    assert threads.read_text().split() == ["False"]
