@@ -24,7 +24,9 @@ SEEDS = range(1, 61)
 """The rarest removal left to the simulator fails about one seed in six."""
 
 PYTEST = (sys.executable, "-m", "pytest", "-p", "xdist", "-n0", "-q", "--tb=no")
-ASSERTED = re.compile(r"^FAILED .* - (assert|AssertionError|Failed: DID NOT RAISE)", re.MULTILINE)
+ASSERTED = re.compile(
+    r"^FAILED .* - (assert|AssertionError|Failed: DID NOT RAISE|support.cache_harness.Stale)", re.M
+)
 
 
 @pytest.mark.parametrize("name", [name for name, of in SAFEGUARDS.items() if not of.test])
