@@ -158,7 +158,7 @@ def reused_versions(patch: pytest.MonkeyPatch) -> None:
 
 
 def floors_from_the_log(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Router, "number", lambda self: self._home.port.moment(1).number)
+    patch.setattr(Router, "latest_version", lambda self, _: self._home.port.moment(1).number)
 
 
 @pytest.mark.parametrize(
