@@ -156,6 +156,9 @@ class HealthMonitor:
             step = f"if this lasts, check that it can reach {silent or 'its peers'}"
             if silent:
                 step += f". If they already form a cluster, {self._raft.bootstrap.how_to_add()}"
+            elif self._raft.cluster and self._raft.configuration() is None:
+                # Peers whose settings list a removed node still tell it their cluster id.
+                step += f". If it is not a member, {self._raft.bootstrap.how_to_add()}"
             yield Reason(Cause.JOINING, message, step)
 
     def _control_cause(self, table: PlacementTable, lag: Cause | None) -> Cause | None:
