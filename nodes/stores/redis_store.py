@@ -199,7 +199,9 @@ class RedisStore:
                 )
 
     async def _check_periodically(self) -> None:
-        while True:
+        # redis-py sends through `asyncio.wait_for`, which can swallow a cancellation before 3.12.
+        task = asyncio.current_task()
+        while task is not None and not task.cancelling():
             try:
                 await self.check()
             except Exception as error:  # Whatever went wrong, monitoring must go on.

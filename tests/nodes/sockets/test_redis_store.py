@@ -479,6 +479,27 @@ def test_a_fault_is_reported_until_checks_succeed_however_late_they_run(monkeypa
     on_server(test)
 
 
+def test_the_monitor_ends_although_a_check_swallows_its_cancellation(monkeypatch):
+    async def test(server):
+        checks = []
+
+        async def check():
+            checks.append(asyncio.current_task())
+            if len(checks) > 1:
+                raise asyncio.CancelledError  # so that a failing test ends
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+
+        async with store_at(server.url) as store:
+            monkeypatch.setattr(store, "check", check)
+            store.start_monitor(asyncio.get_running_loop())
+            await eventually(lambda: checks, "a check")
+        assert len(checks) == 1 and checks[0].done()
+
+    monkeypatch.setattr(redis_store, "CHECK_S", 0)
+    on_server(test)
+
+
 def test_passwords_are_used_and_never_shown() -> None:
     async def test(server: RedisServer) -> None:
         async with store_at(server.url) as store:
