@@ -73,7 +73,10 @@ def test_the_limit_is_per_line(split, end):
 
 @pytest.mark.parametrize(
     ("data", "cause"),
-    [(gzip.compress(b"a\n"), "gzip"), ("a\nb\n".encode("utf-16-le") + b"c", "not valid utf-16")],
+    [
+        (gzip.compress(b"a\n", mtime=0), "gzip"),
+        ("a\nb\n".encode("utf-16-le") + b"c", "not valid utf-16"),
+    ],
 )
 def test_unreadable_input_is_refused(split, data, cause):
     with pytest.raises(Failed, match=cause):
