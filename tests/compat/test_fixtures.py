@@ -4,9 +4,11 @@ import json
 import lzma
 import re
 import subprocess
+import time
 import urllib.error
 import urllib.request
 import zlib
+from datetime import datetime
 
 import msgspec
 import pytest
@@ -47,8 +49,15 @@ def release(request):
 
 
 @pytest.fixture
-def today(tmp_path):
-    return Installation(tmp_path / "today")
+def today(request, tmp_path):
+    """Today's code, with its wall clock at the time of writing: stored TTLs and delays run on."""
+    uses_release = "release" in request.fixturenames
+    release = request.getfixturevalue("release") if uses_release else "95bde2d"
+    written = datetime.fromisoformat((FIXTURES / release / "written.txt").read_text().strip())
+    installation = Installation(tmp_path / "today")
+    age_s = time.time() - written.timestamp()
+    installation.customize(f"import time; time.time = lambda real=time.time: real() - {age_s}")
+    return installation
 
 
 def test_data_directory_opens_with_all_data(today, release, tmp_path):

@@ -12,6 +12,7 @@ import sys
 import tarfile
 import tempfile
 import zlib
+from datetime import UTC, datetime
 from pathlib import Path
 
 import msgspec
@@ -212,6 +213,7 @@ if __name__ == "__main__":
         write_logs()
         write_stored(Path(sys.argv[2]), sys.argv[3])
         write_users(Path(sys.argv[2]))
+        (OUT / "written.txt").write_text(f"{datetime.now(UTC).isoformat(timespec='seconds')}\n")
     else:
         from support.redis_server import redis_server
 
