@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import hashlib
 import logging
 import os
 import pickle
@@ -18,6 +17,7 @@ from django.core.exceptions import ImproperlyConfigured  # type: ignore[import-u
 from ..cache.cache import Cache
 from ..errors import CoterieError, Full, TooLarge
 from ..sync import Client
+from .names import valid_name
 from .redis_lock import RedisStyleLock
 
 log = logging.getLogger("coterie.django")
@@ -27,7 +27,6 @@ CLIENT_OPTIONS = ("keys", "session_ttl", "timeout")
 CACHE_OPTIONS = ("name", "durable", "near", "max_bytes", "consistency")
 IGNORED_OPTIONS = ("max_entries", "cull_frequency")
 TTL_MAX_S = 10 * 365 * 86_400
-HASHED = "sha256:"
 
 # Django makes a backend per thread and per async request. They share these.
 _opening = threading.Lock()
@@ -83,7 +82,7 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
         self._no_room = (TooLarge,) if options["durable"] else (TooLarge, Full)
 
     def _key(self, key: Any, version: int | None) -> str:
-        return _valid_name(self.make_and_validate_key(key, version))
+        return valid_name(self.make_and_validate_key(key, version))
 
     def get_backend_timeout(self, timeout: Any = DEFAULT) -> float | None:
         """Return the TTL in seconds: None for no expiry, 0 for already expired."""
@@ -174,7 +173,7 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
         thread_local: bool = True,
     ) -> RedisStyleLock:
         """Return a cluster-wide lock. The arguments are django-redis's; `sleep` is unused."""
-        name = _valid_name(f"{self._cache.name}/{self.make_key(key, version)}")
+        name = valid_name(f"{self._cache.name}/{self.make_key(key, version)}")
         return RedisStyleLock(self.client, name, timeout, blocking, blocking_timeout, thread_local)
 
     # BaseCache's versions of these go key by key, and its `aincr` is not atomic.
@@ -190,12 +189,3 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
 
     async def adelete_many(self, *args: Any, **kwargs: Any) -> None:
         await sync_to_async(self.delete_many)(*args, **kwargs)
-
-
-def _valid_name(key: str) -> str:
-    """Hash a key that is not a valid name, or that could be mistaken for a hashed one."""
-    # ASCII only: which other characters are printable depends on the Python version.
-    if 2 < len(key) <= 255 and key.isascii() and key.isprintable() and HASHED not in key:
-        return key
-    readable = ascii(key[:180])[1:-1][:180]  # so that permissions by prefix still apply
-    return readable + HASHED + hashlib.sha256(key.encode(errors="surrogatepass")).hexdigest()

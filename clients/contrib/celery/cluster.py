@@ -1,47 +1,28 @@
-"""Parses `coterie://` URLs, and keeps one client per URL for the life of the process."""
+"""Keeps one client per `coterie://` URL for the life of the process."""
 
 from __future__ import annotations
 
 import functools
-import re
 from collections.abc import Callable
 from typing import Any
-from urllib.parse import parse_qsl, unquote
 
 from ...cache.cache import Cache
 from ...errors import Busy, Indeterminate, Unavailable
 from ...queues.queue import Queue
 from ...sync import Client
+from ..urls import parse_url
 
 TRANSIENT_ERRORS = (Unavailable, Indeterminate, Busy)
 MAX_DELIVERIES = 1_000_000
 """In effect no limit: Celery decides when to give up on a task."""
-
-_URL = re.compile(r"coterie://([^/?@]*)(?:/([^?]*))?(?:\?(.*))?")
 
 
 class Cluster:
     """The client, name prefix and lease that a URL selects. Raises ValueError for a bad URL."""
 
     def __init__(self, url: str) -> None:
-        endpoints: list[str] = []
-        options: dict[str, str] = {}
-        self.prefix = ""
-        for part in url.split(";"):
-            if (match := _URL.fullmatch(part)) is None:
-                raise ValueError(
-                    "expected a URL like coterie://HOST:PORT,HOST:PORT/NAMESPACE?keys=FILE"
-                )
-            hosts, namespace, query = match.groups("")
-            for host in filter(None, hosts.split(",")):
-                has_port = ":" in host.rpartition("]")[2]
-                endpoints.append(f"tcp://{host}" if has_port else f"tcp://{host}:7001")
-            if namespace := unquote(namespace).strip("/"):
-                self.prefix = f"{namespace}."
-            options.update(parse_qsl(query, keep_blank_values=True))
-        keys, lease = options.pop("keys", None), options.pop("lease", "10")
-        if options:
-            raise ValueError(f"unknown URL option {min(options)!r}; the options are keys and lease")
+        endpoints, self.prefix, options = parse_url(url, ("keys", "lease"))
+        keys, lease = options.get("keys"), options.get("lease", "10")
         if not lease.isdecimal() or not 1 <= int(lease) <= 3600:
             raise ValueError(f"lease must be a whole number of seconds, 1 to 3600, not {lease!r}")
         self.lease = int(lease)
