@@ -11,9 +11,9 @@ from redis.asyncio import Redis
 from redis.asyncio.cluster import RedisCluster
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
-from redis.driver_info import DriverInfo
 from redis.exceptions import RedisClusterException, RedisError, ResponseError
 
+from . import redis_py
 from .sentinels import Primary, choose_primary
 from .urls import SentinelUrl, display, parse_sentinel
 
@@ -24,8 +24,6 @@ CONNECTIONS_MAX = 128
 """Enough for the dispatcher's running tasks and the health check."""
 
 ERRORS = (RedisError, RedisClusterException, OSError)
-
-_DRIVER = DriverInfo()  # Otherwise every connection reads the package metadata from disk.
 
 Client: TypeAlias = Redis | RedisCluster
 T = TypeVar("T")
@@ -159,6 +157,8 @@ async def _slots(url: str) -> tuple[str, list[Any]]:
 
 
 async def _open_cluster(servers: list[_Server]) -> RedisCluster:
+    if problem := redis_py.CLUSTER.problem():  # a single URL does not show this at start
+        raise NotConnected(problem)
     views = [
         (url, {node[2] for slot in slots for node in slot[2:]})
         for url, slots in await _successes(_slots(server.url) for server in servers)
@@ -231,5 +231,5 @@ def _options() -> dict[str, Any]:
         "max_connections": CONNECTIONS_MAX,
         "retry": Retry(NoBackoff(), 0),
         "protocol": 2,
-        "driver_info": _DRIVER,
+        **redis_py.driver_options(),
     }

@@ -9,6 +9,8 @@ from urllib.parse import parse_qsl, unquote, urlencode, urlsplit
 from redis.asyncio.connection import ConnectionPool, SSLConnection
 from redis.exceptions import RedisError
 
+from . import redis_py
+
 SENTINEL_SCHEMES = ("redis+sentinel://", "rediss+sentinel://")
 SCHEMES = ("redis://", "rediss://", "unix://", *SENTINEL_SCHEMES)
 SENTINEL_PORT = 26379
@@ -43,6 +45,7 @@ def parse(text: str) -> tuple[str, ...]:
             "redis+sentinel://HOST:PORT/SERVICE; several nodes of a Redis Cluster with commas); "
             + _ENCODE
         )
+    _check_redis_py(urls)
     secret = bool(re.search(r"\?.*(password|@)", text))
     if sentinel := parse_sentinel(urls[0]):
         for url in (*sentinel.sentinels, sentinel.primary("localhost", 1)):
@@ -80,6 +83,17 @@ def display(url: str) -> str:
     address, _, query = url.partition("#")[0].partition("?")
     database = re.search(r"(?:^|&)(db=\d+)(?:&|$)", query)
     return re.sub(r"(?<=://)[^/]*@", "", address) + (f"?{database[1]}" if database else "")
+
+
+def _check_redis_py(urls: tuple[str, ...]) -> None:
+    """Check the strictest requirement first, so that one upgrade is enough."""
+    for requirement, applies in (
+        (redis_py.TLS, any(url.startswith("rediss") for url in urls)),
+        (redis_py.CLUSTER, len(urls) > 1),
+        (redis_py.ANY_STORE, True),
+    ):
+        if applies and (problem := requirement.problem()):
+            raise ValueError(f"cannot be used: {problem}")
 
 
 def _validate(url: str, secret: bool) -> int:
