@@ -13,11 +13,13 @@ from collections.abc import (
     ItemsView,
     Iterable,
     Iterator,
+    KeysView,
     Mapping,
     MutableMapping,
     ValuesView,
 )
-from typing import Any, TypeVar
+from itertools import chain
+from typing import Any, TypeVar, overload
 
 from ...protocols.mesi import messages as mesi
 from ...protocols.mesi.cacher.dirty import DirtyLines
@@ -36,7 +38,7 @@ from ..core.cache import (
 )
 from ..core.core import Call
 from ..core.near_writes import FlushRequest
-from ..errors import expect, result_of
+from ..errors import Indeterminate, Unavailable, expect, result_of
 from ..runtime import forks
 from ..runtime.channel import Channel, on_loop
 from ..runtime.clock import now
@@ -218,6 +220,14 @@ class AsyncCache(Named):
         add = mesi.Add(self.name, key, self._encoder.dumps(value), ttl_us(ttl))
         return (await self._write(add, mesi.Written)).done
 
+    async def replace(self, key: str, value: Any, *, ttl: Duration | None = None) -> bool:
+        """Store a value only if the key exists. Return whether it was stored.
+
+        Needs cluster version 3.
+        """
+        cas = mesi.Cas(self.name, key, self._encoder.dumps(value), 0, ttl_us(ttl), any_version=True)
+        return (await self._write(cas, mesi.Written)).done
+
     async def cas(self, key: str, value: Any, version: int) -> int | None:
         """Store a value, without a ttl, only if the key has `version` (0 means absent).
 
@@ -246,6 +256,21 @@ class AsyncCache(Named):
         """Set a key's time to live; None removes it. Return False if the key is absent."""
         return (await self._write(mesi.Touch(self.name, key, ttl_us(ttl)), mesi.Written)).done
 
+    async def ttl(self, key: str) -> float | None:
+        """Return the seconds until a key expires, or None if it does not.
+
+        Raises KeyError if the key is absent. Linearizable, even on a bounded cache. Needs cluster
+        version 3.
+        """
+        check_name(key, "cache key")
+        if self._wanted:
+            await self._declare(self._wanted)
+        call = Call(PLUGIN, mesi.GetTtl(self.name, key), key=partition_key((self.name, key)))
+        found = expect(await self._channel.request(call, True), mesi.Ttl)
+        if not found.version:
+            raise KeyError(key)
+        return None if found.ttl_us < 0 else found.ttl_us / 1e6
+
     async def delete(self, key: str) -> bool:
         """Delete a key. Return False if it was absent."""
         return (await self._write(mesi.Delete(self.name, key), mesi.Written)).done
@@ -256,6 +281,29 @@ class AsyncCache(Named):
             [mesi.Delete(self.name, key) for key in dict.fromkeys(keys)]
         )
         return sum(result.done for result in results)
+
+    async def delete_prefix(self, prefix: str) -> int:
+        """Delete the keys that start with `prefix`, a page at a time, and return their count.
+
+        Not atomic: a key that is written meanwhile may remain. After an error, call it again.
+        """
+        count = 0
+        try:
+            async for keys in self._pages(prefix):
+                count += await self.delete_many(keys) if keys else 0
+        except Unavailable as error:
+            if not count:
+                raise
+            text = f"only some keys were deleted, at least {count}; call it again: {error}"
+            raise Indeterminate(text) from error
+        return count
+
+    def keys(self, prefix: str | None = None) -> AsyncIterator[str]:
+        """Iterate over all keys, or those that start with `prefix`, fetching a page at a time.
+
+        A key that exists throughout is yielded exactly once. The order is unspecified.
+        """
+        return _flatten(self._pages("" if prefix is None else prefix))
 
     async def size(self) -> int:
         """Return the number of keys. Each partition is counted at a different instant."""
@@ -294,10 +342,8 @@ class AsyncCache(Named):
         """
         return decorator(AsyncMemoizer, self, ttl, key)
 
-    async def __aiter__(self) -> AsyncIterator[str]:
-        async for keys in self._pages():
-            for key in keys:
-                yield key
+    def __aiter__(self) -> AsyncIterator[str]:
+        return self.keys()
 
     async def _take(self, key: str) -> tuple[bool, Any]:
         taken = await self._write(mesi.Take(self.name, key), mesi.Taken)
@@ -323,8 +369,8 @@ class AsyncCache(Named):
                     return key, value
         return None
 
-    def _pages(self) -> KeyPages:
-        return KeyPages(self._channel, self.name)
+    def _pages(self, prefix: str = "") -> KeyPages:
+        return KeyPages(self._channel, self.name, prefix)
 
     async def _declare(self, want: Wanted, *, writing: bool = False) -> None:
         """Declare the settings, until that has succeeded once for this client and cluster."""
@@ -524,6 +570,12 @@ class AsyncCache(Named):
         return [result_of(result) for result in await self.asked_everywhere(operation)]
 
 
+async def _flatten(pages: KeyPages) -> AsyncIterator[str]:
+    async for keys in pages:
+        for key in keys:
+            yield key
+
+
 def _is_lost_set(operation: object, result: object) -> bool:
     """Whether a volatile `Set` may have been applied by a home that is gone. Repeating it could
     bring back an overwritten value, so it is completed as a deletion: stored, then lost."""
@@ -579,11 +631,14 @@ class Cache(Named, MutableMapping[str, Any]):
     flush = blocking(AsyncCache.flush)
     set_many = blocking(AsyncCache.set_many)
     add = blocking(AsyncCache.add)
+    replace = blocking(AsyncCache.replace)
     cas = blocking(AsyncCache.cas)
     incr = blocking(AsyncCache.incr)
     touch = blocking(AsyncCache.touch)
+    ttl = blocking(AsyncCache.ttl)
     delete = blocking(AsyncCache.delete)
     delete_many = blocking(AsyncCache.delete_many)
+    delete_prefix = blocking(AsyncCache.delete_prefix)
     size = blocking(AsyncCache.size)
     clear = blocking(AsyncCache.clear)  # type: ignore[arg-type]
     stats = blocking(AsyncCache.stats)
@@ -614,8 +669,8 @@ class Cache(Named, MutableMapping[str, Any]):
     def __repr__(self) -> str:
         return f"<Cache {self.name!r}>"
 
-    def _pages(self) -> Iterator[tuple[str, ...]]:
-        return BlockingIterator(self._channel, self._impl._pages())
+    def _pages(self, prefix: str = "") -> Iterator[tuple[str, ...]]:
+        return BlockingIterator(self._channel, self._impl._pages(prefix))
 
     def __iter__(self) -> Iterator[str]:
         for page in self._pages():
@@ -665,6 +720,19 @@ class Cache(Named, MutableMapping[str, Any]):
     def update(self, other: Any = (), /, **more: Any) -> None:
         """Store the given items with `set_many`."""
         self.set_many(dict(other.items() if isinstance(other, Mapping) else list(other), **more))
+
+    @overload
+    def keys(self) -> KeysView[str]: ...
+    @overload
+    def keys(self, prefix: str) -> Iterator[str]: ...
+    def keys(self, prefix: str | None = None) -> KeysView[str] | Iterator[str]:
+        """Return a view of all keys, or an iterator over those that start with `prefix`.
+
+        Both fetch a page at a time. A key that exists throughout is yielded exactly once. The order
+        is unspecified.
+        """
+        # A view would list the prefix twice, because `list` asks for its length first.
+        return KeysView(self) if prefix is None else chain.from_iterable(self._pages(prefix))
 
     def items(self) -> ItemsView[str, Any]:
         """Return a view of the items. Iteration skips keys that are deleted meanwhile."""

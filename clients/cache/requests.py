@@ -6,12 +6,14 @@ from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Literal, NamedTuple, TypeAlias
 
+from ...protocols.checking import name_is_good
 from ...protocols.mesi import messages as mesi
 from ...protocols.plugin import Failure, Message
 from ..arguments import Duration, to_seconds
 from ..core.cache import PLUGIN
 from ..core.core import Call
-from ..errors import Indeterminate, Unavailable, error_of, expect
+from ..core.key_cursor import KeyCursor
+from ..errors import BadName, Indeterminate, Unavailable, error_of, expect
 from ..runtime.channel import Channel
 from ..runtime.clock import now
 from ..runtime.driver import Driver
@@ -44,21 +46,30 @@ class KeyPages(AsyncIterator[tuple[str, ...]]):
     thread.
     """
 
-    def __init__(self, channel: Channel, cache: str) -> None:
+    def __init__(self, channel: Channel, cache: str, prefix: str = "") -> None:
+        check_prefix(prefix)
         self._channel = channel
-        self._cache = cache
         self._groups = range(0)
-        self._cursor = (1, "")
+        self._cursor = KeyCursor(cache, prefix)
 
     async def __anext__(self) -> tuple[str, ...]:
-        channel, (group, after) = self._channel, self._cursor
+        channel, cursor = self._channel, self._cursor
         self._groups = self._groups or await partitions(channel)
-        if group not in self._groups:
+        if cursor.group not in self._groups:
             raise StopAsyncIteration
-        call = Call(PLUGIN, mesi.ListKeys(self._cache, after), group=group)
-        page = expect(await channel.request(call, True), mesi.KeyList)
-        self._cursor = (group, page.keys[-1]) if page.keys and page.more else (group + 1, "")
-        return page.keys
+        call = Call(PLUGIN, cursor.request, group=cursor.group)
+        return cursor.advance(expect(await channel.request(call, True), mesi.KeyList))
+
+
+def check_prefix(prefix: str) -> None:
+    """Raise TypeError, or `BadName` if no key can start with the prefix."""
+    if not isinstance(prefix, str):
+        raise TypeError(f"a key prefix must be a string, not {prefix!r}")
+    if prefix not in ("", ".", "..") and not name_is_good(prefix):
+        raise BadName(
+            f"{prefix!r} is an invalid key prefix: use up to 255 bytes of UTF-8 without control "
+            "characters"
+        )
 
 
 async def partitions(channel: Channel) -> range:

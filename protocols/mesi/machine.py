@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain, islice
+from itertools import chain
 from typing import Any
 
 import msgspec
@@ -46,7 +46,6 @@ from .messages import (
     Saved,
     Set,
     Settings,
-    Size,
     Sized,
     Stepped,
     Take,
@@ -156,12 +155,24 @@ class CacheMachine:
     def share_of(self, cache: str) -> int:
         return self.settings.get(cache, NO_SETTINGS).share_bytes
 
+    def size_of(self, cache: str) -> Sized:
+        table = self.tables.get(cache)
+        return Sized(len(table.rows), table.bytes) if table is not None else Sized(0, 0)
+
+    def list_keys(self, query: ListKeys) -> KeyList | ListKeys:
+        """Examine up to `STEP` keys. If all are overdue, return the query for the next step."""
+        table, count = self.tables.get(query.cache), max(1, min(query.count, READS_MAX))
+        keys: list[str] = []
+        after = query.after
+        for index, key in enumerate(table.order.after(after) if table is not None else ()):
+            if index == STEP or len(keys) == count:
+                return KeyList(tuple(keys), True) if keys else ListKeys(query.cache, after, count)
+            if self.look((query.cache, key)):
+                keys.append(key)
+            after = key
+        return KeyList(tuple(keys), False)
+
     def query(self, moment: Moment, query: Any) -> Result:
-        table = self.tables.get(query.cache)
-        if type(query) is Size:
-            return Sized(len(table.rows), table.bytes) if table is not None else Sized(0, 0)
-        if type(query) is ListKeys:
-            return _list_keys(table, query, self.look)
         return Failure(Code.MALFORMED, "a home answers this query, not its state")
 
     def due(self, time_us: int, limit: int) -> list[tuple[str, str, int]]:
@@ -498,13 +509,6 @@ class CacheMachine:
         if not more:
             self._garbage.pop()
         return not more
-
-
-def _list_keys(table: Table | None, query: ListKeys, look: Callable[[Name], Row | None]) -> KeyList:
-    count = max(1, min(query.count, READS_MAX))
-    after = table.order.after(query.after) if table is not None else ()
-    found = tuple(islice((key for key in after if look((query.cache, key))), count + 1))
-    return KeyList(found[:count], len(found) > count)
 
 
 class _Chunk(msgspec.Struct, array_like=True):

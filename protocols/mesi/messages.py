@@ -566,6 +566,21 @@ class RequestDecision(Message, frozen=True, tag=51):
     caches: tuple[tuple[str, Settings], ...]
 
 
+@since(3)
+class GetTtl(Query, frozen=True, tag=52):
+    """Read a key's remaining TTL at its home. It waits for writes and recalls a dirty line."""
+
+    cache: str
+    key: str
+
+
+class Ttl(Result, frozen=True, tag=53):
+    """`version` is 0 if the key is absent. `ttl_us` is -1 for no expiry."""
+
+    version: int
+    ttl_us: int
+
+
 MESSAGES: tuple[type[Message], ...] = (
     Read, Entry, ReadMany, Entries, Set, Add, Cas, Delete, Take, Increment, Touch, Clear, Written,
     Taken, Incremented, Cleared, Size, Sized, ListKeys, KeyList, Attend, Attended, Given, Want,
@@ -575,4 +590,5 @@ MESSAGES: tuple[type[Message], ...] = (
     Configure, GetSettings, Settings, Reserve, Reserved, ListCaches, CacheList,
     RecordFailover,
     PrepareSettings, DecideSettings, RunStep, StepDone, RequestDecision,
+    GetTtl, Ttl,
 )  # fmt: skip

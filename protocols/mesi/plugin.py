@@ -42,6 +42,7 @@ from .messages import (
     Get,
     GetMany,
     GetSettings,
+    GetTtl,
     Give,
     Given,
     Grants,
@@ -226,7 +227,7 @@ class MesiPlugin:
         elif kind is Attend:
             client = request.client
             home.want(str(client), client, operation.wants, (request, position))
-        elif kind in (Size, ListKeys, GetSettings, ListCaches):
+        elif kind in (Size, ListKeys, GetTtl, GetSettings, ListCaches):
             home.query(request, position)
         elif kind in _QUERIES:
             self._replies.add(request, position, _WRONG_GROUP)

@@ -126,6 +126,7 @@ PERMISSIONS: dict[type[Any], Permission] = {
     mesi.ReadMany: READ_CACHE,
     mesi.Get: READ_CACHE,
     mesi.GetMany: READ_CACHE,
+    mesi.GetTtl: READ_CACHE,
     mesi.Size: READ_CACHE,
     mesi.ListKeys: READ_CACHE,
     mesi.Inspect: READ_CACHE,

@@ -186,7 +186,7 @@ def test_a_cache_is_as_the_page_says_and_a_mapping_for_threads() -> None:
             assert "`@cache.memoize(ttl=None, *, key=None)`" in PAGE
         else:
             assert listed(inspect.signature(sync[name])) == page_signature(name, section="Cache")
-    assert sorted(set(sync) - asked) == sorted(set(mapping) - {"get", "clear"})
+    assert sorted(set(sync) - asked) == sorted(set(mapping) - {"get", "clear", "keys"})
 
 
 @pytest.mark.parametrize(("sync", "asynchronous"), PAIRS)

@@ -12,7 +12,8 @@ from ...errors import STORE_FAULT, Code
 from ...plugin import Command, Failure, GroupId, Internal, Port, Request, Result
 from ...replica import MEMORYLESS
 from ..machine import CacheMachine
-from ..messages import Name, Set, WriteBack
+from ..messages import ListKeys, Name, Set, WriteBack
+from ..replies import part
 from ..table import Row
 from .directory import Route
 
@@ -22,7 +23,7 @@ FetchKey = tuple[str, Name, int]
 
 
 class Fetch(msgspec.Struct, frozen=True, gc=False):
-    """A cacher's request for one line, sent in its message `number`."""
+    """A cacher's request for one line, sent in its message `number`, or a client's `GetTtl`."""
 
     cacher: str
     route: Route
@@ -30,6 +31,8 @@ class Fetch(msgspec.Struct, frozen=True, gc=False):
     name: Name
     how: int
     number: int
+    reply_to: tuple[Request, int] | None = None
+    """The request and position of a `GetTtl`."""
 
     @property
     def key(self) -> FetchKey:
@@ -87,6 +90,7 @@ class Host(Protocol):
         failure: Failure | None = None,
     ) -> None: ...
     def write(self, request: Request, position: int) -> None: ...
+    def query(self, request: Request, position: int) -> None: ...
     def written(self, writes: Sequence[Write], results: Sequence[Result]) -> None: ...
     def reply(self, request: Request, position: int, result: Result) -> None: ...
     def read_barrier(self, done: Callable[[bool], None]) -> None: ...
@@ -157,6 +161,17 @@ class Backend(ABC):
     def cancel_reads(self, name: Name) -> Sequence[Fetch]:
         """Abandon and return the reads in progress that a write of `name` may overtake."""
         return ()
+
+
+def query_machine(home: Host, machine: CacheMachine, request: Request, position: int) -> None:
+    """Answer a `Size` or `ListKeys`. Clients stop at an empty page, so a listing that found only
+    expired keys continues in the next turn."""
+    query: Any = request.operations[position]
+    result = machine.list_keys(query) if type(query) is ListKeys else machine.size_of(query.cache)
+    if isinstance(result, ListKeys):
+        home.query(msgspec.structs.replace(part(request, [position]), operations=[result]), 0)
+    else:
+        home.reply(request, position, result)
 
 
 def client_command(writes: Sequence[Write], request: Request, operations: list[Any]) -> Command:

@@ -17,6 +17,7 @@ from .backend import (
     Write,
     client_command,
     internal_command,
+    query_machine,
 )
 
 EXPIRIES_MAX = 256
@@ -47,12 +48,10 @@ class EmbeddedBackend(Backend):
         self._home.fill(fetch, row.version, row.value, ttl_us)
 
     def query(self, queries: list[tuple[Request, int]], began_at: float) -> int:
-        moment = self._port.moment(self._group)
         for index, (request, position) in enumerate(queries):
             if index and self._port.clock() > began_at + QUERIES_S:
                 return index
-            result = self._machine.query(moment, request.operations[position])
-            self._home.reply(request, position, result)
+            query_machine(self._home, self._machine, request, position)
         return len(queries)
 
     def peek(self, name: Name) -> Row | None:

@@ -19,17 +19,20 @@ from ..machine import CacheMachine
 from ..memory import Memory
 from ..messages import (
     LINEAR,
+    SAMPLE,
     Add,
     Attended,
     Cas,
     DecideSettings,
     Entry,
     Fill,
+    GetTtl,
     Grants,
     Increment,
     Name,
     Owned,
     Set,
+    Ttl,
     Wants,
     Written,
 )
@@ -50,6 +53,9 @@ SWEEP_S = 0.5
 
 ABSENT = Entry(0)
 LOST = Failure(Code.LEADER_LOST, "the partition's leader changed during the request; retry")
+TOO_MANY_READS = Failure(
+    Code.BUSY, f"the limit of {FETCHES_MAX} reads is waiting in this partition; retry later"
+)
 
 
 class PendingWants:
@@ -164,7 +170,7 @@ class Home:
         return ABSENT if row is None else Entry(row.version, row.value)
 
     def query(self, request: Request, position: int) -> None:
-        """Accept a `Size` or `ListKeys`."""
+        """Accept a query. It is answered after a read round."""
         self._queries.append((request, position))
 
     def want(
@@ -226,15 +232,32 @@ class Home:
             self._renew(cacher, route, capacity, pending.number, now)
             self.outbox.to_cacher(cacher, route).requests += pending.requests
             for (name, how), number in pending.fetches.items():
-                fetch = Fetch(cacher, route, capacity, name, how, number)
-                fault = self.backend.fault(name[0]) if self.backend.remote else None
-                if fault and (self.is_writing(name) or self.is_writing((name[0], ""))):
-                    self.fill(fetch, failure=fault)
-                else:
-                    self.writes.read_after_writes(fetch)
-        if read.queries:
-            taken = self.backend.query(read.queries, now)
-            self._queries += read.queries[taken:]
+                self._start_fetch(Fetch(cacher, route, capacity, name, how, number))
+        queries = []
+        for request, position in read.queries:
+            if type(query := request.operations[position]) is GetTtl:
+                self._read_ttl(request, position, (query.cache, query.key))
+            else:
+                queries.append((request, position))
+        if queries:
+            taken = self.backend.query(queries, now)
+            self._queries += queries[taken:]
+
+    def _start_fetch(self, fetch: Fetch) -> None:
+        name = fetch.name
+        fault = self.backend.fault(name[0]) if self.backend.remote else None
+        if fault and (self.is_writing(name) or self.is_writing((name[0], ""))):
+            self.fill(fetch, failure=fault)
+        else:
+            self.writes.read_after_writes(fetch)
+
+    def _read_ttl(self, request: Request, position: int, name: Name) -> None:
+        """Fetch the line without granting it. If the fetch is dropped, the client resends."""
+        if self.writes.blocked_fetches >= FETCHES_MAX:
+            self._replies.add(request, position, TOO_MANY_READS)
+            return
+        reader = f"{request.client}/{request.sequences[position]}"  # A retry replaces its original.
+        self._start_fetch(Fetch(reader, request.client, 0, name, SAMPLE, 0, (request, position)))
 
     # Granting leases and lines
 
@@ -329,6 +352,10 @@ class Home:
 
         After a `failure` of the store, the reader retries until its own timeout.
         """
+        if fetch.reply_to is not None:
+            result = Ttl(version, ttl_us) if failure is None else retry_later(failure)
+            self._replies.add(*fetch.reply_to, result)
+            return
         self.counts["fetches"] += 1
         as_of, how = self.backend.latest_version(fetch.name[0]), fetch.how
         number = fetch.number

@@ -24,7 +24,7 @@ from ..machine import CacheMachine
 from ..memory import Memory
 from ..messages import HOME_CHANGED, Clear, Delete, Expire, Name, Reserve, Reserved, Written
 from ..table import Row
-from .backend import Backend, Callback, Fetch, Host, Write, internal_command
+from .backend import Backend, Callback, Fetch, Host, Write, internal_command, query_machine
 
 BLOCK = 1 << 20
 """Versions reserved by one log entry."""
@@ -102,9 +102,9 @@ class VolatileBackend(Backend):
             self._home.fill(fetch, row.version, row.value, ttl_us)
 
     def query(self, queries: list[tuple[Request, int]], began_at: float) -> int:
+        self._moment.time_us = int(self._port.clock() * 1e6)  # Hides the expired keys.
         for request, position in queries:
-            result = self.machine.query(self._moment, request.operations[position])
-            self._home.reply(request, position, result)
+            query_machine(self._home, self.machine, request, position)
         return len(queries)
 
     def peek(self, name: Name) -> Row | None:
