@@ -1,18 +1,26 @@
 # mypy: disable-error-code="import-untyped"
-"""A beat scheduler that runs on several hosts, of which the elected one sends tasks."""
+"""A beat scheduler that runs on several hosts, of which the elected one sends tasks.
+
+Each entry's last run is stored as [time by the sender's clock, count]. The cluster also measures
+the record's age (clock.py). If the two disagree with this host's clock, the age is believed.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import logging
-from datetime import datetime
+import time
+from collections.abc import Mapping
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from celery import beat
+from celery import beat, schedules
+from celery.utils.time import maybe_make_aware
 
 from ...errors import CoterieError, LockLost, SessionExpired, Timeout
 from ...runtime.grant import Grant
-from .cluster import TRANSIENT_ERRORS, cluster_at
+from .clock import LIFETIME_S, TOLERANCE_S, age
+from .cluster import TRANSIENT_ERRORS, cluster_at, stored_name
 
 logger = logging.getLogger("coterie.celery")
 
@@ -26,10 +34,13 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     def __init__(self, app: Any, *args: Any, **options: Any) -> None:
         url = app.conf.get("beat_coterie_url") or app.conf.broker_write_url or ""
         cluster = cluster_at(url if isinstance(url, str) else ";".join(url))
-        self._election = cluster.client.election(f"{cluster.prefix}celery.beat")
+        self._election = cluster.client.election(stored_name("celery.beat", cluster.prefix))
         self._runs = cluster.cache("beat", codec="json")
         self._grant: Grant | None = None
         self._loaded = False
+        self._started = time.monotonic()
+        self._clock_offset = 0.0
+        """The wall clock minus the monotonic clock, when the last runs were loaded."""
         super().__init__(app, *args, **options)
 
     def tick(self, *args: Any, **options: Any) -> Any:
@@ -38,7 +49,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                 self._loaded = False
                 self._grant = self._election.campaign(timeout=CAMPAIGN_S)
                 logger.info("beat: Elected; this scheduler is now active.")
-            if not self._loaded:
+            if not self._loaded or self._clock_has_stepped():
                 self._load()
             return min(super().tick(*args, **options), CAMPAIGN_S)
         except Timeout:
@@ -48,10 +59,15 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             self._loaded = False
             return RETRY_S
 
+    def is_due(self, entry: Any) -> Any:
+        due = super().is_due(entry)
+        return (False, RETRY_S) if self._clock_has_stepped() else due
+
     def reserve(self, entry: Any) -> Any:
         """Record a run before it is sent, so that no later leader repeats it."""
         entry = super().reserve(entry)
-        self._runs[entry.name] = _last_run(entry)
+        record = entry.last_run_at.isoformat(), entry.total_run_count
+        self._runs.set(_key(entry.name), record, ttl=LIFETIME_S)
         if self._grant is not None:
             self._grant.ensure_held()
         return entry
@@ -63,13 +79,77 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                 self._election.resign()
         super().close()
 
+    def _read_clock_offset(self) -> float:
+        return float(self.app.now().timestamp()) - time.monotonic()
+
+    def _clock_has_stepped(self) -> bool:
+        return abs(self._read_clock_offset() - self._clock_offset) > TOLERANCE_S
+
     def _load(self) -> None:
+        self._clock_offset = self._read_clock_offset()
         for name, entry in self.schedule.items():
-            at, entry.total_run_count = self._runs.setdefault(name, _last_run(entry))
-            entry.last_run_at = datetime.fromisoformat(at).astimezone(self.app.timezone)
+            at, entry.total_run_count = self._last_run(name, entry)
+            entry.last_run_at = at.astimezone(self.app.timezone)
         self._heap = None
         self._loaded = True
 
+    def _last_run(self, name: Any, entry: Any) -> tuple[datetime, int]:
+        """Return an entry's last run by this host's clock, and its count of runs."""
+        key, given = _key(name), self.app.conf.beat_schedule.get(name)
+        configured = given.get("last_run_at") if isinstance(given, Mapping) else None
+        if (record := self._runs.get(key)) is None:
+            started = _now(entry) - timedelta(seconds=time.monotonic() - self._started)
+            self._runs.add(key, ((configured or started).isoformat(), entry.total_run_count))
+            record = self._runs[key]
+        recorded, count = _utc(datetime.fromisoformat(record[0])), record[1]
+        if configured and recorded == _utc(configured):  # a start date, not a clock's reading
+            return recorded, count
+        elapsed, now = age(self._runs, key), _now(entry)
+        if elapsed is None:  # a new record, or one of an earlier release
+            elapsed = min(max(0.0, (now - recorded).total_seconds()), LIFETIME_S / 2)
+            self._runs.touch(key, LIFETIME_S - elapsed)
+        measured = now - timedelta(seconds=max(0.0, elapsed))
+        if abs((recorded - measured).total_seconds()) <= TOLERANCE_S:
+            return recorded, count
+        logger.warning(
+            "beat: %r last ran at %s by this clock, but at %s by the clock that recorded it. "
+            "Synchronize the clocks of all beat hosts.",
+            name,
+            measured,
+            recorded,
+        )
+        if count and _ran_early(entry, measured, recorded):
+            return recorded, count
+        return measured, count
 
-def _last_run(entry: Any) -> tuple[str, int]:
-    return entry.last_run_at.isoformat(), entry.total_run_count
+
+def _key(name: Any) -> str:
+    return stored_name(name if isinstance(name, str) else f"<{name!r}>")
+
+
+def _utc(at: datetime) -> datetime:
+    aware: datetime = maybe_make_aware(at)
+    return aware.astimezone(UTC)
+
+
+def _now(entry: Any) -> datetime:
+    return _utc(entry.default_now())
+
+
+def _ran_early(entry: Any, measured: datetime, recorded: datetime) -> bool:
+    """Whether the recorded run was the one that a calendar has next, and must not be repeated.
+
+    If the calendar has more runs before `recorded`, waiting for that time would drop them.
+    """
+    schedule, zone = entry.schedule, entry.app.timezone
+    if recorded < measured or (isinstance(schedule, schedules.schedule) and not schedule.relative):
+        return False
+
+    def run_after(at: datetime) -> datetime:
+        remaining: timedelta = schedule.remaining_estimate(at.astimezone(zone))
+        return _now(entry) + remaining
+
+    try:
+        return recorded < run_after(run_after(measured))
+    except NotImplementedError:  # a custom schedule needs only `is_due`
+        return False

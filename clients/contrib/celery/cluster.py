@@ -6,15 +6,31 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
+from ....protocols.checking import name_is_good
 from ...cache.cache import Cache
 from ...errors import Busy, Indeterminate, Unavailable
 from ...queues.queue import Queue
 from ...sync import Client
+from ..names import valid_name
 from ..urls import parse_url
+from .clock import Stopwatch
+from .outage import Outage
 
 TRANSIENT_ERRORS = (Unavailable, Indeterminate, Busy)
 MAX_DELIVERIES = 1_000_000
 """In effect no limit: Celery decides when to give up on a task."""
+DIGEST_CHARACTERS = 64
+
+
+def stored_name(name: str, prefix: str = "") -> str:
+    """Return `prefix + name` if that is a valid name, and otherwise a hashed form of it."""
+    whole = prefix + name
+    if name_is_good(whole):
+        return whole
+    # Permissions go by prefix, so keep it unescaped if it fits.
+    hashed = valid_name(whole)
+    kept = prefix + hashed[-DIGEST_CHARACTERS:]
+    return kept if not hashed.startswith(prefix) and name_is_good(kept) else hashed
 
 
 class Cluster:
@@ -27,14 +43,16 @@ class Cluster:
             raise ValueError(f"lease must be a whole number of seconds, 1 to 3600, not {lease!r}")
         self.lease = int(lease)
         self.client = Client(endpoints or None, keys=keys, session_ttl=self.lease)
+        self.outage = Outage()
+        self.stopwatch = Stopwatch(self.cache("topology"))
 
     def queue(self, name: str) -> Queue:
         return self.client.queue(
-            self.prefix + name, visibility=self.lease, max_deliveries=MAX_DELIVERIES
+            stored_name(name, self.prefix), visibility=self.lease, max_deliveries=MAX_DELIVERIES
         )
 
     def cache(self, name: str, **options: Any) -> Cache:
-        return self.client.cache(f"{self.prefix}celery.{name}", **options)
+        return self.client.cache(stored_name(f"celery.{name}", self.prefix), **options)
 
 
 cluster_at = functools.cache(Cluster)

@@ -11,27 +11,92 @@ import socket
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
+from ....protocols.plugin import Failure
+from ....protocols.queue.messages import RELEASE
+from ...core.queues.records import SettleRequest
 from ...errors import CoterieError, Empty
 from ...queues.message import Message
 from ...queues.queue import Queue
-from .cluster import TRANSIENT_ERRORS
+from ...runtime.channel import Channel
+from ...runtime.sync_api import blocking
+from .outage import Outage
 
 logger = logging.getLogger("coterie.celery")
 
 BUFFER_MAX = 100
-ACKS_MAX = 1_000
-ACK_ATTEMPTS = 6
+SETTLING_MAX = 1_000
 HOLD_S = 1.0
 """A message that does not fit the prefetch limit for this long goes back to other workers."""
 
 
-def release(messages: Iterable[Message]) -> None:
-    """Give messages back. Each is tried even in an outage, as that stops its lease extensions."""
-    for message in messages:
-        with contextlib.suppress(CoterieError):
-            message.release()
+class Settlements:
+    """Acks, rejects and releases messages without waiting, so that many share one timeout.
+
+    The client batches them, and retries for as long as the process lives. Leases outlast an
+    outage, so a late ack still prevents a repeat. If the process ends first, the lease expires.
+    """
+
+    def __init__(self, outage: Outage) -> None:
+        self._outage = outage
+        self._pending: deque[tuple[Message, SettleRequest]] = deque()
+        self._lock = threading.RLock()
+
+    def add(self, message: Message, verb: int, reason: str = "") -> None:
+        channel, request = message._channel, message._request(verb, 0, reason)
+        request.future, request.persistent = channel.future(), True
+        channel.submit_soon(request)
+        message._mark_settled()
+        with self._lock:
+            self._pending.append((message, request))
+        self._collect()
+        if len(self._pending) >= SETTLING_MAX:
+            self.wait()
+
+    def release(self, messages: Iterable[Message]) -> None:
+        for message in messages:
+            self.add(message, RELEASE)
+
+    def wait(self) -> None:
+        """Wait until all are stored, for at most one timeout, and not during an outage."""
+        self._collect()
+        with self._lock:
+            pending = list(self._pending)
+        if pending and not self._outage.ongoing:
+            with contextlib.suppress(CoterieError):  # the client has closed
+                if not _Completion(pending[0][0]._channel).wait([call for _, call in pending]):
+                    self._outage.note()
+            self._collect()
+
+    def _collect(self) -> None:
+        with self._lock:
+            while self._pending and self._pending[0][1].completed:
+                message, request = self._pending.popleft()
+                if type(request.result) is Failure:
+                    logger.warning("%r was not settled: %s", message, request.result.text)
+
+
+class _Completion:
+    """Blocks a thread or greenlet until requests that were started earlier have responses."""
+
+    def __init__(self, channel: Channel) -> None:
+        self._impl = self
+        self._channel = channel
+
+    async def _wait(self, requests: list[SettleRequest]) -> bool:
+        """Return False if the cluster did not answer in time."""
+        driver = self._channel.driver
+        done = await self._channel.run(
+            partial(
+                driver.until,
+                lambda: all(request.completed for request in requests),
+                driver.settings.timeout,
+            )
+        )
+        return done and not any(isinstance(one.result, CoterieError) for one in requests)
+
+    wait = blocking(_wait)
 
 
 class Wakeup:
@@ -83,12 +148,14 @@ class Subscription:
         queue: Queue,
         window: Window,
         wakeup: Wakeup,
+        settlements: Settlements,
         deliver: Callable[[Message], None],
         no_ack: bool,
     ) -> None:
         self._messages = queue.messages(auto_extend=True)
         self._window = window
         self._wakeup = wakeup
+        self._settlements = settlements
         self._deliver = deliver
         self._no_ack = no_ack
         self._buffer: deque[Message] = deque()
@@ -120,7 +187,7 @@ class Subscription:
         self._thread.join(HOLD_S)
         unused, self._buffer = self._buffer, deque()
         self._window.add(-len(unused))
-        release(unused)
+        self._settlements.release(unused)
 
     def _room(self) -> int:
         window, room = self._window, BUFFER_MAX - len(self._buffer)
@@ -141,56 +208,9 @@ class Subscription:
                         self._buffer.extend(batch[:room])
                         del batch[:room]
                         self._wakeup.set()
-                release(batch)
+                self._settlements.release(batch)
         except Empty:
             pass  # closed
         except CoterieError as error:
             self._error = error
             self._wakeup.set()
-
-
-def _acknowledge(queue: Queue, messages: list[Message]) -> None:
-    """Retry through an outage: leases outlast it, so a late ack still prevents a repeat."""
-    for attempts_left in reversed(range(ACK_ATTEMPTS)):
-        try:
-            queue.ack_many(messages)
-        except CoterieError as error:
-            if attempts_left and isinstance(error, TRANSIENT_ERRORS):
-                continue
-            logger.warning("Messages of %r may be delivered again: %s", queue.name, error)
-        return
-
-
-class Acks:
-    """Acknowledges in the background. Acks made during one request share the next."""
-
-    def __init__(self) -> None:
-        self._executor = ThreadPoolExecutor(1, "coterie-acks")  # finishes its work at exit
-        self._pending: deque[tuple[Queue, Message]] = deque()
-        self._scheduled = False
-        self._sending = threading.RLock()
-
-    def add(self, queue: Queue, message: Message) -> None:
-        self._pending.append((queue, message))
-        if len(self._pending) >= ACKS_MAX:
-            self.flush()
-        elif not self._scheduled:
-            self._scheduled = True
-            try:
-                self._executor.submit(self.flush)
-            except RuntimeError:  # the interpreter is exiting
-                self.flush()
-
-    def flush(self) -> None:
-        with self._sending:
-            self._scheduled = False
-            batches: dict[Queue, list[Message]] = {}
-            for _ in range(len(self._pending)):
-                queue, message = self._pending.popleft()
-                batches.setdefault(queue, []).append(message)
-            for queue, messages in batches.items():
-                _acknowledge(queue, messages)
-
-    def close(self) -> None:
-        self.flush()
-        self._executor.shutdown(wait=False)

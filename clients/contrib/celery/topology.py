@@ -6,10 +6,13 @@ Publishers route from a near cache, so routing costs no request. Each value is a
     bindings/EXCHANGE  queue -> routing keys
     queues             queue -> {"ttl": of its messages, "expires": of a temporary queue}
     owners/QUEUE       connection id -> true; expires unless an owner renews it
+
+The cache also holds the key `stopwatch` of clock.py.
 """
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
 import logging
@@ -19,7 +22,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ...errors import CoterieError
-from .cluster import Cluster, update
+from .cluster import Cluster, stored_name, update
 
 logger = logging.getLogger("coterie.celery")
 
@@ -27,6 +30,14 @@ logger = logging.getLogger("coterie.celery")
 @functools.lru_cache(64)
 def _parse(raw: bytes | None) -> Mapping[str, Any]:
     return dict(json.loads(raw or b"{}"))
+
+
+def _bindings_key(exchange: str) -> str:
+    return stored_name(f"bindings/{exchange}")
+
+
+def _owners_key(queue: str) -> str:
+    return stored_name(f"owners/{queue}")
 
 
 class Topology:
@@ -50,13 +61,13 @@ class Topology:
         return _parse(self._cache.get("queues"))
 
     def bindings(self, exchange: str) -> Mapping[str, list[str]]:
-        return _parse(self._cache.get(f"bindings/{exchange}"))
+        return _parse(self._cache.get(_bindings_key(exchange)))
 
     def declare_exchange(self, exchange: str, kind: str) -> None:
         self._edit("exchanges", exchange, lambda _: kind)
 
     def delete_exchange(self, exchange: str) -> None:
-        self._cache.delete(f"bindings/{exchange}")
+        self._cache.delete(_bindings_key(exchange))
         self._edit("exchanges", exchange, lambda _: None)
 
     def declare_queue(self, queue: str, ttl: float | None, expires: float | None) -> None:
@@ -77,30 +88,36 @@ class Topology:
         with self._lock:
             self._owned.pop(queue, None)
         for exchange in self.exchanges():
-            self._edit(f"bindings/{exchange}", queue, lambda _: None)
+            self._edit(_bindings_key(exchange), queue, lambda _: None)
         self._cluster.queue(queue).delete()
         # A temporary queue stays listed until it is swept, as a late reply would recreate it.
         self._edit("queues", queue, lambda old: old if old and old["expires"] else None)
 
     def disown(self, queue: str) -> None:
-        """Give up a temporary queue, and delete it unless another connection owns it."""
-        with self._lock:
-            if self._owned.pop(queue, None) is not None:
-                if not self._edit(f"owners/{queue}", self._id, lambda _: None):
+        """Give up a temporary queue, and delete it unless another connection owns it.
+
+        During an outage it is only no longer renewed, and is swept later.
+        """
+        outage = self._cluster.outage
+        if self._owned.pop(queue, None) is None or outage.ongoing:
+            return
+        with self._lock, contextlib.suppress(CoterieError), outage.watch():
+            if not outage.ongoing:  # a renewal that held the lock may have timed out
+                if not self._edit(_owners_key(queue), self._id, lambda _: None):
                     self.delete_queue(queue)
-                self._cache.touch(f"owners/{queue}", self._cluster.lease)
+                self._cache.touch(_owners_key(queue), self._cluster.lease)
 
     def bind(self, queue: str, exchange: str, key: str) -> None:
         with self._lock:
-            self._edit(f"bindings/{exchange}", queue, lambda keys: sorted({*(keys or ()), key}))
-            if queue in self._owned:
-                self._owned[queue][1].add((exchange, key))
+            self._edit(_bindings_key(exchange), queue, lambda keys: sorted({*(keys or ()), key}))
+            if owned := self._owned.get(queue):
+                owned[1].add((exchange, key))
 
     def unbind(self, queue: str, exchange: str, key: str) -> None:
         with self._lock:
-            self._edit(f"bindings/{exchange}", queue, lambda keys: sorted({*(keys or ())} - {key}))
-            if queue in self._owned:
-                self._owned[queue][1].discard((exchange, key))
+            self._edit(_bindings_key(exchange), queue, lambda keys: sorted({*(keys or ())} - {key}))
+            if owned := self._owned.get(queue):
+                owned[1].discard((exchange, key))
 
     def close(self) -> None:
         self._closed.set()
@@ -117,20 +134,21 @@ class Topology:
         return _parse(update(self._cache, key, apply))
 
     def _renew(self, queue: str, settings: dict[str, Any]) -> None:
-        self._edit(f"owners/{queue}", self._id, lambda _: True)
-        self._cache.touch(f"owners/{queue}", settings["expires"])
+        self._edit(_owners_key(queue), self._id, lambda _: True)
+        self._cache.touch(_owners_key(queue), settings["expires"])
         self._edit("queues", queue, lambda _: settings)
 
     def _is_abandoned(self, queue: str) -> bool:
         temporary = self.queues().get(queue, {}).get("expires")
-        return bool(temporary) and f"owners/{queue}" not in self._owners
+        return bool(temporary) and _owners_key(queue) not in self._owners
 
     def _maintain(self) -> None:
         suspects: set[str] = set()
         while not self._closed.wait(self._cluster.lease / 3):
             try:
-                with self._lock:  # also restores what was swept while this process was cut off
-                    for queue, (settings, bindings) in self._owned.items():
+                # This also restores what was swept while this process was cut off.
+                with self._lock, self._cluster.outage.watch():
+                    for queue, (settings, bindings) in list(self._owned.items()):
                         self._renew(queue, settings)
                         for exchange, key in list(bindings):
                             self.bind(queue, exchange, key)
@@ -141,7 +159,7 @@ class Topology:
 
     def _sweep(self, suspects: set[str]) -> set[str]:
         """Delete queues found abandoned twice: after an outage, owners need time to renew."""
-        keys = {f"owners/{name}": name for name, q in self.queues().items() if q["expires"]}
+        keys = {_owners_key(name): name for name, q in self.queues().items() if q["expires"]}
         abandoned = {keys[key] for key in keys.keys() - self._owners.get_many(keys)}
         for queue in filter(self._is_abandoned, abandoned & suspects):
             self.delete_queue(queue)

@@ -15,16 +15,19 @@ from typing import Any
 from kombu.transport import base, virtual
 from kombu.utils import json
 
-from ...errors import CoterieError, Empty, StaleLease
+from ....protocols.queue.messages import ACK, NACK, REJECTED
+from ...errors import Empty, Unavailable
 from ...queues.message import Message
-from ...queues.queue import Queue
+from .clock import Origin, convert_deadlines
 from .cluster import TRANSIENT_ERRORS, Cluster, cluster_at
-from .delivery import Acks, Subscription, Wakeup, Window, release
+from .delivery import Settlements, Subscription, Wakeup, Window
 from .topology import Topology
 
 logger = logging.getLogger("coterie.celery")
 
 DELAY_MAX_S = 365 * 86_400
+TRANSIENT = 1
+"""The AMQP delivery mode of events, control commands and their replies."""
 TURN_S = 0.005
 """Deliver for this long before the event loop gets to run its timers and acks."""
 
@@ -49,9 +52,9 @@ class Channel(virtual.Channel):
         self._topology: Topology = connection.topology
         self._pid = os.getpid()
         self._window = Window()
-        self._acks = Acks()
+        self._settlements = Settlements(self._cluster.outage)
         self._subscriptions: dict[str, tuple[str, Subscription]] = {}
-        self._unacked: dict[int, tuple[Queue, Message]] = {}
+        self._unacked: dict[int, Message] = {}
         self._auto_delete: set[str] = set()
 
     def exchange_declare(
@@ -92,7 +95,6 @@ class Channel(virtual.Channel):
     def _new_queue(self, queue: str, **options: Any) -> None:
         if not options:  # a passive declaration
             return
-        self._cluster.queue(queue)  # checks the name before it is stored
         arguments = options.get("arguments") or {}
         ttl, expires = arguments.get("x-message-ttl"), None
         if options.get("auto_delete") or options.get("exclusive"):
@@ -109,7 +111,7 @@ class Channel(virtual.Channel):
         self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any
     ) -> None:
         if not (if_empty and self._size(queue)):
-            self._acks.flush()
+            self._settlements.wait()
             self._topology.delete_queue(queue)
 
     def _has_queue(self, queue: str, **_: Any) -> bool:
@@ -122,9 +124,22 @@ class Channel(virtual.Channel):
         return self._cluster.queue(queue).purge()
 
     def basic_publish(self, message: Any, exchange: str, routing_key: str, **_: Any) -> None:
+        outage, headers = self._cluster.outage, message["headers"]
+        is_task = "task" in headers
+        # A worker sends events for each task, from the thread that also handles its shutdown.
+        if (
+            outage.ongoing
+            and not is_task
+            and message["properties"].get("delivery_mode") == TRANSIENT
+        ):
+            raise Unavailable("the cluster has just failed to answer; try 'coterie status'")
         self._inplace_augment_message(message, exchange, routing_key)
-        for queue in self._lookup(exchange, routing_key):
-            self._put(queue, message)
+        if is_task and (headers.get("eta") or headers.get("expires")):
+            message["properties"]["clock_origin"] = self._cluster.stopwatch.origin()
+        with outage.watch():
+            for queue in self._lookup(exchange, routing_key):
+                if queue is not None:  # no exchange and no routing key
+                    self._put(queue, message)
 
     def _put(self, queue: str, message: Any, **_: Any) -> None:
         headers, limits = message["headers"], []
@@ -151,12 +166,14 @@ class Channel(virtual.Channel):
         self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **_: Any
     ) -> None:
         def deliver(leased: Message) -> None:
-            if (message := self._accept(source, leased, no_ack, window)) is not None:
+            if (message := self._accept(leased, no_ack, window)) is not None:
                 callback(message)
 
         source, window = self._cluster.queue(queue), Window() if no_ack else self._window
         source.configure(visibility=self._cluster.lease)
-        subscription = Subscription(source, window, self.connection.wakeup, deliver, no_ack)
+        subscription = Subscription(
+            source, window, self.connection.wakeup, self._settlements, deliver, no_ack
+        )
         self._subscriptions[consumer_tag] = queue, subscription
         self.connection.subscriptions.append(subscription)
 
@@ -166,11 +183,10 @@ class Channel(virtual.Channel):
         queue, subscription = self._subscriptions.pop(consumer_tag)
         self.connection.subscriptions.remove(subscription)
         subscription.close()
+        self._settlements.wait()
         if queue in self._auto_delete and queue not in dict(self._subscriptions.values()):
             self._auto_delete.remove(queue)
-            self._acks.flush()
-            with contextlib.suppress(CoterieError):  # it is swept later
-                self._topology.disown(queue)
+            self._topology.disown(queue)
 
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Any:
         source = self._cluster.queue(queue)
@@ -179,58 +195,58 @@ class Channel(virtual.Channel):
                 with contextlib.suppress(Empty):
                     [leased] = messages.get_many(1, timeout=1)
                     self._window.add(1)
-                    return self._accept(source, leased, no_ack, self._window)
+                    return self._accept(leased, no_ack, self._window)
         return None
 
-    def _accept(self, queue: Queue, leased: Message, no_ack: bool, window: Window) -> Any:
+    def _accept(self, leased: Message, no_ack: bool, window: Window) -> Any:
         """Return the kombu message, or dead-letter a body that is none."""
         tag = next(self._delivery_tags)
         try:
             payload = json.loads(leased.body)
             payload["properties"]["delivery_tag"] = tag
             payload["properties"]["delivery_info"]["redelivered"] = leased.deliveries > 1
+            sender = payload["properties"].pop("clock_origin", None)
+            if sender and (own := self._cluster.stopwatch.origin()):
+                convert_deadlines(payload["headers"], Origin(*sender), own)
             message = self.Message(payload, channel=self)
         except Exception as error:
             logger.error("Rejecting %r, which is not a kombu message: %r", leased, error)
             window.add(-1)
-            with contextlib.suppress(StaleLease):
-                leased.reject("not a kombu message")
+            self._settlements.add(leased, REJECTED, "not a kombu message")
+            self._settlements.wait()
             return None
         if no_ack:
             window.add(-1)
-            self._acks.add(queue, leased)
+            self._settlements.add(leased, ACK)
         else:
-            self._unacked[tag] = queue, leased
+            self._unacked[tag] = leased
         return message
 
     def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
         for tag in list(self._unacked) if multiple else [delivery_tag]:
-            if tag <= delivery_tag and (entry := self._unacked.pop(tag, None)):
-                self._acks.add(*entry)
+            if tag <= delivery_tag and (leased := self._unacked.pop(tag, None)):
+                self._settlements.add(leased, ACK)
                 self._window.add(-1)
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
-        if entry := self._unacked.pop(delivery_tag, None):
-            try:
-                if requeue:
-                    entry[1].nack()
-                else:
-                    entry[1].reject("rejected by the consumer")
-            except StaleLease:
-                logger.warning("%r was redelivered before it was rejected", entry[1])
-            finally:
-                self._window.add(-1)
+        if leased := self._unacked.pop(delivery_tag, None):
+            if requeue:
+                self._settlements.add(leased, NACK)
+            else:
+                self._settlements.add(leased, REJECTED, "rejected by the consumer")
+            self._settlements.wait()
+            self._window.add(-1)
 
     def basic_recover(self, requeue: bool = False) -> None:
         unacked, self._unacked = self._unacked, {}
-        release(message for _, message in unacked.values())
+        self._settlements.release(unacked.values())
+        self._settlements.wait()
         self._window.add(-len(unacked))
 
     def close(self) -> None:
         if self._pid == os.getpid():  # a pool process must not end its parent's consumers
             for tag in list(self._subscriptions):
                 self.basic_cancel(tag)
-            self._acks.close()
             self.basic_recover()
         super().close()
 

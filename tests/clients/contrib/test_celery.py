@@ -9,15 +9,18 @@ import time
 import uuid
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime, timedelta
 from functools import partial
 
 import pytest
 from celery import Celery, chord, group
 from celery.app.task import Context
 from celery.exceptions import ChordError, TaskRevokedError
+from celery.schedules import crontab
 from kombu.exceptions import EncodeError
 
 from coterie.clients.contrib.celery.beat import Scheduler
+from coterie.clients.contrib.celery.clock import LIFETIME_S
 
 from support.processes import until
 
@@ -162,6 +165,88 @@ def test_one_beat_is_active_and_another_takes_over(site):
     until(lambda: site.queue.qsize() > sent + 2, "the second sends", WAIT)
     sent = site.queue.qsize()
     assert sent <= site.client.cache(f"{site.name}.celery.beat", codec="json")["tick"][1]
+
+
+class Host:
+    """A beat scheduler on a host whose clock can be set."""
+
+    def __init__(self, site, at, schedule, name="x"):
+        self.name = name
+        self.set_clock(at)
+        app = Celery(broker=site.app.conf.broker_url, set_as_current=False)
+        app.now = lambda: self.at + timedelta(seconds=time.monotonic() - self.began)
+        app.conf.beat_schedule = {name: {"task": "sum", "schedule": schedule}}
+        app.conf.result_expires = None
+        self.scheduler = Scheduler(site.stack.enter_context(app))
+        site.stack.callback(self.scheduler.close)
+
+    def set_clock(self, at):
+        self.began = time.monotonic()
+        self.at = datetime.fromisoformat(f"2030-01-01T{at}+00:00")
+
+    def minutes_to_next_run(self):
+        until(lambda: self.scheduler.tick() and self.scheduler._loaded, "nothing is due")
+        return round(self.scheduler.schedule[self.name].is_due().next / 60)
+
+
+def record_run(site, at, measured=True):
+    """Store a run that has just happened. Releases up to 0.1 stored it without a TTL."""
+    runs = site.client.cache(f"{site.name}.celery.beat", codec="json")
+    runs.set("x", [f"2030-01-01T{at}+00:00", 1], ttl=LIFETIME_S if measured else None)
+
+
+@pytest.mark.parametrize(
+    ("schedule", "recorded", "now", "minutes"),
+    [
+        (600, "04:00", "03:00", 10),
+        (600, "04:00", "05:00", 10),
+        (partial(crontab, "*/10"), "04:00", "03:01", 9),
+        (partial(crontab, "*/10"), "04:00", "05:01", 9),
+        (partial(crontab, "0", "4"), "04:00", "03:00", 25 * 60),  # today's run is not repeated
+        (partial(crontab, "0", "4"), "04:00", "05:00", 23 * 60),
+    ],
+)
+def test_a_new_beat_neither_waits_for_another_clock_nor_repeats(
+    site, schedule, recorded, now, minutes
+):
+    record_run(site, recorded)
+    host = Host(site, now, schedule() if callable(schedule) else schedule)
+    assert (host.minutes_to_next_run(), site.queue.qsize()) == (minutes, 0)
+
+
+@pytest.mark.parametrize(
+    ("now", "minutes", "sent"), [("03:00", 10, 0), ("04:04", 6, 0), ("05:00", 10, 1)]
+)
+def test_a_run_stored_by_a_release_loads(site, now, minutes, sent):
+    record_run(site, "04:00", measured=False)
+    assert (Host(site, now, 600).minutes_to_next_run(), site.queue.qsize()) == (minutes, sent)
+
+
+def test_steps_of_the_active_beats_clock_change_no_interval(site):
+    host = Host(site, "09:00", 600)
+    for at in ("04:00", "05:00", "03:00", "04:00"):  # the first comes before the election
+        host.set_clock(at)
+        assert (host.minutes_to_next_run(), site.queue.qsize()) == (10, 0)
+    host.set_clock("06:00")  # in the middle of a tick
+    assert not host.scheduler.is_due(host.scheduler.schedule["x"])[0]
+
+
+def test_a_configured_start_date_is_kept(site):
+    host = Host(site, "04:00", 600)
+    host.scheduler.app.conf.beat_schedule["x"]["last_run_at"] = datetime(2030, 1, 1, 5, tzinfo=UTC)
+    assert host.minutes_to_next_run() == 70
+
+
+@pytest.mark.parametrize(
+    "name", ["report" * 50, "é" * 200, "a\nb", "", ".", 7, ("a", 1)], ids=lambda n: ascii(n)[:9]
+)
+def test_a_beat_entry_can_have_any_name(site, name):
+    first = Host(site, "04:00", 0.01, name).scheduler
+    until(lambda: first.tick() is None or site.queue.qsize(), "it is sent")
+    first.close()
+    second = Host(site, "04:00", 600, name)
+    second.minutes_to_next_run()
+    assert second.scheduler.schedule[name].total_run_count == site.queue.qsize()
 
 
 def test_a_standby_scheduler_sends_nothing_and_inherits_the_last_run(site, monkeypatch):

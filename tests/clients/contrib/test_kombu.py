@@ -1,12 +1,18 @@
 """The kombu transport against a real cluster."""
 
+import threading
+import time
 import uuid
+from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 
 import pytest
 from kombu import Connection, Exchange, Queue
 
 import coterie
-from coterie.clients.contrib.celery.cluster import Cluster
+from coterie.clients.contrib.celery.clock import Origin, convert_deadlines
+from coterie.clients.contrib.celery.cluster import Cluster, stored_name
+from coterie.clients.runtime.threads import Waiter
 
 from support.processes import until
 
@@ -56,16 +62,118 @@ def test_priority_prefetch_and_settlements(connection):
     assert again.payload == 2 and again.delivery_info["redelivered"]
 
 
-def test_an_ack_is_retried_and_stored_before_the_channel_closes(connection, monkeypatch):
-    def fail_once(*_):
-        monkeypatch.undo()
-        raise coterie.Unavailable("no leader")
-
-    monkeypatch.setattr(coterie.Queue, "ack_many", fail_once)
+def test_an_ack_is_stored_before_the_channel_closes(connection):
     connection.Producer().publish(1, routing_key="q")
     with connection.channel() as channel:
         Queue("q")(channel).get().ack()
+        pending = [request for _, request in channel._settlements._pending]
+    assert all(request.completed for request in pending)
     assert connection.transport.cluster.queue("q").stats()["acked"] == 1
+
+
+def test_an_outage_costs_one_timeout_and_loses_nothing(monkeypatch):
+    names, got, timeouts = [f"q{n}" for n in range(4)], [], []
+    with coterie.LocalCluster(1) as nodes:
+        connection = Connection(nodes.endpoints[0].replace("tcp", "coterie") + "?lease=3600")
+        tasks, replies = connection.channel(), connection.channel()
+        cluster = connection.transport.cluster
+        for name in names * 10:
+            connection.Producer().publish(name, routing_key=name)
+        tasks.Consumer([Queue(name) for name in names], on_message=got.append).consume()
+        temporary = [Queue(f"reply{n}", auto_delete=True) for n in range(3)]
+        replies.Consumer(temporary, on_message=got.append).consume()
+        while len(got) < 40:
+            connection.drain_events(timeout=30)
+
+        def count_timeouts(waiter, *args, wait=Waiter.wait):
+            began = time.monotonic()
+            try:
+                return wait(waiter, *args)
+            finally:
+                if threading.current_thread() is threading.main_thread():
+                    timeouts.append(time.monotonic() - began > 4)
+
+        nodes.kill(0)
+        with monkeypatch.context() as patch:
+            patch.setattr("coterie.clients.contrib.celery.outage.REMEMBER_S", 3600)
+            patch.setattr(Waiter, "wait", count_timeouts)
+            for ack, reject, requeue in zip(got[:8], got[8:16], got[16:24], strict=True):
+                ack.ack()
+                reject.reject()
+                requeue.requeue()
+            with pytest.raises(coterie.Unavailable, match="just failed"):
+                connection.Producer().publish("event", routing_key="e", delivery_mode=1)
+            connection.close()
+        assert sum(timeouts) == 1
+        nodes.restart(0)
+
+        def totals():
+            stats = [cluster.queue(name).stats() for name in names]
+            return [sum(one[count] for one in stats) for count in ("acked", "dead", "ready")]
+
+        until(lambda: totals() == [8, 8, 24], "all settlements arrive")
+        cluster.client.close()
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["x" * 300, "é" * 200, "a\nb\0", "\ud800", ".", "q" * 222],
+    ids=lambda name: ascii(name)[:9],
+)
+def test_any_name_works(connection, name):
+    queues = [Queue(name + end, Exchange(name), name + end, auto_delete=True) for end in ("", "2")]
+    got = []
+    with connection.Consumer(queues[:1], on_message=got.append):
+        queues[1](connection).declare()
+        for queue in reversed(queues):
+            connection.Producer().publish([queue.name], exchange=name, routing_key=queue.name)
+        connection.drain_events(timeout=10)
+        assert [message.payload for message in got] == [[name]]
+    assert queues[1](connection).get().payload == [name + "2"]
+
+
+@pytest.mark.parametrize("name", ["q", "é" * 126, "x" * 253, "it's \\ sha256:", "\u200b"])
+def test_a_valid_name_is_stored_as_it_is(name):
+    assert stored_name(name, "n.") == f"n.{name}"
+
+
+@pytest.mark.parametrize("prefix", ["shop.", "café.", "n" * 190 + "."])
+def test_a_hashed_name_keeps_its_namespace(prefix):
+    assert stored_name("x" * 300, prefix).startswith(prefix)
+
+
+def test_a_message_without_a_route_is_dropped(connection):
+    connection.Producer().publish("body")
+    cluster = connection.transport.cluster
+    assert not [q for q in cluster.client.queues() if q["name"].startswith(cluster.prefix)]
+
+
+@pytest.mark.parametrize("skew", [-3600, 0, 3600])
+def test_deadlines_move_from_the_publishers_clock_to_the_consumers(connection, monkeypatch, skew):
+    clock, stopwatch = (
+        "coterie.clients.contrib.celery.clock",
+        connection.transport.cluster.stopwatch,
+    )
+    monkeypatch.setattr(f"{clock}.TOLERANCE_S", 60)
+    assert stopwatch.origin()  # read before the step
+    now = datetime.now(UTC).replace(microsecond=1) - timedelta(hours=2)
+    calendar = now.replace(microsecond=0).isoformat()
+    with monkeypatch.context() as patch:
+        wrong = SimpleNamespace(time=lambda: time.time() + skew, monotonic=time.monotonic)
+        patch.setattr(f"{clock}.time", wrong)
+        for at in ((now + timedelta(seconds=skew)).isoformat(), calendar):
+            headers = {"task": "t", "eta": at, "expires": at}
+            connection.Producer().publish(1, routing_key="q", headers=headers)
+    moved, kept = (Queue("q")(connection).get().headers for _ in range(2))
+    for name in ("eta", "expires"):
+        assert abs(datetime.fromisoformat(moved[name]) - now) <= timedelta(seconds=abs(skew) / 60)
+        assert kept[name] == calendar
+
+
+def test_deadlines_stay_if_the_stopwatch_was_replaced():
+    headers = {"eta": (eta := "2030-01-01T00:00:00.5+00:00")}
+    convert_deadlines(headers, Origin("old", 0), Origin("new", 3600))
+    assert headers == {"eta": eta}
 
 
 def test_messages_expire(connection):
