@@ -26,8 +26,6 @@ from .topology import Topology
 logger = logging.getLogger("coterie.celery")
 
 DELAY_MAX_S = 365 * 86_400
-TRANSIENT = 1
-"""The AMQP delivery mode of events, control commands and their replies."""
 TURN_S = 0.005
 """Deliver for this long before the event loop gets to run its timers and acks."""
 
@@ -39,6 +37,11 @@ def _delay(headers: dict[str, Any]) -> float:
     except (KeyError, TypeError, ValueError):
         return 0.0
     return min(max(0.0, eta.timestamp() - time.time()), DELAY_MAX_S) if eta.tzinfo else 0.0
+
+
+def _is_transient(message: Any) -> bool:
+    """Whether this is an event, a control command or a reply, which AMQP need not store."""
+    return message["properties"].get("delivery_mode") == 1 and "task" not in message["headers"]
 
 
 class Channel(virtual.Channel):
@@ -124,17 +127,20 @@ class Channel(virtual.Channel):
         return self._cluster.queue(queue).purge()
 
     def basic_publish(self, message: Any, exchange: str, routing_key: str, **_: Any) -> None:
+        try:
+            self._publish(message, exchange, routing_key)
+        except TRANSIENT_ERRORS:
+            # Celery would retry a heartbeat without limit, and ignore SIGTERM meanwhile.
+            if routing_key != "worker.heartbeat" or not _is_transient(message):
+                raise
+
+    def _publish(self, message: Any, exchange: str, routing_key: str) -> None:
         outage, headers = self._cluster.outage, message["headers"]
-        is_task = "task" in headers
         # A worker sends events for each task, from the thread that also handles its shutdown.
-        if (
-            outage.ongoing
-            and not is_task
-            and message["properties"].get("delivery_mode") == TRANSIENT
-        ):
+        if outage.ongoing and _is_transient(message):
             raise Unavailable("the cluster has just failed to answer; try 'coterie status'")
         self._inplace_augment_message(message, exchange, routing_key)
-        if is_task and (headers.get("eta") or headers.get("expires")):
+        if "task" in headers and (headers.get("eta") or headers.get("expires")):
             message["properties"]["clock_origin"] = self._cluster.stopwatch.origin()
         with outage.watch():
             for queue in self._lookup(exchange, routing_key):

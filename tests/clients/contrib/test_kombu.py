@@ -103,6 +103,7 @@ def test_an_outage_costs_one_timeout_and_loses_nothing(monkeypatch):
                 requeue.requeue()
             with pytest.raises(coterie.Unavailable, match="just failed"):
                 connection.Producer().publish("event", routing_key="e", delivery_mode=1)
+            connection.Producer().publish("dropped", "worker.heartbeat", delivery_mode=1)
             connection.close()
         assert sum(timeouts) == 1
         nodes.restart(0)
