@@ -16,6 +16,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from functools import lru_cache, partial
 from hashlib import blake2b
+from itertools import count
 from pathlib import Path
 from types import MethodType
 from typing import Any, NamedTuple
@@ -415,6 +416,8 @@ SHARED[OwnedLine] = lambda line: (
     (OwnedLine,),
     (None, {name: getattr(line, name) for name in OWNED}),
 )
+
+SHARED[count] = lambda counter: (count, (int(repr(counter)[6:-1]),))  # unpicklable since 3.14
 
 REST = (
     "now", "term", "known", "known_before", "results", "pending", "left", "believes", "wire",
