@@ -1,9 +1,13 @@
 # mypy: disable-error-code="import-untyped"
 """Celery on coterie. Importing this package registers `coterie://` broker and backend URLs."""
 
+from typing import Any
+
+from celery.app import utils
 from celery.app.backends import BACKEND_ALIASES
 from celery.signals import worker_init
 from kombu.transport import TRANSPORT_ALIASES
+from kombu.utils.url import maybe_sanitize_url
 
 TRANSPORT_ALIASES["coterie"] = f"{__name__}.transport:Transport"
 BACKEND_ALIASES["coterie"] = f"{__name__}.backend:Backend"
@@ -18,3 +22,14 @@ def _enable_worker_sync(**_: object) -> None:
 
 
 worker_init.connect(_enable_worker_sync)
+
+
+def _hide_password(url: Any, mask: str = "**") -> Any:
+    """Our URLs have no password, and kombu cannot parse one that lists several ports."""
+    ours = isinstance(url, str) and url.startswith("coterie://")
+    return url if ours else maybe_sanitize_url(url, mask)  # type: ignore[no-untyped-call]
+
+
+# Before 5.7, `celery report` and `inspect conf` pass the backend's URL to kombu.
+if getattr(utils, "maybe_sanitize_url", None) is maybe_sanitize_url:
+    utils.maybe_sanitize_url = _hide_password

@@ -13,7 +13,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 
 import pytest
-from celery import Celery, chord, group
+from celery import VERSION, Celery, chord, group
 from celery.app.task import Context
 from celery.exceptions import ChordError, TaskRevokedError
 from celery.schedules import crontab
@@ -99,6 +99,8 @@ def test_results_control_and_events_on_each_pool(site, pool):
     until(site.runs, "the last task starts")
     worker.terminate()
     assert worker.wait(WAIT) == 0
+    if pool == "gevent" and VERSION < (5, 5):  # it skips the acks of its shutdown, on any broker
+        assert site.queue.purge() <= 1
     assert last.get(WAIT) == "last" and site.drained(), str(site.queue.stats())
 
 
@@ -247,6 +249,12 @@ def test_a_beat_entry_can_have_any_name(site, name):
     second = Host(site, "04:00", 600, name)
     second.minutes_to_next_run()
     assert second.scheduler.schedule[name].total_run_count == site.queue.qsize()
+
+
+def test_a_report_shows_a_url_of_several_nodes_and_no_password(site):
+    site.app.conf.other_backend = "redis://:hunter2@host"
+    report = site.app.bugreport()
+    assert site.name in report and "hunter2" not in report
 
 
 def test_a_standby_scheduler_sends_nothing_and_inherits_the_last_run(site, monkeypatch):
