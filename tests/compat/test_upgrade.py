@@ -139,6 +139,20 @@ def test_client_and_plugins_work_across_versions(client, server, release, reques
             request.getfixturevalue(client).application(step, nodes.endpoints, release)
 
 
+def test_an_old_node_lists_by_prefix_and_the_newer_cache_calls_are_unsupported(old, tmp_path):
+    with contextlib.closing(Nodes(tmp_path, 1)) as nodes:
+        nodes.start(0, old)
+        with coterie.Client(nodes.endpoints, timeout=60) as client:
+            for cache in (client.cache("c"), client.cache("c", near=10)):
+                cache.set_many(dict.fromkeys(("a", "b", "b1", "c"), b""))
+                assert sorted(cache.keys("b")) == ["b", "b1"] and cache.delete_prefix("b") == 2
+                with pytest.raises(coterie.Unsupported, match="cluster version 3"):
+                    cache.ttl("a")
+                with pytest.raises(coterie.Unsupported, match="cluster version 3"):
+                    cache.replace("a", b"new")
+                assert dict(cache) == {"a": b"", "c": b""}
+
+
 def digests(installation):
     """The state digests that the nodes of an installation sent, by (group, index)."""
     found = defaultdict(set)

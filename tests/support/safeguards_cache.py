@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from coterie.protocols.mesi.cacher.invalidation import Invalidator
+from coterie.protocols.mesi.home.home import Home
 from coterie.protocols.mesi.home.router import Router
 from coterie.protocols.mesi.settings import SettingsTable
 from coterie.protocols.mesi.settings_coordinator import SettingsCoordinator
@@ -49,3 +50,14 @@ def a_prepared_cache_takes_no_write(patch: Patch) -> None:
         return vote
 
     patch.setattr(SettingsTable, "prepare", unlocked)
+
+
+@safeguard(test="protocols/mesi/test_keys.py::test_a_ttl_read_recalls_a_dirty_line")
+def ttl_reads_wait_for_writes(patch: Patch) -> None:
+    """A TTL is read from the backend at once, even if its line is dirty."""
+    start = Home._start_fetch
+    patch.setattr(
+        Home,
+        "_start_fetch",
+        lambda self, fetch: self.backend.read(fetch) if fetch.reply_to else start(self, fetch),
+    )

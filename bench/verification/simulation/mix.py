@@ -118,6 +118,13 @@ class CacheSetup:
         return str(drawn) if self.enabled else "none"
 
 
+def draw_listed_cache(source: random.Random, caches: CacheSetup) -> CacheMode | None:
+    """The cache whose keys are listed and whose TTLs are read. It would fill a limited memory."""
+    if not caches.enabled or caches.memory_bytes or source.random() >= 0.3:
+        return None
+    return CacheMode("listed", durable=source.random() < 0.7)
+
+
 def draw_queues(source: random.Random, groups: int) -> dict[str, QueueSettings]:
     if groups == 1 or source.random() >= 0.4:
         return {}

@@ -40,6 +40,8 @@ PATHS = {
     "local_write": "a write-back cache took a write locally",
     "dirty_recall": "a home recalled a line, and its owner wrote it back",
     "dirty_lost": "a client could not write a dirty line back",
+    "dirty_ttl": "a client read the TTL of a dirty line",
+    "prefix_pages": "a listing by prefix took several pages",
     "lease_wait": "a write waited for the lease of a silent holder to expire",
     "slow_volatile_write": "a volatile write completed over a slow link between nodes",
 }

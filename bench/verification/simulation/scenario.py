@@ -18,7 +18,7 @@ from ....protocols.plugin import Plugin
 from ....protocols.raft.settings import Settings
 from ....protocols.registry import builtin
 from .counter import Counter, Tally
-from .mix import CacheSetup, Deployment, draw_deployment, draw_queues
+from .mix import CacheSetup, Deployment, draw_deployment, draw_listed_cache, draw_queues
 from .network import draw_conditions
 
 
@@ -83,6 +83,7 @@ class Scenario:
         self.settings = self.deployment.adjust(draw_settings(source, self.drawn.groups))
         self.conditions = draw_conditions(source)
         self.caches = CacheSetup(self.stream("caches"), self.drawn.groups)
+        self.listed_cache = draw_listed_cache(self.stream("listed cache"), self.caches)
         self.queues = draw_queues(self.stream("queues"), self.drawn.groups)
         self.codec = shared_codec(self.plugins())
 
@@ -119,6 +120,7 @@ class Scenario:
                 f"drawn     {self.drawn}",
                 f"deployed  {self.deployment}",
                 f"caches    {self.caches.describe()}",
+                f"listed    {self.listed_cache}",
                 f"queues    {self.queues}",
                 f"network   {self.conditions}",
                 f"settings  {settings}",

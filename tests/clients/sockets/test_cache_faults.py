@@ -179,3 +179,19 @@ def test_a_program_that_slept_through_a_write_reads_the_new_value(
             assert reads()[0] == "2", "its first read"
         finally:
             process.kill()
+
+
+def test_a_listing_and_a_ttl_survive_a_failover(
+    own: coterie.LocalCluster, clients: list[coterie.Client]
+) -> None:
+    with own.client(timeout=30) as client:
+        cache = client.cache("listed")
+        matching = [f"b{number:04}" for number in range(1_500)]
+        cache.set_many(dict.fromkeys(["a", *matching, "c"], b""), ttl=1_000)
+        keys = cache.keys("b")
+        first = next(keys)  # Its partition has further pages.
+        before = cache.ttl(first)
+        own.kill(home(own, "listed", first))
+        assert sorted([first, *keys]) == matching
+        assert 0 < cache.ttl(first) < before
+        assert cache.delete_prefix("b") == len(matching)

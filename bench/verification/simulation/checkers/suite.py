@@ -11,6 +11,7 @@ from ..scheduler import Scheduler
 from ..store import SimulatedStore
 from .base import Checker
 from .cache import CacheChecker, NodeCacheChecker
+from .cache_keys import CacheKeysChecker
 from .counter import CounterChecker
 from .locks import LockChecker
 from .queues import QueueChecker
@@ -36,6 +37,10 @@ class Checkers:
             mode.name: CacheChecker(mode, scenario, scheduler, store if mode.durable else None)
             for mode in scenario.caches.modes
         }
+        listed = scenario.listed_cache
+        self.cache_keys: CacheKeysChecker | None = None
+        if listed is not None:
+            self.cache_keys = CacheKeysChecker(listed, scheduler, store if listed.durable else None)
         self.settings: dict[tuple[str, int], Settings] = {}
         """The first settings that a client saw, by cache and group (0: any)."""
         self.node_caches = NodeCacheChecker(nodes)

@@ -15,6 +15,7 @@ from ..mix import CacheMode
 from ..scenario import Scenario
 from .base import Workload
 from .cache_calls import CacheCalls
+from .cache_keys import CacheKeysLoop
 from .declaration import Declaration
 from .write_back import WriteBackLoops
 
@@ -56,6 +57,8 @@ class CacheWorkload(Workload):
         for mode in self.client.scenario.caches.modes:
             if not mode.write_back or self.random.random() < 0.7:
                 Declaration(self.client, mode, self.checkers.reached, self._open).start()
+        if listed := self.client.scenario.listed_cache:
+            Declaration(self.client, listed, self.checkers.reached, self._open_listed).start()
         loops = self.random.randint(1, 3)
         self.client.running += loops - 1
         for _ in range(loops):
@@ -74,6 +77,12 @@ class CacheWorkload(Workload):
         if mode.write_back or self._lines:
             subscriptions = client.network.subscriptions
             subscriptions[client.name] = (*subscriptions.get(client.name, ()), topic(mode.name))
+
+    def _open_listed(self, mode: CacheMode) -> None:
+        client, checker = self.client, self.checkers.cache_keys
+        assert checker is not None
+        source = client.scenario.stream(f"{mode.name}/{client.name}")
+        CacheKeysLoop(client, source, self._plugin, checker, self.checkers.reached).start()
 
     def _rest(self) -> None:
         self.client.after(self.random.expovariate(1 / self._pace_s), self._step)

@@ -1,0 +1,45 @@
+"""The simulator finds wrong TTLs and wrong listings."""
+
+import pytest
+
+from coterie.bench.verification.simulation.scenario import Options, Scenario
+from coterie.bench.verification.simulation.simulator import Failed, simulate
+from coterie.clients.core import key_cursor
+from coterie.protocols.mesi.machine import CacheMachine
+from coterie.protocols.mesi.messages import KeyList
+
+from support.safeguards import SAFEGUARDS
+
+pytestmark = pytest.mark.slow
+
+OPTIONS = Options(seconds=5.0, groups=2)
+
+
+def skip_the_prefix_itself(patch):
+    patch.setattr(key_cursor, "_before", lambda prefix: prefix)
+
+
+def repeat_a_key(patch):
+    list_keys = CacheMachine.list_keys
+
+    def repeating(self, query):
+        page = list_keys(self, query)
+        return KeyList(page.keys[:1] + page.keys, page.more)
+
+    patch.setattr(CacheMachine, "list_keys", repeating)
+
+
+@pytest.mark.parametrize(
+    ("break_it", "symptom"),
+    [
+        (SAFEGUARDS["ttl_reads_wait_for_writes"].remove, "whose TTL is one of"),
+        (skip_the_prefix_itself, "is in one of the states"),
+        (repeat_a_key, "a key is repeated"),
+    ],
+)
+def test_the_checker_fires(break_it, symptom, monkeypatch):
+    break_it(monkeypatch)
+    with pytest.raises(Failed, match=symptom):
+        for seed in range(1, 100):
+            if Scenario(seed, OPTIONS).listed_cache:
+                simulate(seed, OPTIONS)
