@@ -21,7 +21,15 @@ def _enable_worker_sync(**_: object) -> None:
     Mingle.compatible_transports.add("coterie")
 
 
+def _enable_recovery(sender: Any, **_: object) -> None:
+    from . import chord_recovery, retries
+
+    retries.install(sender.app)
+    chord_recovery.install(sender.app)
+
+
 worker_init.connect(_enable_worker_sync)
+worker_init.connect(_enable_recovery)
 
 
 def _hide_password(url: Any, mask: str = "**") -> Any:

@@ -3,32 +3,38 @@
 
 from __future__ import annotations
 
-import hashlib
-from contextvars import ContextVar
 from typing import Any
 
+from celery import states
 from celery.backends.base import KeyValueStoreBackend
+from celery.result import result_from_tuple
 from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 from ...errors import TooLarge
-from .cluster import TRANSIENT_ERRORS, cluster_at, update
+from .chords import Chord
+from .cluster import TRANSIENT_ERRORS, cluster_at
+from .retries import Retries, WorkerStopping
+from .store import Store
 
 POLL_S = 0.05
-DIGEST_BYTES = 12
-FINISHED = b"finished"
-_chord_part: ContextVar[str] = ContextVar("chord_part")
 
 
 class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     """Stores results, groups and chord progress until `result_expires`."""
 
     key_t = staticmethod(bytes_to_str)
-    supports_autoexpire = supports_native_join = implements_incr = True
+    supports_autoexpire = supports_native_join = True
 
     def __init__(self, app: Any, url: str | None = None, **options: Any) -> None:
         super().__init__(app, url=url or "coterie://", **options)
-        self._results = cluster_at(self.url).cache("results")
+        cluster = cluster_at(self.url)
+        cache = cluster.cache("results")
+        self._lease_s = cluster.lease
+        self._retries = Retries.for_backend(app.conf)
+        self._store = Store(cache, self._retries)
+        # Waiting for a result has a timeout of its own, also within a task.
+        self._reader = Store(cache, Retries(app.conf, always=False, limit=None))
 
     def __reduce__(self) -> Any:
         return super().__reduce__((), {"url": self.url, "expires": self.expires})
@@ -40,45 +46,86 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         return isinstance(exc, TRANSIENT_ERRORS)
 
     def get(self, key: str) -> Any:
-        return self._results.get(key)
+        return self._reader.get(key)
 
     def mget(self, keys: list[str]) -> Any:
-        return self._results.get_many(keys)
+        return self._reader.get_many(keys)
 
     def set(self, key: str, value: str | bytes) -> None:
-        try:
-            self._results.set(key, ensure_bytes(value), ttl=self.expires or None)
-        except TooLarge as error:
-            raise EncodeError(str(error)) from error  # Celery records this one as a failure
+        self._store.set(key, ensure_bytes(value), self.expires)
 
     def delete(self, key: str) -> None:
-        if key.startswith(self.chord_keyprefix):
-            self.set(key, FINISHED)  # or a redelivered part would fail the finished chord
-        else:
-            self._results.delete(key)
+        self._store.delete(key)
 
     def expire(self, key: str, value: float | None) -> None:
-        # A result was stored with the default expiry; rewriting it costs a commit each.
-        default = getattr(self, "chord_expires", self.expires) == self.expires
-        if not (default and key.startswith(self.task_keyprefix)):
-            self._results.touch(key, value or None)
+        self._store.touch(key, value)
 
     def wait_for(self, *args: Any, interval: float = POLL_S, **options: Any) -> Any:
         return super().wait_for(*args, interval=min(interval, POLL_S), **options)
 
-    def _apply_chord_incr(self, header_result_args: Any, body: Any, **options: Any) -> None:
-        self._results.delete(self.get_key_for_chord(header_result_args[0]))
-        super()._apply_chord_incr(header_result_args, body, **options)
+    def get_state(self, task_id: str) -> Any:
+        """Celery calls this while it passes a failure down a chain to a chord."""
+        return self._retries.call(super().get_state, task_id)
 
-    def on_chord_part_return(self, request: Any, state: str, result: Any, **options: Any) -> None:
-        if request.group and self.get(self.get_key_for_chord(request.group)) != FINISHED:
-            _chord_part.set(str(request.id))
-            super().on_chord_part_return(request, state, result, **options)
+    def _store_result(
+        self,
+        task_id: str,
+        result: Any,
+        state: str,
+        traceback: str | None = None,
+        request: Any = None,
+        **_: Any,
+    ) -> Any:
+        """Store a task's state unless it has succeeded. The first state takes one call."""
+        meta = self._get_result_meta(result, state, traceback, request)
+        key = self.get_key_for_task(task_id)
+        value = ensure_bytes(self.encode({**meta, "task_id": bytes_to_str(task_id)}))
+        try:
+            if not self._store.add(key, value, self.expires):
+                old = self.decode(self._store.get(key))
+                if old is None or old["status"] != states.SUCCESS:
+                    self.set(key, value)
+        except TooLarge as error:
+            raise EncodeError(str(error)) from error  # Celery records this one as a failure
+        return result
 
-    def incr(self, key: str) -> int:
-        """Count a chord's distinct parts, so that a redelivered one cannot complete it early."""
-        part = hashlib.blake2b(_chord_part.get().encode(), digest_size=DIGEST_BYTES).digest()
-        parts = update(
-            self._results, key, lambda old: old if part in old or old == FINISHED else old + part
-        )
-        return len(parts) // DIGEST_BYTES
+    def mark_as_failure(self, task_id: str, exc: Any, *args: Any, **options: Any) -> Any:
+        if isinstance(exc, WorkerStopping):  # before 5.7, Celery takes it for the task's error
+            raise exc
+        return super().mark_as_failure(task_id, exc, *args, **options)
+
+    def store_group(self, group_id: str, group: Any, ttl: float | None) -> None:
+        value = ensure_bytes(self.encode({"result": group.as_tuple()}))
+        self._store.set_large(self.get_key_for_group(group_id), value, ttl)
+
+    def _save_group(self, group_id: str, result: Any) -> Any:
+        self.store_group(group_id, result, self.expires)
+        return result
+
+    def _restore_group(self, group_id: str) -> Any:
+        if (value := self._store.get_large(self.get_key_for_group(group_id))) is None:
+            return None
+        return {"result": result_from_tuple(self.decode(value)["result"], self.app)}
+
+    def _delete_group(self, group_id: str) -> None:
+        self._store.delete_large(self.get_key_for_group(group_id))
+
+    def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
+        group_id, results = header_result_args[:2]
+        self._chord(group_id).start(results)
+
+    def set_chord_size(self, group_id: str, chord_size: int) -> None:
+        self._chord(group_id).set_size(chord_size)
+
+    def add_to_chord(self, chord_id: str, result: Any) -> None:
+        self._chord(chord_id).add(str(result.id))
+
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
+        if request.group and request.id:
+            try:
+                self._chord(request.group).part_returned(request, state, result)
+            except TooLarge as error:
+                raise EncodeError(str(error)) from error
+
+    def _chord(self, group_id: str) -> Chord:
+        return Chord(self, self._store, group_id, self._lease_s)

@@ -1,0 +1,134 @@
+# mypy: allow-untyped-calls, disable-error-code="import-untyped"
+"""Makes a worker wait out an outage, so that the outage does not fail a task that succeeded.
+
+A worker retries until it is told to stop. Other programs do not retry. Celery's settings for
+retries override both defaults.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import mmap
+import time
+from collections.abc import Callable
+from typing import Any, ParamSpec, TypeVar
+
+from celery import bootsteps, signals, uuid
+from celery.exceptions import BackendStoreError, Reject
+from celery.utils.time import get_exponential_backoff_interval
+from kombu.exceptions import OperationalError
+
+from .cluster import TRANSIENT_ERRORS
+
+logger = logging.getLogger("coterie.celery")
+
+P = ParamSpec("P")
+T = TypeVar("T")
+POLL_S = 0.1
+
+_stopping: mmap.mmap | None = None
+"""None outside a worker. One byte of shared memory, because pool processes get no signal."""
+
+
+class WorkerStopping(Reject):  # type: ignore[misc]
+    """The worker gave up waiting for the cluster. With `acks_late`, the task is redelivered."""
+
+
+class Retries:
+    """Repeats calls that fail for lack of a cluster."""
+
+    def __init__(self, conf: Any, always: bool | None, limit: float | None) -> None:
+        self._conf = conf
+        self._always = always
+        self._limit = limit
+
+    @classmethod
+    def for_backend(cls, conf: Any) -> Retries:
+        always = "result_backend_always_retry"
+        return cls(
+            conf, conf[always] if _is_set(conf, always) else None, conf.result_backend_max_retries
+        )
+
+    def call(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        attempts = itertools.count(1)
+        while True:
+            try:
+                return function(*args, **kwargs)
+            except (*TRANSIENT_ERRORS, OperationalError) as error:
+                enabled = _stopping is not None if self._always is None else self._always
+                if not (enabled and is_outage(error)):
+                    raise
+                self._pause(next(attempts), error)
+
+    def _pause(self, attempt: int, error: BaseException) -> None:
+        if self._limit is not None and attempt > self._limit:
+            # Not the transient error itself, which Celery would retry as often again.
+            raise BackendStoreError(f"result_backend_max_retries is used up: {error}") from error
+        pause_ms = get_exponential_backoff_interval(
+            self._conf.result_backend_base_sleep_between_retries_ms,
+            min(attempt, 30),
+            self._conf.result_backend_max_sleep_between_retries_ms,
+            full_jitter=True,
+        )
+        logger.warning("Waiting for the cluster: %s", error)
+        end = time.monotonic() + pause_ms / 1000
+        while not (_stopping is not None and _stopping[0]):
+            if (left := end - time.monotonic()) <= 0:
+                return
+            time.sleep(min(left, POLL_S))
+        raise WorkerStopping(f"the worker stopped during an outage: {error}", True) from error
+
+
+def is_outage(error: BaseException) -> bool:
+    """kombu wraps a transport's errors in `OperationalError`."""
+    cause: BaseException | None = error
+    while isinstance(cause, OperationalError):
+        cause = cause.__cause__
+    return isinstance(cause, TRANSIENT_ERRORS)
+
+
+def _is_set(conf: Any, name: str) -> bool:
+    """Whether the user gave a setting, under any of its names. The last map has the defaults."""
+    return any(key in given for given in conf.maps[:-1] for key in conf._to_keys(name))
+
+
+def _stop_waiting(**_: object) -> None:
+    if _stopping is not None:
+        _stopping[0] = 1
+
+
+class _StopWaiting(bootsteps.StartStopStep):  # type: ignore[misc]
+    """Notices a shutdown that no signal caused, such as `celery control shutdown`."""
+
+    def close(self, parent: Any) -> None:
+        _stop_waiting()
+
+
+def _retry_sends(app: Any) -> None:
+    """Celery fails a task if it cannot send the task's callbacks or the next task of its chain."""
+    send_task, retries = app.send_task, Retries(app.conf, None, None)
+
+    def send(*args: Any, **options: Any) -> Any:
+        if options.get("retry") is not None or options.get("retry_policy"):
+            return send_task(*args, **options)
+        options["task_id"] = options.get("task_id") or uuid()  # the same in each attempt
+        return retries.call(send_task, *args, **options)
+
+    app.send_task = send
+
+
+def _on_worker_shutdown(**_: object) -> None:
+    global _stopping
+    _stopping = None
+
+
+def install(app: Any) -> None:
+    """Call this in a worker's main process, before its pool starts."""
+    global _stopping
+    _stopping = mmap.mmap(-1, 1)
+    app.steps["worker"].add(_StopWaiting)
+    signals.worker_shutting_down.connect(_stop_waiting)
+    signals.worker_shutdown.connect(_on_worker_shutdown)
+    if not any(_is_set(app.conf, f"task_publish_{name}") for name in ("retry", "retry_policy")):
+        _retry_sends(app)

@@ -1,0 +1,118 @@
+"""The result backend's view of its cache: any text is a key, and calls are retried.
+
+A retried write may be applied twice. So `incr` may add more than once, and `add` may report that a
+key exists after storing it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+from collections.abc import Callable, Iterable
+
+from ....protocols.checking import name_is_good
+from ...cache.cache import Cache
+from ...cache.requests import TTL_MAX_S, Entry
+from ..names import valid_name
+from .cluster import TRANSIENT_ERRORS, update
+from .retries import Retries
+
+CHUNK_BYTES = 1_000_000
+CHUNKED = b"\0chunks "
+"""Starts a value that stands for a larger one. The digest and the number of chunks follow."""
+
+
+def key_name(key: str) -> str:
+    """Keep each valid name, ASCII or not, because existing results are stored under it."""
+    return key if name_is_good(key) else valid_name(key)
+
+
+def _ttl(seconds: float | None) -> float | None:
+    """To Celery, 0 means no expiry."""
+    return min(seconds, TTL_MAX_S) if seconds else None
+
+
+def _chunk_keys(key: str, value: bytes | None) -> list[str]:
+    if value is None or not value.startswith(CHUNKED):
+        return []
+    digest, count = value.removeprefix(CHUNKED).decode().split()
+    return [f"chunk.{digest}.{number}/{key}" for number in range(int(count))]
+
+
+class Store:
+    def __init__(self, cache: Cache, retries: Retries) -> None:
+        self._cache = cache
+        self._call = retries.call
+
+    def get(self, key: str) -> bytes | None:
+        return self._call(self._cache.get, key_name(key))  # type: ignore[no-any-return]
+
+    def get_many(self, keys: Iterable[str]) -> list[bytes | None]:
+        names = [key_name(key) for key in keys]
+        found = self._call(self._cache.get_many, names)
+        return [found.get(name) for name in names]
+
+    def get_with_meta(self, key: str) -> Entry:
+        return self._call(self._cache.get_with_meta, key_name(key))
+
+    def set(self, key: str, value: bytes, ttl: float | None) -> None:
+        self._call(self._cache.set, key_name(key), value, ttl=_ttl(ttl))
+
+    def add(self, key: str, value: bytes, ttl: float | None) -> bool:
+        return self._call(self._cache.add, key_name(key), value, ttl=_ttl(ttl))
+
+    def cas(self, key: str, value: bytes, version: int, ttl: float | None) -> None:
+        self._call(self._cache.cas, key_name(key), value, version)
+        self.touch(key, ttl)
+
+    def update(self, key: str, change: Callable[[bytes], bytes], ttl: float | None) -> bytes:
+        value = self._call(update, self._cache, key_name(key), change)
+        self.touch(key, ttl)
+        return value
+
+    def incr(self, key: str, by: int, ttl: float | None) -> int:
+        return self._call(self._cache.incr, key_name(key), by, ttl=_ttl(ttl))
+
+    def incr_at_most_once(self, key: str, ttl: float | None) -> None:
+        with contextlib.suppress(*TRANSIENT_ERRORS):
+            self._cache.incr(key_name(key), ttl=_ttl(ttl))
+
+    def touch(self, key: str, ttl: float | None) -> None:
+        self._call(self._cache.touch, key_name(key), _ttl(ttl))
+
+    def delete(self, key: str) -> None:
+        self._call(self._cache.delete, key_name(key))
+
+    def delete_many(self, keys: Iterable[str]) -> None:
+        self._call(self._cache.delete_many, [key_name(key) for key in keys])
+
+    def set_large(self, key: str, value: bytes, ttl: float | None) -> None:
+        """Store a value of any size. Readers see the old value until the new one is whole."""
+        old = _chunk_keys(key, self.get(key))
+        starts = range(0, len(value), CHUNK_BYTES)
+        head = value
+        if len(starts) > 1:
+            head = CHUNKED + f"{hashlib.sha256(value).hexdigest()[:32]} {len(starts)}".encode()
+        new = _chunk_keys(key, head)
+        for chunk_key, start in zip(new, starts, strict=False):
+            self.set(chunk_key, value[start : start + CHUNK_BYTES], ttl)
+        self.set(key, head, ttl)
+        self.delete_many(chunk_key for chunk_key in old if chunk_key not in new)
+
+    def get_large(self, key: str) -> bytes | None:
+        head = self.get(key)
+        while keys := _chunk_keys(key, head):
+            chunks = [chunk for chunk in map(self.get, keys) if chunk is not None]
+            if len(chunks) == len(keys):
+                return b"".join(chunks)
+            old, head = head, self.get(key)
+            if head == old:  # the chunks expired, rather than being replaced
+                return None
+        return head
+
+    def touch_large(self, key: str, ttl: float | None) -> None:
+        for each in (*_chunk_keys(key, self.get(key)), key):
+            self.touch(each, ttl)
+
+    def delete_large(self, key: str) -> None:
+        self.delete_many([*_chunk_keys(key, self.get(key)), key])
