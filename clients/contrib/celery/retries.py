@@ -90,6 +90,7 @@ def is_outage(error: BaseException) -> bool:
 
 def _is_set(conf: Any, name: str) -> bool:
     """Whether the user gave a setting, under any of its names. The last map has the defaults."""
+    conf.get(name)  # loads the configuration
     return any(key in given for given in conf.maps[:-1] for key in conf._to_keys(name))
 
 
@@ -130,5 +131,5 @@ def install(app: Any) -> None:
     app.steps["worker"].add(_StopWaiting)
     signals.worker_shutting_down.connect(_stop_waiting)
     signals.worker_shutdown.connect(_on_worker_shutdown)
-    if not any(_is_set(app.conf, f"task_publish_{name}") for name in ("retry", "retry_policy")):
+    if app.conf.task_publish_retry and not _is_set(app.conf, "task_publish_retry_policy"):
         _retry_sends(app)
