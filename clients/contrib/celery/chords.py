@@ -88,6 +88,8 @@ class Chord:
             else:
                 header = Header(first_slot=1 - len(results), nested=nested, compatible=False)
         self._log.start(header)
+        if header.compatible:
+            self._log.set_size(len(results))  # as workers of earlier releases assume
 
     def set_size(self, size: int) -> None:
         last_slot = self._log.last_slot()

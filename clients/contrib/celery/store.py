@@ -10,21 +10,14 @@ import contextlib
 import hashlib
 from collections.abc import Callable, Iterable
 
-from ....protocols.checking import name_is_good
 from ...cache.cache import Cache
 from ...cache.requests import TTL_MAX_S, Entry
-from ..names import valid_name
-from .cluster import TRANSIENT_ERRORS, update
+from .cluster import TRANSIENT_ERRORS, stored_name, update
 from .retries import Retries
 
 CHUNK_BYTES = 1_000_000
 CHUNKED = b"\0chunks "
 """Starts a value that stands for a larger one. The digest and the number of chunks follow."""
-
-
-def key_name(key: str) -> str:
-    """Keep each valid name, ASCII or not, because existing results are stored under it."""
-    return key if name_is_good(key) else valid_name(key)
 
 
 def _ttl(seconds: float | None) -> float | None:
@@ -45,46 +38,46 @@ class Store:
         self._call = retries.call
 
     def get(self, key: str) -> bytes | None:
-        return self._call(self._cache.get, key_name(key))  # type: ignore[no-any-return]
+        return self._call(self._cache.get, stored_name(key))  # type: ignore[no-any-return]
 
     def get_many(self, keys: Iterable[str]) -> list[bytes | None]:
-        names = [key_name(key) for key in keys]
+        names = [stored_name(key) for key in keys]
         found = self._call(self._cache.get_many, names)
         return [found.get(name) for name in names]
 
     def get_with_meta(self, key: str) -> Entry:
-        return self._call(self._cache.get_with_meta, key_name(key))
+        return self._call(self._cache.get_with_meta, stored_name(key))
 
     def set(self, key: str, value: bytes, ttl: float | None) -> None:
-        self._call(self._cache.set, key_name(key), value, ttl=_ttl(ttl))
+        self._call(self._cache.set, stored_name(key), value, ttl=_ttl(ttl))
 
     def add(self, key: str, value: bytes, ttl: float | None) -> bool:
-        return self._call(self._cache.add, key_name(key), value, ttl=_ttl(ttl))
+        return self._call(self._cache.add, stored_name(key), value, ttl=_ttl(ttl))
 
     def cas(self, key: str, value: bytes, version: int, ttl: float | None) -> None:
-        self._call(self._cache.cas, key_name(key), value, version)
+        self._call(self._cache.cas, stored_name(key), value, version)
         self.touch(key, ttl)
 
     def update(self, key: str, change: Callable[[bytes], bytes], ttl: float | None) -> bytes:
-        value = self._call(update, self._cache, key_name(key), change)
+        value = self._call(update, self._cache, stored_name(key), change)
         self.touch(key, ttl)
         return value
 
     def incr(self, key: str, by: int, ttl: float | None) -> int:
-        return self._call(self._cache.incr, key_name(key), by, ttl=_ttl(ttl))
+        return self._call(self._cache.incr, stored_name(key), by, ttl=_ttl(ttl))
 
     def incr_at_most_once(self, key: str, ttl: float | None) -> None:
         with contextlib.suppress(*TRANSIENT_ERRORS):
-            self._cache.incr(key_name(key), ttl=_ttl(ttl))
+            self._cache.incr(stored_name(key), ttl=_ttl(ttl))
 
     def touch(self, key: str, ttl: float | None) -> None:
-        self._call(self._cache.touch, key_name(key), _ttl(ttl))
+        self._call(self._cache.touch, stored_name(key), _ttl(ttl))
 
     def delete(self, key: str) -> None:
-        self._call(self._cache.delete, key_name(key))
+        self._call(self._cache.delete, stored_name(key))
 
     def delete_many(self, keys: Iterable[str]) -> None:
-        self._call(self._cache.delete_many, [key_name(key) for key in keys])
+        self._call(self._cache.delete_many, [stored_name(key) for key in keys])
 
     def set_large(self, key: str, value: bytes, ttl: float | None) -> None:
         """Store a value of any size. Readers see the old value until the new one is whole."""
