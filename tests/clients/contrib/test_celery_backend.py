@@ -334,6 +334,7 @@ def test_a_lost_pool_process_fails_the_chord_without_the_part_it_was_adding(site
     assert site.result.state == "FAILURE"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [Died, Indeterminate])
 @pytest.mark.parametrize("victim", [0, 1])
 def test_a_fault_after_any_call_neither_stalls_a_chord_nor_ends_it_early(
