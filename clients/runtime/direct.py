@@ -29,7 +29,7 @@ from ..core.queues.records import PutRequest, SettleRequest
 from ..core.records import DONE, IS_QUERY, Call
 from .clock import now
 from .driver import Driver
-from .threads import uses_gevent
+from .threads import refuse_eventlet, uses_gevent
 
 PATIENCE_MS = 50
 """How long the caller waits before the loop takes over. Less than `RESPONSE_GRACE_S`, so that no
@@ -46,6 +46,8 @@ FRAME_BYTES_MAX = 64 * 1024
 
 _RESPONSES = (Kind.ANSWER,)
 _NO_SUCCESS = object()
+
+refuse_eventlet()  # or the next line fails with an AttributeError
 
 
 class Selector(selectors.PollSelector):

@@ -23,7 +23,7 @@ from . import forks
 from .direct import DirectPath, Selector
 from .driver import CLOSE_S, EXIT_S, Driver
 from .grant import Grant
-from .threads import OsThread, Waiter, current_caller, os_thread_id, run_callbacks
+from .threads import OsThread, Waiter, current_caller, os_thread_id, refuse_eventlet, run_callbacks
 
 T = TypeVar("T")
 ORDINARY_ERRORS = (CoterieError, RuntimeError, ValueError, TypeError)
@@ -265,6 +265,7 @@ class LoopThread:
             if self._closed:
                 raise CoterieError(CLOSED)
             if self._loop is None:
+                refuse_eventlet()
                 selector = Selector()
                 loop = asyncio.SelectorEventLoop(selector)
                 thread = OsThread("coterie-client", lambda: self._run(loop))

@@ -35,6 +35,16 @@ def uses_gevent() -> bool:
     return _thread.get_ident is not os_thread_id and "gevent" in sys.modules
 
 
+def refuse_eventlet() -> None:
+    """Raise if eventlet has patched this process: it removes poll(), which the client needs."""
+    patcher = sys.modules.get("eventlet.patcher")
+    if patcher is not None and any(map(patcher.is_monkey_patched, ("select", "thread"))):
+        raise RuntimeError(
+            "coterie does not run under eventlet; use gevent, threads or processes "
+            "(for example 'celery worker -P gevent' or 'gunicorn -k gevent')"
+        )
+
+
 class Caller:
     """The state of one application thread or greenlet."""
 
