@@ -17,6 +17,8 @@ nav:
   - Integrations:
       - celery.md
       - django.md
+      - flask.md
+      - rate-limits.md
       - pytest.md
       - from-redis.md
   - Running a cluster:

@@ -108,7 +108,7 @@ def one_name_per_module() -> Iterator[None]:
 
 @pytest.fixture(scope="module", autouse=True)
 def no_client_outlives_its_module() -> Iterator[None]:
-    """The Celery and Django adapters keep their clients open for the life of the process. Their
+    """The adapters keep their clients open for the life of the process. Their
     threads would connect and allocate in the middle of later tests that watch the whole process."""
     yield
     lifecycle = sys.modules.get("coterie.clients.runtime.lifecycle")
@@ -117,7 +117,7 @@ def no_client_outlives_its_module() -> Iterator[None]:
             driver.at_exit()
     for module, caches in {
         "celery.cluster": ["cluster_at"],
-        "django": ["_shared_client", "_shared_cache"],
+        "connection": ["_connection"],
     }.items():
         if adapter := sys.modules.get(f"coterie.clients.contrib.{module}"):
             for cache in caches:

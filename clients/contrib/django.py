@@ -1,71 +1,51 @@
-"""A Django cache backend. It is the only module that unpickles, as Django's own backends do."""
+"""A Django cache backend, with the extra methods of django-redis."""
 
 from __future__ import annotations
 
 import functools
-import logging
-import os
-import pickle
-import threading
-from collections.abc import Iterable, Mapping
-from typing import Any
+import math
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from asgiref.sync import sync_to_async
+from django.conf import settings  # type: ignore[import-untyped]
 from django.core.cache.backends import base  # type: ignore[import-untyped]
 from django.core.exceptions import ImproperlyConfigured  # type: ignore[import-untyped]
 
-from ..cache.cache import Cache
-from ..errors import CoterieError, Full, TooLarge
-from ..sync import Client
+from ..errors import Busy, Indeterminate, Unavailable
 from .names import valid_name
-from .redis_lock import RedisStyleLock
+from .objects import ObjectCache, clamp_ttl
+from .patterns import escape
 
-log = logging.getLogger("coterie.django")
+if TYPE_CHECKING:
+    from .redis_lock import RedisStyleLock
+
+F = TypeVar("F", bound=Callable[..., Any])
 
 DEFAULT = base.DEFAULT_TIMEOUT
-CLIENT_OPTIONS = ("keys", "session_ttl", "timeout")
-CACHE_OPTIONS = ("name", "durable", "near", "max_bytes", "consistency")
 IGNORED_OPTIONS = ("max_entries", "cull_frequency")
-TTL_MAX_S = 10 * 365 * 86_400
-
-# Django makes a backend per thread and per async request. They share these.
-_opening = threading.Lock()
-_shared_client = functools.lru_cache(16)(Client)
-_shared_cache = functools.lru_cache(256)(Client.cache)
+OUTAGE_ERRORS = (Unavailable, Indeterminate, Busy)
+_MARKER = "coterie-key-marker"
 
 
-class _Codec:
-    """Stores integers as decimal text, which nodes can increment, and pickles the rest."""
+def _none_in_outage(method: F) -> F:
+    """Make a method return None in place of an error that IGNORE_EXCEPTIONS covers."""
 
-    def dumps(self, value: Any) -> bytes:
-        return b"%d" % value if _is_int64(value) else pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
+    @functools.wraps(method)
+    def call(self: CoterieCache, /, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return method(self, *args, **kwargs)
+        except OUTAGE_ERRORS as error:
+            self._ignore(error)
+            return None
 
-    def loads(self, data: bytes) -> Any:
-        return pickle.loads(data) if data[:1] == pickle.PROTO else int(data)  # noqa: S301
-
-
-_CODEC = _Codec()
-
-
-def _is_int64(value: object) -> bool:
-    return type(value) is int and -(2**63) <= value < 2**63
+    return cast(F, call)
 
 
-def _open(location: str | Iterable[str], options: dict[str, Any]) -> tuple[Client, Cache]:
-    known = CLIENT_OPTIONS + CACHE_OPTIONS
-    for name in options:
-        if name not in known + IGNORED_OPTIONS:
-            raise ValueError(f"unknown option {name.upper()}; use {', '.join(known).upper()}")
-    endpoints = location if isinstance(location, str) else ",".join(location)
-    endpoints = endpoints.replace(";", ",").replace("coterie://", "tcp://")
-    options = {"name": "django-durable" if options.get("durable") else "django", **options}
-    with _opening:
-        client = _shared_client(
-            endpoints or os.environ.get("COTERIE_ENDPOINTS") or None,
-            **{name: options[name] for name in CLIENT_OPTIONS if name in options},
-        )
-        settings = {name: options[name] for name in CACHE_OPTIONS if name in options}
-        return client, _shared_cache(client, codec=_CODEC, **settings)
+def _setting(name: str) -> bool:
+    return settings.configured and bool(getattr(settings, name, False))
 
 
 class CoterieCache(base.BaseCache):  # type: ignore[misc]
@@ -73,94 +53,194 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
 
     def __init__(self, location: str | Iterable[str], params: Mapping[str, Any]) -> None:
         super().__init__(params)
-        options: dict[str, Any] = {"durable": False, "near": 1_000}
-        options.update((name.lower(), value) for name, value in params.get("OPTIONS", {}).items())
+        options = {name.lower(): value for name, value in params.get("OPTIONS", {}).items()}
+        for name in IGNORED_OPTIONS:
+            options.pop(name, None)
+        default = _setting("DJANGO_REDIS_IGNORE_EXCEPTIONS")
+        self._ignore_exceptions = options.pop("ignore_exceptions", default)
         try:
-            self.client, self._cache = _open(location or "", options)
+            if self._ignore_exceptions not in (True, False):
+                raise ValueError("IGNORE_EXCEPTIONS must be True or False")
+            self._cache = ObjectCache("django", location or "", options)
         except (TypeError, ValueError) as error:
             raise ImproperlyConfigured(f"CoterieCache: {error}") from error
-        self._no_room = (TooLarge,) if options["durable"] else (TooLarge, Full)
+        self.client = self._cache.client
+
+    def _ignore(self, error: Exception) -> None:
+        if not self._ignore_exceptions:
+            raise error
+        if _setting("DJANGO_REDIS_LOG_IGNORED_EXCEPTIONS"):
+            self._cache.log.error("Ignored an error of cache %r: %s", self._cache.name, error)
 
     def _key(self, key: Any, version: int | None) -> str:
-        return valid_name(self.make_and_validate_key(key, version))
+        return cast(str, self.make_and_validate_key(key, version))
 
     def get_backend_timeout(self, timeout: Any = DEFAULT) -> float | None:
         """Return the TTL in seconds: None for no expiry, 0 for already expired."""
         if timeout is DEFAULT:
             timeout = self.default_timeout
-        return None if timeout is None else max(0.0, min(float(timeout), TTL_MAX_S))
+        return clamp_ttl(timeout.total_seconds() if isinstance(timeout, timedelta) else timeout)
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
-        return self._cache.get(self._key(key, version), default)
+        try:
+            return self._cache.get(self._key(key, version), default)
+        except OUTAGE_ERRORS as error:
+            self._ignore(error)
+            return default
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
-        names = {self._key(key, version): key for key in keys}
-        return {names[name]: value for name, value in self._cache.get_many(names).items()}
+        given = {self._key(key, version): key for key in keys}
+        try:
+            return {given[key]: value for key, value in self._cache.get_many(given).items()}
+        except OUTAGE_ERRORS as error:
+            self._ignore(error)
+            return {}
 
-    def set(self, key: Any, value: Any, timeout: Any = DEFAULT, version: int | None = None) -> None:
-        self._store(self._key(key, version), value, self.get_backend_timeout(timeout))
-
-    def _store(self, name: str, value: Any, ttl: float | None) -> bool:
-        if ttl != 0:
-            try:
-                self._cache.set(name, value, ttl=ttl)
-                return True
-            except self._no_room as error:
-                self._log_refusal(error)
-        self._cache.delete(name)
-        return False
-
-    def _log_refusal(self, error: Exception) -> None:
-        # Without the key, which may be a session id.
-        log.warning("A value was not stored in cache %r: %s", self._cache.name, error)
+    @_none_in_outage
+    def set(
+        self,
+        key: Any,
+        value: Any,
+        timeout: Any = DEFAULT,
+        version: int | None = None,
+        *,
+        nx: bool = False,
+        xx: bool = False,
+    ) -> bool:
+        """Store a value: with `nx` only if the key is absent, with `xx` only if it exists."""
+        if nx and xx:
+            raise ValueError("nx and xx exclude each other; pass one of them")
+        write = self._cache.add if nx else self._cache.replace if xx else self._cache.set
+        return write(self._key(key, version), value, self.get_backend_timeout(timeout))
 
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT, version: int | None = None
     ) -> list[Any]:
-        ttl = self.get_backend_timeout(timeout)
-        names = {self._key(key, version): key for key in data}
-        if ttl == 0:
-            self._cache.delete_many(names)
-            return []
+        given = {self._key(key, version): key for key in data}
+        values = {key: data[given[key]] for key in given}
         try:
-            self._cache.set_many({name: data[key] for name, key in names.items()}, ttl=ttl)
-        except self._no_room:
-            return [key for name, key in names.items() if not self._store(name, data[key], ttl)]
-        return []
+            failed = self._cache.set_many(values, self.get_backend_timeout(timeout))
+        except OUTAGE_ERRORS as error:
+            self._ignore(error)
+            return list(data)
+        return [given[key] for key in failed]
 
+    @_none_in_outage
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT, version: int | None = None) -> bool:
-        name, ttl = self._key(key, version), self.get_backend_timeout(timeout)
-        if ttl == 0:
-            return name not in self._cache
-        try:
-            return self._cache.add(name, value, ttl=ttl)
-        except self._no_room as error:
-            self._log_refusal(error)
-            return False
+        return self._cache.add(self._key(key, version), value, self.get_backend_timeout(timeout))
 
+    @_none_in_outage
     def touch(self, key: Any, timeout: Any = DEFAULT, version: int | None = None) -> bool:
-        name, ttl = self._key(key, version), self.get_backend_timeout(timeout)
-        return self._cache.delete(name) if ttl == 0 else self._cache.touch(name, ttl)
+        return self._cache.touch(self._key(key, version), self.get_backend_timeout(timeout))
 
-    def incr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
-        if _is_int64(delta):
-            try:
-                return self._cache.incr(self._key(key, version), delta, create=False)
-            except KeyError:
-                raise ValueError(f"Key '{key}' not found") from None
-            except CoterieError as error:
-                if type(error) is not CoterieError:  # the base class: not a 64-bit integer
-                    raise
-        return super().incr(key, delta, version)
+    @_none_in_outage
+    def incr(
+        self,
+        key: Any,
+        delta: Any = 1,
+        version: int | None = None,
+        *,
+        ignore_key_check: bool = False,
+    ) -> Any:
+        """With `ignore_key_check`, an absent key counts as 0 and is created without an expiry."""
+        name, ttl = self._key(key, version), self.get_backend_timeout()
+        try:
+            return self._cache.incr(name, delta, create=ignore_key_check, fallback_ttl=ttl)
+        except KeyError:
+            raise ValueError(f"Key '{key}' not found") from None
 
+    @_none_in_outage
     def delete(self, key: Any, version: int | None = None) -> bool:
         return self._cache.delete(self._key(key, version))
 
-    def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
-        self._cache.delete_many([self._key(key, version) for key in keys])
+    @_none_in_outage
+    def delete_many(self, keys: Iterable[Any], version: int | None = None) -> int:
+        return self._cache.delete_many([self._key(key, version) for key in keys])
 
+    @_none_in_outage
     def clear(self) -> None:
         self._cache.clear()
+
+    # The methods of django-redis.
+
+    def ttl(self, key: Any, version: int | None = None) -> int | None:
+        """Return the seconds left: 0 if the key is absent, None if it does not expire."""
+        left_ms = self.pttl(key, version)
+        return left_ms and (left_ms + 500) // 1000
+
+    @_none_in_outage
+    def pttl(self, key: Any, version: int | None = None) -> int | None:
+        """Like `ttl`, in milliseconds."""
+        try:
+            left = self._cache.ttl(self._key(key, version))
+        except KeyError:
+            return 0
+        return None if left is None else math.ceil(left * 1000)
+
+    def expire(self, key: Any, timeout: Any, version: int | None = None) -> bool:
+        """Set the seconds left. Return False if the key is absent."""
+        return self.touch(key, timeout, version)
+
+    def pexpire(self, key: Any, timeout: Any, version: int | None = None) -> bool:
+        """Like `expire`, in milliseconds."""
+        in_ms = isinstance(timeout, int | float)
+        return self.touch(key, timeout / 1000 if in_ms else timeout, version)
+
+    def expire_at(self, key: Any, when: datetime | float, version: int | None = None) -> bool:
+        """Expire a key at a datetime or Unix time, by this host's clock."""
+        at = when.timestamp() if isinstance(when, datetime) else when
+        return self.touch(key, at - time.time(), version)
+
+    def pexpire_at(self, key: Any, when: datetime | float, version: int | None = None) -> bool:
+        """Like `expire_at`, with a Unix time in milliseconds."""
+        return self.expire_at(key, when if isinstance(when, datetime) else when / 1000, version)
+
+    def persist(self, key: Any, version: int | None = None) -> bool:
+        """Remove a key's expiry. Return False if it had none."""
+        return bool(self.pttl(key, version)) and self.touch(key, None, version)
+
+    @_none_in_outage
+    def keys(self, search: str, version: int | None = None) -> list[str]:
+        """Return the keys that match a Redis glob pattern."""
+        return list(self._keys(search, version))
+
+    def iter_keys(
+        self, search: str, itersize: int | None = None, *, version: int | None = None
+    ) -> Iterator[str]:
+        """Like `keys`, a page at a time. `itersize` is unused."""
+        try:
+            yield from self._keys(search, version)
+        except OUTAGE_ERRORS as error:
+            self._ignore(error)
+
+    def _keys(self, search: str, version: int | None) -> Iterator[str]:
+        before, after = self._around_key(version, None)
+        for key in self._cache.keys(escape(before) + search + escape(after)):
+            yield key.removeprefix(before).removesuffix(after)
+
+    @_none_in_outage
+    def delete_pattern(
+        self,
+        pattern: str,
+        version: int | None = None,
+        prefix: str | None = None,
+        *,
+        itersize: int | None = None,
+    ) -> int:
+        """Delete the keys that match a Redis glob pattern, and return their count."""
+        before, after = self._around_key(version, prefix)
+        return self._cache.delete_matching(escape(before) + pattern + escape(after))
+
+    def _around_key(self, version: int | None, prefix: str | None) -> tuple[str, str]:
+        """Return the text that the key function puts before and after a key."""
+        prefix = self.key_prefix if prefix is None else prefix
+        version = self.version if version is None else version
+        before, marker, after = self.key_func(_MARKER, prefix, version).partition(_MARKER)
+        if not marker:
+            raise ImproperlyConfigured(
+                "CoterieCache: this KEY_FUNCTION does not keep the key, so no pattern can match"
+            )
+        return before, after
 
     def lock(
         self,
@@ -173,8 +253,12 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
         thread_local: bool = True,
     ) -> RedisStyleLock:
         """Return a cluster-wide lock. The arguments are django-redis's; `sleep` is unused."""
+        from .redis_lock import RedisStyleLock  # importing redis-py would slow every start
+
         name = valid_name(f"{self._cache.name}/{self.make_key(key, version)}")
-        return RedisStyleLock(self.client, name, timeout, blocking, blocking_timeout, thread_local)
+        return RedisStyleLock(
+            self.client, name, timeout, blocking, blocking_timeout, thread_local, self._cache.call
+        )
 
     # BaseCache's versions of these go key by key, and its `aincr` is not atomic.
 
@@ -187,5 +271,5 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
     async def aset_many(self, *args: Any, **kwargs: Any) -> list[Any]:
         return await sync_to_async(self.set_many)(*args, **kwargs)
 
-    async def adelete_many(self, *args: Any, **kwargs: Any) -> None:
-        await sync_to_async(self.delete_many)(*args, **kwargs)
+    async def adelete_many(self, *args: Any, **kwargs: Any) -> int:
+        return await sync_to_async(self.delete_many)(*args, **kwargs)

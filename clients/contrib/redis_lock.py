@@ -1,16 +1,45 @@
-"""A coterie lock with the interface of redis-py's `Lock`, which django-redis users call."""
+"""A coterie lock with the interface of redis-py's `Lock`, which django-redis users call.
+
+Its errors are both coterie's and redis-py's, so that either kind of `except` catches them.
+"""
 
 from __future__ import annotations
 
+import operator
 import threading
 import time
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from types import SimpleNamespace
 from typing import Any, Self
+
+from redis import exceptions as redis
 
 from ..errors import CoterieError, LockLost, Timeout
 from ..locks.lock import Lock
 from ..sync import Client
+
+
+class NotAcquired(Timeout, redis.LockError):
+    """`with` did not get the lock in time."""
+
+    __init__ = Timeout.__init__
+
+
+class NotHeld(redis.LockError, RuntimeError):
+    """The lock was not acquired, or was already released."""
+
+
+class Lost(LockLost, redis.LockNotOwnedError):
+    """The lock expired, or its session ended."""
+
+
+@contextmanager
+def _redis_errors() -> Iterator[None]:
+    try:
+        yield
+    except LockLost as error:
+        raise Lost(str(error)) from error
 
 
 class _Hold:
@@ -34,14 +63,16 @@ class _Hold:
     def ensure_held(self) -> None:
         with self.changed:
             if self.ended:
-                raise LockLost(f"lock {self.lock.name!r} expired; raise its timeout or omit it")
-            self.lock.ensure_held()
+                raise Lost(f"lock {self.lock.name!r} expired; raise its timeout or omit it")
+            with _redis_errors():
+                self.lock.ensure_held()
 
     def release(self) -> None:
         with self.changed:
             try:
                 self.ensure_held()
-                self.lock.release()
+                with _redis_errors():
+                    self.lock.release()
             finally:
                 self.ended = True
                 self.changed.notify()
@@ -58,6 +89,7 @@ class RedisStyleLock:
         blocking: bool,
         blocking_timeout: float | None,
         thread_local: bool,
+        guard: Callable[..., Any] = operator.call,
     ) -> None:
         if timeout is not None and not timeout >= 0:
             raise ValueError(f"timeout={timeout!r} must be positive, or None for no expiry")
@@ -66,12 +98,13 @@ class RedisStyleLock:
         self.blocking = blocking
         self.blocking_timeout = blocking_timeout
         self._client = client
+        self._guard = guard
         self._local: Any = threading.local() if thread_local else SimpleNamespace()
 
     def _hold(self) -> _Hold:
         hold: _Hold | None = getattr(self._local, "hold", None)
         if hold is None:
-            raise RuntimeError(f"lock {self.name!r} is not held; acquire it first")
+            raise NotHeld(f"lock {self.name!r} is not held; acquire it first")
         return hold
 
     @property
@@ -81,15 +114,20 @@ class RedisStyleLock:
 
     def acquire(
         self,
-        *,
         sleep: float | None = None,
         blocking: bool | None = None,
         blocking_timeout: float | None = None,
     ) -> bool:
+        """Take the lock. `sleep` is unused, but a bool in its place means `blocking`."""
+        if isinstance(sleep, bool):  # the order of threading.Lock and of older redis-py
+            if blocking_timeout is None and not isinstance(blocking, bool):
+                blocking_timeout = blocking
+            blocking = sleep
         blocking = self.blocking if blocking is None else blocking
         wait = self.blocking_timeout if blocking_timeout is None else blocking_timeout
         lock = self._client.lock(self.name)
-        if not lock.acquire(blocking, max(0, wait) if blocking and wait is not None else -1):
+        timeout = max(0, wait) if blocking and wait is not None else -1
+        if not self._guard(lock.acquire, blocking, timeout):
             return False
         self._local.hold = _Hold(lock, self.timeout)
         return True
@@ -99,7 +137,7 @@ class RedisStyleLock:
         hold.release()
 
     def locked(self) -> bool:
-        return self._client.lock(self.name).locked()
+        return bool(self._guard(self._client.lock(self.name).locked))
 
     def owned(self) -> bool:
         try:
@@ -121,7 +159,9 @@ class RedisStyleLock:
 
     def __enter__(self) -> Self:
         if not self.acquire():
-            raise Timeout(f"lock {self.name!r} was not acquired in time; see 'coterie locks ls'")
+            raise NotAcquired(
+                f"lock {self.name!r} was not acquired in time; see 'coterie locks ls'"
+            )
         return self
 
     def __exit__(self, *error: object) -> None:

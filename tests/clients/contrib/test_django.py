@@ -1,25 +1,36 @@
 """The Django cache backend. tests/examples/test_shop.py runs it under gunicorn."""
 
 import asyncio
+import pickle
+import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from django.core.exceptions import ImproperlyConfigured
+from redis.exceptions import LockError, LockNotOwnedError
 
 import coterie
 from coterie.clients.contrib.django import CoterieCache
+from coterie.clients.contrib.names import valid_name
 
 from support.processes import until
 
 
 @pytest.fixture(scope="module")
-def backend():
-    def make(**options):
-        options = {"NAME": uuid.uuid4().hex, "KEYS": cluster.keys, **options}
-        return CoterieCache(cluster.endpoints, {"OPTIONS": options})
+def secure():
+    with coterie.LocalCluster(1, keys=True) as cluster:
+        yield cluster
 
-    with coterie.LocalCluster(1, keys=True) as cluster, make().client:
+
+@pytest.fixture(scope="module")
+def backend(secure):
+    def make(params=(), **options):
+        options = {"NAME": uuid.uuid4().hex, "KEYS": secure.keys, "TIMEOUT": 30, **options}
+        return CoterieCache(secure.endpoints, {"OPTIONS": options, **dict(params)})
+
+    with make().client:
         yield make
 
 
@@ -99,9 +110,123 @@ def test_an_expired_lock_does_not_release_its_successor(backend):
         assert second.owned() and first.locked()
 
 
+def test_a_lock_takes_redis_py_arguments_and_raises_its_errors(backend):
+    cache = backend()
+    lock, other = cache.lock("l", timeout=60), cache.lock("l", blocking=False)
+    assert lock.acquire(False)
+    waiting = cache.lock("l")
+    assert not (
+        waiting.acquire(False) or waiting.acquire(True, 0.01) or waiting.acquire(0.1, False)
+    )
+    with pytest.raises(LockError, match="not acquired"), other:
+        pass
+    with pytest.raises(LockError, match="not held"):
+        other.release()
+    lock.extend(0, replace_ttl=True)
+    until(lambda: not lock.owned(), "expiry")
+    with pytest.raises(LockNotOwnedError, match="expired"):
+        lock.release()
+
+
+def test_set_can_require_an_absent_or_an_existing_key(cache):
+    assert [cache.set("k", 1, xx=True), cache.set("k", 2, nx=True)] == [False, True]
+    assert cache.set("k", 3, nx=True) is False and cache.get("k") == 2
+    assert cache.set("k", 4, 1_000, xx=True) and cache.get("k") == 4 and cache.ttl("k") > 900
+    assert cache.set("k", bytes(2 << 20), xx=True) is False and "k" not in cache
+    assert cache.set("k", 5) is True and cache.set("k", 6, 0, xx=True) and "k" not in cache
+    with pytest.raises(ValueError, match="exclude"):
+        cache.set("k", 7, nx=True, xx=True)
+
+
+def test_an_expiry_can_be_read_changed_and_removed(cache):
+    cache.set("k", 1, None)
+    assert (cache.ttl("k"), cache.pttl("k"), cache.persist("k")) == (None, None, False)
+    assert (cache.ttl("no"), cache.pttl("no"), cache.persist("no")) == (0, 0, False)
+    hour = timedelta(hours=1)
+    for change, value in [
+        *((cache.expire, one) for one in (3_600, hour)),
+        *((cache.pexpire, one) for one in (3_600_000, hour)),
+        *((cache.expire_at, one) for one in (datetime.now() + hour, time.time() + 3_600)),
+        (cache.pexpire_at, datetime.now(UTC) + hour),
+        (cache.pexpire_at, 1_000 * (time.time() + 3_600)),
+    ]:
+        assert change("k", value) and not change("no", value)
+        assert 3_500 < cache.ttl("k") <= 3_600 and 3_500_000 < cache.pttl("k") <= 3_600_000
+        assert cache.persist("k") and cache.ttl("k") is None
+    assert cache.expire_at("k", datetime.now() - hour) and "k" not in cache
+
+
+def test_incr_creates_a_key_on_request_and_keeps_the_expiry(cache):
+    assert [cache.incr("n", 2, ignore_key_check=True) for _ in range(2)] == [2, 4]
+    assert cache.incr("big", 2**70, ignore_key_check=True) == 2**70
+    assert cache.ttl("n") is cache.ttl("big") is None
+    cache.expire("n", 10_000)
+    assert cache.incr("n", 0.5) == 4.5 and cache.ttl("n") > 9_000
+
+
+def test_patterns_see_one_prefix_and_version(backend):
+    name = uuid.uuid4().hex
+    cache, other = (backend({"KEY_PREFIX": prefix}, NAME=name) for prefix in ("s*", "site"))
+    cache.set_many(dict.fromkeys(["a:1", "a:2", "ab", "b"], 1))
+    cache.set("a:3", 1, version=2)
+    other.set("a:4", 1)
+    assert sorted(cache.keys("a:*")) == sorted(cache.iter_keys("?:[0-9]", 1)) == ["a:1", "a:2"]
+    assert cache.keys("*", version=2) == ["a:3"]
+    assert [cache.delete_pattern("*:*"), cache.delete_pattern("a*", prefix="site")] == [2, 1]
+    assert (sorted(cache.keys("*")), other.keys("*")) == (["ab", "b"], [])
+
+
+def test_patterns_go_through_every_page(cache):
+    cache.set_many({f"k{n}": n for n in range(2_500)})
+    assert cache.delete_pattern("k*[^7]") == 2_250 and len(cache.keys("k*")) == 250
+
+
+@pytest.mark.filterwarnings("ignore:Cache key")
+def test_patterns_find_hashed_keys(cache):
+    keys = ["é'\\a", "a\nb", "é" * 200 + "a", "x" * 999 + "a", "x" * 999 + "b"]
+    cache.set_many({key: key for key in keys})
+    cache.set("x" * 999 + "counter", 1)
+    assert sorted(cache.keys("*")) == sorted(keys) and cache.keys("é'*") == keys[:1]
+    assert cache.delete_pattern("*a") == 3 and cache.delete_pattern("xx*") == 2
+
+
+@pytest.mark.filterwarnings("ignore:Cache key")
+def test_a_released_backend_reads_the_value_of_a_long_key(backend):
+    cache = backend(NAME="long")
+    cache.set("x" * 999, [1])
+    assert pickle.loads(cache.client.cache("long")[valid_name(":1:" + "x" * 999)]) == [1]  # noqa: S301
+
+
+def test_patterns_need_a_key_function_that_keeps_keys(backend):
+    cache = backend({"KEY_FUNCTION": lambda key, prefix, version: key.encode().hex()})
+    with pytest.raises(ImproperlyConfigured, match="KEY_FUNCTION"):
+        cache.delete_pattern("a*")
+
+
+@pytest.mark.parametrize(
+    "location",
+    [
+        "coterie://{0},127.0.0.1:1/shop?keys={1}",
+        "coterie://{0}/shop?keys={1};coterie://127.0.0.1:1",
+        "tcp://127.0.0.1:1, coterie://{0}/shop/?keys={1}",
+    ],
+)
+def test_a_url_gives_endpoints_namespace_and_keys(secure, backend, location):
+    location = location.format(secure.endpoints[0].removeprefix("tcp://"), secure.keys)
+    CoterieCache(location, {}).set("k", location)
+    assert backend(NAME="shop.django").get("k") == location
+
+
 @pytest.mark.parametrize(
     ("location", "options", "text"),
-    [("", {"NAER": 1}, "NAER"), ("", {"NEAR": -1}, "near"), ("redis://127.0.0.1:1/0", {}, "redis")],
+    [
+        ("", {"NAER": 1}, "NAER"),
+        ("", {"NEAR": -1}, "near"),
+        ("", {"IGNORE_EXCEPTIONS": "no"}, "True or False"),
+        ("redis://127.0.0.1:1/0", {}, "redis"),
+        ("coterie://127.0.0.1:1?db=1", {}, "'db'"),
+        ("coterie://:secret@127.0.0.1:1", {}, "URL like"),
+    ],
 )
 def test_bad_settings_are_named(location, options, text):
     with pytest.raises(ImproperlyConfigured, match=text):

@@ -1,0 +1,89 @@
+"""A Flask-Caching backend: `CACHE_TYPE = "coterie.clients.contrib.flask.CoterieCache"`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from datetime import timedelta
+from typing import Any, TypeAlias
+
+from flask_caching.backends.base import BaseCache
+
+from .objects import ObjectCache, clamp_ttl
+from .patterns import escape
+
+Timeout: TypeAlias = int | timedelta | None
+
+
+class CoterieCache(BaseCache):
+    """A cache that is coherent across processes. `client` is the process's `coterie.Client`."""
+
+    def __init__(
+        self,
+        url: str | Iterable[str] = "",
+        default_timeout: int = 300,
+        key_prefix: str = "",
+        **options: Any,
+    ) -> None:
+        super().__init__(default_timeout)
+        options = {name.lower(): value for name, value in options.items()}
+        options.pop("ignore_delete_many_errors", None)  # no single key's deletion is refused
+        self.key_prefix = key_prefix
+        self._cache = ObjectCache("flask", url, options)
+        self.client = self._cache.client
+
+    @classmethod
+    def factory(
+        cls, app: Any, config: dict[str, Any], args: list[Any], kwargs: dict[str, Any]
+    ) -> CoterieCache:
+        url, prefix = config.get("CACHE_COTERIE_URL"), config.get("CACHE_KEY_PREFIX")
+        return cls(url or "", **{"key_prefix": prefix or "", **kwargs})
+
+    def _key(self, key: object) -> str:
+        return f"{self.key_prefix}{key}"
+
+    def _ttl(self, timeout: Timeout) -> float | None:
+        given: float | timedelta = self.default_timeout if timeout is None else timeout
+        seconds = given.total_seconds() if isinstance(given, timedelta) else float(given)
+        return clamp_ttl(None if seconds in (0, -1) else seconds)  # -1 is the Redis backend's
+
+    def get(self, key: str) -> Any:
+        return self._cache.get(self._key(key))
+
+    def get_many(self, *keys: str) -> list[Any]:
+        found = self._cache.get_many(map(self._key, keys))
+        return [found.get(self._key(key)) for key in keys]
+
+    def has(self, key: str) -> bool:
+        return self._cache.has(self._key(key))
+
+    def set(self, key: str, value: Any, timeout: Timeout = None) -> bool:
+        return self._cache.set(self._key(key), value, self._ttl(timeout))
+
+    def add(self, key: str, value: Any, timeout: Timeout = None) -> bool:
+        return self._cache.add(self._key(key), value, self._ttl(timeout))
+
+    def set_many(self, mapping: Mapping[str, Any], timeout: Timeout = None) -> list[Any]:
+        values = {self._key(key): value for key, value in mapping.items()}
+        failed = frozenset(self._cache.set_many(values, self._ttl(timeout)))
+        return [key for key in mapping if self._key(key) not in failed]
+
+    def inc(self, key: str, delta: int = 1) -> Any:
+        return self._cache.incr(self._key(key), delta, create=True)
+
+    def dec(self, key: str, delta: int = 1) -> Any:
+        return self.inc(key, -delta)
+
+    def delete(self, key: str) -> bool:
+        return self._cache.delete(self._key(key))
+
+    def delete_many(self, *keys: str) -> list[Any]:
+        self._cache.delete_many(map(self._key, keys))
+        return list(keys)
+
+    def clear(self) -> bool:
+        """Delete the keys with this backend's prefix."""
+        if self.key_prefix:
+            self._cache.delete_matching(escape(self.key_prefix) + "*")
+        else:
+            self._cache.clear()
+        return True

@@ -1,0 +1,191 @@
+"""A cache of Python objects under any text, for the Django and Flask backends.
+
+It is the only module that unpickles, as those frameworks' own backends do. A stored value is
+decimal text for a 64-bit integer, which nodes can increment, and otherwise a pickle. If a key is
+too long for its name to show it, the key follows the pickle, where `pickle.loads` ignores it.
+"""
+
+from __future__ import annotations
+
+import logging
+import pickle
+import struct
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice
+from typing import Any
+
+from ..cache.requests import TTL_MAX_S
+from ..errors import CoterieError, Full, TooLarge, Unsupported
+from .connection import open_cache
+from .names import key_start, name_prefix, valid_name
+from .patterns import Pattern
+
+PAGE = 1_000
+
+_KEY_LENGTH = struct.Struct(">Ix")
+"""Ends a value that includes its key. Neither a pickle nor a number ends with a zero byte."""
+
+
+def clamp_ttl(seconds: float | None) -> float | None:
+    """Return a TTL that `ObjectCache` accepts: None for no expiry, 0 for already expired."""
+    return None if seconds is None else max(0.0, min(float(seconds), TTL_MAX_S))
+
+
+def _is_int64(value: object) -> bool:
+    return type(value) is int and -(2**63) <= value < 2**63
+
+
+def _encode(key: str, name: str, value: Any) -> bytes:
+    if _is_int64(value):
+        return b"%d" % value
+    data = pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
+    if name == key or key_start(name) == key:
+        return data
+    encoded = key.encode(errors="surrogatepass")
+    return data + encoded + _KEY_LENGTH.pack(len(encoded))
+
+
+def _decode(data: bytes) -> Any:
+    return pickle.loads(data) if data[:1] == pickle.PROTO else int(data)  # noqa: S301
+
+
+def _key_in(data: bytes) -> str | None:
+    if not data.endswith(b"\0"):
+        return None
+    end = len(data) - _KEY_LENGTH.size
+    (length,) = _KEY_LENGTH.unpack_from(data, end)
+    return data[end - length : end].decode(errors="surrogatepass")
+
+
+class ObjectCache:
+    """Volatile, with a near cache, unless `options` say otherwise. Cheap to create."""
+
+    def __init__(
+        self, framework: str, location: str | Iterable[str], options: Mapping[str, Any]
+    ) -> None:
+        name = f"{framework}-durable" if options.get("durable") else framework
+        options = {"name": name, "durable": False, "near": 1_000, **options}
+        guarded = open_cache(location, options)
+        self.client, self.name, self.call = guarded.client, guarded.cache.name, guarded.call
+        self._cache = guarded.cache
+        self._no_room = (TooLarge,) if options["durable"] else (TooLarge, Full)
+        self.log = logging.getLogger(f"coterie.{framework}")
+
+    def get(self, key: str, default: Any = None) -> Any:
+        data = self.call(self._cache.get, valid_name(key))
+        return default if data is None else _decode(data)
+
+    def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
+        names = {valid_name(key): key for key in keys}
+        found = self.call(self._cache.get_many, names)
+        return {names[name]: _decode(data) for name, data in found.items()}
+
+    def has(self, key: str) -> bool:
+        return self.call(self._cache.get, valid_name(key)) is not None
+
+    def ttl(self, key: str) -> float | None:
+        """Raises KeyError if the key is absent."""
+        return self.call(self._cache.ttl, valid_name(key))
+
+    def set(self, key: str, value: Any, ttl: float | None) -> bool:
+        """Return False if there was no room. The old value is gone then too."""
+        if ttl != 0 and self._store(self._cache.set, key, value, ttl) is not None:
+            return True
+        self.delete(key)
+        return ttl == 0
+
+    def add(self, key: str, value: Any, ttl: float | None) -> bool:
+        if ttl == 0:
+            return not self.has(key)
+        return bool(self._store(self._cache.add, key, value, ttl))
+
+    def replace(self, key: str, value: Any, ttl: float | None) -> bool:
+        if ttl == 0:
+            return self.delete(key)
+        if (stored := self._store(self._cache.replace, key, value, ttl)) is None:
+            self.delete(key)
+        return bool(stored)
+
+    def _store(self, write: Any, key: str, value: Any, ttl: float | None) -> Any:
+        name = valid_name(key)
+        try:
+            return self.call(write, name, _encode(key, name, value), ttl=ttl)
+        except self._no_room as error:
+            # Without the key, which may be a session id.
+            self.log.warning("A value was not stored in cache %r: %s", self.name, error)
+            return None
+
+    def set_many(self, values: Mapping[str, Any], ttl: float | None) -> list[str]:
+        """Return the keys for which there was no room."""
+        if ttl == 0:
+            self.delete_many(values)
+            return []
+        names = {valid_name(key): key for key in values}
+        encoded = {name: _encode(key, name, values[key]) for name, key in names.items()}
+        try:
+            self.call(self._cache.set_many, encoded, ttl=ttl)
+        except self._no_room:
+            return [key for key, value in values.items() if not self.set(key, value, ttl)]
+        return []
+
+    def touch(self, key: str, ttl: float | None) -> bool:
+        return self.delete(key) if ttl == 0 else self.call(self._cache.touch, valid_name(key), ttl)
+
+    def incr(self, key: str, delta: Any, *, create: bool, fallback_ttl: float | None = None) -> Any:
+        """Add to a number. An absent key raises KeyError, unless `create` is set.
+
+        Other numbers than 64-bit integers are read and written again. They keep their TTL, or get
+        `fallback_ttl` if the nodes are too old to report it.
+        """
+        if _is_int64(delta):
+            try:
+                return self.call(self._cache.incr, valid_name(key), delta, create=create)
+            except CoterieError as error:
+                if type(error) is not CoterieError:  # the base class: not a 64-bit integer
+                    raise
+        data = self.call(self._cache.get, valid_name(key))
+        if data is None and not create:
+            raise KeyError(key)
+        total = delta if data is None else _decode(data) + delta
+        try:
+            ttl = self.ttl(key)
+        except KeyError:
+            ttl = None if data is None else 0  # it expired after the read
+        except Unsupported:
+            ttl = fallback_ttl
+        self.set(key, total, ttl)
+        return total
+
+    def delete(self, key: str) -> bool:
+        return self.call(self._cache.delete, valid_name(key))
+
+    def delete_many(self, keys: Iterable[str]) -> int:
+        return self.call(self._cache.delete_many, [valid_name(key) for key in keys])
+
+    def clear(self) -> None:
+        self.call(self._cache.clear)
+
+    def keys(self, pattern: str) -> Iterator[str]:
+        for page in self._matches(Pattern(pattern)):
+            yield from (key for key in page.values() if key is not None)
+
+    def delete_matching(self, pattern: str) -> int:
+        pages = self._matches(Pattern(pattern))
+        return sum(self.call(self._cache.delete_many, page) for page in pages)
+
+    def _matches(self, pattern: Pattern) -> Iterator[dict[str, str | None]]:
+        """Yield pages of the matching keys by name. A key is None if only its start is known."""
+        names = self._cache.keys(name_prefix(pattern.prefix))
+        while page := self.call(list, islice(names, PAGE)):
+            found: dict[str, str | None] = {}
+            for name in page:
+                start = key_start(name)
+                key = start if valid_name(start) == name else self._long_key(name)
+                if key is not None and pattern.matches(key):
+                    found[name] = key
+                elif key is None and pattern.open_ended and pattern.matches(start):
+                    found[name] = None
+            yield found
+
+    def _long_key(self, name: str) -> str | None:
+        return _key_in(self.call(self._cache.get, name, b""))

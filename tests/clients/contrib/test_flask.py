@@ -1,0 +1,80 @@
+"""The Flask-Caching backend, and the examples of the Flask guides."""
+
+import re
+import uuid
+
+import pytest
+from flask import Flask
+from flask_caching import Cache
+
+BACKEND = "coterie.clients.contrib.flask.CoterieCache"
+
+
+@pytest.fixture
+def make(cluster):
+    name = uuid.uuid4().hex
+
+    def make(**config):
+        options = {"name": name, "timeout": 30, **config.pop("CACHE_OPTIONS", {})}
+        config |= {"CACHE_COTERIE_URL": cluster.endpoints, "CACHE_OPTIONS": options}
+        return Cache(Flask(__name__), config={"CACHE_TYPE": BACKEND, **config})
+
+    return make
+
+
+def test_values_are_stored_counted_and_deleted(make):
+    cache = make()
+    assert cache.set("a", {"x": 1}) and cache.add("b", 1) and not cache.add("b", 2)
+    assert cache.set_many({"c": None, "é" * 300: 4, "large": bytes(2 << 20)}) == ["c", "é" * 300]
+    assert cache.get_many("a", "no", "é" * 300) == [{"x": 1}, None, 4]
+    assert cache.has("c") and not cache.has("large")
+    assert (cache.cache.inc("b", 2), cache.cache.dec("n")) == (3, -1)
+    assert cache.delete("a") and cache.delete_many("b", "no") == ["b", "no"]
+    assert cache.get_dict("a", "b", "n") == {"a": None, "b": None, "n": -1}
+
+
+def test_zero_means_no_expiry(make):
+    cache = make(CACHE_DEFAULT_TIMEOUT=1_000, CACHE_KEY_PREFIX="app/")
+    cache.set("default", 1)
+    cache.set("never", 1, 0)
+    stored = cache.cache.client.cache(cache.cache._cache.name)
+    assert 900 < stored.ttl("app/default") <= 1_000 and stored.ttl("app/never") is None
+
+
+def test_clear_keeps_other_prefixes(make):
+    one, other = make(CACHE_KEY_PREFIX="a*"), make(CACHE_KEY_PREFIX="ab")
+    one.set_many({"k": 1, "x" * 999: 1})
+    other.set("k", 2)
+    assert one.clear() and one.get_many("k", "x" * 999) == [None, None] and other.get("k") == 2
+
+
+def test_a_memoized_result_is_kept_until_it_is_deleted(make):
+    cache, calls = make(), []
+
+    @cache.memoize()
+    def square(n):
+        calls.append(n)
+        return n * n
+
+    assert [square(2), square(2), square(3)] == [4, 4, 9]
+    cache.delete_memoized(square)
+    assert square(2) == 4 and calls == [2, 3, 2]
+
+
+def test_a_bad_option_is_named(make):
+    with pytest.raises(ValueError, match="NAER"):
+        make(CACHE_OPTIONS={"naer": 1})
+
+
+@pytest.mark.parametrize(
+    ("page", "cache", "statuses"),
+    [("flask.md", "flask", [200, 200, 200]), ("rate-limits.md", "limits", [200, 200, 429])],
+)
+def test_the_examples_run(cluster, root, page, cache, statuses):
+    (source,) = re.findall(r"```python\n(.*?)```", (root / "docs" / page).read_text(), re.DOTALL)
+    namespace, scope = uuid.uuid4().hex, {"__name__": __name__}
+    address = f"{cluster.endpoints[0].removeprefix('tcp://')}/{namespace}"
+    exec(source.replace("127.0.0.1:7001", address), scope)  # noqa: S102
+    assert [scope["app"].test_client().get("/").status_code for _ in statuses] == statuses
+    with cluster.client() as client:
+        assert len(client.cache(f"{namespace}.{cache}")) == 1

@@ -1,0 +1,135 @@
+"""The web adapters fail at once while the cluster is down, and wait during a failover."""
+
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from limits import parse
+from limits.errors import StorageError
+from limits.strategies import FixedWindowRateLimiter
+
+import coterie
+from coterie.clients.contrib import connection
+from coterie.clients.contrib.django import CoterieCache
+from coterie.clients.contrib.flask import CoterieCache as FlaskCache
+from coterie.clients.contrib.limits import CoterieStorage
+
+from support.processes import ended, until, user_program
+
+NOT_SENT = "was not sent"
+
+
+def django_cache(cluster, **options):
+    options = {"NAME": uuid.uuid4().hex, "TIMEOUT": 1, "NEAR": 0, **options}
+    return CoterieCache(cluster.endpoints, {"OPTIONS": options})
+
+
+def works(call):
+    try:
+        call()
+    except (coterie.Unavailable, coterie.Indeterminate):
+        return False
+    return True
+
+
+@pytest.fixture
+def single():
+    with coterie.LocalCluster(1) as cluster:
+        yield cluster
+
+
+@pytest.mark.parametrize(("fault", "repair"), [("kill", "restart"), ("pause", "resume")])
+def test_one_timeout_stops_every_cache_until_the_cluster_is_back(single, fault, repair):
+    cache, sessions = django_cache(single), django_cache(single, DURABLE=True)
+    until(lambda: works(lambda: sessions.set("user", "in")), "the first write")
+    getattr(single, fault)(0)
+    with pytest.raises(coterie.Unavailable) as first:
+        cache.get("page")
+    assert NOT_SENT not in str(first.value)
+    flask = FlaskCache(single.endpoints, timeout=1)
+    storage = CoterieStorage(",".join(single.endpoints), wrap_exceptions=True, timeout=1)
+    for call in (
+        lambda: cache.get("page"),
+        lambda: cache.keys("*"),
+        lambda: cache.lock("l").acquire(),
+        lambda: sessions.delete("user"),
+        lambda: flask.set("page", 1),
+    ):
+        with pytest.raises(coterie.Unavailable, match=NOT_SENT):
+            call()
+    with pytest.raises(StorageError, match=NOT_SENT):
+        FixedWindowRateLimiter(storage).hit(parse("1/minute"))
+    assert not storage.check()
+
+    getattr(single, repair)(0)
+    until(lambda: works(lambda: cache.set("page", 1)) and storage.check(), "recovery")
+    until(lambda: works(lambda: sessions.get("user")), "recovery of the sessions")
+    assert sessions.get("user") == "in"
+
+
+def test_ignored_errors_are_misses(single):
+    cache = django_cache(single, IGNORE_EXCEPTIONS=True)
+    single.kill(0)
+    assert (cache.get("k", 7), cache.get_many(["k"]), cache.get_or_set("k", 8)) == (7, {}, 8)
+    assert cache.set_many({"k": 1}) == ["k"] and list(cache.iter_keys("*")) == []
+    for method in (cache.delete, cache.touch, cache.incr, cache.decr, cache.has_key, cache.ttl):
+        assert not method("k")
+    for method in (cache.persist, cache.keys, cache.delete_pattern, cache.delete_many):
+        assert not method("k")
+    for method in (cache.set, cache.add, cache.expire, cache.expire_at):
+        assert not method("k", 1)
+    assert cache.clear() is None
+    with pytest.raises(coterie.Unavailable):
+        cache.lock("l").acquire()
+
+
+def test_a_failover_makes_calls_wait(whole):
+    cache = django_cache(whole, DURABLE=True, TIMEOUT=30)
+    cache.set_many(dict.fromkeys(range(24), 0))
+    whole.kill(whole.leader())
+    with ThreadPoolExecutor(8) as pool:
+        assert list(pool.map(cache.incr, range(24))) == [1] * 24
+
+
+def raising(error):
+    def call():
+        raise error
+
+    return call
+
+
+def test_an_early_error_leaves_the_breaker_closed():
+    guarded = connection.open_cache("tcp://127.0.0.1:1", {"name": "early", "timeout": 600})
+    with pytest.raises(coterie.Indeterminate):
+        guarded.call(raising(coterie.Indeterminate("the home changed")))
+    assert guarded.cause is None
+
+
+def test_a_timeout_of_one_call_fails_no_other(cluster, monkeypatch):
+    monkeypatch.setattr(connection, "TIMED_OUT", 0)
+    monkeypatch.setattr(connection, "GRACE_S", 30)
+    guarded = connection.open_cache(cluster.endpoints, {"name": uuid.uuid4().hex, "timeout": 30})
+    with pytest.raises(coterie.Unavailable):
+        guarded.call(raising(coterie.Unavailable("no leader of partition 3")))
+    assert guarded.call(guarded.cache.get, "k") is None
+
+
+FORK = """
+from coterie.clients.contrib import connection
+connection.TIMED_OUT = 0
+guarded = connection.open_cache("tcp://127.0.0.1:1", {"name": "fork", "timeout": 0.1})
+for _ in range(2):
+    try:
+        guarded.call(guarded.cache.get, "k")
+    except coterie.Unavailable as error:
+        print("not sent" in str(error), flush=True)
+if os.fork() == 0:
+    print(guarded.call(str, "called"), flush=True)
+    os._exit(0)
+os.wait()
+"""
+
+
+def test_a_child_does_not_inherit_an_open_breaker_without_its_probe():
+    code, output, _ = ended(user_program(["tcp://127.0.0.1:1"], FORK))
+    assert (code, output.split()) == (0, ["False", "True", "called"])
