@@ -188,7 +188,9 @@ fork, pool = multiprocessing.get_context("fork"), ThreadPoolExecutor(1)
 
 def late(daemon):
     threading.main_thread().join()
-    os.read(daemon.sentinel, 1)
+    # Newer Pythons end daemon processes only after all threads, so this would wait for ever.
+    if "_exit_function" in fork.Process._bootstrap.__code__.co_names:
+        os.read(daemon.sentinel, 1)
     c.lock(name).acquire()
     c.cache(name).set("late", b"")
 
