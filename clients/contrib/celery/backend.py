@@ -15,9 +15,10 @@ from ...errors import TooLarge
 from .chords import Chord
 from .cluster import TRANSIENT_ERRORS, cluster_at
 from .retries import Retries, WorkerStopping
-from .store import Store
+from .store import CHUNK_BYTES, Store
 
 POLL_S = 0.05
+RESULT_BYTES_MAX = 2**20
 
 
 class Backend(KeyValueStoreBackend):  # type: ignore[misc]
@@ -46,19 +47,19 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         return isinstance(exc, TRANSIENT_ERRORS)
 
     def get(self, key: str) -> Any:
-        return self._reader.get(key)
+        return self._reader.get_large(key)
 
     def mget(self, keys: list[str]) -> Any:
-        return self._reader.get_many(keys)
+        return self._reader.get_many_large(keys)
 
     def set(self, key: str, value: str | bytes) -> None:
         self._store.set(key, ensure_bytes(value), self.expires)
 
     def delete(self, key: str) -> None:
-        self._store.delete(key)
+        self._store.delete_large(key)
 
     def expire(self, key: str, value: float | None) -> None:
-        self._store.touch(key, value)
+        self._store.touch_large(key, value)
 
     def wait_for(self, *args: Any, interval: float = POLL_S, **options: Any) -> Any:
         return super().wait_for(*args, interval=min(interval, POLL_S), **options)
@@ -80,13 +81,16 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         meta = self._get_result_meta(result, state, traceback, request)
         key = self.get_key_for_task(task_id)
         value = ensure_bytes(self.encode({**meta, "task_id": bytes_to_str(task_id)}))
-        try:
-            if not self._store.add(key, value, self.expires):
-                old = self.decode(self._store.get(key))
-                if old is None or old["status"] != states.SUCCESS:
-                    self.set(key, value)
-        except TooLarge as error:
-            raise EncodeError(str(error)) from error  # Celery records this one as a failure
+        # The limit is on the result alone: the list of a task's children may be as long as a group.
+        large = len(value) > CHUNK_BYTES
+        if large and (size := len(ensure_bytes(self.encode(result)))) > RESULT_BYTES_MAX:
+            # Celery records this error as the task's failure.
+            raise EncodeError(f"the result has {size} bytes, over 1 MiB; store it elsewhere")
+        if large or not self._store.add(key, value, self.expires):
+            old = self.decode(self._store.get_large(key))
+            if old is None or old["status"] != states.SUCCESS:
+                write = self._store.set_large if large else self._store.set
+                write(key, value, self.expires)
         return result
 
     def mark_as_failure(self, task_id: str, exc: Any, *args: Any, **options: Any) -> Any:
@@ -106,9 +110,6 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         if (value := self._store.get_large(self.get_key_for_group(group_id))) is None:
             return None
         return {"result": result_from_tuple(self.decode(value)["result"], self.app)}
-
-    def _delete_group(self, group_id: str) -> None:
-        self._store.delete_large(self.get_key_for_group(group_id))
 
     def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
         group_id, results = header_result_args[:2]

@@ -16,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
+import operator
 import time
 from collections.abc import Iterator
 from typing import Any
@@ -188,7 +189,7 @@ class Chord:
         return progress, slot
 
     def _stored(self, task_id: str) -> tuple[str, Any]:
-        value = self._store.get(self._backend.get_key_for_task(task_id))
+        value = self._store.get_large(self._backend.get_key_for_task(task_id))
         meta = self._backend.decode(value) or {"status": states.PENDING, "result": None}
         return meta["status"], meta["result"]
 
@@ -211,7 +212,8 @@ class Chord:
         try:
             values = self._join(tally, group)
             try:
-                body.delay(values)
+                publish = getattr(self._backend.app.amqp, "_retry_publish", operator.call)  # 5.7
+                publish(body.delay, values)
             except WorkerStopping:
                 raise
             except Exception as error:

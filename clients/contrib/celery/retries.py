@@ -26,6 +26,8 @@ logger = logging.getLogger("coterie.celery")
 P = ParamSpec("P")
 T = TypeVar("T")
 POLL_S = 0.1
+TASK_ID_POSITION = 5
+"""Among the arguments of `Celery.send_task`."""
 
 _stopping: mmap.mmap | None = None
 """None outside a worker. One byte of shared memory, because pool processes get no signal."""
@@ -91,7 +93,8 @@ def is_outage(error: BaseException) -> bool:
 def _is_set(conf: Any, name: str) -> bool:
     """Whether the user gave a setting, under any of its names. The last map has the defaults."""
     conf.get(name)  # loads the configuration
-    return any(key in given for given in conf.maps[:-1] for key in conf._to_keys(name))
+    given = type(conf)(conf.maps[0], conf.maps[1:-1], keys=conf._keys, prefix=conf.prefix)
+    return given.get(name, ...) is not ...
 
 
 def _stop_waiting(**_: object) -> None:
@@ -113,7 +116,8 @@ def _retry_sends(app: Any) -> None:
     def send(*args: Any, **options: Any) -> Any:
         if options.get("retry") is not None or options.get("retry_policy"):
             return send_task(*args, **options)
-        options["task_id"] = options.get("task_id") or uuid()  # the same in each attempt
+        if len(args) <= TASK_ID_POSITION:
+            options["task_id"] = options.get("task_id") or uuid()  # the same in each attempt
         return retries.call(send_task, *args, **options)
 
     app.send_task = send

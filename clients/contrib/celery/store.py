@@ -10,12 +10,13 @@ import contextlib
 import hashlib
 from collections.abc import Callable, Iterable
 
+from ....protocols.mesi.validation import VALUE_BYTES_MAX
 from ...cache.cache import Cache
 from ...cache.requests import TTL_MAX_S, Entry
 from .cluster import TRANSIENT_ERRORS, stored_name, update
 from .retries import Retries
 
-CHUNK_BYTES = 1_000_000
+CHUNK_BYTES = VALUE_BYTES_MAX
 CHUNKED = b"\0chunks "
 """Starts a value that stands for a larger one. The digest and the number of chunks follow."""
 
@@ -102,6 +103,12 @@ class Store:
             if head == old:  # the chunks expired, rather than being replaced
                 return None
         return head
+
+    def get_many_large(self, keys: list[str]) -> list[bytes | None]:
+        return [
+            self.get_large(key) if _chunk_keys(key, head) else head
+            for key, head in zip(keys, self.get_many(keys), strict=True)
+        ]
 
     def touch_large(self, key: str, ttl: float | None) -> None:
         for each in (*_chunk_keys(key, self.get(key)), key):

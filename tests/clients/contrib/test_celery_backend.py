@@ -453,6 +453,19 @@ def test_a_group_larger_than_a_value_is_saved_replaced_and_deleted(site):
     assert len(site.cache) == 0
 
 
+def test_a_task_that_started_a_large_group_stores_its_result(site):
+    children = [site.app.AsyncResult(f"{n:036}") for n in range(20_000)]
+    request = Context(id="a")
+    request.children.append(site.app.GroupResult("g", children))
+    site.backend.mark_as_done("a", 1, request)
+    site.backend.mark_as_failure("a", KeyError(), request=request)
+    assert site.backend.get_task_meta("a", cache=False)["result"] == 1
+    [(_, meta)] = site.backend.get_many(["a"])
+    assert len(meta["children"][0][1]) == 20_000
+    site.backend.forget("a")
+    assert len(site.cache) == 0
+
+
 @pytest.mark.parametrize("name", ["x" * 300, "é" * 200, "a\n\0b", "é" * 115, "a/b"], ids=len)
 def test_any_id_works(site, name):
     site.start([name + "a", name + "b"], group=name)
