@@ -28,7 +28,15 @@ def _enable_recovery(sender: Any, **_: object) -> None:
     chord_recovery.install(sender.app)
 
 
+def _enable_batching(sender: Any, **_: object) -> None:
+    """Each pool process needs a task to run and one to follow. Further ones can arrive late."""
+    from .delivery import Window
+
+    Window.spare = 1 - 2 / max(2, sender.prefetch_multiplier)
+
+
 worker_init.connect(_enable_worker_sync)
+worker_init.connect(_enable_batching)
 worker_init.connect(_enable_recovery)
 
 

@@ -10,7 +10,7 @@ import logging
 import socket
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
 from ....protocols.plugin import Failure
@@ -27,6 +27,8 @@ logger = logging.getLogger("coterie.celery")
 
 BUFFER_MAX = 100
 SETTLING_MAX = 1_000
+BATCH_S = 0.05
+"""The longest that a busy worker collects acks and room, to send them in one request."""
 HOLD_S = 1.0
 """A message that does not fit the prefetch limit for this long goes back to other workers."""
 
@@ -41,15 +43,31 @@ class Settlements:
     def __init__(self, outage: Outage) -> None:
         self._outage = outage
         self._pending: deque[tuple[Message, SettleRequest]] = deque()
+        self._unsent: list[tuple[Channel, SettleRequest]] = []
+        self._batches = 0
         self._lock = threading.RLock()
+
+    @contextlib.contextmanager
+    def batch(self) -> Iterator[None]:
+        """Send what is added during the block at its end, or in `wait`."""
+        with self._lock:
+            self._batches += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._batches -= 1
+            self._send()
 
     def add(self, message: Message, verb: int, reason: str = "") -> None:
         channel, request = message._channel, message._request(verb, 0, reason)
         request.future, request.persistent = channel.future(), True
-        channel.submit_soon(request)
         message._mark_settled()
         with self._lock:
             self._pending.append((message, request))
+            self._unsent.append((channel, request))
+            if not self._batches:
+                self._send()
         self._collect()
         if len(self._pending) >= SETTLING_MAX:
             self.wait()
@@ -62,12 +80,19 @@ class Settlements:
         """Wait until all are stored, for at most one timeout, and not during an outage."""
         self._collect()
         with self._lock:
+            self._send()
             pending = list(self._pending)
         if pending and not self._outage.ongoing:
             with contextlib.suppress(CoterieError):  # the client has closed
                 if not _Completion(pending[0][0]._channel).wait([call for _, call in pending]):
                     self._outage.note()
             self._collect()
+
+    def _send(self) -> None:
+        with self._lock:
+            unsent, self._unsent = self._unsent, []
+            for channel, request in unsent:
+                channel.submit_soon(request)
 
     def _collect(self) -> None:
         with self._lock:
@@ -123,6 +148,9 @@ class Wakeup:
 
 class Window:
     """A prefetch limit (0 is none), and the count of buffered and unsettled messages."""
+
+    spare = 0.0
+    """The share of the limit that may be free without leaving a pool process idle."""
 
     def __init__(self) -> None:
         self.changed = threading.Condition()
@@ -198,9 +226,18 @@ class Subscription:
             self._window.changed.wait_for(lambda: self._closed or self._room(), timeout)
             return 0 if self._closed else self._room()
 
+    def _wait_for_batch(self) -> int:
+        """Refilling a full window message by message costs more CPU than a short task."""
+        window = self._window
+        wanted = min(int(window.limit * window.spare), BUFFER_MAX // 2)
+        if self._room() < wanted:
+            with self._settlements.batch(), window.changed:
+                window.changed.wait_for(lambda: self._closed or self._room() >= wanted, BATCH_S)
+        return self._wait_for_room(None)
+
     def _receive(self) -> None:
         try:
-            while room := self._wait_for_room(None):
+            while room := self._wait_for_batch():
                 batch = self._messages.get_many(room)
                 with self._window.changed:  # another queue may have taken the room meanwhile
                     while batch and (room := self._wait_for_room(HOLD_S)):

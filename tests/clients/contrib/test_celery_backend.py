@@ -192,9 +192,9 @@ def test_a_copy_of_the_last_part_waits_while_the_body_is_being_sent(sized):
         return call()
 
     def send_slowly(*args, **options):
-        sized.app.send_task = send
-        copy.start()
-        until(lambda: len(claims) > 2 or not copy.is_alive(), "the copy tries twice")
+        if threading.current_thread() is not copy:
+            copy.start()
+            until(lambda: len(claims) > 2 or not copy.is_alive(), "the copy tries twice")
         send(*args, **options)
 
     sized.app.send_task, sized.backend._lease_s = send_slowly, 600
@@ -230,9 +230,10 @@ def test_a_nested_header_waits_for_all_parts_and_keeps_its_shape(site):
 
 
 def test_empty_groups_in_a_header_are_not_waited_for(site):
-    site.start([[], [], "a"], size=1)
+    site.start([[], [], "a", "b"], size=2)
     site.done("a", 2)
-    assert site.sent == [[[], [], "A"]]
+    site.done("b", 3)
+    assert site.sent == [[[], [], "A", "B"]]
 
 
 def test_a_generator_header_is_not_read_and_ends_only_when_its_size_is_known(site):
