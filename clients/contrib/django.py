@@ -27,7 +27,8 @@ F = TypeVar("F", bound=Callable[..., Any])
 DEFAULT = base.DEFAULT_TIMEOUT
 IGNORED_OPTIONS = ("max_entries", "cull_frequency")
 OUTAGE_ERRORS = (Unavailable, Indeterminate, Busy)
-_MARKER = "coterie-key-marker"
+_MARKER = "8142736509"
+"""Shows where a key function puts the key. Digits survive one that changes the case."""
 
 
 def _none_in_outage(method: F) -> F:
@@ -64,7 +65,7 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
             self._cache = ObjectCache("django", location or "", options)
         except (TypeError, ValueError) as error:
             raise ImproperlyConfigured(f"CoterieCache: {error}") from error
-        self.client = self._cache.client
+        self.client = self._cache.connection.client
 
     def _ignore(self, error: Exception) -> None:
         if not self._ignore_exceptions:
@@ -161,6 +162,17 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
     def clear(self) -> None:
         self._cache.clear()
 
+    @_none_in_outage
+    def incr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
+        """Move a value to another version, with its expiry."""
+        version = self.version if version is None else version
+        old, new = self._key(key, version), self._key(key, version + delta)
+        try:
+            self._cache.rename(old, new, fallback_ttl=self.get_backend_timeout())
+        except KeyError:
+            raise ValueError(f"Key '{key}' not found") from None
+        return version + delta
+
     # The methods of django-redis.
 
     def ttl(self, key: Any, version: int | None = None) -> int | None:
@@ -214,8 +226,8 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
             self._ignore(error)
 
     def _keys(self, search: str, version: int | None) -> Iterator[str]:
-        before, after = self._around_key(version, None)
-        for key in self._cache.keys(escape(before) + search + escape(after)):
+        before, _, after = self.make_key(_MARKER, version).partition(_MARKER)
+        for key in self._cache.keys(self._pattern(search, version, None)):
             yield key.removeprefix(before).removesuffix(after)
 
     @_none_in_outage
@@ -228,19 +240,17 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
         itersize: int | None = None,
     ) -> int:
         """Delete the keys that match a Redis glob pattern, and return their count."""
-        before, after = self._around_key(version, prefix)
-        return self._cache.delete_matching(escape(before) + pattern + escape(after))
+        return self._cache.delete_matching(self._pattern(pattern, version, prefix))
 
-    def _around_key(self, version: int | None, prefix: str | None) -> tuple[str, str]:
-        """Return the text that the key function puts before and after a key."""
-        prefix = self.key_prefix if prefix is None else prefix
-        version = self.version if version is None else version
-        before, marker, after = self.key_func(_MARKER, prefix, version).partition(_MARKER)
-        if not marker:
+    def _pattern(self, pattern: str, version: int | None, prefix: str | None) -> str:
+        if _MARKER not in self.make_key(_MARKER):
             raise ImproperlyConfigured(
                 "CoterieCache: this KEY_FUNCTION does not keep the key, so no pattern can match"
             )
-        return before, after
+        prefix = escape(self.key_prefix if prefix is None else prefix)
+        return cast(
+            str, self.key_func(pattern, prefix, self.version if version is None else version)
+        )
 
     def lock(
         self,
@@ -255,15 +265,20 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
         """Return a cluster-wide lock. The arguments are django-redis's; `sleep` is unused."""
         from .redis_lock import RedisStyleLock  # importing redis-py would slow every start
 
-        name = valid_name(f"{self._cache.name}/{self.make_key(key, version)}")
+        prefix = f"{self._cache.name}/"
+        name = valid_name(prefix + self.make_key(key, version))
+        guard = self._cache.connection.lock_breaker(prefix).call
         return RedisStyleLock(
-            self.client, name, timeout, blocking, blocking_timeout, thread_local, self._cache.call
+            self.client, name, timeout, blocking, blocking_timeout, thread_local, guard
         )
 
     # BaseCache's versions of these go key by key, and its `aincr` is not atomic.
 
     async def aincr(self, *args: Any, **kwargs: Any) -> Any:
         return await sync_to_async(self.incr)(*args, **kwargs)
+
+    async def aincr_version(self, *args: Any, **kwargs: Any) -> int:
+        return await sync_to_async(self.incr_version)(*args, **kwargs)
 
     async def aget_many(self, *args: Any, **kwargs: Any) -> dict[Any, Any]:
         return await sync_to_async(self.get_many)(*args, **kwargs)

@@ -29,7 +29,7 @@ class CoterieCache(BaseCache):
         options.pop("ignore_delete_many_errors", None)  # no single key's deletion is refused
         self.key_prefix = key_prefix
         self._cache = ObjectCache("flask", url, options)
-        self.client = self._cache.client
+        self.client = self._cache.connection.client
 
     @classmethod
     def factory(

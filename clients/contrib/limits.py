@@ -43,10 +43,11 @@ class CoterieStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         try:
             if unknown := options.keys() - {"name", "keys", "timeout"}:
                 raise ValueError(f"unknown option {min(unknown)!r}; use name, keys or timeout")
-            guarded = open_cache(uri, {"name": "limits", "durable": True, **options})
+            settings = {"name": "limits", "durable": True, **options}
+            connection, self._cache, breaker = open_cache(uri, settings)
         except (TypeError, ValueError) as error:
             raise ConfigurationError(f"coterie storage: {error}") from error
-        self.client, self._cache, self._call = guarded.client, guarded.cache, guarded.call
+        self.client, self._call = connection.client, breaker.call
 
     @property
     def base_exceptions(self) -> type[Exception]:
@@ -84,11 +85,6 @@ class CoterieStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         found = self._call(self._cache.get_many, names)
         return [int(found.get(name, 0)) for name in names]
 
-    def _take_back(self, name: str, amount: int) -> None:
-        """Undo a hit for which others took the room meanwhile."""
-        with suppress(KeyError):
-            self._call(self._cache.incr, name, -amount, create=False)
-
     # Fixed window
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
@@ -110,15 +106,15 @@ class CoterieStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         count = self._call(self._cache.incr, current, amount, ttl=ttl)
         # Read again, so that of two hits in different buckets at least one sees the other.
         if count + sum(self._counts(names)) > limit:
-            self._take_back(current, amount)
-            return False
+            return False  # and stays counted: a late decrement could cancel a hit of the next lap
         return count == amount or self._call(self._cache.touch, current, ttl)
 
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
         names = self._buckets(key, expiry)
         counts = self._counts(names)
         oldest = next(itertools.compress(names, counts), None)
-        return self._expires_at(oldest) - expiry if oldest else time.time(), sum(counts)
+        start = self._expires_at(oldest) - expiry if oldest else time.time()
+        return start, min(limit, sum(counts))
 
     def _buckets(self, key: str, expiry: int) -> list[str]:
         """Return the names of the counters, from the oldest to the current one."""
@@ -130,13 +126,17 @@ class CoterieStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
         self, key: str, limit: int, expiry: int, amount: int = 1
     ) -> bool:
         window, previous, previous_left_s, current = self._windows(key, expiry)
-        room = limit - math.floor(previous * previous_left_s / expiry)
-        if current + amount > room:
+        weight = previous_left_s / expiry
+        if math.floor(previous * weight) + current + amount > limit:
             return False
         name, ttl = _name(key, window), min(2 * expiry, TTL_MAX_S)
-        if self._call(self._cache.incr, name, amount, ttl=ttl) <= room:
+        current = self._call(self._cache.incr, name, amount, ttl=ttl)
+        # Read again, so that of two hits on either side of a boundary at least one sees the other.
+        previous, following = self._counts([_name(key, window - 1), _name(key, window + 1)])
+        if math.floor(previous * weight) + current + following <= limit:
             return True
-        self._take_back(name, amount)
+        with suppress(KeyError):
+            self._call(self._cache.incr, name, -amount, create=False)
         return False
 
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:

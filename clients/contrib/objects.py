@@ -65,27 +65,26 @@ class ObjectCache:
     ) -> None:
         name = f"{framework}-durable" if options.get("durable") else framework
         options = {"name": name, "durable": False, "near": 1_000, **options}
-        guarded = open_cache(location, options)
-        self.client, self.name, self.call = guarded.client, guarded.cache.name, guarded.call
-        self._cache = guarded.cache
+        self.connection, self._cache, breaker = open_cache(location, options)
+        self.name, self._call = self._cache.name, breaker.call
         self._no_room = (TooLarge,) if options["durable"] else (TooLarge, Full)
         self.log = logging.getLogger(f"coterie.{framework}")
 
     def get(self, key: str, default: Any = None) -> Any:
-        data = self.call(self._cache.get, valid_name(key))
+        data = self._call(self._cache.get, valid_name(key))
         return default if data is None else _decode(data)
 
     def get_many(self, keys: Iterable[str]) -> dict[str, Any]:
         names = {valid_name(key): key for key in keys}
-        found = self.call(self._cache.get_many, names)
+        found = self._call(self._cache.get_many, names)
         return {names[name]: _decode(data) for name, data in found.items()}
 
     def has(self, key: str) -> bool:
-        return self.call(self._cache.get, valid_name(key)) is not None
+        return self._call(self._cache.get, valid_name(key)) is not None
 
     def ttl(self, key: str) -> float | None:
         """Raises KeyError if the key is absent."""
-        return self.call(self._cache.ttl, valid_name(key))
+        return self._call(self._cache.ttl, valid_name(key))
 
     def set(self, key: str, value: Any, ttl: float | None) -> bool:
         """Return False if there was no room. The old value is gone then too."""
@@ -109,7 +108,7 @@ class ObjectCache:
     def _store(self, write: Any, key: str, value: Any, ttl: float | None) -> Any:
         name = valid_name(key)
         try:
-            return self.call(write, name, _encode(key, name, value), ttl=ttl)
+            return self._call(write, name, _encode(key, name, value), ttl=ttl)
         except self._no_room as error:
             # Without the key, which may be a session id.
             self.log.warning("A value was not stored in cache %r: %s", self.name, error)
@@ -123,47 +122,56 @@ class ObjectCache:
         names = {valid_name(key): key for key in values}
         encoded = {name: _encode(key, name, values[key]) for name, key in names.items()}
         try:
-            self.call(self._cache.set_many, encoded, ttl=ttl)
+            self._call(self._cache.set_many, encoded, ttl=ttl)
         except self._no_room:
             return [key for key, value in values.items() if not self.set(key, value, ttl)]
         return []
 
     def touch(self, key: str, ttl: float | None) -> bool:
-        return self.delete(key) if ttl == 0 else self.call(self._cache.touch, valid_name(key), ttl)
+        return self.delete(key) if ttl == 0 else self._call(self._cache.touch, valid_name(key), ttl)
 
     def incr(self, key: str, delta: Any, *, create: bool, fallback_ttl: float | None = None) -> Any:
         """Add to a number. An absent key raises KeyError, unless `create` is set.
 
-        Other numbers than 64-bit integers are read and written again. They keep their TTL, or get
-        `fallback_ttl` if the nodes are too old to report it.
+        Other numbers than 64-bit integers are read and written again, with their TTL.
         """
         if _is_int64(delta):
             try:
-                return self.call(self._cache.incr, valid_name(key), delta, create=create)
+                return self._call(self._cache.incr, valid_name(key), delta, create=create)
             except CoterieError as error:
                 if type(error) is not CoterieError:  # the base class: not a 64-bit integer
                     raise
-        data = self.call(self._cache.get, valid_name(key))
-        if data is None and not create:
-            raise KeyError(key)
-        total = delta if data is None else _decode(data) + delta
         try:
-            ttl = self.ttl(key)
+            value, ttl = self._with_ttl(key, fallback_ttl)
         except KeyError:
-            ttl = None if data is None else 0  # it expired after the read
-        except Unsupported:
-            ttl = fallback_ttl
-        self.set(key, total, ttl)
+            if not create:
+                raise
+            value, ttl = 0, None
+        self.set(key, total := value + delta, ttl)
         return total
 
+    def rename(self, key: str, new_key: str, *, fallback_ttl: float | None) -> None:
+        """Move a value and its TTL, not atomically. Raises KeyError if the key is absent."""
+        self.set(new_key, *self._with_ttl(key, fallback_ttl))
+        if new_key != key:
+            self.delete(key)
+
+    def _with_ttl(self, key: str, fallback_ttl: float | None) -> tuple[Any, float | None]:
+        """Return a value and its TTL, or `fallback_ttl` if the nodes are too old to report it."""
+        value = _decode(self._call(self._cache.__getitem__, valid_name(key)))
+        try:
+            return value, self.ttl(key)
+        except Unsupported:
+            return value, fallback_ttl
+
     def delete(self, key: str) -> bool:
-        return self.call(self._cache.delete, valid_name(key))
+        return self._call(self._cache.delete, valid_name(key))
 
     def delete_many(self, keys: Iterable[str]) -> int:
-        return self.call(self._cache.delete_many, [valid_name(key) for key in keys])
+        return self._call(self._cache.delete_many, [valid_name(key) for key in keys])
 
     def clear(self) -> None:
-        self.call(self._cache.clear)
+        self._call(self._cache.clear)
 
     def keys(self, pattern: str) -> Iterator[str]:
         for page in self._matches(Pattern(pattern)):
@@ -171,12 +179,12 @@ class ObjectCache:
 
     def delete_matching(self, pattern: str) -> int:
         pages = self._matches(Pattern(pattern))
-        return sum(self.call(self._cache.delete_many, page) for page in pages)
+        return sum(self._call(self._cache.delete_many, page) for page in pages)
 
     def _matches(self, pattern: Pattern) -> Iterator[dict[str, str | None]]:
         """Yield pages of the matching keys by name. A key is None if only its start is known."""
         names = self._cache.keys(name_prefix(pattern.prefix))
-        while page := self.call(list, islice(names, PAGE)):
+        while page := self._call(list, islice(names, PAGE)):
             found: dict[str, str | None] = {}
             for name in page:
                 start = key_start(name)
@@ -188,4 +196,4 @@ class ObjectCache:
             yield found
 
     def _long_key(self, name: str) -> str | None:
-        return _key_in(self.call(self._cache.get, name, b""))
+        return _key_in(self._call(self._cache.get, name, b""))

@@ -197,6 +197,22 @@ def test_a_released_backend_reads_the_value_of_a_long_key(backend):
     assert pickle.loads(cache.client.cache("long")[valid_name(":1:" + "x" * 999)]) == [1]  # noqa: S301
 
 
+def test_patterns_pass_through_the_key_function(backend):
+    cache = backend({"KEY_FUNCTION": lambda key, prefix, version: f"{version}/{key}".upper()})
+    cache.set("User:1", 1)
+    assert cache.keys("user:*") == ["USER:1"] and cache.delete_pattern("User:*") == 1
+
+
+def test_another_version_keeps_the_expiry(cache):
+    cache.set("a", 1, None)
+    cache.set("b", 2, 10_000)
+    assert (cache.incr_version("a"), asyncio.run(cache.aincr_version("b"))) == (2, 2)
+    assert cache.get_many("ab") == {} and cache.get_many("ab", 2) == {"a": 1, "b": 2}
+    assert cache.ttl("a", 2) is None and cache.ttl("b", 2) > 9_000
+    with pytest.raises(ValueError, match="not found"):
+        cache.decr_version("a")
+
+
 def test_patterns_need_a_key_function_that_keeps_keys(backend):
     cache = backend({"KEY_FUNCTION": lambda key, prefix, version: key.encode().hex()})
     with pytest.raises(ImproperlyConfigured, match="KEY_FUNCTION"):

@@ -78,19 +78,22 @@ def test_a_moving_window_frees_a_bucket_one_window_after_its_last_hit(storage, m
     assert [limiter.hit(limit) for _ in range(3)] == [True, True, False]
 
 
-def test_hits_that_race_in_different_buckets_do_not_both_pass(storage, monkeypatch):
-    limiter, limit, passed = STRATEGIES["moving-window"](storage), parse("1/hour"), []
+@pytest.mark.parametrize("strategy", ["moving-window", "sliding-window-counter"])
+@pytest.mark.parametrize("times", [(3_599.9, 3_600), (3_600, 3_599.9)])
+def test_hits_that_race_on_two_counters_do_not_both_pass(storage, monkeypatch, strategy, times):
+    limiter, limit, passed = STRATEGIES[strategy](storage), parse("1/hour"), []
     incr = storage._cache.incr
 
-    def incr_after_a_later_hit(*args, **options):
+    def incr_after_another_hit(*args, **options):
         monkeypatch.undo()
-        monkeypatch.setattr(storage, "_now", lambda: 1_000)
+        monkeypatch.setattr(storage, "_now", lambda: times[1])
         passed.append(limiter.hit(limit))
         return incr(*args, **options)
 
-    monkeypatch.setattr(storage._cache, "incr", incr_after_a_later_hit)
+    monkeypatch.setattr(storage, "_now", lambda: times[0])
+    monkeypatch.setattr(storage._cache, "incr", incr_after_another_hit)
     assert not limiter.hit(limit) and passed == [True]
-    assert storage.get_moving_window(limit.key_for(), 1, 3_600)[1] == 1
+    assert limiter.get_window_stats(limit).remaining == 0
 
 
 def test_a_sliding_window_weighs_the_previous_one(storage, monkeypatch):
@@ -116,8 +119,7 @@ import coterie.clients.contrib.limits
 
 def work(number):
     signal.alarm(120)
-    if sys.platform == "linux":  # or 50 clients keep the nodes from a small machine's cores
-        os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
+    os.nice(19)  # or the clients keep the nodes from a small machine's cores
     limiter = strategies.STRATEGIES[STRATEGY](storage.storage_from_string(URL, timeout=60))
     passed = 0
     while limiter.hit(parse("200/hour")):

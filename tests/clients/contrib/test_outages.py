@@ -9,12 +9,13 @@ from limits.errors import StorageError
 from limits.strategies import FixedWindowRateLimiter
 
 import coterie
-from coterie.clients.contrib import connection
+from coterie.clients.contrib import breaker, connection
 from coterie.clients.contrib.django import CoterieCache
 from coterie.clients.contrib.flask import CoterieCache as FlaskCache
 from coterie.clients.contrib.limits import CoterieStorage
 
 from support.processes import ended, until, user_program
+from support.redis_server import NEEDED, redis_server
 
 NOT_SENT = "was not sent"
 
@@ -36,12 +37,15 @@ def works(call):
 def single():
     with coterie.LocalCluster(1) as cluster:
         yield cluster
+        # Or its probes would go on, and could reach a later cluster on the same port.
+        django_cache(cluster).client.close()
 
 
 @pytest.mark.parametrize(("fault", "repair"), [("kill", "restart"), ("pause", "resume")])
 def test_one_timeout_stops_every_cache_until_the_cluster_is_back(single, fault, repair):
     cache, sessions = django_cache(single), django_cache(single, DURABLE=True)
     until(lambda: works(lambda: sessions.set("user", "in")), "the first write")
+    until(lambda: works(lambda: cache.get("page")), "the first read")
     getattr(single, fault)(0)
     with pytest.raises(coterie.Unavailable) as first:
         cache.get("page")
@@ -63,8 +67,26 @@ def test_one_timeout_stops_every_cache_until_the_cluster_is_back(single, fault, 
 
     getattr(single, repair)(0)
     until(lambda: works(lambda: cache.set("page", 1)) and storage.check(), "recovery")
-    until(lambda: works(lambda: sessions.get("user")), "recovery of the sessions")
-    assert sessions.get("user") == "in"
+    users = []
+    until(lambda: works(lambda: users.append(sessions.get("user"))), "recovery of the sessions")
+    assert users == ["in"]
+    until(lambda: works(cache.lock("l").locked), "recovery of the locks")
+
+
+@NEEDED
+def test_locks_and_volatile_caches_work_while_the_redis_store_is_down(monkeypatch):
+    monkeypatch.setattr(breaker, "GRACE_S", 30)
+    with redis_server() as redis, coterie.LocalCluster(1, store=redis.url) as cluster:
+        durable, volatile = django_cache(cluster, DURABLE=True), django_cache(cluster)
+        with durable.client:
+            until(lambda: works(lambda: (durable.set("k", 1), volatile.set("k", 2))), "writes")
+            redis.kill()
+            assert not works(lambda: durable.set("k", 3))
+            until(lambda: works(lambda: volatile.get("k")), "a volatile read")
+            until(lambda: works(durable.lock("l").locked), "a lock call")
+            monkeypatch.setattr(breaker, "GRACE_S", 0)
+            with pytest.raises(coterie.Unavailable, match=NOT_SENT):
+                durable.get("k")
 
 
 def test_ignored_errors_are_misses(single):
@@ -74,11 +96,11 @@ def test_ignored_errors_are_misses(single):
     assert cache.set_many({"k": 1}) == ["k"] and list(cache.iter_keys("*")) == []
     for method in (cache.delete, cache.touch, cache.incr, cache.decr, cache.has_key, cache.ttl):
         assert not method("k")
-    for method in (cache.persist, cache.keys, cache.delete_pattern, cache.delete_many):
+    for method in (cache.persist, cache.keys, cache.delete_pattern, cache.incr_version):
         assert not method("k")
     for method in (cache.set, cache.add, cache.expire, cache.expire_at):
         assert not method("k", 1)
-    assert cache.clear() is None
+    assert cache.clear() is cache.delete_many(["k"]) is None
     with pytest.raises(coterie.Unavailable):
         cache.lock("l").acquire()
 
@@ -101,30 +123,29 @@ def raising(error):
 def test_an_early_error_leaves_the_breaker_closed():
     guarded = connection.open_cache("tcp://127.0.0.1:1", {"name": "early", "timeout": 600})
     with pytest.raises(coterie.Indeterminate):
-        guarded.call(raising(coterie.Indeterminate("the home changed")))
-    assert guarded.cause is None
+        guarded.breaker.call(raising(coterie.Indeterminate("the home changed")))
+    assert guarded.breaker.cause is None
 
 
 def test_a_timeout_of_one_call_fails_no_other(cluster, monkeypatch):
-    monkeypatch.setattr(connection, "TIMED_OUT", 0)
-    monkeypatch.setattr(connection, "GRACE_S", 30)
+    monkeypatch.setattr(breaker, "TIMED_OUT", 0)
+    monkeypatch.setattr(breaker, "GRACE_S", 30)
     guarded = connection.open_cache(cluster.endpoints, {"name": uuid.uuid4().hex, "timeout": 30})
     with pytest.raises(coterie.Unavailable):
-        guarded.call(raising(coterie.Unavailable("no leader of partition 3")))
-    assert guarded.call(guarded.cache.get, "k") is None
+        guarded.breaker.call(raising(coterie.Unavailable("no leader of partition 3")))
+    assert guarded.breaker.call(guarded.cache.get, "k") is None
 
 
 FORK = """
 from coterie.clients.contrib import connection
-connection.TIMED_OUT = 0
 guarded = connection.open_cache("tcp://127.0.0.1:1", {"name": "fork", "timeout": 0.1})
 for _ in range(2):
     try:
-        guarded.call(guarded.cache.get, "k")
+        guarded.breaker.call(guarded.cache.get, "k")
     except coterie.Unavailable as error:
         print("not sent" in str(error), flush=True)
 if os.fork() == 0:
-    print(guarded.call(str, "called"), flush=True)
+    print(guarded.breaker.call(str, "called"), flush=True)
     os._exit(0)
 os.wait()
 """
@@ -133,3 +154,25 @@ os.wait()
 def test_a_child_does_not_inherit_an_open_breaker_without_its_probe():
     code, output, _ = ended(user_program(["tcp://127.0.0.1:1"], FORK))
     assert (code, output.split()) == (0, ["False", "True", "called"])
+
+
+PRELOAD = """
+from coterie.clients.contrib import connection
+import gevent.monkey
+gevent.monkey.patch_all()
+
+def read(name):
+    guarded = connection.open_cache("tcp://127.0.0.1:1", {"name": name, "timeout": 0.1})
+    try:
+        guarded.breaker.call(guarded.cache.get, "k")
+    except coterie.Unavailable as error:
+        return "not sent" in str(error)
+
+read("first")
+print(*(one.get() for one in [gevent.spawn(read, name) for name in ("second", "third")]))
+"""
+
+
+def test_greenlets_open_caches_in_an_outage_if_gevent_patched_late():
+    code, output, _ = ended(user_program(["tcp://127.0.0.1:1"], PRELOAD))
+    assert (code, output.split()) == (0, ["True", "True"])
