@@ -80,11 +80,9 @@ class ChordLog:
     def last_slot(self) -> int:
         return self._slot_of(int(self._store.get(self._counter) or 0))
 
-    def set_size(self, size: int) -> None:
-        self._set("size", size)
-
-    def skip(self, slots: int) -> None:
-        self._store.incr(self._counter, slots, self.ttl)
+    def raise_size(self, size: int) -> None:
+        if int(self._store.get(key := self._key("size")) or -1) < size:
+            self._store.update(key, lambda old: b"%d" % max(int(old or 0), size), self.ttl)
 
     def append(self, record: bytes) -> int:
         while True:

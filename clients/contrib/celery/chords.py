@@ -77,26 +77,27 @@ class Chord:
 
     def start(self, results: Any) -> None:
         """Begin a run. A generator's `results` are lazy, and reading them would delay its tasks."""
-        header = Header(nested=False, compatible=False)
-        if type(results) in (list, tuple):
-            group = self._backend.app.GroupResult(self._group_id, results)
-            self._backend.store_group(self._group_id, group, self._group_ttl())
-            nested = any(isinstance(result, GroupResult) for result in results)
-            options = self._backend.app.conf.result_backend_transport_options
-            if not nested and len(results) <= options.get("compatible_chord_size", COMPATIBLE_SIZE):
-                header = Header(nested=False, compatible=True)
-                self._store.delete(self._log.key)
-            else:
-                header = Header(first_slot=1 - len(results), nested=nested, compatible=False)
-        self._log.start(header)
-        if header.compatible:
-            self._log.set_size(len(results))  # as workers of earlier releases assume
+        if type(results) not in (list, tuple):
+            self._log.start(Header(nested=False, compatible=False))
+            return
+        group = self._backend.app.GroupResult(self._group_id, results)
+        self._backend.store_group(self._group_id, group, self._group_ttl())
+        size = len(list(_leaves(group)))
+        nested = any(isinstance(result, GroupResult) for result in results)
+        options = self._backend.app.conf.result_backend_transport_options
+        if not nested and size <= options.get("compatible_chord_size", COMPATIBLE_SIZE):
+            self._store.delete(self._log.key)
+            self._log.start(Header(nested=False, compatible=True))
+        else:
+            self._log.start(Header(first_slot=1 - size, nested=nested, compatible=False))
+        self._log.raise_size(size)
 
     def set_size(self, size: int) -> None:
-        last_slot = self._log.last_slot()
-        self._log.set_size(size)
-        if last_slot < 0 and (excess := 1 - self._log.progress().header.first_slot - size) > 0:
-            self._log.skip(excess)  # some results stand for no part, as those of empty groups do
+        """A size never shrinks: in Celery 5.4, a group in the header reports its own size too."""
+        self._log.last_slot()  # finds the run
+        if self._log.run == 0 and (group := self._group()):
+            size = max(size, len(list(_leaves(group))))
+        self._log.raise_size(size)
 
     def add(self, task_id: str) -> None:
         request = current_task.request if current_task else None
@@ -174,7 +175,7 @@ class Chord:
         """Once all parts have run, log those that ran on workers of earlier releases."""
         if progress.size is None and self._log.run == 0 and (group := self._group()):
             size = len(list(_leaves(group)))  # such releases store no size
-            self._log.set_size(size)
+            self._log.raise_size(size)
             progress = progress._replace(size=size)
         if progress.size is None or len(digests) < progress.size or not (group := self._group()):
             return progress, slot

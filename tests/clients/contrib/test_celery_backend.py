@@ -222,6 +222,7 @@ def test_a_part_that_is_overtaken_between_its_two_writes_still_ends_the_chord(si
 
 def test_a_nested_header_waits_for_all_parts_and_keeps_its_shape(site):
     site.start(["a", ["b", "c"]], size=3)
+    site.backend.set_chord_size(site.group, 2)  # as the inner group does in Celery 5.4
     site.done("c", 1)
     site.done("a", 0)
     assert site.sent == []
@@ -428,6 +429,7 @@ def test_released_and_new_workers_share_a_chord(site, starter):
 
 def test_a_nested_chord_of_the_last_release_finishes(site):
     site.start(["a", ["b", "c"]], backend=site.released)
+    site.backend.set_chord_size(site.group, 2)
     site.done("a", 0, site.released)
     site.done("c", 1)
     assert site.sent == []
