@@ -427,10 +427,11 @@ def test_released_and_new_workers_share_a_chord(site, starter):
         assert site.sent == [[each.upper() for each in ids]]
 
 
-def test_a_nested_chord_of_the_last_release_finishes(site):
+@pytest.mark.parametrize("first", ["released", "backend"])
+def test_a_nested_chord_of_the_last_release_finishes(site, first):
     site.start(["a", ["b", "c"]], backend=site.released)
     site.backend.set_chord_size(site.group, 2)
-    site.done("a", 0, site.released)
+    site.done("a", 0, getattr(site, first))
     site.done("c", 1)
     assert site.sent == []
     site.done("b", 0)
