@@ -13,6 +13,7 @@ DIRECTORY = Path(os.environ["TEST_DIRECTORY"])
 
 app = Celery(broker=os.environ["TEST_URL"], backend=os.environ["TEST_URL"])
 app.conf.task_acks_late = True
+app.conf.worker_pool_start_method = os.environ.get("TEST_START_METHOD", "fork")
 app.conf.result_backend_max_sleep_between_retries_ms = 500
 app.conf.worker_deduplicate_successful_tasks = True
 

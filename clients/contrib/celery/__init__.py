@@ -5,7 +5,7 @@ from typing import Any
 
 from celery.app import utils
 from celery.app.backends import BACKEND_ALIASES
-from celery.signals import worker_init
+from celery.signals import worker_init, worker_process_init
 from kombu.transport import TRANSPORT_ALIASES
 from kombu.utils.url import maybe_sanitize_url
 
@@ -24,8 +24,14 @@ def _enable_worker_sync(**_: object) -> None:
 def _enable_recovery(sender: Any, **_: object) -> None:
     from . import chord_recovery, retries
 
-    retries.install(sender.app)
+    retries.install(sender.app, spawns=getattr(sender, "pool_start_method", None) == "spawn")
     chord_recovery.install(sender.app)
+
+
+def _enable_recovery_in_pool(**_: object) -> None:
+    from . import retries
+
+    retries.install_in_pool_process()
 
 
 def _enable_batching(sender: Any, **_: object) -> None:
@@ -38,6 +44,7 @@ def _enable_batching(sender: Any, **_: object) -> None:
 worker_init.connect(_enable_worker_sync)
 worker_init.connect(_enable_batching)
 worker_init.connect(_enable_recovery)
+worker_process_init.connect(_enable_recovery_in_pool)
 
 
 def _hide_password(url: Any, mask: str = "**") -> Any:

@@ -3,9 +3,10 @@
 
 from __future__ import annotations
 
+from contextvars import ContextVar
 from typing import Any
 
-from celery import states
+from celery import current_task, states
 from celery.backends.base import KeyValueStoreBackend
 from celery.result import result_from_tuple
 from kombu.exceptions import EncodeError
@@ -19,6 +20,8 @@ from .store import CHUNK_BYTES, Store
 
 POLL_S = 0.05
 RESULT_BYTES_MAX = 2**20
+
+_failing_chain = ContextVar("failing_chain", default=False)
 
 
 class Backend(KeyValueStoreBackend):  # type: ignore[misc]
@@ -36,6 +39,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         self._store = Store(cache, self._retries)
         # Waiting for a result has a timeout of its own, also within a task.
         self._reader = Store(cache, Retries(app.conf, always=False, limit=None))
+        self._custom_set = type(self).set is not Backend.set
+        """A subclass that encodes values in `set` and `get` must see each result and group."""
 
     def __reduce__(self) -> Any:
         return super().__reduce__((), {"url": self.url, "expires": self.expires})
@@ -50,10 +55,18 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         return self._reader.get_large(key)
 
     def mget(self, keys: list[str]) -> Any:
-        return self._reader.get_many_large(keys)
+        values = zip(keys, self._reader.get_many_large(keys), strict=True)
+        return {key: value for key, value in values if value is not None}
+
+    def read(self, key: str) -> Any:
+        """Like `get`, but a worker waits out an outage."""
+        return self._retries.call(self.get, key)
 
     def set(self, key: str, value: str | bytes) -> None:
-        self._store.set(key, ensure_bytes(value), self.expires)
+        try:
+            self._store.set(key, ensure_bytes(value), self.expires)
+        except TooLarge as error:
+            raise EncodeError(str(error)) from error  # Celery records this one as a failure
 
     def delete(self, key: str) -> None:
         self._store.delete_large(key)
@@ -64,9 +77,24 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     def wait_for(self, *args: Any, interval: float = POLL_S, **options: Any) -> Any:
         return super().wait_for(*args, interval=min(interval, POLL_S), **options)
 
+    def _get_task_meta_for(self, task_id: str) -> Any:
+        # If this read fails before a redelivered task starts, Celery fails the task unrun.
+        if self.app.conf.worker_deduplicate_successful_tasks and not current_task:
+            return self._retries.call(super()._get_task_meta_for, task_id)
+        return super()._get_task_meta_for(task_id)
+
     def get_state(self, task_id: str) -> Any:
-        """Celery calls this while it passes a failure down a chain to a chord."""
+        if _failing_chain.get():
+            return states.PENDING
         return self._retries.call(super().get_state, task_id)
+
+    def _fail_chain(self, *args: Any, **options: Any) -> None:
+        """Celery 5.7 skips a part that is stored as failed, though it may not be counted yet."""
+        token = _failing_chain.set(True)
+        try:
+            super()._fail_chain(*args, **options)
+        finally:
+            _failing_chain.reset(token)
 
     def _store_result(
         self,
@@ -78,6 +106,9 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         **_: Any,
     ) -> Any:
         """Store a task's state unless it has succeeded. The first state takes one call."""
+        if self._custom_set:
+            store = super()._store_result
+            return self._retries.call(store, task_id, result, state, traceback, request)
         meta = self._get_result_meta(result, state, traceback, request)
         key = self.get_key_for_task(task_id)
         value = ensure_bytes(self.encode({**meta, "task_id": bytes_to_str(task_id)}))
@@ -100,14 +131,17 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def store_group(self, group_id: str, group: Any, ttl: float | None) -> None:
         value = ensure_bytes(self.encode({"result": group.as_tuple()}))
-        self._store.set_large(self.get_key_for_group(group_id), value, ttl)
+        if self._custom_set:
+            self.set(self.get_key_for_group(group_id), value)
+        else:
+            self._store.set_large(self.get_key_for_group(group_id), value, ttl)
 
     def _save_group(self, group_id: str, result: Any) -> Any:
         self.store_group(group_id, result, self.expires)
         return result
 
     def _restore_group(self, group_id: str) -> Any:
-        if (value := self._store.get_large(self.get_key_for_group(group_id))) is None:
+        if (value := self.read(self.get_key_for_group(group_id))) is None:
             return None
         return {"result": result_from_tuple(self.decode(value)["result"], self.app)}
 
@@ -121,12 +155,23 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     def add_to_chord(self, chord_id: str, result: Any) -> None:
         self._chord(chord_id).add(str(result.id))
 
-    def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
+    def on_chord_part_return(
+        self, request: Any, state: str, result: Any, *, stored: bool = False, **_: Any
+    ) -> None:
+        """`stored` means that an earlier delivery produced the result."""
         if request.group and request.id:
+            chord = self._chord(request.group)
+            redelivered = (request.delivery_info or {}).get("redelivered")
+            if not stored and (redelivered or state != states.SUCCESS):
+                chord.cancel_additions(request)
             try:
-                self._chord(request.group).part_returned(request, state, result)
+                chord.part_returned(request, state, result)
             except TooLarge as error:
                 raise EncodeError(str(error)) from error
+
+    def on_chord_part_lost(self, request: Any) -> None:
+        """Record that a part's process died before it stored a result."""
+        self._chord(request.group).cancel_additions(request)
 
     def _chord(self, group_id: str) -> Chord:
         return Chord(self, self._store, group_id, self._lease_s)

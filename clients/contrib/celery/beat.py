@@ -38,9 +38,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         self._runs = cluster.cache("beat", codec="json")
         self._grant: Grant | None = None
         self._loaded = False
-        self._started = time.monotonic()
-        self._clock_offset = 0.0
-        """The wall clock minus the monotonic clock, when the last runs were loaded."""
+        self._clock_offset = float(app.now().timestamp()) - time.monotonic()
+        """The wall clock minus the monotonic clock, when the last runs were set."""
         super().__init__(app, *args, **options)
 
     def tick(self, *args: Any, **options: Any) -> Any:
@@ -86,7 +85,11 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         return abs(self._read_clock_offset() - self._clock_offset) > TOLERANCE_S
 
     def _load(self) -> None:
-        self._clock_offset = self._read_clock_offset()
+        offset = self._read_clock_offset()
+        if abs(step_s := offset - self._clock_offset) > TOLERANCE_S:
+            for entry in self.schedule.values():
+                entry.last_run_at += timedelta(seconds=step_s)
+        self._clock_offset = offset
         for name, entry in self.schedule.items():
             at, entry.total_run_count = self._last_run(name, entry)
             entry.last_run_at = at.astimezone(self.app.timezone)
@@ -97,9 +100,11 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         """Return an entry's last run by this host's clock, and its count of runs."""
         key, given = _key(name), self.app.conf.beat_schedule.get(name)
         configured = given.get("last_run_at") if isinstance(given, Mapping) else None
+        if not configured and not entry.total_run_count and _utc(entry.last_run_at) > _now(entry):
+            configured = entry.last_run_at  # given to `add`
         if (record := self._runs.get(key)) is None:
-            started = _now(entry) - timedelta(seconds=time.monotonic() - self._started)
-            self._runs.add(key, ((configured or started).isoformat(), entry.total_run_count))
+            first = configured or entry.last_run_at
+            self._runs.add(key, (first.isoformat(), entry.total_run_count))
             record = self._runs[key]
         recorded, count = _utc(datetime.fromisoformat(record[0])), record[1]
         if configured and recorded == _utc(configured):  # a start date, not a clock's reading

@@ -15,6 +15,7 @@ start below zero by the number of parts, so that a part with a negative slot nee
 | `header` | A `Header`. Absent if an earlier release started the chord; its run is 0 |
 | `size` | The number of parts, without added ones |
 | `added.ID`, `added` | Marks an added part; counts such marks, possibly too few |
+| `adder.ID` | Marks a task that may have added parts, in any run |
 | `waste` | How many slots are known to hold `VOID` or a repeat |
 | `renewed` | Expires when the other keys need a new TTL |
 | `claim` | Identifies the process that is sending the body |
@@ -94,6 +95,15 @@ class ChordLog:
         if self._store.add(self._key(f"added.{task_id}"), b"", self.ttl):
             self._store.incr_at_most_once(self._key("added"), self.ttl)
 
+    def mark_adder(self, task_id: str) -> None:
+        self._store.set(self._adder_key(task_id), b"", self.ttl)
+
+    def is_adder(self, task_id: str) -> bool:
+        return self._store.get(self._adder_key(task_id)) is not None
+
+    def _adder_key(self, task_id: str) -> str:
+        return f"adder.{task_id}/{self.key}"
+
     def set_waste(self, slots: int) -> None:
         self._set("waste", slots)
 
@@ -139,11 +149,12 @@ class ChordLog:
                 return True
             time.sleep(CLAIM_POLL_S)
 
-    def finish(self, slots: range, added: Iterable[str]) -> None:
+    def finish(self, slots: range, added: Iterable[str], adders: Iterable[str]) -> None:
         self._set("finished", "")
         self._store.touch(self._counter, self.ttl)
         marks = (f"added.{task_id}" for task_id in added)
         self.delete("header", "size", "added", "waste", "renewed", *marks, *slots)
+        self._store.delete_many(map(self._adder_key, adders))
 
     def delete(self, *names: str | int) -> None:
         self._store.delete_many(map(self._key, names))

@@ -16,17 +16,19 @@ from .backend import Backend
 _success_was_stored: Any = getattr(Request, "_success_was_stored", None)  # since Celery 5.7
 
 
-def _count_if_succeeded(request: Any) -> None:
+def _count_if_succeeded(request: Any, process_lost: bool = False) -> None:
     backend = request.task.backend
     if not (request.chord and isinstance(backend, Backend)):
         return
     if backend.get_state(request.id) == states.SUCCESS:
         result = backend.get_result(request.id)
-        backend.on_chord_part_return(request._context, states.SUCCESS, result)
+        backend.on_chord_part_return(request._context, states.SUCCESS, result, stored=True)
+    elif process_lost:  # Celery may run it again as a retry, which cannot tell what was sent
+        backend.on_chord_part_lost(request._context)
 
 
 def _on_pool_process_lost(request: Any) -> Any:
-    _count_if_succeeded(request)
+    _count_if_succeeded(request, process_lost=True)
     return _success_was_stored(request)
 
 

@@ -22,7 +22,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from celery import current_task, maybe_signature, states
-from celery.exceptions import ChordError, WorkerLostError
+from celery.exceptions import ChordError
 from celery.result import GroupResult
 from kombu.utils.encoding import ensure_bytes
 
@@ -42,12 +42,27 @@ _checked_until: dict[str, float] = {}
 """For each chord, until when this process need not check whether its keys are due for renewal."""
 
 
+def _additions(records: list[Any]) -> dict[str, bool]:
+    """Map each added part to whether it came late: from a repeat of a task that had returned."""
+    returned: set[str] = set()
+    late: dict[str, bool] = {}
+    for kind, task_id, *rest in records:
+        if kind == RETURNED:
+            returned.add(task_id)
+        elif kind == ADDED:
+            late.setdefault(task_id, rest[0] in returned)
+    return late
+
+
 class Tally:
     """The distinct records of a log."""
 
     def __init__(self, records: list[Any]) -> None:
         cancelled = {record[1] for record in records if record[0] == CANCELLED}
-        self.added = {record[1] for record in records if record[0] == ADDED}
+        additions = _additions(records)
+        cancelled |= {task_id for task_id, late in additions.items() if late}
+        self.added = set(additions)
+        self.adders = {record[2] for record in records if record[0] == ADDED}
         self.parts: dict[tuple[str, int | None], tuple[str, Any]] = {}
         for kind, task_id, *rest in records:
             if kind == RETURNED and task_id not in cancelled:
@@ -102,6 +117,8 @@ class Chord:
     def add(self, task_id: str) -> None:
         request = current_task.request if current_task else None
         adder = [str(request.id), request.retries] if request else [None, 0]
+        if request and "first_chord_addition" not in vars(request):
+            self._log.mark_adder(str(request.id))
         slot = self._append([ADDED, task_id, *adder])
         if request:
             vars(request).setdefault("first_chord_addition", slot)
@@ -109,11 +126,6 @@ class Chord:
 
     def part_returned(self, request: Any, state: str, result: Any) -> None:
         log, task_id = self._log, str(request.id)
-        first_addition = getattr(request, "first_chord_addition", None)
-        if isinstance(result, WorkerLostError) or (
-            first_addition is not None and (request.delivery_info or {}).get("redelivered")
-        ):
-            self._cancel_additions(request, first_addition)
         encoded = self._backend.encode_result(result, state)
         slot = self._append([RETURNED, task_id, request.group_index, state, encoded])
         if slot < 0 and time.monotonic() < _checked_until.get(log.key, 0):
@@ -157,19 +169,26 @@ class Chord:
             group_key = self._backend.get_key_for_group(self._group_id)
             self._store.touch_large(group_key, self._group_ttl())
 
-    def _cancel_additions(self, request: Any, own_first_slot: int | None) -> None:
-        """Stop waiting for the parts that an earlier delivery of this task added."""
+    def cancel_additions(self, request: Any) -> None:
+        """Stop waiting for parts that a dead delivery of this task added and may not have sent."""
+        task_id = str(request.id)
+        if not self._log.is_adder(task_id):
+            return
         end = self._log.last_slot() + 1
         if (progress := self._log.progress()).finished:
             return
-        split = end if own_first_slot is None else own_first_slot
-        adder = [str(request.id), request.retries]
-        earlier, own = (
-            {each[1] for each in self._read(slots) if each[0] == ADDED and list(each[2:]) == adder}
-            for slots in (range(progress.header.first_slot, split), range(split, end))
+        split = getattr(request, "first_chord_addition", end)
+        earlier = self._read(range(progress.header.first_slot, split))
+        # A delivery that returned has sent all its parts.
+        returned = any(each[:2] == [RETURNED, task_id] for each in map(list, earlier))
+        late, adder = _additions(earlier), [task_id, request.retries]
+        dead, own = (
+            {each[1] for each in records if each[0] == ADDED and list(each[2:]) == adder}
+            for records in (earlier, self._read(range(split, end)))
         )
-        for task_id in earlier - own:
-            self._append([CANCELLED, task_id])
+        for added in dead - own:
+            if late[added] or not returned:
+                self._append([CANCELLED, added])
 
     def _adopt_parts(self, progress: Progress, slot: int, digests: Digests) -> tuple[Progress, int]:
         """Once all parts have run, log those that ran on workers of earlier releases."""
@@ -190,7 +209,7 @@ class Chord:
         return progress, slot
 
     def _stored(self, task_id: str) -> tuple[str, Any]:
-        value = self._store.get_large(self._backend.get_key_for_task(task_id))
+        value = self._backend.read(self._backend.get_key_for_task(task_id))
         meta = self._backend.decode(value) or {"status": states.PENDING, "result": None}
         return meta["status"], meta["result"]
 
@@ -207,7 +226,7 @@ class Chord:
         if log.claim(self._claim_s):
             with contextlib.nullcontext() if digests is None else digests.finishing():
                 self._send_body(maybe_signature(request.chord, app=self._backend.app), tally, group)
-            log.finish(slots, tally.added)
+            log.finish(slots, tally.added, tally.adders)
 
     def _send_body(self, body: Any, tally: Tally, group: Any) -> None:
         try:

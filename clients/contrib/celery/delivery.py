@@ -78,8 +78,12 @@ class Settlements:
 
     def wait(self) -> None:
         """Wait until all are stored, for at most one timeout, and not during an outage."""
-        self._collect()
         with self._lock:
+            # Not only those at the head: one queue's partition may be down while others work.
+            done = [request.completed for _, request in self._pending]
+            ordered = sorted(zip(done, self._pending, strict=True), key=lambda each: not each[0])
+            self._pending = deque(entry for _, entry in ordered)
+            self._collect()
             self._send()
             pending = list(self._pending)
         if pending and not self._outage.ongoing:

@@ -7,14 +7,18 @@ retries override both defaults.
 
 from __future__ import annotations
 
+import atexit
+import functools
 import itertools
 import logging
 import mmap
+import os
+import tempfile
 import time
 from collections.abc import Callable
 from typing import Any, ParamSpec, TypeVar
 
-from celery import bootsteps, signals, uuid
+from celery import Task, bootsteps, current_app, signals, uuid
 from celery.exceptions import BackendStoreError, Reject
 from celery.utils.time import get_exponential_backoff_interval
 from kombu.exceptions import OperationalError
@@ -28,6 +32,9 @@ T = TypeVar("T")
 POLL_S = 0.1
 TASK_ID_POSITION = 5
 """Among the arguments of `Celery.send_task`."""
+
+STOP_FILE = "COTERIE_CELERY_STOP_FILE"
+"""The variable that tells spawned pool processes where to map `_stopping` from."""
 
 _stopping: mmap.mmap | None = None
 """None outside a worker. One byte of shared memory, because pool processes get no signal."""
@@ -128,12 +135,46 @@ def _on_worker_shutdown(**_: object) -> None:
     _stopping = None
 
 
-def install(app: Any) -> None:
-    """Call this in a worker's main process, before its pool starts."""
+def _requeue_unsent_retries(retry: Any) -> Any:
+    """`Task.retry` turns any error of sending into a rejection that drops the task."""
+
+    @functools.wraps(retry)
+    def requeuing(*args: Any, **options: Any) -> Any:
+        try:
+            return retry(*args, **options)
+        except Reject as rejected:
+            if isinstance(rejected.reason, WorkerStopping):
+                raise rejected.reason from None
+            raise
+
+    requeuing.requeues = True  # type: ignore[attr-defined]
+    return requeuing
+
+
+def _install_in_process(app: Any, flag: mmap.mmap) -> None:
     global _stopping
-    _stopping = mmap.mmap(-1, 1)
+    _stopping = flag
+    if not hasattr(Task.retry, "requeues"):
+        Task.retry = _requeue_unsent_retries(Task.retry)
+    if app.conf.task_publish_retry and not _is_set(app.conf, "task_publish_retry_policy"):
+        _retry_sends(app)
+
+
+def install(app: Any, spawns: bool) -> None:
+    """Call this in a worker's main process, before its pool starts."""
+    if spawns:
+        file = tempfile.NamedTemporaryFile(prefix="coterie-celery-")  # noqa: SIM115
+        atexit.register(file.close)
+        file.truncate(1)
+        os.environ[STOP_FILE] = file.name
+    _install_in_process(app, mmap.mmap(file.fileno() if spawns else -1, 1))
     app.steps["worker"].add(_StopWaiting)
     signals.worker_shutting_down.connect(_stop_waiting)
     signals.worker_shutdown.connect(_on_worker_shutdown)
-    if app.conf.task_publish_retry and not _is_set(app.conf, "task_publish_retry_policy"):
-        _retry_sends(app)
+
+
+def install_in_pool_process() -> None:
+    """A forked process has inherited all that `install` did, and a spawned one nothing."""
+    if _stopping is None and (path := os.environ.get(STOP_FILE)):
+        with open(path, "r+b") as file:
+            _install_in_process(current_app._get_current_object(), mmap.mmap(file.fileno(), 1))

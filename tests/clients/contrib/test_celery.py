@@ -271,6 +271,18 @@ def test_a_standby_scheduler_sends_nothing_and_inherits_the_last_run(site, monke
         assert site.queue.qsize() == scheduler.schedule["x"].total_run_count == 1
 
 
+def test_an_entry_added_by_a_program_starts_from_its_own_time(site):
+    scheduler = Scheduler(site.app)
+    site.stack.callback(scheduler.close)
+    start = site.app.now() + timedelta(hours=5)
+    scheduler.add(name="later", task="sum", schedule=600, last_run_at=start)
+    scheduler.add(name="old", task="sum", schedule=86_400, last_run_at=start - timedelta(hours=6))
+    for _ in range(2):
+        scheduler._load()
+        minutes = [round(scheduler.schedule[name].is_due().next / 60) for name in ("later", "old")]
+        assert minutes == [310, 23 * 60]
+
+
 def test_a_redelivered_chord_part_counts_once(site):
     backend, body = site.app.backend, site.task("sum")
     result = body.freeze()

@@ -5,19 +5,22 @@ import hashlib
 import itertools
 import threading
 import uuid
+import zlib
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
-from celery import Celery, _state
+from celery import Celery, Task, _state
 from celery.app.task import Context
+from celery.app.trace import build_tracer
 from celery.backends.base import KeyValueStoreBackend
-from celery.exceptions import BackendStoreError, ChordError, WorkerLostError
+from celery.exceptions import BackendStoreError, ChordError, TimeLimitExceeded, WorkerLostError
 from kombu.exceptions import EncodeError, OperationalError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 from coterie import Indeterminate, Unavailable
 from coterie.clients.contrib.celery import chords, retries, store
+from coterie.clients.contrib.celery.backend import Backend
 from coterie.clients.contrib.celery.cluster import cluster_at, update
 
 from support.processes import until
@@ -329,11 +332,110 @@ def test_parts_added_by_a_delivery_that_died_are_replaced_by_those_of_the_next(s
     assert sized.sent == [["A", "NEW", "AGAIN"]]
 
 
-def test_a_lost_pool_process_fails_the_chord_without_the_part_it_was_adding(site):
+@pytest.mark.parametrize("error", [WorkerLostError(), TimeLimitExceeded(1)], ids=repr)
+def test_a_killed_task_fails_the_chord_without_the_part_it_was_adding(site, error):
     site.start(["a"])
     site.add(site.request("a", 0), "unsent")
-    site.backend.mark_as_failure("a", WorkerLostError(), request=site.request("a", 0))
+    site.backend.mark_as_failure("a", error, request=site.request("a", 0))
     assert site.result.state == "FAILURE"
+
+
+@pytest.mark.parametrize("rerun", ["redelivered", "retried"])
+def test_an_unsent_part_is_not_waited_for_if_the_rerun_adds_none(sized, rerun):
+    sized.start(["a"])
+    sized.add(sized.request("a", 0), "unsent")
+    if rerun == "retried":
+        sized.backend.on_chord_part_lost(sized.request("a", 0))
+    sized.done("a", 0, retries=int(rerun == "retried"), delivery_info={rerun: True})
+    assert sized.sent == [["A"]]
+
+
+def test_the_parts_of_a_task_that_was_counted_stand_if_its_process_dies(sized):
+    sized.start(["a"])
+    request = sized.request("a", 0, ignore_result=True)
+    sized.add(request, "x")
+    sized.backend.mark_as_done("a", "A", request)
+    sized.backend.mark_as_failure("a", WorkerLostError(), request=sized.request("a", 0))
+    assert sized.sent == []
+    sized.done("x", 0)
+    assert sized.sent == [["A", "X"]]
+
+
+@pytest.mark.parametrize("sent", [True, False])
+def test_parts_added_by_a_repeat_of_a_counted_task_are_left_out(sized, sent):
+    sized.start(["a", "b"])
+    request = sized.request("a", 0)
+    sized.add(request, "first")
+    sized.backend.mark_as_done("a", "A", request)
+    sized.done("first", 0)
+    sized.add(sized.request("a", 0, delivery_info={"redelivered": True}), "late")
+    sized.done("b", 1)
+    sized.done("late" if sent else "a", 0, delivery_info={"redelivered": True})
+    assert sized.sent == [["A", "FIRST", "B"]]
+
+
+def test_a_failure_passed_down_a_chain_counts_after_the_worker_died(site):
+    site.start(["b"])
+    last = site.app.signature("b", task_id="b", group_id=site.group, group_index=0, chord=site.body)
+    request = Context(id="a", chain=[dict(last)])
+
+    def die_before_counting(name, arguments, call):
+        if name == "incr":
+            raise Died
+        return call()
+
+    with site.hooked(die_before_counting), pytest.raises(Died):
+        site.backend.mark_as_failure("a", KeyError(), request=request)
+    site.backend.mark_as_failure("a", KeyError(), request=request)
+    assert site.result.state == "FAILURE"
+
+
+def test_a_subclass_that_encodes_values_sees_results_and_groups(site):
+    class Compressing(Backend):
+        def set(self, key, value):
+            super().set(key, zlib.compress(ensure_bytes(value)))
+
+        def get(self, key):
+            return (value := super().get(key)) and zlib.decompress(value)
+
+    backend = Compressing(site.app, site.backend.url)
+    site.start(["a", ["b"]], backend=backend)
+    site.done("a", 0, backend)
+    site.done("b", 0, backend)
+    assert site.sent == [["A", ["B"]]] and backend.get_result("a") == "A"
+    assert zlib.decompress(site.cache[backend.get_key_for_group(site.group)])
+
+
+def test_a_redelivered_task_runs_after_its_duplicate_check_met_an_outage(cluster, worker):
+    site = Site(cluster, task_acks_late=True, worker_deduplicate_successful_tasks=True)
+
+    @site.app.task(shared=False)
+    def task():
+        return "ran"
+
+    request = {"id": "a", "delivery_info": {"redelivered": True}}
+    with site.hooked(failing(3)):
+        build_tracer(task.name, task, app=site.app)("a", (), {}, request)
+    assert site.backend.get_result("a") == "ran"
+
+
+def test_a_retry_that_a_stopping_worker_cannot_send_requeues_the_task(site, monkeypatch):
+    def send_task(*_, **__):
+        raise retries.WorkerStopping("stopped", True)
+
+    monkeypatch.setattr(Task, "retry", Task.retry)
+    monkeypatch.setattr(retries, "_stopping", None)
+    retries._install_in_process(site.app, bytearray(1))
+    site.app.send_task = send_task
+
+    @site.app.task(shared=False)
+    def task():
+        pass
+
+    task.push_request(id="a", args=(), kwargs={}, called_directly=False, delivery_info={})
+    with pytest.raises(retries.WorkerStopping) as rejected:
+        task.retry()
+    assert rejected.value.requeue
 
 
 @pytest.mark.slow

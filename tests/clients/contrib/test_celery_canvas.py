@@ -48,6 +48,14 @@ class Site:
         self.cluster.kill(0)
         (self.directory / "gate").touch()
 
+    def end_outage(self):
+        def reconnected():
+            with contextlib.suppress(coterie.Unavailable):
+                return self.app.backend.get("probe") is None
+
+        self.cluster.restart(0)
+        until(reconnected, "the test's client reconnects", WAIT)
+
     def waiting_processes(self):
         lines = self.log.read_text().splitlines()
         return {line.split("]")[0].split("/")[-1] for line in lines if "for the cluster" in line}
@@ -101,20 +109,22 @@ def test_tasks_that_end_in_a_long_outage_succeed(site):
     joined = chord([site.task("gated", "part")], app=site.app)(site.task("echo"))
     site.finish_in_an_outage("plain", "chained", "part")
     until(lambda: len(site.waiting_processes()) >= 3, "Celery's own retries are used up", WAIT)
-    site.cluster.restart(0)
+    site.end_outage()
     assert plain.get(WAIT) == "plain"
     assert chained.get(WAIT) == ["chained"] * 2
     assert joined.get(WAIT) == ["part"]
 
 
-@pytest.mark.parametrize("pool", ["prefork", "threads", "solo"])
+@pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "spawn"])
 def test_a_waiting_worker_stops_and_its_task_is_redelivered(site, pool):
+    if pool == "spawn":  # Celery before 5.7 ignores the setting
+        pool, site.env["TEST_START_METHOD"] = "prefork", "spawn"
     worker = site.start(f"-c 1 -P {pool}")
     result = site.task("gated", "task").delay()
     site.finish_in_an_outage("task")
     until(site.waiting_processes, "the worker waits", WAIT)
     worker.terminate()
     worker.wait(WAIT)
-    site.cluster.restart(0)
+    site.end_outage()
     site.start("-c 1")
     assert result.get(WAIT) == "task"

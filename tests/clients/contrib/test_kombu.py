@@ -71,6 +71,16 @@ def test_an_ack_is_stored_before_the_channel_closes(connection):
     assert connection.transport.cluster.queue("q").stats()["acked"] == 1
 
 
+def test_finished_acks_are_forgotten_behind_one_that_is_stuck(connection):
+    with connection.channel() as channel:
+        settlements = channel._settlements
+        stuck, done = (SimpleNamespace(completed=done, result=None) for done in (False, True))
+        settlements._pending.extend([(None, stuck), (None, done), (None, done)])
+        connection.transport.cluster.outage.note()
+        settlements.wait()
+        assert settlements._pending.pop() == (None, stuck) and not settlements._pending
+
+
 def test_an_outage_costs_one_timeout_and_loses_nothing(monkeypatch):
     names, got, timeouts = [f"q{n}" for n in range(4)], [], []
     with coterie.LocalCluster(1) as nodes:
