@@ -50,7 +50,7 @@ worker_process_init.connect(_enable_recovery_in_pool)
 def _hide_password(url: Any, mask: str = "**") -> Any:
     """Our URLs have no password, and kombu cannot parse one that lists several ports."""
     ours = isinstance(url, str) and url.startswith("coterie://")
-    return url if ours else maybe_sanitize_url(url, mask)  # type: ignore[no-untyped-call]
+    return url if ours else maybe_sanitize_url(url, mask)
 
 
 # Before 5.7, `celery report` and `inspect conf` pass the backend's URL to kombu.

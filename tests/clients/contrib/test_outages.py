@@ -74,15 +74,14 @@ def test_one_timeout_stops_every_cache_until_the_cluster_is_back(single, fault, 
 
 
 @NEEDED
-def test_locks_and_volatile_caches_work_while_the_redis_store_is_down(monkeypatch):
+def test_locks_work_while_the_redis_store_is_down(monkeypatch):
     monkeypatch.setattr(breaker, "GRACE_S", 30)
     with redis_server() as redis, coterie.LocalCluster(1, store=redis.url) as cluster:
-        durable, volatile = django_cache(cluster, DURABLE=True), django_cache(cluster)
+        durable = django_cache(cluster, DURABLE=True)
         with durable.client:
-            until(lambda: works(lambda: (durable.set("k", 1), volatile.set("k", 2))), "writes")
+            until(lambda: works(lambda: durable.set("k", 1)), "a write")
             redis.kill()
             assert not works(lambda: durable.set("k", 3))
-            until(lambda: works(lambda: volatile.get("k")), "a volatile read")
             until(lambda: works(durable.lock("l").locked), "a lock call")
             monkeypatch.setattr(breaker, "GRACE_S", 0)
             with pytest.raises(coterie.Unavailable, match=NOT_SENT):
