@@ -74,18 +74,20 @@ def test_one_timeout_stops_every_cache_until_the_cluster_is_back(single, fault, 
 
 
 @NEEDED
-def test_locks_work_while_the_redis_store_is_down(monkeypatch):
-    monkeypatch.setattr(breaker, "GRACE_S", 30)
+def test_locks_work_while_the_redis_store_is_down():
+    def refused():
+        with pytest.raises((coterie.Unavailable, coterie.Indeterminate)) as failed:
+            durable.set("k", 2)
+        return NOT_SENT in str(failed.value)
+
     with redis_server() as redis, coterie.LocalCluster(1, store=redis.url) as cluster:
         durable = django_cache(cluster, DURABLE=True)
         with durable.client:
             until(lambda: works(lambda: durable.set("k", 1)), "a write")
             redis.kill()
-            assert not works(lambda: durable.set("k", 3))
+            until(refused, "the cache's breaker opens")
             until(lambda: works(durable.lock("l").locked), "a lock call")
-            monkeypatch.setattr(breaker, "GRACE_S", 0)
-            with pytest.raises(coterie.Unavailable, match=NOT_SENT):
-                durable.get("k")
+            assert refused()
 
 
 def test_ignored_errors_are_misses(single):

@@ -75,5 +75,6 @@ def test_every_duration_may_be_a_timedelta(cluster):
         call(cache, "set_many", {"a": b""})
         assert call(cache, "set", "b", b"") and call(cache, "add", "c", b"")
         assert call(cache, "touch", "a") and call(cache, "incr", "d")
+        assert call(cache, "replace", "a", b"")
         assert call(cache, "memoize")(abs)(-1) == 1 and cache.clear() == 5
     assert called == {(n, a) for n, a, _ in public_methods() if not n.startswith("Async")}
