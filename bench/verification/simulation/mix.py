@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 
 import msgspec
@@ -41,15 +42,23 @@ class Deployment(msgspec.Struct, frozen=True):
         return max(1.0, 2 * max(self.node_delay_s, self.client_delay_s) / ROUND_TRIP_S)
 
     def adjust(self, settings: Settings) -> Settings:
-        """Raise `--heartbeat` and `--election-timeout` to match the delay between nodes."""
+        """Raise `--heartbeat` and `--election-timeout` to match the delay between nodes.
+
+        A follower's window grows with the delay too, up to its default. A tiny window on a slow
+        link would carry fewer entries than the clients submit, so the run could never converge.
+        """
         if self.production:
             settings = Settings(partitions=settings.partitions)
-        factor = max(1.0, 2 * self.node_delay_s / ROUND_TRIP_S)
+        factor, default = max(1.0, 2 * self.node_delay_s / ROUND_TRIP_S), Settings()
         return msgspec.structs.replace(
             settings,
             heartbeat_s=settings.heartbeat_s * factor,
             election_timeout_min_s=settings.election_timeout_min_s * factor,
             election_timeout_max_s=settings.election_timeout_max_s * factor,
+            window_messages=min(
+                default.window_messages, math.ceil(settings.window_messages * factor)
+            ),
+            window_bytes=min(default.window_bytes, math.ceil(settings.window_bytes * factor)),
         )
 
 

@@ -83,7 +83,8 @@ def test_locks_work_while_the_redis_store_is_down():
     with redis_server() as redis, coterie.LocalCluster(1, store=redis.url) as cluster:
         durable = django_cache(cluster, DURABLE=True)
         with durable.client:
-            until(lambda: works(lambda: durable.set("k", 1)), "a write")
+            values = dict.fromkeys(range(100), 1)
+            until(lambda: works(lambda: durable.set_many(values)), "a write to every partition")
             redis.kill()
             until(refused, "the cache's breaker opens")
             until(lambda: works(durable.lock("l").locked), "a lock call")
