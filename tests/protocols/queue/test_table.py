@@ -390,7 +390,7 @@ def test_a_release_does_not_count(partition: Partition) -> None:
 
 
 def test_what_was_fetched_ahead_counts_when_it_is_begun(partition: Partition) -> None:
-    """Pitfall: the neighbours of a poison message must not die with it."""
+    """Messages prefetched beside a poison message are not dead-lettered with it."""
     partition.declare("p", max_deliveries=2, visibility_us=10 * SECOND)
     partition.put(b"poison", b"neighbour", name="p")
     for deliveries in (1, 2):

@@ -1,7 +1,4 @@
-"""What bounds Raft: windows, frames, the uncommitted tail, the work of one turn.
-
-"Pitfall n" is something that broke in other implementations.
-"""
+"""What bounds Raft: windows, frames, the uncommitted tail, the work of one turn."""
 
 from __future__ import annotations
 
@@ -27,7 +24,7 @@ def test_a_tag_is_a_position() -> None:
 
 
 def test_the_uncommitted_tail_is_bounded() -> None:
-    """Pitfall 29: without a quorum proposals are refused and memory stays flat."""
+    """Without a quorum, the leader refuses proposals and its log stops growing."""
     cluster = RaftCluster(settings=Settings(uncommitted_bytes=64 * KIB))
     cluster.elect("n1")
     cluster.cut = lambda packet: True
@@ -54,7 +51,7 @@ def test_the_uncommitted_tail_is_bounded() -> None:
 
 
 def test_one_turn_cannot_pass_the_bound_by_much() -> None:
-    """Pitfall 29: what one turn proposes is cut into entries, and those above it refused."""
+    """One turn's proposals are split into entries, and those over the bound are refused."""
     settings = Settings(uncommitted_bytes=64 * KIB, entry_bytes=16 * KIB)
     cluster = RaftCluster(settings=settings)
     cluster.elect("n1")
@@ -71,7 +68,7 @@ def test_one_turn_cannot_pass_the_bound_by_much() -> None:
 
 
 def test_a_window_of_messages() -> None:
-    """Pitfall 30: a peer that does not answer gets no more than its window."""
+    """Messages in flight to an unresponsive follower stay within the window."""
     cluster = RaftCluster(settings=Settings(window_messages=8))
     cluster.elect("n1")
     cluster.beat("n1")
@@ -88,7 +85,7 @@ def test_a_window_of_messages() -> None:
 
 
 def test_a_window_of_bytes_over_all_groups() -> None:
-    """Pitfall 30: many groups share what may be under way to one node."""
+    """All groups share one limit on the bytes in flight to a node."""
     cluster = RaftCluster(groups=4, settings=Settings(window_bytes=64 * KIB))
     for group in range(4):
         cluster.elect("n1", group)
@@ -149,7 +146,7 @@ def test_a_frame_of_small_entries_is_bounded_too(tail_bytes: int) -> None:
 
 
 def test_a_heartbeat_is_not_behind_a_full_window() -> None:
-    """Pitfall 30: heartbeats leave although nothing else may."""
+    """Heartbeats are sent even when the window is full."""
     cluster = RaftCluster(settings=Settings(window_messages=1))
     cluster.elect("n1")
     for number in range(5):

@@ -1,6 +1,6 @@
 """One test per sentence of the Raft paper (Ongaro & Ousterhout, 2014), §5 and §8.
 
-Each docstring cites its section; "pitfall n" is something that broke in other implementations.
+Each docstring cites its section.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ def test_a_request_with_a_stale_term_is_rejected_and_told_the_term() -> None:
 
 
 def test_terms_survive_a_restart_of_the_whole_cluster() -> None:
-    """§5.1, figure 2 (persistent state). Pitfall 3: no term goes back, nothing applied goes."""
+    """§5.1, figure 2 (persistent state): no term decreases, and no applied entry is lost."""
     cluster = RaftCluster()
     cluster.elect("n1")
     cluster.propose("n1", "a")
@@ -199,7 +199,7 @@ def test_each_server_votes_for_one_candidate_per_term_first_come_first_served() 
 
 
 def test_a_vote_survives_a_crash() -> None:
-    """§5.2, figure 2. Pitfall 2: a crash right after a vote; the second candidate is refused."""
+    """§5.2, figure 2: a node that crashes right after a vote refuses a second candidate."""
     cluster = RaftCluster()
     cluster.hand("n1", "n3", RequestVote(0, 2, 1, 1))
     cluster.restart("n3")
@@ -209,7 +209,7 @@ def test_a_vote_survives_a_crash() -> None:
 
 
 def test_a_vote_leaves_only_when_it_is_durable() -> None:
-    """Figure 2: updated on stable storage before responding to RPCs. Pitfall 4."""
+    """Figure 2: persistent state is updated on stable storage before responding to RPCs."""
     cluster = RaftCluster()
     cluster.autosync = False
     cluster.hand("n1", "n3", RequestVote(0, 2, 1, 1))
@@ -359,7 +359,7 @@ def test_the_leaders_own_entry_counts_only_when_durable() -> None:
 
 
 def test_an_acknowledgement_leaves_only_when_durable() -> None:
-    """Figure 2. Pitfall 4: what was acknowledged survives the loss of every unsynced byte."""
+    """Figure 2: an acknowledged entry survives the loss of every unsynced byte."""
     cluster = RaftCluster()
     cluster.elect("n1")
     cluster.autosync = False
@@ -373,7 +373,7 @@ def test_an_acknowledgement_leaves_only_when_durable() -> None:
 
 
 def test_a_repeated_append_is_acknowledged_only_when_the_first_is_durable() -> None:
-    """Figure 2. Pitfall 4: a copy of an entry that is in memory, but not on disk yet."""
+    """Figure 2: a duplicate of an entry that is only in memory is not acknowledged yet."""
     cluster = RaftCluster()
     cluster.elect("n1")
     cluster.autosync = False
@@ -420,7 +420,7 @@ def test_a_conflicting_entry_is_replaced_with_all_that_follow() -> None:
 
 
 def test_an_old_copy_of_an_append_truncates_nothing() -> None:
-    """§5.3: only a conflict deletes. Pitfall 8: duplicated and reordered appends."""
+    """§5.3: only a conflict deletes entries; a duplicated or reordered append does not."""
     cluster = RaftCluster()
     first = append(2, (1, 1), entry(2, 2))
     cluster.hand("n1", "n2", first)
@@ -431,7 +431,7 @@ def test_an_old_copy_of_an_append_truncates_nothing() -> None:
 
 
 def test_a_follower_commits_no_more_than_matched() -> None:
-    """§5.3, figure 2: min(leaderCommit, index of last new entry). Pitfall 10."""
+    """§5.3, figure 2: a follower commits up to min(leaderCommit, index of last new entry)."""
     cluster = RaftCluster()
     cluster.hand("n1", "n2", append(2, (1, 1), entry(2, 2), entry(3, 2), entry(4, 2)))
     cluster.hand("n3", "n2", append(3, (2, 2), commit=4))
@@ -506,7 +506,7 @@ def test_a_vote_is_denied_to_a_log_that_is_less_up_to_date(
 
 
 def test_entries_of_earlier_terms_are_not_committed_by_counting() -> None:
-    """§5.4.2, figure 8. Pitfall 1: only an entry of the current term commits those before it."""
+    """§5.4.2, figure 8: only an entry of the current term commits those before it."""
     cluster = RaftCluster(5)
     for name in ("n1", "n2"):
         cluster.write_log(name, [1, 2], term=3)
@@ -532,7 +532,7 @@ def test_entries_of_earlier_terms_are_not_committed_by_counting() -> None:
 
 
 def test_stale_acknowledgements_change_nothing() -> None:
-    """§5.4. Pitfall 9: an answer of an earlier term, or an old one, does not move matchIndex."""
+    """§5.4: a late response, or one from an earlier term, does not move matchIndex."""
     cluster = RaftCluster()
     cluster.elect("n1")
     cluster.propose("n1", "a")
@@ -553,7 +553,7 @@ def test_stale_acknowledgements_change_nothing() -> None:
 
 
 def test_a_rejection_never_moves_back_what_matched() -> None:
-    """§5.4. Pitfall 9: matchIndex is monotone, and so is what is sent after a late refusal."""
+    """§5.4: after a late rejection, matchIndex stays and matched entries are not sent again."""
     cluster = RaftCluster()
     cluster.elect("n1")
     cluster.propose("n1", "a")
@@ -629,7 +629,7 @@ def test_the_leader_uses_its_own_end_of_the_conflicting_term() -> None:
 
 
 def test_a_heartbeat_commits_only_what_the_follower_acknowledged() -> None:
-    """§5.3, figure 2. Pitfall 10: the follower's own tail may be another one."""
+    """§5.3, figure 2: the follower's unacknowledged tail may differ from the leader's."""
     cluster = RaftCluster()
     for name in ("n1", "n2"):
         cluster.write_log(name, [1, 2, 2, 2], term=3)

@@ -1,7 +1,7 @@
 """One test per rule of Ongaro's thesis (2014) that is not in the paper: leadership transfer
 (§3.10), membership (ch. 4), CheckQuorum (§6.2), reads (§6.4) and PreVote (§9.6).
 
-Each docstring cites its section; "pitfall n" is something that broke in other implementations.
+Each docstring cites its section.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ def test_proposals_are_refused_during_a_transfer() -> None:
 
 
 def test_a_transfer_to_a_dead_node_is_given_up() -> None:
-    """§3.10: after about an election timeout the leader resumes. Pitfall 26: no double leader."""
+    """§3.10: the leader resumes after about an election timeout, and is the only leader."""
     cluster = RaftCluster()
     term = cluster.elect("n1")
     cluster.crash("n3")
@@ -94,7 +94,7 @@ def test_a_transfer_to_a_dead_node_is_given_up() -> None:
 
 
 def test_a_transfer_waits_for_a_lagging_target() -> None:
-    """§3.10: the log of the target is brought up to date first. Pitfall 26."""
+    """§3.10: the leader first brings the target's log up to date."""
     cluster = RaftCluster()
     cluster.elect("n1")
     cluster.propose("n1", "a")
@@ -146,7 +146,7 @@ def test_a_configuration_counts_from_the_moment_it_is_in_the_log() -> None:
 
 
 def test_a_truncated_configuration_no_longer_counts() -> None:
-    """§4.1: it falls back to the previous one in its log. Pitfall 22."""
+    """§4.1: the node falls back to the previous configuration in its log."""
     cluster = RaftCluster()
     payload = Configuration(77, tuple(members(cluster, "n1", "n2")), ())
     entry = Entry(2, 2, 0, CONFIGURATION, encode(payload))
@@ -159,7 +159,7 @@ def test_a_truncated_configuration_no_longer_counts() -> None:
 
 
 def test_no_change_before_the_leader_committed_in_its_term() -> None:
-    """Ongaro, raft-dev, 2015 (the bug in §4.1's single-server changes). Pitfall 22."""
+    """§4.1 as corrected (Ongaro, raft-dev, 2015): a leader commits before it changes members."""
     cluster = RaftCluster(4)
     cluster.elect("n2")
     cluster.beat("n2")
@@ -179,7 +179,7 @@ def test_no_change_before_the_leader_committed_in_its_term() -> None:
 
 
 def test_one_change_at_a_time() -> None:
-    """§4.1: one server at a time, and the next only when that one is committed. Pitfall 22."""
+    """§4.1: a membership change starts only after the previous one is committed."""
     cluster = RaftCluster(5)
     cluster.elect("n1")
     raft = cluster.nodes["n1"]
@@ -194,7 +194,7 @@ def test_one_change_at_a_time() -> None:
 
 
 def test_a_leader_that_removes_itself_leads_until_that_is_committed() -> None:
-    """§4.2.2: it replicates without counting itself, then steps down. Pitfall 24."""
+    """§4.2.2: the leader replicates without counting itself, then steps down."""
     cluster = RaftCluster()
     cluster.elect("n1")
     assert cluster.nodes["n1"].reconfigure(0, members(cluster, "n2", "n3")) is None
@@ -210,7 +210,7 @@ def test_a_leader_that_removes_itself_leads_until_that_is_committed() -> None:
 
 
 def test_an_earlier_commit_does_not_end_a_leader_that_removes_itself() -> None:
-    """§4.2.2: only the commit of that configuration does. Pitfall 24."""
+    """§4.2.2: the leader steps down only when the configuration without it is committed."""
     cluster = RaftCluster()
     cluster.elect("n1")
     cluster.propose("n1", "before")
@@ -226,7 +226,7 @@ def test_an_earlier_commit_does_not_end_a_leader_that_removes_itself() -> None:
 
 
 def test_two_members_become_one() -> None:
-    """§4.2: also the smallest cluster can shrink. Pitfall 24."""
+    """§4.2: a cluster of two can remove a member."""
     cluster = RaftCluster(2)
     cluster.elect("n1")
     assert cluster.nodes["n1"].reconfigure(0, members(cluster, "n1")) is None
@@ -237,7 +237,7 @@ def test_two_members_become_one() -> None:
 
 
 def test_a_learner_gets_the_log_and_does_not_count() -> None:
-    """§4.2.1: non-voting members catch up first. Pitfall 25: a dead one never blocks a commit."""
+    """§4.2.1: a new member catches up without a vote, so a dead one never blocks a commit."""
     cluster = RaftCluster(4, learners=("n4",))
     cluster.turn_off_promotion()
     cluster.elect("n1")
@@ -255,7 +255,7 @@ def test_a_learner_gets_the_log_and_does_not_count() -> None:
 
 
 def test_a_learner_is_promoted_when_it_has_caught_up() -> None:
-    """§4.2.1: close to the end of the log over a round, then a voter. Pitfall 25."""
+    """§4.2.1: a learner becomes a voter after a round close to the end of the log."""
     cluster = RaftCluster(4, learners=("n4",))
     cluster.elect("n1")
     cluster.cut = lambda packet: packet.to == "n4" and isinstance(packet.message, AppendEntries)
@@ -282,7 +282,7 @@ def test_a_learner_does_not_campaign() -> None:
 
 
 def test_a_node_that_heard_a_leader_does_not_vote() -> None:
-    """§4.2.3: within the minimum election timeout no vote and no new term. Pitfall 15."""
+    """§4.2.3: within the minimum election timeout, it grants no vote and keeps its term."""
     cluster = RaftCluster()
     term = cluster.elect("n1")
     cluster.beat("n1")
@@ -297,7 +297,7 @@ def test_a_node_that_heard_a_leader_does_not_vote() -> None:
 
 
 def test_a_removed_server_cannot_disrupt() -> None:
-    """§4.2.3: it never hears of its removal and keeps timing out. Pitfall 15."""
+    """§4.2.3: a server that missed its removal keeps timing out, but deposes no leader."""
     cluster = RaftCluster(4)
     cluster.elect("n1")
     assert cluster.nodes["n1"].reconfigure(0, members(cluster, "n1", "n2", "n3")) is None
@@ -347,7 +347,7 @@ def test_a_member_without_incarnation_counts_in_the_majority_and_never_towards_i
 
 
 def test_an_isolated_leader_steps_down() -> None:
-    """§6.2: a leader steps down if an election timeout passes without a majority. Pitfall 18."""
+    """§6.2: a leader steps down if an election timeout passes without a majority."""
     cluster = RaftCluster()
     cluster.elect("n1")
     cluster.cut = lambda packet: "n1" in (packet.sender, packet.to)
@@ -372,8 +372,8 @@ def test_a_leader_with_a_majority_does_not_step_down() -> None:
 
 
 def test_a_leader_that_was_stopped_gives_everyone_the_time_it_slept() -> None:
-    """A stopped process (SIGSTOP) hears its mail first; if nobody leads meanwhile it goes on.
-    Pitfall 21: it answers no read from before without a round."""
+    """A leader resumed after SIGSTOP stays leader until it learns of a later term. It serves no
+    earlier read without a new round."""
     cluster = RaftCluster()
     term = cluster.elect("n1")
     cluster.read("n1", "before")
@@ -386,7 +386,7 @@ def test_a_leader_that_was_stopped_gives_everyone_the_time_it_slept() -> None:
 
 
 def test_a_partly_cut_leader_stays_alone_or_goes() -> None:
-    """§6.2, §9.6. Pitfall 16: 1 of 5 reaches the others only in part; one stable leader soon."""
+    """§6.2, §9.6: a leader that reaches one of its four followers gives way to a stable leader."""
     cluster = RaftCluster(5)
     cluster.elect("n1")
     cluster.cut = lambda packet: (
@@ -415,7 +415,7 @@ def test_a_read_is_answered_after_a_round() -> None:
 
 
 def test_a_new_leader_answers_reads_only_after_its_noop_is_committed() -> None:
-    """§6.4, step 1. Pitfall 19."""
+    """§6.4, step 1: a new leader knows the commit index only once it commits in its own term."""
     cluster = RaftCluster()
     cluster.fire("n1")
     cluster.deliver(kind=RequestPreVote)
@@ -435,7 +435,7 @@ def test_a_new_leader_answers_reads_only_after_its_noop_is_committed() -> None:
 
 
 def test_a_round_started_before_the_read_does_not_confirm_it() -> None:
-    """§6.4, step 3. Pitfall 20: late and duplicate answers of earlier rounds."""
+    """§6.4, step 3: late and duplicate responses to earlier rounds confirm no read."""
     cluster = RaftCluster()
     cluster.elect("n1")
     cluster.beat("n1")
@@ -453,7 +453,7 @@ def test_a_round_started_before_the_read_does_not_confirm_it() -> None:
 
 
 def test_a_round_of_an_earlier_term_does_not_confirm() -> None:
-    """§6.4. Pitfall 20: the same leader, two terms later."""
+    """§6.4: a leader that is elected again ignores responses to the rounds of its earlier term."""
     cluster = RaftCluster()
     cluster.elect("n1")
     term = cluster.group("n1").term
@@ -522,7 +522,7 @@ def test_a_pre_vote_changes_nothing_at_the_receiver() -> None:
 
 
 def test_a_partitioned_server_does_not_disturb_when_it_returns() -> None:
-    """§9.6: its term did not grow meanwhile. Pitfall 15."""
+    """§9.6: PreVote keeps the term of a partitioned server from growing."""
     cluster = RaftCluster()
     term = cluster.elect("n1")
     cluster.cut = lambda packet: "n3" in (packet.sender, packet.to)
@@ -535,7 +535,7 @@ def test_a_partitioned_server_does_not_disturb_when_it_returns() -> None:
 
 
 def test_pre_candidates_with_mixed_logs_and_terms_still_elect() -> None:
-    """§9.6. Pitfall 17: no livelock while all ask each other."""
+    """§9.6: nodes that all request pre-votes from each other do not livelock."""
     for seed in range(10):
         cluster = RaftCluster(5, seed=seed)
         for name, terms in zip(cluster.names, [[1, 2], [1], [1, 2, 3], [1], [1, 2]], strict=True):
