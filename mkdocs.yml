@@ -4,6 +4,7 @@ theme:
   name: readthedocs
 hooks: [docs/hooks.py]
 exclude_docs: |
+  generate.py
   hooks.py
   __pycache__/
 nav:
@@ -36,6 +37,7 @@ nav:
   - Reference:
       - api.md
       - reference.md
+      - commands.md
       - http.md
       - protocol.md
       - compatibility.md

@@ -25,15 +25,8 @@ Parameters = list[tuple[str, Any, Any]]
 
 
 def parameters(text: str) -> Parameters:
-    """(name, kind, default) of each parameter, as written on the page. Of values that it lists by
-    `|`, the first is the default."""
+    """(name, kind, default) of each parameter, as written on the page."""
     function = ast.parse(f"def f({text}): pass").body[0]
-    assert isinstance(function, ast.FunctionDef)
-    for defaults in (function.args.defaults, function.args.kw_defaults):
-        for place, default in enumerate(defaults):
-            while isinstance(default, ast.BinOp):
-                default = default.left
-            defaults[place] = default  # type: ignore[call-overload]
     code = compile(ast.Module([function], []), "docs/api.md", "exec")
     namespace: dict[str, Any] = {}
     exec(code, namespace)  # noqa: S102  (our own page)
@@ -204,9 +197,10 @@ def test_an_error_has_the_bases_of_the_page(name: str) -> None:
     error = getattr(coterie, name)
     assert issubclass(error, coterie.CoterieError)
     section = PAGE[PAGE.index("## Errors") : PAGE.index("## Command line")]
-    base = re.search(rf"`{name}` \((\w+Error)\)", section)
-    if base:
-        assert issubclass(error, getattr(builtins, base[1]))
+    row = re.search(rf"^\|[^|]*`{name}`[^|]*\| *(\w*) \|", section, re.MULTILINE)
+    assert row or error is coterie.CoterieError, f"{name} is not in the table of errors"
+    if row and row[1]:
+        assert issubclass(error, getattr(builtins, row[1]))
 
 
 def test_the_page_is_read_rightly() -> None:
