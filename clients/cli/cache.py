@@ -86,11 +86,11 @@ def set(name: str, key: str, value: str, ttl: float | None, if_version: int | No
 @cache.command()
 @endpoints_option
 @click.argument("name")
-@click.argument("keys", nargs=-1, required=True)
-def delete(name: str, keys: tuple[str, ...]) -> None:
+@click.argument("cache_keys", metavar="KEYS...", nargs=-1, required=True)
+def delete(name: str, cache_keys: tuple[str, ...]) -> None:
     """Delete KEYS and print how many existed. Exits 1 if none did."""
     with connected() as client:
-        count = client.cache(name).delete_many(keys)
+        count = client.cache(name).delete_many(cache_keys)
     click.echo(count)
     if not count:
         raise Missing(f"none of these keys is in {name!r}")

@@ -26,6 +26,20 @@ def test_a_generated_page_is_current(generator, page):
     assert text == generator["render"](page), "run 'python docs/generate.py'"
 
 
+def leaves(command):
+    if not isinstance(command, click.Group):
+        return [command]
+    context = click.Context(command)
+    children = (command.get_command(context, name) for name in command.list_commands(context))
+    return [leaf for child in children for leaf in leaves(child)]
+
+
+def test_every_command_that_connects_takes_a_key_file():
+    flags = [(leaf.name, {flag for p in leaf.params for flag in p.opts}) for leaf in leaves(cli)]
+    connecting = [(name, found) for name, found in flags if "--endpoints" in found]
+    assert connecting and [name for name, found in connecting if "--keys" not in found] == []
+
+
 def documented_codes(command=""):
     section = (DOCS / "commands.md").read_text(encoding="utf-8").split("\n## ")[1]
     rows = re.findall(r"^\| (\d+) \| ([^|]+) \|", section, re.MULTILINE)
