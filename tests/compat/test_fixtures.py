@@ -4,11 +4,9 @@ import json
 import lzma
 import re
 import subprocess
-import time
 import urllib.error
 import urllib.request
 import zlib
-from datetime import datetime
 
 import msgspec
 import pytest
@@ -50,13 +48,9 @@ def release(request):
 
 @pytest.fixture
 def today(request, tmp_path):
-    """Today's code, with its wall clock at the time of writing: stored TTLs and delays run on."""
     uses_release = "release" in request.fixturenames
-    release = request.getfixturevalue("release") if uses_release else "95bde2d"
-    written = datetime.fromisoformat((FIXTURES / release / "written.txt").read_text().strip())
     installation = Installation(tmp_path / "today")
-    age_s = time.time() - written.timestamp()
-    installation.customize(f"import time; time.time = lambda real=time.time: real() - {age_s}")
+    installation.rewind_clock(request.getfixturevalue("release") if uses_release else "95bde2d")
     return installation
 
 

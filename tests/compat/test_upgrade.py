@@ -288,6 +288,7 @@ def test_plugin_upgrade_migrates_state_and_enables_new_messages(old, new, source
 
 def test_restore_migrates_a_backup_of_an_older_plugin(release, tmp_path):
     newer, data = with_tallies_2(Installation(tmp_path / "newer")), tmp_path / "data"
+    newer.rewind_clock(release)
     options = ["--data", data, "--nodes", 1, "--port", free_base()]
     newer.run("-m", "coterie", "snapshot", "restore", FIXTURES / release / "backup", *options)
     with coterie.LocalCluster(1, data_dir=data, env=newer.env) as cluster:

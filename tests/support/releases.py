@@ -5,6 +5,8 @@ import re
 import shutil
 import subprocess
 import sys
+import time
+from datetime import datetime
 from pathlib import Path
 
 RELEASES = {"b7ca848": 1, "95bde2d": 2}
@@ -42,6 +44,12 @@ class Installation:
         """Run `source` at the start of every process."""
         with open(self.directory / "sitecustomize.py", "a") as file:
             print(source, file=file)
+
+    def rewind_clock(self, release):
+        """Go back to when a release's fixtures were written, because their TTLs run on."""
+        written = datetime.fromisoformat((FIXTURES / release / "written.txt").read_text().strip())
+        age_s = time.time() - written.timestamp()
+        self.customize(f"import time; time.time = lambda real=time.time: real() - {age_s}")
 
     def configure_raft(self, **defaults):
         fields = "; ".join(f"{name}: int = {value}" for name, value in defaults.items())
