@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import re
+import secrets
 import threading
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -19,8 +20,8 @@ from .urls import parse_url
 CLIENT_OPTIONS = ("keys", "session_ttl", "timeout")
 CACHE_OPTIONS = ("name", "durable", "near", "max_bytes", "consistency")
 
-PROBE_KEYS = tuple(f"probe-{n}" for n in range(8))
-"""Read side by side, so that any of several partitions can respond."""
+PROBES = 8
+"""Reads side by side, so that any of several partitions can respond."""
 
 _opening = threading.Lock()
 """Never held while waiting: it may be older than gevent's patches, and block every greenlet."""
@@ -49,7 +50,8 @@ class Connection:
             cache = self.client.cache(**settings)
             settings = settings | {"near": 0, "consistency": "linearizable", "codec": None}
             remote = AsyncCache(self._channel.driver, **settings)
-            probes = [functools.partial(remote.get, probe) for probe in PROBE_KEYS]
+            # A new key each time, or a node could answer from its cache of the store.
+            probes = [lambda: remote.get(f"probe-{secrets.token_hex(8)}")] * PROBES
             breaker = self._add_breaker(key, f"cache {cache.name!r}", probes)
             guarded = self._caches.setdefault(key, GuardedCache(self, cache, breaker))
         return guarded

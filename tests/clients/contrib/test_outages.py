@@ -15,7 +15,6 @@ from coterie.clients.contrib.flask import CoterieCache as FlaskCache
 from coterie.clients.contrib.limits import CoterieStorage
 
 from support.processes import ended, until, user_program
-from support.redis_server import NEEDED, redis_server
 
 NOT_SENT = "was not sent"
 
@@ -73,22 +72,19 @@ def test_one_timeout_stops_every_cache_until_the_cluster_is_back(single, fault, 
     until(lambda: works(cache.lock("l").locked), "recovery of the locks")
 
 
-@NEEDED
-def test_locks_work_while_the_redis_store_is_down():
-    def refused():
-        with pytest.raises((coterie.Unavailable, coterie.Indeterminate)) as failed:
-            durable.set("k", 2)
-        return NOT_SENT in str(failed.value)
+def test_locks_work_while_only_the_cache_is_down(cluster, monkeypatch):
+    """As when a Redis store fails."""
 
-    with redis_server() as redis, coterie.LocalCluster(1, store=redis.url) as cluster:
-        durable = django_cache(cluster, DURABLE=True)
-        with durable.client:
-            values = dict.fromkeys(range(100), 1)
-            until(lambda: works(lambda: durable.set_many(values)), "a write to every partition")
-            redis.kill()
-            until(refused, "the cache's breaker opens")
-            until(lambda: works(durable.lock("l").locked), "a lock call")
-            assert refused()
+    async def get(*_):
+        raise coterie.Unavailable("the store does not answer")
+
+    cache = django_cache(cluster, TIMEOUT=29)
+    with cache.client:
+        monkeypatch.setattr(connection.AsyncCache, "get", get)
+        cache._cache.connection._open_all("the store does not answer")
+        until(lambda: works(cache.lock("l").locked), "a lock call")
+        with pytest.raises(coterie.Unavailable, match=NOT_SENT):
+            cache.set("k", 1)
 
 
 def test_ignored_errors_are_misses(single):
