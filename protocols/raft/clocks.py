@@ -137,7 +137,7 @@ class LeaderClock:
         if self._began_us is not None:
             if asked_us >= max(self._began_us, self._readings.get(voter, reading).asked_us):
                 self._readings[voter] = reading
-        elif not group.skipped_us and asked_us == self._asked_us:
+        elif not group.skipped_us and asked_us == self._asked_us and group.transferee is None:
             least_us, most_us = self._bounds(reading)
             epoch_us = self._epochs.get(voter)
             if epoch_us is None or not least_us - DRIFT_US <= epoch_us <= most_us + DRIFT_US:

@@ -331,5 +331,7 @@ def beat(group: Group) -> None:
             peer.probe(peer.match + 1)
         elif group.turn.beat % VERIFY_EVERY_BEATS == 0 and peer.match == group.log.last_index:
             peer.needs_empty_append = True
+    if group.transferee is not None:
+        return  # with another entry, the voters would refuse the target's shorter log
     if now - group.appended_at >= settings.tick_s and group.replica.deadlines_pending():
         membership.tick(group)

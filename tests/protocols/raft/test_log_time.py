@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from coterie.protocols.raft.clocks import LeaderClock
 from coterie.protocols.raft.settings import Settings
 
 from support.raft_harness import RaftCluster
@@ -63,3 +64,22 @@ def test_an_idle_leader_keeps_up_with_the_clock(heartbeat_s: float) -> None:
         cluster.settle()
     passed_us = cluster.nodes["n1"].log_time_us(0) - began_us
     assert passed_us == pytest.approx((cluster.time - began_s) * 1e6, abs=20)
+
+
+@pytest.mark.parametrize("transfers", [False, True])
+@pytest.mark.parametrize("entry", ["tick", "clock mark"])
+def test_a_periodic_entry_waits_for_a_transfer(monkeypatch, entry, transfers) -> None:
+    """It could reach the voters before the target's vote request, which they would then refuse."""
+    cluster = RaftCluster()
+    cluster.elect("n1")
+    cluster.settle()
+    group = cluster.group("n1")
+    last = group.log.last_index
+    assert not transfers or cluster.nodes["n1"].hand_over(0, "n3")
+    if entry == "tick":
+        monkeypatch.setattr(type(group.replica), "deadlines_pending", lambda _: True)
+        group.appended_at -= group.settings.tick_s + 1
+        cluster.beat("n1")
+    else:
+        LeaderClock(group).on_reading(group.incarnation, 0, 10**15)
+    assert group.log.last_index == last + (not transfers)
