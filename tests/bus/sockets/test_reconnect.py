@@ -108,8 +108,14 @@ class Rig:
         connection = connection or await self.connection()
         if self.role == "publish":
             deliver(connection, b"\0\x01\x01")
-            self.link.look()
-            assert self.sockets.publish(b"t", b"works")
+
+            def published():
+                self.link.look()
+                assert self.sockets.publish(b"t", b"works")
+                return select.select([connection], [], [], 0)[0]
+
+            # The PONG can leave before the socket has the subscription, and until then it drops.
+            await eventually(published, "a publication")
             read_until(connection, b"works")
         elif self.role == "peer dealer":
             await eventually(lambda: self.sockets.send_peer("other", b"works"), "a send")
