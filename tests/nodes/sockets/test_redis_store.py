@@ -639,6 +639,8 @@ def test_a_sentinel_failover_is_followed():
                 await raised(store)
                 await save(store, keep("k", 5, b"v"))
                 until(lambda: new.ask.keys("*:v:*"), "the replicated value")
+                # Now, because the sentinel closes all connections of a server that it promotes.
+                new_run = new.ask.info()["run_id"]
 
                 def fail_over():
                     with contextlib.suppress(redis.ResponseError):  # no replica is known yet
@@ -646,7 +648,8 @@ def test_a_sentinel_failover_is_followed():
 
                 async def moved():
                     await store.check()
-                    return (await raised(store)).run.startswith(new.ask.info()["run_id"])
+                    fenced = await store.carry_out(PARTITION, RaiseFence(1))
+                    return type(fenced) is Fenced and fenced.run.startswith(new_run)
 
                 until(fail_over, "a failover")
                 await eventually(moved, "the new primary")
