@@ -12,6 +12,7 @@ from typing import Any, TypeAlias, TypeVar
 import msgspec
 
 from .errors import Code
+from .labels import label_of
 from .plugin import Failure, Message
 from .records import CLUSTER_VERSION
 
@@ -128,7 +129,7 @@ def unsupported(
         name = plugin if of_plugin else CLUSTER
         present = versions.get(name, 1)
         if present < needed and (not field or getattr(message, field) != default):
-            what = type(message).__name__ + (f" with {field}" if field else "")
+            what = label_of(type(message)) + (f" with {field}" if field else "")
             text = (
                 f"{what} needs {_label(name)} {needed}, but {owner} is at version {present}. "
                 "Upgrade every node; 'coterie status' shows their versions"

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any, TypeAlias
 
 from ...protocols.errors import Code
+from ...protocols.labels import label_of
 from ...protocols.placement.messages import ReadState
 from ...protocols.plugin import Failure, Query, Result
 from ...protocols.users.messages import AddUser
@@ -46,7 +47,7 @@ class Audit:
         if code in (Code.NOT_LEADER, Code.UNKNOWN_GROUP):
             return
         subject = request.user if type(request) is AddUser else request
-        fields = {"user": user, "action": type(request).__name__, "group": group}
+        fields = {"user": user, "action": label_of(type(request)), "group": group}
         for field in _FIELDS:
             if value := getattr(subject, field, None):
                 label = "target" if isinstance(value, str) else field

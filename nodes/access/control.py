@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from ...protocols import scopes
 from ...protocols.errors import Code
+from ...protocols.labels import label_of
 from ...protocols.mesi.plugin import MesiPlugin
 from ...protocols.plugin import CONTROL, ClientId, Failure, Hint, Plugin, Query, Request, Result
 from ...protocols.queue.messages import Settle, SettleOwn
@@ -134,7 +135,7 @@ class AccessControl:
             return replace(request, client=1)
         if current:
             reason = "the HTTP user was removed" if self._trusted(key) else f"no user has key {key}"
-            self.audit.denied("", type(request.operations[0]).__name__, reason)
+            self.audit.denied("", label_of(type(request.operations[0])), reason)
         failure = UNKNOWN_USER if current else OUT_OF_DATE
         self._refused.append((request, [failure] * len(request.operations)))
         return None
@@ -158,7 +159,7 @@ class AccessControl:
         return select(request, [n for n in range(len(request.operations)) if n not in denied])
 
     def _deny(self, rights: Rights, operation: object, kind: str, mode: str, name: str) -> Failure:
-        user, action = rights.user.name, type(operation).__name__
+        user, action = rights.user.name, label_of(type(operation))
         rule = Rule(*governed_by(kind, name), mode)
         needs = f"the rule {str(rule)!r}" if kind else "the admin role"
         self.audit.denied(user, action, f"needs {needs}")

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from ...protocols.errors import Code
+from ...protocols.labels import label_of
 from ...protocols.plugin import Failure, Hint, Request, Result
 
 BOUNDS_S = (
@@ -75,7 +76,7 @@ class Answers:
     def status(self) -> dict[str, Any]:
         return {
             "operations": sum(self.kinds.values()),
-            "results": {kind.__name__: count for kind, count in sorted_by_name(self.kinds)},
+            "results": dict(sorted((label_of(kind), n) for kind, n in self.kinds.items() if n)),
             "failures": {str(code.name).lower(): n for code, n in sorted(self.failures.items())},
             "answer": self.seconds.status(),
         }
@@ -136,8 +137,3 @@ class Counters:
             "answers": {plugin: one.status() for plugin, one in sorted(self._answers.items())},
             "hints": dict(sorted(self._hints.items())),
         }
-
-
-def sorted_by_name(kinds: Counter[type[Any]]) -> list[tuple[type[Any], int]]:
-    """The non-zero counts, sorted by type name."""
-    return sorted(((k, n) for k, n in kinds.items() if n), key=lambda item: item[0].__name__)

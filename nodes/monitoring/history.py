@@ -5,12 +5,21 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 
+from ...protocols.mesi import messages as mesi
+from ...protocols.queue import messages as queue
 from .counters import BOUNDS_S, Counters, quantile_s
 
 PERIOD_S = 5.0
 SAMPLES = 60
 PLUGINS = ("lock", "queue", "mesi")
-BACKGROUND = ("Attended", "Looked", "Peeked", "CacheList", "Inspected")
+BACKGROUND = (
+    queue.Attended,
+    queue.Looked,
+    queue.Peeked,
+    mesi.Attended,
+    mesi.CacheList,
+    mesi.Inspected,
+)
 """Responses to keepalives and to the dashboard itself, which are not throughput."""
 
 
@@ -28,9 +37,7 @@ class History:
     def _sample(self) -> None:
         self._loop.call_later(PERIOD_S, self._sample)
         now, answers = self._loop.time(), [self._counters.answers_of(name) for name in PLUGINS]
-        totals = [
-            sum(n for k, n in a.kinds.items() if k.__name__ not in BACKGROUND) for a in answers
-        ]
+        totals = [sum(n for k, n in a.kinds.items() if k not in BACKGROUND) for a in answers]
         totals += map(sum, zip(*(one.seconds.buckets for one in answers), strict=True))
         new = [total - before for total, before in zip(totals, self._totals, strict=True)]
         rates = [round(count / (now - self._at), 1) for count in new[: len(PLUGINS)]]

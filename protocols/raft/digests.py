@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Mapping
 
 from ..errors import Code
+from ..labels import label_of
 from ..plugin import Failure
 from ..records import COMMANDS, CONFIGURATION, Entry, GroupId, NodeId
 from . import compaction
@@ -113,7 +114,7 @@ def _describe(group: Group, entry: Entry) -> str:
     if entry.kind != COMMANDS:
         return f"{where} no-op"
     commands = Counter(
-        f"{command.plugin} {type(operation).__name__}"
+        f"{command.plugin} {label_of(type(operation))}"
         for command in group.replica.codec.decode(entry.payload)
         for operation in command.operations
     )

@@ -393,3 +393,11 @@ def test_the_audit_log_is_rate_limited_per_user(node):
     assert (forced["user"], forced["target"], forced["outcome"]) == ("admin", "open", "ok")
     assert (bob["user"], summary["not_logged"]) == ("bob", 100 - DENIALS_PER_S)
     assert len(node.log) == DENIALS_PER_S + 3 and "payload" not in repr(node.log)
+
+
+@pytest.mark.parametrize("user", ["ann", "stranger"])
+def test_a_denial_is_logged_under_the_released_label(node, user):
+    node.log.clear()
+    node.call(user, receive("secret"))
+    node.call(user, queue.Look("secret", exact=True))
+    assert [fields["action"] for _, fields in node.log] == ["Attend", "Look"]
