@@ -1,7 +1,7 @@
 """Commands that run nodes: node, up, down, kill, pause, resume and restart.
 
-An invalid setting exits 64; an obstacle such as a busy port exits 1. Imports are deferred because
-node start-up time adds to every recovery.
+An invalid setting exits 64; an obstacle such as a busy port exits 1. Imports that a node does not
+need are deferred, because its start-up time adds to every recovery.
 """
 
 from __future__ import annotations
@@ -17,53 +17,27 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import click
 
 from ...clients.cli.common import WrongUsage
-from .common import DATA, PORT, data_option
+from ..config.configuration import SETTINGS, NodeConfiguration
+from ..config.sources import ConfigurationError, Sources
+from .common import DATA, data_option, port_option
 
 if TYPE_CHECKING:
-    from ..config.configuration import NodeConfiguration
-    from ..config.sources import Sources
     from ..local.layout import NodePlan
 
 
-@click.command()
-@click.option("--config", help="TOML file. Its keys are these options, with underscores.")
-@click.option("--name", help="Name of this node among --peers [node1].")
-@click.option("--peers", help="All nodes: NAME=HOST:PORT[:PEERS[:PUB]],… (peers +100, PUB +200).")
-@click.option(
-    "--bootstrap",
-    help="Empty --peers that a new cluster needs: all, or a majority after 30 s [majority].",
-)
-@click.option("--join", help="HOST:PORT,… of a running cluster: join it, instead of --peers.")
-@click.option("--data", help="Directory of this node [coterie-data/NAME].")
-@click.option("--bind", help="Where to listen: HOST[:PORT[:PEERS[:PUB]]] [as in --peers].")
-@click.option("--advertise", help="HOST:PORT by which clients reach this node [as in --peers].")
-@click.option("--durability", help="fsync or relaxed [fsync].")
-@click.option("--election-timeout", help="MIN-MAX in milliseconds [150-300].")
-@click.option("--heartbeat", help="Heartbeat interval in milliseconds [50].")
-@click.option("--insecure", is_flag=True, help="Allow unauthenticated non-loopback addresses.")
-@click.option("--segment-bytes", help="Size of one log segment file [16MiB].")
-@click.option("--queue-memory-bytes", help="Memory for queues, beyond which puts are refused.")
-@click.option("--keys", help="The node.key from `coterie init`. Encrypts, and requires keys.")
-@click.option("--log-level", help="debug, info, warning or error [info].")
-@click.option("--log-format", help="logfmt or json [logfmt].")
-@click.option("--http-listen", help="HTTP listen address [as --bind; loopback with --keys].")
-@click.option("--http-port", help="HTTP port; 0 disables HTTP [client port + 1000].")
-@click.option("--http-token", help="Bearer token required over HTTP. Prefer COTERIE_HTTP_TOKEN.")
-@click.option("--http-tls-cert", help="PEM certificate chain. Serves HTTPS in place of HTTP.")
-@click.option("--http-tls-key", help="PEM private key [in the certificate's file].")
-@click.option("--http-hosts", help="Extra names accepted in the Host header: NAME,…")
-@click.option("--deadlock-detection", help="both, enqueue or sweep [both].")
-@click.option("--store", help="Backing store of the cache: embedded or redis://… [embedded].")
-@click.option("--initial-store", help="Default of --store, unless the cluster is already embedded.")
-@click.option("--cache-lines", help="Capacity of this node's cache, in entries [100].")
-@click.option(
-    "--cache-memory-bytes",
-    help="Memory for all cached values [256MiB for volatile caches; durable ones unlimited].",
-)
-@click.option("--cache-eviction", help="Eviction policy: lru or sieve [lru].")
-@click.option("--deaf", hidden=True)
-@click.option("--parent-pipe", hidden=True)
-def node(**flags: str | None) -> NoReturn:
+def _options() -> list[click.Parameter]:
+    config = "TOML file. Its keys are these options, with underscores."
+    settings = (
+        click.Option(
+            [each.flag], help=each.help, hidden=not each.help, is_flag=each.form == "switch"
+        )
+        for each in SETTINGS.values()
+    )
+    return [click.Option(["--config"], help=config), *settings]
+
+
+@click.command(params=_options())
+def node(**flags: str | bool | None) -> NoReturn:
     """Run one node in this process, until SIGTERM or SIGINT.
 
     Nodes started with the same --peers bootstrap a cluster together. To add a node later, give it
@@ -78,24 +52,17 @@ def node(**flags: str | None) -> NoReturn:
 
 
 def configure(
-    options: Mapping[str, str | None], dry_run: bool = False
+    options: Mapping[str, str | bool | None], dry_run: bool = False
 ) -> tuple[NodeConfiguration, Sources]:
     """The settings for the options of `node`. Carries out `--join`, except in a dry run."""
-    from ..config.configuration import ConfigurationError, NodeConfiguration, sources
-
-    flags = {**options, "insecure": "yes" if options["insecure"] else None}
-    config, join, peers = flags.pop("config"), flags.pop("join"), flags.pop("peers")
-
-    def configured(peers: str | None) -> NodeConfiguration:
-        return NodeConfiguration.from_options(found, peers=peers, **flags)
-
+    flags = {k: "yes" if v is True else v for k, v in options.items() if v is not False}
     try:
-        found = sources(os.environ, config)
-        if target := found.join_target(join, peers):
+        sources = Sources(SETTINGS, os.environ, flags)
+        if sources.join:
             from .members import joined_peers
 
-            peers = joined_peers(",".join(target), found, flags, configured, dry_run)
-        return configured(peers), found
+            sources.flags["peers"] = joined_peers(sources, dry_run)
+        return NodeConfiguration.from_sources(sources), sources
     except ConfigurationError as error:
         raise WrongUsage(str(error)) from None
 
@@ -103,10 +70,10 @@ def configure(
 @click.command()
 @click.option("--nodes", type=click.IntRange(1, 15), help="Number of nodes [3, or as saved].")
 @data_option
-@click.option("--port", type=click.IntRange(1, 65000), help="Client port of node1 [7001].")
+@port_option
 @click.option("--http-port", type=click.IntRange(1, 65000), help="HTTP port of node1 [8001].")
-@click.option("--store", help="Backing store of the cache: embedded or redis://… [embedded].")
-@click.option("--durability", help="fsync or relaxed [fsync].")
+@click.option("--store", help=SETTINGS["store"].help)
+@click.option("--durability", help=SETTINGS["durability"].help)
 @click.option("--detach", is_flag=True, help="Run in the background; stop with `down`.")
 def up(
     nodes: int | None,
@@ -158,13 +125,11 @@ def _plans(
     data: Path, nodes: int | None, port: int | None, http_port: int | None
 ) -> list[NodePlan]:
     """The layout saved in the directory, or a new one from the flags."""
-    from ..config.configuration import HTTP_OFFSET
     from ..local.layout import PlanDiffers, load_layout, numbered, serving_http
 
     found = load_layout(data)
     if found is None:
-        first = port or PORT
-        return numbered(nodes or 3, first, http_port or first + HTTP_OFFSET)
+        return numbered(nodes, port, http_port)
     plans = [plan for plan in found if not plan.removed]
     if nodes is not None and nodes != len(plans):
         raise PlanDiffers(
@@ -183,7 +148,6 @@ def _check_configuration(
     plans: list[NodePlan], data: Path, durability: str | None, store: str | None
 ) -> None:
     """Report an invalid setting once here, before every node fails on it."""
-    from ..config.configuration import ConfigurationError, NodeConfiguration
     from ..local.layout import peers_option
 
     plan = plans[0]

@@ -8,7 +8,6 @@ from ...bus import parsing
 from ...clients.cli import common
 from ...clients.cli.values import ShellPath
 
-PORT = 7001
 DATA = "coterie-data"
 
 
@@ -24,6 +23,9 @@ data_option = click.option(
     envvar="COTERIE_DATA",
     show_default=True,
     help="Data directory of the cluster.",
+)
+port_option = click.option(
+    "--port", type=click.IntRange(1, 65000), help="Client port of node1 [7001]."
 )
 
 

@@ -30,11 +30,10 @@ def check(file: str | None, as_json: bool, **flags: str | None) -> None:
         raise WrongUsage("give either FILE or --config")
     found, sources = configure({**flags, "config": file or flags["config"]}, dry_run=True)
     _check_directory(found.data_dir)
-    hidden = {option.name for option in node.params if getattr(option, "hidden", False)}
     rows = [
         (name, _redacted(name, value), source.removesuffix(f": {name}"))
         for name, (value, source) in sorted(sources.used.items())
-        if name not in hidden and not (name == "peers" and "join" in sources.used)
+        if not (name == "peers" and found.join)
     ]
     if as_json:
         click.echo(json.dumps({row[0]: {"value": row[1], "source": row[2]} for row in rows}))

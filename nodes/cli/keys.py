@@ -15,9 +15,8 @@ from ...bus import keys as key_files
 from ...bus import parsing
 from ...clients.cli.common import Failed, WrongUsage
 from ..admin import rotation
-from ..config.configuration import Peer, parse_peers
+from ..config.addresses import Peer, parse_peers, peer_address
 from ..files import replace_file, sync_directory
-from ..server.join import peer_address
 
 ADMIN_KEY, NODE_KEY, CONFIG = "admin.key", "node.key", "coterie.toml"
 

@@ -10,7 +10,7 @@ import contextlib
 import json
 import math
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import click
@@ -26,7 +26,8 @@ from ...protocols.plugin import CONTROL
 from ..admin.administration import Administration
 from ..admin.diagnosis import Diagnosis
 from ..admin.status import Observer, aligned, tolerance
-from ..config.configuration import own_address, parse_address, parse_name
+from ..config.addresses import own_address, parse_address, parse_name
+from ..config.configuration import NodeConfiguration
 from ..config.sources import ConfigurationError, Sources
 from ..monitoring.reasons import WAIT
 from ..server.join import join_cluster, saved_peers
@@ -65,33 +66,24 @@ def administration(endpoints: str, keys: str | None = None) -> Iterator[Administ
         raise WrongUsage(str(error)) from None
 
 
-def joined_peers(
-    join: str,
-    sources: Sources,
-    flags: Mapping[str, str | None],
-    check: Callable[[str], object],
-    dry_run: bool,
-) -> str:
+def joined_peers(sources: Sources, dry_run: bool) -> str:
     """The `--peers` value for a node started with `--join`. A new node is added to the cluster, but
-    only after `check` has accepted its other settings."""
-
-    def given(option: str) -> str | None:
-        return sources.given(option, flags[option])
-
-    name = parsing.clean(given("name") or "")
+    only if its other settings are valid."""
+    name = parsing.clean(sources.given("name") or "")
     if not name:
         raise WrongUsage("--join: requires --name and cannot be combined with --peers")
-    directory = sources.data_dir(flags["data"], name)
+    directory = sources.data_dir(name)
     known = saved_peers(directory)
     if known is not None:
         return known
     try:
-        address = own_address(given("bind"), given("advertise"))
-        check(f"{parse_name(name)}={address}")
+        address = own_address(sources.given("bind"), sources.given("advertise"))
+        alone = sources.flags["peers"] = f"{parse_name(name)}={address}"
+        NodeConfiguration.from_sources(sources)
         if dry_run:
-            return f"{name}={address}"
-        with administration(join, given("keys")) as cluster:
-            return join_cluster(cluster, parse_name(name), address, directory)
+            return alone
+        with administration(",".join(sources.join), sources.given("keys")) as cluster:
+            return join_cluster(cluster, name, address, directory)
     except ConfigurationError:
         raise
     except ValueError as error:

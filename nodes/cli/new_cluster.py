@@ -10,18 +10,18 @@ import click
 
 from ...bus.loop_socket import is_loopback
 from ...clients.cli.common import WrongUsage
-from ..config.configuration import HTTP_OFFSET, parse_peers
+from ..config.addresses import parse_peers
 from ..local.layout import numbered, peers_option, save_layout
 from ..storage.disk import DiskError
 from ..storage.restore import PluginsDiffer
-from .common import PORT, data_option
+from .common import data_option, port_option
 
 _OPTIONS = (
     data_option,
     click.option(
         "--nodes", type=click.IntRange(1, 15), help="Number of nodes for `coterie up` [3]."
     ),
-    click.option("--port", type=click.IntRange(1, 65000), help="Client port of node1 [7001]."),
+    port_option,
     click.option("--peers", help="The --peers of a cluster that runs on several machines."),
 )
 
@@ -38,10 +38,9 @@ class NewCluster:
     def __init__(self, data: Path, nodes: int | None, port: int | None, peers: str | None) -> None:
         if peers is not None and (nodes is not None or port is not None):
             raise WrongUsage("--peers: cannot be combined with --nodes or --port")
-        first = port or PORT
         self._data = data
         self._peers_option = peers
-        self._plans = numbered(nodes or 3, first, first + HTTP_OFFSET)
+        self._plans = numbered(nodes, port)
         try:
             self.peers = parse_peers(peers_option(self._plans) if peers is None else peers)
         except ValueError as error:

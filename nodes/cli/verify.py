@@ -21,7 +21,7 @@ from ...protocols.registry import BadPlugin, BrokenDistribution
 from ...protocols.snapshot import DamagedSnapshot, UnknownFormat
 from .. import identity
 from ..admin.status import aligned
-from ..config.configuration import parse_peers
+from ..config.addresses import parse_peers
 from ..server.join import PEERS_FILE, saved_peers
 from ..storage.backup import DamagedBackup, is_backup
 from ..storage.disk import DiskError

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import math
 import re
+from collections.abc import Callable
 from importlib import import_module
-from typing import Literal, TypeAlias, cast, get_args
+from typing import Any, Literal, TypeAlias, cast, get_args
 
 from ...bus import keys, parsing
-from ...protocols.mesi.eviction import Eviction
+from .addresses import parse_name
 
 Durability: TypeAlias = Literal["fsync", "relaxed"]
 LogLevel: TypeAlias = Literal["debug", "info", "warning", "error"]
@@ -49,46 +50,19 @@ def host_names(text: str) -> frozenset[str]:
     return frozenset(names)
 
 
-def durability(text: str) -> Durability:
-    return cast(
-        Durability, parsing.choice(text, get_args(Durability), "is neither fsync nor relaxed")
-    )
+def node_name(text: str) -> str:
+    return parse_name(parsing.clean(text))
+
+
+def one_of(literal: object, error: str) -> Callable[[str], Any]:
+    """The parser for the words of a `Literal` type."""
+    return lambda text: parsing.choice(text, get_args(literal), error)
 
 
 def log_level(text: str) -> LogLevel:
     levels = (*get_args(LogLevel), "warn")
     level = parsing.choice(text, levels, "is not one of debug, info, warning, error")
     return cast(LogLevel, "warning" if level == "warn" else level)
-
-
-def log_format(text: str) -> LogFormat:
-    return cast(LogFormat, parsing.choice(text, get_args(LogFormat), "is neither logfmt nor json"))
-
-
-def bootstrap(text: str) -> BootstrapMode:
-    return cast(
-        BootstrapMode,
-        parsing.choice(
-            text,
-            get_args(BootstrapMode),
-            "is not one of all (wait for every peer), majority (after 30 s)",
-        ),
-    )
-
-
-def detection(text: str) -> Detection:
-    return cast(
-        Detection,
-        parsing.choice(
-            text,
-            get_args(Detection),
-            "is not one of both, enqueue (when a wait begins), sweep (every 5 s)",
-        ),
-    )
-
-
-def eviction(text: str) -> Eviction:
-    return cast(Eviction, parsing.choice(text, get_args(Eviction), "is neither lru nor sieve"))
 
 
 def milliseconds(text: str) -> float:

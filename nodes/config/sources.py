@@ -1,11 +1,12 @@
-"""Looks a setting up in its flag, then its `COTERIE_*` variable, then the TOML file."""
+"""Declares a setting, and reads it from its flag, else its variable, else the TOML file."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
+from dataclasses import field, fields
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar, cast
 
 from ...bus import parsing, toml_text
 from ...bus.input_files import read_text
@@ -13,10 +14,12 @@ from .parsers import InvalidSecret
 
 T = TypeVar("T")
 
-PATHS = ("data", "keys", "http_tls_cert", "http_tls_key")
-"""In a file, these settings are relative to the file."""
+Form = Literal["text", "switch", "path", "list", "range"]
+"""A switch is a flag without a value. In a file, a path is relative to the file, and a list or a
+range may be an array."""
 
-LISTS = ("peers", "join", "http_hosts", "store", "initial_store")
+DERIVED = None
+"""In place of a default that depends on other settings."""
 
 VALUE_CHARS_MAX, LIST_CHARS_MAX = 4_096, 32_768
 """The longest path, and more than 64 peers with the longest host names."""
@@ -34,72 +37,114 @@ class ConfigurationError(ValueError):
         self.value = value
 
 
+class Setting(NamedTuple):
+    """`default` is text, as for the flag. A setting without `help` is internal: it is not listed,
+    and a file cannot set it."""
+
+    parse: Callable[..., Any]
+    default: str | None
+    help: str
+    key: str
+    form: Form
+
+    @property
+    def flag(self) -> str:
+        return f"--{self.key.replace('_', '-')}"
+
+
+def setting(
+    parse: Callable[..., T],
+    default: str | None,
+    help: str = "",
+    *,
+    key: str = "",
+    form: Form = "text",
+    secret: bool = False,
+) -> T:
+    """Declare a dataclass field as a setting. `key` is needed if it is not the field's name."""
+    declared = Setting(parse, default, help.format(default=default), key, form)
+    return cast(T, field(metadata={"setting": declared}, repr=not secret))
+
+
+def settings_of(kind: type[Any]) -> dict[str, Setting]:
+    """The settings of a dataclass, by the names of their fields."""
+    found: dict[str, Setting] = {each.name: each.metadata["setting"] for each in fields(kind)}
+    return {name: each._replace(key=each.key or name) for name, each in found.items()}
+
+
 class Sources:
-    """Reads settings, and names the source of each in errors."""
+    """Reads settings, and names the source of each in errors. A flag that is None was not given."""
 
     def __init__(
-        self, environ: Mapping[str, str], config: str | None, known: Collection[str]
+        self,
+        settings: Mapping[str, Setting],
+        environ: Mapping[str, str],
+        flags: Mapping[str, str | None],
     ) -> None:
+        self._settings = {**settings, "config": Setting(_config_path, "", "", "config", "text")}
+        if unknown := flags.keys() - self._settings.keys():
+            raise TypeError(f"there is no setting {min(unknown)!r}")
+        self.flags = dict(flags)
         self._environ = environ
         self._values: dict[str, str] = {}
         self.used: dict[str, tuple[str, str]] = {}
         """The text and the source of each setting read so far."""
-        self.file = self.read("config", config, _config_path, "")
-        self.used.clear()
+        self.file: Path | None = self.read("config")
         if self.file is not None:
             try:
-                self._values = _load(self.file, known)
+                self._values = _load(self.file, {k: s.form for k, s in settings.items() if s.help})
             except ValueError as error:
                 raise ConfigurationError(str(self.file), None, str(error)) from None
+        self.join = self._join_target()
 
-    def _source(self, setting: str, flag: str | None) -> tuple[str, str | None]:
-        source, value = self._look_up(setting, flag)
+    def _source(self, key: str) -> tuple[str, str | None]:
+        variable, value = f"COTERIE_{key.upper()}", self.flags.get(key)
+        source = self._settings[key].flag
+        if value is None and self._environ.get(variable, "").strip():
+            source, value = variable, self._environ[variable]
+        elif value is None and self._values.get(key):
+            source, value = f"{self.file}: {key}", self._values[key]
         try:
-            _check_length(setting, value or "")
+            _check_length(self._settings[key].form, value or "")
         except ValueError as error:
             raise ConfigurationError(source, None, str(error)) from None
         return source, value
 
-    def _look_up(self, setting: str, flag: str | None) -> tuple[str, str | None]:
-        variable = f"COTERIE_{setting.upper()}"
-        if flag is None and self._environ.get(variable, "").strip():
-            return variable, self._environ[variable]
-        if flag is None and self._values.get(setting):
-            return f"{self.file}: {setting}", self._values[setting]
-        return f"--{setting.replace('_', '-')}", flag
+    def given(self, key: str) -> str | None:
+        return self._source(key)[1]
 
-    def given(self, setting: str, flag: str | None) -> str | None:
-        return self._source(setting, flag)[1]
-
-    def read(self, setting: str, flag: str | None, parse: Callable[[str], T], default: str) -> T:
-        source, value = self._source(setting, flag)
-        self.used[setting] = (default, "default") if value is None else (value, source)
+    def read(self, key: str, derived_default: str = "", **context: object) -> Any:
+        """The value of a setting. `context` is passed to its parser."""
+        declared, (source, value) = self._settings[key], self._source(key)
+        text = (declared.default or derived_default) if value is None else value
+        if declared.help:
+            self.used[key] = text, "default" if value is None else source
         try:
-            return parse(default if value is None else value)
+            return declared.parse(text, **context)
         except InvalidSecret as error:
             raise ConfigurationError(source, None, str(error)) from None
         except ValueError as error:
             raise ConfigurationError(source, value, str(error)) from None
 
-    def data_dir(self, flag: str | None, node: str) -> Path:
+    def data_dir(self, node: str) -> Path:
         base = self.file.absolute().parent if self.file else Path()
-        return self.read("data", flag, parsing.path, str(base / "coterie-data" / node))
+        return Path(self.read("data", str(base / "coterie-data" / node)))
 
-    def join_target(self, join: str | None, peers: str | None) -> tuple[str, ...]:
+    def _join_target(self) -> tuple[str, ...]:
         """The cluster to join, if any. Of `join` and `peers`, the higher source decides."""
         for joins, lists in (
-            (join, peers),
+            (self.flags.get("join"), self.flags.get("peers")),
             (self._environ.get("COTERIE_JOIN"), self._environ.get("COTERIE_PEERS")),
             (self._values.get("join"), self._values.get("peers")),
         ):
             if joins and lists:
-                raise self.wrong("join", join, "cannot be combined with --peers")
+                raise self.wrong("join", "cannot be combined with --peers")
             if joins or lists:
-                return self.read("join", join, parsing.endpoints, "") if joins else ()
+                return self.read("join") if joins else ()
         return ()
 
-    def wrong(self, setting: str, flag: str | None, text: str) -> ConfigurationError:
-        return ConfigurationError(*self._source(setting, flag), text)
+    def wrong(self, key: str, text: str) -> ConfigurationError:
+        return ConfigurationError(*self._source(key), text)
 
 
 def _config_path(text: str) -> Path | None:
@@ -109,39 +154,39 @@ def _config_path(text: str) -> Path | None:
     return path / "coterie.toml" if path.is_dir() else path
 
 
-def _load(path: Path, known: Collection[str]) -> dict[str, str]:
+def _load(path: Path, known: Mapping[str, Form]) -> dict[str, str]:
     """The file's settings, each as the text that its flag would take."""
     table = toml_text.parse(read_text(path), known)
     if not table:
         raise ValueError('has no settings; write lines such as name = "node1"')
     values: dict[str, str] = {}
-    for key, value in table.items():
-        setting = toml_text.normalize_key(key)
-        if setting not in known:
-            close = toml_text.closest_key(setting, known)
+    for written, value in table.items():
+        key = toml_text.normalize_key(written)
+        if key not in known:
+            close = toml_text.closest_key(key, known)
             hint = f"did you mean {close!r}?" if close else "see 'coterie node --help'"
             if isinstance(value, dict):
                 hint = "settings go at the top level, not in a [table]"
-            raise ValueError(f"unknown key {_shorten(key)!r}; {hint}")
-        if setting in values:
-            raise ValueError(f"{setting} is set twice")
+            raise ValueError(f"unknown key {_shorten(written)!r}; {hint}")
+        if key in values:
+            raise ValueError(f"{key} is set twice")
         try:
-            values[setting] = _as_flag(setting, value)
-            _check_length(setting, values[setting])
-            if setting in PATHS and values[setting]:
-                values[setting] = str(parsing.path(values[setting], path.absolute().parent))
+            if isinstance(value, dict) and key == "peers":
+                value = [f"{name}={_as_flag(address)}" for name, address in value.items()]
+            values[key] = _as_flag(value, known[key])
+            _check_length(known[key], values[key])
+            if known[key] == "path" and values[key]:
+                values[key] = str(parsing.path(values[key], path.absolute().parent))
         except ValueError as error:
-            raise ValueError(f"{setting}: {error}") from None
+            raise ValueError(f"{key}: {error}") from None
     return values
 
 
-def _as_flag(setting: str, value: object) -> str:
-    if setting in PATHS and (not isinstance(value, str) or re.search(r"[\0-\x1f]", value)):
+def _as_flag(value: object, form: Form = "text") -> str:
+    if form == "path" and (not isinstance(value, str) or re.search(r"[\0-\x1f]", value)):
         raise ValueError("is not a path; write it in quotes, with forward slashes")
-    if isinstance(value, dict) and setting == "peers":
-        value = [f"{name}={_as_flag('', address)}" for name, address in value.items()]
-    if isinstance(value, list) and setting in (*LISTS, "election_timeout"):
-        return ("," if setting in LISTS else "-").join(_as_flag("", item) for item in value)
+    if isinstance(value, list) and form in ("list", "range"):
+        return ("," if form == "list" else "-").join(map(_as_flag, value))
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, str | int | float):
@@ -149,8 +194,8 @@ def _as_flag(setting: str, value: object) -> str:
     raise ValueError("must be a string or a number")
 
 
-def _check_length(setting: str, value: str) -> None:
-    most = LIST_CHARS_MAX if setting in LISTS else VALUE_CHARS_MAX
+def _check_length(form: Form, value: str) -> None:
+    most = LIST_CHARS_MAX if form == "list" else VALUE_CHARS_MAX
     if len(value) > most:
         raise ValueError(f"is longer than {most} characters")
 

@@ -17,12 +17,13 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from ...bus.input_files import read_text
-from ..config.configuration import HTTP_OFFSET, PEER_OFFSET, PUBLISH_OFFSET
+from ..config.addresses import HTTP_OFFSET, PEER_OFFSET, PORT, PUBLISH_OFFSET
 from ..files import replace_file, version_mismatch
 from ..ports import Holder, command_of, held_by, is_free
 
 PLAN_FILE, LOCK_FILE = "cluster.json", "cluster.lock"
 PLAN_VERSION = 1
+NODES = 3
 LOOPBACK = "127.0.0.1"
 LOCK_WAIT_S = 0.25
 """`is_held` takes the lock briefly, so wait that out."""
@@ -80,14 +81,15 @@ class NodePlan(NamedTuple):
         return f"{self.host}:{self.client}:{self.peer}:{self.publish}"
 
 
-def numbered(nodes: int, port: int, http_port: int) -> list[NodePlan]:
+def numbered(nodes: int | None, port: int | None, http_port: int | None = None) -> list[NodePlan]:
     """node1 on `port`, node2 on the next, …; peers on +100, PUB on +200; HTTP on `http_port` …."""
-    ports = range(port, port + nodes)
+    port = port or PORT
+    ports = range(port, port + (nodes or NODES))
     plans = [
         NodePlan(f"node{number}", client, client + PEER_OFFSET, client + PUBLISH_OFFSET, 0)
         for number, client in enumerate(ports, 1)
     ]
-    return serving_http(plans, http_port)
+    return serving_http(plans, http_port or port + HTTP_OFFSET)
 
 
 def serving_http(plans: Sequence[NodePlan], http_port: int) -> list[NodePlan]:

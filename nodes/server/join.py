@@ -10,7 +10,7 @@ import json
 from pathlib import Path
 
 from ..admin.administration import Administration
-from ..config.configuration import parse_address
+from ..config.addresses import parse_address, peer_address
 from ..files import replace_file
 from ..identity import FILE as IDENTITY
 
@@ -45,10 +45,3 @@ def join_cluster(cluster: Administration, name: str, address: str, directory: Pa
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     replace_file(directory / PEERS_FILE, peers)
     return peers
-
-
-def peer_address(client: str, peer: str, publish: str) -> str:
-    """The address in `--peers` form. It uses the peer host, which may differ from the clients'."""
-    host = peer.removeprefix("tcp://").rpartition(":")[0]
-    ports = (endpoint.rpartition(":")[2] for endpoint in (client, peer, publish))
-    return ":".join((host, *ports))

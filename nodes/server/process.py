@@ -119,9 +119,9 @@ class NodeProcess:
                 loop,
                 self._schedule,
                 name=configuration.name,
-                clients=configuration.client_bind,
-                peers=configuration.peer_bind,
-                publish=configuration.publish_bind,
+                clients=configuration.bind.client,
+                peers=configuration.bind.peer,
+                publish=configuration.bind.publish,
                 insecure=configuration.insecure,
                 keys=configuration.keys,
             )

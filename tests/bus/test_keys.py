@@ -111,7 +111,7 @@ def test_the_secret_is_in_no_repr_pickle_or_error(path):
 
 def test_keys_allow_any_address_but_leave_http_on_loopback(path):
     node = NodeConfiguration.from_options({}, keys=str(path), bind="0.0.0.0")
-    assert (node.client_bind, node.http_listen) == ("tcp://0.0.0.0:7001", "127.0.0.1")
+    assert (node.bind.client, node.http_listen) == ("tcp://0.0.0.0:7001", "127.0.0.1")
     keys.save(path, ADMIN, replace=True)
     with pytest.raises(ConfigurationError, match="a client's key"):
         NodeConfiguration.from_options({}, keys=str(path))

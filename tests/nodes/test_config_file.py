@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from coterie.__main__ import cli
-from coterie.nodes.config.configuration import NodeConfiguration, sources
+from coterie.nodes.config.configuration import NodeConfiguration
 
 TEXT = 'name = "a"\npeers = ["a=localhost:9001"]\ndata = "däta"\nheartbeat = "40ms"\n'
 
@@ -38,7 +38,7 @@ def test_encodings_and_compression(tmp_path):
     forms += [pack(forms[1]) for pack in (gzip.compress, bz2.compress, lzma.compress, zipped)]
     for content in forms:
         (tmp_path / "c").write_bytes(content)
-        node = NodeConfiguration.from_options(sources({}, str(tmp_path / "c")))
+        node = NodeConfiguration.from_options({}, config=str(tmp_path / "c"))
         assert (node.name, node.data_dir, node.heartbeat_s) == ("a", tmp_path / "däta", 0.04)
 
 

@@ -19,11 +19,11 @@ def test_nothing_given_is_one_node_on_loopback() -> None:
     node = configured()
     assert node.name == "node1"
     assert node.data_dir == Path("coterie-data/node1")
-    assert node.client_bind == "tcp://127.0.0.1:7001"
-    assert node.peer_bind == "tcp://127.0.0.1:7101"
-    assert node.publish_bind == "tcp://127.0.0.1:7201"
-    assert node.advertised_endpoint == node.client_bind
-    assert node.peers == (Peer("node1", node.client_bind, node.peer_bind, node.publish_bind),)
+    assert node.bind.client == "tcp://127.0.0.1:7001"
+    assert node.bind.peer == "tcp://127.0.0.1:7101"
+    assert node.bind.publish == "tcp://127.0.0.1:7201"
+    assert node.advertised_endpoint == node.bind.client
+    assert node.peers == (Peer("node1", node.bind.client, node.bind.peer, node.bind.publish),)
     assert node.durability == "fsync"
     assert node.election_timeout_s == (0.150, 0.300)
     assert node.heartbeat_s == 0.050
@@ -54,14 +54,14 @@ def test_a_flag_goes_before_the_environment_and_that_before_the_default() -> Non
 
 def test_bind_and_advertise() -> None:
     node = configured(peers=THREE, name="node2", bind="0.0.0.0", insecure="yes")
-    assert node.client_bind == "tcp://0.0.0.0:7002"
-    assert node.publish_bind == "tcp://0.0.0.0:7202"
+    assert node.bind.client == "tcp://0.0.0.0:7002"
+    assert node.bind.publish == "tcp://0.0.0.0:7202"
     assert node.advertised_endpoint == "tcp://127.0.0.1:7002"
     assert node.insecure
     node = configured(bind="localhost:8000:8001", advertise="localhost:9000")
-    assert node.client_bind == "tcp://127.0.0.1:8000"
-    assert node.peer_bind == "tcp://127.0.0.1:8001"
-    assert node.publish_bind == "tcp://127.0.0.1:8200"
+    assert node.bind.client == "tcp://127.0.0.1:8000"
+    assert node.bind.peer == "tcp://127.0.0.1:8001"
+    assert node.bind.publish == "tcp://127.0.0.1:8200"
     assert node.advertised_endpoint == "tcp://localhost:9000"
     assert node.members[0].client_endpoint == "tcp://localhost:9000"
     assert node.peers[0].client_endpoint == "tcp://127.0.0.1:7001"
@@ -71,7 +71,7 @@ def test_a_host_name_among_the_peers_listens_on_all_addresses() -> None:
     peers = "node1=db1.example:7001"
     with pytest.raises(ConfigurationError, match=r"^--bind: .*--insecure"):
         configured(peers=peers)
-    bound = configured(peers=peers, insecure="yes").client_bind
+    bound = configured(peers=peers, insecure="yes").bind.client
     assert bound in ("tcp://[::]:7001", "tcp://0.0.0.0:7001")
     assert configured(peers=peers, bind="127.0.0.1").advertised_endpoint == "tcp://db1.example:7001"
 

@@ -8,10 +8,9 @@ from pathlib import Path
 import pytest
 
 from coterie.nodes.cli.status import RingView
-from coterie.nodes.config.configuration import own_address
+from coterie.nodes.config.addresses import own_address, peer_address
 from coterie.nodes.identity import FILE
 from coterie.nodes.local.layout import NodePlan, load_layout, peers_option, save_layout
-from coterie.nodes.server import join as joining
 from coterie.nodes.server.join import PEERS_FILE, saved_peers
 from coterie.protocols.placement.messages import Ring, RingRow
 
@@ -48,7 +47,7 @@ def test_an_address_nobody_could_reach_is_refused(
 def test_the_others_are_reached_where_nodes_reach_each_other() -> None:
     """Clients may be told another host, as with published ports of containers."""
     where = ("tcp://localhost:7002", "tcp://172.28.57.3:7101", "tcp://172.28.57.3:7201")
-    assert joining.peer_address(*where) == "172.28.57.3:7002:7101:7201"
+    assert peer_address(*where) == "172.28.57.3:7002:7101:7201"
 
 
 def test_saved_peers_are_used_only_after_joining(tmp_path: Path) -> None:

@@ -11,7 +11,8 @@ import coterie
 from coterie.nodes import identity
 from coterie.nodes.cli.snapshot import save
 from coterie.nodes.cli.verify import wal
-from coterie.nodes.config.configuration import NodeConfiguration, parse_peers
+from coterie.nodes.config.addresses import parse_peers
+from coterie.nodes.config.configuration import NodeConfiguration
 from coterie.nodes.engine.assembly import assemble
 from coterie.nodes.plugins import installed
 from coterie.nodes.storage import dry_run

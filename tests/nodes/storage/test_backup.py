@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from coterie.nodes.config.configuration import NodeConfiguration, Peer, parse_peers
+from coterie.nodes.config.addresses import parse_peers
+from coterie.nodes.config.configuration import NodeConfiguration, Peer
 from coterie.nodes.engine.assembly import assemble, versions_of
 from coterie.nodes.engine.engine import Engine
 from coterie.nodes.identity import UnreadableIdentity
