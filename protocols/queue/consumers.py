@@ -7,7 +7,7 @@ Waiting receivers are served before any prefetch buffer, and a served consumer m
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TypeAlias
 
@@ -24,6 +24,9 @@ RECALL_S = 2.0
 
 CONSUMERS_MAX = 10_000
 """Consumers per partition. Further ones get BUSY."""
+
+SEQUENCES_MAX = 4_096
+"""Consumers, even departed ones, whose latest sequence number is remembered."""
 
 WAITS_MAX = 10_000
 """`Await`s at one partition."""
@@ -110,12 +113,20 @@ class ConsumerRegistry:
         self.recalls: dict[Key, float] = {}
         """When to recall the prefetched messages of each absent consumer."""
         self.sweep_at = 0.0
+        self._sequences: OrderedDict[Key, int] = OrderedDict()
 
     # --- consumers ------------------------------------------------------------------------------
 
     def find(self, key: Key) -> Consumer | None:
         consumers = self.queues.get(key[0])
         return consumers.get(key) if consumers is not None else None
+
+    def note_sequence(self, key: Key, sequence: int) -> bool:
+        """Record a consumer's request. Return False if a later one has overtaken it."""
+        latest = self._sequences[key] = max(sequence, self._sequences.pop(key, 0))
+        if len(self._sequences) > SEQUENCES_MAX:
+            self._sequences.popitem(last=False)
+        return sequence == latest
 
     def register(self, client: ClientId, request: Attending) -> Consumer | None:
         """Register a new consumer. Return None if there are too many."""

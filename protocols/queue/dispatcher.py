@@ -62,16 +62,20 @@ class Dispatcher:
         self.incoming[name] = self.incoming.get(name, 0) + count
         self.dirty[name] = None
 
-    def attend(self, client: int, request: Attending) -> int | Failure:
+    def attend(self, client: int, sequence: int, request: Attending) -> int | Failure:
         """Update a consumer. Return the highest token sent to it, or -1 if there is no queue."""
         queue = self._table().queues.get(request.queue)
-        consumer = self.registry.find((request.queue, client, request.consumer))
+        key = (request.queue, client, request.consumer)
+        consumer = self.registry.find(key)
         if queue is None:
             if consumer is not None:
                 self.registry.unregister(consumer)
             return -1
+        if not self.registry.note_sequence(key, sequence) and request.credit and consumer is None:
+            # The consumer may have closed since, and would not notice a lost delivery.
+            return self._depart(queue, None, client, request)
         if request.credit == 0:
-            self.registry.recalls.pop((request.queue, client, request.consumer), None)
+            self.registry.recalls.pop(key, None)
             if consumer is not None:
                 self.registry.unregister(consumer)
             return self._depart(queue, consumer, client, request)

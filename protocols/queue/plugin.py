@@ -212,7 +212,7 @@ class QueuePlugin(Checking):
             return fault
         table = self._table(group)
         if type(query) is Attend:
-            rows = [dispatcher.attend(client, row) for row in query.rows]
+            rows = [dispatcher.attend(client, request.sequences[-1], row) for row in query.rows]
             refused = next((row for row in rows if isinstance(row, Failure)), None)
             return refused or Attended(tuple(row for row in rows if isinstance(row, int)))
         if type(query) is Look:

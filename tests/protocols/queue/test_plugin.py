@@ -368,6 +368,31 @@ def test_credit_0_is_a_farewell(env: Harness) -> None:
     assert env.told() == []
 
 
+@pytest.mark.parametrize("last_credit", [0, 1], ids=["closed", "expired"])
+def test_overtaken_credit_does_not_register_a_departed_consumer(env: Harness, last_credit) -> None:
+    delayed = env.sequence = env.sequence + 1
+    come(env, credit=last_credit)
+    env.pass_time(1.1)
+    env.rest()
+    env.port.request([attend(1)], client=7, first=delayed)
+    env.turn()
+    assert env.port.answered() == [Attended((0,))]
+    env.ask(put(b"a"))
+    env.rest()
+    assert env.told() == []
+    come(env)
+    assert env.told() == [(7, 1, [b"a"])]
+
+
+def test_the_remembered_sequence_numbers_are_bounded(monkeypatch) -> None:
+    monkeypatch.setattr(consumers, "SEQUENCES_MAX", 2)
+    registry = consumers.ConsumerRegistry()
+    for number in (1, 2, 1, 3):
+        assert registry.note_sequence(("q", 7, number), 5)
+    assert not registry.note_sequence(("q", 7, 1), 4)
+    assert registry.note_sequence(("q", 7, 2), 4)
+
+
 def test_an_unknown_queue_is_reported_by_minus_one(env: Harness) -> None:
     assert come(env, queue="nowhere") == -1
     come(env)
