@@ -30,6 +30,7 @@ def stale_read(history: Sequence[Record], evicts: bool, full: bool = False) -> s
     unknown = {r.arguments["value"] for r in records if r.action == "set" and r.outcome != "done"}
     writer = {r.process for r in records if r.action == "set"}
     owner = ""  # A flush stores only the local value of its own process.
+    lost_at = -1
     times = [-1]
     # At each time: the highest stored value, the latest local one, and the end of its lease.
     states = [(0, 0, 0)]
@@ -38,7 +39,9 @@ def stale_read(history: Sequence[Record], evicts: bool, full: bool = False) -> s
             continue
         if record.action == "get":
             stored, local, leased_until = states[bisect_left(times, record.invoked) - 1]
-            floor = max(stored, local if record.returned < leased_until and not full else 0)
+            # A read that was still waiting when the write was lost may be ordered after the loss.
+            protected = lost_at < record.invoked and record.returned < leased_until and not full
+            floor = max(stored, local if protected else 0)
             excused = record.result in unknown or (evicts and record.result is None)
             if (record.result or 0) < floor and not excused:
                 return f"{record.process} reads {record.result} from {record.key} after {floor}"
@@ -51,7 +54,7 @@ def stale_read(history: Sequence[Record], evicts: bool, full: bool = False) -> s
         elif record.action == "flush":
             stored = max(stored, local if record.process == owner else 0)
         elif record.action == "lost":
-            local = 0
+            local, lost_at = 0, record.returned
         elif record.process not in writer:
             stored = max(stored, record.result or 0)
         times.append(record.returned)
