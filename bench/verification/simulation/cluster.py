@@ -158,7 +158,7 @@ class Cluster:
         """End all node faults. Restart nodes with undetected damage so that they read it."""
         for node in list(self.nodes.values()):
             storage = node.storage
-            storage.slow_until_s = 0.0
+            storage.slow_until_s = storage.stall_share = 0.0
             self._clear(node)
             node.fail_in = ""
             node.clock.heal(self.scheduler.now)

@@ -19,6 +19,7 @@ from .cluster import Cluster
 from .faults import disk, network, process
 from .faults.injector import Faults, Kinds
 from .faults.replacement import DiskReplacer
+from .faults.rollback import waits_for_lost_log
 from .membership import Membership, Operator
 from .network import Network
 from .paths import NodePaths
@@ -177,8 +178,11 @@ class Simulation:
         limit_s = LIVENESS_S * min(deployment.slowdown, 2.0)
         if deployment.production:
             limit_s += self.scenario.settings.return_s
-        unsettled = "not begun"
+        unsettled, extended = "not begun", False
         while unsettled:
+            if not extended and waits_for_lost_log(self.nodes):
+                limit_s += self.scenario.settings.longer_log_wait_s
+                extended = True
             if self.scheduler.now >= self.faults.end_s + limit_s:
                 # Busy consumers keep the logs moving, which can hide a stuck queue.
                 causes = "; ".join(filter(None, (unsettled, self.checkers.queues.undone())))

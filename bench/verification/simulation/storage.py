@@ -70,6 +70,8 @@ class Storage:
         self.snapshot_disk = SimulatedDisk(scenario.stream(f"snapshots/{node.name}"), 0)
         self.sync_s = self.scenario.drawn.sync_s
         self.slow_until_s = 0.0
+        self.stall_share = 0.01
+        """The share of syncs that stall although the disk is not slow."""
         self.in_flight: list[Record] = []
         self._empty = True
         """The disks have not been opened yet."""
@@ -236,7 +238,7 @@ class Storage:
     def _sync(self, number: int) -> None:
         draw = self.random.random()
         seconds = self.sync_s * (0.5 + draw)
-        if draw < 0.01 or self.scheduler.now < self.slow_until_s:
+        if draw < self.stall_share or self.scheduler.now < self.slow_until_s:
             seconds += self.random.random() * 0.5
         self.scheduler.at(self.scheduler.now + seconds, self._written, self.node.life, number)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from ..disk import Call, Fate, SimulatedDisk
 from ..node import SimulatedNode
 from .injector import Faults, Kinds
-from .rollback import RollbackScreen
+from .rollback import RollbackScreen, has_stored_its_members
 
 SCRUB_S = 2.0
 """A node with a damaged disk is restarted within this time, so that it reads the damage."""
@@ -67,7 +67,7 @@ def rollback_disk(faults: Faults, node: SimulatedNode) -> None:
     have them lose power too, so that no leader notices the rollback.
     """
     membership, source = faults.membership, faults.random
-    if not node.up or not membership.fully_replicated():
+    if not node.up or not membership.fully_replicated() or not has_stored_its_members(node):
         return
     copy, members = node.storage.copy(), list(membership.wanted)
     others = [each for each in faults.cluster.nodes.values() if each is not node]

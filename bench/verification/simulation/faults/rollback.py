@@ -1,13 +1,14 @@
-"""Keeps a run out of the one case in which a rollback may lose a write (docs/membership.md).
+"""Keeps a run out of the two cases in which a rollback may lose a write (docs/membership.md).
 
-In that case the restarted node's grace ends, and no node that has what it forgot is reachable.
-Reachability is judged by the messages that really arrive. While the case holds, the messages that
-would make the node vote or campaign are lost. All else runs with production settings.
+In one, the copy predates a change of members. In the other, the restarted node's grace ends, and no
+node that has what it forgot is reachable. Reachability is judged by the messages that really
+arrive. While that case holds, the messages that would make the node vote or campaign are lost. All
+else runs with production settings.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from .....protocols.plugin import Message
@@ -72,6 +73,26 @@ class RollbackScreen:
         others = [name for name, member in group.members.items() if member.voter]
         all_reachable = all(name in reachable or name == node.name for name in others)
         return not all_reachable and all(log < forgotten for log in reachable.values())
+
+
+def has_stored_its_members(node: SimulatedNode) -> bool:
+    """Whether a copy of the node's disk would have the latest configuration of each group.
+
+    The others can commit a configuration before this node's own sync has finished.
+    """
+    return all(g.configurations[-1].at <= g.durable_index for g in _groups(node).values())
+
+
+def waits_for_lost_log(nodes: Mapping[str, SimulatedNode]) -> bool:
+    """Whether a vote is withheld for a longer log that its holder has lost since it showed it."""
+    return any(
+        holder in group.guard.holders_beyond(_last(held))
+        for node in nodes.values()
+        for number, group in _groups(node).items()
+        if group.guard is not None and group.leader is None
+        for holder in group.guard.holders_beyond(_last(group))
+        if holder in nodes and (held := _groups(nodes[holder]).get(number)) is not None
+    )
 
 
 def _groups(node: SimulatedNode) -> dict[GroupId, Group]:
