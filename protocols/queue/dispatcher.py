@@ -71,9 +71,13 @@ class Dispatcher:
             if consumer is not None:
                 self.registry.unregister(consumer)
             return -1
-        if not self.registry.note_sequence(key, sequence) and request.credit and consumer is None:
-            # The consumer may have closed since, and would not notice a lost delivery.
-            return self._depart(queue, None, client, request)
+        if not self.registry.note_sequence(key, sequence):
+            # An overtaken request neither unregisters a consumer, nor registers one that may have
+            # closed since and would not notice a lost delivery.
+            if consumer is None:
+                return self._depart(queue, None, client, request)
+            if request.credit == 0:
+                return consumer.sent
         if request.credit == 0:
             self.registry.recalls.pop(key, None)
             if consumer is not None:

@@ -384,6 +384,17 @@ def test_overtaken_credit_does_not_register_a_departed_consumer(env: Harness, la
     assert env.told() == [(7, 1, [b"a"])]
 
 
+def test_overtaken_zero_credit_does_not_unregister_a_consumer(env: Harness) -> None:
+    delayed = env.sequence = env.sequence + 1
+    come(env)
+    env.port.request([attend(1, credit=0)], client=7, first=delayed)
+    env.turn()
+    assert env.port.answered() == [Attended((0,))]
+    env.ask(put(b"a"))
+    env.rest()
+    assert env.told() == [(7, 1, [b"a"])]
+
+
 def test_the_remembered_sequence_numbers_are_bounded(monkeypatch) -> None:
     monkeypatch.setattr(consumers, "SEQUENCES_MAX", 2)
     registry = consumers.ConsumerRegistry()
