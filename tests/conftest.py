@@ -7,6 +7,7 @@ import signal
 import sys
 from collections import defaultdict
 from collections.abc import Iterator
+from hashlib import blake2b
 from pathlib import Path
 
 import pytest
@@ -138,6 +139,34 @@ def whole(cluster: coterie.LocalCluster) -> Iterator[coterie.LocalCluster]:
 
     yield cluster
     heal(cluster)
+
+
+@pytest.fixture
+def name(request: pytest.FixtureRequest) -> str:
+    """A lock, queue or cache name that no other test uses, not even as a prefix.
+
+    It is the same in each run, so a failure reproduces in the same partition.
+    """
+    return f"test/{blake2b(request.node.nodeid.encode(), digest_size=6).hexdigest()}"
+
+
+@pytest.fixture
+def client(cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
+    with cluster.client(name="first") as client:
+        yield client
+
+
+@pytest.fixture
+def other(cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
+    with cluster.client(name="second") as client:
+        yield client
+
+
+@pytest.fixture
+def watcher(cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
+    """A client that only observes what another client or process does."""
+    with cluster.client() as client:
+        yield client
 
 
 @pytest.fixture(scope="session", autouse=True)

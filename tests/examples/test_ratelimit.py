@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import configparser
-import importlib.util
-import sys
 from collections.abc import Iterator
 from importlib.metadata import EntryPoint
-from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -18,21 +15,15 @@ from coterie.protocols.plugin import Cancel, Cancelled, Failure
 from coterie.protocols.registry import Registry, builtin, discover
 
 from support.control_group import ControlGroup, DirectPort
+from support.examples import EXAMPLES, imported
 
-EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "ratelimit"
+EXAMPLE = EXAMPLES / "ratelimit"
 
 
 @pytest.fixture(scope="module")
 def ratelimit() -> Iterator[ModuleType]:
-    """The example's module, as if its distribution were installed."""
-    path = EXAMPLE / "coterie_ratelimit.py"
-    spec = importlib.util.spec_from_file_location("coterie_ratelimit", path)
-    assert spec is not None and spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    sys.modules[spec.name] = module
-    spec.loader.exec_module(module)
-    yield module
-    del sys.modules[spec.name]
+    with imported("ratelimit") as module:
+        yield module
 
 
 @pytest.fixture

@@ -53,7 +53,7 @@ from coterie.protocols.plugin import CONTROL, Cancel, Failure, Operation
 from coterie.protocols.session import machine as session_machine
 from coterie.protocols.session.messages import EmptySession, EndSession, ExpireSession
 
-from support.control_group import TTL_US, ControlGroup, DirectPort, restore
+from support.control_group import TTL_US, ControlGroup, DirectPort, code, restore
 
 
 class Harness:
@@ -110,11 +110,6 @@ class Harness:
 @pytest.fixture
 def env() -> Harness:
     return Harness()
-
-
-def code(result: Any) -> Code:
-    assert isinstance(result, Failure), result
-    return result.code
 
 
 class TestSemaphores:

@@ -24,7 +24,7 @@ from coterie.protocols.lock.messages import (
     Withdraw,
 )
 from coterie.protocols.lock.resolver import SWEEP
-from coterie.protocols.plugin import Cancel, Cancelled, Command, Failure, Operation, Request
+from coterie.protocols.plugin import Cancel, Cancelled, Command, Operation, Request
 from coterie.protocols.session.messages import (
     EndSession,
     ExpireSession,
@@ -38,7 +38,7 @@ from coterie.protocols.session.messages import (
 )
 from coterie.protocols.session.plugin import SessionPlugin
 
-from support.control_group import TTL_US, ControlGroup, DirectPort, restore
+from support.control_group import TTL_US, ControlGroup, DirectPort, code, restore
 
 FIRST, SECOND = 21, 22
 """Two clients that act for others (gateways)."""
@@ -76,11 +76,6 @@ class ProxyGroup(ControlGroup):
 @pytest.fixture
 def group() -> ProxyGroup:
     return ProxyGroup()
-
-
-def code(result: Any) -> Code:
-    assert isinstance(result, Failure), result
-    return result.code
 
 
 def holders(group: ProxyGroup, name: str) -> list[int]:

@@ -27,7 +27,6 @@ from coterie.protocols.plugin import (
     Cancel,
     Cancelled,
     Command,
-    Failure,
     Message,
     Moment,
     Operation,
@@ -36,14 +35,9 @@ from coterie.protocols.plugin import (
 )
 from coterie.protocols.replica import MEMORYLESS, NOT_AFTER_MAX_US
 
-from support.control_group import ControlGroup
+from support.control_group import ControlGroup, code
 
 HOUR_US = 3_600_000_000
-
-
-def code(result: Result) -> Code:
-    assert isinstance(result, Failure), result
-    return result.code
 
 
 @pytest.fixture

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from coterie.protocols.errors import Code
@@ -41,7 +39,7 @@ from coterie.protocols.session.messages import (
 )
 from coterie.protocols.session.plugin import SessionPlugin
 
-from support.control_group import TTL_US, ControlGroup, DirectPort
+from support.control_group import TTL_US, ControlGroup, DirectPort, code
 
 
 @pytest.fixture
@@ -52,11 +50,6 @@ def group() -> ControlGroup:
 @pytest.fixture
 def port(group: ControlGroup) -> DirectPort:
     return DirectPort(group, SessionPlugin())
-
-
-def code(result: Any) -> Code:
-    assert isinstance(result, Failure), result
-    return result.code
 
 
 class TestTable:

@@ -45,6 +45,8 @@ from coterie.protocols.mesi.timing import HOME_LEASE_S, TAKEOVER_S
 from coterie.protocols.plugin import Command, Failure, Moment, Operation, Query, Request, Result
 from coterie.protocols.term_stamp import stamped
 
+from support.fake_port import FakePort
+
 GROUP = 1
 CACHE = "c"
 
@@ -89,7 +91,7 @@ class Store(MemoryStore):
         return repr((self.run, self._fences, self._rows))
 
 
-class HomePort:
+class HomePort(FakePort):
     """Records a home's pending read rounds, proposals and store tasks."""
 
     def __init__(self, harness: CacheHarness, term: int) -> None:
@@ -103,23 +105,11 @@ class HomePort:
     def now(self) -> float:
         return self.harness.now
 
-    def clock(self) -> float:
-        return self.harness.now
-
     def machine(self, group: int) -> CacheMachine:
         return self.harness.log.machine
 
     def moment(self, group: int) -> Moment:
         return self.harness.log.moment
-
-    def real_time_us(self, group: int) -> int:
-        return self.log_time_us(group)
-
-    def real_time_known(self, group: int) -> bool:
-        return True
-
-    def log_time_us(self, group: int) -> int:
-        return int(self.harness.now * 1e6)
 
     def read(self, group: int, token: Any) -> None:
         self.reads.append(token)

@@ -8,13 +8,13 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from coterie.protocols.commands import CommandCodec
+from coterie.protocols.errors import Code
 from coterie.protocols.plugin import (
     CONTROL,
     Command,
     Failure,
     Hint,
     Internal,
-    Message,
     Moment,
     Operation,
     Plugin,
@@ -26,6 +26,8 @@ from coterie.protocols.records import COMMANDS, NOOP, Entry, Member
 from coterie.protocols.registry import Registry, builtin
 from coterie.protocols.replica import MEMORYLESS, Replica
 from coterie.protocols.session.messages import OpenSession, SessionOpened
+
+from support.fake_port import FakePort
 
 TTL_US = 10_000_000
 
@@ -95,7 +97,7 @@ class ControlGroup:
         return self.one(plugin, operation, client=client, session=session, sequence=sequence)
 
 
-class DirectPort:
+class DirectPort(FakePort):
     """A port on a `ControlGroup`: what is proposed is applied by `commit`, or refused by `fail`."""
 
     def __init__(self, group: ControlGroup, plugin: Any) -> None:
@@ -115,12 +117,6 @@ class DirectPort:
 
     def now(self) -> float:
         return self.clock
-
-    def send(self, to: str, message: Message) -> None:
-        raise AssertionError("nothing is sent between nodes here")
-
-    def publish(self, topic: bytes, message: Message) -> None:
-        raise AssertionError("nothing is published here")
 
     def tell(self, client: int, hint: Hint) -> None:
         assert self.number != CONTROL, "hints come from the machines there"
@@ -148,12 +144,6 @@ class DirectPort:
 
     def groups(self) -> Sequence[int]:
         return [self.number]
-
-    def real_time_us(self, group: int) -> int:
-        return self.log_time_us(group)
-
-    def real_time_known(self, group: int) -> bool:
-        return True
 
     def log_time_us(self, group: int) -> int:
         return self.group.time_us
@@ -214,3 +204,9 @@ def restore(machine: StateMachine, chunks: Iterable[bytes]) -> None:
     for chunk in chunks:
         machine.restore(chunk)
     machine.restored()
+
+
+def code(result: Any) -> Code:
+    """The error code of a result that must be a failure."""
+    assert isinstance(result, Failure), result
+    return result.code

@@ -12,6 +12,8 @@ from urllib.parse import quote, urlsplit
 
 from coterie.nodes.gateway.server import Gateway, GatewayOptions
 
+from support.processes import until
+
 DEADLINE_S = 30.0
 
 
@@ -112,3 +114,7 @@ def at_own_gateway(endpoints: Sequence[str], test: Callable[[str], None]) -> Non
                 await gateway.close()
 
     asyncio.run(run())
+
+
+def wait_for_waiters(url: str, name: str, number: int = 1) -> None:
+    until(lambda: len(look(url, name)["waiters"]) == number, f"{number} waiters for {name}")

@@ -112,3 +112,9 @@ async def under_traffic(
             await consumer.stop()
             await consumer.join()
     return traffic
+
+
+def counts(q: coterie.Queue) -> tuple[int, int, int, int]:
+    """The numbers of ready, delayed, leased and dead messages."""
+    stats = q.stats()
+    return stats["ready"], stats["delayed"], stats["leased"], stats["dead"]

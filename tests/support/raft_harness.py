@@ -50,6 +50,8 @@ from coterie.protocols.records import (
 from coterie.protocols.replica import Replicas
 from coterie.protocols.restoring import restore
 
+from support.fake_port import FakePort
+
 CLUSTER = 77
 PLUGINS = (("note", 1), ("raft", 1))
 
@@ -156,7 +158,7 @@ class Disk:
         return states
 
 
-class Port:
+class Port(FakePort):
     """A `LogPort` that records effects."""
 
     def __init__(self, cluster: RaftCluster, node: str) -> None:
@@ -180,31 +182,14 @@ class Port:
     def now(self) -> float:
         return self.cluster.time
 
-    clock = now
-
     def send(self, to: str, message: Message) -> None:
         self.cluster.wire.append(Packet(self.node, to, message))
-
-    def publish(self, topic: bytes, message: Message) -> None:
-        raise AssertionError("raft publishes nothing")
 
     def reply(self, request: Request, results: Sequence[Result]) -> None:
         self.applied_results["reply"] = results
 
     def tell(self, client: int, hint: Hint) -> None:
         self.told.append((client, hint))
-
-    def propose(self, group: int, command: Command, token: Any) -> None:
-        raise AssertionError("raft proposes nothing through its port")
-
-    def read(self, group: int, token: Any) -> None:
-        raise AssertionError("raft reads nothing through its port")
-
-    def machine(self, group: int) -> StateMachine:
-        raise KeyError(group)
-
-    def moment(self, group: int) -> Moment:
-        raise KeyError(group)
 
     def leader(self, group: int) -> tuple[str | None, int]:
         return self.cluster.nodes[self.node].leader(group)

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import coterie
 from coterie.clients.errors import Busy, Indeterminate, Unavailable
 
 OUTAGES = (Unavailable, Indeterminate, Busy)
@@ -105,3 +106,9 @@ class Registers:
                 return
 
         return self._guarded(write)
+
+
+def registers(clients: list[coterie.Client], name: str) -> Registers:
+    near = [client.cache(name, near=100) for client in clients[:2]]
+    far = [client.cache(name) for client in clients[2:]]
+    return Registers([*near, *far], [far[0], near[0], far[1]])

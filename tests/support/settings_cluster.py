@@ -16,26 +16,17 @@ from coterie.protocols.plugin import Request
 from coterie.protocols.term_stamp import stamped
 
 from support.cache_harness import Log
+from support.fake_port import FakePort
 
 GROUPS = (1, 2, 3)
 
 
-class Port:
+class Port(FakePort):
     def __init__(self, cluster, node):
         self.cluster, self.node, self.random = cluster, node, random.Random(node)
 
     def now(self):
         return self.cluster.now
-
-    clock = now
-
-    def log_time_us(self, group):
-        return int(self.cluster.now * 1e6)
-
-    real_time_us = log_time_us
-
-    def real_time_known(self, group):
-        return True
 
     def machine(self, group):
         return self.cluster.logs[group].machine

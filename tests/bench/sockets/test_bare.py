@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import subprocess
 import sys
@@ -11,17 +10,9 @@ import pytest
 
 from coterie.bench.workloads.bare import bare_nodes, run_bare
 
-from support.processes import until
+from support.processes import alive, until
 
 pytestmark = pytest.mark.slow
-
-
-def alive(pid: int) -> bool:
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return False
-    return True
 
 
 @pytest.mark.parametrize("durability", ["fsync", "relaxed"])

@@ -17,7 +17,7 @@ from coterie.bench.workloads.failover import Gaps
 from coterie.bench.workloads.load import Load
 from coterie.bench.workloads.lock import split
 
-from support.processes import DEADLINE_S, until
+from support.processes import DEADLINE_S, alive, until
 
 pytestmark = pytest.mark.slow
 
@@ -63,14 +63,6 @@ def test_an_invalid_endpoint_is_a_usage_error() -> None:
 def children(pid: int) -> list[int]:
     listed = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
     return [int(child) for child in listed]
-
-
-def alive(pid: int) -> bool:
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return False
-    return True
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")

@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import threading
-from collections.abc import Callable, Iterator
-from itertools import count
+from collections.abc import Callable
 from typing import Any
 
 import cachetools
@@ -17,38 +16,7 @@ from coterie.clients.core import cache as core_cache
 from coterie.clients.core.core import Call
 from coterie.protocols.mesi.messages import Inspect, Inspected
 
-from support.processes import DEADLINE_S, until
-
-names = (f"caches/{number}" for number in count())
-
-
-@pytest.fixture
-def name() -> str:
-    """A name nobody else uses."""
-    return next(names)
-
-
-@pytest.fixture
-def client(cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
-    with cluster.client(name="first") as client:
-        yield client
-
-
-@pytest.fixture
-def other(cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
-    with cluster.client(name="second") as client:
-        yield client
-
-
-def side_by_side(*functions: Callable[[], object]) -> None:
-    """Run functions on threads of their own, to their end."""
-    threads = [threading.Thread(target=function, daemon=True) for function in functions]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(DEADLINE_S)
-        assert not thread.is_alive()
-
+from support.processes import DEADLINE_S, side_by_side, until
 
 # --- the mapping ------------------------------------------------------------------------------
 

@@ -5,22 +5,11 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from itertools import count
 from pathlib import Path
-
-import pytest
 
 import coterie as package
 
 from support.processes import clean_environment, coterie, until
-
-names = (f"command-cache-{number}" for number in count())
-
-
-@pytest.fixture
-def name() -> str:
-    """A name nobody else uses."""
-    return next(names)
 
 
 def test_values_go_in_and_out(cluster: package.LocalCluster, tmp_path: Path, name: str) -> None:

@@ -18,7 +18,7 @@ from coterie.protocols.placement.ring import partition_of
 
 from support.http_client import ask
 from support.processes import clean_environment, until
-from support.register import Registers
+from support.register import registers
 
 pytestmark = pytest.mark.slow
 
@@ -57,12 +57,6 @@ def _answers(cluster: coterie.LocalCluster, index: int) -> bool:
 def home(cluster: coterie.LocalCluster, cache: str, key: str) -> int:
     """The index of the node that is the home of a key."""
     return cluster.leader(partition_of(f"{cache}/{key}", PARTITIONS))
-
-
-def registers(clients: list[coterie.Client], name: str) -> Registers:
-    near = [client.cache(name, near=100) for client in clients[:2]]
-    far = [client.cache(name) for client in clients[2:]]
-    return Registers([*near, *far], [far[0], near[0], far[1]])
 
 
 def test_all_published_frames_lost_costs_no_truth(

@@ -30,12 +30,6 @@ STORES = (
 )
 
 every_mode = pytest.mark.parametrize("mode", MODES.values(), ids=MODES)
-names = (f"keys/{number}" for number in count())
-
-
-@pytest.fixture
-def name():
-    return next(names)
 
 
 @pytest.fixture(scope="module", params=STORES)

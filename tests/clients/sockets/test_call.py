@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib
-import shutil
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,22 +14,13 @@ import coterie
 from coterie.protocols.lock.messages import Inspect, LockStates
 from coterie.protocols.plugin import Message
 
+from support.examples import install
 from support.processes import until
-
-METADATA = "Metadata-Version: 2.1\nName: coterie-ratelimit\nVersion: 0.1.0\n"
-ENTRY_POINTS = "[coterie.protocols]\nratelimit = coterie_ratelimit:RateLimit\n"
 
 
 @pytest.fixture(scope="module")
-def installed(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A directory with the example as pip would install it."""
-    directory = tmp_path_factory.mktemp("installed")
-    shutil.copy(root / "examples" / "ratelimit" / "coterie_ratelimit.py", directory)
-    described = directory / "coterie_ratelimit-0.1.0.dist-info"
-    described.mkdir()
-    (described / "METADATA").write_text(METADATA)
-    (described / "entry_points.txt").write_text(ENTRY_POINTS)
-    return directory
+def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return install("ratelimit", "RateLimit", tmp_path_factory.mktemp("installed"))
 
 
 @pytest.fixture(scope="module")

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Coroutine, Iterator
-from itertools import count
+from collections.abc import Callable, Coroutine
 from typing import Any
 
 import pytest
@@ -13,20 +12,6 @@ import pytest
 import coterie
 
 from support.processes import DEADLINE_S, eventually
-
-names = (f"doubts/{number}" for number in count())
-
-
-@pytest.fixture
-def name() -> str:
-    """A name nobody else uses."""
-    return next(names)
-
-
-@pytest.fixture
-def client(cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
-    with cluster.client(name="first") as client:
-        yield client
 
 
 @pytest.fixture

@@ -14,11 +14,6 @@ from coterie.clients.runtime import direct
 from support.processes import DEADLINE_S, until
 
 
-@pytest.fixture
-def name(request):
-    return request.node.name
-
-
 def settle(client):
     """Wait until the loop has nothing to do, so that the next call is likely to be direct."""
     thread = client._thread

@@ -11,7 +11,6 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from itertools import count
 from types import FrameType
 from typing import Any
 
@@ -20,26 +19,6 @@ import pytest
 import coterie
 
 from support.processes import DEADLINE_S, until
-
-names = (f"interrupts/{number}" for number in count())
-
-
-@pytest.fixture
-def name() -> str:
-    """A name nobody else uses."""
-    return next(names)
-
-
-@pytest.fixture
-def client(cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
-    with cluster.client() as client:
-        yield client
-
-
-@pytest.fixture
-def watcher(cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
-    with cluster.client() as client:
-        yield client
 
 
 def moments(use: Callable[[], None], spared: tuple[str, ...] = ()) -> Iterator[int]:

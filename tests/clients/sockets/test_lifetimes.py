@@ -15,18 +15,6 @@ import coterie
 
 from support.processes import DEADLINE_S, ended, line, until, user_program
 
-
-@pytest.fixture
-def name(request):
-    return request.node.name
-
-
-@pytest.fixture
-def client(cluster):
-    with cluster.client() as client:
-        yield client
-
-
 FORK = """
 def raises(kind, function):
     try:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from itertools import count, pairwise
+from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -16,26 +16,6 @@ from coterie.clients.locks.inspection import LockInfo
 from coterie.clients.locks.lock import AsyncLock
 
 from support.processes import DEADLINE_S, eventually, until
-
-names = (f"test/{number}" for number in count())
-
-
-@pytest.fixture
-def name() -> str:
-    """A lock nobody else uses."""
-    return next(names)
-
-
-@pytest.fixture
-def client(cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
-    with cluster.client(name="first") as client:
-        yield client
-
-
-@pytest.fixture
-def other(cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
-    with cluster.client(name="second") as client:
-        yield client
 
 
 def info(client: coterie.Client, name: str) -> LockInfo | None:

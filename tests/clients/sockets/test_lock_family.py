@@ -9,10 +9,9 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from itertools import count
 from typing import Any
 
 import pytest
@@ -20,37 +19,7 @@ import zmq
 
 import coterie
 
-from support.processes import DEADLINE_S, until
-
-names = (f"family/{number}" for number in count())
-
-
-@pytest.fixture
-def name() -> str:
-    """A name nobody else uses."""
-    return next(names)
-
-
-@pytest.fixture
-def client(cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
-    with cluster.client(name="first") as client:
-        yield client
-
-
-@pytest.fixture
-def other(cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
-    with cluster.client(name="second") as client:
-        yield client
-
-
-def side_by_side(*functions: Callable[[], object]) -> None:
-    """Run functions on threads of their own, to their end."""
-    threads = [threading.Thread(target=function, daemon=True) for function in functions]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(DEADLINE_S)
-        assert not thread.is_alive()
+from support.processes import DEADLINE_S, side_by_side, until
 
 
 def test_a_transaction_gives_all_back_at_its_end(client: coterie.Client, name: str) -> None:

@@ -23,13 +23,8 @@ import coterie
 from coterie.clients.cache.call_keys import CallKeys
 from coterie.clients.cache.results import ResultCodec
 
+from support.fixtures import module_client  # noqa: F401
 from support.processes import DEADLINE_S, until
-
-
-@pytest.fixture(scope="module")
-def client(cluster):
-    with cluster.client() as client:
-        yield client
 
 
 @pytest.fixture

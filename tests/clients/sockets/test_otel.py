@@ -4,7 +4,6 @@ import asyncio
 import queue
 import subprocess
 import sys
-import uuid
 
 import pytest
 from opentelemetry import trace
@@ -20,11 +19,6 @@ from coterie.clients.contrib import otel
 def c(cluster):
     with cluster.client(timeout=30) as client:
         yield client
-
-
-@pytest.fixture
-def name():
-    return uuid.uuid4().hex
 
 
 @pytest.fixture

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import importlib
-import shutil
 import sys
 import time
 from collections.abc import Iterator
@@ -18,25 +17,17 @@ import pytest
 import coterie
 from coterie.protocols.placement.ring import partition_of
 
+from support.examples import install
 from support.processes import until
 
 pytestmark = pytest.mark.slow
 
-METADATA = "Metadata-Version: 2.1\nName: coterie-tallies\nVersion: 0.1.0\n"
-ENTRY_POINTS = "[coterie.protocols]\ntallies = coterie_tallies:Tallies\n"
 PARTITIONS = 12
 
 
 @pytest.fixture(scope="module")
-def installed(root: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A directory with the example as pip would install it."""
-    directory = tmp_path_factory.mktemp("installed")
-    shutil.copy(root / "examples" / "tallies" / "coterie_tallies.py", directory)
-    described = directory / "coterie_tallies-0.1.0.dist-info"
-    described.mkdir()
-    (described / "METADATA").write_text(METADATA)
-    (described / "entry_points.txt").write_text(ENTRY_POINTS)
-    return directory
+def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return install("tallies", "Tallies", tmp_path_factory.mktemp("installed"))
 
 
 @pytest.fixture(scope="module")

@@ -10,7 +10,6 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from itertools import count
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -32,20 +31,6 @@ from support.processes import (
 )
 
 pytestmark = pytest.mark.slow
-
-names = (f"process/{number}" for number in count())
-
-
-@pytest.fixture
-def name() -> str:
-    """A lock nobody else uses."""
-    return next(names)
-
-
-@pytest.fixture
-def watcher(cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
-    with cluster.client() as client:
-        yield client
 
 
 CHILD = """

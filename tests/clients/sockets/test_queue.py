@@ -7,8 +7,6 @@ import queue as standard
 import sys
 import threading
 import time
-from collections.abc import Iterator
-from itertools import count
 from typing import Any
 
 import pytest
@@ -16,31 +14,14 @@ import pytest
 import coterie
 from coterie.clients.queues import message as message_module
 
+from support.fixtures import module_client  # noqa: F401
 from support.processes import DEADLINE_S, eventually, until
-
-names = (f"queue/{number}" for number in count())
-
-
-@pytest.fixture
-def name() -> str:
-    """A queue nobody else uses."""
-    return next(names)
-
-
-@pytest.fixture(scope="module")
-def client(cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
-    with cluster.client() as client:
-        yield client
+from support.queue_traffic import counts
 
 
 @pytest.fixture
 def q(client: coterie.Client, name: str) -> coterie.Queue:
     return client.queue(name)
-
-
-def standing(q: coterie.Queue) -> tuple[int, int, int, int]:
-    stats = q.stats()
-    return stats["ready"], stats["delayed"], stats["leased"], stats["dead"]
 
 
 def test_put_get_ack(q: coterie.Queue) -> None:
@@ -52,13 +33,13 @@ def test_put_get_ack(q: coterie.Queue) -> None:
     assert (message.body, message.id, message.deliveries) == (b"first", first, 1)
     assert message.headers == {"kind": "test"} and message.token > 0
     assert before - 1 <= message.enqueued_at <= time.time() + 1
-    assert standing(q) == (1, 0, 1, 0)
+    assert counts(q) == (1, 0, 1, 0)
     message.ack()
     with pytest.raises(coterie.StaleLease):
         message.ack()
     q.get().ack()
-    assert standing(q) == (0, 0, 0, 0)
-    assert "queue/" in repr(q) and message.id in repr(message)
+    assert counts(q) == (0, 0, 0, 0)
+    assert q.name in repr(q) and message.id in repr(message)
 
 
 def test_empty_and_full_are_those_of_the_standard_library(
@@ -108,7 +89,7 @@ def test_the_same_dedup_id_is_put_once(q: coterie.Queue) -> None:
 def test_what_is_said_of_a_message(q: coterie.Queue) -> None:
     q.put(b"a")
     q.get().nack(delay=600)
-    assert standing(q) == (0, 1, 0, 0)
+    assert counts(q) == (0, 1, 0, 0)
     assert q.purge() == 1
     q.put(b"a")
     q.get().nack(delay=0.1)
@@ -119,7 +100,7 @@ def test_what_is_said_of_a_message(q: coterie.Queue) -> None:
     assert message.deliveries == 2, "a release is not counted"
     message.extend(60)
     message.reject("unreadable")
-    assert standing(q) == (0, 0, 0, 1)
+    assert counts(q) == (0, 0, 0, 1)
     (dead,) = q.dead_letters()
     assert (dead.body, dead.reason, dead.deliveries) == (b"a", "unreadable", 2)
     assert q.redrive() == 1
@@ -131,20 +112,20 @@ def test_a_message_in_with(q: coterie.Queue, monkeypatch: pytest.MonkeyPatch) ->
     q.put(b"a")
     with q.get() as message:
         assert message.body == b"a"
-    assert standing(q) == (0, 0, 0, 0)
+    assert counts(q) == (0, 0, 0, 0)
     q.put(b"b")
     with pytest.raises(ZeroDivisionError), q.get():
         raise ZeroDivisionError
-    assert standing(q) == (0, 1, 0, 0), "again after a while"
+    assert counts(q) == (0, 1, 0, 0), "again after a while"
     q.put(b"c")
     with pytest.raises(KeyboardInterrupt), q.get():
         raise KeyboardInterrupt
-    until(lambda: standing(q) == (1, 1, 0, 0), "it is released")
+    until(lambda: counts(q) == (1, 1, 0, 0), "it is released")
     assert q.get().deliveries == 1
     q.put(b"d")
     with q.get() as message:
         message.reject()  # what is settled already is left as it is
-    assert standing(q)[3] == 1
+    assert counts(q)[3] == 1
 
 
 def test_messages_are_acked_together(
@@ -156,18 +137,18 @@ def test_messages_are_acked_together(
     q = client.queue(name, visibility=1.0)
     q.put_many([b"%d" % number for number in range(300)])
     q.ack_many(q.get_many(300))
-    assert standing(q) == (0, 0, 0, 0)
+    assert counts(q) == (0, 0, 0, 0)
     q.ack_many([])
     q.put_many([b"a", b"b"])
     late = q.get_many(2)
     assert len(late) == 2
     again = client.queue(name).get(timeout=DEADLINE_S)
-    until(lambda: standing(q)[0] == 1, "the other one can be had, too")
+    until(lambda: counts(q)[0] == 1, "the other one can be had, too")
     with pytest.raises(coterie.StaleLease) as raised:
         q.ack_many(late)
     assert "1 of 2 messages were not acked" in raised.value.__notes__[0]
     again.ack()
-    assert standing(q) == (0, 0, 0, 0)
+    assert counts(q) == (0, 0, 0, 0)
     with pytest.raises(coterie.StaleLease, match="settled already"):
         q.ack_many(late)
     q = client.queue(f"{name}/more")
@@ -179,7 +160,7 @@ def test_messages_are_acked_together(
         q.ack_many(messages)
     assert "2 of 4 messages were not acked" in raised.value.__notes__[0]
     others[-1].ack()
-    assert standing(q) == (0, 0, 0, 1)
+    assert counts(q) == (0, 0, 0, 1)
     monkeypatch.undo()
 
     async def test() -> None:
@@ -201,7 +182,7 @@ def test_a_message_that_makes_every_program_exit_becomes_a_dead_letter(
     for _ in range(2):
         with pytest.raises(SystemExit), q.get(timeout=DEADLINE_S):
             sys.exit(1)
-    assert standing(q) == (0, 0, 0, 1)
+    assert counts(q) == (0, 0, 0, 1)
 
 
 def test_a_message_not_settled_in_time_goes_to_another(
@@ -233,7 +214,7 @@ def test_too_many_deliveries_end_among_the_dead_letters(client: coterie.Client, 
     assert all("3 times" in letter.reason for letter in dead)
     assert q.redrive(ids[:4]) == 4
     assert q.redrive() == 6
-    assert standing(q) == (10, 0, 0, 0)
+    assert counts(q) == (10, 0, 0, 0)
     assert {q.get().deliveries for _ in range(10)} == {1}
 
 
@@ -271,7 +252,7 @@ def test_iteration_takes_all_and_gives_back_the_rest(q: coterie.Queue) -> None:
         if len(found) == 150:
             break
     assert found == [b"%d" % number for number in range(150)]
-    until(lambda: standing(q) == (150, 0, 0, 0), "what was fetched ahead is given back")
+    until(lambda: counts(q) == (150, 0, 0, 0), "what was fetched ahead is given back")
     assert q.get().deliveries == 1
 
 

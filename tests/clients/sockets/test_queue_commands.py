@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from collections.abc import Iterator
-from itertools import count
 from pathlib import Path
 from typing import Protocol
 
@@ -14,22 +12,10 @@ import pytest
 
 import coterie
 
+from support.fixtures import module_client  # noqa: F401
 from support.processes import DEADLINE_S, clean_environment, until
 
 pytestmark = pytest.mark.slow
-
-names = (f"command/{number}" for number in count())
-
-
-@pytest.fixture
-def name() -> str:
-    return next(names)
-
-
-@pytest.fixture(scope="module")
-def client(cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
-    with cluster.client() as client:
-        yield client
 
 
 class Command(Protocol):

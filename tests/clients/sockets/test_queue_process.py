@@ -17,16 +17,11 @@ import pytest
 import coterie
 
 from support.processes import ended_after, line, until, user_program
+from support.queue_traffic import counts
 
 pytestmark = pytest.mark.slow
 
 names = (f"queue-process/{number}" for number in count())
-
-
-@pytest.fixture
-def watcher(cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
-    with cluster.client() as client:
-        yield client
 
 
 @pytest.fixture
@@ -47,11 +42,6 @@ def program(
     finally:
         process.kill()
         process.communicate()
-
-
-def standing(q: coterie.Queue) -> tuple[int, int, int, int]:
-    stats = q.stats()
-    return stats["ready"], stats["delayed"], stats["leased"], stats["dead"]
 
 
 WORKER = """
@@ -86,7 +76,7 @@ def test_a_worker_killed_in_a_message_hands_it_on(
         other.stdin.write("\n")
         other.stdin.flush()
         assert line(other) == "done"
-        until(lambda: standing(q) == (0, 0, 0, 0), "nothing is left")
+        until(lambda: counts(q) == (0, 0, 0, 0), "nothing is left")
 
 
 def test_poison_ends_among_the_dead_letters_and_comes_back(
@@ -107,7 +97,7 @@ def test_poison_ends_among_the_dead_letters_and_comes_back(
     assert {letter.deliveries for letter in dead} == {2}, "each was tried twice, no neighbour more"
     until(lambda: q.stats()["consumers"] == 0, "the leader misses the dead workers")
     assert q.redrive() == 4
-    assert standing(q) == (4, 0, 0, 0)
+    assert counts(q) == (4, 0, 0, 0)
 
 
 def test_ctrl_c_in_a_get_leaves_nothing_leased(
@@ -127,7 +117,7 @@ except KeyboardInterrupt:
         assert line(process) == "interrupted"
         until(lambda: q.stats()["consumers"] == 0, "nobody waits any more")
         q.put(b"a")
-        assert standing(q) == (1, 0, 0, 0)
+        assert counts(q) == (1, 0, 0, 0)
         code, output, complaints = ended_after(process, "\n")
         assert (code, output) == (0, "a\n"), complaints
 
@@ -256,7 +246,7 @@ def test_an_interrupt_wherever_python_looks_for_signals(
                 pass
             finally:
                 sys.setprofile(None)
-            until(lambda: standing(q) == (1, 0, 0, 0), f"nothing stays leased after {moment}")
+            until(lambda: counts(q) == (1, 0, 0, 0), f"nothing stays leased after {moment}")
     assert moment > 15
     assert q.get(timeout=10).deliveries == 1
 
@@ -278,5 +268,5 @@ def test_what_was_fetched_ahead_goes_back_when_a_program_ends(
     with program(cluster, q, source) as process:
         code, _, complaints = ended_after(process, "")
         assert code == 0, complaints
-    until(lambda: standing(q) == (50, 0, 0, 0), "the rest is there, long before it is visible")
+    until(lambda: counts(q) == (50, 0, 0, 0), "the rest is there, long before it is visible")
     assert q.get().deliveries == 1

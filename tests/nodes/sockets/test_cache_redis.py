@@ -24,7 +24,7 @@ from coterie.protocols.placement.ring import partition_of
 
 from support.processes import free_base, until
 from support.redis_server import NEEDED, RedisServer, redis_cluster, redis_server
-from support.register import OUTAGES, Registers
+from support.register import OUTAGES, registers
 
 pytestmark = [pytest.mark.slow, NEEDED]
 
@@ -47,12 +47,6 @@ def stored(redis: RedisServer) -> Iterator[coterie.LocalCluster]:
 def clients(stored: coterie.LocalCluster) -> Iterator[list[coterie.Client]]:
     with contextlib.ExitStack() as stack:
         yield [stack.enter_context(stored.client(name=f"client{n}")) for n in range(4)]
-
-
-def registers(clients: list[coterie.Client], name: str) -> Registers:
-    near = [client.cache(name, near=100) for client in clients[:2]]
-    far = [client.cache(name) for client in clients[2:]]
-    return Registers([*near, *far], [far[0], near[0], far[1]])
 
 
 def home(cluster: coterie.LocalCluster, cache: str, key: str) -> int:

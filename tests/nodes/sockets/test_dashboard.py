@@ -6,10 +6,10 @@ from urllib.parse import urlencode
 import pytest
 from click.testing import CliRunner
 
-from coterie import LocalCluster
 from coterie.__main__ import cli
 
 from support.browser import Browser
+from support.fixtures import secure_cluster  # noqa: F401
 from support.http_client import ask
 from support.processes import until
 
@@ -20,12 +20,6 @@ USERS = {
     "viewer": [f"--allow={kind}:open*:read" for kind in ("lock", "queue", "cache")],
     "writer": ["--allow=queue:m*i*l:write"],
 }
-
-
-@pytest.fixture(scope="module")
-def cluster():
-    with LocalCluster(3, keys=True) as running:
-        yield running
 
 
 @pytest.fixture(scope="module")

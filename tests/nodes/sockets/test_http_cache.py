@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
-from itertools import count
 from urllib.parse import quote
 
 import pytest
@@ -12,14 +11,6 @@ import coterie
 
 from support.http_client import Reply, ask
 from support.processes import until
-
-names = (f"http-cache-{number}" for number in count())
-
-
-@pytest.fixture
-def name() -> str:
-    """A name nobody else uses."""
-    return next(names)
 
 
 def path(name: str, key: str) -> str:

@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 import socket
 import struct
-import time
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 
@@ -14,30 +12,19 @@ import pytest
 
 import coterie
 
-from support.http_client import Reply, ask, connect, look, open_session, release, take
+from support.http_client import (
+    Reply,
+    ask,
+    connect,
+    look,
+    open_session,
+    release,
+    take,
+    wait_for_waiters,
+)
 from support.processes import until
 
 NUMBERS = count()
-
-
-@pytest.fixture
-def name() -> str:
-    return f"http/{time.monotonic_ns()}/{next(NUMBERS)}"
-
-
-@pytest.fixture(scope="module")
-def nodes(cluster: coterie.LocalCluster) -> list[str]:
-    return cluster.http
-
-
-@pytest.fixture
-def threads() -> Iterator[ThreadPoolExecutor]:
-    with ThreadPoolExecutor(8) as pool:
-        yield pool
-
-
-def waiting(url: str, name: str, number: int = 1) -> None:
-    until(lambda: len(look(url, name)["waiters"]) == number, f"{number} wait for {name}")
 
 
 def free(url: str, name: str) -> None:
@@ -53,7 +40,7 @@ def test_taken_on_one_node_seen_on_another_released_on_a_third(nodes: list[str],
     assert seen["token"] == token and seen["mode"] == "exclusive" and not seen["waiters"]
     assert session not in json.dumps(seen), "the id of a session is a secret"
     assert name in [
-        lock["name"] for lock in ask(nodes[1], "GET", "/lock?prefix=http/").json["locks"]
+        lock["name"] for lock in ask(nodes[1], "GET", "/lock?prefix=test/").json["locks"]
     ]
     assert release(nodes[2], name, session, token).json == {"released": True}
     assert look(nodes[0], name)["holders"] == []
@@ -105,7 +92,7 @@ def test_a_wait_is_joined_from_other_nodes(
     holder, session = open_session(nodes[0]), open_session(nodes[0])
     held = take(nodes[0], name, session=holder).json
     asked = [threads.submit(take, url, name, session=session) for url in (*nodes, *nodes)]
-    waiting(nodes[0], name)
+    wait_for_waiters(nodes[0], name)
     release(nodes[2], name, holder, held["token"])
     replies = [future.result() for future in asked]
     assert {reply.status for reply in replies} == {200}
@@ -143,8 +130,8 @@ def test_a_disconnect_leaves_no_wait_and_no_session(nodes: list[str], name: str)
     head = f"POST /lock/{name} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
     with connect(nodes[1]) as connection:
         connection.sendall(f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body)
-        waiting(nodes[0], name)
-    waiting(nodes[2], name, 0)
+        wait_for_waiters(nodes[0], name)
+    wait_for_waiters(nodes[2], name, 0)
     release(nodes[0], name, held["session"], held["token"])
     free(nodes[2], name)
 
@@ -183,7 +170,7 @@ def test_a_disconnect_spares_a_concurrent_request(nodes: list[str], name: str) -
     for connection, url in zip(connections, nodes, strict=True):
         connection.sendall(request)
         until(lambda url=url: under_way(url) == 2, "it is asked")
-        waiting(nodes[0], name)
+        wait_for_waiters(nodes[0], name)
     number = look(nodes[0], name)["waiters"][0]["number"]
     hung_up(connections[1], nodes[1])
     hung_up(connections[0], nodes[0])
@@ -206,7 +193,7 @@ def test_waiting_renews_the_session(
     held, session = take(nodes[0], name).json, open_session(nodes[0], ttl=1)
     other = open_session(nodes[0], ttl=1)
     asked = threads.submit(take, nodes[1], name, session=session, timeout=60)
-    waiting(nodes[0], name)
+    wait_for_waiters(nodes[0], name)
 
     def expired() -> bool:
         return take(nodes[2], f"{name}/other", session=other).status == 404
@@ -259,7 +246,7 @@ def test_python_and_http_meet_in_one_table(
         assert lock.acquire()
         first = lock.token
         asked = threads.submit(take, nodes[2], name)
-        waiting(nodes[0], name)
+        wait_for_waiters(nodes[0], name)
         lock.release()
         taken = asked.result().json
         assert taken["token"] > first
@@ -275,7 +262,7 @@ def test_waiters_are_served_in_order(
     asked = []
     for number, url in enumerate((*nodes, *nodes), 1):
         asked.append(threads.submit(take, url, name))
-        waiting(nodes[0], name, number)
+        wait_for_waiters(nodes[0], name, number)
     tokens = []
     for future in asked:
         assert release(nodes[1], name, held["session"], held["token"]).status == 200

@@ -7,10 +7,7 @@ import base64
 import json
 import socket
 import struct
-import time
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from itertools import count
 from typing import Any
 
 import pytest
@@ -22,27 +19,11 @@ from coterie.nodes.gateway.idempotency import IdempotencyCache
 from coterie.nodes.gateway.queues import QueueRoutes
 from coterie.nodes.gateway.routing import Request
 
+from support.fixtures import module_client  # noqa: F401
 from support.http_client import Reply, ask, connect
 from support.processes import until
 
-NUMBERS = count()
 JSON = {"Content-Type": "application/json"}
-
-
-@pytest.fixture
-def name() -> str:
-    return f"http/{time.monotonic_ns()}/{next(NUMBERS)}"
-
-
-@pytest.fixture(scope="module")
-def nodes(cluster: coterie.LocalCluster) -> list[str]:
-    return cluster.http
-
-
-@pytest.fixture(scope="module")
-def client(cluster: coterie.LocalCluster) -> Iterator[coterie.Client]:
-    with cluster.client() as client:
-        yield client
 
 
 def put(url: str, name: str, body: Any, query: str = "", **headers: str) -> Reply:

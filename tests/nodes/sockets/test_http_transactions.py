@@ -2,33 +2,22 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-import pytest
-
 import coterie
 
-from support.http_client import Reply, ask, connect, look, open_session, release, take
+from support.http_client import (
+    Reply,
+    ask,
+    connect,
+    look,
+    open_session,
+    release,
+    take,
+    wait_for_waiters,
+)
 from support.processes import until
-
-
-@pytest.fixture
-def name() -> str:
-    return f"transaction/{time.monotonic_ns()}"
-
-
-@pytest.fixture(scope="module")
-def nodes(cluster: coterie.LocalCluster) -> list[str]:
-    return cluster.http
-
-
-@pytest.fixture
-def threads() -> Iterator[ThreadPoolExecutor]:
-    with ThreadPoolExecutor(8) as pool:
-        yield pool
 
 
 def begin(url: str, **body: object) -> Any:
@@ -40,10 +29,6 @@ def begin(url: str, **body: object) -> Any:
 def end(url: str, begun: Any, more: str = "") -> Reply:
     path = f"/transaction/{begun['transaction']}?session={begun['session']}{more}"
     return ask(url, "DELETE", path)
-
-
-def waits(url: str, name: str, number: int = 1) -> None:
-    until(lambda: len(look(url, name)["waiters"]) == number, f"{number} wait for {name}")
 
 
 def test_its_locks_go_together_at_any_node(nodes: list[str], name: str) -> None:
@@ -69,7 +54,7 @@ def test_a_wait_is_joined_at_another_node(
     holder, begun = begin(nodes[0]), begin(nodes[0])
     assert take(nodes[0], name, **holder).status == 200
     asked = [threads.submit(take, url, name, **begun) for url in nodes[:2]]
-    waits(nodes[2], name)
+    wait_for_waiters(nodes[2], name)
     until(lambda: all(one.running() for one in asked), "both ask")
     assert take(nodes[2], name, timeout=0.2, **begun).error == "Timeout"
     assert end(nodes[0], holder).status == 200
@@ -119,7 +104,7 @@ def test_a_deadlock_is_reported_to_its_victim(
     take(nodes[0], f"{name}/a", **first)
     take(nodes[1], f"{name}/b", **second)
     asked = threads.submit(take, nodes[2], f"{name}/b", timeout=60, **first)
-    waits(nodes[0], f"{name}/b")
+    wait_for_waiters(nodes[0], f"{name}/b")
     victim = take(nodes[2], f"{name}/a", timeout=60, **second)
     assert (victim.status, victim.error) == (409, "Deadlock")
     edges = {(waiter, holder) for waiter, holder, _ in victim.json["cycle"]}
@@ -137,7 +122,7 @@ def test_a_waiting_victim_gets_the_deadlock(
     take(nodes[0], f"{name}/a", **first)
     take(nodes[1], f"{name}/b", **second)
     asked = threads.submit(take, nodes[2], f"{name}/a", timeout=60, **second)
-    waits(nodes[0], f"{name}/a")
+    wait_for_waiters(nodes[0], f"{name}/a")
     assert take(nodes[0], f"{name}/b", timeout=60, **first).status == 200
     victim = asked.result()
     assert (victim.status, victim.error) == (409, "Deadlock") and victim.json["cycle"]
@@ -172,7 +157,7 @@ def test_two_over_http_and_two_in_python_meet_in_one_table(
         asked = {}
         for place in order[:-1]:
             asked[place] = threads.submit(ask_next, place)
-            waits(nodes[0], locks[(place + 1) % 4])
+            wait_for_waiters(nodes[0], locks[(place + 1) % 4])
         assert ask_next(order[-1]) == "Deadlock", "the youngest closes the ring and dies"
         finished = [(order[-1] - 1) % 4, (order[-1] - 2) % 4, (order[-1] - 3) % 4]
         for place in finished:
@@ -192,8 +177,8 @@ def test_a_disconnect_leaves_the_transaction_unchanged(nodes: list[str], name: s
     head = f"POST /lock/{name} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
     with connect(nodes[2]) as connection:
         connection.sendall(f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body)
-        waits(nodes[0], name)
-    waits(nodes[0], name, 0)
+        wait_for_waiters(nodes[0], name)
+    wait_for_waiters(nodes[0], name, 0)
     assert len(look(nodes[0], f"{name}/own")["holders"]) == 1
     assert release(nodes[0], name, held["session"], held["token"]).status == 200
     assert take(nodes[0], name, **begun).status == 200

@@ -22,17 +22,12 @@ from coterie.nodes.gateway import permissions
 from coterie.nodes.gateway.server import Gateway, GatewayOptions
 from coterie.protocols.users.rules import KINDS
 
+from support.fixtures import secure_cluster  # noqa: F401
 from support.http_client import ask
 from support.processes import free_base, until
 
 pytestmark = pytest.mark.slow
 NUMBERS = count()
-
-
-@pytest.fixture(scope="module")
-def cluster():
-    with LocalCluster(3, keys=True) as running:
-        yield running
 
 
 def run(cluster, *arguments, key=None):

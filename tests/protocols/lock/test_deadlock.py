@@ -36,7 +36,7 @@ from coterie.protocols.lock.sweep import SLICE, Sweep
 from coterie.protocols.lock.table import LockTable
 from coterie.protocols.plugin import Cancel, Failure
 
-from support.control_group import ControlGroup, DirectPort, restore
+from support.control_group import ControlGroup, DirectPort, code, restore
 
 
 class Harness:
@@ -111,11 +111,6 @@ def env(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Harn
         monkeypatch.setattr(resolver, "BACKWARDS_MAX", 0)
         return Harness("enqueue")
     return Harness(request.param)
-
-
-def code(result: Any) -> Code:
-    assert isinstance(result, Failure), result
-    return result.code
 
 
 def closes(cycle: tuple[str, ...]) -> list[int]:

@@ -44,7 +44,7 @@ from coterie.protocols.lock.table import LockTable
 from coterie.protocols.plugin import Cancel, Failure, Operation
 from coterie.protocols.session.messages import EndSession
 
-from support.control_group import ControlGroup, DirectPort, restore
+from support.control_group import ControlGroup, DirectPort, code, restore
 
 
 @dataclasses.dataclass
@@ -576,11 +576,6 @@ class LockFamilyMatchesTheModel(RuleBasedStateMachine):
                 self.aborted.append((hint.owner, hint.waits))
             else:
                 assert isinstance(hint, LostLater)
-
-
-def code(result: Any) -> Code:
-    assert isinstance(result, Failure), result
-    return result.code
 
 
 assert resolver.BOTH == 0

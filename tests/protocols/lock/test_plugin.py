@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from coterie.protocols.errors import Code
@@ -21,17 +19,12 @@ from coterie.protocols.lock.plugin import LockPlugin, name_is_good
 from coterie.protocols.plugin import CONTROL, Cancel, Cancelled, Failure
 from coterie.protocols.session.messages import ExpireSession
 
-from support.control_group import TTL_US, ControlGroup, DirectPort
+from support.control_group import TTL_US, ControlGroup, DirectPort, code
 
 
 @pytest.fixture
 def port() -> DirectPort:
     return DirectPort(ControlGroup(), LockPlugin())
-
-
-def code(result: Any) -> Code:
-    assert isinstance(result, Failure), result
-    return result.code
 
 
 @pytest.mark.parametrize(

@@ -47,7 +47,7 @@ from coterie.protocols.session.messages import (
     KeepAlive,
 )
 
-from support.control_group import TTL_US, ControlGroup
+from support.control_group import TTL_US, ControlGroup, code
 
 
 @pytest.fixture
@@ -62,11 +62,6 @@ def hints(group: ControlGroup) -> list[tuple[int, int, int]]:
         assert isinstance(hint, GrantedLater)
         told.append((client, hint.wait, hint.token))
     return told
-
-
-def code(result: Any) -> Code:
-    assert isinstance(result, Failure), result
-    return result.code
 
 
 def expire(group: ControlGroup, session: int) -> None:

@@ -27,20 +27,15 @@ from coterie.protocols.lock.messages import (
     Watch,
 )
 from coterie.protocols.lock.plugin import LockPlugin
-from coterie.protocols.plugin import CONTROL, Failure
+from coterie.protocols.plugin import CONTROL
 from coterie.protocols.session.messages import EndSession, ExpireSession
 
-from support.control_group import TTL_US, ControlGroup, DirectPort, restore
+from support.control_group import TTL_US, ControlGroup, DirectPort, code, restore
 
 
 @pytest.fixture
 def port() -> DirectPort:
     return DirectPort(ControlGroup(), LockPlugin())
-
-
-def code(result: Any) -> Code:
-    assert isinstance(result, Failure), result
-    return result.code
 
 
 def query(group: ControlGroup, what: Any) -> Any:

@@ -27,13 +27,14 @@ from coterie.protocols.mesi.timing import ROUND_S
 from coterie.protocols.plugin import ANSWERS_BYTES, CONTROL, Failure, Query, Request, Result
 
 from support.cache_harness import CacheHarness
+from support.fake_port import FakePort
 
 MIB = 1 << 20
 READS = 100
 
 
-class Port:
-    """Of a node that only answers."""
+class Port(FakePort):
+    """The port of a node that only responds."""
 
     node = "n1"
 
@@ -43,8 +44,6 @@ class Port:
 
     def now(self) -> float:
         return 1.0
-
-    clock = now
 
     def reply(self, request: Request, results: Sequence[Result]) -> None:
         self.answered.update(zip(request.sequences, results, strict=True))
@@ -90,8 +89,6 @@ def test_a_read_before_the_partitions_are_known_is_refused_in_time() -> None:
         def now(self) -> float:
             return self.seconds
 
-        clock = now
-
         def partitions(self) -> int:
             return 0
 
@@ -134,7 +131,7 @@ class HomeNode(Port):
         harness.run()
         harness.read("a")
         harness.run()
-        self.now = self.clock = harness.clock
+        self.now = harness.clock
         self.plugin = MesiPlugin(external=external)
         self.plugin.start(self)
         self.plugin.homes[1] = harness.home

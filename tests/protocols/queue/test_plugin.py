@@ -49,7 +49,7 @@ from coterie.protocols.queue.plugin import QueuePlugin
 from coterie.protocols.queue.table import QueueTable
 from coterie.protocols.records import COMMANDS
 
-from support.control_group import ControlGroup, DirectPort
+from support.control_group import ControlGroup, DirectPort, code
 
 SECOND = 1_000_000
 
@@ -130,11 +130,6 @@ def env() -> Harness:
     assert env.ask(Declare("q", QueueSettings())) == [Declared(QueueSettings(), created=True)]
     env.rest()
     return env
-
-
-def code(result: Any) -> Code:
-    assert isinstance(result, Failure), result
-    return result.code
 
 
 def put(*bodies: bytes, name: str = "q", **row: Any) -> Put:

@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from coterie.protocols.errors import Code
-from coterie.protocols.plugin import Failure
 from coterie.protocols.queue import dedup, records
 from coterie.protocols.queue import queue as queue_module
 from coterie.protocols.queue.fresh import TAKEN_BYTES_MAX
@@ -42,6 +41,7 @@ from coterie.protocols.queue.messages import (
 )
 from coterie.protocols.replica import Replica
 
+from support.control_group import code
 from support.queue_partition import SECOND, Partition
 
 
@@ -60,11 +60,6 @@ def _checked(partition: Partition) -> Any:
     twin = partition.twin()
     twin.table.check()
     assert list(twin.table.snapshot()) == chunks
-
-
-def code(result: Any) -> Code:
-    assert isinstance(result, Failure), result
-    return result.code
 
 
 def standing(partition: Partition, name: str = "q") -> Any:

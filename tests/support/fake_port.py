@@ -1,0 +1,42 @@
+"""What the fake ports of all harnesses have in common."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from coterie.protocols.plugin import Command, Message
+
+
+class FakePort:
+    """Derives every clock from `now`, and fails the test on an effect that it does not expect.
+
+    A harness overrides the effects that its plugin may have. This class has no state, because
+    the cache search pickles and compares ports.
+    """
+
+    def now(self) -> float:
+        raise NotImplementedError
+
+    def clock(self) -> float:
+        return self.now()
+
+    def log_time_us(self, group: int) -> int:
+        return int(self.now() * 1e6)
+
+    def real_time_us(self, group: int) -> int:
+        return self.log_time_us(group)
+
+    def real_time_known(self, group: int) -> bool:
+        return True
+
+    def send(self, to: str, message: Message) -> None:
+        raise AssertionError(f"unexpected message to {to}: {message}")
+
+    def publish(self, topic: bytes, message: Message) -> None:
+        raise AssertionError(f"unexpected publication: {message}")
+
+    def propose(self, group: int, command: Command, token: Any) -> None:
+        raise AssertionError(f"unexpected proposal in group {group}: {command}")
+
+    def read(self, group: int, token: Any) -> None:
+        raise AssertionError(f"unexpected read in group {group}")
