@@ -13,7 +13,7 @@ from coterie.bus.loop_socket import MESSAGE_FRAMES_MAX
 GOLDEN = b"cB\x92\xc4\x05cTone\xc4\x05cTtwo"
 
 
-def test_golden_bundle() -> None:
+def test_the_wire_format_of_a_bundle_is_unchanged() -> None:
     assert bundle([b"cTone", b"cTtwo"]) == GOLDEN
     assert bundle([b"cTone"]) == b"cTone"
 
@@ -21,7 +21,7 @@ def test_golden_bundle() -> None:
 @given(
     st.lists(st.binary().map(lambda rest: MAGIC + rest), min_size=1, max_size=MESSAGE_FRAMES_MAX)
 )
-def test_round_trip(frames: list[bytes]) -> None:
+def test_unbundle_restores_the_bundled_frames(frames: list[bytes]) -> None:
     assert unbundle(bundle(frames)) == frames
 
 

@@ -124,7 +124,9 @@ GOLDEN: list[tuple[bytes, Envelope, list[Any], str]] = [
 
 
 @pytest.mark.parametrize(("frame", "envelope", "plain", "body"), GOLDEN)
-def test_golden_frames(frame: bytes, envelope: Envelope, plain: list[Any], body: str) -> None:
+def test_the_wire_format_of_frames_is_unchanged(
+    frame: bytes, envelope: Envelope, plain: list[Any], body: str
+) -> None:
     """Bytes on the wire are a promise; plain MessagePack reads them too."""
     assert frame[HEADER_BYTES:].hex() == body
     assert msgpack.unpackb(frame[HEADER_BYTES:]) == plain
@@ -314,7 +316,7 @@ def test_only_malformed_escapes_damaged_frames(
         CODEC.decode(damaged, CLUSTER, ALL, first_contact=True)
 
 
-def test_types_that_may_not_travel() -> None:
+def test_unsupported_message_types_are_refused() -> None:
     class Untagged(Operation, frozen=True):
         key: str
 

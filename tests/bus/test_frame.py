@@ -20,7 +20,7 @@ from coterie.bus.frame import (
 )
 
 
-def test_golden_header() -> None:
+def test_the_wire_format_of_the_header_is_unchanged() -> None:
     """Written by hand from the table in `frame.py`: it must never change."""
     golden = b"cT\x01\x02" + hashlib.blake2b(b"lock").digest()[:4] + bytes(6) + b"\x01\x02"
     assert pack(Kind.ASK, plugin_code("lock"), 258) == golden
@@ -29,7 +29,7 @@ def test_golden_header() -> None:
 
 
 @given(st.sampled_from(Kind), st.binary(min_size=4, max_size=4), st.integers(0, 2**64 - 1))
-def test_round_trip(kind: Kind, plugin: bytes, cluster: int) -> None:
+def test_unpack_restores_the_packed_header(kind: Kind, plugin: bytes, cluster: int) -> None:
     assert unpack(pack(kind, plugin, cluster)) == (kind, plugin, cluster)
 
 
@@ -44,7 +44,7 @@ def test_round_trip(kind: Kind, plugin: bytes, cluster: int) -> None:
         (b"cT\x01\x06" + bytes(12), "kind"),
     ],
 )
-def test_refused(frame: bytes, reason: str) -> None:
+def test_a_malformed_header_is_refused_with_its_reason(frame: bytes, reason: str) -> None:
     with pytest.raises(Malformed) as caught:
         unpack(frame)
     assert caught.value.reason == reason
@@ -52,7 +52,7 @@ def test_refused(frame: bytes, reason: str) -> None:
 
 @settings(max_examples=1000)
 @given(st.binary(max_size=40))
-def test_only_malformed_escapes(frame: bytes) -> None:
+def test_arbitrary_bytes_raise_only_malformed(frame: bytes) -> None:
     try:
         header = unpack(frame)
     except Malformed:

@@ -31,7 +31,7 @@ from coterie.nodes.config.parsers import log_level, range_ms
         (parsing.path, Path("/u/a b"), ["~/a b", "$HOME/a\\ b", "'/u/a b' ", "file:///u/a%20b"]),
     ],
 )
-def test_forms_of_one_value(parse, value, forms, monkeypatch):
+def test_all_spellings_of_a_value_parse_equally(parse, value, forms, monkeypatch):
     monkeypatch.setenv("HOME", "/u")
     assert [parse(form) for form in forms] == [value] * len(forms)
 

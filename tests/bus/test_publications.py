@@ -80,7 +80,7 @@ class CryingSimulation(Simulation):
 
 
 @pytest.mark.parametrize("encode", [False, True])
-def test_in_a_simulation_every_other_node_hears(encode: bool) -> None:
+def test_a_simulated_publication_reaches_every_other_node(encode: bool) -> None:
     sim = CryingSimulation(7)
     sim.scenario.drawn = msgspec.structs.replace(sim.scenario.drawn, encode=encode)
     sim.run()

@@ -47,7 +47,7 @@ SHORT = "kill,pause,power-loss,flip,full,cut,cut-one-way,delay,lose,kill-client,
 """Joining and leaving take longer than a test may."""
 
 
-def test_what_clients_saw_under_faults_is_explained(tmp_path: Path) -> None:
+def test_histories_recorded_under_faults_are_valid(tmp_path: Path) -> None:
     options = ("--minutes", 0.08, "--round", 5, "--clients", 1, "--seed", 3, "--faults", SHORT)
     code, report, told = chaos(tmp_path, *options)
     assert code == 0, f"{report}\n{told}"
@@ -64,7 +64,7 @@ def test_what_clients_saw_under_faults_is_explained(tmp_path: Path) -> None:
     assert packets.keys() & {"cut", "delayed", "lost"}
 
 
-def test_a_disk_that_forgets_its_syncs_is_seen(tmp_path: Path) -> None:
+def test_a_disk_that_loses_synced_writes_is_detected(tmp_path: Path) -> None:
     """What must be able to fail: a power loss takes what the disk said it had synced."""
     code, report, told = chaos(
         tmp_path, "--minutes", 1, "--round", 7, "--seed", 5, "--faults", "power-loss",

@@ -193,7 +193,7 @@ def test_a_fence_lets_rising_tokens_pass() -> None:
         lambda client: client.queue("q", max_length=2.5),
     ],
 )
-def test_what_would_fail_others_with_it_is_refused_where_it_is_given(
+def test_an_argument_that_would_fail_a_batch_is_refused_at_the_call(
     ask: Callable[[coterie.Client], object],
 ) -> None:
     """What several callers ask of a queue in a turn is one operation."""
@@ -216,7 +216,7 @@ def test_keys_that_were_not_written_are_named() -> None:
     assert raised.value is failure and "'b', 'c'" in raised.value.__notes__[0]
 
 
-def test_what_was_done_in_part_may_have_been_done() -> None:
+def test_a_partly_applied_batch_is_indeterminate() -> None:
     silent = errors.Unavailable("no leader")
     assert first_failure([silent, silent]) is silent
     assert first_failure([1, 2]) is None
@@ -235,7 +235,7 @@ def test_the_value_of_an_election_is_measured_where_it_is_given() -> None:
     asyncio.run(run())
 
 
-def test_a_consumer_that_cannot_go_on_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_consumer_reports_a_fatal_error_to_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coterie.clients.core.queues.streams.STREAMS_MAX", 0)
     heard: list[object] = []
 

@@ -95,7 +95,7 @@ def test_a_key_is_the_same_in_every_process() -> None:
 
 
 @pytest.mark.parametrize("value", [Odd(), [Odd()], {"a": Odd()}, lambda: None])
-def test_what_has_no_stable_key_is_refused(value: object) -> None:
+def test_a_value_without_a_stable_key_is_refused(value: object) -> None:
     with pytest.raises(TypeError, match="no stable key"):
         coterie.key(value)
 
@@ -110,7 +110,7 @@ def test_a_memoized_call_has_the_name_of_its_function() -> None:
     assert name_is_good(long) and long != key_of(("x" * 180,), {"y" * 100: 2})
 
 
-def test_functions_that_close_over_other_numbers_are_others() -> None:
+def test_closures_over_different_values_have_different_keys() -> None:
     def name_of(function):
         return CallKeys(function, None).of((1,), {})
 
@@ -133,7 +133,7 @@ def test_functions_that_close_over_other_numbers_are_others() -> None:
         name_of(lambda: None)
 
 
-def test_what_a_repr_hides_is_in_the_key() -> None:
+def test_a_key_does_not_depend_on_a_masking_repr() -> None:
     class Token(str):
         __slots__ = ()
 
@@ -177,13 +177,13 @@ def test_without_a_codec_anything_else_is_refused(value: object) -> None:
         encoder_of(None).dumps(value)
 
 
-def test_what_is_too_large_is_refused() -> None:
+def test_an_oversized_value_is_refused() -> None:
     assert len(encoder_of(None).dumps(b"x" * VALUE_BYTES_MAX)) == VALUE_BYTES_MAX
     with pytest.raises(coterie.TooLarge, match="1048577 bytes"):
         encoder_of(None).dumps(b"x" * (VALUE_BYTES_MAX + 1))
 
 
-def test_what_is_no_codec_is_refused() -> None:
+def test_an_invalid_codec_is_refused() -> None:
     with pytest.raises(ValueError, match="'pickle'"):
         encoder_of("pickle")  # type: ignore[arg-type]
     with pytest.raises(TypeError, match="dumps and loads"):

@@ -51,7 +51,7 @@ def test_input_may_arrive_byte_by_byte(split, encoding):
         ("one line".encode("utf-16-le"), [b"one line"]),
     ],
 )
-def test_edge_cases(split, data, expected):
+def test_unusual_input_is_split_into_the_expected_lines(split, data, expected):
     assert split(data) == expected
 
 

@@ -38,7 +38,7 @@ def kubernetes(tmp_path):
 
 
 @pytest.mark.slow
-def test_schemas():
+def test_manifests_match_the_kubernetes_schemas():
     from kubernetes_validate import ValidationError, validate
 
     for document in DOCUMENTS.values():

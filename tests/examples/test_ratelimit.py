@@ -87,7 +87,7 @@ def test_a_retry_takes_once_and_a_cancel_gives_nothing_back(
         ("a", 1, 1.0, 86_401),
     ],
 )
-def test_senseless_limits_are_refused(
+def test_invalid_limits_are_refused(
     group: ControlGroup, ratelimit: Any, key: str, amount: int, rate: float, burst: int
 ) -> None:
     result = take(group, group.open(7), ratelimit.Take(key, amount, rate, burst))

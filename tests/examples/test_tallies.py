@@ -65,7 +65,7 @@ def test_group_0_says_that_nothing_of_it_is_there(tallies: Any) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "x" * 256])
-def test_a_senseless_name_is_refused(group: ControlGroup, tallies: Any, name: str) -> None:
+def test_an_invalid_name_is_refused(group: ControlGroup, tallies: Any, name: str) -> None:
     result = count(group, tallies.Count(name), 1)
     assert isinstance(result, Failure) and result.code is Code.MALFORMED
 

@@ -32,7 +32,7 @@ def check(tmp_path):
     return run
 
 
-def test_encodings_and_compression(tmp_path):
+def test_a_file_is_read_in_any_encoding_and_compressed(tmp_path):
     forms = [TEXT.replace("\n", "\r\n").encode(e) for e in ("utf-8-sig", "utf-16", "cp1252")]
     forms += [TEXT.replace("\n", "\r").encode(e) for e in ("utf-16-le", "utf-16-be", "utf-32-le")]
     forms += [pack(forms[1]) for pack in (gzip.compress, bz2.compress, lzma.compress, zipped)]

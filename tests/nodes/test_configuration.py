@@ -52,7 +52,7 @@ def test_a_flag_goes_before_the_environment_and_that_before_the_default() -> Non
     assert configured({"COTERIE_DURABILITY": ""}).durability == "fsync"
 
 
-def test_bind_and_advertise() -> None:
+def test_bind_and_advertised_addresses_are_independent() -> None:
     node = configured(peers=THREE, name="node2", bind="0.0.0.0", insecure="yes")
     assert node.bind.client == "tcp://0.0.0.0:7002"
     assert node.bind.publish == "tcp://0.0.0.0:7202"
@@ -139,7 +139,7 @@ def test_a_wrong_variable_is_named_with_its_value(
     assert text in str(caught.value)
 
 
-def test_http_is_served_beside_the_clients_unless_told() -> None:
+def test_the_http_address_defaults_to_one_beside_the_client_port() -> None:
     node = configured()
     assert (node.http_listen, node.http_port, node.http_token) == ("127.0.0.1", 8001, "")
     assert configured(peers="node1=127.0.0.1:65000").http_port == 0, "there is not a such port"
@@ -176,7 +176,7 @@ def test_wrong_settings_of_http_are_refused(flags: dict[str, str]) -> None:
         configured(**flags)
 
 
-def test_the_store_is_embedded_unless_told() -> None:
+def test_the_store_is_embedded_by_default() -> None:
     assert configured().store == ()
     assert configured(store="embedded").store == ()
     assert configured({"COTERIE_STORE": "redis://h:1/0"}).store == ("redis://h:1/0",)

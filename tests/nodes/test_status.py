@@ -44,7 +44,7 @@ def answers(fast: int, slow: int = 0, failures: int = 0) -> dict[str, Any]:
     }
 
 
-def test_status_row() -> None:
+def test_a_row_shows_lag_latency_memory_and_settings() -> None:
     status = Status([node("a", role="leader", applied=12), node("b", applied=9)], "a", True)
     first, second = (dict(zip(COLUMNS, row, strict=True)) for row in rows(status))
     assert (first["ROLE"], first["TERM"], first["LED"]) == ("leader", "3", "1/2")

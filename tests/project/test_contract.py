@@ -118,7 +118,7 @@ def test_methods_are_as_the_page_says(name: str) -> None:
 
 
 @pytest.mark.parametrize("kind", [coterie.Transaction, election.Election, coterie.ClusterFence])
-def test_what_has_no_namesake_is_as_the_page_says(kind: type) -> None:
+def test_methods_without_a_stdlib_counterpart_match_the_page(kind: type) -> None:
     letter = "t" if kind is coterie.Transaction else ""
     for method, function in public_methods(kind).items():
         if method == "leader":  # the page has another one, of LocalCluster
@@ -143,7 +143,7 @@ def test_queues_are_as_the_page_says(kind: type) -> None:
         assert kind is not coterie.Message or hasattr(kind, name)
 
 
-def test_what_a_queue_shares_with_the_standard_librarys_is_called_the_same_way() -> None:
+def test_queue_methods_have_the_signatures_of_the_stdlib_queue() -> None:
     for method, function in public_methods(queue.Queue).items():
         if method == "shutdown":  # of Python 3.13
             continue

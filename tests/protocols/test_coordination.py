@@ -133,7 +133,7 @@ class TestSemaphores:
         assert isinstance(env.ask(0, TakePermit("s")), Waiting)
         assert env.told() == [(wait, wait)]
 
-    def test_what_a_session_has_goes_with_it(self, env: Harness) -> None:
+    def test_a_sessions_permits_and_waits_end_with_it(self, env: Harness) -> None:
         env.ask(0, TakePermit("s"))
         env.ask(1, TakePermit("s"))
         wait = env.ask(2, TakePermit("s")).wait
@@ -270,7 +270,7 @@ class TestBarriers:
             assert env.told() == [(waits[0], 1), (waits[1], 2)], "1 + the index"
             assert env.query(InspectBarrier("b")) == BarrierState(3, 0, False)
 
-    def test_one_party(self, env: Harness) -> None:
+    def test_a_barrier_of_one_party_passes_at_once(self, env: Harness) -> None:
         assert env.ask(0, WaitBarrier("b", 1)) == Passed(0)
 
     def test_broken_until_it_is_reset(self, env: Harness) -> None:
@@ -281,7 +281,7 @@ class TestBarriers:
         assert env.ask(1, ResetBarrier("b", 2)) == BarrierState(2, 0, False)
         assert isinstance(env.ask(1, WaitBarrier("b", 2)), Waiting)
 
-    def test_whose_time_is_up_breaks_its_own_round_only(self, env: Harness) -> None:
+    def test_a_timeout_breaks_only_its_own_round(self, env: Harness) -> None:
         late = env.ask(0, WaitBarrier("b", 2)).wait
         env.ask(1, WaitBarrier("b", 2))
         next_round = env.ask(1, WaitBarrier("b", 2)).wait
@@ -378,7 +378,7 @@ class TestConditions:
             env.group.one("session", EmptySession(env.sessions[0]))
         assert [wait for wait, _ in env.told()] == others[:2]
 
-    def test_one_that_is_about_to_be_woken_is_not_counted_again(
+    def test_a_waiter_is_not_notified_twice(
         self, env: Harness, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(waiters, "STEP", 1)
@@ -411,7 +411,7 @@ class TestElections:
         assert env.query(InspectElection("e")) == ElectionState("", 0, b"", 0, 0)
         assert env.ask(3, Campaign("e")).token > later
 
-    def test_a_try(self, env: Harness) -> None:
+    def test_a_nonblocking_campaign_fails_while_another_leads(self, env: Harness) -> None:
         env.ask(0, Campaign("e"))
         assert code(env.ask(1, Campaign("e", wait=False))) is Code.WOULD_BLOCK
 
@@ -450,7 +450,9 @@ def test_one_without_a_session_gets_nothing(env: Harness) -> None:
         assert code(result) is Code.MALFORMED
 
 
-def test_limits(env: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiters_primitives_and_fences_are_bounded(
+    env: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(waiters, "WAITS_PER_PRIMITIVE_MAX", 1)
     monkeypatch.setattr(names, "PRIMITIVES_PER_SESSION_MAX", 2)
     monkeypatch.setattr(names, "PRIMITIVES_MAX", 3)
@@ -603,7 +605,7 @@ class TestThePlugin:
             (SetEvent("."), Code.BAD_NAME),
         ],
     )
-    def test_what_has_no_meaning_is_refused(
+    def test_invalid_operations_are_refused(
         self, port: DirectPort, operation: Operation, expected: Code
     ) -> None:
         port.request([operation], session=port.group.open(7))

@@ -82,7 +82,7 @@ def holders(group: ProxyGroup, name: str) -> list[int]:
     return [claim.session for claim in group.locks.index.holders.get(name, {}).values()]
 
 
-def test_what_is_asked_for_another_is_the_others(group: ProxyGroup) -> None:
+def test_a_grant_belongs_to_the_principal_and_not_the_gateway(group: ProxyGroup) -> None:
     granted = group.act(FIRST, ALICE, Acquire("a"))
     assert isinstance(granted, Granted)
     assert holders(group, "a") == [group.owned[ALICE]]
@@ -192,7 +192,7 @@ def test_a_cancel_undoes_what_was_asked_for_another(group: ProxyGroup) -> None:
 # once
 
 
-def test_a_session_has_one_such_claim(group: ProxyGroup) -> None:
+def test_a_session_has_one_claim_per_lock(group: ProxyGroup) -> None:
     granted = group.act(FIRST, ALICE, Acquire("a", once=True))
     assert group.act(SECOND, ALICE, Acquire("a", once=True)) == granted
     assert len(group.locks.index.holders["a"]) == 1 and not group.locks.index.waits
@@ -210,7 +210,7 @@ def test_a_wait_is_joined_and_reported_to_all_requesters(group: ProxyGroup) -> N
     assert holders(group, "a") == [group.owned[BOB]]
 
 
-def test_what_only_a_dead_node_asked_for_is_granted_to_nobody(group: ProxyGroup) -> None:
+def test_a_wait_requested_only_by_a_dead_node_is_not_granted(group: ProxyGroup) -> None:
     """The caller asked again elsewhere, and was told that it was not had in time."""
     held = group.act(SECOND, ALICE, Acquire("a"))
     group.act(FIRST, BOB, Acquire("a", once=True))
@@ -255,7 +255,7 @@ def test_a_wait_resumed_through_another_session_of_its_node_keeps_its_place(
     assert holders(group, "a") == [group.owned[BOB]]
 
 
-def test_what_a_node_asked_in_a_session_before_outlives_no_cancel(group: ProxyGroup) -> None:
+def test_a_cancel_also_withdraws_the_request_of_a_nodes_earlier_session(group: ProxyGroup) -> None:
     """It never heard of that asking, and so cannot withdraw it."""
     held = group.act(SECOND, ALICE, Acquire("a"))
     group.act(FIRST, BOB, Acquire("a", once=True))
@@ -277,7 +277,7 @@ def test_giving_up_beside_a_dead_node_leaves_nothing_to_be_granted(group: ProxyG
 
 
 @pytest.mark.parametrize("granted", [True, False])
-def test_it_goes_with_the_last_requester(group: ProxyGroup, granted: bool) -> None:
+def test_a_claim_ends_when_its_last_requester_cancels(group: ProxyGroup, granted: bool) -> None:
     held = group.act(FIRST, ALICE, Acquire("a"))
     group.act(FIRST, BOB, Acquire("a", once=True), sequence=70)
     group.act(SECOND, BOB, Acquire("a", once=True), sequence=80)
@@ -335,7 +335,7 @@ def test_it_survives_a_snapshot(group: ProxyGroup) -> None:
     assert holders(group, "a") == [group.owned[BOB]]
 
 
-def test_other_claims_stand_beside_it(group: ProxyGroup) -> None:
+def test_other_claims_of_the_session_are_independent(group: ProxyGroup) -> None:
     group.act(FIRST, ALICE, Acquire("a", shared=True))
     first = group.act(FIRST, ALICE, Acquire("a", shared=True, once=True))
     assert isinstance(first, Granted) and len(group.locks.index.holders["a"]) == 2
@@ -344,7 +344,7 @@ def test_other_claims_stand_beside_it(group: ProxyGroup) -> None:
 
 
 @pytest.mark.parametrize("upgraded", [False, True])
-def test_what_a_transaction_was_told_elsewhere_is_not_taken_back(
+def test_a_cancel_spares_a_grant_reported_through_another_gateway(
     group: ProxyGroup, upgraded: bool
 ) -> None:
     """A caller gave up at one gateway and asked again at another, which was quicker."""
@@ -395,7 +395,7 @@ def test_the_wait_of_a_transaction_is_joined_at_another_node(group: ProxyGroup) 
     assert not holders(group, "a")
 
 
-def test_the_wait_of_a_transaction_goes_with_the_last_requester(group: ProxyGroup) -> None:
+def test_a_transactions_wait_ends_when_its_last_requester_cancels(group: ProxyGroup) -> None:
     group.act(SECOND, ALICE, Acquire("a"))
     transaction = begun(group, BOB)
     group.act(FIRST, BOB, Acquire("a", owner=transaction), sequence=70)
@@ -406,7 +406,7 @@ def test_the_wait_of_a_transaction_goes_with_the_last_requester(group: ProxyGrou
     assert not group.locks.index.waits
 
 
-def test_what_a_dead_node_asked_for_a_transaction_is_granted_to_nobody(group: ProxyGroup) -> None:
+def test_a_transactions_wait_from_a_dead_node_is_not_granted(group: ProxyGroup) -> None:
     held = group.act(SECOND, ALICE, Acquire("a"))
     group.act(FIRST, BOB, Acquire("a", owner=begun(group, BOB)))
     group.one("session", EndSession(group.gateways[FIRST], lost=True), client=FIRST)
@@ -415,7 +415,7 @@ def test_what_a_dead_node_asked_for_a_transaction_is_granted_to_nobody(group: Pr
 
 
 @pytest.mark.parametrize("swept", [False, True])
-def test_what_a_dead_node_asked_for_closes_no_cycle(group: ProxyGroup, swept: bool) -> None:
+def test_a_wait_from_a_dead_node_closes_no_cycle(group: ProxyGroup, swept: bool) -> None:
     first, second = begun(group, ALICE), begun(group, BOB)
     group.act(SECOND, ALICE, Acquire("a", owner=first))
     group.act(SECOND, BOB, Acquire("b", owner=second))
@@ -450,7 +450,7 @@ def test_withdrawing_twice_leaves_nothing_behind(group: ProxyGroup) -> None:
     assert isinstance(group.act(SECOND, BOB, Acquire("a", once=True)), Queued)
 
 
-def test_what_a_dead_node_asked_for_keeps_no_reader_out(group: ProxyGroup) -> None:
+def test_a_wait_from_a_dead_node_blocks_no_reader(group: ProxyGroup) -> None:
     group.act(SECOND, ALICE, Acquire("a", shared=True, once=True))
     group.act(FIRST, BOB, Acquire("a", once=True))
     carol = group.open(77)

@@ -55,7 +55,7 @@ def plugin(**attributes: Any) -> Any:
     return type("Changed", (Example,), attributes)()
 
 
-def test_ours_and_a_foreign_one() -> None:
+def test_builtin_and_third_party_plugins_are_registered_together() -> None:
     found = Registry([*builtin(), Example()])
     names = ["_users", "coordination", "example", "lock", "mesi", "placement", "queue", "session"]
     assert [one.name for one in found] == names, "in order of name"
@@ -67,7 +67,7 @@ def test_ours_and_a_foreign_one() -> None:
     CommandCodec(found.messages())
 
 
-def test_roles_are_told_by_the_base_class() -> None:
+def test_a_message_role_follows_from_its_base_class() -> None:
     found = Registry([*builtin(), Example()]).vocabularies()
     assert found["example"] == {
         "peer": (Ping,),
@@ -86,7 +86,7 @@ def test_the_code_is_the_one_of_the_bus(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "x" * 33, "Lock", "a b", "é", "a/b", None, 3, "lock\n"])
-def test_bad_names(name: Any) -> None:
+def test_invalid_plugin_names_are_refused(name: Any) -> None:
     with pytest.raises(BadPlugin, match="a name is"):
         Registry([plugin(name=name)])
 
@@ -104,7 +104,7 @@ def test_bad_names(name: Any) -> None:
         ({"version": "1"}, "version"),
     ],
 )
-def test_what_is_wrong_is_named(attributes: dict[str, Any], reason: str) -> None:
+def test_a_bad_plugin_is_refused_with_the_reason(attributes: dict[str, Any], reason: str) -> None:
     with pytest.raises(BadPlugin, match=reason) as caught:
         Registry([plugin(**attributes)])
     assert caught.value.plugin == "example"

@@ -132,7 +132,7 @@ class TestCancel:
         assert send(group, session, 2, Cancel(1)) == Cancelled()
         assert not group.locks.index.holders and not group.locks.index.claims[session]
 
-    def test_of_a_wait_lets_it_leave(self, group: ControlGroup) -> None:
+    def test_of_a_wait_removes_it(self, group: ControlGroup) -> None:
         one, two = group.open(7), group.open(8)
         send(group, one, 1, Acquire("a"))
         assert isinstance(send(group, two, 1, Acquire("a"), client=8), Queued)
@@ -158,7 +158,9 @@ class TestCancel:
         assert code(send(group, session, 1, Acquire("a"))) is Code.CANCELLED
         assert not group.locks.index.holders
 
-    def test_twice_and_with_copies_between(self, group: ControlGroup) -> None:
+    def test_duplicates_of_a_cancel_and_its_request_leave_nothing_held(
+        self, group: ControlGroup
+    ) -> None:
         session = group.open(7)
         for step in (Acquire("a"), Cancel(1), Acquire("a"), Cancel(1), Acquire("a")):
             sequence = 2 if isinstance(step, Cancel) else 1

@@ -96,7 +96,7 @@ def test_a_restored_replica_has_the_same_stream(
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_both_go_on_alike(group: ControlGroup, seed: int) -> None:
+def test_a_restored_replica_behaves_like_the_original(group: ControlGroup, seed: int) -> None:
     """Windows, operation number and log time are in it: copies are answered from memory, and the
     next grant has the same token."""
     other = fresh(group)
@@ -150,7 +150,7 @@ def test_two_streams_are_never_mixed(group: ControlGroup) -> None:
 
 
 @pytest.mark.parametrize("place", [3, 40, 1_000, -30])
-def test_a_changed_byte_is_seen(group: ControlGroup, place: int) -> None:
+def test_a_changed_byte_is_detected(group: ControlGroup, place: int) -> None:
     data = bytearray(stream_of(group.replica))
     data[place] ^= 1
     with pytest.raises(DamagedSnapshot):
@@ -174,7 +174,7 @@ def test_contents_of_which_a_machine_can_make_nothing_at_the_end_are_refused(
         restore(other, [stream_of(group.replica)])
 
 
-def test_the_next_comparison_is_put_off_alike(group: ControlGroup) -> None:
+def test_a_restored_replica_schedules_the_same_next_digest(group: ControlGroup) -> None:
     other = fresh(group)
     restore(other, [stream_of(group.replica)])
     for replica in (group.replica, other):
@@ -191,7 +191,7 @@ def test_replicas_make_fresh_ones() -> None:
     assert made.machines["counter"] is not replicas.make(3).machines["counter"]
 
 
-def test_waits_of_one_lock_stand_in_order_of_number(group: ControlGroup) -> None:
+def test_a_restore_keeps_the_order_of_a_locks_waiters(group: ControlGroup) -> None:
     sessions = list(group.sessions.sessions)
     group.ask(sessions[5], Acquire("z"))
     for place in (3, 1, 4, 1, 0):
@@ -261,7 +261,7 @@ def test_a_released_replica_leaves_nothing_to_the_collector(group: ControlGroup)
     assert b"".join(stream) == before
 
 
-def test_what_is_large_is_cut_so_that_it_can_be_read_again(group: ControlGroup) -> None:
+def test_large_state_is_split_into_readable_chunks(group: ControlGroup) -> None:
     """A thousand values of candidates would be an item that no reader takes: the cluster could not
     start any more."""
     session = group.open(7)

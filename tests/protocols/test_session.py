@@ -222,7 +222,7 @@ class TestRequests:
         located, refused = port.answered()
         assert isinstance(located, Located) and code(refused) is Code.MALFORMED
 
-    def test_open_and_end(self, port: DirectPort) -> None:
+    def test_a_session_is_opened_and_ended_through_the_log(self, port: DirectPort) -> None:
         port.request([OpenSession(1, TTL_US, "x")])
         assert not port.answers
         port.commit()
@@ -286,7 +286,7 @@ class TestPulse:
         (pulsed,) = port.answered()
         assert pulsed.alive and not pulsed.kept_alive
 
-    def test_tells_that_the_session_is_gone(self, port: DirectPort) -> None:
+    def test_reports_an_ended_session(self, port: DirectPort) -> None:
         session = port.group.open(7)
         port.group.one("session", EndSession(session), client=7)
         port.request([Pulse(True, (("lock", 5),))], session=session)
@@ -308,7 +308,7 @@ class TestPulse:
         assert not pulsed.alive and pulsed.news == ((GONE, 0),)
         assert port.group.sessions.sessions[session] == before
 
-    def test_brings_news_of_waits(self, port: DirectPort) -> None:
+    def test_reports_the_status_of_waits(self, port: DirectPort) -> None:
         group = port.group
         one, two = group.open(1), group.open(7)
         grant = group.ask(one, Acquire("a")).grant
@@ -325,7 +325,7 @@ class TestPulse:
             token = group.locks.index.claims[two][first].token
             assert pulsed.news == ((GRANTED, token), (WAITING, 0), (GONE, 0), (GONE, 0))
 
-    def test_brings_failures_and_what_was_granted_together(
+    def test_reports_failures_and_multiple_grants(
         self, port: DirectPort, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         group = port.group
@@ -361,7 +361,7 @@ class TestPulse:
 
 
 class TestDeadlines:
-    def test_come_in_log_time(self, port: DirectPort) -> None:
+    def test_follow_log_time(self, port: DirectPort) -> None:
         plugin = port.plugin
         assert plugin.deadline() is None
         port.group.open(7)
@@ -409,7 +409,7 @@ class TestDeadlines:
         port.commit()
         assert not port.group.sessions.sessions
 
-    def test_a_batch_of_an_earlier_term_stands_in_nobodys_way(self, port: DirectPort) -> None:
+    def test_a_batch_of_an_earlier_term_does_not_block_the_next(self, port: DirectPort) -> None:
         port.group.open(7)
         port.group.time_us += TTL_US
         port.plugin.on_deadline()

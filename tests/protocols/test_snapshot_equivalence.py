@@ -152,7 +152,9 @@ def serve_on(world: Twins) -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_locks(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_restored_lock_table_behaves_like_the_original(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for module in (granting, table):
         monkeypatch.setattr(module, "STEP", 3)
         monkeypatch.setattr(module, "HOLDERS_PER_LOCK_MAX", 4)
@@ -160,7 +162,9 @@ def test_locks(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_coordination(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restored_coordination_state_behaves_like_the_original(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(waiters, "STEP", 3)
     monkeypatch.setattr(session_machine, "STEP", 4)
     monkeypatch.setattr(session_machine, "EXPIRY_STEP", 2)
@@ -168,7 +172,9 @@ def test_coordination(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_coordination_at_the_limits_on_names(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restored_coordination_state_behaves_alike_at_the_name_limits(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(name_limits, "PRIMITIVES_PER_SESSION_MAX", 5)
     monkeypatch.setattr(name_limits, "PRIMITIVES_MAX", 7)
     monkeypatch.setattr(name_limits, "FORGET_STEP", 2)

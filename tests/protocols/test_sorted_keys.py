@@ -10,7 +10,7 @@ from coterie.protocols import sorted_keys
 from coterie.protocols.sorted_keys import SortedKeys
 
 
-def test_it_does_what_a_sorted_list_does(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sorted_keys_match_a_sorted_list(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sorted_keys, "CHUNK", 4)
     source = random.Random(1)
     keys: SortedKeys[str] = SortedKeys()

@@ -37,7 +37,7 @@ def repeat_a_key(patch):
         (repeat_a_key, "a key is repeated"),
     ],
 )
-def test_the_checker_fires(break_it, symptom, monkeypatch):
+def test_the_checker_detects_an_injected_bug(break_it, symptom, monkeypatch):
     break_it(monkeypatch)
     with pytest.raises(Failed, match=symptom):
         for seed in range(1, 100):

@@ -69,7 +69,7 @@ class ScriptedSimulation(Simulation):
 
 
 @pytest.mark.parametrize("seed", range(1, 6))
-def test_one_three_five_three_under_load(seed: int) -> None:
+def test_a_cluster_grows_and_shrinks_under_load(seed: int) -> None:
     sim = ScriptedSimulation(seed, Options(seconds=6 * STEP_S - LIVENESS_S, nodes=1, groups=4))
     sim.begin()
     for count in (2, 3):

@@ -139,7 +139,9 @@ def a_refused_put_is_not_done(patch: Patch) -> None:
 
 
 @pytest.mark.parametrize("remove", SAFEGUARDS, ids=lambda remove: remove.__name__)
-def test_a_missing_safeguard_is_seen(remove: Callable[[Patch], None], monkeypatch: Patch) -> None:
+def test_a_missing_safeguard_is_detected(
+    remove: Callable[[Patch], None], monkeypatch: Patch
+) -> None:
     remove(monkeypatch)
     for _, sim in zip(range(SEEDS_MAX), runs(1), strict=False):
         try:

@@ -153,7 +153,7 @@ def test_a_write_received_after_a_pause_within_a_turn_gets_its_whole_ttl(sim):
 @outages
 @pytest.mark.parametrize("error_s", [DAY_S, -DAY_S])
 @pytest.mark.parametrize("victim", range(3))
-def test_one_clock_jumps_during_an_outage(sim, kind, error_s, victim):
+def test_one_clock_that_jumps_during_an_outage_is_outvoted(sim, kind, error_s, victim):
     before_s = sim.lag_s()
     [*sim.nodes.values()][victim].clock.wall_error_s = error_s
     sim.outage(kind, 60)
@@ -161,7 +161,7 @@ def test_one_clock_jumps_during_an_outage(sim, kind, error_s, victim):
     assert -1e-6 <= sim.lag_s() - before_s < 0.1
 
 
-def test_both_clocks_of_the_leader_jump(sim):
+def test_real_time_ignores_a_jump_of_both_clocks_of_the_leader(sim):
     before_s, clock = sim.lag_s(), sim.leader().clock
     clock.wall_error_s = DAY_S
     clock._offset_s += DAY_S

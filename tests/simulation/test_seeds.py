@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_each_fault_alone_and_often(kind: str) -> None:
+def test_a_run_passes_with_each_fault_alone(kind: str) -> None:
     """Without partitions, because some faults skip or wait in runs with caches or queues."""
     summary = simulate(7, Options(seconds=4.0, groups=1, faults=kind))
     assert summary.faults.get(kind, 0) > 0 or kind == "replace_disk"
@@ -26,7 +26,7 @@ def test_each_fault_alone_and_often(kind: str) -> None:
     "options",
     [Options(nodes=1), Options(nodes=5), Options(nodes=7, seconds=3.0), Options(groups=3)],
 )
-def test_other_clusters(options: Options) -> None:
+def test_runs_pass_with_other_cluster_options(options: Options) -> None:
     for seed in (1, 2):
         simulate(seed, options)
 

@@ -78,7 +78,7 @@ def log_is_synced(patch: Patch) -> None:
 
 @safeguard(
     "kill",
-    test="nodes/storage/test_log.py::test_what_a_killed_process_wrote_and_did_not_sync_is_not_lost_later",
+    test="nodes/storage/test_log.py::test_unsynced_writes_of_a_killed_process_are_synced_on_opening",
 )
 def what_is_read_back_is_synced(patch: Patch) -> None:
     """Recovery trusts data that may be only in the page cache."""
@@ -387,7 +387,7 @@ def a_snapshot_is_synced_before_it_has_its_name(patch: Patch) -> None:
 
 @safeguard(
     "isolate,crash",
-    test="protocols/raft/test_snapshots.py::test_what_conflicts_with_the_snapshot_goes_altogether",
+    test="protocols/raft/test_snapshots.py::test_a_log_that_conflicts_with_the_snapshot_is_discarded",
 )
 def what_follows_a_snapshot_stays_only_if_it_fits(patch: Patch) -> None:
     """Entries after a snapshot are kept although the entry at its index conflicts."""

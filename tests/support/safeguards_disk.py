@@ -91,7 +91,7 @@ def a_write_that_failed_ends_the_node(patch: Patch) -> None:
 
 @safeguard(
     "bit_flip,replace_disk,isolate",
-    test="nodes/storage/test_snapshots.py::test_what_is_damaged_is_given_to_nobody",
+    test="nodes/storage/test_snapshots.py::test_a_corrupt_snapshot_is_not_served",
 )
 def a_snapshot_is_verified_before_it_is_given(patch: Patch) -> None:
     """A damaged snapshot is sent to others."""

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("durability", ["fsync", "relaxed"])
-def test_it_runs(durability: str) -> None:
+def test_a_run_reports_operations_and_cpu_time_per_process(durability: str) -> None:
     figures = run_bare(4, 0.2, durability)
     assert figures.operations > 0
     assert figures.durability == durability

@@ -67,7 +67,7 @@ def children(pid: int) -> list[int]:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGKILL])
-def test_nothing_outlives_it(how: signal.Signals) -> None:
+def test_no_process_outlives_the_benchmark(how: signal.Signals) -> None:
     starter = subprocess.Popen(
         [*BENCH, "--seconds", "600", "--no-bare"],
         cwd="/",
@@ -172,7 +172,7 @@ def test_the_cost_of_a_snapshot_is_measured() -> None:
     assert found["filled_s"] > 0
 
 
-def test_it_measures_http_and_what_that_does_to_others() -> None:
+def test_it_measures_http_and_its_effect_on_other_clients() -> None:
     command = [sys.executable, "-m", "coterie", "bench", "http"]
     run = subprocess.run(
         [*command, "--connections", "4", "--seconds", "0.3", "--json"],
@@ -187,7 +187,7 @@ def test_it_measures_http_and_what_that_does_to_others() -> None:
     assert len(found["pairs"]) == 1 and found["p99_ratio"] > 0
 
 
-def test_it_tells_what_a_handover_costs_and_measures_transactions(
+def test_it_measures_lock_handovers_and_transactions(
     cluster: coterie.LocalCluster,
 ) -> None:
     running = ["--endpoints", ",".join(cluster.endpoints), "--no-bare", "--json"]

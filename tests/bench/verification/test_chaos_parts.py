@@ -29,7 +29,7 @@ def packet(sender: int, to: int) -> bytes:
 # The switch
 
 
-def test_links_go_one_way() -> None:
+def test_a_cut_link_drops_packets_in_one_direction_only() -> None:
     switch = Switch(random.Random(1))
     assert switch.take(packet(1, 300), 0.0) == 300
     switch.links[1, 300] = Link(cut=True)
@@ -38,7 +38,7 @@ def test_links_go_one_way() -> None:
     assert switch.counts == {"passed": 2, "cut": 1}
 
 
-def test_what_is_delayed_comes_in_its_time() -> None:
+def test_a_delayed_packet_arrives_after_its_delay() -> None:
     switch = Switch(random.Random(1))
     switch.links[1, 2] = Link(delay_s=0.1, jitter_s=0.1)
     assert switch.wait_s(0.0) is None
@@ -70,7 +70,7 @@ def test_some_are_lost_and_too_many_are_not_kept() -> None:
 
 
 @pytest.mark.parametrize("junk", [b"", b"\x45", b"\x60" + bytes(39)])
-def test_what_is_no_packet_of_ours_goes_nowhere(junk: bytes) -> None:
+def test_an_invalid_packet_is_dropped(junk: bytes) -> None:
     assert Switch(random.Random(1)).take(junk, 0.0) is None
 
 
@@ -88,7 +88,7 @@ def disk_of(home: Path) -> UndoLogDisk:
     return UndoLogDisk(home / "log", reserve_bytes=0)
 
 
-def test_what_was_synced_stays_and_what_was_not_goes(home: Path) -> None:
+def test_a_power_loss_drops_only_unsynced_writes(home: Path) -> None:
     disk = disk_of(home)
     disk.create("a", 2048)
     disk.write("a", 0, b"x" * 600)
@@ -217,7 +217,7 @@ def test_a_stale_read_of_a_cache_is_drawn() -> None:
     assert caches.check(records[:2]).failures == []
 
 
-def test_a_report_tells_what_failed() -> None:
+def test_a_report_names_its_failures() -> None:
     report = Report(3, 7)
     report.add("lock", CheckResult(1, 5, counts={"acquire done": 5}))
     assert report.good and "5 lock: acquire done" in report.text()
@@ -268,7 +268,7 @@ def test_every_fault_says_what_it_needs() -> None:
     assert len(faults.KINDS) >= 16
 
 
-def test_what_records_a_workload_writes_can_be_read(tmp_path: Path) -> None:
+def test_a_workloads_records_can_be_decoded(tmp_path: Path) -> None:
     from coterie.bench.verification.chaos.log import Log
     from coterie.bench.verification.histories.history import decode
     from coterie.clients.errors import Busy, Indeterminate

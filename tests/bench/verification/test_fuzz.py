@@ -40,7 +40,7 @@ def targets() -> dict[str, Target]:
 
 
 @pytest.mark.parametrize("name", TARGETS)
-def test_thousands_of_damaged_inputs(name: str) -> None:
+def test_damaged_inputs_are_read_or_refused(name: str) -> None:
     found = feed(name, 2000, seed=7)
     assert found.total() == 2000 and set(found) <= {READ, REFUSED}
 
@@ -48,25 +48,29 @@ def test_thousands_of_damaged_inputs(name: str) -> None:
 @pytest.mark.parametrize("name", ["frame", "request"])
 @settings(max_examples=300, deadline=None)
 @given(data=st.binary(max_size=300))
-def test_any_bytes_as_a_frame(targets: dict[str, Target], name: str, data: bytes) -> None:
+def test_arbitrary_bytes_are_refused_as_a_frame(
+    targets: dict[str, Target], name: str, data: bytes
+) -> None:
     assert targets[name](data, random.Random(1)) == REFUSED
 
 
 @pytest.mark.parametrize("name", ["log", "snapshot"])
 @settings(max_examples=200, deadline=None)
 @given(data=st.binary(max_size=300))
-def test_any_bytes_as_a_file(targets: dict[str, Target], name: str, data: bytes) -> None:
+def test_arbitrary_bytes_are_refused_as_a_file(
+    targets: dict[str, Target], name: str, data: bytes
+) -> None:
     found = targets[name](b"\0\0" + data, random.Random(1))
     assert found == REFUSED or (name == "log" and not data.strip(b"\0"))
 
 
 @pytest.mark.parametrize("name", ["log", "snapshot"])
-def test_what_was_written_is_read(targets: dict[str, Target], name: str) -> None:
+def test_an_undamaged_input_is_read(targets: dict[str, Target], name: str) -> None:
     head = b"\0\0" if name == "log" else b"\0"
     assert targets[name](head + targets[name].corpus[0], random.Random(1)) == READ  # type: ignore[union-attr]
 
 
-def test_what_was_never_written_would_be_seen(targets: dict[str, Target]) -> None:
+def test_the_fuzzer_detects_data_that_was_never_written(targets: dict[str, Target]) -> None:
     """The check can fail: a batch less than was written is no damage, another one is."""
     logs: Any = TARGETS["log"](random.Random(1))
     logs._batches[0] = logs._batches[1]
@@ -78,7 +82,7 @@ def test_what_was_never_written_would_be_seen(targets: dict[str, Target]) -> Non
         snapshots(b"\0" + whole, random.Random(1))
 
 
-def test_client_0_acts_in_nobodys_session() -> None:
+def test_a_request_from_client_0_is_malformed() -> None:
     """Found by fuzzing: as the leader's own command it passed every check of sessions."""
     requests: Any = TARGETS["request"](random.Random(1))
     asked = Request("coordination", 0, requests._session, 0, 0, 0, [1], [SetEvent("e")])

@@ -56,7 +56,7 @@ def test_a_later_line_takes_the_place_of_an_earlier_one() -> None:
         (encode(op("a", 5, NEVER, "get", outcome="done")), "has not returned"),
     ],
 )
-def test_what_is_no_history_is_refused(line: bytes, text: str) -> None:
+def test_a_malformed_history_is_refused(line: bytes, text: str) -> None:
     with pytest.raises(UnreadableHistory, match=text):
         decode([line])
 
@@ -184,7 +184,7 @@ def test_keys_are_checked_apart() -> None:
 
 @settings(deadline=None)
 @given(cache_histories())
-def test_what_an_object_did_within_the_windows_passes(records: list[Record]) -> None:
+def test_any_linearizable_register_history_passes(records: list[Record]) -> None:
     assert passes(check_key(records, Register()))
     assert passes(check_key(without_versions(records), Register()))
 
@@ -463,7 +463,7 @@ def lock_histories(draw: st.DrawFn) -> list[Record]:
 
 @settings(deadline=None)
 @given(lock_histories())
-def test_what_a_lock_granted_within_the_windows_passes(records: list[Record]) -> None:
+def test_any_linearizable_lock_history_passes(records: list[Record]) -> None:
     assert passes(check_key(records, Lock()))
 
 

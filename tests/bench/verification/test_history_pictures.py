@@ -48,11 +48,11 @@ def drawn(records: list[Record]) -> Picture:
     return picture(records, explain(records, Register()), Register())
 
 
-def test_a_stale_read_as_text() -> None:
+def test_a_stale_read_is_drawn_as_text() -> None:
     assert in_text(drawn(STALE)) == TEXT
 
 
-def test_as_svg_each_operation_is_told() -> None:
+def test_the_svg_has_a_title_for_each_operation() -> None:
     tree = ElementTree.fromstring(in_svg(drawn(STALE)))
     titles = [element.text or "" for element in tree.iter("{http://www.w3.org/2000/svg}title")]
     assert len(titles) == 5
@@ -74,14 +74,14 @@ def test_only_what_lies_around_is_drawn() -> None:
 
 
 @pytest.mark.parametrize("processes", [1, 3])
-def test_operations_at_once_stand_in_rows_of_their_own(processes: int) -> None:
+def test_concurrent_operations_get_separate_rows(processes: int) -> None:
     records = [op(f"p{n % processes}", n, 100, "get", {"value": n}) for n in range(6)]
     text = in_text(picture_of("six reads", records, ended))
     rows = [line for line in text.splitlines() if "[" in line]
     assert len(rows) == 6
 
 
-def test_two_holders() -> None:
+def test_two_holders_of_one_lock_are_both_marked() -> None:
     records = [
         op("a", 0, 1 * MS, "acquire", 5),
         op("a", 9 * MS, NEVER, "release", number=1, grant=0),

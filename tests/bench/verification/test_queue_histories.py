@@ -114,7 +114,7 @@ def kinds(verdict: QueueVerdict) -> set[str]:
 
 
 @pytest.mark.parametrize("name", CLEAN)
-def test_what_a_queue_may_do_passes(name: str) -> None:
+def test_valid_histories_pass(name: str) -> None:
     assert check_queue(CLEAN[name], order="all").violations == []
 
 
@@ -136,7 +136,7 @@ def test_without_groups_the_order_is_counted() -> None:
     assert check_queue(records, order="none").violations == []
 
 
-def test_what_was_not_drained_is_not_lost() -> None:
+def test_a_message_in_an_undrained_queue_is_not_lost() -> None:
     assert check_queue([put("a", 0, 1)], drained=False).violations == []
 
 
@@ -145,7 +145,7 @@ def test_bodies_are_put_once() -> None:
         check_queue([put("a", 0, 1), put("a", 2, 3)])
 
 
-def test_counts() -> None:
+def test_the_verdict_counts_puts_and_deliveries() -> None:
     verdict = check_queue(CLEAN["an ack that came too late"] + [refused("x", 0, 1)])
     assert (verdict.put, verdict.refused, verdict.unknown) == (1, 1, 0)
     assert (verdict.delivered, verdict.redelivered, verdict.acknowledged) == (2, 1, 1)

@@ -19,7 +19,7 @@ def disk(seed: int) -> SimulatedDisk:
     return made
 
 
-def test_what_was_appended_and_synced_survives_under_its_new_name() -> None:
+def test_a_synced_file_survives_a_crash_under_its_new_name() -> None:
     for seed in range(50):
         kept = disk(seed)
         kept.sync("new")
@@ -34,7 +34,7 @@ def test_what_was_appended_and_synced_survives_under_its_new_name() -> None:
 
 
 @pytest.mark.parametrize("renamed", [False, True])
-def test_of_what_was_appended_and_not_synced_anything_survives(renamed: bool) -> None:
+def test_any_part_of_an_unsynced_append_may_survive(renamed: bool) -> None:
     found, name = set(), "kept" if renamed else "new"
     for seed in range(300):
         kept = disk(seed)

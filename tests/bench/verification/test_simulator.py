@@ -41,7 +41,7 @@ def disk(seed: int) -> SimulatedDisk:
     return made
 
 
-def test_what_was_synced_survives() -> None:
+def test_synced_writes_survive_a_crash() -> None:
     for seed in range(50):
         kept = disk(seed)
         kept.write("a", 100, b"x" * 1000)
@@ -51,7 +51,7 @@ def test_what_was_synced_survives() -> None:
         assert kept.read("a")[100:1100] == b"x" * 1000
 
 
-def test_of_what_was_not_synced_any_sectors_survive() -> None:
+def test_any_subset_of_unsynced_sectors_may_survive() -> None:
     found = set()
     for seed in range(300):
         kept = disk(seed)
@@ -198,7 +198,7 @@ def belief(client: Any, token: int, shared: bool = False) -> Belief:
     return Belief(client, "lock", shared, token, None)
 
 
-def test_two_holders_are_seen() -> None:
+def test_two_holders_are_detected() -> None:
     checker, one, two = LockChecker(), Client("one"), Client("two")
     checker.granted(belief(one, 1))
     with pytest.raises(Violation, match="both believe"):
@@ -215,7 +215,7 @@ def test_readers_share_and_bar_a_writer() -> None:
         checker.granted(belief(Client("three"), 2))
 
 
-def test_a_token_that_does_not_rise_is_seen() -> None:
+def test_a_token_that_does_not_rise_is_detected() -> None:
     checker, one = LockChecker(), Client("one")
     checker.granted(belief(one, 5))
     one.alive = False
@@ -224,7 +224,7 @@ def test_a_token_that_does_not_rise_is_seen() -> None:
             checker.granted(belief(Client("two"), token))
 
 
-def test_a_lost_or_doubled_addition_is_seen() -> None:
+def test_a_lost_or_duplicated_addition_is_detected() -> None:
     checker = CounterChecker({})
     checker.added("one", 2, 2, floor=0)
     with pytest.raises(Violation, match="was told to one too"):
@@ -247,19 +247,19 @@ def test_a_total_may_hold_what_nobody_knows_of() -> None:
         checker.total(6)
 
 
-def test_a_session_that_ends_early_is_seen() -> None:
+def test_a_session_that_ends_early_is_detected() -> None:
     LockChecker().lost("one", 7, -0.1)
     with pytest.raises(Violation, match="before its time"):
         LockChecker().lost("one", 7, 0.1)
 
 
-def test_options_are_told_as_arguments() -> None:
+def test_options_are_formatted_as_arguments() -> None:
     assert Options().arguments() == ""
     assert Options(replace_disks=True).arguments() == " --replace-disks"
     assert Options(nodes=5, faults="crash").arguments() == " --nodes 5 --faults crash"
 
 
-def test_the_command_tells_what_happened() -> None:
+def test_the_command_prints_a_summary() -> None:
     run = CliRunner().invoke(cli, ["simulate", "--seed", "1", "--seconds", "1"])
     assert run.exit_code == 0
     assert "no violations" in run.output

@@ -376,7 +376,7 @@ def test_oversize_frame_closes_only_its_sender(foreign: zmq.Context[Any]) -> Non
     run(test)
 
 
-def test_what_leaves_together_comes_in_its_order() -> None:
+def test_frames_sent_together_arrive_in_order() -> None:
     async def test() -> None:
         node, other, caller = Node(), Node(), Caller()
         async with closing(caller, node, other):
@@ -420,7 +420,7 @@ def test_raw_garbage_disturbs_nobody() -> None:
     run(test)
 
 
-def test_what_leaves_together_does_not_hold_up_each_other() -> None:
+def test_a_large_frame_does_not_delay_the_small_ones_before_it() -> None:
     """A message is heard only when its last byte has come."""
     small, half, large = b"s", b"h" * (MESSAGE_BYTES_MAX // 2), b"l" * (MESSAGE_BYTES_MAX + 1)
     assert messages([large]) == [[large]]
@@ -643,7 +643,7 @@ def test_a_node_may_go_while_what_it_published_is_unread() -> None:
     run(test)
 
 
-def test_topics_that_changed_while_a_node_was_away_are_heard() -> None:
+def test_subscriptions_made_while_a_node_was_down_take_effect() -> None:
     async def test() -> None:
         node, caller = Node(), SlowCaller()
         endpoint = node.sockets.publish_endpoint
@@ -685,7 +685,7 @@ def test_a_client_may_go_while_the_node_has_no_room_for_its_frames() -> None:
     run(test)
 
 
-def test_outbox_is_bounded_and_unknown_endpoints_are_told() -> None:
+def test_the_outbox_is_bounded_and_invalid_endpoints_raise() -> None:
     async def test() -> None:
         with socket.create_server(("127.0.0.1", 0)) as held:
             nobody = f"tcp://127.0.0.1:{held.getsockname()[1]}"
@@ -768,7 +768,7 @@ def test_close_sends_the_last_frames() -> None:
     run(test)
 
 
-def test_addresses() -> None:
+def test_an_address_that_cannot_be_bound_raises_a_typed_error() -> None:
     async def test() -> None:
         node = Node()
         async with closing(node):
@@ -783,7 +783,7 @@ def test_addresses() -> None:
     run(test)
 
 
-def test_ipv6() -> None:
+def test_a_client_reaches_a_node_over_ipv6() -> None:
     try:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError:
@@ -798,7 +798,7 @@ def test_ipv6() -> None:
     run(test)
 
 
-def test_what_is_loopback() -> None:
+def test_only_local_endpoints_count_as_loopback() -> None:
     for endpoint in ("tcp://127.0.0.1:1", "tcp://localhost:1", "tcp://[::1]:1", "ipc:///x"):
         assert is_loopback(endpoint)
     for endpoint in ("tcp://*:1", "tcp://0.0.0.0:1", "tcp://[::]:1", "tcp://host:1", "udp://x", ""):

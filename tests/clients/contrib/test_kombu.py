@@ -41,7 +41,7 @@ def test_another_connection_routes_by_the_bindings(connection, kind, sizes):
         assert queues[0].get() is None
 
 
-def test_priority_prefetch_and_settlements(connection):
+def test_priorities_prefetch_limits_and_settlements_are_honoured(connection):
     stored, got = connection.transport.cluster.queue("q"), []
     for priority in range(5):
         connection.Producer().publish(priority, routing_key="q", priority=priority)
@@ -204,7 +204,7 @@ def test_a_foreign_message_becomes_a_dead_letter(connection):
     assert [letter.body for letter in stored.dead_letters()] == [b"\xff"]
 
 
-def test_keys():
+def test_a_url_can_name_a_key_file():
     with coterie.LocalCluster(1, keys=True) as cluster:
         url = cluster.endpoints[0].replace("tcp", "coterie")
         with Connection(f"{url}?keys={cluster.keys}") as connection:

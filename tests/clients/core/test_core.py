@@ -135,7 +135,7 @@ def test_a_lost_notification_costs_a_keepalive_and_no_more(cluster: Cluster) -> 
     assert isinstance(waiting.result, Granted)
 
 
-def test_late_news_of_a_wait_is_not_for_the_one_that_followed(cluster: Cluster) -> None:
+def test_a_late_update_for_a_wait_does_not_complete_its_successor(cluster: Cluster) -> None:
     """The first wait was granted, and taken away by force, before its caller heard of it."""
     holder, client = CoreClient(cluster), CoreClient(cluster, seed=2)
     held, waiting = holder.acquire("a"), client.acquire("a")
@@ -655,7 +655,7 @@ def test_a_session_the_cluster_ended_is_lost(cluster: Cluster) -> None:
     assert client.core.take_losses() == [session]
 
 
-def test_a_release_in_a_lost_session_says_so(cluster: Cluster) -> None:
+def test_a_release_in_a_lost_session_fails_with_session_expired(cluster: Cluster) -> None:
     client = CoreClient(cluster)
     call = client.acquire("a")
     cluster.expire_everything()
@@ -886,7 +886,7 @@ def test_a_wait_dropped_by_the_cluster_is_resubmitted(cluster: Cluster) -> None:
     assert waiting.wait > claim.number and not waiting.completed
 
 
-def test_released_is_what_a_release_gets(cluster: Cluster) -> None:
+def test_a_release_succeeds_once_and_then_fails_with_not_held(cluster: Cluster) -> None:
     client = CoreClient(cluster)
     call = client.acquire("a")
     assert client.release(call).result == Released()

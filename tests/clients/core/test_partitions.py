@@ -541,7 +541,9 @@ def test_a_leader_that_never_answers_such_calls_may_not_know_them(
     )
 
 
-def test_a_deadline_ends_a_wait_and_tells_what_is_known(cluster: PartitionedCluster) -> None:
+def test_a_deadline_gives_indeterminate_only_for_a_sent_operation(
+    cluster: PartitionedCluster,
+) -> None:
     client = TallyClient(cluster)
     client.add(1)
     cluster.stuck = [1]

@@ -200,7 +200,7 @@ def test_a_cancelled_read_is_not_retried() -> None:
     assert len(reader.asked) == 1
 
 
-def test_only_so_many_reads_are_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reads_in_flight_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coterie.clients.core.reads.READS_MAX", 2)
     reader = Reader()
     reader.read("a")
@@ -292,7 +292,7 @@ def test_keys_that_did_not_fit_are_requested_in_smaller_batches(
     assert asked == [1, 4, 4, 4, 4, 2]
 
 
-def test_of_large_values_few_are_written_at_once() -> None:
+def test_large_values_are_written_in_small_batches() -> None:
     """Two hundred of 400 kB at once kept the nodes so busy that they took each other for dead."""
     large = [Call("mesi", Set("c", f"k{n}", bytes(BYTES_AT_ONCE // 4))) for n in range(10)]
     assert [len(part) for part in parts(large, AT_ONCE)] == [4, 4, 2]

@@ -33,7 +33,7 @@ def asker(client: CoreClient) -> Callable[[Any], Any]:
     return ask
 
 
-def test_a_deadlock_at_the_end_of_a_wait_is_told_though_the_lock_is_gone() -> None:
+def test_a_deadlock_at_the_end_of_a_wait_is_raised_though_the_lock_is_gone() -> None:
     cluster = Cluster()
     client, other = CoreClient(cluster), CoreClient(cluster, 2)
     client.now = other.now = now()
@@ -118,7 +118,7 @@ def test_a_nested_lock_times_out_though_the_cluster_was_silent() -> None:
         asyncio.run(run())
 
 
-def test_a_known_victim_is_told_so_though_its_next_request_ran_out_of_time(
+def test_a_known_victim_gets_deadlock_though_its_next_request_times_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def test() -> None:

@@ -40,7 +40,7 @@ async def hold(driver: Any, kind: str) -> Callable[[], Awaitable[object]]:
 
 
 @pytest.mark.parametrize("kind", ["lock", "downgrade", "semaphore", "election", "commit", "abort"])
-def test_what_is_held_is_let_go_though_the_client_is_busy(
+def test_a_release_succeeds_though_the_client_is_at_its_call_limit(
     kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("coterie.clients.core.core.CALLS_MAX", 8)

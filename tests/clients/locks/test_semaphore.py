@@ -25,7 +25,7 @@ def standing(cluster: Cluster) -> SemaphoreState:
 
 
 @pytest.mark.parametrize("bounded", [False, True])
-def test_a_release_leaves_the_permit_alone_that_is_under_way_to_another(
+def test_a_release_spares_a_permit_in_flight_to_another_caller(
     bounded: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """That one is given up meanwhile, and its Cancel comes late."""

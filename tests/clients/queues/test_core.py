@@ -151,7 +151,7 @@ def test_puts_stay_in_order_when_they_are_tried_again(cluster: QueueCluster) -> 
     assert [message.body for message in cluster.peek("jobs")] == [b"a", b"b", b"c", b"d"]
 
 
-def test_many_at_once_are_put_whole_or_not_at_all(cluster: QueueCluster) -> None:
+def test_a_put_of_many_messages_is_atomic(cluster: QueueCluster) -> None:
     user = QueueClient(cluster)
     put = user.put("jobs", b"a", b"b", b"c", defaults=QueueSettings(max_length=4))
     assert len(put.result) == 3
@@ -267,9 +267,7 @@ def test_puts_go_on_at_another_leader(cluster: QueueCluster) -> None:
 
 
 @pytest.mark.parametrize("queue", ["jobs", "mail"])
-def test_puts_that_come_while_others_are_under_way_leave_together(
-    cluster: QueueCluster, queue: str
-) -> None:
+def test_puts_are_batched_while_others_are_in_flight(cluster: QueueCluster, queue: str) -> None:
     """Be they of the same queue or another one."""
     user = QueueClient(cluster)
     user.put("jobs", b"first")
@@ -336,7 +334,7 @@ def test_a_put_is_held_back_for_a_moment_only(cluster: QueueCluster) -> None:
     assert cluster.counts("mail")[0] == count + 1
 
 
-def test_so_many_bytes_are_under_way_for_a_queue(cluster: QueueCluster) -> None:
+def test_bytes_in_flight_are_bounded_per_queue(cluster: QueueCluster) -> None:
     """The rest leaves when there is an answer, in its order; other queues are not concerned."""
     user = QueueClient(cluster)
     user.put("jobs", b"first")
@@ -401,7 +399,7 @@ def test_a_put_given_up_before_the_turn_ends_is_not_put(cluster: QueueCluster) -
     assert [message.body for message in cluster.peek("jobs")] == [b"a", b"sent"]
 
 
-def test_puts_under_way_are_bounded(cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_puts_in_flight_are_bounded(cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     user = QueueClient(cluster)
     monkeypatch.setattr("coterie.clients.core.queues.puts.PUTS_MAX", 3)
     for number in range(3):
@@ -559,7 +557,7 @@ def test_a_put_that_can_never_fit_fails_at_once(cluster: QueueCluster) -> None:
     assert code(put) is Code.TOO_LARGE
 
 
-def test_one_that_can_never_fit_is_refused_alone(cluster: QueueCluster) -> None:
+def test_a_put_that_can_never_fit_does_not_fail_its_batch(cluster: QueueCluster) -> None:
     user = QueueClient(cluster)
     defaults = QueueSettings(max_bytes=10)
     sent = (b"a", bytes(11), b"b", bytes(12), b"c")
@@ -597,7 +595,7 @@ def test_settings_changed_elsewhere_are_noticed(cluster: QueueCluster) -> None:
     assert len(asked(cluster, Look)) <= 6
 
 
-def test_the_oldest_give_way_however_many_have_to(cluster: QueueCluster) -> None:
+def test_drop_oldest_retries_until_the_put_fits(cluster: QueueCluster) -> None:
     """One operation drops 1,000; the put is tried anew until there is room."""
     user = QueueClient(cluster)
     user.put("jobs", *[b"x"] * 5_000, defaults=QueueSettings(max_bytes=5_000, on_full=DROP_OLDEST))
@@ -662,7 +660,7 @@ def test_settlements_take_effect(cluster: QueueCluster, verb: int, after: tuple[
     assert cluster.counts("jobs") == after
 
 
-def test_a_message_delivered_again_is_anothers(cluster: QueueCluster) -> None:
+def test_redelivery_makes_the_old_lease_stale(cluster: QueueCluster) -> None:
     user, other = QueueClient(cluster), QueueClient(cluster, seed=2)
     user.put("jobs", b"a", defaults=QueueSettings(visibility_us=1_000_000))
     (lease,) = got(user, "jobs", 1)
@@ -675,7 +673,7 @@ def test_a_message_delivered_again_is_anothers(cluster: QueueCluster) -> None:
     assert code(other.settle(again, ACK)) is Code.STALE_LEASE
 
 
-def test_task_done_names_no_message_that_is_anothers(cluster: QueueCluster) -> None:
+def test_task_done_skips_a_message_whose_lease_is_stale(cluster: QueueCluster) -> None:
     user = QueueClient(cluster)
     user.put("jobs", b"a", b"b")
     nowhere: Any = None
@@ -709,7 +707,7 @@ def test_task_done_names_no_message_of_a_thread_that_has_ended(cluster: QueueClu
     assert [message.token for message in oldest] == [lease.delivery.token for lease in buffer]
 
 
-def test_of_a_deleted_queue_every_message_is_gone(cluster: QueueCluster) -> None:
+def test_deleting_a_queue_makes_its_leases_stale(cluster: QueueCluster) -> None:
     user = QueueClient(cluster)
     user.put("jobs", b"a")
     (lease,) = got(user, "jobs", 1)
@@ -717,7 +715,7 @@ def test_of_a_deleted_queue_every_message_is_gone(cluster: QueueCluster) -> None
     assert code(user.settle(lease, ACK)) is Code.STALE_LEASE
 
 
-def test_settlements_under_way_are_bounded(
+def test_settlements_in_flight_are_bounded(
     cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     user = QueueClient(cluster)

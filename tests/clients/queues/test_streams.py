@@ -394,7 +394,7 @@ def test_a_waiting_receiver_is_kept_up_and_nothing_is_when_nobody_waits(
     assert cluster.asks == [] and user.core.deadline() is None
 
 
-def test_many_idle_receivers_do_not_tell_the_leader_of_each(cluster: QueueCluster) -> None:
+def test_idle_receivers_do_not_send_a_credit_update_per_message(cluster: QueueCluster) -> None:
     user = QueueClient(cluster)
     receivers = [user.get("jobs") for _ in range(64)]
     told = len(attended(cluster))
@@ -533,7 +533,7 @@ def test_a_client_closed_at_any_moment_gives_back_what_it_fetched(
     cluster.check()
 
 
-def test_a_lease_under_way_when_the_client_closes_goes_back(cluster: QueueCluster) -> None:
+def test_a_lease_in_flight_is_released_when_the_client_closes(cluster: QueueCluster) -> None:
     other, user = QueueClient(cluster), QueueClient(cluster, seed=2)
     receiver = user.get("jobs")
     cluster.holds_back = True
@@ -798,7 +798,7 @@ def test_streams_are_bounded(cluster: QueueCluster, monkeypatch: pytest.MonkeyPa
         user.take(iteration("jobs"))
 
 
-def test_an_iteration_at_work_is_not_forgotten_for_others(
+def test_an_active_iteration_is_not_evicted_at_the_stream_limit(
     cluster: QueueCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("coterie.clients.core.queues.streams.STREAMS_MAX", 5)

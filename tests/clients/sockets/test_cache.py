@@ -53,7 +53,9 @@ def test_it_is_a_mapping(client: coterie.Client, name: str, near: int) -> None:
 
 
 @pytest.mark.parametrize("near", [0, 10])
-def test_its_methods(client: coterie.Client, name: str, near: int) -> None:
+def test_versioned_and_batch_methods_work_with_and_without_a_near_cache(
+    client: coterie.Client, name: str, near: int
+) -> None:
     cache = client.cache(name, near=near)
     version = cache.set("k", b"1")
     assert cache.get_with_meta("k")[:2] == (b"1", version)
@@ -81,9 +83,7 @@ def test_its_methods(client: coterie.Client, name: str, near: int) -> None:
     assert cache.clear() == 44 and cache.size() == 0 and cache.get(keys[20]) is None
 
 
-def test_what_a_program_gives_to_go_through_may_ask_the_client(
-    client: coterie.Client, name: str
-) -> None:
+def test_an_iterable_argument_may_itself_call_the_client(client: coterie.Client, name: str) -> None:
     cache, other = client.cache(name), client.cache(f"{name}/other")
     cache.update({f"k{number}": b"%d" % number for number in range(20)})
     other.update(cache)
@@ -145,7 +145,7 @@ def test_a_value_lives_as_long_as_it_may(client: coterie.Client, name: str) -> N
 # --- near -------------------------------------------------------------------------------------
 
 
-def test_a_near_hit_asks_nobody_and_a_write_elsewhere_is_seen(
+def test_a_near_hit_sends_nothing_and_a_remote_write_invalidates_it(
     client: coterie.Client, other: coterie.Client, name: str
 ) -> None:
     cache, near = client.cache(name), other.cache(name, near=100)
@@ -219,7 +219,9 @@ def test_bounded_reads_are_near_as_well(
     until(lambda: near["k"] == far["k"] == b"2", "an end of 250 ms")
 
 
-def test_what_a_caller_changes_others_do_not_see(client: coterie.Client, name: str) -> None:
+def test_mutating_a_result_does_not_change_the_cached_value(
+    client: coterie.Client, name: str
+) -> None:
     near = client.cache(name, near=10, codec="json")
     near["k"] = {"list": [1]}
     near["k"]["list"].append(2)
@@ -308,7 +310,9 @@ def test_wrong_arguments_are_refused(client: coterie.Client, name: str) -> None:
         client.cache(name, consistency="eventual")  # type: ignore[arg-type]
 
 
-def test_the_largest_value_and_the_longest_names(client: coterie.Client, name: str) -> None:
+def test_the_largest_value_and_the_longest_names_are_accepted(
+    client: coterie.Client, name: str
+) -> None:
     large = bytes(range(256)) * 4096
     cache, near = client.cache("n" * 255), client.cache("n" * 255, near=5)
     cache["k" * 255] = large
@@ -488,7 +492,7 @@ def test_a_bounded_cache_computes_once(cluster: coterie.LocalCluster, name: str)
     assert calls == [3]
 
 
-def test_what_was_computed_is_returned_though_the_lock_was_lost(
+def test_a_memoized_result_is_returned_though_its_lock_was_lost(
     client: coterie.Client, name: str
 ) -> None:
     @client.cache(name).memoize()
@@ -500,7 +504,9 @@ def test_what_was_computed_is_returned_though_the_lock_was_lost(
     assert slow() == 1
 
 
-def test_values_that_the_codec_does_not_take(client: coterie.Client, name: str) -> None:
+def test_values_that_do_not_fit_the_codec_raise_type_error(
+    client: coterie.Client, name: str
+) -> None:
     plain, packed = client.cache(name), client.cache(f"{name}/m", codec="msgpack")
     plain["k"] = b"v"
     assert plain.setdefault("k") == b"v"

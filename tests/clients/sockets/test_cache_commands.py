@@ -12,7 +12,9 @@ import coterie as package
 from support.processes import clean_environment, coterie, until
 
 
-def test_values_go_in_and_out(cluster: package.LocalCluster, tmp_path: Path, name: str) -> None:
+def test_values_are_set_read_counted_and_deleted(
+    cluster: package.LocalCluster, tmp_path: Path, name: str
+) -> None:
     where = {"COTERIE_ENDPOINTS": ",".join(cluster.endpoints)}
 
     def cache(*arguments: object) -> subprocess.CompletedProcess[str]:

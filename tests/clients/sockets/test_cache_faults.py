@@ -59,7 +59,7 @@ def home(cluster: coterie.LocalCluster, cache: str, key: str) -> int:
     return cluster.leader(partition_of(f"{cache}/{key}", PARTITIONS))
 
 
-def test_all_published_frames_lost_costs_no_truth(
+def test_losing_all_published_frames_causes_no_stale_read(
     own: coterie.LocalCluster, clients: list[coterie.Client]
 ) -> None:
     near = clients[0].cache("deaf", near=100)

@@ -81,7 +81,7 @@ def test_every_write_comes_after_a_dirty_line(caches, no_timer):
         assert "k" not in owner and "k" not in other()
 
 
-def test_eviction_and_ttl(caches, no_timer):
+def test_a_dirty_line_survives_eviction_and_expires_with_its_ttl(caches, no_timer):
     owner, other = caches
     for key in "abcdefgh":
         modify(owner, key.encode(), key)
@@ -118,7 +118,7 @@ def test_threads_write_while_lines_are_recalled(caches):
 
 
 @pytest.mark.parametrize("call", ["flush", "set", "close"])
-def test_a_blocked_loop_loses_the_write_and_says_so(nodes, call):
+def test_a_blocked_loop_loses_the_write_and_reports_its_key(nodes, call):
     async def main(other):
         async with coterie.AsyncClient(nodes.endpoints) as client:
             cache = client.cache(call, near=4, write_back=True)
@@ -172,7 +172,7 @@ asyncio.run(main())
 """
 
 
-def test_exit_and_fork(nodes):
+def test_dirty_lines_are_written_back_at_exit_but_not_by_a_forked_child(nodes):
     command = [sys.executable, "-c", PROGRAM, *nodes.endpoints]
     subprocess.run(command, env=clean_environment(), check=True, timeout=60)
     with nodes.client() as client:
@@ -199,7 +199,7 @@ def test_concurrent_reads_of_cold_keys_leave_hot_lines_cached(nodes):
     asyncio.run(main())
 
 
-def test_bad_arguments():
+def test_invalid_write_back_arguments_are_refused():
     with coterie.Client() as client:
         with pytest.raises(ValueError, match="near="):
             client.cache("c", write_back=True)

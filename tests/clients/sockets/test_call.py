@@ -37,7 +37,7 @@ def ratelimit(installed: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Modu
     del sys.modules["coterie_ratelimit"]
 
 
-def test_an_operation_of_a_foreign_protocol(
+def test_a_third_party_protocol_can_be_called(
     limited: coterie.LocalCluster, ratelimit: ModuleType
 ) -> None:
     with limited.client() as client:
@@ -50,7 +50,7 @@ def test_an_operation_of_a_foreign_protocol(
             client.call("ratelimit", ratelimit.Take("door", 0, 1.0, 1))
 
 
-def test_what_cannot_be_sent_is_refused_here(
+def test_an_invalid_call_is_refused_by_the_client(
     limited: coterie.LocalCluster, ratelimit: ModuleType
 ) -> None:
     with limited.client() as client:

@@ -60,7 +60,7 @@ def test_a_transaction_goes_on_after_a_cancelled_wait(run: Callable[..., None], 
 
 
 @pytest.mark.parametrize("asks", [False, True])
-def test_a_victim_that_gave_up_waiting_is_told_when_it_goes_on(
+def test_a_victim_that_stopped_waiting_fails_at_its_next_call(
     run: Callable[..., None], name: str, asks: bool
 ) -> None:
     """It had no part in how the cycle was closed, and was not waiting any more when it was told:

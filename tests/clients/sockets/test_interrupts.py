@@ -52,7 +52,7 @@ def moments(use: Callable[[], None], spared: tuple[str, ...] = ()) -> Iterator[i
     assert moment > 15
 
 
-def test_what_was_to_be_given_back_is(
+def test_an_interrupt_leaves_no_permit_or_transaction_lock_held(
     client: coterie.Client, watcher: coterie.Client, name: str
 ) -> None:
     semaphore, watched = client.semaphore(name), watcher.semaphore(name)

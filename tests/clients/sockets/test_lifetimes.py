@@ -98,7 +98,7 @@ def test_named_objects_can_be_pickled(kind):
     assert copy.name == "web" and copy.rlock("a") is copies[0] is not objects[0]
 
 
-def test_what_is_held_cannot_be_pickled(client, name):
+def test_grants_messages_and_transactions_cannot_be_pickled(client, name):
     client.queue(name).put(b"")
     with client.lock(name) as grant, client.queue(name).get() as message:
         for held in (grant, message, client.transaction()):

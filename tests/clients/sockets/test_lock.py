@@ -145,7 +145,9 @@ def test_shared_holders_share_a_token(
         assert after.token > one.token
 
 
-def test_one_lock_object_held_by_many_tasks(cluster: coterie.LocalCluster, name: str) -> None:
+def test_many_tasks_can_hold_one_shared_lock_object(
+    cluster: coterie.LocalCluster, name: str
+) -> None:
     async def run() -> None:
         async with cluster.async_client() as client:
             lock = client.lock(name, shared=True)
@@ -254,7 +256,7 @@ def test_a_body_that_raises_releases(client: coterie.Client, name: str) -> None:
     assert not client.lock(name).locked()
 
 
-def test_a_closed_client_says_so(cluster: coterie.LocalCluster, name: str) -> None:
+def test_a_closed_client_raises_on_use(cluster: coterie.LocalCluster, name: str) -> None:
     client = cluster.client()
     lock = client.lock(name)
     lock.acquire()

@@ -40,7 +40,7 @@ def test_a_transaction_gives_all_back_at_its_end(client: coterie.Client, name: s
     assert client.locks(name) == []
 
 
-def test_a_lock_of_a_transaction_that_is_not_had_in_time(
+def test_a_timeout_keeps_the_transactions_other_locks(
     client: coterie.Client, other: coterie.Client, name: str
 ) -> None:
     with other.lock(f"{name}/b"), client.transaction() as t:
@@ -166,7 +166,9 @@ with coterie.Client() as c:
 """
 
 
-def test_two_programs_in_a_cycle(cluster: coterie.LocalCluster, name: str) -> None:
+def test_a_deadlock_between_two_programs_has_one_victim(
+    cluster: coterie.LocalCluster, name: str
+) -> None:
     environment = {**os.environ, "COTERIE_ENDPOINTS": ",".join(cluster.endpoints)}
     programs = [
         subprocess.Popen(
@@ -260,7 +262,9 @@ def test_a_cancel_at_every_await_of_a_transaction_leaves_nothing(
     asyncio.run(run())
 
 
-def test_upgrade_and_downgrade(client: coterie.Client, other: coterie.Client, name: str) -> None:
+def test_a_shared_lock_can_be_upgraded_and_downgraded(
+    client: coterie.Client, other: coterie.Client, name: str
+) -> None:
     lock, theirs = client.lock(name, shared=True), other.lock(name, shared=True)
     with lock as grant:
         upgraded = lock.upgrade()
@@ -309,7 +313,7 @@ def test_a_transaction_hands_out_no_lock_it_has_lost(
     transaction.abort()
 
 
-def test_a_transaction_that_another_thread_ended_says_so(
+def test_a_commit_on_another_thread_fails_the_pending_wait(
     client: coterie.Client, other: coterie.Client, name: str
 ) -> None:
     transaction = client.transaction()
@@ -322,7 +326,7 @@ def test_a_transaction_that_another_thread_ended_says_so(
             waiting.result(DEADLINE_S)
 
 
-def test_a_commit_tells_of_a_lock_that_was_taken_by_force(
+def test_a_commit_raises_after_a_forced_release(
     client: coterie.Client, other: coterie.Client, name: str
 ) -> None:
     with pytest.raises(coterie.LockLost, match=name), client.transaction() as t:
@@ -362,7 +366,7 @@ def test_a_grant_that_was_given_back_is_not_counted_on(client: coterie.Client, n
             given_back.ensure_held()
 
 
-def test_a_transaction_waits_as_long_as_it_was_told_without_a_cluster() -> None:
+def test_a_transaction_honours_its_timeout_without_a_cluster() -> None:
     with coterie.Client("tcp://127.0.0.1:9", timeout=0.3) as client:
         with pytest.raises(coterie.Timeout):
             client.transaction().lock("a", timeout=0.2)
@@ -379,7 +383,7 @@ def test_an_election_may_be_left_on_another_thread(client: coterie.Client, name:
     assert election.leader() is None
 
 
-def test_a_transactions_second_task_waits_no_longer_than_it_was_told() -> None:
+def test_a_transactions_second_task_honours_its_own_timeout() -> None:
     async def run() -> None:
         async with coterie.AsyncClient("tcp://127.0.0.1:9", timeout=0.3) as client:
             transaction = client.transaction()
@@ -437,7 +441,7 @@ def test_wrong_arguments_raise_at_once(client: coterie.Client, name: str) -> Non
     assert semaphore.acquire() and semaphore.locked()
 
 
-def test_watching_tells_what_happens(
+def test_a_watch_reports_grants_and_releases(
     client: coterie.Client, other: coterie.Client, name: str
 ) -> None:
     with client.lock(f"{name}/a"):
@@ -572,7 +576,7 @@ def test_settings_of_first_use_stay(
         other.semaphore(name, 4).acquire()
 
 
-def test_a_permit_goes_with_its_session(
+def test_a_permit_is_released_when_its_session_ends(
     cluster: coterie.LocalCluster, client: coterie.Client, name: str
 ) -> None:
     ours = client.semaphore(name)
@@ -598,7 +602,7 @@ def test_an_event_waiter_is_woken_though_it_is_cleared_at_once(
     assert not event.is_set()
 
 
-def test_a_condition_between_two_clients(
+def test_a_condition_wakes_a_waiter_in_another_client(
     client: coterie.Client, other: coterie.Client, name: str
 ) -> None:
     ready: list[int] = []

@@ -182,7 +182,7 @@ def test_an_unstorable_result_is_returned_with_a_warning(client, cache, codec):
     assert len(cache) == 0
 
 
-def test_methods(cache):
+def test_a_memoized_method_needs_a_key_function(cache):
     class Billed(Tenant):
         @cache.memoize(key=lambda self, n: (self.name, n))
         def invoice(self, n):
@@ -200,7 +200,7 @@ def test_methods(cache):
         Billed("north").unkeyed()
 
 
-def test_recursion(cache):
+def test_a_memoized_function_can_call_and_invalidate_itself(cache):
     @cache.memoize()
     def fibonacci(n):
         fibonacci.invalidate(n)  # must not wait for this computation

@@ -70,7 +70,7 @@ def test_calls_by_key_reach_every_partition_without_a_session(
             assert client.session_id is not None
 
 
-def test_what_cannot_be_placed_is_refused_here(
+def test_a_call_without_a_valid_key_is_refused(
     counting: coterie.LocalCluster, tallies: Any
 ) -> None:
     with counting.client() as client:
@@ -142,7 +142,7 @@ def test_every_count_is_there_once_when_a_leader_is_killed(
     assert min(confirmed.values()) >= 3
 
 
-def test_a_client_whose_partitions_are_gone_says_so_and_closes_in_time(
+def test_a_client_whose_partitions_are_down_raises_and_closes_in_time(
     counting: coterie.LocalCluster, tallies: Any
 ) -> None:
     client = counting.client(timeout=1.0)

@@ -134,7 +134,7 @@ sys.stdin.readline()
 
 
 @pytest.mark.parametrize("by", ["with", "release"])
-def test_an_interrupt_wherever_python_looks_for_signals(
+def test_an_interrupt_at_any_signal_check_leaves_no_lock_held(
     cluster: coterie.LocalCluster, watcher: coterie.Client, name: str, by: str
 ) -> None:
     """CPython runs a signal's handler at the start of a function and after a call of a C
@@ -469,7 +469,7 @@ def test_a_signal_reaches_the_command(
     assert claims(watcher, name) == (0, 0)
 
 
-def test_what_nohup_ignores_stays_ignored(
+def test_an_ignored_sighup_stays_ignored(
     cluster: coterie.LocalCluster, tmp_path: Path, name: str
 ) -> None:
     script = "trap 'exit 5' TERM; echo ready; while :; do sleep 0.05; done"

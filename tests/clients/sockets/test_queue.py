@@ -24,7 +24,7 @@ def q(client: coterie.Client, name: str) -> coterie.Queue:
     return client.queue(name)
 
 
-def test_put_get_ack(q: coterie.Queue) -> None:
+def test_a_message_is_delivered_with_its_metadata_and_acked_once(q: coterie.Queue) -> None:
     before = time.time()
     first = q.put(b"first", headers={"kind": "test"})
     second = q.put(b"second")
@@ -63,7 +63,7 @@ def test_empty_and_full_are_those_of_the_standard_library(
         q.get(timeout=-1)
 
 
-def test_priority_delay_ttl_and_groups(q: coterie.Queue) -> None:
+def test_delivery_follows_priority_delay_ttl_and_groups(q: coterie.Queue) -> None:
     q.put(b"later", delay=600)
     q.put(b"low", priority=-5)
     q.put(b"high", priority=5)
@@ -86,7 +86,7 @@ def test_the_same_dedup_id_is_put_once(q: coterie.Queue) -> None:
     assert q.qsize() == 2 and q.stats()["duplicates"] == 1
 
 
-def test_what_is_said_of_a_message(q: coterie.Queue) -> None:
+def test_a_message_can_be_nacked_rejected_and_redriven(q: coterie.Queue) -> None:
     q.put(b"a")
     q.get().nack(delay=600)
     assert counts(q) == (0, 1, 0, 0)
@@ -107,7 +107,9 @@ def test_what_is_said_of_a_message(q: coterie.Queue) -> None:
     assert q.get().deliveries == 1
 
 
-def test_a_message_in_with(q: coterie.Queue, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_with_block_settles_its_message_according_to_how_it_ends(
+    q: coterie.Queue, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(message_module, "NACK_S", 60.0)  # it stays away while we look
     q.put(b"a")
     with q.get() as message:
@@ -218,7 +220,7 @@ def test_too_many_deliveries_end_among_the_dead_letters(client: coterie.Client, 
     assert {q.get().deliveries for _ in range(10)} == {1}
 
 
-def test_many_at_once(q: coterie.Queue) -> None:
+def test_put_many_keeps_order_and_enforces_its_limits(q: coterie.Queue) -> None:
     ids = q.put_many(b"%d" % number for number in range(10_000))
     assert len(set(ids)) == 10_000
     got = q.get_many(700)
@@ -236,7 +238,7 @@ def test_many_at_once(q: coterie.Queue) -> None:
     q.delete()
 
 
-def test_a_body_of_a_mebibyte_with_headers(q: coterie.Queue) -> None:
+def test_a_body_of_a_mebibyte_with_headers_is_delivered(q: coterie.Queue) -> None:
     body = bytes(range(256)) * 4096
     q.put(body, headers={str(number): "x" * 200 for number in range(64)})
     message = q.get()
@@ -280,7 +282,7 @@ def test_iteration_ends_when_the_client_closes(cluster: coterie.LocalCluster, na
     assert list(q) == []
 
 
-def test_consumers(q: coterie.Queue) -> None:
+def test_a_consumer_handles_every_message_with_bounded_concurrency(q: coterie.Queue) -> None:
     seen: list[bytes] = []
     busy, most = 0, 0
     mutex = threading.Lock()
@@ -370,9 +372,7 @@ def test_a_coroutine_function_handles_nothing_for_threads(
     assert told[0].exc_type is TypeError and q.stats()["delayed"] == 1
 
 
-def test_a_queue_that_was_full_waits_as_soon_as_it_is_told_to(
-    client: coterie.Client, name: str
-) -> None:
+def test_a_switch_to_block_applies_to_the_next_put(client: coterie.Client, name: str) -> None:
     q = client.queue(name, max_length=1)
     q.put(b"1")
     for _ in range(2):
@@ -388,7 +388,7 @@ def test_a_queue_that_was_full_waits_as_soon_as_it_is_told_to(
     assert len(results) == 1
 
 
-def test_what_a_handler_works_at_stays_leased(client: coterie.Client, name: str) -> None:
+def test_a_running_handler_keeps_its_lease(client: coterie.Client, name: str) -> None:
     q = client.queue(name, visibility=1.0)
     deliveries: list[int] = []
 
@@ -421,7 +421,7 @@ def test_a_full_queue_lets_puts_wait(client: coterie.Client, name: str) -> None:
     assert sorted(got) == sorted(b"%d" % n for n in range(12))
 
 
-def test_the_oldest_gives_way(client: coterie.Client, name: str) -> None:
+def test_drop_oldest_keeps_the_newest_messages(client: coterie.Client, name: str) -> None:
     q = client.queue(name, max_length=3, on_full="drop_oldest")
     for number in range(5):
         q.put(b"%d" % number)
@@ -429,7 +429,9 @@ def test_the_oldest_gives_way(client: coterie.Client, name: str) -> None:
     assert q.stats()["dropped"] == 2
 
 
-def test_settings_are_the_queues(client: coterie.Client, name: str) -> None:
+def test_settings_belong_to_the_queue_and_not_to_a_client(
+    client: coterie.Client, name: str
+) -> None:
     q = client.queue(name, visibility=7.5, max_length=10)
     assert q.stats()["put"] == 0, "to look does not make it"
     assert name not in [found["name"] for found in client.queues()]
@@ -448,7 +450,7 @@ def test_settings_are_the_queues(client: coterie.Client, name: str) -> None:
     assert found["partition"] in range(1, 13) and found["primary"].startswith("node")
 
 
-def test_pause_peek_purge_delete(q: coterie.Queue) -> None:
+def test_a_queue_can_be_paused_peeked_purged_and_deleted(q: coterie.Queue) -> None:
     q.put_many([b"a", b"b", b"c"])
     assert [seen.body for seen in q.peek(2)] == [b"a", b"b"]
     q.pause()
@@ -480,7 +482,7 @@ def test_task_done_acks_what_this_thread_got(q: coterie.Queue) -> None:
     q.join()
 
 
-def test_what_makes_no_sense_is_refused_before_it_is_sent(
+def test_invalid_arguments_are_refused_before_sending(
     client: coterie.Client, q: coterie.Queue
 ) -> None:
     for bad in ("text", None, 5, {"a": 1}):
@@ -510,7 +512,7 @@ def test_what_makes_no_sense_is_refused_before_it_is_sent(
     assert q.qsize() == 2
 
 
-def test_puts_from_many_threads(q: coterie.Queue) -> None:
+def test_puts_from_many_threads_get_distinct_ids(q: coterie.Queue) -> None:
     ids: list[str] = []
 
     def put(number: int) -> None:
@@ -525,7 +527,7 @@ def test_puts_from_many_threads(q: coterie.Queue) -> None:
     assert len(set(ids)) == 1_000 == q.qsize()
 
 
-def test_tasks(cluster: coterie.LocalCluster, name: str) -> None:
+def test_the_async_queue_serves_concurrent_tasks(cluster: coterie.LocalCluster, name: str) -> None:
     async def main() -> None:
         async with cluster.async_client() as client:
             q = client.queue(name)

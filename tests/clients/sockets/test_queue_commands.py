@@ -41,7 +41,7 @@ def queue(cluster: coterie.LocalCluster, tmp_path: Path) -> Command:
     return run
 
 
-def test_put_and_get(queue: Command, name: str) -> None:
+def test_get_prints_what_put_stored(queue: Command, name: str) -> None:
     put = queue("put", name, "first", "second", "--header", "kind=test")
     assert put.returncode == 0 and len(put.stdout.split()) == 2, put.stderr
     got = queue("get", name)
@@ -57,7 +57,9 @@ def test_put_and_get(queue: Command, name: str) -> None:
     assert wrong.returncode == 64 and b"'abc' is not a message id" in wrong.stderr
 
 
-def test_standard_input(queue: Command, client: coterie.Client, name: str) -> None:
+def test_put_reads_a_body_or_lines_from_standard_input(
+    queue: Command, client: coterie.Client, name: str
+) -> None:
     body = bytes(range(256))
     assert queue("put", name, "-", sent=body).returncode == 0
     assert queue("get", name).stdout == body
@@ -73,7 +75,7 @@ def test_standard_input(queue: Command, client: coterie.Client, name: str) -> No
     assert (few.returncode, few.stdout) == (75, b"x\n")
 
 
-def test_closed_and_full_streams(
+def test_a_message_that_cannot_be_written_out_is_not_acked(
     cluster: coterie.LocalCluster, client: coterie.Client, name: str
 ) -> None:
     """What could not be written out is not acked; what is wrong is told in one line."""
@@ -119,7 +121,9 @@ def test_lines_are_put_as_they_come(
     ]  # fmt: skip
 
 
-def test_peek_stats_purge_redrive(queue: Command, client: coterie.Client, name: str) -> None:
+def test_peek_stats_purge_and_redrive_report_their_results(
+    queue: Command, client: coterie.Client, name: str
+) -> None:
     queue("put", name, "a", "b\x07", "c" * 100)
     peeked = queue("peek", name)
     assert peeked.returncode == 0
@@ -158,7 +162,9 @@ def test_ls_shows_where_queues_are(queue: Command, client: coterie.Client, name:
     assert any(line.startswith(f"{name}/paused (paused)") for line in table)
 
 
-def test_a_full_queue_and_wrong_usage(queue: Command, client: coterie.Client, name: str) -> None:
+def test_a_full_queue_exits_75_and_wrong_usage_64(
+    queue: Command, client: coterie.Client, name: str
+) -> None:
     client.queue(name, max_length=1).put(b"a")
     full = queue("put", name, "b")
     assert full.returncode == 75 and b"is full" in full.stderr

@@ -197,7 +197,7 @@ def is_dropped(frame: FrameType | None) -> bool:
 
 
 @pytest.mark.parametrize("by", ["get", "with", "for"])
-def test_an_interrupt_wherever_python_looks_for_signals(
+def test_an_interrupt_at_any_signal_check_leaves_nothing_leased(
     cluster: coterie.LocalCluster, watcher: coterie.Client, by: str
 ) -> None:
     """CPython runs a signal's handler at the start of a function and after a call of a C
@@ -260,7 +260,7 @@ def test_an_interrupt_wherever_python_looks_for_signals(
     ],
     ids=["exit", "end", "close"],
 )
-def test_what_was_fetched_ahead_goes_back_when_a_program_ends(
+def test_prefetched_messages_are_released_when_a_program_ends(
     cluster: coterie.LocalCluster, watcher: coterie.Client, source: str
 ) -> None:
     q = watcher.queue(next(names), visibility=600.0)

@@ -170,7 +170,7 @@ time.sleep(20)
 """
 
 
-def test_a_program_patched_by_gevent(cluster):
+def test_a_program_patched_by_gevent_runs_until_sigterm(cluster):
     command = [sys.executable, "-P", "-c", GREENLETS, ",".join(cluster.endpoints)]
     ran = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S)
     assert ran.returncode == -signal.SIGTERM and "Traceback" not in ran.stderr, ran.stderr

@@ -47,7 +47,7 @@ def info(c, name):
 
 
 @pytest.mark.parametrize("near", [0, 10])
-def test_operations(c, near):
+def test_a_volatile_cache_supports_the_cache_operations(c, near):
     cache = c.cache("ops", durable=False, near=near)
     version = cache.set("a", b"1")
     assert cache.cas("a", b"x", version - 1) is None
@@ -101,7 +101,7 @@ def test_an_existing_cache_can_be_declared_durable(c):
 
 
 @pytest.mark.parametrize("bad", [{"durable": "no"}, *({"max_bytes": n} for n in (0, 9, 1e9, True))])
-def test_bad_settings(c, bad):
+def test_invalid_settings_are_refused_by_name(c, bad):
     with pytest.raises(ValueError, match=next(iter(bad))):
         c.cache("bad", **bad).get("k")
 
@@ -131,7 +131,7 @@ def test_caches_are_listed_in_pages(c):
 
 
 @pytest.mark.slow
-def test_ten_times_the_limit(node, c):
+def test_memory_stays_bounded_when_writes_exceed_the_limit_tenfold(node, c):
     idle, cache = metric(node, "memory_bytes"), c.cache("flood", durable=False)
     cache["hot"] = c.cache("quiet", durable=False)["k"] = b"v"
     for batch in range(10 * LIMIT // 400_000):

@@ -98,7 +98,7 @@ def test_invalid_names_are_rejected(raw: str) -> None:
     assert refused(paths.name, raw) == 400
 
 
-def test_parameters() -> None:
+def test_query_parameters_are_parsed_and_invalid_ones_rejected() -> None:
     assert paths.parameters("") == {}
     assert paths.parameters("session=a&token=7") == {"session": "a", "token": "7"}
     assert paths.parameters("prefix=") == {"prefix": ""}
@@ -135,7 +135,7 @@ HOSTS = {
 
 
 @pytest.mark.parametrize(("host", "good"), HOSTS.items())
-def test_hosts(host: str, good: bool) -> None:
+def test_only_known_hosts_are_allowed(host: str, good: bool) -> None:
     assert guard.host_is_allowed(host, {"node1"}) is good
 
 
@@ -155,11 +155,11 @@ def test_hosts(host: str, good: bool) -> None:
         (["evil.example"], ["http://evil.example"]),
     ],
 )
-def test_foreign_pages_are_refused(hosts: list[str], origins: list[str]) -> None:
+def test_cross_origin_requests_are_refused(hosts: list[str], origins: list[str]) -> None:
     assert refused(guard.check_origin, hosts, origins, ()) == 403
 
 
-def test_our_own_page_is_not() -> None:
+def test_same_origin_requests_are_allowed() -> None:
     guard.check_origin(["localhost:8001"], [], ())
     guard.check_origin(["localhost:8001"], ["http://localhost:8001"], ())
     guard.check_origin(["Node1:8001"], ["https://node1:8001"], {"node1"})
@@ -199,7 +199,7 @@ def test_a_key_leads_to_one_id_per_path_and_secret() -> None:
     assert made[0] == principals.from_key("k1", "session/None", "")
 
 
-def test_keys() -> None:
+def test_an_invalid_idempotency_key_is_rejected() -> None:
     def asked(key: str) -> Request:
         return Request("POST", paths.split("/session"), {"Idempotency-Key": key}, b"")
 
@@ -246,7 +246,7 @@ def test_errors_have_a_fitting_status(error: CoterieError, status: int) -> None:
     assert refusal.body.get("cycle", []) == getattr(error, "cycle", [])
 
 
-def test_the_document_tells_every_route() -> None:
+def test_the_openapi_document_lists_every_route() -> None:
     sessions: Any = SessionRoutes(None, "node1", "")  # type: ignore[arg-type]
     routes = [*sessions.routes(), *LockRoutes(None, sessions).routes()]  # type: ignore[arg-type]
     told = document(routes, "1", token=True)

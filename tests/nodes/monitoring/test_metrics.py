@@ -137,7 +137,7 @@ def test_a_histogram_only_rises_and_ends_with_all(status: dict[str, Any]) -> Non
             assert all(one == sorted(one) and len(one) == 23 for one in series)
 
 
-def test_the_document_is_json_and_says_where_every_group_stands(status: dict[str, Any]) -> None:
+def test_the_json_document_reports_the_state_of_every_group(status: dict[str, Any]) -> None:
     found = json.loads(json.dumps(document(status)))
     assert (found["role"], found["term"], found["leader"]) == ("leader", 5, "node1")
     assert found["cluster"] == "0000000000000abc"

@@ -27,7 +27,7 @@ from coterie.protocols.placement.messages import Ring, RingRow
         ("0.0.0.0:8004", "four.example:7004", "four.example:7004:8104:8204"),
     ],
 )
-def test_by_which_address_the_others_reach_a_node(
+def test_a_nodes_address_follows_from_bind_and_advertise(
     bind: str | None, advertise: str | None, address: str
 ) -> None:
     assert own_address(bind, advertise) == address
@@ -76,7 +76,7 @@ def ring(remaining: int, *rows: RingRow) -> Ring:
     return Ring(len(rows), 3, rows, remaining)
 
 
-def test_the_ring_as_a_table() -> None:
+def test_the_ring_is_shown_as_a_table_and_as_json() -> None:
     still = RingRow(1, ("a", "b"), (("a", True), ("b", True)), False)
     moving = RingRow(2, ("c", "a"), (("a", True), ("b", True), ("c", False)), True)
     view = RingView(ring(1, still, moving), {1: "a"})
@@ -93,5 +93,5 @@ def test_the_ring_as_a_table() -> None:
     assert found["groups"][1]["leader"] is None
 
 
-def test_ring_before_bootstrap() -> None:
+def test_the_ring_view_says_when_no_partitions_exist_yet() -> None:
     assert RingView(ring(0), {}).as_table() == "the partitions are not created yet"

@@ -108,7 +108,7 @@ def test_without_a_quorum_nothing_is_written(tmp_path: Path) -> None:
     assert not any(tmp_path.iterdir())
 
 
-def test_what_is_there_is_not_replaced(tmp_path: Path) -> None:
+def test_restore_refuses_a_directory_that_is_not_empty(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "mine").touch()
     found = command("snapshot", "restore", "backup", "--data", "data", cwd=tmp_path)

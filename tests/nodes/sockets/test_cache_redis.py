@@ -53,7 +53,7 @@ def home(cluster: coterie.LocalCluster, cache: str, key: str) -> int:
     return cluster.leader(partition_of(f"{cache}/{key}", PARTITIONS))
 
 
-def test_it_is_the_same_cache(redis: RedisServer, clients: list[coterie.Client]) -> None:
+def test_the_cache_api_works_on_redis(redis: RedisServer, clients: list[coterie.Client]) -> None:
     cache, near = clients[0].cache("same"), clients[1].cache("same", near=20)
     version = cache.set("k", b"1")
     assert near["k"] == b"1" and near.get_with_meta("k").version == version
@@ -151,7 +151,7 @@ def test_a_flushed_redis_makes_everybody_forget(
     assert far.add("a", b"2") and [cache["a"] for cache in (*caches, far)] == [b"2"] * 3
 
 
-def test_a_redis_cluster_of_three_masters() -> None:
+def test_a_cache_on_a_redis_cluster_survives_the_loss_of_its_home() -> None:
     with redis_cluster() as servers, contextlib.ExitStack() as stack:
         store = ",".join(server.url for server in servers[:2])
         cluster = stack.enter_context(coterie.LocalCluster(3, store=store))
@@ -231,7 +231,7 @@ def test_store_faults_reach_users_with_their_cause():
         until(lambda: store()["up"], "the end of the fault")
 
 
-def test_write_back(clients: list[coterie.Client]) -> None:
+def test_a_dirty_line_is_written_back_to_redis(clients: list[coterie.Client]) -> None:
     owner, other = clients[0].cache("back", near=4, write_back=True), clients[1].cache("back")
     until(lambda: (owner.set("k", b"0"), owner.set("k", b"5"))[1] == 0, "a local write")
     assert other.incr("k") == 6

@@ -142,7 +142,7 @@ def test_kill_is_reported_and_restart_heals(ups: UpCluster) -> None:
     until(lambda: ups.answering() == 3, "the node is back")
 
 
-def test_pause_and_resume_and_no_quorum(ups: UpCluster) -> None:
+def test_pausing_a_majority_loses_the_quorum_until_it_resumes(ups: UpCluster) -> None:
     for node in ("node1", "node2"):
         assert ups.run("pause", node).returncode == 0
     done = ups.run("status")
@@ -186,7 +186,7 @@ def test_a_port_wanted_twice_is_named(tmp_path: Path) -> None:
     assert f"port {port + 100} is assigned twice, to node1 and node1" in done.stderr
 
 
-def test_a_node_that_cannot_keep_its_clusters_id_says_so(tmp_path: Path) -> None:
+def test_a_node_that_cannot_save_its_cluster_id_exits_74(tmp_path: Path) -> None:
     """Such as on a full disk. Without the id the next start would found another cluster."""
     data = tmp_path / "data"
     data.mkdir()
@@ -225,7 +225,7 @@ def test_ctrl_c_ends_all_and_the_data_are_found_again(tmp_path: Path) -> None:
     assert f"port {port}" in done.stderr
 
 
-def test_what_up_says_of_nodes_that_left_or_cannot_start(tmp_path: Path) -> None:
+def test_up_reports_nodes_that_left_or_cannot_start(tmp_path: Path) -> None:
     port = free_base()
     with running("up", "--port", port, cwd=tmp_path) as process:
         serves(tmp_path, process)
@@ -273,7 +273,7 @@ def test_nodes_end_when_up_is_killed(tmp_path: Path) -> None:
     assert "no cluster runs on coterie-data" in done.stderr
 
 
-def test_detach_and_down(tmp_path: Path) -> None:
+def test_down_stops_a_detached_cluster(tmp_path: Path) -> None:
     port = free_base(4)  # so that another port for HTTP than the default is free too
     http = port + 1001
     done = coterie(

@@ -24,7 +24,7 @@ def limit_files(cluster, size):
 
 @pytest.mark.slow
 @pytest.mark.skipif(not hasattr(resource, "prlimit"), reason="needs prlimit (Linux)")
-def test_callers_hear_disk_full_and_the_nodes_resume():
+def test_callers_get_disk_full_and_the_nodes_resume():
     with coterie.LocalCluster(3) as cluster, cluster.client(timeout=30) as client:
         jobs = client.queue("jobs")
         jobs.put(bytes(200_000))

@@ -100,7 +100,9 @@ def test_a_write_under_if_match_is_done_once(cluster: coterie.LocalCluster, name
         ("DELETE", {"If-Match": "TAG"}, 400, 412),
     ],
 )
-def test_preconditions(cluster, name, method, headers, if_present, if_absent):
+def test_conditional_requests_follow_their_preconditions(
+    cluster, name, method, headers, if_present, if_absent
+):
     url, where = cluster.http[0], path(name, "k")
     tag = put(url, where, b"old").headers["etag"]
     headers = {key: value.replace("TAG", tag) for key, value in headers.items()}

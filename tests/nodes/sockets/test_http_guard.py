@@ -254,7 +254,7 @@ def test_other_methods_are_refused(node: str) -> None:
         assert ask(node, "GET", path).status in (404, 405)
 
 
-def test_head_tells_what_get_would_and_leaves_the_body_out(node: str) -> None:
+def test_head_responds_like_get_without_a_body(node: str) -> None:
     for path in ("/health", "/live", "/lock", "/openapi.json"):
         head, get = ask(node, "HEAD", path), ask(node, "GET", path)
         assert head.status == get.status == 200 and not head.body

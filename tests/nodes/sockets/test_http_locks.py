@@ -31,7 +31,9 @@ def free(url: str, name: str) -> None:
     until(lambda: not look(url, name)["holders"], f"{name} is free")
 
 
-def test_taken_on_one_node_seen_on_another_released_on_a_third(nodes: list[str], name: str) -> None:
+def test_a_lock_is_acquired_read_and_released_at_different_nodes(
+    nodes: list[str], name: str
+) -> None:
     session = open_session(nodes[0])
     taken = take(nodes[0], name, session=session)
     assert taken.status == 200 and taken.json["session"] == session
@@ -60,7 +62,7 @@ def test_a_session_is_kept_and_ended_at_any_node(nodes: list[str], name: str) ->
     assert ask(nodes[0], "DELETE", f"/session/{session}").status == 200, "it is ended already"
 
 
-def test_a_session_expires_and_not_while_any_node_hears_of_it(nodes: list[str], name: str) -> None:
+def test_a_session_expires_unless_it_is_renewed_at_some_node(nodes: list[str], name: str) -> None:
     kept, left = open_session(nodes[0], ttl=1), open_session(nodes[0], ttl=1)
     assert take(nodes[0], name, session=kept).status == 200
     assert take(nodes[1], f"{name}/left", session=left).status == 200

@@ -58,7 +58,9 @@ def test_put_at_one_node_received_at_another_acked_at_a_third(
     assert client.queue(name).stats()["acked"] == 1
 
 
-def test_bodies_of_all_kinds(nodes: list[str], client: coterie.Client, name: str) -> None:
+def test_binary_and_text_bodies_are_stored_unchanged(
+    nodes: list[str], client: coterie.Client, name: str
+) -> None:
     binary = bytes(range(256))
     put(nodes[0], name, binary, Content_Type="application/octet-stream")
     put(nodes[0], name, b"", Content_Type="text/plain")
@@ -72,7 +74,9 @@ def test_bodies_of_all_kinds(nodes: list[str], client: coterie.Client, name: str
     assert receive(nodes[1], name, max=10)[0]["body"] == ""
 
 
-def test_put_options(nodes: list[str], client: coterie.Client, name: str) -> None:
+def test_put_honours_priority_delay_and_ttl(
+    nodes: list[str], client: coterie.Client, name: str
+) -> None:
     put(nodes[0], name, b"low", "?priority=-3")
     put(nodes[0], name, b"high", "?priority=3")
     put(nodes[0], name, b"later", "?delay=600")
@@ -103,7 +107,9 @@ def test_invalid_requests_are_rejected(nodes: list[str], name: str, query: str) 
     assert ask(nodes[0], "GET", f"/queue/{name}").status == 404
 
 
-def test_nack_extend_reject(nodes: list[str], client: coterie.Client, name: str) -> None:
+def test_a_lease_can_be_extended_nacked_and_rejected(
+    nodes: list[str], client: coterie.Client, name: str
+) -> None:
     put(nodes[0], name, b"a")
     (message,) = receive(nodes[0], name)
     assert say(nodes[0], name, message, "extend", seconds=60).status == 200
@@ -152,7 +158,9 @@ def test_a_disconnect_releases_the_message(
     assert queue.get(timeout=10).deliveries == 1
 
 
-def test_a_repeated_put_is_one(nodes: list[str], client: coterie.Client, name: str) -> None:
+def test_a_put_with_an_idempotency_key_is_stored_once(
+    nodes: list[str], client: coterie.Client, name: str
+) -> None:
     first = put(nodes[0], name, b"a", Idempotency_Key="k1")
     assert put(nodes[1], name, b"a", Idempotency_Key="k1").json == first.json
     assert put(nodes[1], name, b"a", Idempotency_Key="k2").json != first.json
@@ -200,7 +208,9 @@ def test_an_ack_is_remembered_though_its_caller_hung_up(
     asyncio.run(test())
 
 
-def test_names_with_slashes_and_words_of_ours(nodes: list[str], client: coterie.Client) -> None:
+def test_queue_names_may_contain_slashes_and_route_keywords(
+    nodes: list[str], client: coterie.Client
+) -> None:
     for name, path in (
         ("a/receive", "a%2Freceive"),
         ("b/7/ack", "b/7%2Fack"),
@@ -218,7 +228,9 @@ def test_names_with_slashes_and_words_of_ours(nodes: list[str], client: coterie.
         assert reply.status == 405 and reply.headers["allow"] == "GET, HEAD, POST"
 
 
-def test_limits(nodes: list[str], client: coterie.Client, name: str) -> None:
+def test_size_length_and_batch_limits_are_enforced(
+    nodes: list[str], client: coterie.Client, name: str
+) -> None:
     body = bytes(1024 * 1024)
     assert put(nodes[0], name, body).status == 200
     assert client.queue(name).get().body == body

@@ -62,7 +62,7 @@ def test_a_wait_is_joined_at_another_node(
     assert end(nodes[0], begun).status == 200 and not look(nodes[0], name)["holders"]
 
 
-def test_repeated_under_a_key_it_is_one(nodes: list[str], name: str) -> None:
+def test_an_idempotency_key_begins_one_transaction(nodes: list[str], name: str) -> None:
     def repeated(url: str, **body: object) -> Any:
         reply = ask(url, "POST", "/transaction", body, headers={"Idempotency-Key": name})
         assert reply.status == 200, reply
@@ -184,7 +184,7 @@ def test_a_disconnect_leaves_the_transaction_unchanged(nodes: list[str], name: s
     assert take(nodes[0], name, **begun).status == 200
 
 
-def test_invalid_cache_requests_are_rejected(nodes: list[str], name: str) -> None:
+def test_invalid_transaction_requests_are_rejected(nodes: list[str], name: str) -> None:
     begun, stranger = begin(nodes[0]), open_session(nodes[0])
     number = begun["transaction"]
     assert take(nodes[0], name, transaction=number).status == 400

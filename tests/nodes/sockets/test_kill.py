@@ -27,7 +27,7 @@ def kill_all(cluster: coterie.LocalCluster) -> None:
         list(pool.map(cluster.kill, NODES))
 
 
-def test_two_holders_and_a_token_that_falls_would_be_seen() -> None:
+def test_the_demo_detects_two_holders_and_a_falling_token() -> None:
     act = LockRun()
     act.enter("orders", "one", 7)
     act.leave("orders")

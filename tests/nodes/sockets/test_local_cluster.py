@@ -26,7 +26,9 @@ from support.processes import processes_of, script, until
 pytestmark = pytest.mark.slow
 
 
-def test_properties(cluster: coterie.LocalCluster) -> None:
+def test_a_cluster_exposes_its_endpoints_processes_and_directory(
+    cluster: coterie.LocalCluster,
+) -> None:
     assert len(set(cluster.endpoints)) == 3
     assert len(set(cluster.http)) == 3
     assert all(re.fullmatch(r"http://127\.0\.0\.1:\d+", url) for url in cluster.http)

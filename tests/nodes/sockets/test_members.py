@@ -140,7 +140,7 @@ def test_from_one_to_three_to_five_and_back_under_load() -> None:
 
 
 @pytest.mark.parametrize("role", ["newcomer", "all"])
-def test_a_kill_while_a_node_joins(role: str) -> None:
+def test_a_join_survives_a_kill(role: str) -> None:
     """Whoever dies when the change is half done: it is done or goes on, and nothing is lost. That a
     leader alone dies is left to the simulator (test_membership.py and every world)."""
     with coterie.LocalCluster(3) as cluster, ThreadPoolExecutor(4) as pool:
@@ -301,7 +301,7 @@ def test_without_a_cluster_it_exits_69(tmp_path: Path) -> None:
         list(pool.map(ended, commands))
 
 
-def test_a_fourth_node_by_hand_beside_three_that_up_runs(tmp_path: Path) -> None:
+def test_a_manually_started_node_joins_and_leaves_a_cluster_of_up(tmp_path: Path) -> None:
     """As docs/membership.md says it: start, join, wait, restart, remove."""
     port = free_base(4)
     fourth = tmp_path / "fourth"

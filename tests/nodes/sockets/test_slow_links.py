@@ -56,7 +56,7 @@ def in_background(function, *arguments):
         pool.shutdown(wait=False)
 
 
-def test_locks_and_coordination(cluster):
+def test_locks_and_coordination_work_over_slow_links(cluster):
     def locks(a, b):
         first, second = a.lock("l"), b.lock("l")
         assert first.acquire(blocking=False)
@@ -102,7 +102,7 @@ def test_locks_and_coordination(cluster):
     together(cluster, locks, no_waiting, deadlock, coordination, status)
 
 
-def test_queues_and_caches(cluster):
+def test_queues_and_caches_work_over_slow_links(cluster):
     def polling(a, b):
         a.queue("polled").put_many([b"1", b"2", b"3"])
         queue = b.queue("polled")
@@ -173,7 +173,7 @@ def test_queues_and_caches(cluster):
     )
 
 
-def test_http_and_commands(cluster):
+def test_http_and_commands_work_over_slow_links(cluster):
     def call(node, method, path, body=None):
         reply = ask(cluster.http[node], method, path, body, headers=HEADERS)
         assert reply.status < 300, (path, reply)
@@ -218,7 +218,7 @@ def test_http_and_commands(cluster):
     at_once(status, backup, lock_and_cache, queue, users, *[partial(http, n) for n in range(3)])
 
 
-def test_membership(cluster):
+def test_membership_changes_over_slow_links(cluster):
     join = cluster.endpoints[0].removeprefix("tcp://")
     with cluster.node(3, "--join", join):
         until(lambda: "n3" in cluster.run("member", "ls"), "the new member", 60)

@@ -160,7 +160,7 @@ def votes(cluster: coterie.LocalCluster, node: int) -> bool:
         return row is not None and row.voter
 
 
-def test_kills_while_the_log_is_made_shorter() -> None:
+def test_kills_during_log_compaction_lose_nothing() -> None:
     """All nodes die again and again in the midst of snapshots and removals; nothing is lost."""
     with coterie.LocalCluster(3, env=SMALL) as cluster:
         holder = Holder(cluster, 50)

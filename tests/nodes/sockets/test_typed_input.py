@@ -51,7 +51,7 @@ def test_client_commands_take_endpoints(name):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_put_windows_lines_then_delete(run, queue, encoding):
+def test_windows_lines_are_put_and_their_queue_is_deleted(run, queue, encoding):
     lines = "ä\r\nb\r\n".encode(encoding)
     assert run("queue", "put", queue.name, "-", "--lines", "--ttl", "1H", stdin=lines)[0] == 0
     assert [message.body.decode() for message in queue.peek(9)] == ["ä", "b"]
@@ -79,7 +79,9 @@ def test_input_that_is_no_backup_is_not_copied_whole(run, command, pack, tmp_pat
     assert code == 65 and read < 1 << 20 and "it is not a" in capsys.readouterr().err
 
 
-def test_compressed_and_converted_backups(run, tmp_path, monkeypatch, capsys):
+def test_a_compressed_backup_is_read_and_a_converted_one_is_refused(
+    run, tmp_path, monkeypatch, capsys
+):
     monkeypatch.setenv("HOME", str(tmp_path))
     assert run("snapshot", "save", "~/backup")[0] == 0
     saved = (tmp_path / "backup").read_bytes()
@@ -135,12 +137,12 @@ def test_queues_with_such_names_stay_reachable(cluster, queue):
         ("application/openmetrics-text;version=1.0.0;q=0.5,*/*;q=0.2", "text"),
     ],
 )
-def test_accept_weights(cluster, accept, kind):
+def test_the_metrics_format_follows_accept_weights(cluster, accept, kind):
     reply = ask(cluster.http[0], "GET", "/metrics", headers={"Accept": accept})
     assert reply.headers["content-type"].startswith(kind)
 
 
-def test_session_names(cluster):
+def test_a_session_name_must_be_printable_ascii(cluster):
     assert ask(cluster.http[0], "POST", "/session", {"name": "worker one", "ttl": 1}).status == 200
     refused = ask(cluster.http[0], "POST", "/session", {"name": "a\nb"})
     assert "printable ASCII" in refused.json["message"]

@@ -215,7 +215,7 @@ def test_http_users_share_no_sessions_leases_or_responses(cluster):
         assert ann.http("GET", path).json.get("holders", []) == []
 
 
-def test_commands_and_the_audit_log(cluster, tmp_path):
+def test_user_commands_are_audited_without_secrets(cluster, tmp_path):
     user, out = User(cluster, "QUEUE:Cli*:Write", "cache:c:read"), tmp_path / "new.key"
     assert user.key.stat().st_mode & 0o777 == 0o600
     assert "queue:Cli*:write" in run(cluster, "user", "ls").output

@@ -50,7 +50,7 @@ def small(path: Path) -> Path:
 # The file
 
 
-def test_what_was_written_is_read(tmp_path: Path) -> None:
+def test_a_backup_reads_back_as_written(tmp_path: Path) -> None:
     path = small(tmp_path / "backup")
     assert backup.is_backup(path)
     assert len(backup.check(path)) == 32
@@ -221,7 +221,7 @@ def test_all_nodes_begin_with_the_state_as_another_cluster(tmp_path: Path) -> No
             assert (replica.applied, replica.time_us) == (before.applied, before.time_us)
 
 
-def test_of_many_nodes_five_vote(tmp_path: Path) -> None:
+def test_a_restored_cluster_has_at_most_five_voters(tmp_path: Path) -> None:
     saved(tmp_path / "backup")
     peers = parse_peers(",".join(f"node{n}=127.0.0.1:{7000 + n}" for n in range(1, 8)))
     restore_backup(tmp_path / "backup", tmp_path / "data", peers)

@@ -177,9 +177,7 @@ def test_a_permission_error_is_not_a_disk_failure(
     close(open_storage(configuration(directory)))
 
 
-def test_what_the_disk_refuses_is_told_by_a_typed_error(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_disk_errors_are_typed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(PermissionError, match="File exists"):  # nothing is wrong with the disk
         open_storage(configuration(tmp_path / "file"))

@@ -65,7 +65,7 @@ def test_files_grow_are_read_in_part_and_renamed(tmp_path: Path) -> None:
     disk.close()
 
 
-def test_a_directory_that_another_stands_for_is_not_held(tmp_path: Path) -> None:
+def test_a_directory_opened_without_hold_is_not_locked(tmp_path: Path) -> None:
     disks = [FileDisk(tmp_path, reserve_bytes=0, hold=False) for _ in range(2)]
     disks[0].create("one", 1)
     assert disks[1].names() == ["one"]
@@ -166,7 +166,7 @@ def test_errors_are_typed() -> None:
 
 
 @pytest.mark.parametrize("mode", ["fsync", "relaxed"])
-def test_a_log_on_a_real_disk(tmp_path: Path, mode: str) -> None:
+def test_a_log_on_a_real_disk_survives_reopening(tmp_path: Path, mode: str) -> None:
     for start in (1, 51):
         disk = FileDisk(tmp_path, reserve_bytes=0)
         log = Log(disk, node="n", incarnation=1, segment_bytes=4096, mode=mode)  # type: ignore[arg-type]

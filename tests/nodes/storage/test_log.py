@@ -192,7 +192,7 @@ def test_another_node_or_incarnation_is_refused() -> None:
             Log(disk, node=node, incarnation=incarnation).open()
 
 
-def test_fresh_tells_a_new_log() -> None:
+def test_only_a_newly_created_log_is_fresh() -> None:
     disk = MemoryDisk()
     first, second = make(disk), make(disk)
     first.open()
@@ -219,7 +219,7 @@ def test_a_torn_write_is_cut_and_written_over() -> None:
         assert indexes(make(after).open()) == [*expected, len(expected) + 1]
 
 
-def test_what_a_killed_process_wrote_and_did_not_sync_is_not_lost_later() -> None:
+def test_unsynced_writes_of_a_killed_process_are_synced_on_opening() -> None:
     """It is read back from the page cache, and raft counts on it: it must outlive a power cut."""
     disk = MemoryDisk()
     log = make(disk)
@@ -267,7 +267,7 @@ def test_any_operation_may_fail(code: int, late: bool) -> None:
         assert found in (before, after)
 
 
-def test_relaxed_syncs_terms_and_votes_and_tells_an_unclean_end() -> None:
+def test_relaxed_syncs_terms_and_votes_and_detects_an_unclean_shutdown() -> None:
     disk = MemoryDisk()
     log = make(disk, mode="relaxed")
     log.open()
@@ -380,7 +380,7 @@ class SlowDisk(MemoryDisk):
         super().sync(name)
 
 
-def test_what_queues_up_becomes_one_batch() -> None:
+def test_queued_writes_become_one_batch() -> None:
     async def run() -> None:
         disk = SlowDisk()
         driver = Driver(disk)
@@ -405,7 +405,7 @@ def test_what_queues_up_becomes_one_batch() -> None:
     asyncio.run(run())
 
 
-def test_a_write_that_takes_too_long_is_told_until_it_ends(
+def test_a_hung_write_is_reported_until_it_ends(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("coterie.nodes.storage.log_writer.HANGS_S", 0.0)
@@ -429,7 +429,7 @@ def test_a_write_that_takes_too_long_is_told_until_it_ends(
     asyncio.run(run())
 
 
-def test_what_raft_counts_on_is_never_refused() -> None:
+def test_a_large_backlog_of_writes_is_never_refused() -> None:
     """A copy of many small entries, or a node that catches up with them while its disk is slow."""
 
     async def run() -> None:
@@ -467,7 +467,7 @@ def test_close_writes_what_is_queued() -> None:
     asyncio.run(run())
 
 
-def test_a_failed_write_is_told_once_and_nothing_is_written_after() -> None:
+def test_a_failed_write_is_reported_once_and_stops_the_writer() -> None:
     async def run() -> None:
         memory = MemoryDisk()
         disk = FailingDisk(memory, 10)

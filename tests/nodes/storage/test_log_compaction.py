@@ -273,7 +273,7 @@ def test_a_log_holds_what_the_paper_says(seed: int, steps: int) -> None:
     world.reopen()
 
 
-def test_the_steps_reach_everything() -> None:
+def test_random_steps_cover_crashes_removals_reads_and_conflicts() -> None:
     worlds = [World(random.Random(seed)) for seed in range(20)]
     for world in worlds:
         for _ in range(200):
@@ -459,7 +459,7 @@ def test_reads_stay_within_their_bounds() -> None:
     assert make(disk).read(1, 71, 1) == []
 
 
-def test_a_batch_that_writes_an_entry_twice_is_read_by_its_last_word() -> None:
+def test_the_last_copy_of_an_entry_in_a_batch_wins() -> None:
     disk = MemoryDisk()
     log = make(disk)
     log.open()

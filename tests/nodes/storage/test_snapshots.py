@@ -57,7 +57,9 @@ def put(
     st.integers(0, 2**31), st.integers(0, 2**63), st.integers(0, 2**63), st.integers(0, 2**63),
     st.binary(min_size=16, max_size=16),
 )  # fmt: skip
-def test_a_name_tells_all(group: int, index: int, term: int, size: int, digest: bytes) -> None:
+def test_a_file_name_encodes_the_group_and_the_snapshot(
+    group: int, index: int, term: int, size: int, digest: bytes
+) -> None:
     snapshot = Snapshot(index, term, size, digest)
     assert parse_name(file_name(group, snapshot)) == (group, snapshot)
 
@@ -65,7 +67,7 @@ def test_a_name_tells_all(group: int, index: int, term: int, size: int, digest: 
 @pytest.mark.parametrize(
     "name", ["lock", "1-2-3-4-zz.snapshot", "01-2-3-4-00.snapshot", "1-2-3-4.snapshot", "0001.wal"]
 )
-def test_what_is_no_snapshot_is_left_alone(name: str) -> None:
+def test_cleanup_spares_files_that_are_not_snapshots(name: str) -> None:
     assert parse_name(name) is None
     disk = MemoryDisk()
     disk.create(name, 0)
@@ -133,7 +135,7 @@ def test_a_snapshot_is_read_as_it_was_written() -> None:
     assert store.read(2, snapshot, 0, 50) == b""
 
 
-def test_what_is_damaged_is_given_to_nobody() -> None:
+def test_a_corrupt_snapshot_is_not_served() -> None:
     """A peer that was sent it would refuse it, again and again, until it took itself for wrong."""
     disk = MemoryDisk()
     data = bytes(range(256)) * 3000
@@ -246,7 +248,7 @@ class Bench:
             pass
 
 
-def test_a_save_is_pulled_in_slices_and_told_when_it_is_named() -> None:
+def test_a_save_runs_in_slices_and_completes_after_the_rename() -> None:
     disk = MemoryDisk()
     bench = Bench(disk)
     chunks = [random.Random(n).randbytes(100_000) for n in range(9)]
@@ -444,7 +446,7 @@ def test_a_crash_leaves_what_the_log_names(seed: int, steps: int) -> None:
         assert named[1].index >= bench.told.saved[told - 1][1].index
 
 
-def test_on_a_real_disk_in_a_thread(tmp_path: Path) -> None:
+def test_a_thread_saves_a_snapshot_to_a_real_disk(tmp_path: Path) -> None:
     async def run() -> None:
         loop = asyncio.get_running_loop()
         changed = asyncio.Event()

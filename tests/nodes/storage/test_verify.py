@@ -153,7 +153,7 @@ def test_a_log_in_use_is_refused(tmp_path: Path) -> None:
     assert "in use by process" in found.output
 
 
-def test_what_is_no_log_is_refused(tmp_path: Path) -> None:
+def test_a_path_without_a_log_or_snapshot_is_refused(tmp_path: Path) -> None:
     assert verify_wal(tmp_path).exit_code == 1
     assert verify_wal(tmp_path / "nothing").exit_code == 1
     assert verify_snapshot(tmp_path / "nothing").exit_code == 1

@@ -106,7 +106,7 @@ def small_log(size: int = 2048) -> Written:
         max_size=8,
     )
 )
-def test_what_was_written_is_read(batches: Batches) -> None:
+def test_batches_read_back_as_written(batches: Batches) -> None:
     log = Written(16 * 1024)
     for batch in batches:
         log.add(batch)
@@ -172,7 +172,7 @@ def test_a_file_cut_short_is_never_taken_for_a_torn_write() -> None:
             read([log.files[0][:length]])
 
 
-def test_zeros_from_any_byte_of_the_last_batch_on() -> None:
+def test_a_zeroed_tail_is_a_torn_write_only_from_a_sector_boundary() -> None:
     """Cut at a sector's edge it is a torn write; within a sector it is damage."""
     log = small_log()
     _, start, stop = log.places[-1]
@@ -205,7 +205,7 @@ def lose(log: Written, lost: Sequence[tuple[int, int]]) -> list[bytearray]:
 
 
 @pytest.mark.parametrize("filler", [b"\0", b"x", b"\x9d", b"\xb7"])
-def test_every_set_of_lost_sectors_of_the_last_batch(filler: bytes) -> None:
+def test_any_lost_sectors_of_the_last_batch_are_a_torn_write(filler: bytes) -> None:
     """At every alignment of the batch to the sectors."""
     for shift in range(0, 512, 8):
         log = Written(4096)
@@ -237,7 +237,9 @@ def assert_cut_makes_room(found: Found, files: list[bytearray]) -> None:
     st.lists(st.one_of(st.integers(0, 6000).map(bytes), st.binary(max_size=3000)), max_size=4),
     st.randoms(use_true_random=False),
 )
-def test_lost_sectors_of_larger_batches(before: list[int], last: list[bytes], random: Any) -> None:
+def test_lost_sectors_of_a_large_last_batch_are_a_torn_write(
+    before: list[int], last: list[bytes], random: Any
+) -> None:
     log = Written(64 * 1024)
     for number, length in enumerate(before, 1):
         log.add([entry(number, bytes(length))])
@@ -396,7 +398,7 @@ def test_a_relaxed_log_is_cut_at_the_first_missing_sector() -> None:
         assert found.segment.relaxed
 
 
-def test_closed_ends_relaxed() -> None:
+def test_a_clean_close_ends_relaxed_durability() -> None:
     log = Written(8192)
     for kind, relaxed in ((wal.RELAXED, True), (wal.CLOSED, False), (wal.RELAXED, True)):
         log.add([entry(1, b"k" * 600)], kind)
@@ -443,7 +445,7 @@ def test_a_crash_before_the_seal_leaves_it_to_be_made_up() -> None:
     assert records(again) == log.batches and again.unsealed is None
 
 
-def test_nothing_stands_behind_a_seal() -> None:
+def test_data_after_a_seal_is_corruption() -> None:
     log = sealed_log()
     log.files[0][-1] = 1
     with pytest.raises(wal.CorruptLog):

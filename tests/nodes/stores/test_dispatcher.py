@@ -264,7 +264,7 @@ def test_the_simulated_store_is_deterministic() -> None:
     assert story() == story()
 
 
-def test_what_lands_late_replaces_nothing_newer() -> None:
+def test_a_late_write_replaces_nothing_newer() -> None:
     sim = StoreSimulation(1)
     assert sim.store is not None
     memory = sim.store.memory

@@ -18,5 +18,5 @@ OLD, NEW = Primary(1, "z"), Primary(2, "a")
         pytest.param(NEW, [OLD], True, OLD, id="all sentinels were reset"),
     ],
 )
-def test_choice_of_the_primary(known, named, complete, chosen):
+def test_the_primary_is_chosen_from_the_sentinels_responses(known, named, complete, chosen):
     assert choose_primary(known, named, complete) == chosen

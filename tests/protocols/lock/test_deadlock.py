@@ -181,7 +181,9 @@ def entangle(env: Harness, kind: str, place: int, follower: int) -> Callable[[in
 
 @pytest.mark.parametrize("size", [2, 3, 10])
 @pytest.mark.parametrize("kind", ["held", "shared", "earlier", "upgrade", "mixed"])
-def test_a_ring_of_every_kind(env: Harness, size: int, kind: str) -> None:
+def test_a_cycle_is_found_whatever_kinds_of_wait_form_it(
+    env: Harness, size: int, kind: str
+) -> None:
     """Each waits for the next in one way, or in every way in turn."""
     kinds = ("held", "shared", "earlier", "upgrade")
     ring = [env.begin() for _ in range(size)]
@@ -201,7 +203,7 @@ def test_a_ring_of_every_kind(env: Harness, size: int, kind: str) -> None:
     assert env.victims() == [max(ring)]
 
 
-def test_through_shared_holders(env: Harness) -> None:
+def test_a_cycle_through_shared_holders_is_found(env: Harness) -> None:
     one, two, three = (env.begin() for _ in range(3))
     env.lock(one, "a", shared=True)
     env.lock(two, "a", shared=True)
@@ -215,7 +217,7 @@ def test_through_shared_holders(env: Harness) -> None:
     assert env.has(two) == {"a": True, "b": True} and env.has(one) == {"a": True}
 
 
-def test_through_an_earlier_wait(env: Harness) -> None:
+def test_a_cycle_through_an_earlier_waiter_is_found(env: Harness) -> None:
     """A reader waits for a writer that only waits itself; holders alone would show no cycle."""
     reader, writer, late = (env.begin() for _ in range(3))
     env.lock(reader, "a", shared=True)
@@ -230,7 +232,7 @@ def test_through_an_earlier_wait(env: Harness) -> None:
     assert env.has(reader) == {"a": True, "b": True} and env.has(writer) == {"a": False}
 
 
-def test_through_the_wait_of_an_owner_that_holds_nothing(env: Harness) -> None:
+def test_a_cycle_through_a_waiter_that_holds_nothing_is_found(env: Harness) -> None:
     """The youngest is the writer in between: without it the reader may share the lock."""
     reader, late = env.begin(), env.begin()
     writer = env.begin()
@@ -244,7 +246,7 @@ def test_through_the_wait_of_an_owner_that_holds_nothing(env: Harness) -> None:
     assert env.has(late) == {"a": True, "b": True} and env.has(reader)["b"] is False
 
 
-def test_two_upgrades(env: Harness) -> None:
+def test_two_upgrades_of_one_lock_deadlock(env: Harness) -> None:
     one, two = env.begin(), env.begin()
     grants = {owner: env.lock(owner, "a", shared=True).grant for owner in (one, two)}
     assert isinstance(env.ask(one, Upgrade("a", grants[one])), Queued)
@@ -255,7 +257,7 @@ def test_two_upgrades(env: Harness) -> None:
     assert claim.owner == one and not claim.shared
 
 
-def test_two_upgrades_of_grants_that_are_owners_by_themselves(env: Harness) -> None:
+def test_two_upgrades_outside_transactions_deadlock(env: Harness) -> None:
     group = env.group
     sessions = [group.open(client) for client in (1, 2)]
     grants = [group.ask(session, Acquire("a", shared=True)).grant for session in sessions]
@@ -270,7 +272,7 @@ def test_two_upgrades_of_grants_that_are_owners_by_themselves(env: Harness) -> N
     assert group.ask(sessions[1], Abort(grants[1])) == Ended() and not env.victims()
 
 
-def test_through_an_upgrade(env: Harness) -> None:
+def test_a_cycle_through_an_upgrade_is_found(env: Harness) -> None:
     one, two = env.begin(), env.begin()
     grant = env.lock(one, "a", shared=True).grant
     env.lock(two, "a", shared=True)
@@ -331,7 +333,7 @@ def test_two_cycles_closed_at_once_share_their_youngest(env: Harness) -> None:
     assert env.has(one)["a"] is True and env.has(two)["a"] is False
 
 
-def test_several_cycles_that_share_members_in_the_middle(env: Harness) -> None:
+def test_overlapping_cycles_lose_only_their_youngest_owners(env: Harness) -> None:
     """1 -> 2 -> 3 -> 1 and 2 -> 3 -> 4 -> 2: the youngest of each, and no more."""
     one, two, three, four = (env.begin() for _ in range(4))
     env.lock(one, "a")
@@ -349,7 +351,7 @@ def test_several_cycles_that_share_members_in_the_middle(env: Harness) -> None:
     assert three in victims and set(victims) <= {three, four}
 
 
-def test_two_threads_with_nested_locks(env: Harness) -> None:
+def test_two_threads_that_nest_locks_in_opposite_order_deadlock(env: Harness) -> None:
     group = env.group
     one, two = group.open(1), group.open(2)
     a = group.ask(one, Acquire("a")).grant
@@ -365,7 +367,7 @@ def test_two_threads_with_nested_locks(env: Harness) -> None:
     assert code(group.ask(two, Acquire("c", owner=b))) is Code.NOT_HELD, "that nest is over"
 
 
-def test_a_thread_that_asks_for_what_it_holds(env: Harness) -> None:
+def test_a_thread_that_requests_its_own_lock_deadlocks(env: Harness) -> None:
     group = env.group
     one = group.open(1)
     grant = group.ask(one, Acquire("a")).grant
@@ -436,7 +438,7 @@ def test_an_owner_that_asked_again_and_is_granted_its_first_wait_is_found_by_the
     assert env.victims() == [nest] and other in group.locks.index.holders["a"]
 
 
-def test_through_several_locks_asked_for_at_once(env: Harness) -> None:
+def test_a_cycle_through_acquire_all_is_found(env: Harness) -> None:
     one, two = env.begin(), env.begin()
     env.lock(one, "a")
     env.lock(two, "b")
@@ -448,7 +450,7 @@ def test_through_several_locks_asked_for_at_once(env: Harness) -> None:
     assert env.has(one) == {"a": True, "x": True, "b": True}
 
 
-def test_behind_several_locks_asked_for_at_once(env: Harness) -> None:
+def test_a_cycle_through_a_waiter_behind_acquire_all_is_found(env: Harness) -> None:
     """Who waits only behind one that waits for another lock too."""
     holder, asker, late = (env.begin() for _ in range(3))
     env.lock(holder, "b")
@@ -460,7 +462,7 @@ def test_behind_several_locks_asked_for_at_once(env: Harness) -> None:
     assert env.victims() == [late]
 
 
-def test_an_owner_with_two_waits_that_holds_nothing(env: Harness) -> None:
+def test_a_cycle_through_an_owner_with_two_waits_and_no_lock_is_found(env: Harness) -> None:
     one, two, other = (env.begin() for _ in range(3))
     env.lock(other, "a")
     env.lock(one, "a")
@@ -506,7 +508,7 @@ def test_an_old_proposal_of_the_sweep_harms_nobody() -> None:
     assert env.victims() == [two], "nor a second time"
 
 
-def test_a_proposal_is_believed_only_if_every_edge_stands_and_they_close() -> None:
+def test_a_proposed_cycle_applies_only_if_it_is_closed_and_every_edge_exists() -> None:
     env = Harness("sweep")
     one, two, three = (env.begin() for _ in range(3))
     a = env.lock(one, "a").grant
@@ -538,7 +540,7 @@ def test_a_proposal_is_believed_only_if_every_edge_stands_and_they_close() -> No
     assert env.victims() == [two]
 
 
-def test_the_owner_of_another_session_is_nobodys(env: Harness) -> None:
+def test_a_session_cannot_act_as_another_sessions_owner(env: Harness) -> None:
     one, other = env.begin(), env.begin()
     grant = env.group.ask(env.session_of[one], Acquire("a")).grant
     env.group.ask(env.session_of[one], Acquire("b", owner=grant))
@@ -858,7 +860,7 @@ def test_a_sweep_goes_on_when_what_it_looks_at_goes_between_two_slices(looks: in
     assert search.advance(100) is None and search.finished
 
 
-def test_a_look_at_a_lock_that_many_share_is_bounded_too() -> None:
+def test_a_search_step_over_many_shared_holders_is_bounded() -> None:
     """2,000 share it and wait for nothing; the search looks at each of them."""
     env = Harness("both")
     asker = env.begin()
@@ -875,7 +877,7 @@ def test_a_look_at_a_lock_that_many_share_is_bounded_too() -> None:
     assert search.finished and search.visited >= 2_000
 
 
-def test_converted_in_a_transaction(env: Harness) -> None:
+def test_a_transaction_upgrades_by_acquiring_again(env: Harness) -> None:
     """A transaction that asks again has the lock already; it upgrades by asking for more."""
     one = env.begin()
     first = env.lock(one, "a", shared=True)

@@ -30,14 +30,14 @@ def port() -> DirectPort:
 @pytest.mark.parametrize(
     "name", ["a", "orders/42", "...", " ", "x" * 255, "ä" * 127, "日本", "a\u00a0b", "~"]
 )
-def test_good_names(name: str) -> None:
+def test_valid_names_are_accepted(name: str) -> None:
     assert name_is_good(name)
 
 
 @pytest.mark.parametrize(
     "name", ["", ".", "..", "a\nb", "\x00", "\x7f", "a\x85b", "x" * 256, "ä" * 128, "\ud800"]
 )
-def test_bad_names(name: str) -> None:
+def test_invalid_names_are_refused(name: str) -> None:
     assert not name_is_good(name)
 
 

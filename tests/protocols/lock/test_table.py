@@ -129,7 +129,7 @@ def test_an_upgrade_reported_to_two_callers_stays_when_one_gives_up(group: Contr
 
 
 @pytest.mark.parametrize("forced", ["a", "b", "c"])
-def test_of_several_locks_the_others_go_if_one_was_taken_before_the_client_saw_the_grant(
+def test_cancelling_acquire_all_releases_the_rest_after_a_forced_release(
     group: ControlGroup, forced: str
 ) -> None:
     session, other = group.open(1), group.open(2)
@@ -145,7 +145,7 @@ def test_of_several_locks_the_others_go_if_one_was_taken_before_the_client_saw_t
     assert not group.locks.index.holders
 
 
-def test_of_a_grant_that_is_watched_only_itself_counts(group: ControlGroup) -> None:
+def test_the_status_of_a_watched_grant_ignores_the_others_of_its_batch(group: ControlGroup) -> None:
     """The first of several has the number by which all of them were asked for."""
     session, other = group.open(1), group.open(2)
     transaction = group.ask(session, BeginTransaction()).transaction
@@ -276,7 +276,7 @@ def test_one_end_lets_several_locks_go_with_an_epoch_each(group: ControlGroup) -
     assert len({token for *_, token in told}) == 1, "one operation number, one era per lock"
 
 
-def test_news_of_a_wait(group: ControlGroup) -> None:
+def test_the_status_of_a_wait_follows_its_grant_and_release(group: ControlGroup) -> None:
     one, two = group.open(1), group.open(2)
     first = group.ask(one, Acquire("a"))
     wait = group.ask(two, Acquire("a")).wait
@@ -394,7 +394,9 @@ def test_a_thousand_readers_are_let_in_by_steps(
     assert not group.locks.deferrals.until and list(group.locks.index.waits["a"]) == [writer]
 
 
-def test_limits(group: ControlGroup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiters_holders_locks_and_claims_are_bounded(
+    group: ControlGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(table, "WAITS_PER_LOCK_MAX", 2)
     monkeypatch.setattr(table, "HOLDERS_PER_LOCK_MAX", 2)
     monkeypatch.setattr(table, "LOCKS_MAX", 2)
@@ -475,7 +477,7 @@ def query(group: ControlGroup, what: Any) -> Any:
     return group.locks.query(group.replica.moment, what)
 
 
-def test_inspect(group: ControlGroup) -> None:
+def test_inspect_lists_holders_and_waiters(group: ControlGroup) -> None:
     one, two = group.open(1, name="host:1"), group.open(2, name="host:2")
     assert query(group, Inspect("a")).locks == ()
     first = group.ask(one, Acquire("a"))

@@ -75,7 +75,9 @@ def test_every_change_is_reported_once_and_in_order(port: DirectPort) -> None:
     assert query(group, ListLocks()).revision == others.revision
 
 
-def test_pages_and_forgotten_events(port: DirectPort, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_events_come_in_pages_and_a_gap_is_reported(
+    port: DirectPort, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(inspection, "EVENTS_MAX", 3)
     group = port.group
     session = group.open(1)
@@ -166,7 +168,7 @@ def test_only_the_leader_writes_it_down(port: DirectPort) -> None:
     assert not port.notes and not group.locks.notes
 
 
-def test_the_graph_tells_owners(port: DirectPort) -> None:
+def test_the_graph_lists_its_owners(port: DirectPort) -> None:
     group = port.group
     one, two = group.open(1, name="c1"), group.open(2, name="c2")
     owner = group.ask(one, BeginTransaction()).transaction
@@ -184,7 +186,7 @@ def test_the_graph_tells_owners(port: DirectPort) -> None:
 
 
 class TestLimits:
-    def test_of_a_transaction(self, port: DirectPort) -> None:
+    def test_locks_per_transaction_are_bounded(self, port: DirectPort) -> None:
         group = port.group
         session = group.open(1)
         owner = group.ask(session, BeginTransaction()).transaction
@@ -196,7 +198,9 @@ class TestLimits:
         assert code(group.ask(session, AcquireAll(("b",), owner=owner))) is Code.NO_ROOM
         assert isinstance(group.ask(session, Acquire("b")), Granted), "of that transaction only"
 
-    def test_of_a_session(self, port: DirectPort, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_claims_per_session_are_bounded(
+        self, port: DirectPort, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         monkeypatch.setattr(table, "CLAIMS_PER_SESSION_MAX", 3)
         group = port.group
         session = group.open(1)
@@ -206,7 +210,9 @@ class TestLimits:
             group.ask(session, BeginTransaction())
         assert code(group.ask(session, BeginTransaction())) is Code.NO_ROOM
 
-    def test_of_a_name(self, port: DirectPort, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_waiters_per_lock_are_bounded(
+        self, port: DirectPort, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         monkeypatch.setattr(table, "WAITS_PER_LOCK_MAX", 1)
         group = port.group
         session = group.open(1)
@@ -215,7 +221,9 @@ class TestLimits:
         assert code(group.ask(session, AcquireAll(("b", "c")))) is Code.NO_ROOM
         assert code(group.ask(session, Acquire("a"))) is Code.NO_ROOM
 
-    def test_of_one_command(self, port: DirectPort, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_grants_per_command_are_bounded(
+        self, port: DirectPort, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         """One command grants so many waits, over all locks; the leader goes on with the rest."""
         for module in (table, granting):
             monkeypatch.setattr(module, "STEP", 3)
@@ -231,7 +239,7 @@ class TestLimits:
         self.open_all(port)
         assert not group.locks.index.waits
 
-    def test_of_one_command_that_grants_several_locks_at_once(
+    def test_acquire_all_counts_towards_the_grants_per_command(
         self, port: DirectPort, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         for module in (table, granting):
@@ -269,7 +277,7 @@ class TestLimits:
         (ForceRelease(".."), Code.BAD_NAME),
     ],
 )
-def test_what_has_no_meaning_is_refused(port: DirectPort, operation: Any, expected: Code) -> None:
+def test_invalid_operations_are_refused(port: DirectPort, operation: Any, expected: Code) -> None:
     port.request([operation], session=port.group.open(7), group=CONTROL)
     (result,) = port.answered()
     assert code(result) is expected and not port.proposals

@@ -12,7 +12,7 @@ from coterie.protocols.versions import unsupported
 COUNT = Increment("c", "k", ttl_us=100)
 
 
-def test_the_embedded_store():
+def test_increments_keep_the_ttl_of_an_embedded_counter():
     machine = CacheMachine()
     for time_us, operation, expected in [
         (1, Increment("c", "k"), (b"1", 0)),
@@ -30,7 +30,7 @@ def test_the_embedded_store():
 @pytest.mark.parametrize(
     ("row", "ttl_us"), [(None, 100), (Kept(1, b"1"), 100), (Kept(1, b"1", 5), SAME_END)]
 )
-def test_an_external_store(row, ttl_us):
+def test_increments_keep_the_ttl_of_an_external_counter(row, ttl_us):
     assert resolve(COUNT, row).ttl_us == ttl_us
 
 

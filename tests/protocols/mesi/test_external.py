@@ -131,7 +131,7 @@ def test_a_late_save_does_not_replace_an_expired_value(
     assert stored(harness, "k") == [None if fenced else b"old"]
 
 
-def test_what_is_saved_does_not_pile_up_in_the_log() -> None:
+def test_a_checkpoint_drops_saved_writes_from_the_state() -> None:
     harness = CacheHarness((), external=True)
     for number in range(2_000):
         harness.set(b"v", number, key=f"k{number}")

@@ -71,7 +71,7 @@ def test_a_read_after_an_ack_does_not_share_an_earlier_fetch() -> None:
     assert [version for _, version, _ in harness.reads] == [1, 2]
 
 
-def test_a_deletion_is_not_undone_by_a_fill_on_its_way() -> None:
+def test_a_deletion_is_not_undone_by_a_fill_in_flight() -> None:
     harness = CacheHarness(("a",))
     harness.set(b"0", 0)
     harness.run()

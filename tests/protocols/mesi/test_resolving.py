@@ -38,7 +38,7 @@ def drawn(source: random.Random, version: int) -> Any:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_both_stores_answer_alike(seed: int) -> None:
+def test_embedded_and_external_stores_give_the_same_results(seed: int) -> None:
     source = random.Random(seed)
     replicated, outside = CacheMachine(), CacheMachine()
     row: Kept | None = None

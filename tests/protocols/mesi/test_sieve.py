@@ -52,7 +52,7 @@ def read(lru: LruCache, lease: Lease, name: Name) -> bool:
 
 
 @pytest.mark.parametrize("capacity", [1, 2, 5, 20])
-def test_it_does_as_the_paper_says(capacity: int) -> None:
+def test_sieve_matches_the_algorithm_in_its_paper(capacity: int) -> None:
     source, lease = random.Random(capacity), Lease(1, 1, 1, FOREVER)
     lru, paper = POLICIES["sieve"](capacity, lambda: 0.0), Paper(capacity)
     for _ in range(5_000):

@@ -65,7 +65,7 @@ def rows(placement: tuple[tuple[str, ...], ...]) -> list[Placed]:
     ]
 
 
-def test_two_groups_move_at_a_time_until_all_stand_as_the_ring_says() -> None:
+def test_two_groups_move_at_a_time_until_the_placement_matches_the_ring() -> None:
     before, after = NAMES[:3], NAMES[:5]
     groups = rows(place(before, 12, 3))
     left = [remaining(after, groups, 3)]

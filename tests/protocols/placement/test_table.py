@@ -81,7 +81,7 @@ def test_bootstrap_a_second_time_changes_nothing(table: Table) -> None:
 
 
 @pytest.mark.parametrize("operation", [add("d"), RemoveMember("a")])
-def test_before_the_bootstrap_members_stay(operation: Any) -> None:
+def test_membership_changes_are_busy_before_the_bootstrap(operation: Any) -> None:
     result = Table().do(operation)
     assert isinstance(result, Failure) and result.code is Code.BUSY
 
@@ -112,7 +112,7 @@ def test_a_node_joins_once_it_is_reported_and_leaves_once_it_is_not(table: Table
         (HandOver("a"), Code.MALFORMED),
     ],
 )
-def test_what_is_refused(table: Table, operation: Any, code: Code) -> None:
+def test_invalid_membership_changes_are_refused(table: Table, operation: Any, code: Code) -> None:
     result = table.do(operation)
     assert isinstance(result, Failure) and result.code is code and result.text
 
@@ -140,7 +140,7 @@ def test_a_cluster_has_a_limit(table: Table) -> None:
     assert isinstance(one_too_many, Failure) and one_too_many.code is Code.MALFORMED
 
 
-def test_a_report_never_gives_way_to_an_older_one(table: Table) -> None:
+def test_an_older_report_never_replaces_a_newer_one(table: Table) -> None:
     table.do(Report(1, 5, (("a", 1, True),)))
     table.do(Report(1, 4, (("b", 1, True),)))
     table.do(Report(99, 4, (("b", 1, True),)))

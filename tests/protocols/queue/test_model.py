@@ -465,7 +465,7 @@ def dataclasses_replace(said: Settlement) -> Settlement:
     return Settlement(said.id, said.token, said.verb, SECOND)
 
 
-def test_it_does_what_a_naive_queue_does(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_queue_matches_a_naive_model(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queue_module, "LEASED_MAX", LEASED_MAX)
     monkeypatch.setattr(queue_module, "DEAD_MAX", DEAD_MAX)
     monkeypatch.setattr(dedup, "DEDUP_MAX", DEDUP_MAX)

@@ -185,7 +185,9 @@ def come(env: Harness, consumer: int = 1, *, client: int = 7, **of: Any) -> int:
         (Purge(".."), Code.BAD_NAME),
     ],
 )
-def test_what_has_no_meaning_is_refused(env: Harness, operation: Message, expected: Code) -> None:
+def test_invalid_operations_are_refused_without_an_entry(
+    env: Harness, operation: Message, expected: Code
+) -> None:
     before = len(env.group.log)
     assert code(env.ask(operation)[0]) is expected
     assert len(env.group.log) == before, "it costs no entry"
@@ -204,12 +206,12 @@ def test_what_has_no_meaning_is_refused(env: Harness, operation: Message, expect
         (Attend((Attending("q", 1, 0, 1, 1, True),) * 1_001), Code.MALFORMED),
     ],
 )
-def test_what_cannot_be_asked(env: Harness, query: Message, expected: Code) -> None:
+def test_invalid_queries_are_refused(env: Harness, query: Message, expected: Code) -> None:
     assert code(env.ask(query)[0]) is expected
     assert code(env.ask(query)[0]) is expected, "also when all is settled"
 
 
-def test_a_bad_one_among_good_ones(env: Harness) -> None:
+def test_an_invalid_operation_does_not_fail_its_batch(env: Harness) -> None:
     stored, refused, settled = env.ask(put(b"a"), Put("q", ()), Settle("q", (Settlement(1, 1, 0),)))
     assert len(stored.ids) == 1 and code(refused) is Code.MALFORMED
     assert isinstance(settled, Settled)
@@ -276,7 +278,7 @@ def test_nobody_is_given_more_than_its_credit(env: Harness) -> None:
     assert env.told() == [(7, 1, [b"3", b"4"])]
 
 
-def test_what_is_on_its_way_counts_too(env: Harness) -> None:
+def test_leases_in_flight_count_against_credit(env: Harness) -> None:
     env.ask(put(b"a", b"b", b"c"))
     env.send(attend(credit=2, hungry=2))
     env.turn()
@@ -298,7 +300,7 @@ def test_waiting_receivers_come_before_prefetch(env: Harness) -> None:
     assert env.told() == [(7, 1, [b"b"])]
 
 
-def test_in_turn_and_evenly(env: Harness) -> None:
+def test_consumers_are_served_in_round_robin_order(env: Harness) -> None:
     for consumer in (1, 2, 3):
         come(env, consumer, credit=10, hungry=10)
     served = []
@@ -355,7 +357,7 @@ def test_a_silent_consumer_is_given_nothing(env: Harness) -> None:
     assert env.told() == [(7, 1, [b"a"])]
 
 
-def test_credit_0_is_a_farewell(env: Harness) -> None:
+def test_zero_credit_stops_deliveries(env: Harness) -> None:
     come(env, credit=5)
     come(env, credit=0)
     env.ask(put(b"a"))
@@ -417,7 +419,7 @@ def test_while_paused_nobody_is_served(env: Harness) -> None:
     assert env.told() == [(7, 1, [b"a"])]
 
 
-def test_too_many_consumers(env: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_consumers_are_bounded(env: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(consumers, "CONSUMERS_MAX", 2)
     come(env, 1)
     come(env, 2)
@@ -488,7 +490,7 @@ def test_a_departing_consumer_learns_of_lost_deliveries(env: Harness) -> None:
     assert env.told() == [(7, 1, [b"a"])]
 
 
-def test_a_new_leader_tells_what_it_finds_leased(env: Harness) -> None:
+def test_a_new_leader_resends_existing_leases(env: Harness) -> None:
     env.ask(put(b"a", b"b"))
     come(env, credit=2)
     tokens = [d.token for d in env.hints()[0][1].deliveries]
@@ -606,7 +608,7 @@ def test_a_follower_proposes_nothing(env: Harness) -> None:
     assert not env.port.proposals
 
 
-def test_what_a_gone_consumer_fetched_is_recalled(env: Harness) -> None:
+def test_messages_prefetched_by_a_silent_consumer_are_recalled(env: Harness) -> None:
     env.ask(put(b"a", b"b", b"c"))
     come(env, 1, credit=2, hungry=0, begun=False)
     come(env, 2, credit=1)
@@ -720,7 +722,7 @@ def test_look_counts_consumers_and_knows_the_time(env: Harness) -> None:
     assert row.oldest_us == 3 * SECOND
 
 
-def test_status_tells_of_queues(env: Harness) -> None:
+def test_status_reports_queue_counts_and_memory(env: Harness) -> None:
     env.ask(put(b"a", b"b"))
     come(env)
     status = env.plugin.status()
@@ -747,7 +749,7 @@ def test_a_delivery_that_empties_the_queue_needs_no_further_turn(env: Harness) -
     assert env.plugin.deadline() > env.port.clock
 
 
-def test_a_recall_is_looked_at_again(env: Harness) -> None:
+def test_a_recall_spares_a_message_that_was_begun_meanwhile(env: Harness) -> None:
     env.ask(put(b"a"))
     come(env, 1, hungry=0, begun=False)
     (held,) = env.table.queues["q"].store.leased.values()

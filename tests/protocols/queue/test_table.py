@@ -143,7 +143,7 @@ def test_higher_priorities_go_first(partition: Partition) -> None:
     assert partition.bodies() == [b"low"]
 
 
-def test_what_comes_back_takes_its_old_place(partition: Partition) -> None:
+def test_a_requeued_message_keeps_its_position(partition: Partition) -> None:
     partition.put(b"a", b"b", b"c", b"d")
     a, b, c = partition.lease(3)
     partition.settle("nack", b)
@@ -206,7 +206,7 @@ def test_in_version_1_only_an_entry_expires_a_message(partition: Partition) -> N
 # Groups
 
 
-def test_one_of_a_group_is_under_way_in_order(partition: Partition) -> None:
+def test_a_group_delivers_one_message_at_a_time_in_order(partition: Partition) -> None:
     partition.put(b"a1", b"a2", b"a3", group="a")
     partition.put(b"b1", group="b")
     partition.put(b"x")
@@ -224,7 +224,7 @@ def test_one_of_a_group_is_under_way_in_order(partition: Partition) -> None:
     assert partition.bodies() == [b"a3"]
 
 
-def test_a_group_stands_where_its_first_does(partition: Partition) -> None:
+def test_a_group_has_the_priority_of_its_first_message(partition: Partition) -> None:
     partition.put(b"low", group="a")
     partition.put(b"high", group="a", priority=5)
     partition.put(b"x", priority=1)
@@ -258,7 +258,9 @@ def test_a_redriven_message_of_a_group_is_its_first_again(partition: Partition) 
     assert partition.settle("extend", a2, argument_us=SECOND) == STALE
 
 
-def test_a_lease_of_a_group_goes_on_only_while_no_other_is_under_way(partition: Partition) -> None:
+def test_an_expired_lease_cannot_be_extended_while_its_group_has_another(
+    partition: Partition,
+) -> None:
     partition.put(b"a1", b"a2", group="a")
     (a1,) = partition.lease(1)
     partition.settle("reject", a1)
@@ -325,7 +327,7 @@ def test_a_late_ack_counts_while_the_message_was_not_leased_again(partition: Par
 
 
 @pytest.mark.parametrize("verb", ["nack", "release", "reject"])
-def test_what_was_settled_is_not_acknowledged_later(partition: Partition, verb: str) -> None:
+def test_an_ack_after_another_settlement_is_stale(partition: Partition, verb: str) -> None:
     partition.put(b"a")
     (a,) = partition.lease()
     assert partition.settle(verb, a) == DONE
@@ -333,7 +335,7 @@ def test_what_was_settled_is_not_acknowledged_later(partition: Partition, verb: 
     assert standing(partition).ready + standing(partition).dead == 1
 
 
-def test_late_words_of_all_kinds(partition: Partition) -> None:
+def test_an_expired_lease_can_be_settled_until_redelivery(partition: Partition) -> None:
     partition.put(*[b"%d" % n for n in range(6)])
     held = partition.lease(6)
     partition.pass_time(31)
@@ -354,7 +356,7 @@ def test_late_words_of_all_kinds(partition: Partition) -> None:
     ]  # fmt: skip
 
 
-def test_extending_is_from_now(partition: Partition) -> None:
+def test_an_extension_counts_from_now(partition: Partition) -> None:
     partition.put(b"a")
     (a,) = partition.lease()
     partition.pass_time(20)
@@ -384,7 +386,7 @@ def test_a_release_does_not_count(partition: Partition) -> None:
     assert standing(partition, "p").dead == 1
 
 
-def test_what_was_fetched_ahead_counts_when_it_is_begun(partition: Partition) -> None:
+def test_a_prefetched_message_counts_as_delivered_when_it_is_begun(partition: Partition) -> None:
     """Messages prefetched beside a poison message are not dead-lettered with it."""
     partition.declare("p", max_deliveries=2, visibility_us=10 * SECOND)
     partition.put(b"poison", b"neighbour", name="p")
@@ -411,7 +413,7 @@ def test_visibility_starts_when_a_message_is_begun(partition: Partition) -> None
     assert partition.queue().store.waiting[a.id].deliveries == 1
 
 
-def test_what_a_gone_consumer_fetched_goes_back_uncounted(partition: Partition) -> None:
+def test_a_recall_requeues_prefetched_messages_without_counting_them(partition: Partition) -> None:
     partition.put(*[b"%d" % n for n in range(5)])
     fetched = partition.lease(3, client=7, consumer=1, begun=False)
     partition.settle("begin", fetched[0])
@@ -438,7 +440,7 @@ def test_only_so_many_are_leased_at_once(
     assert partition.settle("extend", held[1], argument_us=SECOND) == STALE
 
 
-def test_an_expiry_is_looked_at_again(partition: Partition) -> None:
+def test_an_expiry_is_checked_again_when_applied(partition: Partition) -> None:
     partition.put(b"a")
     (a,) = partition.lease()
     partition.pass_time(5, expire=False)
@@ -453,7 +455,7 @@ def test_an_expiry_is_looked_at_again(partition: Partition) -> None:
 # Dead letters
 
 
-def test_max_deliveries_and_then_the_dead_letters(partition: Partition) -> None:
+def test_a_message_is_dead_lettered_after_max_deliveries(partition: Partition) -> None:
     partition.declare("p", max_deliveries=3)
     partition.put(b"poison", name="p")
     partition.settle("nack", partition.lease(name="p")[0], "p")
@@ -482,7 +484,7 @@ def test_an_ack_also_counts_for_whom_the_last_lease_ran_out(partition: Partition
     assert seen.reason == "delivered 1 times; its last lease ran out"
 
 
-def test_rejected_with_a_reason_of_bounded_length(partition: Partition) -> None:
+def test_a_rejection_reason_is_truncated(partition: Partition) -> None:
     partition.put(b"a")
     (a,) = partition.lease()
     partition.settle("reject", a, reason="no such customer" + "!" * 2_000)
@@ -491,7 +493,7 @@ def test_rejected_with_a_reason_of_bounded_length(partition: Partition) -> None:
     assert len(seen.reason) == queue_module.REASON_MAX
 
 
-def test_redriven_by_id_or_the_oldest(partition: Partition) -> None:
+def test_redrive_takes_the_given_ids_or_the_oldest(partition: Partition) -> None:
     partition.put(*[b"%d" % n for n in range(5)])
     held = partition.lease(5)
     for one in held:
@@ -556,7 +558,7 @@ def test_a_full_queue_rejects(partition: Partition) -> None:
     assert standing(partition, "p").ready == 4, "what comes back is never refused"
 
 
-def test_a_full_queue_by_bytes(partition: Partition) -> None:
+def test_max_bytes_rejects_a_put_that_does_not_fit(partition: Partition) -> None:
     partition.declare("p", max_bytes=10)
     assert len(partition.put(b"12345", name="p", headers=(("a", "b"),)).ids) == 1
     assert code(partition.put(b"1234", name="p").failure) is Code.FULL
@@ -565,7 +567,7 @@ def test_a_full_queue_by_bytes(partition: Partition) -> None:
     assert partition.put(b"123", name="p").failure is None
 
 
-def test_all_or_nothing(partition: Partition) -> None:
+def test_an_atomic_put_stores_all_messages_or_none(partition: Partition) -> None:
     partition.declare("p", max_length=3)
     partition.put(b"a", name="p")
     assert code(partition.put(b"b", b"c", b"d", name="p", whole=True)) is Code.FULL
@@ -597,7 +599,7 @@ def test_one_put_drops_only_so_many(partition: Partition, monkeypatch: pytest.Mo
     assert partition.put(b"y" * 9, name="p").failure is None, "asked again it goes on"
 
 
-def test_what_waits_behind_its_group_is_not_dropped(partition: Partition) -> None:
+def test_drop_oldest_spares_messages_held_back_by_their_group(partition: Partition) -> None:
     partition.declare("p", max_length=2, on_full=DROP_OLDEST)
     partition.put(b"a1", b"a2", b"a3", name="p", group="a")
     assert partition.bodies(name="p") == [b"a2"]
@@ -677,7 +679,7 @@ def test_a_whole_put_needs_room_only_for_what_is_new(partition: Partition) -> No
     assert partition.bodies(name="p") == [b"a", b"b", b"c"]
 
 
-def test_known_ones_between_others_do_not_break_their_batch(partition: Partition) -> None:
+def test_a_duplicate_within_a_batch_leaves_the_other_ids_in_place(partition: Partition) -> None:
     partition.put(b"x", dedup_id="1")
     rows = (Row(b"a"), Row(b"b"), Row(b"x", dedup_id="1"), Row(b"c"), Row(b"d", priority=1))
     ids = partition.apply(Put("q", rows)).ids
@@ -707,7 +709,7 @@ def test_purge_drops_what_is_ready_or_delayed(partition: Partition) -> None:
     assert partition.bodies() == [b"a3"]
 
 
-def test_what_was_purged_gives_its_memory_back_in_steps(partition: Partition) -> None:
+def test_a_purge_frees_memory_in_steps(partition: Partition) -> None:
     table = partition.table
     partition.put(*[b"x"] * 2_500)
     partition.put(*[b"x"] * 2_500, ttl_us=SECOND)
@@ -763,7 +765,7 @@ def test_a_group_that_is_given_up_frees_its_queues_in_steps(partition: Partition
 # Looking
 
 
-def test_how_a_queue_stands(partition: Partition) -> None:
+def test_stats_count_messages_bytes_and_age(partition: Partition) -> None:
     partition.put(b"12345", b"678")
     partition.pass_time(7)
     partition.put(b"9", delay_us=SECOND)
@@ -786,7 +788,7 @@ def test_peek_shows_no_more_than_a_frame_takes(partition: Partition) -> None:
     assert partition.query(Peek("q", 0)).messages == ()
 
 
-def test_what_was_taken_of_a_batch_does_not_stay_in_memory(partition: Partition) -> None:
+def test_consumed_messages_of_a_batch_are_freed(partition: Partition) -> None:
     """The last of them may wait for days."""
     rows = tuple(Row(bytes(10_000)) for _ in range(100))
     stored = partition.apply(Put("q", rows, True))

@@ -91,7 +91,7 @@ def test_a_node_that_was_not_seen_is_recorded_later() -> None:
     assert len(cluster.leaders()) == 1
 
 
-def test_the_cluster_is_told_only_when_its_entry_is_durable() -> None:
+def test_the_cluster_id_is_announced_only_when_its_entry_is_durable() -> None:
     cluster = RaftCluster(bootstrapped=False)
     cluster.autosync = False
     cluster.advance(1.5)
@@ -208,7 +208,7 @@ def test_a_follower_behind_follows_a_leader_it_has_not_recorded() -> None:
     assert cluster.leaders() == ["n2"] and cluster.group("n3").members["n2"].incarnation == 999
 
 
-def test_the_loss_is_healed() -> None:
+def test_a_wiped_node_becomes_a_voter_and_stops_introducing_itself() -> None:
     cluster = bootstrapped()
     cluster.elect("n1")
     cluster.wipe("n3", 999)
@@ -270,7 +270,7 @@ def test_a_node_of_another_cluster_is_not_answered() -> None:
     assert cluster.group("n1").log.last_index == cluster.group("n2").log.last_index
 
 
-def test_recorded_incarnations() -> None:
+def test_a_node_reports_the_recorded_incarnations_of_its_peers() -> None:
     cluster = bootstrapped()
     cluster.elect("n1")
     raft = cluster.nodes["n3"]
@@ -309,7 +309,7 @@ def test_a_node_that_comes_under_a_name_in_use_takes_no_message_of_its_owner() -
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
-def test_a_node_that_is_to_be_reached_elsewhere_says_so(nodes: int) -> None:
+def test_a_node_announces_its_new_client_endpoint(nodes: int) -> None:
     """Its peers reach it where they did, so that it hears of the leader at once, or leads."""
     cluster = bootstrapped(nodes)
     for name in cluster.names:

@@ -17,7 +17,7 @@ from support.raft_harness import Note, RaftCluster
 KIB = 1024
 
 
-def test_a_tag_is_a_position() -> None:
+def test_a_message_tag_is_its_position_in_the_list() -> None:
     for position, message in enumerate(MESSAGES):
         assert message.__struct_config__.tag == position
         assert issubclass(message, msgspec.Struct)
@@ -67,7 +67,7 @@ def test_one_turn_cannot_pass_the_bound_by_much() -> None:
     assert 50 < len(port.applied_results) < 90
 
 
-def test_a_window_of_messages() -> None:
+def test_messages_in_flight_stay_within_the_window() -> None:
     """Messages in flight to an unresponsive follower stay within the window."""
     cluster = RaftCluster(settings=Settings(window_messages=8))
     cluster.elect("n1")
@@ -84,7 +84,7 @@ def test_a_window_of_messages() -> None:
     assert cluster.texts("n3") == cluster.texts("n1")
 
 
-def test_a_window_of_bytes_over_all_groups() -> None:
+def test_all_groups_share_one_window_of_bytes() -> None:
     """All groups share one limit on the bytes in flight to a node."""
     cluster = RaftCluster(groups=4, settings=Settings(window_bytes=64 * KIB))
     for group in range(4):
@@ -205,7 +205,7 @@ def test_reads_that_wait_are_bounded() -> None:
     assert [f.code for f in cluster.ports["n1"].failures.values()] == [Code.BUSY, Code.BUSY]
 
 
-def test_a_proposal_for_a_group_that_is_not_here() -> None:
+def test_a_proposal_or_read_for_an_unknown_group_fails() -> None:
     cluster = RaftCluster()
     command = Command("note", 0, 0, 0, 0, [-1], [Note("x")])
     cluster.nodes["n1"].propose("note", 9, command, "t")

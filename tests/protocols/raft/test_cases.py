@@ -194,7 +194,7 @@ def perform(script: str) -> str:
 
 
 @pytest.mark.parametrize("path", CASES, ids=lambda path: path.stem)
-def test_a_conversation(path: Path, request: pytest.FixtureRequest) -> None:
+def test_a_recorded_trace_is_reproduced(path: Path, request: pytest.FixtureRequest) -> None:
     recorded = path.read_text()
     performed = perform(recorded)
     if request.config.getoption("--rewrite", default=False):
@@ -203,6 +203,6 @@ def test_a_conversation(path: Path, request: pytest.FixtureRequest) -> None:
     assert performed == recorded
 
 
-def test_a_changed_conversation_is_seen() -> None:
+def test_a_changed_trace_is_detected() -> None:
     script = "> cluster 1\n> timeout n1\n"
     assert perform(script) != script and perform(perform(script)) == perform(script)

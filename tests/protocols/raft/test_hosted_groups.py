@@ -132,7 +132,7 @@ def test_a_recreated_replica_is_filled_and_votes_again(cluster: RaftCluster) -> 
     cluster.elect("n4", GROUP)
 
 
-def test_what_an_earlier_replica_acknowledged_says_nothing_of_this_one(
+def test_an_acknowledgement_from_a_dropped_replica_is_ignored(
     cluster: RaftCluster,
 ) -> None:
     group = cluster.group("n1", GROUP)
@@ -187,7 +187,7 @@ def test_a_learner_becomes_a_voter_only_with_the_entry_that_made_it_one() -> Non
     assert group.members["n4"].voter
 
 
-def test_a_group_is_bootstrapped_alike_on_all_its_members_and_by_none_that_knew_it() -> None:
+def test_a_group_is_bootstrapped_identically_and_only_once_on_each_member() -> None:
     cluster = RaftCluster(3)
     founding = Configuration(CLUSTER, tuple(member(cluster, name) for name in cluster.names))
     for name in cluster.names:
@@ -237,7 +237,7 @@ def test_a_node_that_is_known_is_recorded_for_good() -> None:
     assert cluster.nodes["n1"].hosted.known()["n3"] == member(cluster, "n3")
 
 
-def test_what_is_not_committed_removes_nobody() -> None:
+def test_an_uncommitted_removal_is_not_reported_to_the_node() -> None:
     cluster = RaftCluster(4)
     cluster.elect("n1")
     cluster.beat("n1")

@@ -40,7 +40,7 @@ def test_a_leader_goes_on_from_the_time_its_log_was_counted_by() -> None:
     assert cluster.nodes["n3"].log_time_us(0) >= time_us
 
 
-def test_the_time_heard_counts_for_who_has_the_log_it_goes_with() -> None:
+def test_a_new_leader_continues_from_the_log_time_it_received() -> None:
     cluster = RaftCluster()
     reached = ahead(cluster)
     cluster.elect("n3")

@@ -62,7 +62,7 @@ def test_a_new_term_is_durable_before_it_is_answered_in() -> None:
     assert len(cluster.wire) == 3
 
 
-def test_a_leader_in_a_new_term_is_told_even_if_it_is_the_same() -> None:
+def test_a_reelected_leader_is_reported_for_each_term() -> None:
     """§5.1: terms are what leaderships are told apart by."""
     cluster = RaftCluster()
     for term in (9, 9, 11):
@@ -746,7 +746,7 @@ def test_a_deposed_leader_fails_its_proposals() -> None:
     assert port.leaders[-1] == (0, "n2", term + 1)
 
 
-def test_what_is_persisted_is_figure_2() -> None:
+def test_term_vote_and_log_are_persisted() -> None:
     """Figure 2: currentTerm, votedFor and log[]; a commit index is written only as a hint."""
     cluster = RaftCluster()
     cluster.hand("n1", "n2", RequestVote(0, 2, 1, 1))

@@ -242,7 +242,7 @@ def test_an_old_snapshot_does_not_touch_a_newer_log(cluster: RaftCluster) -> Non
     assert (group.log.last_index, group.commit, cluster.texts("n3"), group.snapshot) == before
 
 
-def test_what_conflicts_with_the_snapshot_goes_altogether() -> None:
+def test_a_log_that_conflicts_with_the_snapshot_is_discarded() -> None:
     """A tail of another term is no continuation, its configurations neither."""
     cluster = RaftCluster(3, settings=SMALL)
     cluster.elect("n1")
@@ -286,7 +286,7 @@ def test_a_suffix_that_follows_the_snapshot_stays() -> None:
 
 
 @pytest.mark.parametrize("crash_at", ["received", "saved", "written"])
-def test_a_crash_at_any_point_of_an_installation(cluster: RaftCluster, crash_at: str) -> None:
+def test_an_installation_survives_a_crash_at_any_point(cluster: RaftCluster, crash_at: str) -> None:
     """Until the record is durable the old state counts, and nobody was told otherwise."""
     cluster.compact("n1")
     heal(cluster)
@@ -605,7 +605,7 @@ def test_a_diverging_snapshot_is_refused_and_the_third_time_the_node_stops(
     assert port.stopped is not None and port.stopped.code is Code.STATE_DIVERGED
 
 
-def test_what_was_refused_is_forgotten_once_a_snapshot_is_right(cluster: RaftCluster) -> None:
+def test_a_valid_snapshot_resets_the_count_of_damaged_ones(cluster: RaftCluster) -> None:
     """Two accidents in a node's life and a third a year later are no rule."""
     snapshot = cluster.compact("n1")
     data = cluster.disks["n1"].snapshots[0, snapshot]
@@ -750,7 +750,7 @@ class TestStates:
             cluster.hand(sender, "n3", Digested(0, 12, b"x" * 16, 999))
         assert cluster.ports["n3"].stopped is None
 
-    def test_what_is_remembered_is_bounded(self, cluster: RaftCluster) -> None:
+    def test_stored_digests_are_bounded(self, cluster: RaftCluster) -> None:
         for index in range(1, 50):
             cluster.hand("n2", "n1", Digested(0, 10_000 + index, b"x" * 16, 102))
         assert len(cluster.nodes["n1"].digests._digests[0]) <= 4

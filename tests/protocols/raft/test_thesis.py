@@ -545,7 +545,7 @@ def test_pre_candidates_with_mixed_logs_and_terms_still_elect() -> None:
         assert cluster.terms(leader)[:2] == [1, 2]
 
 
-def test_a_leader_behind_in_term_is_told() -> None:
+def test_a_leader_learns_a_higher_term_from_a_follower() -> None:
     """§9.6: with PreVote a server can be stuck in a higher term; its answer frees it."""
     cluster = RaftCluster()
     term = cluster.elect("n1")
