@@ -13,7 +13,7 @@ from ..records import Entry, GroupId, Snapshot
 from .group import Group, Role
 from .log import size
 from .messages import AppendEntries, InstallSnapshot
-from .progress import NEVER, Progress, Sending
+from .progress import NEVER, PROBE, QUERY, REPLICATE, STREAM, Progress, Sending
 from .turn import ReadKey, Turn
 
 RequestSnapshot = Callable[[Group], None]
@@ -22,8 +22,8 @@ RequestSnapshot = Callable[[Group], None]
 
 def has_room(group: Group, peer: Progress) -> bool:
     """Whether flow control allows another append. One may always be in flight."""
-    if peer.probing:
-        return not peer.paused
+    if peer.state is not REPLICATE:
+        return peer.state is PROBE
     settings, inflight = group.settings, peer.inflight
     return not inflight or (
         len(inflight) < settings.window_messages and peer.window.bytes < settings.window_bytes
@@ -98,20 +98,18 @@ def _begin_snapshot(group: Group, peer: Progress, request: RequestSnapshot) -> N
 def _wait_for_snapshot(group: Group, peer: Progress, request: RequestSnapshot) -> None:
     """Request a usable snapshot and pause the peer until a later heartbeat."""
     request(group)
-    peer.probe(peer.next)
-    peer.paused = True
-    peer.append_round = group.reads.round
+    peer.pause(group.reads.round)
 
 
 def _send_snapshot(group: Group, peer: Progress, sending: Sending) -> None:
     snapshot, settings = sending.snapshot, group.settings
-    if not sending.asked:
-        sending.asked = True
-        _send_piece(group, peer, sending, b"")
+    if sending.state is QUERY:
+        sending.queried()
+        _send_piece(group, peer, sending, data=b"")
         return
     under_way = sending.sent - sending.received
     window = min(settings.piece_window * settings.piece_bytes, settings.window_bytes)
-    if not sending.answered or sending.reading != NEVER or sending.sent >= snapshot.size:
+    if sending.state is not STREAM or sending.reading != NEVER or sending.sent >= snapshot.size:
         return
     key = (group.group, sending.sent, snapshot.digest)
     if (not under_way or under_way < window) and _reserve_read(group, key):

@@ -1,16 +1,57 @@
 """The leader's view of each follower's log, and flow control.
 
-`match` rises only through responses in the leader's term. While probing, one append is in flight;
-otherwise as many as the window allows. A lost append leads back to probing.
+`Progress.state` limits the appends in flight. While `Progress.sending` is set, a snapshot takes the
+place of entries that the leader no longer has. Only the methods here change either state.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from enum import Enum
 
 from ..records import NodeId, Snapshot
+from ..transitions import Transition
 
 NEVER = -1
+
+
+class ProgressState(Enum):
+    PROBE = "The leader looks for the end of the follower's log, and may send one append"
+    PAUSED = "As PROBE, but nothing is sent until the follower responds"
+    REPLICATE = "The logs match. Appends are pipelined, as far as the window allows"
+
+
+PROBE, PAUSED, REPLICATE = ProgressState
+
+PROGRESS_TRANSITIONS = (
+    Transition([PROBE], "append sent", [PAUSED]),
+    Transition([PROBE, PAUSED], "append acknowledged", [REPLICATE]),
+    Transition([PAUSED], "later heartbeat acknowledged", [PROBE], "The append was lost"),
+    Transition(
+        [PAUSED, REPLICATE],
+        "rewind",
+        [PROBE],
+        "An append was rejected, the follower fell silent, or a catch-up from disk starts again",
+    ),
+    Transition(
+        [PROBE, REPLICATE], "no usable snapshot", [PAUSED], "The leader takes one meanwhile"
+    ),
+)
+
+
+class SendingState(Enum):
+    QUERY = "The leader is about to request the follower's offset in the snapshot"
+    WAIT = "That request is in flight"
+    STREAM = "The offset is known. Chunks are pipelined, as far as the window allows"
+
+
+QUERY, WAIT, STREAM = SendingState
+
+SENDING_TRANSITIONS = (
+    Transition([QUERY], "request sent", [WAIT]),
+    Transition([QUERY, WAIT], "offset received", [STREAM]),
+    Transition([WAIT, STREAM], "later heartbeat acknowledged", [QUERY], "A message was lost"),
+)
 
 
 class Window:
@@ -25,27 +66,29 @@ class Window:
 class Sending:
     """An outgoing snapshot transfer.
 
-    `sent` and `received` are byte offsets, and `reading` is the offset being read from disk. At the
-    start and after a suspected loss the peer is `asked` for its offset. No data is sent until it
-    has `answered`.
+    `received <= sent` are byte offsets. `reading` is the offset being read from disk, or NEVER.
     """
 
-    __slots__ = ("answered", "asked", "reading", "received", "sent", "snapshot")
+    __slots__ = ("reading", "received", "sent", "snapshot", "state")
 
     def __init__(self, snapshot: Snapshot) -> None:
         self.snapshot = snapshot
         self.received = self.sent = 0
         self.reading = NEVER
-        self.asked = self.answered = False
+        self.state = QUERY
 
-    def ask(self) -> None:
+    def queried(self) -> None:
+        """Record that the peer's offset was requested."""
+        self.state = WAIT
+
+    def retry(self) -> None:
         """Assume that unacknowledged pieces were lost and query the offset again."""
         self.sent = self.received
-        self.asked = self.answered = False
+        self.state = QUERY
 
     def acknowledge(self, offset: int) -> None:
         """Record the peer's offset, which falls if it has lost what it received."""
-        self.asked = self.answered = True
+        self.state = STREAM
         if offset > self.received:
             self.received, self.sent = offset, max(self.sent, offset)
         elif offset < self.received:
@@ -53,16 +96,25 @@ class Sending:
 
 
 class Progress:
-    """The leader's state for one peer.
+    """The leader's state for one peer. Rounds are those of `reads.py`.
 
-    - `next`: the next index to send.
-    - `round`: the last round the peer echoed (`reads.py`).
+    - `match`: the peer durably has our log up to here. It rises only through responses in our term,
+      and falls only if the peer has lost entries.
+    - `next`: the next index to send. Always above `match`.
+    - `inflight`: (last index, bytes) of each unacknowledged append, oldest first. Empty unless the
+      state is REPLICATE. Its bytes are counted in `window`.
+    - `needs_empty_append`: an append without entries is due, to find out whether any were lost.
+    - `round`: the highest round that the peer echoed. It never falls.
+    - `since_round`: responses up to this round are ignored. They may be an earlier replica's.
+    - `append_round`: the round of the last append or chunk sent. When the peer echoes a later one,
+      those have all arrived or are lost.
+    - `match_round`: our round when `match` last rose. Only a later rejection proves a rollback.
+    - `close_round`: the round since which a learner has been nearly caught up, or NEVER.
     - `heard_beat`: our heartbeat count at its last response.
-    - `append_round`: the round of the last append sent.
-    - `match_round`: our round when `match` last rose.
     - `rolled_back`: the peer lost acknowledged entries and is neither demoted nor refilled yet.
-    - `since_round`: responses up to this round are ignored.
-    - `close_round`: the round since which a learner has been nearly caught up.
+    - `fetching`: the index being read from disk for the peer, or NEVER.
+    - `known`: (index, term) of the last entry read from disk, which saves reading it again.
+    - `sending`: the snapshot transfer, if any. It ends when `match` rises or the file is gone.
     """
 
     __slots__ = (
@@ -78,12 +130,11 @@ class Progress:
         "needs_empty_append",
         "next",
         "node",
-        "paused",
-        "probing",
         "rolled_back",
         "round",
         "sending",
         "since_round",
+        "state",
         "voter",
         "window",
     )
@@ -104,8 +155,7 @@ class Progress:
         self.match_round = NEVER
         self.rolled_back = False
         self.next = next_index
-        self.probing = True
-        self.paused = False
+        self.state = PROBE
         self.needs_empty_append = False
         self.inflight: deque[tuple[int, int]] = deque()
         self.round = NEVER
@@ -114,8 +164,6 @@ class Progress:
         self.close_round = NEVER
         self.heard_beat = beat
         self.window = window
-        # Catch-up from disk: the index being read, (index, term) of the last entry read, and the
-        # snapshot being sent.
         self.fetching = NEVER
         self.known: tuple[int, int] = (0, 0)
         self.sending: Sending | None = None
@@ -123,8 +171,8 @@ class Progress:
     def sent(self, last_index: int, count: int, round_number: int) -> None:
         """Record an append of `count` bytes that ends at `last_index`."""
         self.append_round = round_number
-        if self.probing:
-            self.paused = True
+        if self.state is not REPLICATE:
+            self.state = PAUSED
         elif count:
             self.next = last_index + 1
             self.inflight.append((last_index, count))
@@ -136,8 +184,8 @@ class Progress:
         if risen:
             self.match = index
             self.sending = None
-        if self.probing:
-            self.probing = self.paused = False
+        if self.state is not REPLICATE:
+            self.state = REPLICATE
             self.next = self.match + 1
         elif self.next <= self.match:
             self.next = self.match + 1
@@ -146,12 +194,27 @@ class Progress:
             self.window.bytes -= inflight.popleft()[1]
         return risen
 
+    def retry(self) -> None:
+        """The peer echoed a round after `append_round`, so what it has not acknowledged is lost."""
+        if self.sending is not None:
+            self.sending.retry()
+        elif self.state is not REPLICATE:
+            self.state = PROBE
+        elif self.inflight:
+            self.needs_empty_append = True
+
     def probe(self, next_index: int) -> None:
         """Go back to one append at a time, from `next_index` (never below what matched)."""
         self.next = max(self.match + 1, next_index)
-        self.probing = True
-        self.paused = self.needs_empty_append = False
+        self.state = PROBE
+        self.needs_empty_append = False
         self.forget()
+
+    def pause(self, round_number: int) -> None:
+        """Send nothing until the peer echoes a later round."""
+        self.probe(self.next)
+        self.state = PAUSED
+        self.append_round = round_number
 
     def forget(self) -> None:
         """Release this peer's share of the window."""

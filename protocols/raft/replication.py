@@ -14,7 +14,7 @@ from . import catch_up, election, membership, standby
 from .group import Group, Role
 from .log import size
 from .messages import Appended, AppendEntries, Heard, Heartbeat, Rejected, SnapshotReceived
-from .progress import Progress
+from .progress import PROBE, REPLICATE, Progress
 
 VERIFY_EVERY_BEATS = 20
 """How often a leader checks that an idle follower still has what it acknowledged."""
@@ -159,7 +159,11 @@ def _responding_peer(
     if message.round <= peer.since_round:
         return None
     peer.heard_beat = group.turn.beat
-    if peer.probing or peer.match < group.log.last_index or type(message) is not Heard:
+    if (
+        peer.state is not REPLICATE
+        or peer.match < group.log.last_index
+        or type(message) is not Heard
+    ):
         group.send_pending = True
     if message.round > peer.round:
         peer.round = message.round
@@ -187,7 +191,7 @@ def on_rejected(group: Group, sender: NodeId, message: Rejected) -> None:
             return
         # A learner may have dropped its replica. No commit depends on it.
         peer.match = 0
-    if peer.probing and message.previous_index != peer.next - 1:
+    if peer.state is not REPLICATE and message.previous_index != peer.next - 1:
         return  # response to an earlier probe
     next_index = message.conflict_index
     if message.conflict_term:
@@ -223,13 +227,7 @@ def on_heard(group: Group, sender: NodeId, message: Heard) -> None:
     if peer is None:
         return
     if message.round > peer.append_round:
-        # Anything sent before that heartbeat has arrived or is lost, so retry.
-        if peer.sending is not None:
-            peer.sending.ask()
-        elif peer.probing:
-            peer.paused = False
-        elif peer.inflight:
-            peer.needs_empty_append = True
+        peer.retry()
     if not peer.voter:
         membership.consider_promotion(group, peer, message.round)
     elif peer.rolled_back:
@@ -282,21 +280,20 @@ def send(group: Group) -> None:
             group.turn.port.send(peer.node, heartbeat)
         if peer.next <= group.log.base:
             catch_up.send(group, peer)
-        elif peer.probing:
-            if not peer.paused:
-                _send_append(group, peer, entries=True)
-        else:
+        elif peer.state is REPLICATE:
             while _sendable(group, peer):
                 _send_append(group, peer, entries=True)
             if peer.needs_empty_append:
                 peer.needs_empty_append = False
                 _send_append(group, peer, entries=False)
+        elif peer.state is PROBE:
+            _send_append(group, peer, entries=True)
 
 
 def _sendable(group: Group, peer: Progress) -> bool:
     """Whether an append from memory can be sent to the peer now."""
     if peer.next > group.log.last_index:
-        return peer.probing and not peer.paused
+        return peer.state is PROBE
     return peer.next > group.log.base and catch_up.has_room(group, peer)
 
 
@@ -327,7 +324,7 @@ def beat(group: Group) -> None:
             election.send_timeout_now(group)
     silent = group.turn.beat - settings.silence_beats
     for peer in group.peers.values():
-        if peer.heard_beat < silent and not peer.probing:
+        if peer.heard_beat < silent and peer.state is REPLICATE:
             peer.probe(peer.match + 1)
         elif group.turn.beat % VERIFY_EVERY_BEATS == 0 and peer.match == group.log.last_index:
             peer.needs_empty_append = True

@@ -13,6 +13,7 @@ from __future__ import annotations
 from operator import attrgetter
 
 from .group import FOREVER, Group
+from .progress import REPLICATE
 
 _match = attrgetter("match")
 
@@ -30,7 +31,7 @@ def on_commit(group: Group, index: int) -> None:
         slower = sorted(group.voting_peers, key=_match, reverse=True)[group.voters // 2 :]
         # A follower that is catching up is not held back.
         last = group.log.last_index
-        group.standbys = [peer for peer in slower if peer.next > last and not peer.probing]
+        group.standbys = [peer for peer in slower if peer.next > last and peer.state is REPLICATE]
         group.standby_since = last, group.log.bytes
 
 

@@ -20,7 +20,9 @@ def generator():
     return runpy.run_path(str(DOCS / "generate.py"))
 
 
-@pytest.mark.parametrize("page", ["commands.md", "configuration.md"])
+@pytest.mark.parametrize(
+    "page", ["commands.md", "configuration.md", "cache.md", "queues.md", "../ARCHITECTURE.md"]
+)
 def test_a_generated_page_is_current(generator, page):
     text = (DOCS / page).read_text(encoding="utf-8")
     assert text == generator["render"](page), "run 'python docs/generate.py'"

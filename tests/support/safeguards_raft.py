@@ -6,7 +6,7 @@ from typing import Any
 
 from coterie.protocols import replica
 from coterie.protocols.lock import granting
-from coterie.protocols.raft import catch_up, election, group, replication, vote_guard
+from coterie.protocols.raft import catch_up, election, group, progress, replication, vote_guard
 from coterie.protocols.session import machine as sessions
 
 from support.safeguard_registry import Patch, safeguard
@@ -79,7 +79,7 @@ def seen_longer_logs_outlast_the_grace(patch: Patch) -> None:
 @safeguard()
 def windows_bound_what_is_under_way(patch: Patch) -> None:
     """A leader sends a peer as much as there is."""
-    always = lambda found, peer: not (peer.probing and peer.paused)  # noqa: E731
+    always = lambda found, peer: peer.state is not progress.PAUSED  # noqa: E731
     patch.setattr(catch_up, "has_room", always)
 
 

@@ -20,6 +20,7 @@ from coterie.protocols.raft.messages import (
     RequestVote,
     Voted,
 )
+from coterie.protocols.raft.progress import REPLICATE
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import COMMANDS, NOOP, Entry, EntryRecord, StateRecord
 
@@ -562,7 +563,7 @@ def test_a_rejection_never_moves_back_what_matched() -> None:
     match = peer.match
     cluster.hand("n2", "n1", Rejected(0, 2, 1, 1, 1, 0, 102))
     cluster.hand("n2", "n1", Rejected(0, 2, match, 1, 1, 0, 102))
-    assert (peer.match, peer.next, peer.probing) == (match, match + 1, False)
+    assert (peer.match, peer.next, peer.state) == (match, match + 1, REPLICATE)
     cluster.hand("n2", "n1", Rejected(0, 2, match + 1, 1, 0, 0, 102))
     assert (peer.match, peer.next) == (match, match + 1)
 
@@ -685,7 +686,7 @@ def test_a_silent_peer_is_forgotten_until_it_answers() -> None:
     peer = cluster.group("n1").peers["n3"]
     assert len(peer.inflight) == 3 and peer.window.bytes > 0
     cluster.advance(1.0)
-    assert not peer.inflight and peer.window.bytes == 0 and peer.probing
+    assert not peer.inflight and peer.window.bytes == 0 and peer.state is not REPLICATE
     for text in "def":
         cluster.propose("n1", text)
         assert len(cluster.on_wire(to="n3", kind=AppendEntries)) == 0

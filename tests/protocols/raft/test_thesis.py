@@ -24,6 +24,7 @@ from coterie.protocols.raft.messages import (
     TimeoutNow,
     Voted,
 )
+from coterie.protocols.raft.progress import REPLICATE
 from coterie.protocols.records import CONFIGURATION, Configuration, Entry, Member
 
 from support.raft_harness import RaftCluster
@@ -569,7 +570,7 @@ def test_a_late_refusal_of_an_append_is_not_a_step_back() -> None:
     term = cluster.elect("n1")
     peer = cluster.group("n1").peers["n2"]
     cluster.hand("n2", "n1", Rejected(0, term - 1, peer.next + 5, 1, 0, 0, 102))
-    assert not peer.probing
+    assert peer.state is REPLICATE
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 3, 5, 7])
