@@ -117,6 +117,10 @@ class CorruptLog(CoterieError):
     """A node's write-ahead log is damaged."""
 
 
+NO_RESPONSE_ERRORS = (Unavailable, Indeterminate)
+TRANSIENT_ERRORS = (*NO_RESPONSE_ERRORS, Busy)
+"""A call that raised one of these may succeed if it is repeated."""
+
 CLASSES: dict[Code, type[CoterieError]] = {
     Code.NOT_LEADER: Unavailable,
     Code.LEADER_LOST: Indeterminate,

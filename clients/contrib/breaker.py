@@ -13,7 +13,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import ParamSpec, TypeAlias, TypeVar
 
-from ..errors import CoterieError, Indeterminate, Unavailable
+from ..errors import NO_RESPONSE_ERRORS, CoterieError, Unavailable
 from ..runtime import forks
 from ..runtime.channel import Channel, on_loop
 from ..runtime.clock import now
@@ -63,7 +63,7 @@ class Breaker:
         started = now()
         try:
             return function(*args, **kwargs)
-        except (Unavailable, Indeterminate) as error:
+        except NO_RESPONSE_ERRORS as error:
             if now() - started >= self._timed_out_s:
                 self._on_timeout(str(error))
             raise
@@ -100,7 +100,7 @@ async def _until_response(probe: Probe) -> None:
     while True:
         try:
             await probe()
-        except (Unavailable, Indeterminate):
+        except NO_RESPONSE_ERRORS:
             await asyncio.sleep(PROBE_PAUSE_S)
             continue
         except CoterieError:

@@ -14,7 +14,7 @@ from django.conf import settings  # type: ignore[import-untyped]
 from django.core.cache.backends import base  # type: ignore[import-untyped]
 from django.core.exceptions import ImproperlyConfigured  # type: ignore[import-untyped]
 
-from ..errors import Busy, Indeterminate, Unavailable
+from ..errors import TRANSIENT_ERRORS
 from .names import valid_name
 from .objects import ObjectCache, clamp_ttl
 from .patterns import escape
@@ -26,7 +26,6 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 DEFAULT = base.DEFAULT_TIMEOUT
 IGNORED_OPTIONS = ("max_entries", "cull_frequency")
-OUTAGE_ERRORS = (Unavailable, Indeterminate, Busy)
 _MARKER = "8142736509"
 """Shows where a key function puts the key. Digits survive one that changes the case."""
 
@@ -38,7 +37,7 @@ def _none_in_outage(method: F) -> F:
     def call(self: CoterieCache, /, *args: Any, **kwargs: Any) -> Any:
         try:
             return method(self, *args, **kwargs)
-        except OUTAGE_ERRORS as error:
+        except TRANSIENT_ERRORS as error:
             self._ignore(error)
             return None
 
@@ -85,7 +84,7 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         try:
             return self._cache.get(self._key(key, version), default)
-        except OUTAGE_ERRORS as error:
+        except TRANSIENT_ERRORS as error:
             self._ignore(error)
             return default
 
@@ -93,7 +92,7 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
         given = {self._key(key, version): key for key in keys}
         try:
             return {given[key]: value for key, value in self._cache.get_many(given).items()}
-        except OUTAGE_ERRORS as error:
+        except TRANSIENT_ERRORS as error:
             self._ignore(error)
             return {}
 
@@ -121,7 +120,7 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
         values = {key: data[given[key]] for key in given}
         try:
             failed = self._cache.set_many(values, self.get_backend_timeout(timeout))
-        except OUTAGE_ERRORS as error:
+        except TRANSIENT_ERRORS as error:
             self._ignore(error)
             return list(data)
         return [given[key] for key in failed]
@@ -222,7 +221,7 @@ class CoterieCache(base.BaseCache):  # type: ignore[misc]
         """Like `keys`, a page at a time. `itersize` is unused."""
         try:
             yield from self._keys(search, version)
-        except OUTAGE_ERRORS as error:
+        except TRANSIENT_ERRORS as error:
             self._ignore(error)
 
     def _keys(self, search: str, version: int | None) -> Iterator[str]:

@@ -13,7 +13,6 @@ from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
-from ...protocols.errors import Code
 from ...protocols.mesi.cacher import SILENT, Cacher
 from ...protocols.mesi.eviction import COLD, LruCache
 from ...protocols.mesi.messages import (
@@ -37,11 +36,9 @@ from .near_writes import FlushRequest, NearWrites
 from .near_writes import WriteRequest as WriteRequest
 from .near_writes import partition_key as partition_key
 from .pacing import BUSY_CALLS
+from .policy import RETRIED_BY_CACHER
 from .reads import NodeReads, ReadRequest
 from .records import Call
-
-RETRIED_BY_CACHER = (Code.NOT_LEADER, Code.LEADER_LOST, Code.UNKNOWN_GROUP, Code.BUSY)
-"""The cacher itself retries after these failures."""
 
 NEAR_CACHES_MAX = 1_000
 """Only this many recently opened caches keep a near cache. Some programs open one per user."""

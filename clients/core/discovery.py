@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Container
 
-from .policy import LONG_AGO, NEVER
+from .policy import LEADER_SEARCH, LEADER_SEARCH_SOON, LONG_AGO, NEVER
 
 PARTITION_COUNT = 0
 """Used in place of a partition number while the number of partitions is unknown."""
@@ -34,7 +34,7 @@ class Discovery:
     def locate(self, now: float) -> None:
         """Broadcast now, and repeat until `stop`."""
         self._sent_at = now
-        self.next_at = now + self._random.uniform(0.05, 0.15)
+        self.next_at = now + LEADER_SEARCH.delay(self._random)
         self.probe(now)
 
     def probe(self, now: float = LONG_AGO) -> None:
@@ -48,7 +48,7 @@ class Discovery:
         if now - self._sent_at >= 0.05:
             self.locate(now)
         elif self.next_at == NEVER:
-            self.next_at = now + self._random.uniform(0.02, 0.06)
+            self.next_at = now + LEADER_SEARCH_SOON.delay(self._random)
 
     def stop(self) -> None:
         self.next_at = NEVER
@@ -76,7 +76,7 @@ class Discovery:
         """Continue after `stop` if partitions are missing, more slowly as the search goes on."""
         if self.missing and self.next_at == NEVER:
             backoff = min(10.0, 1.0 + now - self._missing_since)
-            self.next_at = now + backoff * self._random.uniform(0.05, 0.15)
+            self.next_at = now + backoff * LEADER_SEARCH.delay(self._random)
 
     def on_deadline(self, now: float) -> None:
         self.resume(now)

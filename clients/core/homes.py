@@ -15,10 +15,7 @@ from ...protocols.placement.ring import partition_of
 from ...protocols.plugin import GroupId
 from ...protocols.versions import CLUSTER
 from .core import Core
-from .policy import LONG_AGO
-
-PROBE_MIN_S, PROBE_MAX_S = 0.02, 2.0
-"""The interval between searches for missing homes doubles within these bounds."""
+from .policy import HOME_SEARCH, LONG_AGO
 
 HOT_KEYS, WINDOW = 100, 2_000
 """If a window of reads has so few distinct keys, they fit in a node's default cache. The client
@@ -35,7 +32,7 @@ class HomeMap:
         self._endpoints = [""]  # by group; "" if unknown, and for group 0
         self._terms = [0]
         self._probe_at = LONG_AGO
-        self._probe_s = PROBE_MIN_S
+        self._probes = 0
         self._hot = False
         self._seen: set[Name] = set()
         self._window_left = WINDOW
@@ -86,8 +83,8 @@ class HomeMap:
     def search(self, now: float) -> None:
         """Ask the nodes what they lead, if a home is missing. Only reads trigger this."""
         if not self.settled and now >= self._probe_at:
-            self._probe_at = now + self._probe_s
-            self._probe_s = min(2 * self._probe_s, PROBE_MAX_S)
+            self._probe_at = now + HOME_SEARCH.delay(None, self._probes)
+            self._probes += 1
             self._core.probe()
 
     def forget(self, endpoint: str) -> None:

@@ -15,7 +15,14 @@ import msgspec
 from ...protocols.mesi.cacher import Cacher
 from ...protocols.mesi.messages import Add, Cas, Name, Owned, Set, WriteBack, Written
 from ...protocols.plugin import GroupId
-from ..errors import Busy, CoterieError, DirtyLost, Indeterminate, Unavailable, unexpected
+from ..errors import (
+    NO_RESPONSE_ERRORS,
+    Busy,
+    CoterieError,
+    DirtyLost,
+    Unavailable,
+    unexpected,
+)
 from .core import Core
 from .pacing import Pacer
 from .records import Call
@@ -157,7 +164,7 @@ class NearWrites:
         for call in self._waiting.pop(name, ()):
             self._waiting_count -= 1
             try:
-                if isinstance(result, Unavailable | Indeterminate):
+                if isinstance(result, NO_RESPONSE_ERRORS):
                     raise Unavailable(f"an earlier write of this key got no response: {result}")
                 self._resume(call, self._clock())
             except CoterieError as error:

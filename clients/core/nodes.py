@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from ...protocols.records import Member
 from ...protocols.session.messages import Located
 from .policy import LONG_AGO
+from .records import Call
 
 ENDPOINTS_MAX = 64
 """Endpoints learned beyond this number are ignored."""
@@ -163,4 +164,11 @@ class Nodes:
         return (
             f"{cause}; {len(answering)} of {len(known)} nodes "
             f"{verb} ({', '.join(answering or known)}); try 'coterie status'"
+        )
+
+    def ignored(self, call: Call, leader: str, now: float) -> str:
+        """Build the error text for a call that timed out at a responsive `leader`."""
+        return self.disk_full(now) or (
+            f"no response for {now - call.submitted_at:.1f} s, though the {leader} answers others; "
+            f"check that it runs plugin {call.plugin!r}"
         )

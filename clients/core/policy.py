@@ -1,9 +1,15 @@
-"""Retry and keepalive settings that the control group and the partitions share."""
+"""The client's retry policy: which failures are retried, and after what delay.
+
+Each kind of request has a `RetryPolicy` in the table below. Whoever keeps the failed requests
+resends them together when its `RetryTimer` expires.
+"""
+
+from __future__ import annotations
+
+import random
+from typing import NamedTuple
 
 from ...protocols.errors import Code
-
-RETRYABLE = (Code.NOT_LEADER, Code.LEADER_LOST, Code.BUSY, Code.UNKNOWN_GROUP, Code.DISK_FULL)
-"""Failures after which a request is resent under the same sequence number."""
 
 KEEPALIVE_S = 0.333
 """Interval of keepalives and of the checks for stalled requests."""
@@ -28,3 +34,82 @@ NEVER = float("inf")
 
 LONG_AGO = float("-inf")
 """The time of an event that has not happened."""
+
+DOUBLINGS_MAX = 32
+"""Reaches every `max_s`, and keeps the power from overflowing."""
+
+
+class RetryPolicy(NamedTuple):
+    """Retry after the failures in `codes`, with exponential backoff and jitter.
+
+    The delay starts at `delay_s`. With `max_s`, it doubles with each attempt up to that limit.
+    With `jitter_from_s`, a random time between that and the delay is used instead.
+    """
+
+    delay_s: float
+    max_s: float | None = None
+    jitter_from_s: float | None = None
+    codes: tuple[Code, ...] = ()
+
+    def delay(self, source: random.Random | None, attempt: int = 0) -> float:
+        """Return the seconds to wait. Only jitter needs a `source`."""
+        delay_s = min(self.delay_s * 2.0 ** min(attempt, DOUBLINGS_MAX), self.max_s or self.delay_s)
+        if self.jitter_from_s is None:
+            return delay_s
+        assert source is not None
+        return source.uniform(self.jitter_from_s, delay_s)
+
+
+NOT_LEADING = (Code.NOT_LEADER, Code.LEADER_LOST, Code.UNKNOWN_GROUP)
+RETRYABLE = (*NOT_LEADING, Code.BUSY, Code.DISK_FULL)
+"""Failures after which a request to a leader is resent under the same sequence number."""
+
+RETRIED_BY_CACHER = (*NOT_LEADING, Code.BUSY)
+"""A near cache retries after these failures on its own schedule."""
+
+REDIRECT = RetryPolicy(0.02, jitter_from_s=0.005, codes=RETRYABLE)
+"""Applies unless the group's policy for a busy leader does."""
+CONTROL_BUSY = RetryPolicy(0.1, jitter_from_s=0.005, codes=(Code.BUSY, Code.DISK_FULL))
+PARTITION_BUSY = RetryPolicy(0.1, max_s=0.8, jitter_from_s=0.005, codes=(Code.BUSY,))
+SESSION_KEEPALIVE = RetryPolicy(0.06, jitter_from_s=0.02, codes=NOT_LEADING)
+NODE_READ = RetryPolicy(
+    0.05, jitter_from_s=0.005, codes=(Code.BUSY, Code.NOT_LEADER, Code.UNSUPPORTED)
+)
+"""The last two codes come from a former home, or from a cluster that is partly upgraded."""
+SETTLEMENT = RetryPolicy(KEEPALIVE_S, codes=(*RETRYABLE, Code.STALE_REQUEST))
+"""A settlement is idempotent, so it is also submitted again after it has expired."""
+HOME_SEARCH = RetryPolicy(0.02, max_s=2.0)
+LEADER_SEARCH = RetryPolicy(0.15, jitter_from_s=0.05)
+LEADER_SEARCH_SOON = RetryPolicy(0.06, jitter_from_s=0.02)
+DEADLOCK_VICTIM = RetryPolicy(0.01, max_s=1.0, jitter_from_s=0.0)
+
+
+class RetryTimer:
+    """When a batch of failed requests is due. `attempts` counts the backoff's doublings."""
+
+    __slots__ = ("at", "attempts")
+
+    def __init__(self) -> None:
+        self.at = NEVER
+        self.attempts = 0
+
+    def start(self, policy: RetryPolicy, source: random.Random | None, now: float) -> None:
+        """Start the timer unless it is running. Later failures join the batch."""
+        if self.at == NEVER:
+            self.at = now + policy.delay(source, self.attempts)
+            if policy.max_s is not None:
+                self.attempts += 1
+
+    def advance(self, policy: RetryPolicy, source: random.Random, now: float) -> None:
+        """Start the timer, or bring it forward if a new delay ends sooner."""
+        self.at = min(self.at, now + policy.delay(source))
+
+    def expire(self, now: float) -> bool:
+        """Stop the timer and return True if it is due."""
+        if now < self.at:
+            return False
+        self.at = NEVER
+        return True
+
+    def reset(self) -> None:
+        self.at, self.attempts = NEVER, 0

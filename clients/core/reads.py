@@ -17,6 +17,7 @@ from ...protocols.plugin import Failure, Result
 from ..errors import CLOSED, Busy, CoterieError, Unavailable
 from .core import Core
 from .homes import HomeMap
+from .policy import LONG_AGO, NEVER, NODE_READ, RetryTimer
 from .records import DONE, SENT, Call
 
 READS_MAX = 65_536
@@ -26,11 +27,7 @@ HEDGE_S = 0.5
 """A read with no response after this long is also sent to another node."""
 
 CHECK_S = 0.1
-BACKOFF_S = (0.005, 0.05)
 BATCH = 1_000
-
-RETRIED = (Code.BUSY, Code.NOT_LEADER, Code.UNSUPPORTED)
-"""The last two come from a former home, or from a cluster that is partly upgraded."""
 
 
 class ReadRequest(Call, eq=False, kw_only=True):
@@ -65,12 +62,13 @@ class NodeReads:
         self._random = source
         self._timeout_s = timeout_s
         self._node: str | None = None
-        self._heard_at = float("-inf")
+        self._heard_at = LONG_AGO
         self._open: dict[int, ReadRequest] = {}
         """By sequence number, oldest first."""
         self._unsent: list[ReadRequest] = []
         self._retries: list[ReadRequest] = []
-        self._retry_at = self._check_at = float("inf")
+        self._retry_timer = RetryTimer()
+        self._check_at = NEVER
         core.handle_node_responses(plugin, self._on_response)
 
     def submit(self, call: ReadRequest, now: float) -> None:
@@ -125,14 +123,14 @@ class NodeReads:
             call = opened.get(sequence)
             if call is None:
                 continue  # served by another node, or cancelled
-            if type(result) is Failure and result.code in RETRIED and not call.node:
+            if type(result) is Failure and result.code in NODE_READ.codes and not call.node:
                 if result.code is not Code.BUSY:
                     self.homes.forget(endpoint)
                 elif STORE_FAULT in result.detail:
                     call.cause = result.text
                 _detach_from_home(call)
                 self._retries.append(call)
-                self._retry_at = min(self._retry_at, now + self._random.uniform(*BACKOFF_S))
+                self._retry_timer.advance(NODE_READ, self._random, now)
             else:
                 del opened[sequence]
                 complete(call, result)
@@ -144,12 +142,11 @@ class NodeReads:
             self._unsent.remove(call)
 
     def deadline(self) -> float | None:
-        at = min(self._retry_at, self._check_at)
-        return at if at < float("inf") else None
+        at = min(self._retry_timer.at, self._check_at)
+        return at if at < NEVER else None
 
     def on_deadline(self, now: float) -> None:
-        if now >= self._retry_at:
-            self._retry_at = float("inf")
+        if self._retry_timer.expire(now):
             calls, self._retries = self._retries, []
             if self._node is not None:
                 open_still = [call for call in calls if call.sequence in self._open]
@@ -160,7 +157,7 @@ class NodeReads:
     def _check(self, now: float) -> None:
         """Fail reads that timed out and hedge slow ones."""
         self._fail_timed_out(now)
-        self._check_at = now + CHECK_S if self._open else float("inf")
+        self._check_at = now + CHECK_S if self._open else NEVER
         late = [c for c in self._open.values() if not c.node and c.sent_at <= now - HEDGE_S]
         by_node: defaultdict[str, list[ReadRequest]] = defaultdict(list)
         for call in late:
@@ -198,7 +195,8 @@ class NodeReads:
         calls = [*self._open.values(), *self._unsent]
         self._open.clear()
         self._unsent.clear()
-        self._check_at = self._retry_at = float("inf")
+        self._retry_timer.reset()
+        self._check_at = NEVER
         for call in calls:
             self._core.complete(call, CoterieError(CLOSED))
 

@@ -14,6 +14,7 @@ import msgspec
 
 from ...protocols.plugin import Message, Query
 from .operations import WaitOutcome
+from .policy import LONG_AGO, RetryTimer
 
 UNSENT, SENT, WAITING, CANCELLING, DONE = 0, 1, 2, 3, 4
 """Call states: not yet numbered; awaiting a response; in a wait queue of the cluster; awaiting
@@ -21,9 +22,6 @@ confirmation of its `Cancel`; finished."""
 
 NOT_IN_FLIGHT = float("inf")
 """`sent_at` of a partition call that was rejected and awaits its retry."""
-
-BACKOFF_MIN_S = 0.05
-"""Doubled before use, so the first retry at a busy partition waits at most twice this long."""
 
 EARLY_MAX = 4_096
 """Bound on wait outcomes that arrived before the response naming their wait."""
@@ -183,7 +181,7 @@ class Partition(msgspec.Struct, eq=False):
 
     - `log_time_us`: the log time reported at local time `log_time_at`.
     - `open`, `queries`: operations and queries in flight by sequence number, oldest first.
-    - `retries`: rejected calls to resend at `retry_at`, after at most `backoff_s`.
+    - `retries`: rejected calls to resend when `retry_timer` expires.
     - `heard_at`: when the leader last responded.
     - `keepalive_at`: when the oldest unanswered keepalive was sent.
     - `resent_at`: when all calls in flight were last resent.
@@ -193,16 +191,15 @@ class Partition(msgspec.Struct, eq=False):
     leader: str | None = None
     term: int = 0
     log_time_us: int = 0
-    log_time_at: float = float("-inf")
+    log_time_at: float = LONG_AGO
     unsent: list[Call] = []
     open: dict[int, Call] = {}
     queries: dict[int, Call] = {}
     retries: dict[int, Call] = {}
-    retry_at: float = 0.0
-    backoff_s: float = BACKOFF_MIN_S
-    heard_at: float = float("-inf")
-    keepalive_at: float = float("-inf")
-    resent_at: float = float("-inf")
+    retry_timer: RetryTimer = msgspec.field(default_factory=RetryTimer)
+    heard_at: float = LONG_AGO
+    keepalive_at: float = LONG_AGO
+    resent_at: float = LONG_AGO
 
     def observe_log_time(self, time_us: int, now: float) -> None:
         """Record a lower bound on the partition's log time."""

@@ -32,6 +32,7 @@ from ...protocols.lock.messages import (
 from ...protocols.plugin import Failure
 from ..arguments import Duration, check_name, refuse_awaitable, timeout_limit
 from ..core.core import Call
+from ..core.policy import DEADLOCK_VICTIM
 from ..core.records import Session
 from ..errors import CoterieError, Deadlock, LockLost, Timeout, result_of, unexpected
 from ..runtime.channel import Channel, on_loop
@@ -42,7 +43,6 @@ from ..runtime.sync_api import blocking
 
 T = TypeVar("T")
 BEGIN_TIMEOUT = "the transaction did not begin in time; try 'coterie status'"
-PAUSE_S, PAUSE_MAX_S = 0.01, 1.0
 ABORTED = Failure(
     Code.DEADLOCK, "chosen to break a deadlock while a wait was given up; its locks are gone"
 )
@@ -337,8 +337,8 @@ def pauses(attempts: int) -> Iterator[float]:
     """Return the pauses between attempts: exponential backoff with full jitter."""
     if attempts < 1:
         raise ValueError(f"attempts must be at least 1, not {attempts!r}")
-    longest = (min(PAUSE_MAX_S, PAUSE_S * 2**attempt) for attempt in range(attempts - 1))
-    return (random.uniform(0.0, pause) for pause in longest)
+    source = random.SystemRandom()
+    return (DEADLOCK_VICTIM.delay(source, attempt) for attempt in range(attempts - 1))
 
 
 async def run(

@@ -12,9 +12,9 @@ from celery.result import result_from_tuple
 from kombu.exceptions import EncodeError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
-from ...errors import TooLarge
+from ...errors import TRANSIENT_ERRORS, TooLarge
 from .chords import Chord
-from .cluster import TRANSIENT_ERRORS, cluster_at
+from .cluster import cluster_at
 from .retries import Retries, WorkerStopping
 from .store import CHUNK_BYTES, Store
 

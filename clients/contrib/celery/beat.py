@@ -17,10 +17,10 @@ from typing import Any
 from celery import beat, schedules
 from celery.utils.time import maybe_make_aware
 
-from ...errors import CoterieError, LockLost, SessionExpired, Timeout
+from ...errors import TRANSIENT_ERRORS, CoterieError, LockLost, SessionExpired, Timeout
 from ...runtime.grant import Grant
 from .clock import LIFETIME_S, TOLERANCE_S, age
-from .cluster import TRANSIENT_ERRORS, cluster_at, stored_name
+from .cluster import cluster_at, stored_name
 
 logger = logging.getLogger("coterie.celery")
 

@@ -8,7 +8,6 @@ from typing import Any
 
 from ....protocols.checking import name_is_good
 from ...cache.cache import Cache
-from ...errors import Busy, Indeterminate, Unavailable
 from ...queues.queue import Queue
 from ...sync import Client
 from ..names import valid_name
@@ -16,7 +15,6 @@ from ..urls import parse_url
 from .clock import Stopwatch
 from .outage import Outage
 
-TRANSIENT_ERRORS = (Unavailable, Indeterminate, Busy)
 MAX_DELIVERIES = 1_000_000
 """In effect no limit: Celery decides when to give up on a task."""
 DIGEST_CHARACTERS = 64

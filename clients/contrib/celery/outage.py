@@ -6,7 +6,7 @@ import contextlib
 import time
 from collections.abc import Iterator
 
-from ...errors import Indeterminate, Unavailable
+from ...errors import NO_RESPONSE_ERRORS
 
 REMEMBER_S = 5.0
 
@@ -30,6 +30,6 @@ class Outage:
         """Note a timeout in the block, and raise it."""
         try:
             yield
-        except (Unavailable, Indeterminate):
+        except NO_RESPONSE_ERRORS:
             self.note()
             raise

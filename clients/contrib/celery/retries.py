@@ -23,7 +23,7 @@ from celery.exceptions import BackendStoreError, Reject
 from celery.utils.time import get_exponential_backoff_interval
 from kombu.exceptions import OperationalError
 
-from .cluster import TRANSIENT_ERRORS
+from ...errors import TRANSIENT_ERRORS
 
 logger = logging.getLogger("coterie.celery")
 

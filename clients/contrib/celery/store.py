@@ -13,7 +13,8 @@ from collections.abc import Callable, Iterable
 from ....protocols.mesi.validation import VALUE_BYTES_MAX
 from ...cache.cache import Cache
 from ...cache.requests import TTL_MAX_S, Entry
-from .cluster import TRANSIENT_ERRORS, stored_name, update
+from ...errors import TRANSIENT_ERRORS
+from .cluster import stored_name, update
 from .retries import Retries
 
 CHUNK_BYTES = VALUE_BYTES_MAX

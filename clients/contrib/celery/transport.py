@@ -16,10 +16,10 @@ from kombu.transport import base, virtual
 from kombu.utils import json
 
 from ....protocols.queue.messages import ACK, NACK, REJECTED
-from ...errors import Empty, Unavailable
+from ...errors import TRANSIENT_ERRORS, Empty, Unavailable
 from ...queues.message import Message
 from .clock import Origin, convert_deadlines
-from .cluster import TRANSIENT_ERRORS, Cluster, cluster_at
+from .cluster import Cluster, cluster_at
 from .delivery import Settlements, Subscription, Wakeup, Window
 from .topology import Topology
 

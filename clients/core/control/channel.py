@@ -22,7 +22,7 @@ from ..calls import AbandonedCalls, Completions
 from ..discovery import Discovery
 from ..nodes import Nodes
 from ..operations import WaitOutcome
-from ..policy import KEEPALIVE_S, LONG_AGO, NEVER, RETRYABLE, SUSPECT_S
+from ..policy import KEEPALIVE_S, LONG_AGO, NEVER, RETRYABLE, SESSION_KEEPALIVE, SUSPECT_S
 from ..records import CANCELLING, DONE, SENT, WAITING, Call, Keepalive, Session
 from .calls import ControlCalls
 from .retries import ControlRetries
@@ -154,10 +154,10 @@ class ControlChannel:
             return
         elif result.code in (Code.SESSION_EXPIRED, Code.PERMISSION_DENIED):
             self._sessions.lose(sent.session, now)
-        elif result.code in (Code.NOT_LEADER, Code.LEADER_LOST, Code.UNKNOWN_GROUP):
+        elif result.code in SESSION_KEEPALIVE.codes:
             self._redirect(endpoint, result, now)
             if self._tick_at != NEVER:  # do not delay the renewal by a whole interval
-                self._tick_at = min(self._tick_at, now + self._random.uniform(0.02, 0.06))
+                self._tick_at = min(self._tick_at, now + SESSION_KEEPALIVE.delay(self._random))
 
     def on_notification(self, message: Message, now: float) -> None:
         session = self._calls.session
@@ -213,7 +213,7 @@ class ControlChannel:
     def deadline(self) -> float:
         session = self._calls.session
         lost_at = NEVER if session is None else session.lost_at
-        return min(self._tick_at, self._retries.next_at, lost_at)
+        return min(self._tick_at, self._retries.timer.at, lost_at)
 
     def on_deadline(self, now: float) -> None:
         self._retries.on_deadline(now)

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import random
 
-from ....protocols.errors import Code, definite
+from ....protocols.errors import definite
 from ....protocols.plugin import Failure, Query
 from ...errors import Indeterminate, Unavailable
 from ..calls import Completions
 from ..operations import ACQUIRING, RELEASING
 from ..outbox import Outbox
-from ..policy import LONG_AGO, NEVER, RESEND_S
+from ..policy import CONTROL_BUSY, LONG_AGO, REDIRECT, RESEND_S, RetryTimer
 from ..records import SENT, UNSENT, Call
 from .calls import ControlCalls
 
@@ -30,7 +30,7 @@ class ControlRetries:
         source: random.Random,
         timeout_s: float,
     ) -> None:
-        self.next_at = NEVER
+        self.timer = RetryTimer()
         self.resent_at = LONG_AGO
         """When `resend_all` last ran."""
         self._calls = calls
@@ -44,7 +44,7 @@ class ControlRetries:
         """Schedule a retry. A non-blocking call fails once the cluster has been busy too long."""
         if definite(failure.code):
             call.copies -= 1
-        busy = failure.code in (Code.BUSY, Code.DISK_FULL)
+        busy = failure.code in CONTROL_BUSY.codes
         late = call.copies <= 0 and now - call.submitted_at >= self._timeout_s
         if busy and late and not call.waits:
             if type(call.operation) in RELEASING:
@@ -56,15 +56,12 @@ class ControlRetries:
                 self._calls.finish(call, failure)
         if call.state == SENT:
             self._scheduled.append(call)
-            if self.next_at == NEVER:
-                self.next_at = now + self._random.uniform(0.005, 0.1 if busy else 0.02)
+            self.timer.start(CONTROL_BUSY if busy else REDIRECT, self._random, now)
 
     def on_deadline(self, now: float) -> None:
-        if now >= self.next_at:
-            self.next_at = NEVER
-            if self._outbox.nodes.leader is not None:
-                calls, self._scheduled = self._scheduled, []
-                self._outbox.resend((call for call in calls if call.sent_at < now), now)
+        if self.timer.expire(now) and self._outbox.nodes.leader is not None:
+            calls, self._scheduled = self._scheduled, []
+            self._outbox.resend((call for call in calls if call.sent_at < now), now)
 
     def resend_all(self, now: float) -> None:
         self.resent_at = now
@@ -76,7 +73,7 @@ class ControlRetries:
 
     def clear(self) -> None:
         self._scheduled.clear()
-        self.next_at = NEVER
+        self.timer.reset()
 
     def fail_timed_out(self, heard_at: float, now: float) -> None:
         """Fail non-blocking calls after the timeout, or twice that if the leader answers others."""
@@ -89,10 +86,7 @@ class ControlRetries:
             if heard_at <= limit:
                 text = nodes.silence(now - max(call.submitted_at, heard_at), limit)
             else:
-                text = nodes.disk_full(now) or (
-                    f"no response for {now - call.submitted_at:.1f} s, though the leader "
-                    f"({nodes.leader}) answers others; check that it runs plugin {call.plugin!r}"
-                )
+                text = nodes.ignored(call, f"leader ({nodes.leader})", now)
             if type(call.operation) in RELEASING:
                 self._complete(call, _release_pending(text))
             elif type(call.operation) in ACQUIRING or call.state == UNSENT:

@@ -10,7 +10,7 @@ from ..calls import AbandonedCalls, Completions
 from ..discovery import PARTITION_COUNT, Discovery
 from ..outbox import Outbox
 from ..policy import KEEPALIVE_S, LOG_TIME_AGE_S, NEVER
-from ..records import BACKOFF_MIN_S, DONE, Partition
+from ..records import DONE, Partition
 from .calls import PartitionCalls
 from .plugins import PluginHost
 from .retries import PartitionRetries
@@ -76,7 +76,7 @@ class PartitionChannel:
         results = response.results
         if results and type(results[0]) is not Failure:
             group.heard_at = now
-            group.backoff_s = BACKOFF_MIN_S
+            group.retry_timer.attempts = 0
         operations, ready = group.open, self._completions.ready
         for sequence, result in zip(response.sequences, results, strict=True):
             table = operations if sequence in operations else group.queries

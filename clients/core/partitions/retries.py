@@ -14,16 +14,10 @@ from ....protocols.errors import NOT_REMEMBERED, STORE_FAULT, Code, definite
 from ....protocols.plugin import Failure
 from ...errors import Indeterminate, Unavailable
 from ..outbox import Outbox
-from ..policy import LONG_AGO, NEVER, RESEND_S, RETRYABLE, SUSPECT_S
-from ..records import BACKOFF_MIN_S, DONE, NOT_IN_FLIGHT, Call, Partition
+from ..policy import LONG_AGO, NEVER, PARTITION_BUSY, REDIRECT, RESEND_S, SUSPECT_S, RetryPolicy
+from ..records import DONE, NOT_IN_FLIGHT, Call, Partition
 from .calls import PartitionCalls
 from .routing import PartitionMap
-
-BACKOFF_MAX_S = 0.8
-"""The backoff doubles up to this while a partition rejects everything as busy."""
-
-REDIRECT_S = 0.02
-"""The longest delay before a redirected request is resent."""
 
 
 class PartitionRetries:
@@ -60,12 +54,12 @@ class PartitionRetries:
             self._calls.finish(call, failure)  # indeterminate, and the detail says why
         elif code is Code.STALE_REQUEST:
             self._on_expired(group, call, now)
-        elif code not in RETRYABLE:
+        elif code not in REDIRECT.codes:
             self._calls.finish(call, failure)
-        elif code is not Code.BUSY:
+        elif code not in PARTITION_BUSY.codes:
             another = call.copies > (0 if definite(code) else 1)
             if not another or endpoint == group.leader:  # otherwise the new leader has a copy
-                self._schedule(group, call, REDIRECT_S, now)
+                self._schedule(group, call, REDIRECT, now)
             self._routes.redirect(endpoint, group, failure, now)
         else:
             group.heard_at = now
@@ -78,9 +72,7 @@ class PartitionRetries:
             elif call.copies > 0 and 0 < call.not_after_us < group.log_time_us:
                 self._on_expired(group, call, now)  # a busy leader may never report the expiry
             else:
-                if not group.retries:
-                    group.backoff_s = min(BACKOFF_MAX_S, 2 * group.backoff_s)
-                self._schedule(group, call, group.backoff_s, now)
+                self._schedule(group, call, PARTITION_BUSY, now)
 
     def _on_expired(self, group: Partition, call: Call, now: float) -> None:
         """Handle a call past its `not_after_us`. An earlier copy may have been applied."""
@@ -97,10 +89,10 @@ class PartitionRetries:
     def _is_timed_out(self, call: Call, now: float) -> bool:
         return not call.waits and (call.completed or now - call.submitted_at >= self._timeout_s)
 
-    def _schedule(self, group: Partition, call: Call, max_delay_s: float, now: float) -> None:
+    def _schedule(self, group: Partition, call: Call, policy: RetryPolicy, now: float) -> None:
         if not group.retries:
-            group.retry_at = now + self._random.uniform(0.005, max_delay_s)
-            self.next_at = min(self.next_at, group.retry_at)
+            group.retry_timer.start(policy, self._random, now)
+            self.next_at = min(self.next_at, group.retry_timer.at)
         group.retries[call.sequence] = call
         call.sent_at = NOT_IN_FLIGHT
 
@@ -111,11 +103,11 @@ class PartitionRetries:
         for group in self._calls.active.values():
             if not group.retries or group.leader is None:
                 continue  # `resend_all` runs when a leader is found
-            if group.retry_at <= now:
+            if group.retry_timer.expire(now):
                 calls, group.retries = group.retries, {}
                 self._outbox.resend_partition(group, calls.values(), now)
             else:
-                self.next_at = min(self.next_at, group.retry_at)
+                self.next_at = min(self.next_at, group.retry_timer.at)
 
     def stop(self) -> None:
         self.next_at = NEVER
@@ -124,7 +116,7 @@ class PartitionRetries:
         """Resend every unanswered call to a new leader."""
         group.resent_at = now
         group.retries.clear()
-        group.backoff_s = BACKOFF_MIN_S
+        group.retry_timer.reset()
         self._outbox.resend_partition(group, group.sent_before(NOT_IN_FLIGHT), now)
 
     def resend_lost(self, group: Partition, now: float) -> None:
@@ -162,8 +154,4 @@ class PartitionRetries:
         if group.heard_at <= limit and not responsive:
             waited = now - max(call.submitted_at, group.heard_at)
             return nodes.silence(waited, limit, f"leader of partition {group.number}")
-        return nodes.disk_full(now) or (
-            f"no response for {now - call.submitted_at:.1f} s, though the leader of partition "
-            f"{group.number} ({group.leader}) answers others; "
-            f"check that it runs plugin {call.plugin!r}"
-        )
+        return nodes.ignored(call, f"leader of partition {group.number} ({group.leader})", now)

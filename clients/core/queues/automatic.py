@@ -11,7 +11,6 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Any
 
-from ....protocols.errors import Code
 from ....protocols.plugin import Failure
 from ....protocols.queue.messages import (
     ACK,
@@ -25,8 +24,8 @@ from ....protocols.queue.messages import (
     Settled,
     Settlement,
 )
-from ...errors import Busy, Indeterminate, Unavailable
-from ..policy import KEEPALIVE_S, LONG_AGO, RETRYABLE
+from ...errors import TRANSIENT_ERRORS
+from ..policy import LONG_AGO, NEVER, SETTLEMENT, RetryTimer
 from ..records import Call
 from .records import QueueState, Receipt
 from .registry import QueueRegistry
@@ -43,8 +42,8 @@ VERBS = (BEGIN, EXTEND, ACK, NACK, REJECTED, RELEASE)
 def is_transient(result: object) -> bool:
     """Return whether a settlement with this result may succeed if it is submitted again."""
     if type(result) is Failure:
-        return result.code in RETRYABLE or result.code is Code.STALE_REQUEST
-    return isinstance(result, Busy | Indeterminate | Unavailable)
+        return result.code in SETTLEMENT.codes
+    return isinstance(result, TRANSIENT_ERRORS)
 
 
 class AutomaticSettlements:
@@ -54,8 +53,8 @@ class AutomaticSettlements:
         self._registry = registry
         self._ready: dict[QueueState, None] = {}
         self._failed: dict[QueueState, None] = {}
-        """These wait until `_retry_at`."""
-        self._retry_at: float | None = None
+        """These wait for `_retry_timer`."""
+        self._retry_timer = RetryTimer()
         self._stale: dict[QueueState, None] = {}
 
     def add(self, receipt: Receipt, verb: int, argument_us: int = 0, reason: str = "") -> None:
@@ -74,19 +73,21 @@ class AutomaticSettlements:
         return queues
 
     def deadline(self) -> float | None:
-        return (self._retry_at or LONG_AGO) if self._failed else None
+        if not self._failed:
+            return None
+        return LONG_AGO if self._retry_timer.at == NEVER else self._retry_timer.at
 
     def flush(self, now: float) -> None:
-        if self._retry_at is not None and now >= self._retry_at:
+        if self._retry_timer.expire(now):
             self._ready.update(self._failed)
-            self._failed, self._retry_at = {}, None
+            self._failed = {}
         if self._ready:
             queues, self._ready = self._ready, {}
             for queue in queues:
                 while self._may_send(queue):
                     self._send(queue, list(islice(queue.automatic, BATCH_ROWS)), now)
-        if self._failed and self._retry_at is None:
-            self._retry_at = now + KEEPALIVE_S
+        if self._failed:
+            self._retry_timer.start(SETTLEMENT, None, now)
 
     def _may_send(self, queue: QueueState) -> bool:
         room = queue.automatic_in_flight < BATCHES_IN_FLIGHT
@@ -100,7 +101,8 @@ class AutomaticSettlements:
 
     def close(self, now: float) -> None:
         queues = {**self._ready, **self._failed}
-        self._ready, self._failed, self._retry_at = {}, {}, None
+        self._ready, self._failed = {}, {}
+        self._retry_timer.reset()
         queues.update(dict.fromkeys(self._registry.queues.values()))
         for queue in queues:
             self._send(queue, list(queue.automatic), now)

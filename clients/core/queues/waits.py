@@ -13,12 +13,10 @@ import msgspec
 
 from ....protocols.plugin import GroupId
 from ....protocols.queue.messages import Await, Awaited, Came
-from ..policy import KEEPALIVE_S
+from ..policy import KEEPALIVE_S, LONG_AGO
 from ..records import Call
 from .records import QueueState, is_denied, is_missing
 from .registry import QueueRegistry
-
-AT_ONCE = float("-inf")
 
 
 class QueueWait(msgspec.Struct, eq=False):
@@ -29,7 +27,7 @@ class QueueWait(msgspec.Struct, eq=False):
     size: int
     bytes: int
     callback: Callable[[object], None]
-    at: float = AT_ONCE
+    at: float = LONG_AGO
     polling: bool = False
 
 
@@ -69,12 +67,12 @@ class QueueWaits:
     def on_notification(self, hint: Came) -> None:
         waiting = self._waiting.get((hint.queue, hint.what))
         if waiting is not None:
-            waiting.at = AT_ONCE
+            waiting.at = LONG_AGO
 
     def on_leader(self, group: GroupId) -> None:
         for waiting in self._waiting.values():
             if self._registry.group_of(waiting.queue) == group:
-                waiting.at = AT_ONCE
+                waiting.at = LONG_AGO
 
     def deadline(self) -> float | None:
         if not self._waiting:
