@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from .clients.locks.fence import AsyncClusterFence as AsyncClusterFence
     from .clients.locks.fence import ClusterFence as ClusterFence
     from .clients.locks.fence import Fence as Fence
+    from .clients.locks.grant import Grant as Grant
     from .clients.locks.inspection import LockEvent as LockEvent
     from .clients.locks.inspection import LockInfo as LockInfo
     from .clients.locks.inspection import Wait as Wait
@@ -64,7 +65,6 @@ if TYPE_CHECKING:
     from .clients.queues.message import Message as Message
     from .clients.queues.queue import AsyncQueue as AsyncQueue
     from .clients.queues.queue import Queue as Queue
-    from .clients.runtime.grant import Grant as Grant
     from .clients.sync import Client as Client
     from .nodes.local.cluster import LocalCluster as LocalCluster
 
@@ -100,7 +100,7 @@ _MODULES = {
     "Entry": ".clients.cache.requests",
     "Event": ".clients.locks.event",
     "Fence": ".clients.locks.fence",
-    "Grant": ".clients.runtime.grant",
+    "Grant": ".clients.locks.grant",
     "Leader": ".clients.locks.election",
     "LocalCluster": ".nodes.local.cluster",
     "Lock": ".clients.locks.lock",

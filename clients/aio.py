@@ -15,6 +15,7 @@ from .arguments import Duration, check_key
 from .cache.cache import AsyncCache
 from .cache.requests import Consistency
 from .cache.settings import CacheInfo, list_caches
+from .cache.write_backs import WriteBacks
 from .codecs import Codec
 from .core.core import CONTROL_PLUGINS, Call
 from .errors import CLOSED, CoterieError, TooLarge, result_of
@@ -23,6 +24,7 @@ from .locks.condition import AsyncCondition
 from .locks.election import AsyncElection
 from .locks.event import AsyncEvent
 from .locks.fence import AsyncClusterFence
+from .locks.holdings import Holdings
 from .locks.inspection import LockEvent, LockInfo, LockInspector, Owner, Wait, Watcher
 from .locks.lock import AsyncLock
 from .locks.rlock import AsyncRLock
@@ -250,6 +252,7 @@ class AsyncClient:
         size = len(msgspec.msgpack.encode(request))
         if size > MESSAGE_BYTES_MAX:
             raise TooLarge(f"the request has {size} bytes; the limit is {MESSAGE_BYTES_MAX}")
+        self._driver.state(Holdings)  # the request may set an event
         result = result_of(await self._channel.request(Call(plugin, request, key=key)))
         assert isinstance(result, Message)
         return result
@@ -305,7 +308,7 @@ class AsyncClient:
     async def close(self) -> None:
         """Flush caches, end the session and free its locks. Idempotent. Raises `DirtyLost`."""
         await self._driver.close()
-        self._driver.raise_dirty_lost()
+        self._driver.state(WriteBacks).raise_lost()
 
     async def __aenter__(self) -> AsyncClient:
         return self

@@ -12,6 +12,7 @@ from .aio import AsyncClient
 from .arguments import Duration
 from .cache.cache import Cache
 from .cache.requests import Consistency
+from .cache.write_backs import WriteBacks
 from .codecs import Codec
 from .locks.barrier import Barrier
 from .locks.condition import Condition
@@ -240,7 +241,7 @@ class Client:
     def close(self) -> None:
         """Flush caches, end the session and free its locks. Idempotent. Raises `DirtyLost`."""
         self._thread.close()
-        self._thread.driver.raise_dirty_lost()
+        self._driver.state(WriteBacks).raise_lost()
 
     def __enter__(self) -> Client:
         return self

@@ -60,6 +60,7 @@ from .requests import (
 )
 from .settings import DECLARED_MAX, Wanted, declare, wanted
 from .stats import cluster_stats, line_states
+from .write_backs import WriteBacks
 
 T = TypeVar("T")
 ABSENT = object()
@@ -96,7 +97,7 @@ class AsyncCache(Named):
             raise ValueError("write_back=True needs a near cache to write to; pass near=N")
         self.name = name
         self._write_back = write_back
-        self._lost = channel.driver.dirty_lost
+        self._lost = channel.driver.state(WriteBacks).lost
         self._dirty: DirtyLines | None = None
         self._channel = channel
         self._wanted = wanted(name, durable, max_bytes)
@@ -403,8 +404,10 @@ class AsyncCache(Named):
             return
         driver = self._channel.driver
         driver.attach()
-        lru = driver.caches().open_lru(self.name, self._near)
-        if self._write_back and (cacher := driver.caches().cacher) is not None:
+        plugin = driver.caches()
+        plugin.lost = self._lost
+        lru = plugin.open_lru(self.name, self._near)
+        if self._write_back and (cacher := plugin.cacher) is not None:
             self._dirty = cacher.dirty
             self._dirty.wake = driver.wake
         self._hit = lru.hit_bounded if self._bounded else lru.hit

@@ -23,9 +23,9 @@ from ...protocols.scopes import MEMOIZE_PREFIX as LOCK_PREFIX
 from ..arguments import Duration, refuse_awaitable
 from ..codecs import Encoder
 from ..errors import CoterieError, Deadlock
+from ..locks.holdings import held_locks_of
 from ..locks.lock import AsyncLock, Lock
 from ..runtime.channel import Channel
-from ..runtime.grant import Grant
 from ..runtime.sync_api import blocking
 from .call_keys import CallKeys
 from .requests import ttl_us
@@ -64,9 +64,9 @@ class Store(Protocol):
     async def delete_many(self, keys: list[str]) -> int: ...
 
 
-def holds_application_locks(held_locks: list[Grant]) -> bool:
+def holds_application_locks(channel: Channel) -> bool:
     """Whether the caller holds application locks. A deadlock victim loses them and must be told."""
-    return any(not grant.name.startswith(LOCK_PREFIX) for grant in held_locks)
+    return any(not grant.name.startswith(LOCK_PREFIX) for grant in held_locks_of(channel))
 
 
 class Results:
@@ -128,7 +128,7 @@ class Results:
         running computation, which may have read outdated data."""
         name = self.keys.of(args, kwargs)
         lock, names = self.lock(name), [name, name + EXTENDED]
-        if any(grant.name == lock.name for grant in self.channel.held_locks()):
+        if any(grant.name == lock.name for grant in held_locks_of(self.channel)):
             return bool(await self._cache.delete_many(names))  # called by that computation
         async with lock:
             return bool(await self._cache.delete_many(names))
@@ -157,7 +157,9 @@ class AsyncMemoizer:
                 flight = self._flights.get(slot)
                 if flight is None:
                     break
-                if results.channel.held_locks():  # the flight may need a lock that this task holds
+                if held_locks_of(
+                    results.channel
+                ):  # the flight may need a lock that this task holds
                     return await self._compute(name, args, kwargs)
                 await asyncio.wait([flight])
                 if not flight.cancelled() and (error := flight.exception()) is not None:
@@ -186,7 +188,7 @@ class AsyncMemoizer:
                 result = await result
             return await self._results.store(name, result)
 
-        must_raise, found = holds_application_locks(self._results.channel.held_locks()), ABSENT
+        must_raise, found = holds_application_locks(self._results.channel), ABSENT
         try:
             async with self._results.lock(name):
                 found = await self._results.load(name, latest=True)
@@ -239,7 +241,7 @@ class Memoizer:
             try:
                 while found is ABSENT:
                     flight = self._flights.setdefault(slot, mine)
-                    if flight is mine or self._impl.channel.held_locks():  # see AsyncMemoizer
+                    if flight is mine or held_locks_of(self._impl.channel):  # see AsyncMemoizer
                         return self._compute(name, args, kwargs)
                     flight.done.wait()
                     if self._flights.get(slot) is flight:  # its cleanup was interrupted
@@ -264,7 +266,7 @@ class Memoizer:
             refuse_awaitable(result, "a memoized function")
             return self._store(name, result)
 
-        must_raise, found = holds_application_locks(self._impl.channel.held_locks()), ABSENT
+        must_raise, found = holds_application_locks(self._impl.channel), ABSENT
         try:
             with Lock(self._impl.lock(name)):
                 found = self._load(name, latest=True)

@@ -71,7 +71,7 @@ class CacheClientPlugin:
         self.cacher: Cacher | None = None
         """Created with the first near cache."""
         self.lost: dict[str, DirtyLost] = {}
-        """By cache, the losses that are not reported yet. A driver may substitute its own dict."""
+        """By cache, the losses that are not reported yet. Replace it before `open_lru`."""
         self._writes: NearWrites | None = None
         self.declared: dict[object, Declared] = {}
         """By the settings that the program gave, what this cluster made of them."""

@@ -19,9 +19,9 @@ from ..core.core import Call
 from ..errors import CoterieError, Timeout, expect
 from ..runtime.channel import Channel
 from ..runtime.clock import now
-from ..runtime.grant import Grant
 from ..runtime.pickling import Named
 from ..runtime.sync_api import blocking
+from .grant import Grant
 from .lock import AsyncLock
 
 T = TypeVar("T")

@@ -22,10 +22,10 @@ from ..errors import CoterieError, Timeout, TooLarge, expect, result_of, unexpec
 from ..runtime.channel import Channel, on_loop
 from ..runtime.clock import now
 from ..runtime.driver import LINGER_US
-from ..runtime.grant import Grant, end, lost_error
 from ..runtime.loop_thread import holder
 from ..runtime.pickling import Named
 from ..runtime.sync_api import BlockingIterator, blocking
+from .grant import Grant, end, lost_error
 
 
 class Leader(NamedTuple):

@@ -17,6 +17,7 @@ from ..runtime.channel import Channel
 from ..runtime.clock import now
 from ..runtime.pickling import Named
 from ..runtime.sync_api import blocking
+from .holdings import Holdings
 
 
 class AsyncEvent(Named):
@@ -27,6 +28,7 @@ class AsyncEvent(Named):
         self.name = name
         self._channel = channel
         self._durable = bool(durable)
+        channel.driver.state(Holdings)  # which notes the events that are set
 
     async def is_set(self) -> bool:
         """Return whether the event is set."""

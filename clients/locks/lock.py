@@ -32,8 +32,9 @@ from ..core.records import Call
 from ..errors import CoterieError, Timeout, expect, unexpected
 from ..runtime.channel import Channel
 from ..runtime.clock import now
-from ..runtime.grant import Grant, converted_error, end, lost_error, released_error, timeout_error
 from ..runtime.sync_api import blocking
+from .grant import Grant, converted_error, end, lost_error, released_error, timeout_error
+from .holdings import held_locks_of
 
 LOCK_DELAY_MAX_S = 3_600.0
 OWNER_GONE = (Code.NOT_HELD, Code.SESSION_EXPIRED)
@@ -172,7 +173,7 @@ class AsyncLock:
         return bool(states.locks and states.locks[0].holders)
 
     async def __aenter__(self) -> Grant:
-        grant = await self._acquire(True, self._timeout, self._channel.held_locks())
+        grant = await self._acquire(True, self._timeout, held_locks_of(self._channel))
         if grant is None:
             raise timeout_error(
                 self.name, self._timeout, self._driver.leader, self._driver.disk_full

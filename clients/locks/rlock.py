@@ -13,8 +13,9 @@ from ...protocols.lock.messages import Granted
 from ..core.records import Call
 from ..runtime import forks
 from ..runtime.channel import Channel
-from ..runtime.grant import Grant
 from ..runtime.sync_api import blocking
+from .grant import Grant
+from .holdings import Holdings, held_locks_of
 from .lock import AsyncLock, Lock
 
 
@@ -32,7 +33,7 @@ class AsyncRLock(AsyncLock):
     def _named(cls, channel: Channel, name: str) -> AsyncRLock:
         """Return the client's one object for a name. Two would be separate owners."""
         forks.check()  # an inherited mutex may be held
-        known = channel.driver.rlocks
+        known = channel.driver.state(Holdings).rlocks
         with channel.driver.mutex:
             lock: AsyncRLock = known.get(name) or known.setdefault(name, cls(channel, name))
         return lock
@@ -57,7 +58,7 @@ class AsyncRLock(AsyncLock):
         grant: Grant = self._reenter()
         if grant is not NotImplemented:
             return grant
-        return await super()._acquire(blocking, timeout, self._channel.held_locks())
+        return await super()._acquire(blocking, timeout, held_locks_of(self._channel))
 
     # Fast paths for inner levels. None makes a call after it has changed the depth.
 
@@ -96,15 +97,17 @@ class AsyncRLock(AsyncLock):
         self, holder: object, call: Call, granted: Granted, held_locks: list[Grant] | None
     ) -> Grant | None:
         grant = super()._keep(holder, call, granted, held_locks)
-        self._driver.rlocks_held[self.name] = self  # a held lock must outlive its last reference
+        # A held lock must outlive its last reference.
+        self._driver.state(Holdings).rlocks_held[self.name] = self
         return grant
 
     def _drop(self, grant: Grant) -> None:
         super()._drop(grant)
         if not self._held:
-            self._driver.rlocks_held.pop(self.name, None)
+            rlocks_held = self._driver.state(Holdings).rlocks_held
+            rlocks_held.pop(self.name, None)
             if self._held:  # another thread acquired it meanwhile
-                self._driver.rlocks_held[self.name] = self
+                rlocks_held[self.name] = self
 
     def _is_owned(self) -> bool:
         return self._channel.caller() in self._held

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from operator import index
 from types import TracebackType
-from typing import NamedTuple
 
 from ...protocols.coordination.messages import (
     Given,
@@ -21,26 +20,18 @@ from ...protocols.errors import Code, definite
 from ...protocols.plugin import Failure
 from ..arguments import Duration, check_name, timeout_limit
 from ..core.core import Call
-from ..core.records import Session
 from ..errors import CoterieError, LockLost, Timeout, expect, result_of, unexpected
 from ..runtime.channel import Channel, on_loop
 from ..runtime.clock import now
 from ..runtime.loop_thread import holder
 from ..runtime.pickling import Named
 from ..runtime.sync_api import blocking
+from .holdings import Holdings, Permit
 
 RELEASE_MAX = 1_000
 """Permits released per command."""
 
 TOO_MANY = "Semaphore released too many times"
-
-
-class Permit(NamedTuple):
-    """A held permit. `holder` is the thread or task that acquired it; None if inherited."""
-
-    session: Session
-    number: int
-    holder: object
 
 
 class AsyncSemaphore(Named):
@@ -56,6 +47,7 @@ class AsyncSemaphore(Named):
         self.name = name
         self._channel = channel
         self._driver = channel.driver
+        self._permits = channel.driver.state(Holdings).permits
         self._value = value
         self._bounded = bounded
 
@@ -76,7 +68,7 @@ class AsyncSemaphore(Named):
         result = await self._driver.request(call)
         if type(result) is Permitted and call.session is not None:
             permit = Permit(call.session, result.permit, holder())
-            self._driver.permits.setdefault(self.name, []).append(permit)
+            self._permits.setdefault(self.name, []).append(permit)
             return True
         try:
             result_of(result)
@@ -94,7 +86,7 @@ class AsyncSemaphore(Named):
         n = index(n)
         if n < 1:
             raise ValueError("n must be one or more")
-        if self._bounded and n > len(self._driver.permits.get(self.name, ())):
+        if self._bounded and n > len(self._permits.get(self.name, ())):
             raise ValueError(TOO_MANY)  # before releasing any
         lost = 0
         while n:
@@ -132,15 +124,15 @@ class AsyncSemaphore(Named):
     def _pop_permits(self, limit: int) -> list[Permit]:
         """Remove and return the oldest held permits of one session, preferring the caller's own.
         May be empty, since an unbounded semaphore can be released without an acquire."""
-        held = self._driver.permits.get(self.name, [])
+        held = self._permits.get(self.name, [])
         caller = holder()
         own = [permit for permit in held if permit.holder == caller]
         own = own or [permit for permit in held if permit.holder is not None] or held
         found = [permit for permit in own if permit.session is own[0].session][:limit]
         numbers = {permit.number for permit in found}
-        self._driver.permits[self.name] = [one for one in held if one.number not in numbers]
+        self._permits[self.name] = [one for one in held if one.number not in numbers]
         if len(found) == len(held):
-            del self._driver.permits[self.name]
+            del self._permits[self.name]
         return found
 
     def _release_call(self, count: int, permits: list[Permit]) -> Call:
@@ -163,7 +155,7 @@ class AsyncSemaphore(Named):
             if result.code is Code.NOT_HELD:
                 raise ValueError(TOO_MANY)
             if definite(result.code) and permits:  # still held
-                held = self._driver.permits.setdefault(self.name, [])
+                held = self._permits.setdefault(self.name, [])
                 held[:0] = permits
         raise unexpected(result)
 

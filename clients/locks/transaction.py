@@ -37,9 +37,9 @@ from ..core.records import Session
 from ..errors import CoterieError, Deadlock, LockLost, Timeout, result_of, unexpected
 from ..runtime.channel import Channel, on_loop
 from ..runtime.clock import now
-from ..runtime.grant import Grant, end, forced_error, timeout_error
 from ..runtime.pickling import refuse_pickling
 from ..runtime.sync_api import blocking
+from .grant import Grant, end, forced_error, timeout_error
 
 T = TypeVar("T")
 BEGIN_TIMEOUT = "the transaction did not begin in time; try 'coterie status'"

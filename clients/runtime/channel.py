@@ -8,7 +8,6 @@ from typing import Any, Protocol, TypeVar, cast
 
 from ..core.records import Call
 from .driver import Driver
-from .grant import Grant
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, Any]])
@@ -70,10 +69,7 @@ class Channel(Protocol):
         code."""
 
     def caller(self) -> object:
-        """Identify the calling thread or task."""
-
-    def held_locks(self) -> list[Grant]:
-        """Return the locks that the calling thread or task holds by `with`."""
+        """Return the calling task, or the id of the calling thread."""
 
 
 def on_loop(

@@ -17,7 +17,6 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, TypeVar
-from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import zmq
 
@@ -27,7 +26,6 @@ from ...bus.client_sockets import ClientSockets
 from ...bus.descriptors import new_context
 from ...bus.frame import PEER_FRAME_BYTES
 from ...bus.options import connect, new_socket
-from ...protocols.coordination.messages import ClearEvent, GivePermits, SetEvent
 from ...protocols.plugin import Plugin, Query
 from ...protocols.session.messages import Locate
 from ..core.cache import CacheClientPlugin, WriteRequest
@@ -39,17 +37,17 @@ from ..core.queues.plugin import QueueClientPlugin
 from ..core.queues.records import JoinRequest, QueueRequest, Receiver
 from ..core.reads import ReadRequest
 from ..core.records import Session
-from ..errors import CLOSED, CoterieError, DirtyLost, Indeterminate, PermissionDenied, Unavailable
+from ..errors import CLOSED, CoterieError, Indeterminate, PermissionDenied, Unavailable
 from ..settings import Settings
 from . import forks, lifecycle
 from .clock import now
-from .grant import Grant, run_callback
-from .threads import OsThread, os_thread_id
+from .state import ClientState
+from .threads import OsThread, os_thread_id, run_callback
 from .wire_codec import codec_for
 
 T = TypeVar("T")
+S = TypeVar("S", bound=ClientState)
 MESSAGES_PER_TURN = 256
-SIGNALLED_MAX = 1_000
 BATCH_MIN, BATCH_MAX = 64, 512
 """A turn flushes early once it has batched half of the calls in flight, within these bounds.
 Without that, client and cluster would alternate instead of working in parallel (the early flush
@@ -76,11 +74,6 @@ class Driver:
         self.run_callbacks: Callable[[list[Callable[[], object]]], None] = self._call_soon
         self.at_exit: Callable[[], None] = self.close_without_loop
         self.close_dropped: Callable[[], None] = self._close_in_background
-        self._held_locks: WeakKeyDictionary[object, list[Grant]] = WeakKeyDictionary()
-        self.rlocks: WeakValueDictionary[str, Any] = WeakValueDictionary()
-        self.rlocks_held: dict[str, object] = {}
-        self.permits: dict[str, list[Any]] = {}
-        """Permits held, by semaphore name, oldest first."""
         self.user = 0
         """The id of the user that a gateway acts as."""
         self.read_at: tuple[str, ...] = ()
@@ -88,8 +81,7 @@ class Driver:
         self.closed = False
         self.eager = False
         """Flush without another loop iteration. For callers that are threads and not tasks."""
-        self.dirty_lost: dict[str, DirtyLost] = {}
-        """By cache, lost write-backs that have not been raised yet."""
+        self._states: dict[object, Any] = {}
         self._plugins: list[Plugin] = []
         self._reset()
         forks.register(self)
@@ -105,8 +97,6 @@ class Driver:
         self.core: Core | None = None
         self.cache_plugin: CacheClientPlugin | None = None
         self.queue_plugin: QueueClientPlugin | None = None
-        self._signalled: set[tuple[type, str]] = set()
-        """Events set and semaphores raised here, which the end of the session could reset."""
         self._dropped = False
         self._refusal: PermissionDenied | None = None
         self._thread_id = 0
@@ -139,14 +129,13 @@ class Driver:
         loop = asyncio._get_running_loop()  # not yet attached to it
         return loop and asyncio.current_task(loop)
 
-    def held_locks(self) -> list[Grant]:
-        task = self.caller()
-        if task is None:
-            return []
-        held = self._held_locks.get(task)
-        if held is None:
-            held = self._held_locks[task] = []
-        return held
+    def state(self, kind: Callable[[Driver], S]) -> S:
+        """Return this client's state of a kind, creating it on first use. Thread-safe."""
+        found: S = self._states.get(kind) or self._states.setdefault(kind, kind(self))
+        return found
+
+    def _all_states(self) -> list[ClientState]:
+        return list(self._states.values())  # other threads may add one
 
     def can_wait(self) -> bool:
         return True
@@ -193,11 +182,13 @@ class Driver:
         if core is None or self._loop is None:
             raise CoterieError(CLOSED)
         if call.plugin == "coordination":
-            self._track_signal(call.operation)
+            for state in self._all_states():
+                state.on_coordination(call.operation)
         handler = core if type(call) is Call else self._handler_for(call)
         handler.submit(call, now())
         self._batched += 1
-        self._in_flight += call.future is not None and call.done is None
+        if call.future is not None and call.done is None:
+            self._in_flight += 1
         if self._batched >= self._batch_limit:
             self._send()
         elif not self._flush_scheduled:
@@ -211,16 +202,7 @@ class Driver:
         submit = core.submit if type(attempt.call) is Call else self.queues().submit_alone
         core.adopt(attempt, submit, now())
         self._in_flight += 1
-        self._schedule_flush()
-
-    def _track_signal(self, operation: object) -> None:
-        if type(operation) is ClearEvent:
-            self._signalled.discard((SetEvent, operation.name))
-        elif (type(operation) is SetEvent and not operation.durable) or (
-            type(operation) is GivePermits and not operation.permits
-        ):
-            overflow = len(self._signalled) >= SIGNALLED_MAX
-            self._signalled.add((type(operation), "" if overflow else operation.name))
+        self.flush_soon()
 
     def submit_all(self, calls: Sequence[Call]) -> None:
         for call in calls:
@@ -230,10 +212,7 @@ class Driver:
     def submit_soon(self, call: Call) -> None:
         """Start a call that nobody waits for. Thread-safe."""
         forks.check()
-        loop = self._loop
-        if loop is not None:
-            with contextlib.suppress(RuntimeError):  # the loop has closed
-                loop.call_soon_threadsafe(self.submit_quietly, call)
+        self._post(self.submit_quietly, call)
 
     def submit_quietly(self, call: Call) -> None:
         """Start a call that nobody waits for, unless the client is closed."""
@@ -245,9 +224,10 @@ class Driver:
         if isinstance(call, QueueRequest) and self.core and call.queue.client != self.core.client:
             return  # submitted to an earlier core
         if self.core is not None and self._loop is not None and not self._loop.is_closed():
-            self._in_flight -= type(call) is ReadRequest and not call.completed  # never will
+            if type(call) is ReadRequest and not call.completed:
+                self._in_flight -= 1  # A cancelled read never completes, so stop counting it.
             self._handler_for(call).cancel(call, now())
-            self._schedule_flush()
+            self.flush_soon()
 
     def _handler_for(self, call: Call) -> Core | CacheClientPlugin | QueueClientPlugin:
         if isinstance(call, QueueRequest):
@@ -265,7 +245,6 @@ class Driver:
             source = random.Random(core.client)
             read_at = self.read_at or settings.endpoints
             self.cache_plugin = CacheClientPlugin(core, now, read_at, source, settings.timeout)
-            self.cache_plugin.lost = self.dirty_lost
             core.add_plugin(self.cache_plugin)
         return self.cache_plugin
 
@@ -292,13 +271,13 @@ class Driver:
         """Set the deadline of a call in flight."""
         if self.core is not None and deadline is not None:
             self.core.set_deadline(call, deadline)
-            self._schedule_flush()
+            self.flush_soon()
 
     def undo(self, call: Call) -> None:
         """Undo a completed call without waiting."""
         if self.core is not None and self._loop is not None and not self._loop.is_closed():
             self.core.undo(call, now())
-            self._schedule_flush()
+            self.flush_soon()
 
     def use_plugins(self, plugins: list[Plugin]) -> None:
         """Add third-party plugins to the codec."""
@@ -306,40 +285,29 @@ class Driver:
         if self.core is not None:
             self.core.set_codec(codec_for(plugins), [plugin.name for plugin in plugins])
 
-    def flush_soon(self) -> None:
-        """Flush at the end of this turn."""
-        self._schedule_flush()
-
     def wake(self) -> None:
         """As `flush_soon`, which also updates the timer. Thread-safe."""
+        self._post(self.flush_soon)
+
+    def _post(self, step: Callable[..., None], *args: object) -> None:
         if (loop := self._loop) is not None:
             with contextlib.suppress(RuntimeError):  # the loop has closed
-                loop.call_soon_threadsafe(self._schedule_flush)
+                loop.call_soon_threadsafe(step, *args)
 
     def grace(self, grace_s: float) -> float:
-        """Extend the time for closing if lines are dirty, so that it covers a change of home."""
-        dirty = self.cache_plugin is not None and self.cache_plugin.has_dirty_lines()
-        return max(grace_s, self.settings.timeout) if dirty else grace_s
+        """Extend the time for closing if writes are unsent, so that it covers a change of home."""
+        unsent = any(state.has_unsent_writes() for state in self._all_states())
+        return max(grace_s, self.settings.timeout) if unsent else grace_s
 
-    def raise_dirty_lost(self) -> None:
-        """Raise the losses of all caches, once."""
-        if self.dirty_lost:
-            first, *others = self.dirty_lost.values()
-            self.dirty_lost.clear()
-            for other in others:
-                first.add_note(str(other))
-            raise first
-
-    def _log_dirty_lost(self) -> None:
-        """At exit, or for a dropped client, there is no caller to raise to."""
-        for error in list(self.dirty_lost.values()):
-            logging.getLogger("coterie.client").warning("DirtyLost: %s", error)
+    def _report_closed(self) -> None:
+        for state in self._all_states():
+            state.on_closed()
 
     def locate(self) -> None:
         """Ask every node for the leader. Responses arrive in `core.nodes.located`."""
         if self.core is not None:
             self.core.locate(now())
-            self._schedule_flush()
+            self.flush_soon()
 
     async def until(self, condition: Callable[[], bool], seconds: float) -> bool:
         """Wait for a condition on the core's state. Return False on timeout. Raises
@@ -366,9 +334,9 @@ class Driver:
             return
         grace_s = self.grace(grace_s)
         self.core.close(now(), grace_s)
-        self._schedule_flush()
+        self.flush_soon()
         await self.until(lambda: self.context is None, grace_s + 1.0)
-        self._log_dirty_lost()
+        self._report_closed()
 
     def after_fork(self) -> None:
         """Start over in a forked child. What the parent holds counts as lost here."""
@@ -380,13 +348,9 @@ class Driver:
                 core.session.lost = True
         if caches is not None:
             caches.forget()
-        for lock in list(self.rlocks.values()):
-            lock._held.clear()
-        for permits in self.permits.values():
-            permits[:] = [permit._replace(holder=None) for permit in permits]
         self._reset()
-        self.rlocks_held.clear()
-        self.dirty_lost.clear()
+        for state in self._all_states():
+            state.after_fork()
 
     def drop(self) -> None:
         """Close as soon as nothing is held, because the program has let go. Thread-safe."""
@@ -412,8 +376,7 @@ class Driver:
         session = self.core.session if self.core is not None else None
         if session is None or session.is_lost(now()):
             return False
-        permits = any(one.session is session for held in self.permits.values() for one in held)
-        return permits or session.has_grants() or bool(self._signalled)
+        return session.has_grants() or any(one.needs_session(session) for one in self._all_states())
 
     def _close_in_background(self) -> None:
         """Close on a thread: a client is often dropped just before its loop ends."""
@@ -447,7 +410,7 @@ class Driver:
             while not core.closed and time.monotonic() < end:
                 self._exchange(context, core, sockets)
             core.on_deadline(now())
-            self._log_dirty_lost()
+            self._report_closed()
         finally:
             for raw in sockets.values():
                 raw.close(0)
@@ -483,7 +446,7 @@ class Driver:
             self._probe,
         )
         self.secure = self._sockets.secure
-        self._schedule_flush()
+        self.flush_soon()
 
     def _leave_loop(self) -> None:
         if self._timer is not None:
@@ -520,7 +483,7 @@ class Driver:
     def _probe(self, endpoint: str) -> None:
         if self.core is not None:
             self.core.query_node(endpoint, "session", [self.core.new_sequence()], [Locate()])
-            self._schedule_flush()
+            self.flush_soon()
 
     def _on_refused(self, cause: str) -> None:
         """Fail every call, because the nodes refuse the keys. The next call connects anew."""
@@ -567,7 +530,7 @@ class Driver:
             finally:
                 self.eager = True
         else:  # after the callers just woken, so that their next calls share a frame
-            self._schedule_flush()
+            self.flush_soon()
 
     def run_and_flush(self, work: Callable[[], None]) -> None:
         """Run `work`. If little is in flight, send what it submits without a loop iteration."""
@@ -580,7 +543,8 @@ class Driver:
         finally:
             self._flush()
 
-    def _schedule_flush(self) -> None:
+    def flush_soon(self) -> None:
+        """Flush at the end of this turn."""
         if not self._flush_scheduled and self._loop is not None:
             self._flush_scheduled = True
             self._loop.call_soon(self._flush)

@@ -33,8 +33,7 @@ class Handle:
         self.submit, self.submit_all = channel.submit, channel.submit_all
         self.submit_soon, self.cancel = channel.submit_soon, channel.cancel
         self.attach, self.future, self.can_wait = channel.attach, channel.future, channel.can_wait
-        self.caller, self.held_locks = channel.caller, channel.held_locks
-        self.set_deadline = channel.set_deadline
+        self.caller, self.set_deadline = channel.caller, channel.set_deadline
 
     @property
     def closed(self) -> bool:

@@ -22,7 +22,6 @@ from ..errors import CLOSED, CoterieError
 from . import forks
 from .direct import DirectPath, Selector
 from .driver import CLOSE_S, EXIT_S, Driver
-from .grant import Grant
 from .threads import OsThread, Waiter, current_caller, os_thread_id, refuse_eventlet, run_callbacks
 
 T = TypeVar("T")
@@ -219,9 +218,6 @@ class LoopThread:
         if not forks.checked[0]:
             forks.check()
         return threading.get_ident()
-
-    def held_locks(self) -> list[Grant]:
-        return current_caller().held_locks.setdefault(self, [])
 
     def close(self, grace_s: float = CLOSE_S) -> None:
         """End the session and stop the thread. Idempotent."""

@@ -8,6 +8,8 @@ at import.
 from __future__ import annotations
 
 import _thread
+import asyncio
+import inspect
 import signal
 import sys
 import threading
@@ -21,7 +23,6 @@ from weakref import WeakKeyDictionary
 from ...bus.unpatched import unpatched
 from ..arguments import refuse_awaitable
 from . import forks
-from .grant import Grant
 
 WORKERS_MAX = 8
 
@@ -49,8 +50,6 @@ class Caller:
     """The state of one application thread or greenlet."""
 
     def __init__(self) -> None:
-        self.held_locks: WeakKeyDictionary[object, list[Grant]] = WeakKeyDictionary()
-        """By channel."""
         # These two let `sync_api.blocking` finish an interrupted release exactly once.
         self.commits = 0
         self.stop_at_commit = False
@@ -163,6 +162,19 @@ class OsThread:
             self._thread.join(seconds)
         while self._running and time.monotonic() < end:
             time.sleep(0.001)
+
+
+_callback_tasks: set[asyncio.Future[Any]] = set()
+"""Strong references; the loop keeps only weak ones."""
+
+
+def run_callback(callback: Callable[[], object]) -> None:
+    """Run an `on_lost` callback on the loop, as a task if it is a coroutine."""
+    result = callback()
+    if inspect.iscoroutine(result):
+        task = asyncio.ensure_future(result)
+        _callback_tasks.add(task)
+        task.add_done_callback(_callback_tasks.discard)
 
 
 def run_callbacks(callbacks: list[Callable[[], object]]) -> None:

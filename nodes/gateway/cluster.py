@@ -26,10 +26,10 @@ from ...clients.errors import (
     Timeout,
     result_of,
 )
+from ...clients.locks.grant import forced_error
 from ...clients.queues.queue import AsyncQueue
 from ...clients.runtime.clock import now
 from ...clients.runtime.driver import Driver
-from ...clients.runtime.grant import forced_error
 from ...clients.settings import settings
 from ...protocols.lock.messages import (
     Abort,

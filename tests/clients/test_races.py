@@ -11,11 +11,12 @@ from coterie import Message
 from coterie.clients.core.core import Call
 from coterie.clients.core.queues.records import Lease, QueueState
 from coterie.clients.core.records import Session
+from coterie.clients.locks.grant import Grant, end
+from coterie.clients.locks.holdings import Holdings
 from coterie.clients.locks.lock import AsyncLock
 from coterie.clients.locks.rlock import AsyncRLock
 from coterie.clients.queues import inbox
 from coterie.clients.runtime.driver import Driver
-from coterie.clients.runtime.grant import Grant, end
 from coterie.clients.runtime.loop_thread import LoopThread
 from coterie.clients.settings import settings
 from coterie.protocols.lock.messages import Acquire, Granted
@@ -77,7 +78,7 @@ def test_an_rlock_given_back_by_one_thread_and_had_by_another_is_not_forgotten(
 
     monkeypatch.setattr(AsyncLock, "_keep", switching)
     lock._keep(threading.get_ident(), asked(), Granted(2, 2), [])
-    assert lock._is_owned() and driver.rlocks_held == {"a": lock}
+    assert lock._is_owned() and driver.state(Holdings).rlocks_held == {"a": lock}
 
 
 def test_threads_that_have_too_many_messages_unacked_forget_the_oldest_side_by_side(

@@ -235,13 +235,12 @@ class FakeDriver:
     def __init__(self, client: CoreClient) -> None:
         self.client = client
         self.core = client.core
-        self.permits: dict[str, Any] = {}
         self.leader: str | None = None
         self.mutex = threading.RLock()
         self.disk_full = None
         self.driver = self
         self._loop = None
-        self._held_locks: dict[object, Any] = {}
+        self._states: dict[object, Any] = {}
         self.lost: list[Callable[[], object]] = []
         self.run_callbacks = self.lost.extend
 
@@ -274,7 +273,7 @@ class FakeDriver:
     run: Any = Driver.run
     commit: Any = Driver.commit
     can_wait: Any = Driver.can_wait
-    held_locks: Any = Driver.held_locks
+    state: Any = Driver.state
 
     def turn(self, seconds: float = 0.0) -> None:
         """Advance time and resolve the futures of completed calls."""

@@ -18,7 +18,7 @@ from celery import beat, schedules
 from celery.utils.time import maybe_make_aware
 
 from ...errors import TRANSIENT_ERRORS, CoterieError, LockLost, SessionExpired, Timeout
-from ...runtime.grant import Grant
+from ...locks.grant import Grant
 from .clock import LIFETIME_S, TOLERANCE_S, age
 from .cluster import cluster_at, stored_name
 

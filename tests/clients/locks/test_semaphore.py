@@ -10,6 +10,7 @@ import pytest
 from coterie.clients.core.core import Call
 from coterie.clients.errors import LockLost
 from coterie.clients.locks import semaphore as semaphores
+from coterie.clients.locks.holdings import Holdings
 from coterie.protocols.coordination.messages import SemaphoreState, TakePermit
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Cancel, Failure
@@ -120,7 +121,7 @@ def test_a_lost_permit_raises_in_its_holder(monkeypatch: pytest.MonkeyPatch) -> 
         driver.turn(2.0)
         cluster.keeps_alive = True
         async with semaphore:
-            assert len(driver.permits["s"]) == 2
+            assert len(driver.state(Holdings).permits["s"]) == 2
         lost.set()
         await holding
 

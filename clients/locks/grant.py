@@ -5,18 +5,16 @@ A grant reads the clock itself, so it detects an expired session without hearing
 
 from __future__ import annotations
 
-import asyncio
-import inspect
 from collections.abc import Callable
-from typing import Any, Literal
+from typing import Literal
 
 import msgspec
 
 from ..core.records import Session, pop_all
 from ..errors import CoterieError, LockLost, SessionExpired, Timeout, result_of, unexpected
-from . import forks
-from .clock import now
-from .pickling import refuse_pickling
+from ..runtime import forks
+from ..runtime.clock import now
+from ..runtime.pickling import refuse_pickling
 
 
 class Grant(msgspec.Struct, frozen=True, eq=False):
@@ -102,19 +100,6 @@ def end(grant: Grant) -> None:
     """Mark a grant as released."""
     grant._ended.append(None)
     grant._session.held.pop((grant._plugin, grant._number), None)
-
-
-_callback_tasks: set[asyncio.Future[Any]] = set()
-"""Strong references; the loop keeps only weak ones."""
-
-
-def run_callback(callback: Callable[[], object]) -> None:
-    """Run an `on_lost` callback on the loop, as a task if it is a coroutine."""
-    result = callback()
-    if inspect.iscoroutine(result):
-        task = asyncio.ensure_future(result)
-        _callback_tasks.add(task)
-        task.add_done_callback(_callback_tasks.discard)
 
 
 def lost_error(grant: Grant) -> LockLost:

@@ -1,0 +1,39 @@
+"""One client's dirty lines and lost write-backs, across all its cache objects."""
+
+from __future__ import annotations
+
+import logging
+
+from ..errors import DirtyLost
+from ..runtime.driver import Driver
+from ..runtime.state import ClientState
+
+
+class WriteBacks(ClientState):
+    """Keeps losses until they are reported, even if the cache plugin is replaced."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+        self.lost: dict[str, DirtyLost] = {}
+        """By cache, lost write-backs that have not been raised yet."""
+
+    def raise_lost(self) -> None:
+        """Raise the losses of all caches, once."""
+        if self.lost:
+            first, *others = self.lost.values()
+            self.lost.clear()
+            for other in others:
+                first.add_note(str(other))
+            raise first
+
+    def after_fork(self) -> None:
+        self.lost.clear()
+
+    def has_unsent_writes(self) -> bool:
+        plugin = self._driver.cache_plugin
+        return plugin is not None and plugin.has_dirty_lines()
+
+    def on_closed(self) -> None:
+        """At exit, or for a dropped client, there is no caller to raise to."""
+        for error in list(self.lost.values()):
+            logging.getLogger("coterie.client").warning("DirtyLost: %s", error)

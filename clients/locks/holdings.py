@@ -1,0 +1,69 @@
+"""What one client holds, across all its lock, semaphore and event objects."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary, WeakValueDictionary
+
+from ...protocols.coordination.messages import ClearEvent, GivePermits, SetEvent
+from ...protocols.plugin import Message
+from ..core.records import Session
+from ..runtime.channel import Channel
+from ..runtime.driver import Driver
+from ..runtime.state import ClientState
+from ..runtime.threads import current_caller
+from .grant import Grant
+
+SIGNALLED_MAX = 1_000
+
+
+class Permit(NamedTuple):
+    """A held permit. `holder` is the thread or task that acquired it; None if inherited."""
+
+    session: Session
+    number: int
+    holder: object
+
+
+class Holdings(ClientState):
+    """A client's locks by caller, its re-entrant locks and its permits."""
+
+    def __init__(self, driver: Driver) -> None:
+        self.by_caller: WeakKeyDictionary[object, list[Grant]] = WeakKeyDictionary()
+        self.rlocks: WeakValueDictionary[str, Any] = WeakValueDictionary()
+        self.rlocks_held: dict[str, object] = {}
+        self.permits: dict[str, list[Permit]] = {}
+        """Permits held, by semaphore name, oldest first."""
+        self._signalled: set[tuple[type, str]] = set()
+        """Events set and semaphores raised here, which the end of the session could reset."""
+
+    def after_fork(self) -> None:
+        for lock in list(self.rlocks.values()):
+            lock._held.clear()
+        for permits in self.permits.values():
+            permits[:] = [permit._replace(holder=None) for permit in permits]
+        self._signalled.clear()
+        self.rlocks_held.clear()
+
+    def on_coordination(self, operation: Message) -> None:
+        if type(operation) is ClearEvent:
+            self._signalled.discard((SetEvent, operation.name))
+        elif (type(operation) is SetEvent and not operation.durable) or (
+            type(operation) is GivePermits and not operation.permits
+        ):
+            overflow = len(self._signalled) >= SIGNALLED_MAX
+            self._signalled.add((type(operation), "" if overflow else operation.name))
+
+    def needs_session(self, session: Session) -> bool:
+        permits = any(one.session is session for held in self.permits.values() for one in held)
+        return permits or bool(self._signalled)
+
+
+def held_locks_of(channel: Channel) -> list[Grant]:
+    """Return the locks that the calling thread or task holds by `with`."""
+    caller = channel.caller()
+    if caller is None:
+        return []
+    if type(caller) is int:  # a later thread may get the same id
+        caller = current_caller()
+    return channel.driver.state(Holdings).by_caller.setdefault(caller, [])

@@ -1,0 +1,27 @@
+"""Per-client state that belongs to the packages above the runtime."""
+
+from __future__ import annotations
+
+from ...protocols.plugin import Message
+from ..core.records import Session
+
+
+class ClientState:
+    """What the driver needs to know of such state. `Driver.state` creates one of each subclass."""
+
+    def after_fork(self) -> None:
+        """Give up, in a forked child, what belongs to the parent."""
+
+    def on_coordination(self, operation: Message) -> None:
+        """Note a request that is submitted to the coordination plugin."""
+
+    def needs_session(self, session: Session) -> bool:
+        """Whether a client that the program has dropped must keep its session."""
+        return False
+
+    def has_unsent_writes(self) -> bool:
+        """Whether closing should wait out a change of leader."""
+        return False
+
+    def on_closed(self) -> None:
+        """Report what could not be completed."""
