@@ -11,7 +11,7 @@ import msgspec
 
 from ...protocols.plugin import Message
 from .control.calls import ControlCalls
-from .outbox import UNSENDABLE, Outbox
+from .outbox import UNSENDABLE, Header, Outbox
 from .partitions.calls import PartitionCalls
 from .partitions.routing import PartitionMap
 from .policy import LOG_TIME_AGE_S, NOT_AFTER_US
@@ -75,23 +75,22 @@ class DirectRequests:
 
     def encode(self, attempt: Attempt) -> bytes:
         """Return the frame, or b"" if the operation is invalid. The core then reports why."""
-        try:
-            return self.outbox.encode(
-                attempt.call.plugin,
-                attempt.session.number if attempt.session else 0,
-                attempt.sequence,  # nothing older is pending
-                attempt.not_after_us,
-                [attempt.sequence],
-                [attempt.operation],
-                group=attempt.group,
-            )[0]
-        except UNSENDABLE:
-            return b""
+        header = Header(
+            attempt.call.plugin,
+            attempt.group,
+            session=attempt.session.number if attempt.session else 0,
+            done_below=attempt.sequence,  # nothing older is pending
+            not_after_us=attempt.not_after_us,
+        )
+        return self._encode(header, [attempt.sequence], attempt.operation)
 
     def encode_read(self, call: Call, sequences: list[int]) -> bytes:
         """As `encode`. A read needs no `prepare` or `adopt`: it can be submitted afresh."""
+        return self._encode(Header(call.plugin), sequences, call.operation)
+
+    def _encode(self, header: Header, sequences: list[int], operation: Message) -> bytes:
         try:
-            return self.outbox.encode(call.plugin, 0, 0, 0, sequences, [call.operation])[0]
+            return self.outbox.encode(header, sequences, [operation])[0]
         except UNSENDABLE:
             return b""
 

@@ -10,6 +10,7 @@ import random
 from collections.abc import Callable, Container
 
 from .policy import LEADER_SEARCH, LEADER_SEARCH_SOON, LONG_AGO, NEVER
+from .records import remember
 
 PARTITION_COUNT = 0
 """Used in place of a partition number while the number of partitions is unknown."""
@@ -39,9 +40,7 @@ class Discovery:
 
     def probe(self, now: float = LONG_AGO) -> None:
         """Broadcast once."""
-        self._recent[self._broadcast()] = now
-        if len(self._recent) > RECENT:
-            del self._recent[next(iter(self._recent))]
+        remember(self._recent, self._broadcast(), now, RECENT)
 
     def start(self, now: float) -> None:
         """Broadcast now, or shortly if the last broadcast was very recent."""

@@ -10,6 +10,8 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterable, Sequence
 
+import msgspec
+
 from ...bus.codec import Answer, Codec, TooLarge
 from ...bus.frame import Kind, Malformed
 from ...protocols.errors import Code
@@ -44,6 +46,16 @@ operation is decoded before sending, because a node drops a malformed frame whol
 
 UNSENDABLE = (TooLarge, Malformed, OverflowError, TypeError, UnicodeError)
 UNRESERVED = 1 << 64
+
+
+class Header(msgspec.Struct):
+    """What the requests of one frame share."""
+
+    plugin: str
+    group: GroupId = CONTROL
+    session: int = 0
+    done_below: int = 0
+    not_after_us: int = 0
 
 
 class Outbox:
@@ -81,7 +93,16 @@ class Outbox:
 
     def send(self, plugin: str, calls: Iterable[Call], session: Session, now: float) -> None:
         """Number a session's calls and send them to the leader, skipping cancelled ones."""
-        numbers, table = self._numbers, session.open
+        self._batch_session(plugin, self._number(calls, session.open, session, now), session)
+
+    def send_sessionless(self, calls: Iterable[Call], table: dict[int, Call], now: float) -> None:
+        """Number calls that need no session, add them to `table` and send them to the leader."""
+        self._batch_sessionless(self._number(calls, table, None, now))
+
+    def _number(
+        self, calls: Iterable[Call], table: dict[int, Call], session: Session | None, now: float
+    ) -> list[Call]:
+        numbers = self._numbers
         outgoing: list[Call] = []
         for call in calls:
             if call.state == DONE:
@@ -94,8 +115,7 @@ class Outbox:
             table[sequence] = call
             outgoing.append(call)
             self.next_sequence = sequence + 1
-        if outgoing:
-            self._batch(plugin, outgoing, session)
+        return outgoing
 
     def resend(self, calls: Iterable[Call], now: float) -> None:
         """Resend control group calls under their existing sequence numbers, in order."""
@@ -113,21 +133,8 @@ class Outbox:
             numbered.sort(key=lambda call: call.sequence)
             session = numbered[0].session
             assert session is not None
-            self._batch(plugin, numbered, session)
+            self._batch_session(plugin, numbered, session)
         self._batch_sessionless(sessionless)
-
-    def send_sessionless(self, calls: Iterable[Call], table: dict[int, Call], now: float) -> None:
-        """Number calls that need no session, add them to `table` and send them to the leader."""
-        outgoing: list[Call] = []
-        for call in calls:
-            if call.state != DONE:
-                call.state = SENT
-                call.sequence = self.new_sequence()
-                call.sent_at = now
-                call.copies = 1
-                table[call.sequence] = call
-                outgoing.append(call)
-        self._batch_sessionless(outgoing)
 
     def send_partition(self, group: Partition, not_after_us: int, now: float) -> None:
         """Number a partition's unsent calls and send them to its leader."""
@@ -164,15 +171,14 @@ class Outbox:
     def query_partition(self, group: Partition, plugin: str, query: Query) -> int:
         """Send an untracked query to a partition's leader. Return its sequence number."""
         sequence = self.new_sequence()
-        if group.leader is not None:
-            self._emit(group.leader, plugin, 0, 0, 0, [sequence], [query], group=group.number)
+        self._emit(group.leader, Header(plugin, group.number), [sequence], [query])
         return sequence
 
     def query_node(
         self, endpoint: str, plugin: str, sequences: Sequence[int], queries: Sequence[object]
     ) -> None:
         """Send queries to one node, leader or not."""
-        self._emit(endpoint, plugin, 0, 0, 0, sequences, queries)
+        self._emit(endpoint, Header(plugin), sequences, queries)
 
     def locate(self) -> int:
         """Send `Locate` to every node, of whichever cluster. Return its sequence number."""
@@ -203,114 +209,73 @@ class Outbox:
             if principals:
                 principals += (0,) * len(watched)
             query = Pulse(renews_too, tuple(items), principals)
-            self._send("session", session.number, self._done_below(session), [sequence], [query])
+            self._emit(self.nodes.leader, self._header("session", session), [sequence], [query])
         return keepalives
 
-    def _done_below(self, session: Session) -> int:
-        return min(next(iter(session.open), self.next_sequence), self.reserved)
+    def _done_below(self, table: dict[int, Call]) -> int:
+        return min(next(iter(table), self.next_sequence), self.reserved)
 
-    def _batch(self, plugin: str, calls: Sequence[Call], session: Session) -> None:
-        done_below = self._done_below(session)
-        for start in range(0, len(calls), BATCH_OPERATIONS):
-            batch = calls[start : start + BATCH_OPERATIONS]
-            self._send(
-                plugin,
-                session.number,
-                done_below,
-                [call.sequence for call in batch],
-                [call.operation for call in batch],
-                principals=_principals(batch),
-            )
+    def _header(self, plugin: str, session: Session) -> Header:
+        return Header(plugin, session=session.number, done_below=self._done_below(session.open))
+
+    def _batch_session(self, plugin: str, calls: Sequence[Call], session: Session) -> None:
+        self._batch(self.nodes.leader, self._header(plugin, session), calls)
 
     def _batch_partition(self, group: Partition, calls: Sequence[Call]) -> None:
         """Batch calls by plugin and `not_after_us` (0 for queries)."""
-        leader = group.leader
-        if leader is None:
-            return
-        done_below = min(next(iter(group.open), self.next_sequence), self.reserved)
+        done_below = self._done_below(group.open)
         frames: dict[tuple[str, int], list[Call]] = {}
         for call in calls:
             frames.setdefault((call.plugin, call.not_after_us), []).append(call)
         for (plugin, not_after_us), items in frames.items():
-            for start in range(0, len(items), BATCH_OPERATIONS):
-                batch = items[start : start + BATCH_OPERATIONS]
-                sequences = [call.sequence for call in batch]
-                operations = [call.operation for call in batch]
-                self._emit(
-                    leader,
-                    plugin,
-                    0,
-                    done_below,
-                    not_after_us,
-                    sequences,
-                    operations,
-                    (),
-                    group.number,
-                )
+            header = Header(plugin, group.number, done_below=done_below, not_after_us=not_after_us)
+            self._batch(group.leader, header, items)
 
     def _batch_sessionless(self, calls: Sequence[Call]) -> None:
         """Batch queries by plugin. Writes go alone because each has its own `not_after_us`; long
         polls go alone because a node delays only single queries."""
+        leader = self.nodes.leader
         queries: dict[str, list[Call]] = {}
         for call in calls:
             lingers = getattr(call.operation, "linger_us", 0)
             if isinstance(call.operation, Query) and not lingers:
                 queries.setdefault(call.plugin, []).append(call)
             else:
-                self._send(call.plugin, 0, 0, [call.sequence], [call.operation], call.not_after_us)
+                self._batch(leader, Header(call.plugin, not_after_us=call.not_after_us), [call])
         for plugin, items in queries.items():
-            for start in range(0, len(items), BATCH_OPERATIONS):
-                batch = items[start : start + BATCH_OPERATIONS]
-                sequences = [call.sequence for call in batch]
-                self._send(plugin, 0, 0, sequences, [call.operation for call in batch])
+            self._batch(leader, Header(plugin), items)
 
-    def _send(
-        self,
-        plugin: str,
-        session: int,
-        done_below: int,
-        sequences: Sequence[int],
-        operations: Sequence[object],
-        not_after_us: int = 0,
-        principals: Sequence[int] = (),
-    ) -> None:
-        leader = self.nodes.leader
-        if leader is not None:
-            self._emit(
-                leader, plugin, session, done_below, not_after_us, sequences, operations, principals
-            )
+    def _batch(self, endpoint: str | None, header: Header, calls: Sequence[Call]) -> None:
+        for start in range(0, len(calls), BATCH_OPERATIONS):
+            batch = calls[start : start + BATCH_OPERATIONS]
+            sequences = [call.sequence for call in batch]
+            operations = [call.operation for call in batch]
+            principals = _principals(batch) if header.session else ()
+            self._emit(endpoint, header, sequences, operations, principals)
 
     def _emit(
         self,
-        endpoint: str,
-        plugin: str,
-        session: int,
-        done_below: int,
-        not_after_us: int,
+        endpoint: str | None,
+        header: Header,
         sequences: Sequence[int],
         operations: Sequence[object],
         principals: Sequence[int] = (),
-        group: GroupId = CONTROL,
     ) -> None:
+        """Queue the frames for a node. None stands for an unknown leader, which gets nothing."""
+        if endpoint is None:
+            return
         versioned = self.codec.versioned
         if versioned and not versioned.isdisjoint(map(type, operations)):
-            kept = self._understood(endpoint, plugin, group, sequences, operations)
+            kept = self._understood(endpoint, header, sequences, operations)
             if not kept:
                 return
             sequences, operations = [sequences[n] for n in kept], [operations[n] for n in kept]
             principals = [principals[n] for n in kept] if principals else ()
-        for frame in self._encode(
-            plugin, session, done_below, not_after_us, sequences, operations, principals, group
-        ):
+        for frame in self._encode_or_reject(header, sequences, operations, principals):
             self.frames.append((endpoint, frame))
 
     def _understood(
-        self,
-        endpoint: str,
-        plugin: str,
-        group: GroupId,
-        sequences: Sequence[int],
-        operations: Sequence[object],
+        self, endpoint: str, header: Header, sequences: Sequence[int], operations: Sequence[object]
     ) -> list[int]:
         """The positions of the requests that a node can decode. It would drop a frame with others.
 
@@ -320,37 +285,36 @@ class Outbox:
         reported_at, versions = self.nodes.supported.get(endpoint, (0, {}))
         kept, refresh = [], False
         for position, sequence in enumerate(sequences):
-            failure = unsupported(plugin, operations[position], versions, endpoint)
+            failure = unsupported(header.plugin, operations[position], versions, endpoint)
             if failure is None:
                 kept.append(position)
             elif reported_at > sequence:
-                self.rejected.append((plugin, Answer(group, [sequence], [failure])))
+                self._reject(header, sequence, failure)
             else:
                 refresh = True
         if refresh:
             self.query_node(endpoint, "session", [self.new_sequence()], [Locate()])
         return kept
 
+    def _reject(self, header: Header, sequence: int, failure: Failure) -> None:
+        self.rejected.append((header.plugin, Answer(header.group, [sequence], [failure])))
+
     def encode(
         self,
-        plugin: str,
-        session: int,
-        done_below: int,
-        not_after_us: int,
+        header: Header,
         sequences: Sequence[int],
         operations: Sequence[object],
         principals: Sequence[int] = (),
-        group: GroupId = CONTROL,
     ) -> list[bytes]:
         """Thread-safe. Raises one of `UNSENDABLE`."""
         frames = self.codec.encode_ask(
-            plugin,
+            header.plugin,
             self.nodes.cluster,
             self.client,
-            session,
-            group,
-            done_below,
-            not_after_us,
+            header.session,
+            header.group,
+            header.done_below,
+            header.not_after_us,
             sequences,
             operations,
             principals,
@@ -360,40 +324,24 @@ class Outbox:
                 self.codec.decode(frame, self.nodes.cluster, (Kind.ASK,), first_contact=True)
         return frames
 
-    def _encode(
+    def _encode_or_reject(
         self,
-        plugin: str,
-        session: int,
-        done_below: int,
-        not_after_us: int,
+        header: Header,
         sequences: Sequence[int],
         operations: Sequence[object],
-        principals: Sequence[int] = (),
-        group: GroupId = CONTROL,
+        principals: Sequence[int],
     ) -> list[bytes]:
         try:
-            return self.encode(
-                plugin, session, done_below, not_after_us, sequences, operations, principals, group
-            )
+            return self.encode(header, sequences, operations, principals)
         except UNSENDABLE as error:
             if len(operations) == 1:
-                rejected: Answer[Message] = Answer(
-                    group, list(sequences), [_unsendable(operations[0], error)]
-                )
-                self.rejected.append((plugin, rejected))
+                self._reject(header, sequences[0], _unsendable(operations[0], error))
                 return []
         frames = []
         half = len(operations) // 2
         for part in (slice(half), slice(half, None)):
-            frames += self._encode(
-                plugin,
-                session,
-                done_below,
-                not_after_us,
-                sequences[part],
-                operations[part],
-                principals[part],
-                group,
+            frames += self._encode_or_reject(
+                header, sequences[part], operations[part], principals[part]
             )
         return frames
 

@@ -23,6 +23,9 @@ SUSPECT_S = 0.2
 RESEND_S = 1.0
 """A request with no response is resent after this long, even if the leader answers others."""
 
+LINGER_US = 700_000
+"""Long-poll time of a watch. Shorter than `RESEND_S`."""
+
 NOT_AFTER_US = 60_000_000
 """A request without a session may be applied for this much log time after it is first sent."""
 

@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 import msgspec
 
 from ...protocols.plugin import Message, Query
 from .operations import WaitOutcome
 from .policy import LONG_AGO, RetryTimer
+
+K = TypeVar("K")
+V = TypeVar("V")
 
 UNSENT, SENT, WAITING, CANCELLING, DONE = 0, 1, 2, 3, 4
 """Call states: not yet numbered; awaiting a response; in a wait queue of the cluster; awaiting
@@ -149,16 +152,13 @@ class Session(msgspec.Struct, eq=False):
 
     def store_early(self, wait: int, ended: WaitOutcome) -> None:
         """Store the outcome of a wait that is not known yet, evicting the oldest if full."""
-        early = self.early
-        if len(early) >= EARLY_MAX:
-            del early[next(iter(early))]
-        early[wait] = ended
+        remember(self.early, wait, ended, EARLY_MAX)
 
     def revoke(self, number: int) -> None:
-        _remember(self.revoked, number)
+        remember(self.revoked, number, None, REVOKED_MAX)
 
     def abort(self, owner: int) -> None:
-        _remember(self.aborted, owner)
+        remember(self.aborted, owner, None, REVOKED_MAX)
 
 
 def pop_all(callbacks: list[Callable[[], object]]) -> list[Callable[[], object]]:
@@ -170,10 +170,11 @@ def pop_all(callbacks: list[Callable[[], object]]) -> list[Callable[[], object]]
     return found
 
 
-def _remember(numbers: dict[int, None], number: int) -> None:
-    if len(numbers) >= REVOKED_MAX:
-        del numbers[next(iter(numbers))]
-    numbers[number] = None
+def remember(table: dict[K, V], key: K, value: V, limit: int) -> None:
+    """Add an entry to a bounded table, evicting the oldest if it is full."""
+    table[key] = value
+    if len(table) > limit:
+        del table[next(iter(table))]
 
 
 class Partition(msgspec.Struct, eq=False):

@@ -18,10 +18,10 @@ from ...protocols.errors import Code
 from ...protocols.plugin import Failure
 from ..arguments import Duration, check_name, timeout_limit
 from ..core.core import Call
+from ..core.policy import LINGER_US
 from ..errors import CoterieError, Timeout, TooLarge, expect, result_of, unexpected
 from ..runtime.channel import Channel, on_loop
 from ..runtime.clock import now
-from ..runtime.driver import LINGER_US
 from ..runtime.loop_thread import holder
 from ..runtime.pickling import Named
 from ..runtime.sync_api import BlockingIterator, blocking

@@ -11,7 +11,7 @@ from typing import Literal
 import msgspec
 
 from ..core.records import Session, pop_all
-from ..errors import CoterieError, LockLost, SessionExpired, Timeout, result_of, unexpected
+from ..errors import LockLost, SessionExpired, Timeout, unexpected
 from ..runtime import forks
 from ..runtime.clock import now
 from ..runtime.pickling import refuse_pickling
@@ -136,26 +136,17 @@ def timeout_error(name: str, timeout: float, leader: str | None, disk_full: str 
 
 def converted_error(grant: Grant, result: object, timeout: float) -> BaseException:
     """The error for a failed upgrade or downgrade."""
-    try:
-        result_of(result)
-    except CoterieError as error:
-        if isinstance(error, (SessionExpired, LockLost)):
-            grant._session.revoke(grant._number)
-            return lost_error(grant)
-        if isinstance(error, Timeout):
-            return Timeout(
-                f"the lock {grant.name!r} was not upgraded in {timeout:g} s; it is still shared"
-            )
-        return error
-    return unexpected(result)
+    error = released_error(grant, result)
+    if isinstance(error, LockLost):
+        grant._session.revoke(grant._number)
+    elif isinstance(error, Timeout):
+        return Timeout(
+            f"the lock {grant.name!r} was not upgraded in {timeout:g} s; it is still shared"
+        )
+    return error
 
 
 def released_error(grant: Grant, result: object) -> BaseException:
     """The error for an unconfirmed release."""
-    try:
-        result_of(result)
-    except CoterieError as error:
-        if isinstance(error, (SessionExpired, LockLost)):
-            return lost_error(grant)
-        return error
-    return unexpected(result)
+    error = unexpected(result)
+    return lost_error(grant) if isinstance(error, SessionExpired | LockLost) else error

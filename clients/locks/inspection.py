@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import AsyncIterator
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from ...protocols.lock.messages import (
     ForceRelease,
@@ -20,10 +20,11 @@ from ...protocols.lock.messages import (
 from ...protocols.plugin import Message
 from ..arguments import check_name
 from ..core.core import Call
-from ..errors import result_of
+from ..core.policy import LINGER_US
+from ..errors import expect
 from ..runtime.channel import Channel
-from ..runtime.driver import LINGER_US
 
+T = TypeVar("T")
 FORCED_MAX = 1_000
 """Holders revoked per command."""
 
@@ -101,8 +102,7 @@ class LockInspector:
         found: list[LockInfo] = []
         after, more, revision = "", True, -1
         while more:
-            states = await self._request(ListLocks(prefix, after))
-            assert isinstance(states, LockStates)
+            states = await self._request(ListLocks(prefix, after), LockStates)
             if revision < 0:
                 revision = states.revision  # the first page's: later changes are replayed
             found += [_info(state) for state in states.locks]
@@ -111,28 +111,23 @@ class LockInspector:
         return found, revision
 
     async def graph(self) -> tuple[list[Wait], list[Owner]]:
-        edges = await self._request(Graph())
-        assert isinstance(edges, GraphEdges)
+        edges = await self._request(Graph(), GraphEdges)
         return [Wait(*edge) for edge in edges.edges], [Owner(*owner) for owner in edges.owners]
 
     async def force_release(self, name: str) -> bool:
         check_name(name)
         taken = False
         while True:
-            released = await self._request(ForceRelease(name))
-            assert isinstance(released, ForceReleased)
+            released = await self._request(ForceRelease(name), ForceReleased)
             taken = taken or bool(released.holders)
             if len(released.holders) < FORCED_MAX:
                 return taken
 
     async def events(self, prefix: str, after: int) -> LockEvents:
-        call = Call("lock", Watch(prefix, after, LINGER_US), None, True)
-        events = result_of(await self._channel.request(call))
-        assert isinstance(events, LockEvents)
-        return events
+        return await self._request(Watch(prefix, after, LINGER_US), LockEvents, waits=True)
 
-    async def _request(self, request: Message) -> object:
-        return result_of(await self._channel.request(Call("lock", request)))
+    async def _request(self, request: Message, kind: type[T], waits: bool = False) -> T:
+        return expect(await self._channel.request(Call("lock", request, waits=waits)), kind)
 
 
 class Watcher(AsyncIterator[LockEvent]):

@@ -20,7 +20,7 @@ from ...protocols.errors import Code, definite
 from ...protocols.plugin import Failure
 from ..arguments import Duration, check_name, timeout_limit
 from ..core.core import Call
-from ..errors import CoterieError, LockLost, Timeout, expect, result_of, unexpected
+from ..errors import CoterieError, LockLost, Timeout, expect, unexpected
 from ..runtime.channel import Channel, on_loop
 from ..runtime.clock import now
 from ..runtime.loop_thread import holder
@@ -70,11 +70,9 @@ class AsyncSemaphore(Named):
             permit = Permit(call.session, result.permit, holder())
             self._permits.setdefault(self.name, []).append(permit)
             return True
-        try:
-            result_of(result)
-        except Timeout:
+        if isinstance(error := unexpected(result), Timeout):
             return False
-        raise unexpected(result)
+        raise error
 
     @on_loop(releases=True)
     async def release(self, n: int = 1) -> None:

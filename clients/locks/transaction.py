@@ -289,19 +289,14 @@ class AsyncTransaction:
                 if self._failure is None:
                     return LockLost("the transaction is lost with all its locks: its session ended")
                 result = self._failure
-        try:
-            result_of(result)
-        except Timeout:
+        if isinstance(error := unexpected(result), Timeout):
             return timeout_error(name, max(limit, 0.0), self._driver.leader, self._driver.disk_full)
-        except CoterieError as error:
-            return error
-        return unexpected(result)
+        return error
 
     def _undo_begin(self) -> None:
         """Abort a transaction whose `__enter__` was interrupted."""
         if self._end():
-            call = Call("lock", Abort(self._number), session=self._session)
-            self._driver.submit(call)
+            self._driver.submit(self._call(Abort(self._number)))
 
 
 class Transaction:

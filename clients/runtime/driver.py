@@ -53,9 +53,6 @@ BATCH_MIN, BATCH_MAX = 64, 512
 Without that, client and cluster would alternate instead of working in parallel (the early flush
 adds 20 % throughput at 256 tasks)."""
 
-LINGER_US = 700_000
-"""Long-poll time of a watch. Shorter than the core's retransmission interval."""
-
 CLOSE_S = 2.0
 """How long `close` waits for the cluster to confirm that the session ended."""
 

@@ -21,7 +21,7 @@ from ....protocols.session.messages import (
 from ..discovery import Discovery
 from ..outbox import Outbox
 from ..policy import KEEPALIVES_MAX, LOG_TIME_AGE_S, LONG_AGO, NOT_AFTER_US
-from ..records import WAITING, Call, Keepalive, Session
+from ..records import WAITING, Call, Keepalive, Session, remember
 from .calls import ControlCalls
 
 LOST_AFTER = 0.95
@@ -111,10 +111,9 @@ class SessionManager:
         if session is None or self._nodes.leader is None:
             return
         renews = now - session.confirmed_at > session.ttl_s / 6
-        self._keepalives.update(self._outbox.keepalive(session, renews, now))
+        for sequence, keepalive in self._outbox.keepalive(session, renews, now).items():
+            remember(self._keepalives, sequence, keepalive, KEEPALIVES_MAX)
         self.keepalive_at = now
-        while len(self._keepalives) > KEEPALIVES_MAX:
-            del self._keepalives[next(iter(self._keepalives))]
 
     def pop_keepalive(self, sequence: int) -> Keepalive | None:
         return self._keepalives.pop(sequence, None)

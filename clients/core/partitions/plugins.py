@@ -14,7 +14,7 @@ from ....protocols.plugin import Failure, GroupId, Hint, Message, Query, Result
 from ..discovery import PARTITION_COUNT, Discovery
 from ..outbox import Outbox
 from ..policy import KEEPALIVES_MAX, RETRYABLE
-from ..records import Partition
+from ..records import Partition, remember
 from .routing import PartitionMap, is_unresponsive
 
 
@@ -107,11 +107,9 @@ class PluginHost:
         query = plugin.keepalive(number, now)
         if query is not None:
             sequence = self._outbox.query_partition(group, plugin.plugin, query)
-            self._in_flight[sequence] = (plugin, group.term, now)
+            remember(self._in_flight, sequence, (plugin, group.term, now), KEEPALIVES_MAX)
             if group.keepalive_at <= group.heard_at:
                 group.keepalive_at = now
-            while len(self._in_flight) > KEEPALIVES_MAX:
-                del self._in_flight[next(iter(self._in_flight))]
 
     def on_response(
         self, endpoint: str, group: Partition, sequence: int, result: Message, now: float

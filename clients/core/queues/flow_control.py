@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from ....protocols.plugin import GroupId
 from ....protocols.queue.messages import Attend, Attended, Attending, Delivered
 from ..policy import NEVER
+from ..records import remember
 from .automatic import AutomaticSettlements
 from .prefetch import credit, demand, resize_prefetch
 from .receivers import Receivers
@@ -110,9 +111,7 @@ class FlowControl:
         if len(rows) == ROWS_MAX:  # rotate, so the next keepalive covers the others
             for stream in streams:
                 self._streams.move_to_end(stream)
-        self._keepalives[group, now] = streams
-        while len(self._keepalives) > KEEPALIVES_MAX:
-            del self._keepalives[next(iter(self._keepalives))]
+        remember(self._keepalives, (group, now), streams, KEEPALIVES_MAX)
         return Attend(tuple(rows))
 
     def _needs_keepalive(self, stream: Stream, now: float) -> bool:

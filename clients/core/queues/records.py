@@ -172,7 +172,7 @@ class Receiver(QueueRequest, eq=False, kw_only=True):
     """
 
     subscription: Subscription | None = None
-    stream: Stream = msgspec.field(default_factory=lambda: _no_stream())
+    stream: Stream = msgspec.field(default_factory=lambda: NO_STREAM)
     max_messages: int = 1
     nonblocking: bool = False
     probing: bool = False
@@ -229,11 +229,7 @@ class Stream(msgspec.Struct, eq=False):
         return self.idle and (self.begun or not self.open)
 
 
-NO_STREAM = Stream(UNKNOWN, 0, True, open=False)
-
-
-def _no_stream() -> Stream:
-    return NO_STREAM
+NO_STREAM: Stream = Stream(UNKNOWN, 0, True, open=False)
 
 
 def is_denied(result: object) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from ...errors import Busy
+from ..records import remember
 from .records import QueueState, Stream
 
 STREAMS_MAX = 10_000
@@ -60,9 +61,7 @@ class Streams:
     def drop(self, stream: Stream) -> None:
         self._streams.pop(stream.number, None)
         self._active.pop(stream.number, None)
-        self._dropped[stream.number] = stream.known_token
-        if len(self._dropped) > DROPPED_MAX:
-            del self._dropped[next(iter(self._dropped))]
+        remember(self._dropped, stream.number, stream.known_token, DROPPED_MAX)
         stream.queue.streams.pop(stream.number, None)
         if stream.queue.get_stream is stream:
             stream.queue.get_stream = None
