@@ -56,6 +56,11 @@ class AsyncClient:
     It has the arguments and methods of `Client`; those that contact the cluster are awaited. It
     connects on the first awaited call. Blocking the loop for longer than `session_ttl` loses the
     client's locks. Use `async with`, or call `close`.
+
+    ```python
+    async with coterie.AsyncClient("tcp://127.0.0.1:7001") as client:
+        await client.queue("jobs").put(b"resize 42")
+    ```
     """
 
     def __init__(

@@ -18,32 +18,90 @@ T = TypeVar("T")
 
 
 class CoterieError(Exception):
-    """Base class of coterie's exceptions."""
+    """Base class of coterie's exceptions.
+
+    ```python
+    try:
+        queue.put(b"job")
+    except coterie.CoterieError as error:
+        print(error)
+    ```
+    """
 
 
 class Timeout(CoterieError, TimeoutError):
-    """A wait timed out. Nothing was acquired and the request was withdrawn."""
+    """A wait timed out. Nothing was acquired and the request was withdrawn.
+
+    ```python
+    try:
+        with client.lock("report", timeout=5):
+            write_report()
+    except coterie.Timeout:
+        print("another process has the lock")
+    ```
+    """
 
 
 class Unavailable(CoterieError, ConnectionError):
     """The cluster did not respond in time. The operation was not applied, so it is safe to
-    retry."""
+    retry.
+
+    ```python
+    try:
+        cache.incr("visits")
+    except coterie.Unavailable:
+        cache.incr("visits")  # cannot count twice
+    ```
+    """
 
 
 class Indeterminate(CoterieError):
-    """The cluster did not respond in time. The operation may or may not have been applied."""
+    """The cluster did not respond in time. The operation may or may not have been applied.
+
+    ```python
+    try:
+        queue.put(b"job", dedup_id="job-42")
+    except coterie.Indeterminate:
+        queue.put(b"job", dedup_id="job-42")  # the id prevents a duplicate
+    ```
+    """
 
 
 class SessionExpired(CoterieError):
-    """The session ended while one of its operations was in flight."""
+    """The session ended while one of its operations was in flight.
+
+    ```python
+    try:
+        client.election("scheduler").campaign()
+    except coterie.SessionExpired:
+        print("the session ended; the next call opens a new one")
+    ```
+    """
 
 
 class LockLost(CoterieError, RuntimeError):
-    """The lock is no longer held: its session expired, or it was revoked."""
+    """The lock is no longer held: its session expired, or it was revoked.
+
+    ```python
+    try:
+        with client.lock("report"):
+            write_report()
+    except coterie.LockLost:
+        print("another process may have written it too")
+    ```
+    """
 
 
 class Deadlock(CoterieError):
     """This owner was aborted to break a deadlock and has lost all its locks.
+
+    ```python
+    try:
+        with client.lock("a"), client.lock("b"):
+            transfer()
+    except coterie.Deadlock as error:
+        print(error.cycle)
+    ```
 
     Attributes:
         cycle: The `(waiter, holder, lock name)` edges, with the owner ids of `Client.wait_graph`.
@@ -58,15 +116,38 @@ class Deadlock(CoterieError):
 
 
 class StaleToken(CoterieError):
-    """The fence has seen a higher token, so the lock has had a newer holder."""
+    """The fence has seen a higher token, so the lock has had a newer holder.
+
+    ```python
+    try:
+        client.fence("report").check(grant.token)
+    except coterie.StaleToken:
+        print("the lock has had a newer holder")
+    ```
+    """
 
 
 class StaleLease(CoterieError):
-    """The message was already settled, or has been redelivered."""
+    """The message was already settled, or has been redelivered.
+
+    ```python
+    try:
+        message.ack()
+    except coterie.StaleLease:
+        print("another consumer may handle it again")
+    ```
+    """
 
 
 class DirtyLost(CoterieError):
     """Local writes of a write-back cache did not reach the cluster, or were not confirmed.
+
+    ```python
+    try:
+        cache.flush()
+    except coterie.DirtyLost as error:
+        print("write these again:", error.keys)
+    ```
 
     Attributes:
         keys: The affected keys, up to 10,000.
@@ -78,43 +159,113 @@ class DirtyLost(CoterieError):
 
 
 class Full(CoterieError, queue.Full, asyncio.QueueFull):
-    """The queue has reached `max_length` or `max_bytes`."""
+    """The queue has reached `max_length` or `max_bytes`.
+
+    ```python
+    try:
+        queue.put_nowait(b"job")
+    except coterie.Full:
+        print("the consumers are behind")
+    ```
+    """
 
 
 class Empty(CoterieError, queue.Empty, asyncio.QueueEmpty):
-    """No message was available in time."""
+    """No message was available in time.
+
+    ```python
+    try:
+        message = queue.get(timeout=5)
+    except coterie.Empty:
+        print("nothing to do")
+    ```
+    """
 
 
 class BrokenBarrier(CoterieError, threading.BrokenBarrierError):
-    """The barrier was aborted or reset, or a party timed out or lost its session."""
+    """The barrier was aborted or reset, or a party timed out or lost its session.
+
+    ```python
+    try:
+        barrier.wait(timeout=30)
+    except coterie.BrokenBarrier:
+        barrier.reset()
+    ```
+    """
 
 
 class TooLarge(CoterieError):
-    """A value, message or batch exceeds its size limit. It was not stored."""
+    """A value, message or batch exceeds its size limit. It was not stored.
+
+    ```python
+    queue.put(bytes(2 * 1024 * 1024))  # raises TooLarge
+    ```
+    """
 
 
 class BadName(CoterieError, ValueError):
-    """A name must be 1 to 255 bytes of UTF-8 without control characters, not `.` or `..`."""
+    """A name must be 1 to 255 bytes of UTF-8 without control characters, not `.` or `..`.
+
+    ```python
+    client.lock("")  # raises BadName
+    ```
+    """
 
 
 class SettingsDiffer(CoterieError, ValueError):
-    """The name already exists with different settings."""
+    """The name already exists with different settings.
+
+    ```python
+    client.semaphore("downloads", 4).acquire()
+    client.semaphore("downloads", 8).acquire()  # raises SettingsDiffer
+    ```
+    """
 
 
 class PermissionDenied(CoterieError, PermissionError):
-    """The cluster does not allow this client to perform the operation."""
+    """The cluster does not allow this client to perform the operation.
+
+    ```python
+    try:
+        client.force_release("report")
+    except coterie.PermissionDenied as error:
+        print(error)
+    ```
+    """
 
 
 class Busy(CoterieError):
-    """A client or node reached a resource limit. Retry later."""
+    """A client or node reached a resource limit. Retry later.
+
+    ```python
+    try:
+        queue.put(b"job")
+    except coterie.Busy:
+        time.sleep(1)  # then put it again
+    ```
+    """
 
 
 class Unsupported(CoterieError):
-    """The call needs a newer version on every node. It had no effect."""
+    """The call needs a newer version on every node. It had no effect.
+
+    ```python
+    try:
+        seconds = cache.ttl("key")
+    except coterie.Unsupported:
+        seconds = None  # some nodes are not upgraded yet
+    ```
+    """
 
 
 class CorruptLog(CoterieError):
-    """A node's write-ahead log is damaged."""
+    """A node's write-ahead log is damaged.
+
+    ```python
+    if isinstance(error, coterie.CorruptLog):
+        print("check the node with 'coterie wal verify DIR'")
+    ```
+    """
 
 
 NO_RESPONSE_ERRORS = (Unavailable, Indeterminate)

@@ -40,6 +40,11 @@ class Client:
     `close`. After a fork or unpickling, the copy connects by itself and holds nothing.
     Methods that take a name raise `BadName` for an invalid one.
 
+    ```python
+    with coterie.Client("tcp://127.0.0.1:7001") as client:
+        client.queue("jobs").put(b"resize 42")
+    ```
+
     Args:
         endpoints: Node addresses, as a sequence or a comma-separated string. Defaults to
             `COTERIE_ENDPOINTS`, then `tcp://127.0.0.1:7001`. One reachable node is enough.

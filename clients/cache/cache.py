@@ -72,6 +72,12 @@ class AsyncCache(Named):
     """A coherent, cluster-wide cache, from `AsyncClient.cache`.
 
     Keys are strings; values are bytes unless a codec is set. `async for` yields the keys.
+
+    ```python
+    users = client.cache("users", near=10_000, codec="json")
+    await users.set("42", {"name": "Ada"}, ttl=60)
+    print(await users.get("42"))
+    ```
     """
 
     def __init__(
@@ -594,6 +600,12 @@ class Cache(Named, MutableMapping[str, Any]):
 
     It is a mutable mapping from strings to bytes, or to the codec's values. Unlike a dict it is
     always true, hashable, and equal only to itself.
+
+    ```python
+    users = client.cache("users", near=10_000, codec="json")
+    users.set("42", {"name": "Ada"}, ttl=60)
+    print(users.get("42"))
+    ```
     """
 
     def __init__(self, channel: Channel, impl: AsyncCache) -> None:

@@ -32,6 +32,11 @@ class Entry(NamedTuple):
 
     `state` is the MESI state in the cache that served it: "M" (dirty or being written), "E"
     (exclusive), "S" (shared) or "I" (not cached).
+
+    ```python
+    entry = cache.get_with_meta("log")
+    cache.cas("log", entry.value + b"more", entry.version)
+    ```
     """
 
     value: Any

@@ -47,6 +47,11 @@ class CacheInfo(NamedTuple):
 
     `bytes` counts keys and values, and `memory_bytes` adds overhead, both for one copy. `evictions`
     may start again from 0 when a home changes.
+
+    ```python
+    for info in client.caches():
+        print(info.name, info.keys, info.bytes)
+    ```
     """
 
     name: str

@@ -49,7 +49,17 @@ def _setting(name: str) -> bool:
 
 
 class CoterieCache(base.BaseCache):  # type: ignore[misc]
-    """A cache that is coherent across processes. `client` is the process's `coterie.Client`."""
+    """A cache that is coherent across processes. `client` is the process's `coterie.Client`.
+
+    ```python
+    CACHES = {
+        "default": {
+            "BACKEND": "coterie.clients.contrib.django.CoterieCache",
+            "LOCATION": "coterie://127.0.0.1:7001",
+        },
+    }
+    ```
+    """
 
     def __init__(self, location: str | Iterable[str], params: Mapping[str, Any]) -> None:
         super().__init__(params)

@@ -15,7 +15,14 @@ Timeout: TypeAlias = int | timedelta | None
 
 
 class CoterieCache(BaseCache):
-    """A cache that is coherent across processes. `client` is the process's `coterie.Client`."""
+    """A cache that is coherent across processes. `client` is the process's `coterie.Client`.
+
+    ```python
+    app.config["CACHE_TYPE"] = "coterie.clients.contrib.flask.CoterieCache"
+    app.config["CACHE_COTERIE_URL"] = "coterie://127.0.0.1:7001"
+    cache = flask_caching.Cache(app)
+    ```
+    """
 
     def __init__(
         self,

@@ -34,7 +34,13 @@ RING = BUCKETS + 2
 
 
 class CoterieStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport):
-    """Serves all three strategies. The options are `name`, `keys` and `timeout`."""
+    """Serves all three strategies. The options are `name`, `keys` and `timeout`.
+
+    ```python
+    limiter = limits.strategies.FixedWindowRateLimiter(CoterieStorage("coterie://127.0.0.1:7001"))
+    allowed = limiter.hit(limits.parse("2/minute"), "user-42")
+    ```
+    """
 
     STORAGE_SCHEME = ["coterie"]  # noqa: RUF012
 

@@ -79,7 +79,15 @@ class _Hold:
 
 
 class RedisStyleLock:
-    """Held until it is released, `timeout` passes or the holder's session ends."""
+    """Held until it is released, `timeout` passes or the holder's session ends.
+
+    ```python
+    from django.core.cache import cache
+
+    with cache.lock("report", timeout=60, blocking_timeout=5):
+        write_report()
+    ```
+    """
 
     def __init__(
         self,

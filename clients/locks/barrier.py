@@ -36,6 +36,11 @@ class AsyncBarrier(Named):
     """A cluster-wide `asyncio.Barrier`, from `AsyncClient.barrier`.
 
     A party that times out or loses its session breaks the barrier until `reset`.
+
+    ```python
+    if await client.barrier("start", parties=3).wait() == 0:
+        print("all three have arrived")
+    ```
     """
 
     def __init__(self, channel: Channel, name: str, parties: int, timeout: Duration | None) -> None:
@@ -151,6 +156,11 @@ class Barrier:
     """A cluster-wide `threading.Barrier`, from `Client.barrier`.
 
     A party that times out or loses its session breaks the barrier until `reset`.
+
+    ```python
+    if client.barrier("start", parties=3).wait() == 0:
+        print("all three have arrived")
+    ```
     """
 
     def __init__(self, impl: AsyncBarrier) -> None:

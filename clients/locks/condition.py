@@ -30,7 +30,14 @@ COUNT_MAX = 1_000_000
 
 
 class AsyncCondition(Named):
-    """A cluster-wide `asyncio.Condition`, from `AsyncClient.condition`."""
+    """A cluster-wide `asyncio.Condition`, from `AsyncClient.condition`.
+
+    ```python
+    changed = client.condition(client.lock("stock"))
+    async with changed:
+        await changed.wait_for(in_stock, timeout=30)
+    ```
+    """
 
     def __init__(self, channel: Channel, lock: AsyncLock, name: str | None) -> None:
         self.name = lock.name if name is None else name
@@ -143,7 +150,14 @@ def _was_notified(result: object) -> bool:
 
 
 class Condition:
-    """A cluster-wide `threading.Condition`, from `Client.condition`."""
+    """A cluster-wide `threading.Condition`, from `Client.condition`.
+
+    ```python
+    changed = client.condition(client.lock("stock"))
+    with changed:
+        changed.wait_for(in_stock, timeout=30)
+    ```
+    """
 
     def __init__(self, impl: AsyncCondition) -> None:
         self.name = impl.name

@@ -29,7 +29,13 @@ from .grant import Grant, end, lost_error
 
 
 class Leader(NamedTuple):
-    """An election's leader: its client's `name`, its campaign `value` and its fencing `token`."""
+    """An election's leader: its client's `name`, its campaign `value` and its fencing `token`.
+
+    ```python
+    if leader := client.election("scheduler").leader():
+        print(leader.name, leader.token)
+    ```
+    """
 
     name: str
     value: bytes
@@ -37,7 +43,14 @@ class Leader(NamedTuple):
 
 
 class AsyncElection(Named):
-    """A leader election, from `AsyncClient.election`. `async with` campaigns, then resigns."""
+    """A leader election, from `AsyncClient.election`. `async with` campaigns, then resigns.
+
+    ```python
+    async with client.election("scheduler") as grant:
+        while not grant.lost:
+            await schedule_next()
+    ```
+    """
 
     def __init__(self, channel: Channel, name: str) -> None:
         check_name(name, "election")
@@ -181,7 +194,14 @@ def _leader(state: ElectionState) -> Leader | None:
 
 
 class Election:
-    """A leader election, from `Client.election`. `with` campaigns, then resigns."""
+    """A leader election, from `Client.election`. `with` campaigns, then resigns.
+
+    ```python
+    with client.election("scheduler") as grant:
+        while not grant.lost:
+            schedule_next()
+    ```
+    """
 
     def __init__(self, channel: Channel, impl: AsyncElection) -> None:
         self._channel = channel

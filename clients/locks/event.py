@@ -21,7 +21,14 @@ from .holdings import Holdings
 
 
 class AsyncEvent(Named):
-    """A cluster-wide `asyncio.Event`, from `AsyncClient.event`."""
+    """A cluster-wide `asyncio.Event`, from `AsyncClient.event`.
+
+    ```python
+    ready = client.event("ready")
+    await ready.set()  # in one process
+    await ready.wait(timeout=30)  # in the others
+    ```
+    """
 
     def __init__(self, channel: Channel, name: str, durable: bool = False) -> None:
         check_name(name, "event")
@@ -64,7 +71,14 @@ def _is_set(result: object) -> bool:
 
 
 class Event:
-    """A cluster-wide `threading.Event`, from `Client.event`."""
+    """A cluster-wide `threading.Event`, from `Client.event`.
+
+    ```python
+    ready = client.event("ready")
+    ready.set()  # in one process
+    ready.wait(timeout=30)  # in the others
+    ```
+    """
 
     def __init__(self, impl: AsyncEvent) -> None:
         self.name = impl.name

@@ -17,6 +17,12 @@ class Fence:
     """Protects a resource in this process from stale lock holders. Thread-safe.
 
     Call `check(grant.token)` before each use. For a shared resource, see `Client.fence`.
+
+    ```python
+    fence = coterie.Fence("report")
+    fence.check(7)
+    fence.check(6)  # raises StaleToken
+    ```
     """
 
     def __init__(self, name: str) -> None:
@@ -39,7 +45,14 @@ class Fence:
 
 
 class AsyncClusterFence(Named):
-    """Protects a shared resource from stale lock holders. From `AsyncClient.fence`."""
+    """Protects a shared resource from stale lock holders. From `AsyncClient.fence`.
+
+    ```python
+    async with client.lock("report") as grant:
+        await client.fence("report").check(grant.token)
+        write_report()
+    ```
+    """
 
     def __init__(self, channel: Channel, name: str) -> None:
         check_name(name, "fence")
@@ -53,7 +66,14 @@ class AsyncClusterFence(Named):
 
 
 class ClusterFence:
-    """Protects a shared resource from stale lock holders. From `Client.fence`."""
+    """Protects a shared resource from stale lock holders. From `Client.fence`.
+
+    ```python
+    with client.lock("report") as grant:
+        client.fence("report").check(grant.token)
+        write_report()
+    ```
+    """
 
     def __init__(self, impl: AsyncClusterFence) -> None:
         self.name = impl.name

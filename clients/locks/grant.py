@@ -20,6 +20,13 @@ from ..runtime.pickling import refuse_pickling
 class Grant(msgspec.Struct, frozen=True, eq=False):
     """One acquisition of a lock or leadership. Immutable and always true.
 
+    ```python
+    with client.lock("report") as grant:
+        for page in pages:
+            grant.ensure_held()
+            write_page(page, fencing_token=grant.token)
+    ```
+
     Attributes:
         name: The lock's name.
         mode: "exclusive" or "shared".

@@ -42,6 +42,11 @@ class LockInfo(NamedTuple):
     """A lock's state, from `Client.locks`. `mode` and `token` are those of its holders.
 
     Each holder and waiter has a `client`, `session`, claim `number` and `mode`.
+
+    ```python
+    for lock in client.locks("orders/"):
+        print(lock.name, [holder.client for holder in lock.holders])
+    ```
     """
 
     name: str
@@ -58,6 +63,11 @@ class LockEvent(NamedTuple):
     (deadlock victim), "expired" (session ended), "forced" or "listed". Each current holder is
     "listed" when the stream starts, or restarts after a gap. `number` is the claim number; `token`
     is 0 if the claim is not held.
+
+    ```python
+    for event in client.watch_locks("orders/"):
+        print(event.kind, event.name, event.client)
+    ```
     """
 
     kind: str
@@ -72,6 +82,11 @@ class Wait(NamedTuple):
     """An edge of the wait-for graph: owner `waiter` waits for owner `holder` on the lock `name`.
 
     An owner is a transaction, a thread or task, or a single claim. Later owners have higher ids.
+
+    ```python
+    for wait in client.wait_graph():
+        print(wait.waiter, "waits for", wait.holder, "on", wait.name)
+    ```
     """
 
     waiter: int

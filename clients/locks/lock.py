@@ -45,6 +45,11 @@ class AsyncLock:
 
     It has the methods of `Lock`; those that contact the cluster are awaited. `async with` yields
     the `Grant`, and raises `LockLost` on exit if the lock was lost meanwhile.
+
+    ```python
+    async with client.lock("orders/42", timeout=5) as grant:
+        save_order(fencing_token=grant.token)
+    ```
     """
 
     def __init__(
@@ -394,6 +399,11 @@ class Lock:
 
     `with` yields the `Grant`, and raises `LockLost` on exit if the lock was lost meanwhile. Several
     threads may hold one shared `Lock` object at once.
+
+    ```python
+    with client.lock("orders/42", timeout=5) as grant:
+        save_order(fencing_token=grant.token)
+    ```
     """
 
     def __init__(self, impl: AsyncLock) -> None:

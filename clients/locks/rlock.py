@@ -24,6 +24,13 @@ class AsyncRLock(AsyncLock):
 
     Before Python 3.12, `asyncio.wait_for` runs its argument in another task, so limit a wait with
     `timeout=` or `asyncio.timeout` instead.
+
+    ```python
+    lock = client.rlock("config")
+    async with lock:
+        async with lock:  # the owner does not wait for itself
+            update_config()
+    ```
     """
 
     _wrapper: object = None
@@ -120,7 +127,15 @@ class AsyncRLock(AsyncLock):
 
 
 class RLock(Lock):
-    """A cluster-wide `threading.RLock`, from `Client.rlock`. Its owner is a thread."""
+    """A cluster-wide `threading.RLock`, from `Client.rlock`. Its owner is a thread.
+
+    ```python
+    lock = client.rlock("config")
+    with lock:
+        with lock:  # the owner does not wait for itself
+            update_config()
+    ```
+    """
 
     acquire = blocking(AsyncRLock.acquire, fast_path=AsyncRLock._reacquire)
     release = blocking(AsyncRLock.release, releases=True, fast_path=AsyncRLock._leave_inner)

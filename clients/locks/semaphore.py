@@ -38,6 +38,11 @@ class AsyncSemaphore(Named):
     """A cluster-wide `asyncio.Semaphore`, from `AsyncClient.semaphore` or `bounded_semaphore`.
 
     Permits are freed when the session that acquired them ends.
+
+    ```python
+    async with client.semaphore("downloads", 4):
+        download()
+    ```
     """
 
     def __init__(self, channel: Channel, name: str, value: int, bounded: bool) -> None:
@@ -169,6 +174,11 @@ class Semaphore:
     """A cluster-wide `threading.Semaphore`, from `Client.semaphore` or `bounded_semaphore`.
 
     Permits are freed when the session that acquired them ends.
+
+    ```python
+    with client.semaphore("downloads", 4):
+        download()
+    ```
     """
 
     def __init__(self, impl: AsyncSemaphore) -> None:

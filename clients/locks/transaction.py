@@ -53,6 +53,12 @@ class AsyncTransaction:
     """A set of locks that are released together, from `AsyncClient.transaction`.
 
     `async with` commits, or aborts on an exception.
+
+    ```python
+    async with client.transaction() as transaction:
+        await transaction.lock_all(["accounts/1", "accounts/2"])
+        transfer()
+    ```
     """
 
     __reduce__ = refuse_pickling
@@ -303,6 +309,12 @@ class Transaction:
     """A set of locks that are released together, from `Client.transaction`.
 
     `with` commits, or aborts on an exception.
+
+    ```python
+    with client.transaction() as transaction:
+        transaction.lock_all(["accounts/1", "accounts/2"])
+        transfer()
+    ```
     """
 
     def __init__(self, impl: AsyncTransaction) -> None:

@@ -109,6 +109,11 @@ class AsyncConsumer:
     """Runs a handler for each message, from `AsyncQueue.consume`.
 
     Handler errors go to the loop's exception handler. Leaving `async with` calls `stop` and `join`.
+
+    ```python
+    consumer = client.queue("jobs").consume(handle, concurrency=4)
+    await consumer.join()  # until `stop`, or until the client closes
+    ```
     """
 
     def __init__(
@@ -179,6 +184,11 @@ class Consumer:
     """Runs a handler for each message on worker threads, from `Queue.consume`.
 
     Handler errors go to `threading.excepthook`. Leaving `with` calls `stop` and `join`.
+
+    ```python
+    consumer = client.queue("jobs").consume(handle, concurrency=4)
+    consumer.join()  # until `stop`, or until the client closes
+    ```
     """
 
     def __init__(

@@ -148,6 +148,11 @@ class AsyncMessage(BaseMessage):
     of 1 to 60 s; on cancellation it is released. Settling it twice, or after it was redelivered,
     raises `StaleLease`. An interrupted settlement continues in the background.
 
+    ```python
+    async with await client.queue("jobs").get() as message:
+        print(message.id, message.body)
+    ```
+
     Attributes:
         id (str): The id that `put` returned.
         deliveries (int): How often it has been delivered, including this time.
@@ -215,6 +220,11 @@ class Message(BaseMessage):
     `with message` acknowledges it on success. On an exception it is redelivered after a delay
     of 1 to 60 s; on Ctrl-C it is released. Settling it twice, or after it was redelivered,
     raises `StaleLease`. An interrupted settlement continues in the background.
+
+    ```python
+    with client.queue("jobs").get() as message:
+        print(message.id, message.body)
+    ```
 
     Attributes:
         id (str): The id that `put` returned.

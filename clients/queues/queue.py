@@ -86,6 +86,13 @@ class AsyncQueue(Named):
 
     Methods that `asyncio.Queue` also has behave alike. `async for message in queue` prefetches at
     the rate messages are handled, and ends when the client closes.
+
+    ```python
+    jobs = client.queue("jobs")
+    await jobs.put(b"resize 42")
+    message = await jobs.get(timeout=5)
+    await message.ack()
+    ```
     """
 
     def __init__(
@@ -414,6 +421,13 @@ class Queue:
 
     Methods that `queue.Queue` also has behave alike. `for message in queue` prefetches at the rate
     messages are handled, and ends when the client closes.
+
+    ```python
+    jobs = client.queue("jobs")
+    jobs.put(b"resize 42")
+    message = jobs.get(timeout=5)
+    message.ack()
+    ```
     """
 
     def __init__(

@@ -75,6 +75,12 @@ class LocalCluster:
     its output in `data_dir/NAME.log`. The index of a removed node is never reused.
 
     Raises `Unavailable`, with the nodes' last log lines, if they do not start in time.
+
+    ```python
+    with coterie.LocalCluster(nodes=3) as cluster, cluster.client() as client:
+        cluster.kill(cluster.leader())
+        client.queue("jobs").put(b"stored by the other two")
+    ```
     """
 
     def __init__(

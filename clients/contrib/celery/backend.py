@@ -25,7 +25,14 @@ _failing_chain = ContextVar("failing_chain", default=False)
 
 
 class Backend(KeyValueStoreBackend):  # type: ignore[misc]
-    """Stores results, groups and chord progress until `result_expires`."""
+    """Stores results, groups and chord progress until `result_expires`.
+
+    ```python
+    import coterie.clients.contrib.celery
+
+    app = celery.Celery("tasks", backend="coterie://127.0.0.1:7001")
+    ```
+    """
 
     key_t = staticmethod(bytes_to_str)
     supports_autoexpire = supports_native_join = True

@@ -29,7 +29,13 @@ RETRY_S = 1.0
 
 
 class Scheduler(beat.Scheduler):  # type: ignore[misc]
-    """Runs `beat_schedule`, and keeps each entry's last run in the cluster for the next leader."""
+    """Runs `beat_schedule`, and keeps each entry's last run in the cluster for the next leader.
+
+    ```python
+    app.conf.beat_scheduler = "coterie.clients.contrib.celery.beat:Scheduler"
+    app.conf.beat_schedule = {"report": {"task": "tasks.report", "schedule": 3600}}
+    ```
+    """
 
     def __init__(self, app: Any, *args: Any, **options: Any) -> None:
         url = app.conf.get("beat_coterie_url") or app.conf.broker_write_url or ""

@@ -258,7 +258,14 @@ class Channel(virtual.Channel):
 
 
 class Transport(virtual.Transport):
-    """A kombu connection. The connections of a process share one client."""
+    """A kombu connection. The connections of a process share one client.
+
+    ```python
+    import coterie.clients.contrib.celery
+
+    app = celery.Celery("tasks", broker="coterie://127.0.0.1:7001")
+    ```
+    """
 
     client: Any
     Channel = Channel
