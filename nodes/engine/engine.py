@@ -1,8 +1,8 @@
 """Runs a node's plugins in turns, without I/O or a clock.
 
-The driver (the server process or the simulator) calls `begin(now)`, passes in events and collects
-the effects with `end()`. Time is constant within a turn. A turn produces at most one WAL write, and
-one list of messages per peer and plugin.
+The driver (`nodes/server/turn.py`) calls `begin(now)`, passes in events and collects the effects
+with `end()`. Time is constant within a turn. A turn produces at most one WAL write, and one list of
+messages per peer and plugin.
 
 The driver must:
 

@@ -1,8 +1,7 @@
 """The node process: sockets, disk and clock around one engine, on one event loop.
 
-The loop never blocks. Each turn drains the sockets (within the limits in `receiver`), feeds the
-engine and executes its effects. A separate thread writes the log; records that queue up during one
-sync form the next batch.
+The loop never blocks. It runs a turn (see `turn`) whenever input arrives or a deadline passes. A
+separate thread writes the log; records that queue up during one sync form the next batch.
 """
 
 from __future__ import annotations
@@ -26,7 +25,6 @@ import zmq
 
 from ...bus import descriptors
 from ...bus.node_sockets import NodeSockets
-from ...protocols.errors import Code
 from ...protocols.migrations import UnsupportedVersion
 from ...protocols.plugin import Failure, Plugin
 from ...protocols.raft.settings import Settings
@@ -57,20 +55,9 @@ from .permissions import enforce
 from .receiver import Receiver
 from .sender import Sender
 from .store_choice import choose_store
+from .turn import LEAVING_POLL_S, TurnRunner
 
 EXIT_OK, EXIT_SOFTWARE, EXIT_DISK, EXIT_REFUSED = 0, 70, 74, 76
-TRANSFER_WAIT_S = 1.0
-"""How long SIGTERM waits for another node to take the leadership."""
-
-REDIRECT_S = 0.1
-"""How long a stopping leader keeps redirecting clients, which saves them a keepalive timeout."""
-
-BACKLOG_RECORDS = 16_384
-"""More records than this waiting for the disk: clients' operations are refused as BUSY."""
-
-DISK_IS_SLOW = Failure(
-    Code.BUSY, f"the leader's disk cannot keep up: over {BACKLOG_RECORDS} records wait; retry later"
-)
 
 SWITCH_S = 0.0005
 
@@ -89,9 +76,6 @@ class NodeProcess:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = float("inf")
         self._turn_scheduled = False
-        self._durable = 0
-        self._leaving_until: float | None = None
-        self._redirect_until = 0.0
         self._counters = Counters()
         self._history = History(loop, self._counters)
         self._version = version("coterie")
@@ -138,9 +122,8 @@ class NodeProcess:
             self._storage = storage = storage._replace(recovered={})
             undo.pop_all()
         self._receiver = Receiver(
-            self._codec, self._sockets, self._counters, deaf=configuration.deaf
+            self._codec, self._sockets, self._counters, monotonic_s, deaf=configuration.deaf
         )
-        self._sender = Sender(self._codec, self._sockets, self._counters)
         self._key_watcher = KeyWatcher(self._sockets)
         self._disk_thread = DiskThread(loop.call_soon_threadsafe)
         self._space = SpaceMonitor(
@@ -163,13 +146,26 @@ class NodeProcess:
         )
         self._writer = LogWriter(
             storage.log,
-            self._on_durable,
+            lambda write_number: self._turns.on_durable(write_number),
             loop.call_soon_threadsafe,
             on_failed=self._on_write_failed,
             on_full=self._space.on_full,
             on_long=self._maintenance.on_long,
         )
         self._storing = StoreDispatcher(self._open_store(), loop, self._schedule)
+        self._turns: TurnRunner = TurnRunner(
+            engine=self.engine,
+            clock=monotonic_s,
+            schedule=self._schedule,
+            receive=self._receiver.receive,
+            send=Sender(self._codec, self._sockets, self._counters, monotonic_s).send,
+            writer=self._writer,
+            maintenance=self._maintenance,
+            space=self._space,
+            store=self._storing,
+            before_effects=self._before_effects,
+            after_effects=self._after_effects,
+        )
         self._health = HealthMonitor(self.engine.log)
         self._changes = logs.ChangeLogger(
             loop,
@@ -237,7 +233,7 @@ class NodeProcess:
         collector = Collector(loop)
         collector.begin()
         try:
-            self._execute(self.engine.start(monotonic_s()))
+            self._turns.start(monotonic_s())
             self._schedule()
             logs.log(
                 logs.warning if self.configuration.insecure else logs.info,
@@ -325,21 +321,7 @@ class NodeProcess:
     def _take_turn(self) -> None:
         began = monotonic_s()
         self._sockets.attended = True
-        self.engine.begin(began)
-        if self._writer.durable > self._durable:
-            self._durable = self._writer.durable
-            self.engine.durable(self._durable)
-        self._maintenance.deliver(self.engine)
-        self._storing.deliver(self.engine)
-        slow_disk = DISK_IS_SLOW if self._writer.backlog > BACKLOG_RECORDS else None
-        self.engine.refusing = self._space.failure or slow_disk
-        operations = self._receiver.receive(self.engine, began)
-        if self._leaving_until is not None:
-            self._transfer_and_stop(began, self._leaving_until)
-        if self._space.failure is not None or self._writer.hangs:
-            self._maintenance.hand_over(self.engine)
-        self._execute(self.engine.end())
-        self._maintenance.work(monotonic_s())
+        operations = self._turns.run(began)
         ended = monotonic_s()
         self._counters.turn(ended - began, operations)
         self._sockets.attended = False
@@ -352,8 +334,9 @@ class NodeProcess:
         resume = self._maintenance.deadline()
         if resume is not None:
             at = min(at or resume, resume)
-        if self._leaving_until is not None:
-            at = min(at or self._leaving_until, self._leaving_until, now + 0.01)
+        leaving_until = self._turns.leaving_until
+        if leaving_until is not None:
+            at = min(at or leaving_until, leaving_until, now + LEAVING_POLL_S)
         if at is None:
             return
         if at <= now:
@@ -370,14 +353,14 @@ class NodeProcess:
 
     def _on_timer(self) -> None:
         self._timer_at = float("inf")
-        if self._leaving_until is not None:
+        if self._turns.leaving_until is not None:
             self._schedule()
         else:
             self._set_timer(monotonic_s())
 
     # Effects
 
-    def _execute(self, effects: Effects) -> None:
+    def _before_effects(self, effects: Effects) -> None:
         if effects.cluster is not None:
             try:
                 identities.save(self._storage.directory, self.engine.identity)
@@ -388,30 +371,19 @@ class NodeProcess:
             logs.log(logs.info, "note", text=note)
         for event, reason in effects.warnings:
             logs.log(logs.warning, event, reason=reason)
-        self._writer.notify = self.engine.log.awaits_disk()
-        if self._writer.notify:
-            self._on_durable(self._writer.durable)
-        # Submitting the write before sending gives 16 % more throughput at 128 tasks.
-        if effects.records:
-            self._writer.submit(effects.write_number, effects.records)
         self._peers.follow(self.engine.log.configuration())
         for member in effects.introduced:
             self._peers.on_introduction(member)
-        self._sender.send(self.engine, effects)
-        if effects.disk_tasks:
-            self._maintenance.submit(effects.disk_tasks)
-        if effects.store_tasks:
-            self._storing.carry_out(effects.store_tasks)
+
+    def _after_effects(self, effects: Effects) -> None:
+        if self._turns.may_exit:
+            self._stop(EXIT_OK, "received a signal")
         if effects.stop is not None:
             self._stop(EXIT_REFUSED, effects.stop.text)
         for group, leader, term in effects.led:
             logs.log(logs.info, "leader", group=group, term=term, leader=leader or "none")
 
     # Callbacks from the disk, signals and the parent process
-
-    def _on_durable(self, write_number: int) -> None:
-        if write_number > self._durable:
-            self._schedule()
 
     def _on_write_failed(self, error: Exception) -> None:
         """Exit on a disk error. After a failed write or sync the contents are unknown, so it is
@@ -448,18 +420,10 @@ class NodeProcess:
 
     def _leave(self) -> None:
         """SIGTERM: transfer leadership, then stop. A second signal stops at once."""
-        if self._leaving_until is not None:
+        if self._turns.leaving_until is not None:
             self._stop(EXIT_OK, "received a second signal")
-            return
-        self._leaving_until = monotonic_s() + TRANSFER_WAIT_S
-        self._schedule()
-
-    def _transfer_and_stop(self, now: float, until: float) -> None:
-        """Transfer every leadership, then stay briefly to redirect clients."""
-        if not self.engine.log.transfer():
-            self._redirect_until = now + REDIRECT_S
-        if now >= min(until, self._redirect_until):
-            self._stop(EXIT_OK, "received a signal")
+        else:
+            self._turns.leave()
 
     def _stop(self, code: int, reason: str) -> None:
         if not self._stopped.done():

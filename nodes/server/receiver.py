@@ -5,18 +5,22 @@ Each turn takes a bounded amount. Malformed frames are dropped and counted.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Protocol
+
 from ...bus.codec import Ask, Codec, PeerFrame, Publish
-from ...bus.frame import Kind, Malformed, VersionMismatch, unpack, version_notice
-from ...bus.node_sockets import NodeSockets
+from ...bus.frame import Kind, Malformed, VersionMismatch, version_notice
 from ...bus.publications import Gaps
 from ...protocols.plugin import Request
 from ..engine.engine import Engine
 from ..monitoring.counters import Counters
-from ..system import monotonic_s
 
 FRAMES_PER_TURN = 256
 OPERATIONS_PER_TURN = 4096
 RECEIVING_S = 0.010
+CLIENT_BATCH = 32
+"""The limits of a turn are checked after this many client frames."""
+
 MISMATCH_S = 5.0
 """How long a peer frame of another wire version is reported."""
 
@@ -25,42 +29,48 @@ PUBLISHED_KINDS = (Kind.PUBLISH,)
 CLIENT_KINDS = (Kind.ASK,)
 
 
-def report_foreign(codec: Codec, engine: Engine, frame: bytes) -> None:
-    """Tell Raft who sent a peer frame of another cluster. Its messages are not delivered."""
-    try:
-        _, cluster, envelope = codec.decode(frame, unpack(frame).cluster, PEER_KINDS)
-    except Malformed:
-        return
-    assert isinstance(envelope, PeerFrame)
-    engine.log.on_foreign_frame(envelope.sender, cluster)
+class Sockets(Protocol):
+    """The part of `NodeSockets` used here."""
+
+    def receive_peers(self, limit: int) -> list[bytes]: ...
+    def receive_published(self, limit: int) -> list[tuple[bytes, bytes]]: ...
+    def receive_clients(self, limit: int) -> list[tuple[bytes, bytes]]: ...
+    def send_client(self, route: bytes, /, *frames: bytes) -> object: ...
 
 
 class Receiver:
     """Drains one node's sockets, once per turn."""
 
     def __init__(
-        self, codec: Codec, sockets: NodeSockets, counters: Counters, *, deaf: bool = False
+        self,
+        codec: Codec,
+        sockets: Sockets,
+        counters: Counters,
+        clock: Callable[[], float],
+        *,
+        deaf: bool = False,
     ) -> None:
         """`deaf` drops all published frames (for tests)."""
         self._deaf = deaf
         self._codec = codec
         self._sockets = sockets
         self._counters = counters
+        self._clock = clock
         self._gaps = Gaps()
         self._mismatch: tuple[float, str] = (0.0, "")
 
     def receive(self, engine: Engine, began: float) -> int:
         """Pass pending frames to the engine and return the number of client operations."""
-        self._receive_peers(engine)
-        self._receive_published(engine)
-        return self._receive_clients(engine, began)
+        self.receive_peers(engine)
+        self.receive_published(engine)
+        return self.receive_clients(engine, began)
 
     def version_mismatch(self) -> str:
         """Describe a recent peer frame of another wire version, if there was one."""
         until, text = self._mismatch
-        return text if monotonic_s() < until else ""
+        return text if self._clock() < until else ""
 
-    def _receive_peers(self, engine: Engine) -> None:
+    def receive_peers(self, engine: Engine) -> None:
         for frame in self._sockets.receive_peers(FRAMES_PER_TURN):
             try:
                 plugin, cluster, envelope = self._codec.decode(
@@ -68,10 +78,10 @@ class Receiver:
                 )
             except Malformed as malformed:
                 if isinstance(malformed, VersionMismatch):
-                    self._mismatch = (monotonic_s() + MISMATCH_S, malformed.difference)
+                    self._mismatch = (self._clock() + MISMATCH_S, malformed.difference)
                 self._drop(malformed.reason)
                 if malformed.reason == "cluster":
-                    report_foreign(self._codec, engine, frame)
+                    self._report_foreign(engine, frame)
                 continue
             assert isinstance(envelope, PeerFrame)
             engine.receive(
@@ -83,7 +93,16 @@ class Receiver:
                 foreign=cluster != engine.identity.cluster,
             )
 
-    def _receive_published(self, engine: Engine) -> None:
+    def _report_foreign(self, engine: Engine, frame: bytes) -> None:
+        """Tell Raft who sent a peer frame of another cluster. Its messages are not delivered."""
+        try:
+            _, cluster, envelope = self._codec.decode(frame, 0, PEER_KINDS, first_contact=True)
+        except Malformed:
+            return
+        assert isinstance(envelope, PeerFrame)
+        engine.log.on_foreign_frame(envelope.sender, cluster)
+
+    def receive_published(self, engine: Engine) -> None:
         """Publications are accepted only from the cluster that this node has joined."""
         for topic, frame in self._sockets.receive_published(FRAMES_PER_TURN):
             if self._deaf:
@@ -103,13 +122,13 @@ class Receiver:
                 self._counters.dropped["published_lost"] += missing
             engine.receive(sender, incarnation, 0, plugin, envelope.messages)
 
-    def _receive_clients(self, engine: Engine, began: float) -> int:
+    def receive_clients(self, engine: Engine, began: float) -> int:
         until = began + RECEIVING_S
         frames = operations = 0
         while (
-            frames < FRAMES_PER_TURN and operations < OPERATIONS_PER_TURN and monotonic_s() < until
+            frames < FRAMES_PER_TURN and operations < OPERATIONS_PER_TURN and self._clock() < until
         ):
-            received = self._sockets.receive_clients(32)
+            received = self._sockets.receive_clients(CLIENT_BATCH)
             for route, frame in received:
                 frames += 1
                 try:
@@ -138,7 +157,7 @@ class Receiver:
                         began,
                     )
                 )
-            if len(received) < 32:
+            if len(received) < CLIENT_BATCH:
                 break
         return operations
 

@@ -6,40 +6,61 @@ and frames for one receiver leave together. An oversized message is reported, ne
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Protocol
 
 from ...bus.codec import Codec, TooLarge
-from ...bus.node_sockets import NodeSockets
 from ...bus.publications import Numbering
 from ...protocols.errors import Code
-from ...protocols.plugin import Failure, Hint, Message, Result
+from ...protocols.plugin import Failure, Hint, Message, Request, Result
 from ..engine.engine import Effects, Engine
 from ..monitoring import logs
 from ..monitoring.counters import Counters
-from ..system import monotonic_s
+
+Responses = Sequence[tuple[Request, Sequence[Result]]]
+
+
+class Sockets(Protocol):
+    """The part of `NodeSockets` used here."""
+
+    def send_peer(self, node: str, /, *frames: bytes) -> object: ...
+    def send_client(self, route: bytes, /, *frames: bytes) -> object: ...
+    def publish(self, topic: bytes, frame: bytes) -> object: ...
 
 
 class Sender:
     """Writes the engine's effects to one node's sockets."""
 
-    def __init__(self, codec: Codec, sockets: NodeSockets, counters: Counters) -> None:
+    def __init__(
+        self, codec: Codec, sockets: Sockets, counters: Counters, clock: Callable[[], float]
+    ) -> None:
         self._codec = codec
         self._sockets = sockets
         self._counters = counters
+        self._clock = clock
         self._numbering = Numbering()
 
     def send(self, engine: Engine, effects: Effects) -> None:
         """Send the output of one turn, peers first."""
         if effects.messages:
-            self._send_peers(engine, effects)
+            self.send_peers(engine, effects.messages)
         if effects.published:
-            self._publish(engine, effects)
+            self.publish(engine, effects.published)
+        if effects.answers or effects.hints:
+            self.send_clients(engine, effects.answers, effects.hints)
+
+    def send_clients(
+        self,
+        engine: Engine,
+        responses: Responses,
+        notifications: Mapping[tuple[Any, str], list[Hint]],
+    ) -> None:
         cluster = engine.identity.cluster
         outgoing: dict[bytes, list[bytes]] = {}
-        if effects.answers:
-            self._counters.answered(effects.answers, monotonic_s())
-            self._answer(cluster, effects, outgoing)
-        for (route, plugin), hints in effects.hints.items():
+        if responses:
+            self._counters.answered(responses, self._clock())
+            self._answer(cluster, responses, outgoing)
+        for (route, plugin), hints in notifications.items():
             outgoing.setdefault(route, []).extend(self._notifications(cluster, plugin, hints))
         for route, frames in outgoing.items():
             if frames:
@@ -54,10 +75,10 @@ class Sender:
             logs.log(logs.error, "cannot notify a client", plugin=plugin, reason=error)
             return []
 
-    def _send_peers(self, engine: Engine, effects: Effects) -> None:
+    def send_peers(self, engine: Engine, batches: Mapping[tuple[str, str], list[Message]]) -> None:
         identity, log = engine.identity, engine.log
         outgoing: dict[str, list[bytes]] = {}
-        for (to, plugin), messages in effects.messages.items():
+        for (to, plugin), messages in batches.items():
             try:
                 frames = self._codec.encode_peer(
                     plugin,
@@ -75,9 +96,12 @@ class Sender:
         for to, frames in outgoing.items():
             self._sockets.send_peer(to, *frames)
 
-    def _publish(self, engine: Engine, effects: Effects) -> None:
+    def publish(self, engine: Engine, published: Sequence[tuple[str, bytes, Message]]) -> None:
         identity = engine.identity
-        for (plugin, topic), messages in by_topic(effects).items():
+        by_topic: dict[tuple[str, bytes], list[Message]] = {}
+        for plugin, topic, message in published:
+            by_topic.setdefault((plugin, topic), []).append(message)
+        for (plugin, topic), messages in by_topic.items():
             number = self._numbering.next(plugin, topic)
             try:
                 frame = self._codec.encode_publish(
@@ -94,9 +118,11 @@ class Sender:
                 continue
             self._sockets.publish(topic, frame)
 
-    def _answer(self, cluster: int, effects: Effects, outgoing: dict[bytes, list[bytes]]) -> None:
+    def _answer(
+        self, cluster: int, responses: Responses, outgoing: dict[bytes, list[bytes]]
+    ) -> None:
         merged: dict[tuple[bytes, str, int], tuple[list[int], list[Result]]] = {}
-        for request, results in effects.answers:
+        for request, results in responses:
             key = (request.route, request.plugin, request.group)
             into = merged.get(key)
             if into is None:
@@ -113,11 +139,3 @@ class Sender:
                     plugin, cluster, group, sequences, [failure] * len(sequences)
                 )
             outgoing.setdefault(route, []).extend(frames)
-
-
-def by_topic(effects: Effects) -> dict[tuple[str, bytes], list[Message]]:
-    """A turn's publications, in order, grouped by plugin and topic."""
-    gathered: dict[tuple[str, bytes], list[Message]] = {}
-    for plugin, topic, message in effects.published:
-        gathered.setdefault((plugin, topic), []).append(message)
-    return gathered

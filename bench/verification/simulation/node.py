@@ -1,42 +1,39 @@
-"""A simulated node: the production engine and WAL on a simulated disk, clock and network.
-
-It mirrors the server process: each turn drains the inbox, a turn's effects leave together, and a
-graceful stop transfers leaderships first.
-"""
+"""A simulated node: the server's turn, engine and WAL on a simulated disk, clock and network."""
 
 from __future__ import annotations
 
-from collections import deque
+import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, NoReturn, Protocol
 
-from ....bus.codec import Ask, PeerFrame, Publish
-from ....bus.frame import Kind, Malformed
+import msgspec
+
+from ....bus.codec import PeerFrame
 from ....nodes.access.control import AccessControl
 from ....nodes.engine.assembly import assemble, versions_of
 from ....nodes.engine.engine import Effects, Engine
 from ....nodes.monitoring.health import POLL_S, HealthMonitor
-from ....nodes.server.receiver import report_foreign
-from ....nodes.server.sender import by_topic
+from ....nodes.server.receiver import FRAMES_PER_TURN
+from ....nodes.server.turn import LEAVING_POLL_S, TurnRunner
 from ....nodes.storage.disk import DiskError, DiskFull
 from ....nodes.storage.maintenance import DiskMaintenance
 from ....nodes.storage.space import SpaceMonitor
 from ....nodes.storage.wal import CorruptLog
-from ....protocols.plugin import CONTROL, Failure, Message, Request
+from ....protocols.plugin import CONTROL, Failure, Message
 from ....protocols.records import GroupId, GroupState, Identity, Member, Record, StateRecord
 from ....protocols.users.rules import INITIAL_ADMIN
 from ....protocols.versions import CLUSTER, common_versions
 from .clock import Clock
 from .disk import SimulatedDisk
-from .network import Frame, Network
+from .network import Network
 from .scenario import Scenario
 from .scheduler import Scheduler
+from .sockets import SimulatedCodec, SimulatedSockets
 from .storage import LogGone, Storage
-from .store import SimulatedStore
+from .store import SimulatedStore, StoreConnection
 from .trace import Trace
 
-FRAMES_A_TURN = 256
 INBOX_FRAMES = 4_000
 TURN_S, FRAME_S = 0.000_05, 0.000_02
 """The simulated cost of a turn and of a frame."""
@@ -44,13 +41,12 @@ TURN_S, FRAME_S = 0.000_05, 0.000_02
 RAN_MAX_S = 0.1
 """A longer gap between turns counts as a pause, not as running time."""
 
-TRANSFER_WAIT_S, LINGER_S = 1.0, 0.1
-"""The same values as in the server process."""
-
-KINDS = (Kind.PEER, Kind.PUBLISH, Kind.ASK)
-
 Screen = Callable[[str, Sequence[Message]], Sequence[Message]]
 """Given the sender and the messages of a frame, returns those that arrive."""
+
+
+class ProcessEnded(Exception):
+    """Unwinds the turn in which the process ended."""
 
 
 class Observer(Protocol):
@@ -120,14 +116,8 @@ class SimulatedNode:
         self._clear()
 
     def _clear(self) -> None:
-        self._inbox: deque[Any] = deque()
-        self._durable = 0
-        self._stored: list[tuple[str, int, Any, Any]] = []
         self._wake_s = float("inf")
         self._busy_until_s = 0.0
-        self._leaving_until_s: float | None = None
-        self._linger_until_s = 0.0
-        self.disk_full: Failure | None = None
 
     @property
     def up(self) -> bool:
@@ -195,6 +185,16 @@ class SimulatedNode:
                 trusted.get,
                 lambda *_: None,
             )
+        self._build_process(engine)
+        self.trace.note("start", self.name, f"incarnation {storage.disk.incarnation}")
+        self.heard, self.led_since_s = {}, {}
+        with contextlib.suppress(ProcessEnded):
+            self._turns.start(self.now())
+        self._schedule(self.scheduler.now + TURN_S)
+
+    def _build_process(self, engine: Engine) -> None:
+        storage = self.storage
+        assert storage.log is not None and storage.snapshots is not None
         self._health, self._health_due = HealthMonitor(engine.log), 0.0
         self._space = SpaceMonitor(
             storage.disk,
@@ -202,7 +202,7 @@ class SimulatedNode:
             storage.snapshots,
             execute=storage.execute,
             call_later=storage.call_later,
-            on_change=self._on_space_changed,
+            on_change=lambda _: self._schedule_now(),
             on_failed=self.on_disk_error,
         )
         self._maintenance = DiskMaintenance(
@@ -210,16 +210,28 @@ class SimulatedNode:
             storage.log,
             execute=storage.execute,
             clock=lambda: float("inf"),  # one chunk per turn
-            schedule=lambda: self._schedule(self.scheduler.now),
+            schedule=self._schedule_now,
             on_full=self.on_full,
             on_failed=self.on_disk_error,
         )
-        self.trace.note("start", self.name, f"incarnation {storage.disk.incarnation}")
-        self.heard, self.led_since_s = {}, {}
-        effects = engine.start(self.now())
-        self.observer.turned(self, effects)
-        self._carry_out(effects)
-        self._schedule(self.scheduler.now + TURN_S)
+        codec = SimulatedCodec(
+            self.scenario.codec, self._on_peer_frame, encode=self.scenario.drawn.encode
+        )
+        subscribers = partial(self.host.subscribers, self.name)
+        self._sockets = SimulatedSockets(codec, subscribers, self.host.nodes)
+        self._turns = TurnRunner(
+            engine=engine,
+            clock=lambda: self.scheduler.now,
+            schedule=self._schedule_now,
+            receive=self._sockets.receive,
+            send=self._sockets.send,
+            writer=storage,
+            maintenance=self._maintenance,
+            space=self._space,
+            store=StoreConnection(self.host.store, self.name, partial(self._on_stored, self.life)),
+            before_effects=self._before_effects,
+            after_effects=self._after_effects,
+        )
 
     def crash(self, *, power: bool = True) -> None:
         """Cut the power, or with `power=False` kill only the process."""
@@ -269,39 +281,50 @@ class SimulatedNode:
     def resume(self) -> None:
         if self.paused:
             self.paused_until_s = self.scheduler.now
-            self._schedule(self.scheduler.now)
+            self._schedule_now()
 
     def run_at(self, rate: float) -> None:
         """Change the clock rate."""
         self.clock.run_at(rate, self.scheduler.now)
-        self._schedule(self.scheduler.now)
+        self._schedule_now()
 
     def leave(self) -> None:
         """Start a graceful stop (SIGTERM)."""
-        if self._leaving_until_s is None:
-            self._leaving_until_s = self.scheduler.now + TRANSFER_WAIT_S
-            self._schedule(self.scheduler.now)
+        if self.up and self._turns.leaving_until is None:
+            self._turns.leave()
 
     def receive(self, sender: str, frame: Any) -> None:
-        if self.engine is None or len(self._inbox) >= INBOX_FRAMES:
-            return
-        self._inbox.append((sender, frame))
-        self._schedule(self.scheduler.now)
+        if self.engine is not None and len(self._sockets.inbox) < INBOX_FRAMES:
+            self._sockets.inbox.append((sender, frame))
+            self._schedule(self.scheduler.now)
 
-    def _on_stored(self, life: int, task: tuple[str, int, Any, Any], outcome: Any) -> None:
+    def _on_peer_frame(self, cluster: int, frame: PeerFrame[Any]) -> PeerFrame[Any]:
+        assert self.engine is not None
+        ours = self.engine.identity.cluster
+        if cluster and ours and cluster != ours:
+            return frame  # it is reported, not delivered
+        self.heard[frame.sender] = self.ran_s
+        if self.rolled_back and self._screen is not None:
+            messages = self._screen(frame.sender, frame.messages)
+            return msgspec.structs.replace(frame, messages=messages)
+        return frame
+
+    def _on_stored(self, life: int) -> None:
         """A task for the external store completed or timed out."""
         if life == self.life:
-            plugin, group, _, token = task
-            self._stored.append((plugin, group, token, outcome))
-            self._schedule(self.scheduler.now)
+            self._schedule_now()
 
     # The `StorageListener` interface
 
-    def durable(self, write_number: int, records: Sequence[Record]) -> None:
+    def on_durable(self, records: Sequence[Record]) -> None:
         self.observer.durable(self, records)
-        self._durable = write_number
-        if self.engine is None or self.engine.log.awaits_disk():
-            self._schedule(self.scheduler.now)
+        if self.storage.notify:
+            self._schedule_now()
+
+    def on_submit_failed(self, error: DiskError) -> NoReturn:
+        self._send_some(self._effects)
+        self.on_disk_error(error)
+        raise ProcessEnded
 
     def on_long(self, groups: list[GroupId]) -> None:
         self._maintenance.on_long(groups)
@@ -310,12 +333,10 @@ class SimulatedNode:
         self._space.on_full(error)
         self.host.on_full(self)
 
-    def _on_space_changed(self, failure: Failure | None) -> None:
-        assert self.engine is not None
-        self.engine.refusing = self.disk_full = failure
-        self._schedule(self.scheduler.now)
-
     # Turns
+
+    def _schedule_now(self) -> None:
+        self._schedule(self.scheduler.now)
 
     def _schedule(self, at: float) -> None:
         at = max(at, self._busy_until_s, self.paused_until_s)
@@ -334,41 +355,21 @@ class SimulatedNode:
         if self.scheduler.now < self.paused_until_s:
             self._schedule(self.paused_until_s)
             return
-        before = engine.now
-        engine.begin(self.now())
-        self.ran_s += min(engine.now - before, RAN_MAX_S)
-        if self._durable:
-            engine.durable(self._durable)
-            self._durable = 0
-        self._maintenance.deliver(engine)
-        stored, self._stored = self._stored, []
-        for answer in stored:
-            engine.stored(*answer)
-        inbox = self._inbox
-        frames = min(len(inbox), FRAMES_A_TURN)
-        for _ in range(frames):
-            self._take(engine, *inbox.popleft())
-        if self._leaving_until_s is not None:
-            self._transfer_leaderships(engine)
-        if self.disk_full is not None:
-            self._maintenance.hand_over(engine)
-        effects = engine.end()
+        now, inbox = self.now(), self._sockets.inbox
+        self.ran_s += min(max(now, engine.now) - engine.now, RAN_MAX_S)
+        frames = min(len(inbox), FRAMES_PER_TURN)
         self._busy_until_s = self.scheduler.now + TURN_S + frames * FRAME_S
-        self.observer.turned(self, effects)
-        self._carry_out(effects)
-        if self.engine is None:
-            return
-        if self._leaving_until_s is not None and self._may_leave():
-            self._end("stop")
-            self.storage.close()
-            self.host.restart(self)
+        try:
+            self._turns.run(now)
+        except ProcessEnded:
             return
         if engine.now >= self._health_due:
             self._health_due = engine.now + POLL_S
             self._health.check(engine.now)
-        self._maintenance.work(self.scheduler.now)
-        if inbox or self._durable:
-            self._schedule(self.scheduler.now)
+        if inbox:
+            self._schedule_now()
+        if self._turns.leaving_until is not None:
+            self._schedule(self.scheduler.now + LEAVING_POLL_S)
         resume = self._maintenance.deadline()
         if resume is not None:
             self._schedule(resume)
@@ -376,107 +377,34 @@ class SimulatedNode:
         if deadline is not None:
             self._schedule(max(self.clock.when(deadline), self.scheduler.now))
 
-    def _transfer_leaderships(self, engine: Engine) -> None:
-        if not engine.log.transfer():
-            self._linger_until_s = self.scheduler.now + LINGER_S
-
-    def _may_leave(self) -> bool:
-        """Whether the transfers have finished or timed out, and all writes are complete."""
-        assert self._leaving_until_s is not None
-        until_s = min(self._leaving_until_s, self._linger_until_s)
-        if self.scheduler.now >= until_s and self.storage.idle:
-            return True
-        self._schedule(self.scheduler.now + 0.01)
-        return False
-
-    def _take(self, engine: Engine, sender: str, frame: Any) -> None:
-        ours = engine.identity.cluster
-        if type(frame) is Frame:
-            plugin, theirs, envelope = frame
-            if theirs and ours and theirs != ours:
-                if type(envelope) is PeerFrame:
-                    engine.log.on_foreign_frame(envelope.sender, theirs)
-                return
-        else:
-            try:
-                plugin, theirs, envelope = self.scenario.codec.decode(
-                    frame, ours, KINDS, first_contact=True
-                )
-            except Malformed as malformed:
-                assert malformed.reason == "cluster", malformed
-                report_foreign(self.scenario.codec, engine, frame)
-                return
-        if type(envelope) is PeerFrame:
-            self.heard[envelope.sender] = self.ran_s
-            messages: Sequence[Message] = envelope.messages
-            if self.rolled_back and self._screen is not None:
-                messages = self._screen(envelope.sender, messages)
-            engine.receive(
-                envelope.sender,
-                envelope.incarnation,
-                envelope.to_incarnation,
-                plugin,
-                messages,
-                foreign=theirs != ours,
-            )
-        elif type(envelope) is Publish:
-            if theirs == ours:
-                engine.receive(envelope.sender, envelope.incarnation, 0, plugin, envelope.messages)
-        else:
-            assert type(envelope) is Ask
-            engine.ask(
-                Request(
-                    plugin,
-                    envelope.client,
-                    envelope.session,
-                    envelope.group,
-                    envelope.done_below,
-                    envelope.not_after_us,
-                    envelope.sequences,
-                    envelope.operations,
-                    sender,
-                    principals=envelope.principals,
-                )
-            )
-
     # Effects
 
-    def _carry_out(self, effects: Effects) -> None:
+    def _before_effects(self, effects: Effects) -> None:
+        self._effects = effects
+        self.observer.turned(self, effects)
         if effects.cluster is not None:
             self.storage.disk.cluster = effects.cluster
         for event, reason in effects.warnings:
             self.trace.note("warning", self.name, f"{event}: {reason}")
         if effects.stop is not None:
             self.host.on_stop(self, effects.stop)
-            return
-        leaving = self._frames(effects) if effects.messages or effects.answers else []
-        if effects.hints:
-            leaving += self._hints(effects)
-        if effects.published:
-            leaving += self._published(effects)
+            raise ProcessEnded
         if self.fail_in and self._fails_in(effects):
             # Lose power between two effects: some frames are sent and no write has begun.
             self.fail_in = ""
-            leaving = leaving[: self.random.randint(0, len(leaving))]
-            self._leave(leaving)
+            self._send_some(effects)
             self.crash()
             self.host.restart(self)
-            return
-        if effects.records:
-            try:
-                self.storage.submit(effects.write_number, effects.records)
-            except DiskError as error:
-                self._leave(leaving[: self.random.randint(0, len(leaving))])
-                self.on_disk_error(error)
-                return
-        if effects.disk_tasks:
-            self._maintenance.submit(effects.disk_tasks)
-        for task in effects.store_tasks:
-            assert self.host.store is not None, "this run has no external store"
-            reply = partial(self._on_stored, self.life, task)
-            self.host.store.submit(self.name, task[1], task[2], reply)
-        if leaving:
-            self._leave(leaving)
+            raise ProcessEnded
+
+    def _after_effects(self, effects: Effects) -> None:
+        if self._sockets.outgoing:
+            self._transmit()
+        if self._turns.may_exit and self.storage.idle:
+            self._end("stop")
+            self.storage.close()
+            self.host.restart(self)
+            raise ProcessEnded
 
     def _fails_in(self, effects: Effects) -> bool:
         if self.fail_in == "turn":
@@ -485,54 +413,19 @@ class SimulatedNode:
             return bool(effects.records)
         return any(isinstance(record, StateRecord) for record in effects.records)
 
-    def _leave(self, leaving: list[tuple[str, Any]]) -> None:
+    def _send_some(self, effects: Effects) -> None:
+        """Send a random prefix of the turn's frames, because the process is about to end."""
+        assert self.engine is not None
+        self._sockets.send(self.engine, effects)
+        outgoing = self._sockets.outgoing
+        del outgoing[self.random.randint(0, len(outgoing)) :]
+        self._transmit()
+
+    def _transmit(self) -> None:
         send, at = self.network.send, self.scheduler.now + TURN_S
-        for to, frame in leaving:
+        for to, frame in self._sockets.outgoing:
             send(at, self.name, to, frame)
-
-    def _frames(self, effects: Effects) -> list[tuple[str, Any]]:
-        assert self.engine is not None
-        identity, log = self.engine.identity, self.engine.log
-        cluster = identity.cluster
-        codec, leaving = self.scenario.codec, []
-        for (to, plugin), messages in effects.messages.items():
-            heard = log.recorded_incarnation(to) or 0
-            if self.scenario.drawn.encode:
-                frames: Sequence[Any] = codec.encode_peer(
-                    plugin, cluster, self.name, identity.incarnation, heard, messages
-                )
-            else:
-                envelope = PeerFrame(self.name, identity.incarnation, heard, messages)
-                frames = (Frame(plugin, cluster, envelope),)
-            leaving += [(to, frame) for frame in frames]
-        for request, results in effects.answers:
-            for answer in codec.encode_answer(
-                request.plugin, cluster, request.group, request.sequences, results
-            ):
-                leaving.append((request.route, answer))
-        return leaving
-
-    def _hints(self, effects: Effects) -> list[tuple[str, Any]]:
-        assert self.engine is not None
-        cluster, encode = self.engine.identity.cluster, self.scenario.codec.encode_tell
-        return [
-            (route, frame)
-            for (route, plugin), hints in effects.hints.items()
-            for frame in encode(plugin, cluster, hints)
-        ]
-
-    def _published(self, effects: Effects) -> list[tuple[str, Any]]:
-        """One copy per subscriber, so that each can be lost independently."""
-        assert self.engine is not None
-        identity, leaving = self.engine.identity, []
-        for (plugin, topic), messages in by_topic(effects).items():
-            said = (self.name, identity.incarnation, 0, messages)  # gaps are not tracked here
-            encoded = self.scenario.codec.encode_publish(plugin, identity.cluster, *said)
-            plain = Frame(plugin, identity.cluster, Publish(*said))
-            for to in self.host.subscribers(self.name, topic):
-                decoded = to in self.host.nodes and not self.scenario.drawn.encode
-                leaving.append((to, plain if decoded else encoded))
-        return leaving
+        self._sockets.outgoing.clear()
 
 
 def engines_of(nodes: Mapping[str, SimulatedNode]) -> list[Engine]:

@@ -11,7 +11,7 @@ import random
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
-from typing import Any, Protocol
+from typing import Any, NoReturn, Protocol
 
 from ....nodes.storage.disk import RETRY_FULL_S, DiskError, DiskFull, disk_error
 from ....nodes.storage.log import Log
@@ -45,7 +45,8 @@ class StorageListener(Protocol):
     name: str
     life: int
 
-    def durable(self, write_number: int, records: Sequence[Record]) -> None: ...
+    def on_durable(self, records: Sequence[Record]) -> None: ...
+    def on_submit_failed(self, error: DiskError) -> NoReturn: ...
     def on_full(self, error: DiskFull) -> None: ...
     def on_long(self, groups: list[GroupId]) -> None: ...
     def on_disk_error(self, error: Exception) -> None: ...
@@ -54,6 +55,9 @@ class StorageListener(Protocol):
 class Storage:
     """One node's disks, with `log` and `snapshots` open while it runs. After a crash the records
     `in_flight` are either all there or all missing."""
+
+    # No simulated disk is slow enough for the limits that the turn sets on these.
+    backlog, hangs = 0, False
 
     def __init__(
         self, node: StorageListener, source: random.Random, scenario: Scenario, scheduler: Scheduler
@@ -80,6 +84,8 @@ class Storage:
         self._clear()
 
     def _clear(self) -> None:
+        self.durable = 0
+        self.notify = True
         self._writes: list[tuple[int, Sequence[Record]]] = []
         self._writing = False
         self._jobs: deque[tuple[Callable[[], Any], Callable[[Any], None]]] = deque()
@@ -190,10 +196,12 @@ class Storage:
         return not self._writing
 
     def submit(self, write_number: int, records: Sequence[Record]) -> None:
-        """Raises `DiskError`."""
         self._writes.append((write_number, records))
         if not self._writing:
-            self._write()
+            try:
+                self._write()
+            except DiskError as error:
+                self.node.on_submit_failed(error)
 
     def _write(self) -> None:
         assert self.log is not None
@@ -248,7 +256,8 @@ class Storage:
         self.disk.settle()
         records, self.in_flight = self.in_flight, []
         self._writing = False
-        self.node.durable(number, records)
+        self.durable = number
+        self.node.on_durable(records)
         try:
             self._maintain_segments()
             if self._writes:

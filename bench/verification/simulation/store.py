@@ -7,9 +7,13 @@ can be unreachable or full, restart or fail over with or without its data, or be
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
+from ....nodes.engine.engine import Engine
+from ....nodes.stores.dispatcher import Submission
 from ....nodes.stores.memory import FULL, MemoryStore
 from ....protocols.errors import Code
 from ....protocols.mesi.store import Save, Wipe
@@ -103,3 +107,28 @@ class SimulatedStore:
             if kind == "lose":
                 self.memory.flush()
         self.scheduler.at(now + draw.uniform(0.5, 3.0), self._inject)
+
+
+class StoreConnection:
+    """One process's store tasks, in place of `StoreDispatcher`. `schedule` requests a turn."""
+
+    def __init__(
+        self, store: SimulatedStore | None, node: str, schedule: Callable[[], None]
+    ) -> None:
+        self._store = store
+        self._node = node
+        self._schedule = schedule
+        self._ended: deque[tuple[str, int, Any, Any]] = deque()
+
+    def carry_out(self, tasks: Sequence[Submission]) -> None:
+        assert self._store is not None, "this run has no external store"
+        for plugin, group, task, token in tasks:
+            self._store.submit(self._node, group, task, partial(self._end, plugin, group, token))
+
+    def deliver(self, engine: Engine) -> None:
+        while self._ended:
+            engine.stored(*self._ended.popleft())
+
+    def _end(self, plugin: str, group: int, token: Any, outcome: Any) -> None:
+        self._ended.append((plugin, group, token, outcome))
+        self._schedule()

@@ -85,8 +85,8 @@ class Node:
         self.codec = bus_codec(plugins)
         self.counters = Counters()
         self.engine = assemble(identity, plugins, settings, members, {}, int(self.name[-1]))
-        self.receiver = Receiver(self.codec, self.sockets, self.counters)
-        self.sender = Sender(self.codec, self.sockets, self.counters)
+        self.receiver = Receiver(self.codec, self.sockets, self.counters, monotonic_s)
+        self.sender = Sender(self.codec, self.sockets, self.counters, monotonic_s)
         for member in members:
             if member.node != self.name:
                 self.sockets.connect_peer(
