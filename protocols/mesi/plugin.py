@@ -67,7 +67,7 @@ from .messages import (
     Wants,
     topic,
 )
-from .reads import HomeReads, NodeReads
+from .reads import CacherReads, HomeReads
 from .replies import Replies, part
 from .routes import Routes
 from .settings_coordinator import SettingsCoordinator
@@ -129,7 +129,7 @@ class MesiPlugin:
         name = f"{port.node}.{port.random.getrandbits(48):012x}"
         self.cacher = Cacher(name, port.clock, self._group_of, READ_TIMEOUT_S)
         self.lru = self.cacher.open_lru("", self._lines, self._eviction)
-        self._reads = NodeReads(self.cacher, self.lru, self._replies)
+        self._reads = CacherReads(self.cacher, self.lru, self._replies)
         self._home_reads = HomeReads(port, {} if self._external else self.homes, self._reads)
         self._routes = Routes(port)
         self._settings = SettingsCoordinator(port, self.homes, self._replies)

@@ -51,7 +51,7 @@ class PendingReadMany:
             self.entries[place] = entry
 
 
-class NodeReads:
+class CacherReads:
     """Registers with the cacher as (request, position) or (`PendingReadMany`, index)."""
 
     def __init__(self, cacher: Cacher, lru: LruCache, replies: Replies) -> None:
@@ -136,7 +136,7 @@ class HomeReads:
     Only absent names are validated: a stored name was validated when it was written.
     """
 
-    def __init__(self, port: Port, homes: Mapping[GroupId, Home], fallback: NodeReads) -> None:
+    def __init__(self, port: Port, homes: Mapping[GroupId, Home], fallback: CacherReads) -> None:
         self.count = 0
         self.frame_bytes = 0
         self._port = port
