@@ -118,6 +118,11 @@ class Cluster:
 
         self.scheduler.at(self.scheduler.now + seconds, start)
 
+    def power_cycle(self, node: SimulatedNode) -> None:
+        """Cut a running node's power, and start it again after a delay."""
+        node.crash()
+        self.restart(node)
+
     def on_start_failed(self, node: SimulatedNode, error: Exception) -> None:
         """The node failed to start."""
         if isinstance(error, CorruptLog | LogGone):

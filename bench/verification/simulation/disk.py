@@ -330,13 +330,15 @@ class SimulatedDisk:
         if not self._is_lost():
             self.damaged = ""
 
+    def _pick_stored(self) -> str:
+        names = sorted(name for name, file in self._files.items() if file.stored)
+        return self._random.choice(names) if names else ""
+
     def flip(self) -> str:
         """Flip a random bit. Return the file's name, or "" if there is no data."""
-        files = {name: file for name, file in self._files.items() if file.stored}
-        if not files:
+        if not (name := self._pick_stored()):
             return ""
-        name = self._random.choice(sorted(files))
-        file = files[name]
+        file = self._files[name]
         used = len(bytes(file.stored).rstrip(b"\0")) or len(file.stored)
         at, bit = self._random.randrange(used), 1 << self._random.randrange(8)
         file.stored[at] ^= bit
@@ -347,11 +349,9 @@ class SimulatedDisk:
 
     def truncate(self) -> str:
         """Truncate a random file. Return its name, or "" if there is none."""
-        files = {name: file for name, file in self._files.items() if file.stored}
-        if not files:
+        if not (name := self._pick_stored()):
             return ""
-        name = self._random.choice(sorted(files))
-        file = files[name]
+        file = self._files[name]
         size = self._random.choice((0, self._random.randrange(len(file.stored))))
         self.damaged = f"{name} was cut to {size} bytes"
         del file.stored[size:], file.cache[size:]

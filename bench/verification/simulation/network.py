@@ -147,6 +147,10 @@ class Network:
         """Drop frames in one direction until the given time."""
         self._cut_until[sender, to] = max(until, self._cut_until.get((sender, to), 0.0))
 
+    def cut_both(self, one: str, other: str, until: float) -> None:
+        self.cut(one, other, until)
+        self.cut(other, one, until)
+
     def clog(self, sender: str, to: str, until: float) -> None:
         """Hold back frames in one direction until the given time."""
         self._clogged_until[sender, to] = until

@@ -46,8 +46,7 @@ def read_error(faults: Faults, node: SimulatedNode) -> None:
     """The next read fails with EIO, while the node runs or when it starts."""
     faults.count("read_error", node.name)
     if node.up and faults.random.random() < 0.5:
-        node.crash()
-        faults.cluster.restart(node)
+        faults.cluster.power_cycle(node)
     _either(faults, node).fail("read")
 
 
@@ -99,8 +98,7 @@ def rollback_disk(faults: Faults, node: SimulatedNode) -> None:
 def _restart_slowly(faults: Faults, node: SimulatedNode) -> None:
     """The node loses power. Usually its next syncs outlast the restart grace, so that it is
     reachable but cannot win an election."""
-    node.crash()
-    faults.cluster.restart(node)
+    faults.cluster.power_cycle(node)
     if faults.random.random() < 0.8:
         storage, grace_s = node.storage, faults.scenario.settings.restart_grace_s
         usual_s, storage.sync_s = faults.scenario.drawn.sync_s, 2 * grace_s
@@ -114,8 +112,7 @@ def bit_flip(faults: Faults, node: SimulatedNode) -> None:
         return
     disk, down = _either(faults, node), faults.random.random() < 0.5
     if down:
-        node.crash()
-        faults.cluster.restart(node)
+        faults.cluster.power_cycle(node)
     name = disk.flip()
     if name:
         faults.count("bit_flip", f"{node.name}: {name}")
@@ -182,8 +179,7 @@ def _scrub(faults: Faults, node: SimulatedNode) -> None:
 
     def lose_power() -> None:
         if node.up and node.storage.suspect:
-            node.crash()
-            faults.cluster.restart(node)
+            faults.cluster.power_cycle(node)
 
     faults.later(faults.random.random() * SCRUB_S, lose_power)
 

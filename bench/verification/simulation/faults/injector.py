@@ -93,11 +93,9 @@ class Faults:
         self.counts[kind] = self.counts.get(kind, 0) + 1
         self.cluster.trace.note("fault", kind, text)
 
-    def other(self, node: SimulatedNode) -> str:
-        """Pick another node or a client."""
-        others = [name for name in self.cluster.nodes if name != node.name]
-        others += self.clients.names()
-        return self.random.choice(others)
+    def others(self, node: SimulatedNode) -> list[str]:
+        """The other nodes and the clients."""
+        return [name for name in self.cluster.nodes if name != node.name] + self.clients.names()
 
     def later(self, after_s: float, action: Callable[[], None]) -> None:
         """Schedule an action that is skipped if the faults have stopped by then."""

@@ -23,8 +23,7 @@ def isolate(faults: Faults, node: SimulatedNode) -> None:
 def _isolate(faults: Faults, name: str, until: float) -> None:
     for other in faults.cluster.nodes:
         if other != name:
-            faults.network.cut(name, other, until)
-            faults.network.cut(other, name, until)
+            faults.network.cut_both(name, other, until)
 
 
 def split(faults: Faults, node: SimulatedNode) -> None:
@@ -36,22 +35,20 @@ def split(faults: Faults, node: SimulatedNode) -> None:
     until = faults.scheduler.now + _cut_s(faults)
     for one in names[:half]:
         for other in names[half:]:
-            faults.network.cut(one, other, until)
-            faults.network.cut(other, one, until)
+            faults.network.cut_both(one, other, until)
 
 
 def cut(faults: Faults, node: SimulatedNode) -> None:
     """The link between a node and another node or a client is cut."""
-    other = faults.other(node)
+    other = faults.random.choice(faults.others(node))
     faults.count("cut", f"{node.name} - {other}")
     until = faults.scheduler.now + _cut_s(faults)
-    faults.network.cut(node.name, other, until)
-    faults.network.cut(other, node.name, until)
+    faults.network.cut_both(node.name, other, until)
 
 
 def cut_one_way(faults: Faults, node: SimulatedNode) -> None:
     """A link is cut in one direction."""
-    sender, to = node.name, faults.other(node)
+    sender, to = node.name, faults.random.choice(faults.others(node))
     if faults.random.random() < 0.5:
         sender, to = to, sender
     faults.count("cut_one_way", f"{sender} -> {to}")
@@ -73,8 +70,7 @@ def swizzle(faults: Faults, node: SimulatedNode) -> None:
 
 def clog(faults: Faults, node: SimulatedNode) -> None:
     """A node's outgoing frames are held back and then arrive in a burst."""
-    others = [name for name in faults.cluster.nodes if name != node.name]
-    others += faults.clients.names()
+    others = faults.others(node)
     if faults.random.random() < 0.5:
         others = [faults.random.choice(others)]
     faults.count("clog", f"{node.name} -> {' '.join(others)}")

@@ -20,8 +20,7 @@ def crash(faults: Faults, node: SimulatedNode) -> None:
     """The machine loses power."""
     if node.up:
         faults.count("crash", node.name)
-        node.crash()
-        faults.cluster.restart(node)
+        faults.cluster.power_cycle(node)
 
 
 def kill(faults: Faults, node: SimulatedNode) -> None:
@@ -36,8 +35,7 @@ def kill(faults: Faults, node: SimulatedNode) -> None:
 
     def lose_power() -> None:
         if node.up:
-            node.crash()
-            faults.cluster.restart(node)
+            faults.cluster.power_cycle(node)
 
     if faults.random.random() < 0.5:
         faults.later(down_s + faults.random.random() * 0.02, lose_power)
@@ -83,8 +81,7 @@ def outage(faults: Faults, node: SimulatedNode) -> None:
 def _cut_power(faults: Faults) -> None:
     for each in list(faults.cluster.nodes.values()):
         if each.up:
-            each.crash()
-            faults.cluster.restart(each)
+            faults.cluster.power_cycle(each)
 
 
 def pause(faults: Faults, node: SimulatedNode) -> None:
