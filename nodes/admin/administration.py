@@ -6,12 +6,11 @@ Every change is idempotent, so it is retried across elections until a leader res
 from __future__ import annotations
 
 import contextlib
-import json
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import count
 from random import SystemRandom
-from typing import Any
+from typing import TypeVar
 
 from ...bus.keys import KeyPath
 from ...clients.errors import PermissionDenied, Unavailable, error_of
@@ -31,10 +30,10 @@ from ...protocols.placement.messages import (
     StatePiece,
 )
 from ...protocols.plugin import CONTROL, Failure, GroupId, Operation, Query, Result
-from ...protocols.session.messages import Describe, Described
-from ...protocols.users.messages import PLUGIN as USERS
+from ...protocols.session.messages import Describe
 from ...protocols.users.messages import AppliedRevision, ListUsers, Revision, UserList
-from .probe import PLACEMENT, NodeProbe, find_leader, find_leader_of, find_members, rounds
+from .diagnosis import Report
+from .probe import NodeProbe, find_leader, find_members, reports, rounds
 
 WAIT_S = 5.0
 """How long to wait for a leader before raising `Unavailable`."""
@@ -44,9 +43,10 @@ ANSWER_S = 1.0
 
 RETRYABLE = (Code.NOT_LEADER, Code.LEADER_LOST, Code.UNKNOWN_GROUP, Code.BUSY)
 
-
 CLOSE_ENTRIES = 100
 """A node this close to the commit index counts as caught up; under load it always trails."""
+
+R = TypeVar("R", bound=Result)
 
 
 class Administration:
@@ -69,17 +69,11 @@ class Administration:
         return self
 
     def __exit__(self, *exception: object) -> None:
-        self.close()
-
-    def close(self) -> None:
-        """Close all connections. Idempotent."""
         self._probe.close()
 
     def members(self) -> tuple[MemberRow, ...]:
         """The members, in order of name."""
-        found = self._ask_leader(ListMembers())
-        assert isinstance(found, MemberList)
-        return found.members
+        return self._request(ListMembers(), MemberList).members
 
     def member(self, name: str) -> MemberRow | None:
         """The member with this name, or None."""
@@ -87,96 +81,56 @@ class Administration:
 
     def ring(self) -> Ring:
         """The desired and actual placement of the partitions."""
-        found = self._ask_leader(DescribeRing())
-        assert isinstance(found, Ring)
-        return found
+        return self._request(DescribeRing(), Ring)
 
     def add(self, name: str, client: str, peer: str, publish: str) -> None:
         """Add a member with these client, peer and PUB endpoints."""
-        found = self._ask_leader(AddMember(name, client, peer, publish))
-        assert isinstance(found, Changed)
+        self._request(AddMember(name, client, peer, publish), Changed)
 
     def remove(self, name: str) -> None:
         """Start removing a member; its groups move away first."""
         row = self.member(name)
         # -1 matches any addition of this name, including one still in flight.
-        found = self._ask_leader(RemoveMember(name, row.added if row is not None else -1))
-        assert isinstance(found, Changed)
+        self._request(RemoveMember(name, row.added if row is not None else -1), Changed)
 
     def users(self) -> UserList:
         """All users, in order of name."""
         found = UserList((), 0)
         while True:
-            page = self._ask_leader(ListUsers(found.users[-1].name if found.users else ""), USERS)
-            assert isinstance(page, UserList)
+            page = self._request(ListUsers(found.users[-1].name if found.users else ""), UserList)
             found = UserList(found.users + page.users, page.revision)
             if not page.users:
                 return found
 
     def change_users(self, operation: Operation) -> None:
         """Commit a change, and give the reachable nodes a moment to apply it."""
-        changed = self._ask_leader(operation, USERS)
-        assert isinstance(changed, Revision)
+        changed = self._request(operation, Revision)
         with contextlib.suppress(PermissionDenied):  # an admin removed itself
             for timeout_s in rounds(time.monotonic() + ANSWER_S):
                 endpoints = find_members(self._probe, self._given, timeout_s)
-                applied = self._probe.ask(endpoints, AppliedRevision(), plugin=USERS).values()
+                applied = self._probe.ask(endpoints, AppliedRevision()).values()
                 if all(a.revision >= changed.revision for a in applied if type(a) is Revision):
                     return
 
     def hand_over(self, group: GroupId, name: str) -> None:
         """Start a leadership transfer; `leaders` shows whether it succeeded."""
-        failure: Failure | None = None
-        for timeout_s in rounds(time.monotonic() + self._wait_s):
-            endpoints = find_members(self._probe, self._given, timeout_s)
-            # Only the leader accepts this, so broadcasting it saves a lookup.
-            answers = self._probe.ask(endpoints, HandOver(name), plugin=PLACEMENT, group=group)
-            for answer in answers.values():
-                if isinstance(answer, HandingOver):
-                    return
-                if isinstance(answer, Failure) and answer.code not in RETRYABLE:
-                    raise error_of(answer)
-                if isinstance(answer, Failure) and answer.code is Code.BUSY:
-                    failure = answer
-        raise error_of(failure) if failure else self._no_leader(group)
+        self._request(HandOver(name), HandingOver, group)
 
     def state(self, group: GroupId) -> Iterator[bytes]:
         """Stream a snapshot of one group in chunks. Raises `Unavailable` if the leader changes
         meanwhile; the chunks so far are then useless."""
         copy = SystemRandom().getrandbits(63)
-        endpoint, piece = self._begin_state(group, copy)
+        endpoint, piece = self._request_leader(ReadState(copy, 0), StatePiece, group)
         yield piece.data
         for number in count(1):
             if piece.last:
                 return
-            answer = self._ask_state(endpoint, group, ReadState(copy, number), self._wait_s)
-            if not isinstance(answer, StatePiece):
+            query = ReadState(copy, number)
+            responses = self._probe.ask([endpoint], query, group=group, timeout_s=self._wait_s)
+            if not isinstance(response := responses.get(endpoint), StatePiece):
                 raise Unavailable(f"the leader of group {group} changed; try again")
-            piece = answer
+            piece = response
             yield piece.data
-
-    def _begin_state(self, group: GroupId, copy: int) -> tuple[str, StatePiece]:
-        busy: Failure | None = None
-        for timeout_s in rounds(time.monotonic() + self._wait_s):
-            nodes = find_members(self._probe, self._given, timeout_s)
-            endpoint = find_leader_of(self._probe, nodes, group, timeout_s)
-            if endpoint is None:
-                continue
-            answer = self._ask_state(endpoint, group, ReadState(copy, 0), ANSWER_S)
-            if isinstance(answer, StatePiece):
-                return endpoint, answer
-            if isinstance(answer, Failure):
-                if answer.code not in RETRYABLE:
-                    raise error_of(answer)
-                busy = answer if answer.code is Code.BUSY else busy
-        raise error_of(busy) if busy else self._no_leader(group)
-
-    def _ask_state(
-        self, endpoint: str, group: GroupId, query: ReadState, timeout_s: float
-    ) -> Result | None:
-        return self._probe.ask(
-            [endpoint], query, plugin=PLACEMENT, group=group, timeout_s=timeout_s
-        ).get(endpoint)
 
     def leaders(self) -> dict[GroupId, str]:
         """The self-reported leader of each group that has one."""
@@ -184,10 +138,9 @@ class Administration:
 
     def leader(self, group: GroupId) -> str | None:
         """The self-reported leader of a group, provided that a majority of its voters responds."""
-        names = find_members(self._probe, self._given)
 
-        def leader(answers: dict[str, Result]) -> str | None:
-            described = _described(answers)
+        def leader(by_endpoint: dict[str, Report]) -> str | None:
+            described = _by_name(by_endpoint)
             name = _leaders(described).get(group)
             if name is None:
                 return None
@@ -196,26 +149,20 @@ class Administration:
             heard = sum(voter in described for voter in voters)
             return name if heard > len(voters) // 2 else None
 
-        def enough(answers: dict[str, Result]) -> bool:
-            return leader(answers) is not None
+        return leader(self._reports(enough=lambda found: leader(reports(found)) is not None))
 
-        return leader(self._probe.ask(names, Describe(), timeout_s=ANSWER_S / 2, enough=enough))
-
-    def described(self) -> dict[str, dict[str, Any]]:
+    def described(self) -> dict[str, Report]:
         """The status report of every responding node, by name."""
-        names = find_members(self._probe, self._given)
-        return _described(self._probe.ask(names, Describe(), timeout_s=ANSWER_S / 2))
+        return _by_name(self._reports())
 
     def clusters(self) -> dict[int, list[str]]:
         """The nodes of each cluster id seen among the responding nodes and their peers."""
-        names = find_members(self._probe, self._given)
         found: dict[int, set[str]] = {}
         # By endpoint, because two clusters may use the same names.
-        for endpoint, answer in self._probe.ask(names, Describe(), timeout_s=ANSWER_S).items():
-            for name, report in _described({endpoint: answer}).items():
-                seen = {name: report["cluster"], **report["raft"].get("foreign", {})}
-                for node, cluster in seen.items():
-                    found.setdefault(cluster, set()).add(node)
+        for report in self._reports(ANSWER_S).values():
+            seen = {report["node"]: report["cluster"], **report["raft"].get("foreign", {})}
+            for node, cluster in seen.items():
+                found.setdefault(cluster, set()).add(node)
         return {cluster: sorted(nodes) for cluster, nodes in found.items() if cluster}
 
     def caught_up(self, name: str) -> bool:
@@ -227,41 +174,50 @@ class Administration:
         goal = max((group["commit"] for group in groups.values()), default=0)
         return name in groups and 0 < goal <= groups[name]["applied"] + CLOSE_ENTRIES
 
-    def _ask_leader(self, message: Query | Operation, plugin: str = PLACEMENT) -> Result:
+    def _reports(
+        self,
+        timeout_s: float = ANSWER_S / 2,
+        enough: Callable[[dict[str, Result]], bool] | None = None,
+    ) -> dict[str, Report]:
+        endpoints = find_members(self._probe, self._given)
+        return reports(self._probe.ask(endpoints, Describe(), timeout_s=timeout_s, enough=enough))
+
+    def _request(self, message: Query | Operation, kind: type[R], group: GroupId = CONTROL) -> R:
+        return self._request_leader(message, kind, group)[1]
+
+    def _request_leader(
+        self, message: Query | Operation, kind: type[R], group: GroupId
+    ) -> tuple[str, R]:
+        """Retry until the group's leader responds. Return its endpoint and the response."""
         failure: Failure | None = None
         for timeout_s in rounds(time.monotonic() + self._wait_s):
             endpoints = list(find_members(self._probe, self._given, timeout_s))
-            found = find_leader(self._probe, endpoints, timeout_s)
+            found = find_leader(self._probe, endpoints, timeout_s, group)
             if found is None:
                 continue
             endpoint, leader = found
-            answer = self._probe.ask(
-                [endpoint], message, plugin=plugin, cluster=leader.cluster, timeout_s=ANSWER_S
+            response = self._probe.ask(
+                [endpoint], message, group=group, cluster=leader.cluster, timeout_s=ANSWER_S
             ).get(endpoint)
-            if not isinstance(answer, Failure):
-                if answer is not None:
-                    return answer
-            elif answer.code in RETRYABLE:
-                failure = answer
-            else:
-                raise error_of(answer)
+            if isinstance(response, kind):
+                return endpoint, response
+            if isinstance(response, Failure):
+                if response.code not in RETRYABLE:
+                    raise error_of(response)
+                failure = response
         if failure is not None and failure.code is Code.BUSY:
             refused = failure.detail[:1] == ("quorum",)
             raise Unavailable(failure.text) if refused else error_of(failure)
-        raise self._no_leader(CONTROL)
-
-    def _no_leader(self, group: GroupId) -> Unavailable:
         where = ", ".join(self._given)
         text = f"no leader of group {group} for {self._wait_s:g} s at {where}; try 'coterie status'"
-        return Unavailable(text)
+        raise Unavailable(text)
 
 
-def _described(answers: dict[str, Result]) -> dict[str, dict[str, Any]]:
-    told = [json.loads(a.status) for a in answers.values() if isinstance(a, Described)]
-    return {report["node"]: report for report in told}
+def _by_name(by_endpoint: dict[str, Report]) -> dict[str, Report]:
+    return {report["node"]: report for report in by_endpoint.values()}
 
 
-def _leaders(described: dict[str, dict[str, Any]]) -> dict[GroupId, str]:
+def _leaders(described: dict[str, Report]) -> dict[GroupId, str]:
     """The node that claims to lead each group in its highest known term."""
     claims: dict[GroupId, tuple[int, str]] = {}
     for name, report in described.items():

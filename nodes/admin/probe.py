@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 import random
 import time
@@ -21,31 +22,20 @@ from ...bus.monitor import HANDSHAKE_FAILED, HandshakeFailure, close_events, ope
 from ...bus.options import HANDSHAKE_S, connect, new_socket
 from ...bus.reconnect import RETRY_MIN_S
 from ...clients.errors import PermissionDenied
-from ...protocols.placement.messages import (
-    AddMember,
-    Changed,
-    DescribeRing,
-    HandingOver,
-    HandOver,
-    ListMembers,
-    MemberList,
-    ReadState,
-    RemoveMember,
-    Ring,
-    StatePiece,
-)
+from ...protocols.placement import messages as placement
 from ...protocols.plugin import CONTROL, Failure, GroupId, Operation, Query, Result
-from ...protocols.session.messages import (
-    Describe,
-    Described,
-    ListSessions,
-    Locate,
-    Located,
-    SessionList,
-)
+from ...protocols.session import messages as session
+from ...protocols.session.messages import Described, ListSessions, Locate, Located, SessionList
 from ...protocols.users import messages as users
+from .diagnosis import Report
 
-SESSION, PLACEMENT = "session", "placement"
+MESSAGES = {
+    "session": session.MESSAGES,
+    "placement": placement.MESSAGES,
+    users.PLUGIN: users.MESSAGES,
+}
+_PLUGINS = {kind: plugin for plugin, kinds in MESSAGES.items() for kind in kinds}
+
 ROUND_S = 0.25
 """How long to wait for live nodes when others may be dead."""
 
@@ -79,22 +69,7 @@ class NodeProbe:
         self._retry_at: dict[str, float] = {}
         self._sockets: dict[str, zmq.Socket[Any]] = {}
         self._created: dict[str, float] = {}
-        self._codec = Codec(
-            {
-                SESSION: Vocabulary(
-                    asked=(Locate, Describe, ListSessions),
-                    answered=(Located, Described, SessionList, Failure),
-                ),
-                users.PLUGIN: Vocabulary(
-                    asked=tuple(m for m in users.MESSAGES if issubclass(m, Operation | Query)),
-                    answered=(users.Revision, users.UserList, Failure),
-                ),
-                PLACEMENT: Vocabulary(
-                    asked=(AddMember, RemoveMember, HandOver, ListMembers, DescribeRing, ReadState),
-                    answered=(Changed, HandingOver, MemberList, Ring, StatePiece, Failure),
-                ),
-            }
-        )
+        self._codec = Codec({plugin: _vocabulary(kinds) for plugin, kinds in MESSAGES.items()})
         self._client = random.SystemRandom().getrandbits(63) | 1
         self._sequence = 0
         self.mismatches: dict[str, str] = {}
@@ -118,7 +93,6 @@ class NodeProbe:
         endpoints: Iterable[str],
         query: Query | Operation,
         *,
-        plugin: str = SESSION,
         timeout_s: float = ROUND_S,
         group: GroupId = CONTROL,
         cluster: int = 0,
@@ -131,6 +105,7 @@ class NodeProbe:
         `PermissionDenied` if a node refuses the keys and none has accepted them.
         """
         self._sequence += 1
+        plugin = _PLUGINS[type(query)]
         frame = self._codec.encode_ask(
             plugin, cluster, self._client, 0, group, self._sequence, 0, [self._sequence], [query]
         )[0]
@@ -281,6 +256,18 @@ class NodeProbe:
             socket.close(0)
 
 
+def _vocabulary(kinds: Sequence[type[Any]]) -> Vocabulary:
+    return Vocabulary(
+        asked=[kind for kind in kinds if issubclass(kind, Operation | Query)],
+        answered=[*(kind for kind in kinds if issubclass(kind, Result)), Failure],
+    )
+
+
+def reports(responses: dict[str, Result]) -> dict[str, Report]:
+    """The status reports among the responses to a `Describe`, by endpoint."""
+    return {e: json.loads(r.status) for e, r in responses.items() if isinstance(r, Described)}
+
+
 def located(answers: dict[str, Result]) -> dict[str, Located]:
     """The successful responses to a `Locate`."""
     return {e: answer for e, answer in answers.items() if isinstance(answer, Located)}
@@ -291,16 +278,6 @@ def members_known(answers: dict[str, Result]) -> bool:
     return any(answer.leader for answer in located(answers).values())
 
 
-def leader_among(answers: Iterable[Located]) -> Located | None:
-    """The response of the node that leads in the highest reported term, if it responded."""
-    known = list(answers)
-    latest = max((answer.term for answer in known), default=0)
-    for answer in known:
-        if answer.leader and answer.leader == answer.node and answer.term == latest:
-            return answer
-    return None
-
-
 def reads(probe: NodeProbe, leader: str, cluster: int, timeout_s: float = 1.0) -> bool:
     """Whether the node serves a linearizable read, which proves that it has a quorum."""
     answers = probe.ask([leader], ListSessions(), cluster=cluster, timeout_s=timeout_s)
@@ -308,38 +285,29 @@ def reads(probe: NodeProbe, leader: str, cluster: int, timeout_s: float = 1.0) -
 
 
 def find_leader(
-    probe: NodeProbe, endpoints: Sequence[str], timeout_s: float = ROUND_S
+    probe: NodeProbe, endpoints: Sequence[str], timeout_s: float = ROUND_S, group: GroupId = CONTROL
 ) -> tuple[str, Located] | None:
-    """The endpoint and response of the apparent leader of group 0. Only a read or a write proves
+    """The endpoint and response of the apparent leader of a group. Only a read or a write proves
     that it still has a quorum."""
-    majority = len(endpoints) // 2 + 1
+    # Every node reports its term in group 0, so a majority exposes a deposed leader.
+    needed = len(endpoints) // 2 + 1 if group == CONTROL else 1
 
-    def enough(answers: dict[str, Result]) -> bool:
-        known = located(answers)
-        return len(known) >= majority and leader_among(known.values()) is not None
+    def enough(responses: dict[str, Result]) -> bool:
+        known = located(responses)
+        return len(known) >= needed and _leader_among(known, group) is not None
 
     known = located(probe.ask(endpoints, Locate(), timeout_s=timeout_s, enough=enough))
-    leader = leader_among(known.values())
-    if leader is None:
-        return None
-    return next(endpoint for endpoint, answer in known.items() if answer is leader), leader
+    endpoint = _leader_among(known, group)
+    return None if endpoint is None else (endpoint, known[endpoint])
 
 
-def find_leader_of(
-    probe: NodeProbe, endpoints: Iterable[str], group: GroupId, timeout_s: float = ROUND_S
-) -> str | None:
-    """The endpoint of the apparent leader of a group."""
-
-    def claims(answers: dict[str, Result]) -> list[tuple[int, str]]:
-        return [
-            (term, endpoint)
-            for endpoint, answer in located(answers).items()
-            for led, term, _ in answer.led
-            if led == group
-        ]
-
-    answers = probe.ask(endpoints, Locate(), timeout_s=timeout_s, enough=lambda a: bool(claims(a)))
-    return max(claims(answers), default=(0, None))[1]
+def _leader_among(known: dict[str, Located], group: GroupId) -> str | None:
+    """The endpoint of the node that leads in the highest reported term, if it responded."""
+    if group == CONTROL:
+        latest = max((view.term for view in known.values()), default=0)
+        return next((e for e, v in known.items() if v.leader == v.node and v.term == latest), None)
+    claims = [(term, e) for e, view in known.items() for led, term, _ in view.led if led == group]
+    return max(claims, default=(0, None))[1]
 
 
 def all_agree(probe: NodeProbe, endpoints: Sequence[str], leader: str) -> bool:
@@ -359,7 +327,7 @@ def await_leader(
     keep_waiting: Callable[[], bool] = lambda: True,
 ) -> Located | None:
     """Wait until a leader serves reads and, with `everybody`, every node follows it. Returns None
-    at the monotonic `deadline` or once `go_on()` is false."""
+    at the monotonic `deadline` or once `keep_waiting()` is false."""
     for timeout_s in rounds(deadline):
         if not keep_waiting():
             break
@@ -398,8 +366,8 @@ def running_members(endpoints: Sequence[str], keys: KeyPath, timeout_s: float) -
     return [answer for answer in answers.values() if answer.cluster]
 
 
-def rounds(deadline: float) -> Iterator[float]:
-    """Yield growing timeouts until the monotonic `deadline`.
+def rounds(deadline: float, pause_s: float = PAUSE_MS / 1000) -> Iterator[float]:
+    """The loop of every wait: yield growing timeouts until the monotonic `deadline`.
 
     Short ones come first so that a dead node causes no delay; longer ones give a busy node time.
     """
@@ -407,4 +375,4 @@ def rounds(deadline: float) -> Iterator[float]:
     while time.monotonic() < deadline:
         yield timeout_s
         timeout_s = min(1.25 * timeout_s, 2 * ROUND_S)
-        time.sleep(PAUSE_MS / 1000)
+        time.sleep(pause_s)

@@ -5,7 +5,6 @@ The quorum is tested with a linearizable read, not inferred from the reports.
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -13,12 +12,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 
 from ...bus.keys import KeyPath
-from ...protocols.plugin import Result
-from ...protocols.session.messages import Describe, Described, Locate
+from ...protocols.session.messages import Describe, Locate
 from ...protocols.versions import CLUSTER
 from ..monitoring.reasons import OUTAGES, Cause, version_mismatch
 from .diagnosis import Diagnosis, Node, diagnose
-from .probe import NodeProbe, await_leader, located, members_known, reads
+from .probe import NodeProbe, await_leader, located, members_known, reads, reports
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -92,17 +90,14 @@ class Observer:
         us. Raises ValueError for an invalid endpoint."""
         probe = self._probe
         heard = located(probe.ask(self._given, Locate(), timeout_s=wait_s, enough=members_known))
-        names = {e: answer.node for e, answer in heard.items()}
         advertised = {
             member.node: member.client_endpoint
             for answer in heard.values()
             for member in answer.members
         }
-        reached = set(names.values())
+        reached = {answer.node for answer in heard.values()}
         asked = [*self._given, *(e for node, e in advertised.items() if node not in reached)]
-        answers = {
-            e: _described(a) for e, a in probe.ask(asked, Describe(), timeout_s=wait_s).items()
-        }
+        answers = reports(probe.ask(asked, Describe(), timeout_s=wait_s))
         # Two clusters may use the same names.
         distinct: dict[tuple[str, int], Node] = {}
         for endpoint in asked:
@@ -174,13 +169,6 @@ def _followed(nodes: Sequence[Node]) -> str:
     """A silent node that a responding one follows in group 0, or ""."""
     leaders = {_groups(report).get("0", {}).get("leader") for _, _, report in nodes}
     return next((name for name, _, report in nodes if report is None and name in leaders), "")
-
-
-def _described(answer: Result | None) -> dict[str, Any] | None:
-    if not isinstance(answer, Described):
-        return None
-    report: dict[str, Any] = json.loads(answer.status)
-    return report
 
 
 def _exact(report: dict[str, Any] | None) -> dict[str, Any] | None:
@@ -291,21 +279,21 @@ def summary(status: Status) -> str:
 
 
 def _cluster_version(status: Status) -> int | None:
-    reports = [report["raft"] for _, _, report in status.nodes if report]
-    return max((report.get("cluster_version", 1) for report in reports), default=None)
+    rafts = [report["raft"] for _, _, report in status.nodes if report]
+    return max((raft.get("cluster_version", 1) for raft in rafts), default=None)
 
 
 def _version_line(status: Status) -> str:
     """The cluster version, and the nodes that each pending upgrade waits for."""
-    reports: dict[str, Any] = {
+    rafts: dict[str, Any] = {
         name: report["raft"] if report else {} for name, _, report in status.nodes
     }
-    supported = {name: report.get("supported_versions", {}) for name, report in reports.items()}
+    supported = {name: raft.get("supported_versions", {}) for name, raft in rafts.items()}
     newest = dict(sorted(pair for versions in supported.values() for pair in versions.items()))
     parts = [f"{CLUSTER} {_cluster_version(status)}"]
     for what, version in newest.items():
         behind = [name for name, versions in supported.items() if versions.get(what, 1) < version]
-        if behind and all(r.get("versions", {}).get(what, 1) < version for r in reports.values()):
+        if behind and all(r.get("versions", {}).get(what, 1) < version for r in rafts.values()):
             parts.append(f"{what} {version} waits for an upgrade of {', '.join(behind)}")
     return "; ".join(parts)
 

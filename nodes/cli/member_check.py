@@ -12,9 +12,8 @@ from typing import Any
 
 import click
 
-from ...clients.cli.common import Denied, Failed, WrongUsage
+from ...clients.cli.common import Failed, WrongUsage
 from ...clients.cli.values import ShellPath
-from ...clients.errors import PermissionDenied
 from .. import identity
 from ..admin.status import Observer
 from .common import endpoints_option, listed
@@ -48,12 +47,10 @@ def check(
     """Exit 1 unless each NODE is running, or is as the options say. Changes nothing."""
     if stopped and (upgraded or data):
         raise WrongUsage("--stopped cannot be combined with --upgraded or --data")
-    try:
-        with Observer(listed(endpoints)) as observer:
-            wait_s = STOPPED_WAIT_S if stopped else RUNNING_WAIT_S
-            nodes = observer.sample(wait_s=wait_s, read=False).nodes
-    except PermissionDenied as error:
-        raise Denied(str(error)) from None
+    with Observer(listed(endpoints)) as observer:
+        nodes = observer.sample(
+            wait_s=STOPPED_WAIT_S if stopped else RUNNING_WAIT_S, read=False
+        ).nodes
     reports = [report for _, _, report in nodes if report]
     known = sorted({name for name, _, _ in nodes}) if reports else []
     problems = list(_wrong_names(names, known, complete))

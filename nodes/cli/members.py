@@ -25,6 +25,7 @@ from ...protocols.placement.messages import MemberRow, Ring
 from ...protocols.plugin import CONTROL
 from ..admin.administration import Administration
 from ..admin.diagnosis import Diagnosis
+from ..admin.probe import rounds
 from ..admin.status import Observer, aligned, tolerance
 from ..config.addresses import own_address, parse_address, parse_name
 from ..config.configuration import NodeConfiguration
@@ -125,12 +126,9 @@ def add(
 
     It becomes a member once it runs. `coterie node --join` adds and starts a node in one step.
     """
-    try:
+    with administration(endpoints) as cluster:
         where = parse_address(address)
         parse_name(name)
-    except ValueError as error:
-        raise WrongUsage(str(error)) from None
-    with administration(endpoints) as cluster:
         cluster.add(name, *where)
         row = cluster.member(name)
         if wait:
@@ -282,14 +280,12 @@ def transfer(where: tuple[str, ...], endpoints: str, as_json: bool) -> None:
         partitions = cluster.ring().partitions
         if partitions and group > partitions:
             raise WrongUsage(f"no group {group}; the groups are 0 to {partitions}")
-        before = cluster.leaders().get(group)
+        now = before = cluster.leaders().get(group)
         if before != name:
             cluster.hand_over(group, name)
-        now = before
-        deadline = time.monotonic() + TRANSFER_S
-        while now != name and time.monotonic() < deadline:
-            time.sleep(POLL_S / 4)
-            now = cluster.leaders().get(group)
+            for _ in rounds(time.monotonic() + TRANSFER_S, POLL_S / 4):
+                if (now := cluster.leaders().get(group)) == name:
+                    break
     if now != name:
         leads = f"{now} leads" if now else "nobody leads"
         raise NotInTime(f"{leads} group {group}, not {name}; see 'coterie status', try again")
