@@ -9,7 +9,7 @@ import contextlib
 import os
 import tempfile
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
@@ -17,13 +17,12 @@ from typing import TYPE_CHECKING, Any, Self
 from ...bus import parsing
 from ...clients.errors import CoterieError, Unavailable
 from ...protocols.plugin import CONTROL, GroupId
-from ...protocols.session.messages import Locate
 from ..admin.administration import Administration
-from ..admin.probe import NodeProbe, await_leader, located
-from ..admin.status import collect
+from ..admin.probe import rounds
 from ..config.parsers import store_urls
 from ..ports import find_free, is_free
-from .launcher import Launcher, NotRunning
+from .launcher import Launcher
+from .launcher import NodeNotRunning as NodeNotRunning
 from .layout import (
     DirectoryInUse,
     DirectoryLock,
@@ -56,10 +55,6 @@ NODES_MAX = 15
 
 class ClusterClosed(CoterieError, RuntimeError):
     """The cluster is not running. Use it in a `with` block, or between start() and close()."""
-
-
-class NodeNotRunning(CoterieError, RuntimeError):
-    """The node has exited; `restart(i)` starts it again."""
 
 
 class LocalCluster:
@@ -119,7 +114,7 @@ class LocalCluster:
 
     def __repr__(self) -> str:
         state = "closed" if self._launch is None else f"in {self._launch.directory}"
-        nodes = self._nodes if self._launch is None else len(self._indexes(self._launch))
+        nodes = self._nodes if self._launch is None else len(self._launch.indexes)
         return f"<LocalCluster of {nodes} nodes, {state}>"
 
     # The cluster
@@ -134,7 +129,7 @@ class LocalCluster:
             try:
                 if self._use_keys:
                     launch.use_keys()
-                for index in self._indexes(launch):
+                for index in launch.indexes:
                     launch.start(index)
                 self._await_start(launch, deadline)
             except BaseException as error:
@@ -159,7 +154,7 @@ class LocalCluster:
     @property
     def endpoints(self) -> list[str]:
         """The client endpoints in index order, including stopped nodes but not removed ones."""
-        return [plan.endpoint for plan in self._running.plans if not plan.removed]
+        return self._running.endpoints
 
     @property
     def http(self) -> list[str]:
@@ -195,16 +190,14 @@ class LocalCluster:
         """
         launch = self._running
         names = [plan.name for plan in launch.plans]
-        deadline = time.monotonic() + START_WAIT_S
         with Administration(self.endpoints, keys=self.keys) as cluster:
-            while time.monotonic() < deadline:
+            for _ in rounds(time.monotonic() + START_WAIT_S, POLL_S):
                 found = cluster.leader(group)
                 if found in names:
                     return names.index(found)
                 partitions = cluster.ring().partitions if group != CONTROL else 0
                 if partitions and not 0 <= group <= partitions:
                     raise ValueError(f"group={group}: this cluster has groups 0 to {partitions}")
-                time.sleep(POLL_S)
         raise Unavailable(
             f"no leader of group {group} for {START_WAIT_S:g} s; {self._reports(launch)}"
         )
@@ -213,42 +206,30 @@ class LocalCluster:
 
     def kill(self, i: int) -> None:
         """SIGKILL node i and wait for it to exit."""
-        launch = self._running
-        with _not_running():
-            launch.kill(self._index(i))
+        self._running.kill(self._index(i))
 
     def stop(self, i: int) -> None:
         """SIGTERM node i, which transfers its leaderships, and wait for it to exit."""
-        launch = self._running
-        with _not_running():
-            launch.stop(self._index(i))
+        self._running.stop(self._index(i))
 
     def pause(self, i: int) -> None:
         """SIGSTOP node i: it keeps its connections and does nothing."""
-        launch = self._running
-        with _not_running():
-            launch.pause(self._index(i))
+        self._running.pause(self._index(i))
 
     def resume(self, i: int) -> None:
         """SIGCONT node i."""
-        launch = self._running
-        with _not_running():
-            launch.resume(self._index(i))
+        self._running.resume(self._index(i))
 
     def restart(self, i: int) -> None:
         """Start node i again, stopping it first if it is running, and wait until it responds. It
         may still have to catch up."""
         launch, index = self._running, self._index(i)
-        if launch.running(index):
-            launch.stop(index)
-        launch.start(index)
+        launch.restart(index)
         self._await_answer(launch, index)
 
     def pid(self, i: int) -> int:
         """The process id of node i."""
-        launch = self._running
-        with _not_running():
-            return launch.pid(self._index(i))
+        return self._running.pid(self._index(i))
 
     def add_node(self) -> int:
         """Start a new node, wait until it has joined, and return its index. It is a voter, or a
@@ -257,7 +238,7 @@ class LocalCluster:
         Raises `Unavailable` if it does not join in time.
         """
         launch = self._running
-        if len(self._indexes(launch)) >= NODES_MAX:
+        if len(launch.indexes) >= NODES_MAX:
             raise ValueError(f"{NODES_MAX} nodes is the limit of a local cluster")
         plan = self._next_plan(len(launch.plans) + 1)
         with Administration(self.endpoints, START_WAIT_S, keys=self.keys) as cluster:
@@ -283,18 +264,16 @@ class LocalCluster:
         Raises `Unavailable` on timeout, and ValueError for the last node.
         """
         launch, index = self._running, self._index(i)
-        if len(self._indexes(launch)) == 1:
+        if len(launch.indexes) == 1:
             raise ValueError(f"node {i} is the last one; close() ends the cluster")
         name = launch.plans[index].name
         others = [plan.endpoint for plan in launch.plans if not plan.removed and plan.name != name]
         with Administration(others, START_WAIT_S, keys=self.keys) as cluster:
             cluster.remove(name)
-            deadline = time.monotonic() + LEAVE_WAIT_S
-            while cluster.member(name) is not None:
-                if time.monotonic() > deadline:
-                    text = f"{name} still holds partitions after {LEAVE_WAIT_S:g} s"
-                    raise Unavailable(f"{text}; the removal continues, see 'coterie member ls'")
-                time.sleep(POLL_S)
+            waiting = rounds(time.monotonic() + LEAVE_WAIT_S, POLL_S)
+            if not any(cluster.member(name) is None for _ in waiting):
+                text = f"{name} still holds partitions after {LEAVE_WAIT_S:g} s"
+                raise Unavailable(f"{text}; the removal continues, see 'coterie member ls'")
         launch.remove(index)
         self._save_layout(launch)
 
@@ -313,11 +292,6 @@ class LocalCluster:
         if plans[i].removed:
             raise IndexError(f"node {i} was removed from this cluster")
         return i
-
-    @staticmethod
-    def _indexes(launch: Launcher) -> list[int]:
-        """Indexes of the nodes that have not been removed."""
-        return [index for index, plan in enumerate(launch.plans) if not plan.removed]
 
     def _save_layout(self, launch: Launcher) -> None:
         if self._given is not None:
@@ -350,49 +324,29 @@ class LocalCluster:
 
     def _await_start(self, launch: Launcher, deadline: float) -> None:
         def all_run() -> bool:
-            return all(launch.running(index) for index in self._indexes(launch))
+            return all(map(launch.running, launch.indexes))
 
-        endpoints = [plan.endpoint for plan in launch.plans if not plan.removed]
-        with NodeProbe(launch.keys) as probe:
-            if (
-                await_leader(probe, endpoints, deadline, everybody=True, keep_waiting=all_run)
-                is None
-            ):
-                raise Unavailable(f"the cluster did not start; {self._reports(launch)}")
-        collect(endpoints, launch.keys)  # waits for the partitions, so that /health is 200
+        if launch.await_ready(deadline, all_run, everybody=True) is None:
+            raise Unavailable(f"the cluster did not start; {self._reports(launch)}")
 
     @staticmethod
     def _await_answer(launch: Launcher, index: int) -> None:
-        endpoint = launch.plans[index].endpoint
-        deadline = time.monotonic() + START_WAIT_S
-        with NodeProbe(launch.keys) as probe:
-            while time.monotonic() < deadline and launch.running(index):
-                if located(probe.ask([endpoint], Locate())):
-                    return
-        raise Unavailable(f"the node does not answer; {launch.report(index)}")
+        if not launch.await_response(index, START_WAIT_S):
+            raise Unavailable(f"the node does not answer; {launch.report(index)}")
 
     @staticmethod
     def _await_member(launch: Launcher, cluster: Administration, index: int) -> None:
         name = launch.plans[index].name
-        deadline = time.monotonic() + JOIN_WAIT_S
-        while time.monotonic() < deadline and launch.running(index):
+        for _ in rounds(time.monotonic() + JOIN_WAIT_S, POLL_S):
+            if not launch.running(index):
+                break
             row = cluster.member(name)
             if row is not None and row.state == "member" and (row.voter or cluster.caught_up(name)):
                 return
-            time.sleep(POLL_S)
         raise Unavailable(f"{name} did not join; {launch.report(index)}")
 
     def _reports(self, launch: Launcher) -> str:
-        reports = (launch.report(index) for index in self._indexes(launch))
-        return "\n  ".join(["the nodes:", *reports])
-
-
-@contextlib.contextmanager
-def _not_running() -> Iterator[None]:
-    try:
-        yield
-    except NotRunning as error:
-        raise NodeNotRunning(str(error)) from None
+        return "\n  ".join(["the nodes:", *map(launch.report, launch.indexes)])
 
 
 def _taken(launch: Launcher) -> bool:

@@ -11,11 +11,16 @@ import shutil
 import signal
 import subprocess
 import sys
+import time
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from ...bus import keys as key_files
+from ...clients.errors import CoterieError
+from ...protocols.session.messages import Locate, Located
+from ..admin.probe import NodeProbe, await_leader, located
+from ..admin.status import collect
 from . import watcher
 from .layout import NodePlan, peers_option
 
@@ -32,8 +37,8 @@ LOG_LINES = 12
 """Last lines of a node's standard error shown with an error."""
 
 
-class NotRunning(RuntimeError):
-    """The node has exited or was never started."""
+class NodeNotRunning(CoterieError, RuntimeError):
+    """The node has exited or was never started; `restart(i)` starts it again."""
 
 
 class Launcher:
@@ -79,6 +84,15 @@ class Launcher:
             process_group=0,
         )
         _launched.add(self)
+
+    @property
+    def indexes(self) -> list[int]:
+        """The nodes that have not been removed."""
+        return [index for index, plan in enumerate(self.plans) if not plan.removed]
+
+    @property
+    def endpoints(self) -> list[str]:
+        return [self.plans[index].endpoint for index in self.indexes]
 
     def use_keys(self) -> None:
         """Start nodes with the directory's keys, creating them if there are none."""
@@ -127,6 +141,32 @@ class Launcher:
             )
         self._paused.discard(index)
 
+    def restart(self, index: int) -> None:
+        if self.running(index):
+            self.stop(index)
+        self.start(index)
+
+    def await_response(self, index: int, wait_s: float) -> bool:
+        """Whether the node responds before it exits or the time is up."""
+        deadline = time.monotonic() + wait_s
+        with NodeProbe(self.keys) as probe:
+            while self.running(index) and time.monotonic() < deadline:
+                if located(probe.ask([self.plans[index].endpoint], Locate())):
+                    return True
+        return False
+
+    def await_ready(
+        self, deadline: float, keep_waiting: Callable[[], bool], *, everybody: bool = False
+    ) -> Located | None:
+        """As `await_leader`, and then wait for the partitions, so that /health is 200."""
+        with NodeProbe(self.keys) as probe:
+            leader = await_leader(
+                probe, self.endpoints, deadline, everybody=everybody, keep_waiting=keep_waiting
+            )
+        if leader is not None:
+            collect(self.endpoints, self.keys)
+        return leader
+
     def running(self, index: int) -> bool:
         """Whether the process is alive; a paused one is."""
         process = self._processes.get(index)
@@ -150,24 +190,11 @@ class Launcher:
         process.wait()
 
     def stop(self, index: int) -> None:
-        """SIGTERM, and wait for the exit; SIGKILL after `TERM_WAIT_S`."""
-        self.terminate(index)
-        self.await_end(index, TERM_WAIT_S)
-
-    def terminate(self, index: int) -> None:
-        """SIGTERM, without waiting. A paused node is resumed so that it can exit."""
+        """SIGTERM, and wait for the exit. A paused node is resumed so that it can exit."""
         process = self._running(index)
         process.terminate()
-        self.resume(index)
-
-    def await_end(self, index: int, timeout_s: float) -> None:
-        """Wait for the exit; kill the process on timeout."""
-        process = self._processes[index]
-        try:
-            process.wait(timeout_s)
-        except subprocess.TimeoutExpired:
-            process.kill()
-            process.wait()
+        process.send_signal(signal.SIGCONT)
+        _await_exit(process)
 
     def pause(self, index: int) -> None:
         """SIGSTOP, and wait until it has stopped."""
@@ -210,25 +237,17 @@ class Launcher:
                 process.kill()
         self.close_pipes()  # the nodes see EOF and exit; the watcher resumes paused ones
         try:
-            for index in self._processes:
-                self.await_end(index, TERM_WAIT_S)
+            for process in self._processes.values():
+                _await_exit(process)
         finally:  # also after Ctrl-C
             for process in self._processes.values():
                 process.kill()
                 process.wait()
             for descriptor in (self._owner, self._alive):
                 os.close(descriptor)
-            self._end_watcher()
-
-    def _end_watcher(self) -> None:
-        """Wait for the watcher, which exits after the nodes, and finish its cleanup."""
-        try:
-            self._watcher.wait(TERM_WAIT_S)
-        except subprocess.TimeoutExpired:
-            self._watcher.kill()
-            self._watcher.wait()
-        if self._remove:
-            shutil.rmtree(self.directory, ignore_errors=True)
+            _await_exit(self._watcher)  # it exits after the nodes
+            if self._remove:  # finish its cleanup
+                shutil.rmtree(self.directory, ignore_errors=True)
 
     def close_pipes(self) -> None:
         """Close this process's pipe ends. A forked child does so at once, so that it does not keep
@@ -242,11 +261,20 @@ class Launcher:
         if not self.running(index):
             code = self.exit_code(index)
             state = "was not started" if code is None else f"has ended with {describe_exit(code)}"
-            raise NotRunning(f"{self.plans[index].name} {state}; restart it first")
+            raise NodeNotRunning(f"{self.plans[index].name} {state}; restart it first")
         return self._processes[index]
 
     def _log(self, index: int) -> Path:
         return self.directory / f"{self.plans[index].name}.log"
+
+
+def _await_exit(process: subprocess.Popen[bytes]) -> None:
+    """Wait for the exit; SIGKILL after `TERM_WAIT_S`."""
+    try:
+        process.wait(TERM_WAIT_S)
+    except subprocess.TimeoutExpired:
+        process.kill()
+        process.wait()
 
 
 def describe_exit(code: int | None) -> str:

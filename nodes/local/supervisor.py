@@ -19,10 +19,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from ...protocols.session.messages import Locate, Located
-from ..admin.probe import NodeProbe, await_leader
-from ..admin.status import collect
-from .launcher import Launcher, NotRunning, describe_exit
+from ...protocols.session.messages import Located
+from .launcher import Launcher, NodeNotRunning, describe_exit
 from .layout import NodePlan, is_held, load_layout, save_layout
 
 CONTROL_FILE, STATE_FILE = "up.control", "up.json"
@@ -62,15 +60,15 @@ class Supervisor:
         """Start the nodes. The caller holds the directory lock and has checked the ports."""
         self._directory = directory
         self._output = output
-        self._leaving = False
+        self.leaving = False
+        """Whether shutdown was requested."""
         self._answers: dict[str, tuple[bool, str]] = {}
         self._reported: dict[int, int] = {}
         self._ready = False
         self._request = b""
         self.launch = Launcher(plans, directory, options=options, env=env)
         control = directory / CONTROL_FILE
-        with contextlib.suppress(FileNotFoundError):
-            control.unlink()
+        control.unlink(missing_ok=True)
         os.mkfifo(control, 0o600)
         # Opened for writing too, or reads would see EOF whenever no command is connected.
         self._control = os.open(control, os.O_RDWR | os.O_NONBLOCK)
@@ -88,40 +86,30 @@ class Supervisor:
         self._save_state()
 
     def _on_signal(self, number: int, frame: object) -> None:
-        if self._leaving:  # a second signal stops at once
+        if self.leaving:  # a second signal stops at once
             raise KeyboardInterrupt
-        self._leaving = True
+        self.leaving = True
 
     def await_ready(self) -> Located | None:
         """Wait until a leader serves; None on timeout or shutdown."""
-        endpoints = [plan.endpoint for plan in self.launch.plans]
-        majority = len(endpoints) // 2 + 1
+        majority = len(self.launch.plans) // 2 + 1
 
         def keep_waiting() -> bool:
             self._report_deaths()
             if select.select([self._control], [], [], 0)[0]:
                 self._read_requests()
-            running = sum(map(self.launch.running, range(len(endpoints))))
-            return not self._leaving and running >= majority
+            running = sum(map(self.launch.running, self.launch.indexes))
+            return not self.leaving and running >= majority
 
-        with NodeProbe(self.launch.keys) as probe:
-            deadline = time.monotonic() + START_WAIT_S
-            leader = await_leader(probe, endpoints, deadline, keep_waiting=keep_waiting)
+        leader = self.launch.await_ready(time.monotonic() + START_WAIT_S, keep_waiting)
         self._ready = leader is not None
-        if self._ready:
-            collect(endpoints, self.launch.keys)  # waits for the partitions: /health is then 200
         self._save_state()
         return leader
-
-    @property
-    def leaving(self) -> bool:
-        """Whether shutdown was requested."""
-        return self._leaving
 
     def serve(self, tick: Callable[[], None] | None = None) -> None:
         """Handle commands and report exits until shutdown, calling `tick` about once a second."""
         period_s = None if tick is None else TICK_S
-        while not self._leaving:
+        while not self.leaving:
             readable, _, _ = select.select([self._wake, self._control], [], [], period_s)
             if self._wake in readable:
                 with contextlib.suppress(BlockingIOError):
@@ -130,7 +118,7 @@ class Supervisor:
                 self._save_state()
             if self._control in readable:
                 self._read_requests()
-            if tick is not None and not self._leaving:
+            if tick is not None and not self.leaving:
                 tick()
 
     def close(self) -> None:
@@ -139,8 +127,7 @@ class Supervisor:
             self.launch.close(gracefully=True)
         signal.set_wakeup_fd(-1)
         for name in (CONTROL_FILE, STATE_FILE):
-            with contextlib.suppress(FileNotFoundError):
-                (self._directory / name).unlink()
+            (self._directory / name).unlink(missing_ok=True)
         for descriptor in (self._control, self._wake, self._woken):
             os.close(descriptor)
 
@@ -161,7 +148,7 @@ class Supervisor:
 
     def _execute(self, verb: str, node: str) -> tuple[bool, str]:
         if verb == "down":
-            self._leaving = True
+            self.leaving = True
             return True, "ending"
         names = [plan.name for plan in self.launch.plans]
         if node not in names:
@@ -169,29 +156,20 @@ class Supervisor:
         index = names.index(node)
         try:
             if verb == "restart":
-                if self.launch.running(index):
-                    self.launch.stop(index)
+                self.launch.restart(index)
                 self._reported.pop(index, None)
-                self.launch.start(index)
-                if not self._started(index):
+                # A node that is still starting at the timeout counts as started.
+                self.launch.await_response(index, RESTART_WAIT_S)
+                if not self.launch.running(index):
                     return False, self.launch.report(index)
             else:
                 {"kill": self.launch.kill, "pause": self.launch.pause,
                  "resume": self.launch.resume}[verb](index)  # fmt: skip
-        except NotRunning as error:
+        except NodeNotRunning as error:
             return False, f"{error}: coterie restart {node}"
         done = {"kill": "killed", "pause": "paused", "resume": "resumed", "restart": "started"}
         self._print(f"{node} {done[verb]}")
         return True, f"{node} {done[verb]}"
-
-    def _started(self, index: int) -> bool:
-        """Whether a node that was just started responds, or is still running at the timeout."""
-        endpoint, deadline = self.launch.plans[index].endpoint, time.monotonic() + RESTART_WAIT_S
-        with NodeProbe(self.launch.keys) as probe:
-            while self.launch.running(index) and time.monotonic() < deadline:
-                if probe.ask([endpoint], Locate(), timeout_s=0.1):
-                    return True
-        return self.launch.running(index)
 
     def _report_deaths(self) -> bool:
         """Report each node exit once; True if there was a new one."""

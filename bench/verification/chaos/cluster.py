@@ -136,7 +136,7 @@ class ChaosCluster(LocalCluster):
     @property
     def indexes(self) -> list[int]:
         """The nodes that have not been removed."""
-        return self._indexes(self._running)
+        return self._running.indexes
 
     @property
     def crowded(self) -> bool:
