@@ -5,7 +5,7 @@ They use the node's local state, so they work without a quorum.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from importlib.metadata import version
 from typing import Any
 
@@ -16,8 +16,10 @@ from ..monitoring import metrics
 from ..monitoring.reasons import Reason
 from .errors import HttpError
 from .headers import field, preference
-from .openapi import parameter, responses
-from .routing import Request, Response, Route
+from .openapi import query
+from .routing import Request, Response, route
+
+FORMAT = query("format", "prometheus or json", enum=["json", "prometheus"])
 
 
 class StoreHealth(msgspec.Struct):
@@ -76,31 +78,9 @@ class About:
         self.figures: Callable[[], dict[str, Any]] = dict
         """The gateway's own metrics (`Gateway.figures`)."""
 
-    def routes(self) -> Sequence[Route]:
-        kind = parameter("format", "prometheus or json", place="query", enum=["json", "prometheus"])
-        return [
-            Route("GET", "/health", self.health, {
-                "summary": "200 if the node is a caught-up voter in all its groups",
-                **responses({200: Health, 503: Health}, 400),
-            }, open=True),
-            Route("GET", "/live", self.live, {
-                "summary": "Liveness check", **responses({200: Live}, 400),
-            }, open=True),
-            Route("GET", "/metrics", self.metrics, {
-                "summary": "Metrics as JSON or Prometheus text, selected by Accept or format",
-                "parameters": [kind],
-                **responses({200: "application/json text/plain"}, 400),
-            }),
-            Route("GET", "/whoami", self.whoami, {
-                "summary": "The caller's name, role and rules", **responses({200: Caller}, 400),
-            }),
-            Route("GET", "/openapi.json", self.openapi, {
-                "summary": "This document", **responses({200: "application/json"}, 400),
-            }),
-        ]  # fmt: skip
-
+    @route("GET /health", {200: Health, 503: Health})
     async def health(self, request: Request) -> Response:
-        request.parameters()
+        """200 if the node is a caught-up voter in all its groups."""
         status = self._status()
         process, group = status["process"], _control(status)
         leader = group.get("leader") or None
@@ -125,12 +105,15 @@ class About:
         )
         return Response(health, 503 if reasons else 200)
 
+    @route("GET /live", Live)
     async def live(self, request: Request) -> Response:
-        request.parameters()
+        """Liveness check."""
         return Response(Live())
 
+    @route("GET /metrics", "application/json text/plain", FORMAT)
     async def metrics(self, request: Request) -> Response:
-        wanted = request.parameters("format").get("format")
+        """Metrics as JSON or Prometheus text, selected by Accept or format."""
+        wanted = request.query.get("format")
         wanted = wanted and wanted.lower()
         if wanted not in (None, "json", "prometheus"):
             raise HttpError(400, "BadRequest", "format must be json or prometheus")
@@ -144,13 +127,15 @@ class About:
             {**metrics.document(status), "http": self.figures()}, 200, {"Vary": "Accept"}
         )
 
+    @route("GET /whoami", Caller)
     async def whoami(self, request: Request) -> Response:
-        request.parameters()
+        """The caller's name, role and rules."""
         user = request.rights.user
         return Response(Caller(user.name, user.admin, user.rules))
 
+    @route("GET /openapi.json", "application/json")
     async def openapi(self, request: Request) -> Response:
-        request.parameters()
+        """This document."""
         return Response(self.document())
 
 

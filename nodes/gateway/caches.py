@@ -6,8 +6,6 @@ ETag is the key's version, so If-Match is a compare-and-set.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import msgspec
 
 from ...bus import parsing
@@ -20,13 +18,20 @@ from . import paths
 from .cluster import Cluster
 from .errors import HttpError
 from .headers import Preconditions, etag
-from .locks import NAME
-from .openapi import binary_body, parameter, responses
-from .routing import Request, Response, Route
+from .openapi import name_parameter, parameter, query
+from .routing import Request, Response, route
 
-VALUE_BYTES_MAX = 1024 * 1024
 BINARY = "application/octet-stream"
 ATTEMPTS = 16
+
+PATH = "/cache/{name}/{key}"
+KEY = (
+    name_parameter("name", "the name of the cache"),
+    name_parameter("key", "the key: the rest of the path, percent-decoded once"),
+    parameter("If-Match", "only if the key has one of these ETags (*: any)", place="header"),
+    parameter("If-None-Match", "only if it has none of them (*: is absent)", place="header"),
+)
+TTL = query("ttl", "seconds until the key expires", type="number")
 
 
 class KeyWritten(msgspec.Struct):
@@ -45,45 +50,10 @@ class CacheRoutes:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
 
-    def routes(self) -> Sequence[Route]:
-        named = [
-            parameter("name", "the name of the cache", minLength=1, maxLength=255, pattern=NAME),
-            parameter(
-                "key", "the key: the rest of the path, percent-decoded once",
-                minLength=1, maxLength=255, pattern=NAME,
-            ),
-        ]  # fmt: skip
-        named += [
-            parameter(
-                "If-Match", "only if the key has one of these ETags (*: any)", place="header"
-            ),
-            parameter(
-                "If-None-Match", "only if it has none of them (*: is absent)", place="header"
-            ),
-        ]
-        ttl = parameter("ttl", "seconds until the key expires", place="query", type="number")
-        return [
-            Route("GET", "/cache/{name}/{key}", self.get, {
-                "summary": "Read a value. ETag is its version, X-Coterie-State the MESI state of "
-                "its line at this node (I: not cached)",
-                "parameters": named,
-                **responses({200: BINARY, 304: ""}, 400, 404, 412),
-            }),
-            Route("PUT", "/cache/{name}/{key}", self.put, {
-                "summary": "Store the request body as the key's value",
-                "parameters": [*named, ttl],
-                **binary_body("The value"),
-                **responses({200: KeyWritten, 201: KeyWritten}, 400, 408, 412, 413, 415, 417),
-            }, raw=True, body_bytes=VALUE_BYTES_MAX),
-            Route("DELETE", "/cache/{name}/{key}", self.delete, {
-                "summary": "Remove a key",
-                "parameters": named,
-                **responses({200: KeyDeleted}, 400, 412),
-            }),
-        ]  # fmt: skip
-
+    @route(f"GET {PATH}", {200: BINARY, 304: ""}, *KEY, errors=[404, 412])
     async def get(self, request: Request) -> Response:
-        request.parameters()
+        """Read a value. ETag is its version, X-Coterie-State the MESI state of its line at this
+        node (I: not cached)."""
         cache, key = self._line(request)
         try:
             entry = await cache.get_with_meta(key)
@@ -102,10 +72,13 @@ class CacheRoutes:
             },
         )
 
+    @route(
+        f"PUT {PATH}", {200: KeyWritten, 201: KeyWritten}, *KEY, TTL, body="The value", errors=[412]
+    )
     async def put(self, request: Request) -> Response:
-        given = request.parameters("ttl")
+        """Store the request body as the key's value."""
         cache, key = self._line(request)
-        life_us = _ttl_us(given.get("ttl"))
+        life_us = _ttl_us(request.query.get("ttl"))
         if "Content-Range" in request.headers:
             text = "Content-Range is not supported; PUT the whole value"
             raise HttpError(400, "BadRequest", text)
@@ -136,8 +109,9 @@ class CacheRoutes:
             version = written.version
         raise Busy("the key keeps changing and nothing was written; retry")
 
+    @route(f"DELETE {PATH}", KeyDeleted, *KEY, errors=[412])
     async def delete(self, request: Request) -> Response:
-        request.parameters()
+        """Remove a key."""
         cache, key = self._line(request)
         conditions = Preconditions(request.headers)
         if conditions:

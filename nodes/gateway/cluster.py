@@ -106,8 +106,7 @@ class Cluster:
 
     async def answering(self) -> int:
         """Return how many members respond right now."""
-        driver = self._driver
-        driver.attach()
+        driver = self.driver
         sent_at = now()
         driver.locate()
         core = driver.core
@@ -139,7 +138,7 @@ class Cluster:
 
     def forget_session(self, principal: int) -> None:
         """End, in the background, a session whose id no caller received."""
-        self._submit(Call("session", EndSession(0), waits=True, principal=principal))
+        self.driver.submit(Call("session", EndSession(0), waits=True, principal=principal))
 
     # Locks
 
@@ -176,7 +175,7 @@ class Cluster:
     ) -> Call:
         operation = Acquire(name, shared, wait, transaction, once=not transaction)
         call = Call("lock", operation, self._driver.future(), wait, principal=principal)
-        self._submit(call)
+        self.driver.submit(call)
         return call
 
     def reacquire(self, shared: _SharedAcquire, deadlock: Deadlock) -> _SharedAcquire:
@@ -216,20 +215,18 @@ class Cluster:
                 shared.renew_s = kept.ttl_us / 1e6 / RENEWALS_PER_TTL
 
         call.future.add_done_callback(renewed)
-        self._submit(call)
+        self.driver.submit(call)
 
     # Queues
 
     def queue(self, name: str) -> AsyncQueue:
-        self._driver.attach()
-        return AsyncQueue(self._driver, name, QueueSettings())
+        return AsyncQueue(self.driver, name, QueueSettings())
 
     # Caches
 
     def cache(self, name: str) -> AsyncCache:
         """Return a cache that reads from the local node."""
-        self._driver.attach()
-        return AsyncCache(self._driver, name, 0, "linearizable", None)
+        return AsyncCache(self.driver, name, 0, "linearizable", None)
 
     # Transactions
 
@@ -251,7 +248,7 @@ class Cluster:
 
     def forget_transaction(self, principal: int, transaction: int) -> None:
         """Abort, in the background, a transaction whose id no caller received."""
-        self._submit(Call("lock", Abort(transaction), waits=True, principal=principal))
+        self.driver.submit(Call("lock", Abort(transaction), waits=True, principal=principal))
 
     # Calls
 
@@ -290,14 +287,10 @@ class Cluster:
     ) -> M:
         """Send one request. `key` selects a partition; partitions have no principals."""
         call = Call(plugin, request, self._driver.future(), principal=principal, key=key)
-        self._submit(call)
+        self.driver.submit(call)
         result = result_of(await call.future)
         assert isinstance(result, kind), result
         return result
-
-    def _submit(self, call: Call) -> None:
-        self._driver.attach()
-        self._driver.submit(call)
 
 
 class _SharedAcquire:

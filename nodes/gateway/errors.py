@@ -59,7 +59,7 @@ class HttpError(Exception):
     ) -> None:
         super().__init__(message)
         self.status = status
-        self.headers = headers or {}
+        self.headers = headers or ({"Retry-After": RETRY_AFTER_S} if status in (429, 503) else {})
         self.body = {"error": error, "message": message, **more}
 
 
@@ -70,6 +70,5 @@ def to_http_error(error: CoterieError) -> HttpError:
         # The gateway's own session expired, not the caller's.
         error = Indeterminate("this node lost contact with the cluster during the request; retry")
     status = STATUSES.get(type(error), 500 if type(error) is not CoterieError else 503)
-    headers = {"Retry-After": RETRY_AFTER_S} if status in (429, 503) else {}
     more = {"cycle": error.cycle} if isinstance(error, Deadlock) else {}
-    return HttpError(status, type(error).__name__, str(error), headers, **more)
+    return HttpError(status, type(error).__name__, str(error), None, **more)

@@ -13,7 +13,7 @@ from collections.abc import Collection, Sequence
 
 from ...protocols.users.rules import NODE, Rights, hash_token
 from ..access.control import OUT_OF_DATE, AccessControl
-from .errors import RETRY_AFTER_S, HttpError
+from .errors import HttpError
 
 BEARER = "bearer"
 
@@ -75,7 +75,7 @@ def authenticate(authorizations: Sequence[str], token: str, access: AccessContro
     if given and (rights := access.users.by_token.get(hash_token(given))) is not None:
         return rights
     if given and not access.is_current():
-        raise HttpError(503, "Unavailable", OUT_OF_DATE.text, {"Retry-After": RETRY_AFTER_S})
+        raise HttpError(503, "Unavailable", OUT_OF_DATE.text)
     raise _unauthorized("a user's token", "coterie user add --token")
 
 

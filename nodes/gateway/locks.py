@@ -6,25 +6,27 @@ leaves behind neither a wait nor a lock that it did not receive.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Annotated
 
 import msgspec
 
 from ...protocols.lock.messages import LockState
-from . import principals
 from .cluster import Cluster
 from .errors import HttpError
-from .openapi import json_body, parameter, responses
-from .routing import Request, Response, Route
-from .sessions import TTL_S, SessionRoutes, Ttl
+from .openapi import name_parameter, query
+from .routing import Request, Response, route
+from .sessions import TTL_S, Session, SessionRoutes, Ttl
 
 TIMEOUT_S = 30.0
 TIMEOUT_MAX_S = 3600.0
 ONCE_S = 3600.0
 TOKEN_MAX = 2**63 - 1
-NAME = r"^[^\x00-\x1f\x7f-\x9f]+$"
-"""The OpenAPI pattern for names. `paths.name` also checks the length and dot segments."""
+
+NAME = name_parameter("name", "the name of the lock: the rest of the path, percent-decoded once")
+PREFIX = query("prefix", "only names that begin with this")
+AFTER = query("after", "only names after this one")
+SESSION = query("session", "the holder's session id", required=True)
+TOKEN = query("token", "fencing token", required=True, type="integer")
 
 
 class LockBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -81,75 +83,33 @@ class LockRoutes:
         self._cluster = cluster
         self._sessions = sessions
 
-    def routes(self) -> Sequence[Route]:
-        named = parameter(
-            "name", "the name of the lock: the rest of the path, percent-decoded once",
-            minLength=1, maxLength=255, pattern=NAME,
-        )  # fmt: skip
-        prefix = parameter("prefix", "only names that begin with this", place="query")
-        after = parameter("after", "only names after this one", place="query")
-        session = parameter("session", "the holder's session id", place="query", required=True)
-        token = parameter("token", "fencing token", place="query", required=True, type="integer")
-        return [
-            Route("GET", "/lock", self.list, {
-                "summary": "List up to 1,000 held or awaited locks, ordered by name",
-                "parameters": [prefix, after],
-                **responses({200: LockList}, 400),
-            }),
-            Route("GET", "/lock/{name}", self.get, {
-                "summary": "Get a lock's holders and waiters",
-                "parameters": [named],
-                **responses({200: Lock}, 400),
-            }),
-            Route("POST", "/lock/{name}", self.acquire, {
-                "summary": "Acquire a lock; a session that already holds it gets the same token",
-                "parameters": [named],
-                **json_body(LockBody),
-                **responses({200: LockTaken}, 400, 404, 408, 409, 413, 415, 417),
-            }),
-            Route("DELETE", "/lock/{name}", self.release, {
-                "summary": "Release a lock",
-                "parameters": [named, session, token],
-                **responses({200: LockReleased}, 400, 404, 409),
-            }),
-        ]  # fmt: skip
-
+    @route("GET /lock", LockList, PREFIX, AFTER)
     async def list(self, request: Request) -> Response:
-        given = request.parameters("prefix", "after")
+        """List up to 1,000 held or awaited locks, ordered by name."""
+        given = request.query
         states = await self._cluster.locks(given.get("prefix", ""), given.get("after", ""))
         return Response(LockList([_lock(state) for state in states.locks], states.more))
 
+    @route("GET /lock/{name}", Lock, NAME)
     async def get(self, request: Request) -> Response:
-        request.parameters()
+        """Get a lock's holders and waiters."""
         states = await self._cluster.lock(request.name)
         found = states.locks[0] if states.locks else LockState(request.name, False, 0, (), ())
         return Response(_lock(found))
 
+    @route("POST /lock/{name}", LockTaken, NAME, body=LockBody, errors=[404, 409])
     async def acquire(self, request: Request) -> Response:
-        request.parameters()
+        """Acquire a lock; a session that already holds it gets the same token."""
         name, body = request.name, request.json(LockBody)
-        if body.session is not None:
-            request.idempotency_key()
-            return await self._acquire(name, body, body.session)
-        if body.transaction is not None:
+        if body.session is None and body.transaction is not None:
             text = '"transaction" requires the "session" that POST /transaction returned'
             raise HttpError(400, "BadRequest", text)
-        session, private = self._sessions.new_id(request)
-        await self._sessions.open_for(session, body.ttl, "", private=private)
-        try:
-            return await self._acquire(name, body, session, private=private)
-        except BaseException:
-            if private:
-                self._cluster.forget_session(principals.client_of(session))
-            raise
+        async with self._sessions.session_for(request, body.session, body.ttl) as session:
+            return await self._acquire(name, body, session)
 
-    async def _acquire(
-        self, name: str, body: LockBody, session: str, *, private: bool = False
-    ) -> Response:
-        """`private`: only this request knows the session id."""
-        principal = self._sessions.principal(session)
+    async def _acquire(self, name: str, body: LockBody, session: Session) -> Response:
         begin = self._cluster.acquire if body.timeout else self._cluster.try_acquire
-        acquisition = begin(principal, name, body.shared, body.transaction or 0)
+        acquisition = begin(session.principal, name, body.shared, body.transaction or 0)
         try:
             token = await acquisition.granted(body.timeout or ONCE_S)
         except BaseException:
@@ -160,14 +120,15 @@ class LockRoutes:
             if written:
                 acquisition.keep()
             acquisition.leave()
-            if private and not written:
-                self._cluster.forget_session(principal)
+            if session.private and not written:
+                self._cluster.forget_session(session.principal)
 
-        return Response(LockTaken(token, session), confirm=confirm)
+        return Response(LockTaken(token, session.id), confirm=confirm)
 
+    @route("DELETE /lock/{name}", LockReleased, NAME, SESSION, TOKEN, errors=[404, 409])
     async def release(self, request: Request) -> Response:
-        given = request.parameters("session", "token")
-        name = request.name
+        """Release a lock."""
+        name, given = request.name, request.query
         if "session" not in given or "token" not in given:
             text = "session and token are required: DELETE /lock/NAME?session=…&token=…"
             raise HttpError(400, "BadRequest", text)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import Annotated, Any
 
 import msgspec
+
+from .routing import Content, Route
 
 REF = "#/components/schemas/{name}"
 JSON = "application/json"
@@ -25,7 +27,8 @@ FAILURES: dict[int, str] = {
     431: "The header fields are too large",
     503: "No quorum, or the cluster did not respond; retry later",
 }
-EVERYWHERE = (401, 403, 429, 503)
+EVERYWHERE = (400, 401, 403, 429, 503)
+WITH_BODY = (408, 413, 415, 417)
 
 
 class Error(msgspec.Struct, omit_defaults=True):
@@ -49,62 +52,58 @@ def parameter(name: str, text: str, *, place: str = "path", **schema: Any) -> di
     }
 
 
-def json_body(kind: type[Any]) -> dict[str, Any]:
-    """Describe an optional JSON request body."""
-    return {
-        "requestBody": {"required": False, "content": {JSON: {"schema": _reference(kind)}}},
-        "x-idempotency": idempotency(),
-    }
+def query(name: str, text: str, **schema: Any) -> dict[str, Any]:
+    return parameter(name, text, place="query", **schema)
 
 
-def idempotency() -> dict[str, Any]:
-    """Describe the Idempotency-Key header, which every POST accepts."""
-    return parameter(
-        "Idempotency-Key", "deduplicates retries of this request", place="header",
-        pattern=r"^[!-~]{1,255}$",
-    )  # fmt: skip
+def name_parameter(name: str, text: str) -> dict[str, Any]:
+    """Describe a name in the path. `paths.name` also checks its bytes and dot segments."""
+    return parameter(name, text, minLength=1, maxLength=255, pattern=r"^[^\x00-\x1f\x7f-\x9f]+$")
 
 
-def binary_body(text: str) -> dict[str, Any]:
-    """Describe a binary request body."""
-    return {
-        "requestBody": {
-            "required": True,
-            "description": text,
-            "content": {"application/octet-stream": {"schema": {}}},
-        }
-    }
+IDEMPOTENCY_KEY = parameter(
+    "Idempotency-Key", "deduplicates retries of this request", place="header",
+    pattern=r"^[!-~]{1,255}$",
+)  # fmt: skip
 
 
-def responses(good: Mapping[int, type[Any] | str], *failures: int) -> dict[str, Any]:
-    """Describe an operation's responses. `good` maps a status to a JSON type or to space-separated
-    content types; `failures` lists the error statuses."""
-    described: dict[str, Any] = {}
-    for status, kind in good.items():
+def _operation(route: Route, kinds: list[type[Any]]) -> dict[str, Any]:
+    """Describe a route, and collect its JSON types in `kinds`."""
+
+    def content(kind: Content) -> dict[str, Any]:
         if isinstance(kind, str):
-            content: dict[str, Any] = {text: {} for text in kind.split()}
-        else:
-            content = {JSON: {"schema": _reference(kind)}}
-        described[str(status)] = {"description": "Success", "content": content}
-    error = {JSON: {"schema": _reference(Error)}}
-    for status in sorted({*failures, *EVERYWHERE} - set(good)):
-        described[str(status)] = {"description": FAILURES[status], "content": error}
-    return {"responses": described}
+            return {text: {} for text in kind.split()}
+        kinds.append(kind)
+        return {JSON: {"schema": {"$ref": REF.format(name=kind.__name__)}}}
+
+    operation: dict[str, Any] = {"summary": route.summary}
+    keyed = [IDEMPOTENCY_KEY] if route.method == "POST" and route.body else []
+    if parameters := [*route.parameters, *keyed]:
+        operation["parameters"] = parameters
+    if isinstance(route.body, str):
+        binary: dict[str, Any] = {"application/octet-stream": {"schema": {}}}
+        operation["requestBody"] = {"required": True, "description": route.body, "content": binary}
+    elif route.body:
+        operation["requestBody"] = {"required": False, "content": content(route.body)}
+    responses = operation["responses"] = {
+        str(status): {"description": "Success", "content": content(kind)}
+        for status, kind in route.returns.items()
+    }
+    for status in sorted({*route.errors, *EVERYWHERE, *(WITH_BODY if route.body else ())}):
+        failure = {"description": FAILURES[status], "content": content(Error)}
+        responses.setdefault(str(status), failure)
+    return operation
 
 
-def document(routes: Iterable[Any], version: str, token: bool) -> dict[str, Any]:
-    """Build the document for a list of `routing.Route`."""
-    found = list(routes)
+def document(routes: Iterable[Route], version: str, token: bool) -> dict[str, Any]:
     described: dict[str, dict[str, Any]] = {}
-    for route in found:
-        operation = dict(route.operation)
-        key = operation.pop("x-idempotency", None)
-        if key is not None:
-            operation["parameters"] = [*operation.get("parameters", []), key]
+    kinds: list[type[Any]] = []
+    for route in routes:
+        operation = _operation(route, kinds)
         if token and not route.open:
             operation["security"] = [{"token": []}]
         described.setdefault(route.path, {})[route.method.lower()] = operation
-    _, schemas = msgspec.json.schema_components(_KINDS, ref_template=REF)
+    _, schemas = msgspec.json.schema_components(dict.fromkeys(kinds), ref_template=REF)
     return {
         "openapi": "3.1.0",
         "info": {"title": "coterie", "version": version},
@@ -114,12 +113,3 @@ def document(routes: Iterable[Any], version: str, token: bool) -> dict[str, Any]
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
         },
     }
-
-
-_KINDS: list[type[Any]] = []
-
-
-def _reference(kind: type[Any]) -> dict[str, str]:
-    if kind not in _KINDS:
-        _KINDS.append(kind)
-    return {"$ref": REF.format(name=kind.__name__)}

@@ -11,8 +11,8 @@ import base64
 import contextlib
 import math
 from codecs import BOM_UTF8
-from collections.abc import Sequence
-from typing import Annotated, Any
+from collections.abc import Mapping
+from typing import Annotated
 
 import msgspec
 
@@ -25,18 +25,31 @@ from ...protocols.queue.messages import ACK, EXTEND, NACK, REJECTED, Row
 from .cluster import Cluster
 from .errors import HttpError
 from .idempotency import IdempotencyCache, fingerprint
-from .locks import NAME, TOKEN_MAX, operation_number
+from .locks import TOKEN_MAX, operation_number
 from .near_misses import has_stray_slash, is_mistyped_put
-from .openapi import binary_body, idempotency, json_body, parameter, responses
-from .routing import Request, Response, Route
+from .openapi import name_parameter, parameter, query
+from .routing import Request, Response, route
 
-PUT_BYTES_MAX = 1024 * 1024
 MANY_MAX = 1_000
 RECEIVED_MAX = 100
 WAIT_MAX_S = 3_600.0
 DAYS_S = 366 * 86_400.0
 
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=DAYS_S)]
+
+NAME = name_parameter("name", "the name of the queue")
+MESSAGE = (NAME, parameter("message", "the id of the message", pattern="^[1-9][0-9]{0,18}$"))
+_SECONDS: dict[str, object] = {"type": "number", "maximum": DAYS_S}
+OPTIONS = (
+    query("delay", "seconds until the messages can be received", minimum=0, **_SECONDS),
+    query("ttl", "seconds until the messages expire", exclusiveMinimum=0, **_SECONDS),
+    query("priority", "highest first", type="integer", minimum=-128, maximum=127),
+    query(
+        "group", "FIFO group: its messages are delivered one at a time", minLength=1, maxLength=255
+    ),
+)
+BODY = "The message, or a JSON list of them"
+ON_MESSAGE = "POST /queue/{name}/{message}"
 
 
 class Put(msgspec.Struct):
@@ -137,80 +150,20 @@ class QueueRoutes:
         self._cluster = cluster
         self._idempotency = replayed
 
-    def routes(self) -> Sequence[Route]:
-        named = parameter(
-            "name", "the name of the queue", minLength=1, maxLength=255, pattern=NAME,
-        )  # fmt: skip
-        message = parameter("message", "the id of the message", pattern="^[1-9][0-9]{0,18}$")
-
-        def query(name: str, text: str, **schema: Any) -> dict[str, Any]:
-            return parameter(name, text, place="query", **schema)
-
-        seconds = {"type": "number", "minimum": 0, "maximum": DAYS_S}
-        options = [
-            query("delay", "seconds until the messages can be received", **seconds),
-            query(
-                "ttl",
-                "seconds until the messages expire",
-                type="number",
-                exclusiveMinimum=0,
-                maximum=DAYS_S,
-            ),
-            query("priority", "highest first", type="integer", minimum=-128, maximum=127),
-            query(
-                "group",
-                "FIFO group: its messages are delivered one at a time",
-                minLength=1,
-                maxLength=255,
-            ),
-        ]
-        settling: list[tuple[str, Any, type[Any], str]] = [
-            ("ack", self.ack, TokenBody, "Acknowledge a message and remove it"),
-            ("nack", self.nack, NackBody, "Return a message for redelivery"),
-            ("extend", self.extend, ExtendBody, "Extend a message's lease"),
-            ("reject", self.reject, RejectBody, "Move a message to the dead letters"),
-        ]
-        return [
-            Route("GET", "/queue/{name}", self.stats, {
-                "summary": "Get a queue's statistics and settings",
-                "parameters": [named],
-                **responses({200: QueueStats}, 400, 404),
-            }),
-            Route("POST", "/queue/{name}", self.put, {
-                "summary": "Enqueue the body as one message, or a JSON array as an atomic batch. "
-                "Strings in the array are stored as text, other values as JSON",
-                "parameters": [named, *options],
-                **binary_body("The message, or a JSON list of them"),
-                "x-idempotency": idempotency(),
-                **responses({200: Put}, 400, 404, 408, 413, 415, 417),
-            }, raw=True, body_bytes=PUT_BYTES_MAX),
-            Route("POST", "/queue/{name}/receive", self.receive, {
-                "summary": "Receive and lease messages",
-                "parameters": [named],
-                **json_body(ReceiveBody),
-                **responses({200: ReceivedList}, 400, 404, 408, 413, 415, 417),
-            }),
-            *[
-                Route("POST", "/queue/{name}/{message}/" + verb, handler, {
-                    "summary": text,
-                    "parameters": [named, message],
-                    **json_body(kind),
-                    **responses({200: MessageSettled}, 400, 408, 409, 413, 415, 417),
-                })
-                for verb, handler, kind, text in settling
-            ],
-        ]  # fmt: skip
-
+    @route("GET /queue/{name}", QueueStats, NAME, errors=[404])
     async def stats(self, request: Request) -> Response:
-        request.parameters()
+        """Get a queue's statistics and settings."""
         queue = self._cluster.queue(request.name)
         if await queue._standing() is None:
             text = f"there is no queue {request.name!r}; putting a message creates it"
             raise HttpError(404, "NotFound", text)
         return Response(msgspec.convert(await queue.stats(), QueueStats))
 
+    @route("POST /queue/{name}", Put, NAME, *OPTIONS, body=BODY, errors=[404])
     async def put(self, request: Request) -> Response:
-        given = request.parameters("delay", "ttl", "priority", "group")
+        """Enqueue the body as one message, or a JSON array as an atomic batch. Strings in the array
+        are stored as text, other values as JSON."""
+        given = request.query
         queue, key = self._cluster.queue(request.name), request.idempotency_key()
         if is_mistyped_put(request.target.rest or "", request.body):
             await self._require_queue(request)
@@ -228,8 +181,9 @@ class QueueRoutes:
             raise HttpError(400, "BadRequest", str(error)) from None
         return Response(Put(await queue._put_rows(tuple(rows))))
 
+    @route("POST /queue/{name}/receive", ReceivedList, NAME, body=ReceiveBody, errors=[404])
     async def receive(self, request: Request) -> Response:
-        request.parameters()
+        """Receive and lease messages."""
         body = request.json(ReceiveBody)
         if has_stray_slash(request.target.rest or ""):
             await self._require_queue(request)
@@ -259,25 +213,32 @@ class QueueRoutes:
 
         return Response(ReceivedList([_received(message) for message in messages]), confirm=confirm)
 
+    @route(f"{ON_MESSAGE}/ack", MessageSettled, *MESSAGE, body=TokenBody, errors=[409])
     async def ack(self, request: Request) -> Response:
+        """Acknowledge a message and remove it."""
         return await self._settle(request, request.json(TokenBody), ACK)
 
+    @route(f"{ON_MESSAGE}/nack", MessageSettled, *MESSAGE, body=NackBody, errors=[409])
     async def nack(self, request: Request) -> Response:
+        """Return a message for redelivery."""
         body = request.json(NackBody)
         return await self._settle(request, body, NACK, body.delay)
 
+    @route(f"{ON_MESSAGE}/extend", MessageSettled, *MESSAGE, body=ExtendBody, errors=[409])
     async def extend(self, request: Request) -> Response:
+        """Extend a message's lease."""
         body = request.json(ExtendBody)
         return await self._settle(request, body, EXTEND, body.seconds)
 
+    @route(f"{ON_MESSAGE}/reject", MessageSettled, *MESSAGE, body=RejectBody, errors=[409])
     async def reject(self, request: Request) -> Response:
+        """Move a message to the dead letters."""
         body = request.json(RejectBody)
         return await self._settle(request, body, REJECTED, reason=body.reason)
 
     async def _settle(
         self, request: Request, body: TokenBody, verb: int, seconds: float = 0.0, reason: str = ""
     ) -> Response:
-        request.parameters()
         queue = self._cluster.queue(request.name)
         message = operation_number(request.message, "message id")
         argument_us = round(seconds * 1e6)
@@ -316,7 +277,7 @@ def _bodies(request: Request) -> list[bytes]:
         raise HttpError(400, "BadRequest", f"invalid JSON array: {error}") from None
 
 
-def _number(given: dict[str, str], name: str) -> float | None:
+def _number(given: Mapping[str, str], name: str) -> float | None:
     """Parse an optional finite number. Raises `HttpError`."""
     text = given.get(name)
     if text is None:

@@ -1,7 +1,7 @@
 """Request, response and route types.
 
-A resource is one module with the routes under one first path segment; `server.py` lists them. Each
-route carries its OpenAPI operation next to its handler, which keeps the two in step.
+A resource is one module with the routes under one first path segment; `server.py` lists them. A
+handler's `@route` declaration gives its checks and its OpenAPI operation, so the two agree.
 
 A name may contain slashes. Paths are matched before percent-decoding, so any name can be expressed.
 """
@@ -11,16 +11,20 @@ from __future__ import annotations
 import re
 from codecs import BOM_UTF8
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, NamedTuple, Protocol, TypeVar
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
 from ...protocols.users.rules import NODE, Rights
 from . import paths
 from .errors import HttpError
+from .permissions import PERMISSIONS, PUBLIC
 
 B = TypeVar("B")
+H = TypeVar("H", bound=Callable[..., Awaitable[object]])
 BODY_BYTES_MAX = 64 * 1024
+BINARY_BYTES_MAX = 1024 * 1024
 KEY = re.compile(r"[\x21-\x7e]{1,255}")
 
 
@@ -44,19 +48,13 @@ class Request(NamedTuple):
     message: str = ""
     rights: Rights = NODE
     """The caller. It is the node itself without keys, or with the node's own token."""
+    query: Mapping[str, str] = {}
+    """Holds only parameters that the route declares."""
 
     @property
     def name(self) -> str:
         """The first path parameter, decoded and validated. Raises `HttpError`."""
         return paths.name(self.target.rest or "")
-
-    def parameters(self, *known: str) -> dict[str, str]:
-        """Return the query parameters. Raises `HttpError` for any not in `known`."""
-        found = paths.parameters(self.target.query)
-        for parameter in found:
-            if parameter not in known:
-                raise HttpError(400, "BadRequest", f"unknown query parameter {parameter!r}")
-        return found
 
     def json(self, kind: type[B]) -> B:
         """Decode the body, treating an empty one as `{}`. Raises `HttpError`."""
@@ -81,7 +79,9 @@ class Request(NamedTuple):
         return key if self.rights is NODE else f"{self.rights.user.id} {key}"
 
 
-Handler = Callable[[Request], Awaitable[Response]]
+Handler = Callable[..., Awaitable[Response]]
+Content = type[Any] | str
+"""A JSON type, or content types separated by spaces."""
 
 
 class Route(NamedTuple):
@@ -89,18 +89,43 @@ class Route(NamedTuple):
 
     - `path`: a literal path, or "/resource" followed by "/{name}", "/{name}/verb",
       "/{name}/{message}/verb" or "/{name}/{key}". A key is the whole rest of the path.
-    - `operation`: its OpenAPI operation.
-    - `open`: no bearer token is required.
-    - `raw`: the body is bytes rather than JSON.
+    - `returns`, `errors`: the content of each successful status, and the error statuses besides
+      those that every route, or every route with a body, has.
+    - `parameters`: from `openapi.parameter`.
+    - `body`: its JSON type, or the description of a binary body.
     """
 
     method: str
     path: str
     handler: Handler
-    operation: dict[str, Any]
-    open: bool = False
-    raw: bool = False
-    body_bytes: int = BODY_BYTES_MAX
+    summary: str
+    returns: Mapping[int, Content]
+    errors: Sequence[int] = ()
+    parameters: Sequence[Mapping[str, Any]] = ()
+    body: type[Any] | str | None = None
+
+    @property
+    def open(self) -> bool:
+        """Whether no bearer token is required."""
+        return PERMISSIONS.get(self.path) == PUBLIC
+
+    @property
+    def raw(self) -> bool:
+        return isinstance(self.body, str)
+
+    @property
+    def body_bytes(self) -> int:
+        return BINARY_BYTES_MAX if self.raw else BODY_BYTES_MAX
+
+    def parse_query(self, query: str) -> dict[str, str]:
+        """Raises `HttpError` for a parameter that this route does not declare."""
+        found = paths.parameters(query)
+        for name in found:
+            if not any(
+                known["name"] == name and known["in"] == "query" for known in self.parameters
+            ):
+                raise HttpError(400, "BadRequest", f"unknown query parameter {name!r}")
+        return found
 
     @property
     def resource(self) -> str:
@@ -126,5 +151,30 @@ class Route(NamedTuple):
         return name, last[0] if len(last) > 1 else ""
 
 
-class Resource(Protocol):
-    def routes(self) -> Sequence[Route]: ...
+def route(
+    target: str,
+    returns: Content | Mapping[int, Content],
+    *parameters: Mapping[str, Any],
+    body: type[Any] | str | None = None,
+    errors: Sequence[int] = (),
+) -> Callable[[H], H]:
+    """Declare a method as the handler of "METHOD /path". Its docstring is the route's summary."""
+    method, path = target.split()
+    by_status = returns if isinstance(returns, Mapping) else {200: returns}
+
+    def declare(handler: Any) -> Any:
+        summary = " ".join((handler.__doc__ or "").split()).removesuffix(".")
+        handler.route = Route(method, path, handler, summary, by_status, errors, parameters, body)
+        return handler
+
+    return declare
+
+
+def routes_of(*resources: object) -> list[Route]:
+    """The routes that these objects declare, bound to them."""
+    return [
+        member.route._replace(handler=partial(member.route.handler, resource))
+        for resource in resources
+        for member in vars(type(resource)).values()
+        if hasattr(member, "route")
+    ]

@@ -34,20 +34,20 @@ from .acceptor import Acceptor
 from .caches import CacheRoutes
 from .cluster import Cluster
 from .connections import CONNECTIONS_MAX, Listener
-from .dashboard import files
 from .dashboard.caches import CacheViews, read_caches
+from .dashboard.files import Files
 from .dashboard.listing import Shared
 from .dashboard.locks import LocalReplica, LockViews
 from .dashboard.overview import Overview
 from .dashboard.queues import QueueReader, QueueViews
-from .errors import RETRY_AFTER_S, HttpError, to_http_error
+from .errors import HttpError, to_http_error
 from .guard import authenticate, check_origin, check_token
 from .idempotency import IdempotencyCache
 from .locks import LockRoutes
 from .openapi import document
 from .permissions import ADMIN, FILTERED, PERMISSIONS, PUBLIC
 from .queues import QueueRoutes
-from .routing import Request, Resource, Response, Route
+from .routing import Request, Response, Route, routes_of
 from .sessions import SessionRoutes
 from .transactions import TransactionRoutes
 from .users import UserClients
@@ -138,7 +138,7 @@ class Gateway:
         proxied = self._routes_through(self._cluster, options.token)
         self._proxied = {route.path for route in proxied}
         about = About(status, self._cluster.answering)
-        routes = [*about.routes(), *files.routes(), *self._overview.routes(), *proxied]
+        routes = [*routes_of(about, Files(), self._overview), *proxied]
         # Longest paths first, or a verb would be read as part of the name.
         self._routes = sorted(routes, key=lambda route: -route.path.count("/"))
         self._by_resource: dict[str, list[Route]] = {}
@@ -160,7 +160,7 @@ class Gateway:
 
     def _routes_through(self, cluster: Cluster, token: str) -> list[Route]:
         sessions = SessionRoutes(cluster, self._options.node, token)
-        resources: list[Resource] = [
+        return routes_of(
             sessions,
             LockRoutes(cluster, sessions),
             TransactionRoutes(cluster, sessions, self._idempotency),
@@ -169,8 +169,7 @@ class Gateway:
             LockViews(cluster, self._replica),
             QueueViews(cluster, self._queues),
             CacheViews(cluster, self._caches, self._replica),
-        ]
-        return [route for each in resources for route in each.routes()]
+        )
 
     async def start(self, listening: socket.socket, tls: ssl.SSLContext | None = None) -> None:
         loop = asyncio.get_running_loop()
@@ -235,13 +234,14 @@ class Gateway:
             rights = self._authorize(request, route)
             if self._in_flight > REQUESTS_MAX:
                 text = f"{REQUESTS_MAX} requests are in progress at this node; retry later"
-                raise HttpError(429, "Busy", text, {"Retry-After": RETRY_AFTER_S})
+                raise HttpError(429, "Busy", text)
         if route is None:
             raise _no_route(request.method, methods)
         takes_body = route.method == "POST" or route.raw
         body = await _body(request, route) if takes_body else b""
         target = target._replace(rest=rest)
-        checked = Request(route.method, target, headers, body, message, rights)
+        query = route.parse_query(target.query)
+        checked = Request(route.method, target, headers, body, message, rights, query)
         if self._users is not None and rights is not NODE and route.path in self._proxied:
             return await self._users.handle(route, checked)
         return await route.handler(checked)
@@ -262,9 +262,7 @@ class Gateway:
             if needed == ADMIN and not rights.user.admin:
                 raise HttpError(403, "PermissionDenied", "this route needs the admin role")
             if needed == FILTERED and rights is not NODE and not access.is_current():
-                raise HttpError(
-                    503, "Unavailable", OUT_OF_DATE.text, {"Retry-After": RETRY_AFTER_S}
-                )
+                raise HttpError(503, "Unavailable", OUT_OF_DATE.text)
         except HttpError as error:
             if access is not None and error.status != 503:
                 # The route's template, because the path may hold a session's secret id.

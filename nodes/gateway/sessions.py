@@ -7,20 +7,22 @@ it can act as the session, at any node.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Sequence
-from typing import Annotated
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Annotated, NamedTuple
 
 import msgspec
 
 from . import paths, principals
 from .cluster import Cluster
 from .errors import HttpError
-from .openapi import json_body, parameter, responses
-from .routing import Request, Response, Route
+from .openapi import parameter
+from .routing import Request, Response, route
 
 TTL_S = 30.0
 Ttl = Annotated[float, msgspec.Meta(ge=1, le=3600)]
 Name = Annotated[str, msgspec.Meta(max_length=64, pattern=r"^[ -~]*$(?!\n)")]
+ID = parameter("id", "the secret id of the session")
 
 
 class SessionBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -38,6 +40,22 @@ class SessionOpened(msgspec.Struct):
     ttl: float
 
 
+class SessionEnded(msgspec.Struct):
+    """The session has ended, or did not exist."""
+
+    ended: bool = True
+
+
+class Session(NamedTuple):
+    """`private`: only this request knows the id. An id derived from an Idempotency-Key is not,
+    because a retry may be using it."""
+
+    id: str
+    principal: int
+    private: bool
+    ttl_s: float
+
+
 class SessionRoutes:
     """Also opens sessions for the lock and transaction routes."""
 
@@ -46,62 +64,46 @@ class SessionRoutes:
         self._node = node
         self._secret = secret
 
-    def routes(self) -> Sequence[Route]:
-        identity = parameter("id", "the secret id of the session")
-        return [
-            Route("POST", "/session", self.open, {
-                "summary": "Open a session",
-                **json_body(SessionBody),
-                **responses({200: SessionOpened}, 400, 408, 413, 415, 417),
-            }),
-            Route("PUT", "/session/{id}", self.keep_alive, {
-                "summary": "Keep a session alive",
-                "parameters": [identity],
-                **responses({200: SessionOpened}, 400, 404),
-            }),
-            Route("DELETE", "/session/{id}", self.end, {
-                "summary": "End a session and release its locks",
-                "parameters": [identity],
-                **responses({200: SessionEnded}, 400),
-            }),
-        ]  # fmt: skip
-
+    @route("POST /session", SessionOpened, body=SessionBody)
     async def open(self, request: Request) -> Response:
-        request.parameters()
+        """Open a session."""
         body = request.json(SessionBody)
-        session, private = self.new_id(request)
-        ttl_s = await self.open_for(session, body.ttl, body.name, private=private)
-        return Response(SessionOpened(session, ttl_s))
+        async with self.session_for(request, None, body.ttl, body.name) as session:
+            return Response(SessionOpened(session.id, session.ttl_s))
 
+    @route("PUT /session/{id}", SessionOpened, ID, errors=[404])
     async def keep_alive(self, request: Request) -> Response:
-        request.parameters()
+        """Keep a session alive."""
         session = request.target.rest or ""
         ttl_s = await self._cluster.keep_alive(self.principal(session))
         return Response(SessionOpened(session, ttl_s))
 
+    @route("DELETE /session/{id}", SessionEnded, ID)
     async def end(self, request: Request) -> Response:
-        request.parameters()
+        """End a session and release its locks."""
         if principal := principals.client_of(request.target.rest or ""):
             await self._cluster.end_session(principal)
         return Response(SessionEnded())
 
-    def new_id(self, request: Request) -> tuple[str, bool]:
-        """Return a session id and whether it is private to this request. An id derived from an
-        Idempotency-Key is not, because a retry may be using it."""
+    @asynccontextmanager
+    async def session_for(
+        self, request: Request, given: str | None, ttl_s: float, name: str = ""
+    ) -> AsyncIterator[Session]:
+        """Yield the `given` session, or open one. A failure ends it if it is private."""
         key = request.idempotency_key()
+        if given is not None:
+            yield Session(given, self.principal(given), private=False, ttl_s=ttl_s)
+            return
+        session = secrets.token_hex(principals.ID_BYTES)
         if key:
             path = f"{request.target.resource}/{paths.decode(request.target.rest or '')}"
-            return principals.from_key(key, path, self._secret), False
-        return secrets.token_hex(principals.ID_BYTES), True
-
-    async def open_for(self, session: str, ttl_s: float, name: str, *, private: bool) -> float:
-        """Open the session with this id and return its ttl. On failure, end it if `private`."""
-        principal = principals.client_of(session)
+            session = principals.from_key(key, path, self._secret)
+        principal, private = principals.client_of(session), not key
         try:
             ttl_s = await self._cluster.open_session(principal, ttl_s, name or f"http@{self._node}")
             if not private:  # it may have been open for a while
                 ttl_s = await self._cluster.keep_alive(principal)
-            return ttl_s
+            yield Session(session, principal, private, ttl_s)
         except BaseException:
             if private:
                 self._cluster.forget_session(principal)
@@ -115,9 +117,3 @@ class SessionRoutes:
             text = "a session id has 32 hexadecimal digits; open a session: POST /session"
             raise HttpError(404, "SessionExpired", text)
         return principal
-
-
-class SessionEnded(msgspec.Struct):
-    """The session has ended, or did not exist."""
-
-    ended: bool = True

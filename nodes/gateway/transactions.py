@@ -6,7 +6,6 @@ once, and its requests get 409 with the cycle until it is ended.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Annotated
 
 import msgspec
@@ -15,9 +14,13 @@ from .cluster import Cluster
 from .errors import HttpError
 from .idempotency import IdempotencyCache
 from .locks import operation_number
-from .openapi import json_body, parameter, responses
-from .routing import Request, Response, Route
+from .openapi import parameter, query
+from .routing import Request, Response, route
 from .sessions import TTL_S, SessionRoutes, Ttl
+
+ID = parameter("id", "the transaction id", type="integer", minimum=1)
+SESSION = query("session", "the owning session's id", required=True)
+ABORT = query("abort", "true: end it without reporting a deadlock", enum=["true", "false"])
 
 
 class TransactionBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -48,57 +51,33 @@ class TransactionRoutes:
         self._sessions = sessions
         self._idempotency = idempotency
 
-    def routes(self) -> Sequence[Route]:
-        number = parameter("id", "the transaction id", type="integer", minimum=1)
-        session = parameter("session", "the owning session's id", place="query", required=True)
-        abort = parameter("abort", "true: end it without reporting a deadlock", place="query",
-                          enum=["true", "false"])  # fmt: skip
-        return [
-            Route("POST", "/transaction", self.begin, {
-                "summary": "Begin a transaction; acquire its locks with POST /lock/{name}",
-                **json_body(TransactionBody),
-                **responses({200: TransactionBegun}, 400, 404, 408, 413, 415, 417),
-            }),
-            Route("DELETE", "/transaction/{id}", self.end, {
-                "summary": "End a transaction; 409 with the cycle if it was a deadlock victim",
-                "parameters": [number, session, abort],
-                **responses({200: TransactionEnded}, 400, 404, 409),
-            }),
-        ]  # fmt: skip
-
+    @route("POST /transaction", TransactionBegun, body=TransactionBody, errors=[404])
     async def begin(self, request: Request) -> Response:
-        request.parameters()
+        """Begin a transaction; acquire its locks with POST /lock/{name}."""
         body = request.json(TransactionBody)
         return await self._idempotency.once_shielded(
             request, "begin", lambda: self._begin(request, body)
         )
 
     async def _begin(self, request: Request, body: TransactionBody) -> Response:
-        private, session = False, body.session
-        if session is None:
-            session, private = self._sessions.new_id(request)
-            await self._sessions.open_for(session, body.ttl, "", private=private)
-        principal = self._sessions.principal(session)
-        try:
-            number = await self._cluster.begin(principal)
-        except BaseException:
-            if private:
-                self._cluster.forget_session(principal)
-            raise
+        async with self._sessions.session_for(request, body.session, body.ttl) as session:
+            number = await self._cluster.begin(session.principal)
 
         def confirm(written: bool) -> None:
-            if not written and private:
-                self._cluster.forget_session(principal)
+            if not written and session.private:
+                self._cluster.forget_session(session.principal)
             elif not written:
-                self._cluster.forget_transaction(principal, number)
+                self._cluster.forget_transaction(session.principal, number)
 
-        begun = TransactionBegun(number, session)
+        begun = TransactionBegun(number, session.id)
         if request.idempotency_key():
             return Response(begun)  # keep it: a retry may still fetch this response
         return Response(begun, confirm=confirm)
 
+    @route("DELETE /transaction/{id}", TransactionEnded, ID, SESSION, ABORT, errors=[404, 409])
     async def end(self, request: Request) -> Response:
-        given = request.parameters("session", "abort")
+        """End a transaction; 409 with the cycle if it was a deadlock victim."""
+        given = request.query
         number = operation_number(request.target.rest or "", "transaction")
         if "session" not in given:
             text = "session is required: DELETE /transaction/ID?session=…"

@@ -13,7 +13,7 @@ from ...bus import descriptors
 from ...protocols.users.messages import User
 from ..access.control import AccessControl
 from .cluster import Cluster
-from .errors import RETRY_AFTER_S, HttpError
+from .errors import HttpError
 from .routing import Handler, Request, Response, Route
 
 CLIENTS_MAX = 128
@@ -56,10 +56,10 @@ class UserClients:
                 self._close(idle)
         if descriptors.lowest_free() >= descriptors.ceiling(descriptors.FOR_HTTP):
             text = "this node has no file descriptors to spare for another user; retry later"
-            raise HttpError(429, "Busy", text, {"Retry-After": RETRY_AFTER_S})
+            raise HttpError(429, "Busy", text)
         if len(self._clients) >= most:
             text = f"{most} users have requests in progress at this node; retry later"
-            raise HttpError(429, "Busy", text, {"Retry-After": RETRY_AFTER_S})
+            raise HttpError(429, "Busy", text)
         cluster, routes = self._connect(user)
         return _Client(cluster, {(route.method, route.path): route.handler for route in routes})
 

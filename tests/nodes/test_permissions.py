@@ -145,7 +145,7 @@ def test_every_request_has_a_permission():
 def test_every_route_has_a_permission():
     routes = Gateway(GatewayOptions("n", ["tcp://127.0.0.1:1"]), dict)._routes
     assert {r.path for r in routes} == set(http.PERMISSIONS), "see nodes/gateway/permissions.py"
-    assert all(r.open == (http.PERMISSIONS[r.path] == http.PUBLIC) for r in routes)
+    assert {r.path for r in routes if r.open} == {"/", "/static/{name}", "/health", "/live"}
 
 
 def test_every_request_is_denied_without_its_rule(node):
@@ -377,7 +377,7 @@ def test_a_full_gateway_replaces_only_idle_clients(node, monkeypatch):
         await call("bob")
         await clients.close()
 
-    route = routing.Route("GET", "/", handler, {})
+    route = routing.Route("GET", "/", handler, "", {})
     clients = http_users.UserClients(node.access, lambda user: (cluster, [route]))
     asyncio.run(main())
     assert cluster.close.await_count == 2

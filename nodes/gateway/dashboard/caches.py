@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from itertools import zip_longest
 from typing import Literal
 
@@ -16,10 +15,9 @@ from ....clients.errors import expect
 from ....protocols.mesi.messages import READS_MAX, Inspect, Inspected
 from ....protocols.users.rules import CACHE, Rights
 from ..cluster import Cluster
-from ..routing import Route
 from .listing import Listing, Shared, select
 from .locks import LocalReplica
-from .queries import Named, route
+from .queries import Named, view
 
 
 class CacheListing(Listing):
@@ -81,19 +79,17 @@ class CacheViews:
         self._caches = caches
         self._replica = replica
 
-    def routes(self) -> Sequence[Route]:
-        return [
-            route("GET", "/api/caches", self.page, "Search, sort and page caches"),
-            route("GET", "/api/cache/line", self.line, "A key's MESI state at each holder"),
-        ]
-
+    @view("GET /api/caches")
     async def page(self, query: CacheListing, rights: Rights) -> CachePage:
+        """Search, sort and page caches."""
         caches = await self._caches.get()
         value = None if query.sort == "name" else lambda name: getattr(caches[name], query.sort)
         page, total = await select(list(caches), value, query, rights, CACHE)
         return CachePage([CacheRow(*caches[name]) for name in page], total)
 
+    @view("GET /api/cache/line")
     async def line(self, query: KeyQuery, rights: Rights) -> LineStates:
+        """A key's MESI state at each holder."""
         driver, inspect = self._cluster.driver, Inspect(query.name, query.key)
         call = Call("mesi", inspect, key=f"{query.name}/{query.key}")
         home = expect(await driver.request(call), Inspected)

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from importlib.resources import files
 
 from ..errors import HttpError
-from ..openapi import parameter, responses
-from ..routing import Request, Response, Route
+from ..openapi import parameter
+from ..routing import Request, Response, route
 
 POLICY = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
@@ -22,24 +21,22 @@ FILES = {
     for file in (files(__package__) / "static").iterdir()
     if (kind := TYPES.get(file.name.rpartition(".")[2]))
 }
+NAME = parameter("name", "the file's name", enum=sorted(FILES))
 
 
-def routes() -> Sequence[Route]:
-    return [
-        Route("GET", "/", _file, {
-            "summary": "The dashboard", **responses({200: "text/html"}, 400),
-        }, open=True),
-        Route("GET", "/static/{name}", _file, {
-            "summary": "A file of the dashboard",
-            "parameters": [parameter("name", "the file's name", enum=sorted(FILES))],
-            **responses({200: " ".join(TYPES.values())}, 400, 404),
-        }, open=True),
-    ]  # fmt: skip
+class Files:
+    @route("GET /", "text/html")
+    async def index(self, request: Request) -> Response:
+        """The dashboard."""
+        return _file("index.html")
+
+    @route("GET /static/{name}", " ".join(TYPES.values()), NAME, errors=[404])
+    async def static(self, request: Request) -> Response:
+        """A file of the dashboard."""
+        return _file(request.target.rest)
 
 
-async def _file(request: Request) -> Response:
-    request.parameters()
-    name = request.target.rest if request.target.resource else "index.html"
+def _file(name: str | None) -> Response:
     if name not in FILES:
         raise HttpError(404, "NotFound", "no such file; the dashboard is at /")
     content, kind = FILES[name]

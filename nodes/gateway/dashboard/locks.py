@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from itertools import islice
 from time import monotonic
 from typing import Literal
@@ -23,9 +23,8 @@ from ....protocols.users.rules import LOCK, READ, Rights
 from ...access.redaction import HIDDEN
 from ...engine.engine import Engine
 from ..cluster import Cluster
-from ..routing import Route
 from .listing import Listing, select
-from .queries import Affected, Count, Limit, Named, route
+from .queries import Affected, Count, Limit, Named, view
 
 CLAIMS_LISTED = 3
 EDGES_PER_LOCK = 6
@@ -144,15 +143,9 @@ class LockViews:
         self._cluster = cluster
         self._replica = replica
 
-    def routes(self) -> Sequence[Route]:
-        return [
-            route("GET", "/api/locks", self.page, "Search, sort and page locks"),
-            route("GET", "/api/waits", self.graph, "The wait-for graph and deadlock victims"),
-            route("GET", "/api/lock", self.one, "A lock's holders and waiters, with ages"),
-            route("POST", "/api/lock/release", self.release, "Release a lock by force"),
-        ]
-
+    @view("GET /api/locks")
     async def page(self, query: LockListing, rights: Rights) -> LockPage:
+        """Search, sort and page locks."""
         index = self._replica.locks.index
         holders, waits, upgrading = index.holders, index.waits, index.upgrading
         names = [*holders, *(name for name in waits if name not in holders)]
@@ -165,11 +158,15 @@ class LockViews:
         leader, _ = self._replica.engine.log.leader(CONTROL)
         return LockPage(rows, total, bool(leader), max(2.0, len(names) / 10_000))
 
+    @view("GET /api/lock")
     async def one(self, query: LockQuery, rights: Rights) -> LockRow:
+        """A lock's holders and waiters, with ages."""
         await self._cluster.lock(query.name)  # the leader checks the caller's rules
         return self._lock(query.name, query.offset, query.limit)
 
+    @view("GET /api/waits")
     async def graph(self, query: GraphQuery, rights: Rights) -> WaitGraph:
+        """The wait-for graph and deadlock victims."""
         index = self._replica.locks.index
         names, total = await select(
             list(index.waits | index.upgrading),
@@ -190,7 +187,9 @@ class LockViews:
             ]
         return WaitGraph(edges, more, self._victims(rights))
 
+    @view("POST /api/lock/release")
     async def release(self, query: ReleaseQuery, rights: Rights) -> Affected:
+        """Release a lock by force."""
         if query.token:
             found = await self._cluster.lock(query.name)
             if [lock.token for lock in found.locks] != [query.token]:

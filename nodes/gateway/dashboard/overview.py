@@ -19,9 +19,8 @@ from ...monitoring.history import PERIOD_S, SAMPLES
 from ...monitoring.reasons import Cause, Reason
 from ..about import StoreHealth
 from ..cluster import Cluster
-from ..routing import Route
 from .listing import Shared
-from .queries import NoQuery, route
+from .queries import NoQuery, view
 
 PAUSE_S = 0.1
 """Between the samples that confirm an outage."""
@@ -100,10 +99,9 @@ class Overview:
         self._shared = Shared(self._read)
         self._histories: dict[str, tuple[float, list[list[float]]]] = {}
 
-    def routes(self) -> Sequence[Route]:
-        return [route("GET", "/api/cluster", self.get, "Health, nodes, partitions and recent load")]
-
+    @view("GET /api/cluster")
     async def get(self, query: NoQuery, rights: Rights) -> ClusterOverview:
+        """Health, nodes, partitions and recent load."""
         # A failed node must show at once, even while a large cluster's reading is reused.
         if (answering := await self._cluster.answering()) != self._answering:
             self._answering = answering

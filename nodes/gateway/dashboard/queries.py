@@ -5,16 +5,14 @@ Names travel in the query string, so none can be mistaken for a route or rewritt
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Annotated, Any, get_type_hints
 
 import msgspec
 
 from ....clients.arguments import check_name
-from ....protocols.users.rules import Rights
 from ..errors import HttpError
-from ..openapi import responses
-from ..routing import Request, Response, Route
+from ..routing import H, Request, Response, route
 
 Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 Limit = Annotated[int, msgspec.Meta(ge=1, le=200)]
@@ -34,27 +32,31 @@ class Affected(msgspec.Struct):
     count: int
 
 
-def route(
-    method: str, path: str, handler: Callable[[Any, Rights], Awaitable[object]], summary: str
-) -> Route:
+def view(target: str) -> Callable[[H], H]:
+    """Like `route`, for a method that takes a query and the caller's rights, and returns JSON."""
+    return lambda handler: _declare(target, handler)
+
+
+def _declare(target: str, handler: Any) -> Any:
     hints = get_type_hints(handler)
     kind = hints["query"]
     schema = msgspec.json.schema(kind)["$defs"][kind.__name__]
-
-    async def handle(request: Request) -> Response:
-        if request.body.strip() not in (b"", b"{}"):
-            raise HttpError(400, "BadRequest", "this route takes query parameters and no body")
-        try:
-            query = msgspec.convert(request.parameters(*schema["properties"]), kind, strict=False)
-        except msgspec.ValidationError as error:
-            raise HttpError(400, "BadRequest", f"invalid query parameter: {error}") from None
-        if isinstance(query, Named):
-            check_name(query.name, path.split("/")[2])
-        return Response(await handler(query, request.rights))
-
     parameters = [
         {"name": name, "in": "query", "required": name in schema["required"], "schema": field}
         for name, field in schema["properties"].items()
     ]
-    described = responses({200: hints["return"]}, 400, 404, 408, 409, 413, 415)
-    return Route(method, path, handle, {"summary": summary, "parameters": parameters, **described})
+
+    async def handle(resource: object, request: Request) -> Response:
+        if request.body.strip() not in (b"", b"{}"):
+            raise HttpError(400, "BadRequest", "this route takes query parameters and no body")
+        try:
+            query = msgspec.convert(request.query, kind, strict=False)
+        except msgspec.ValidationError as error:
+            raise HttpError(400, "BadRequest", f"invalid query parameter: {error}") from None
+        if isinstance(query, Named):
+            check_name(query.name, target.split("/")[2])
+        return Response(await handler(resource, query, request.rights))
+
+    route(target, hints["return"], *parameters, errors=[404, 408, 409, 413, 415])(handler)
+    handler.route = handler.route._replace(handler=handle)
+    return handler

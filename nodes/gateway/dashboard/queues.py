@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import codecs
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from time import monotonic
 from typing import Annotated, Literal, NamedTuple
 
@@ -22,9 +22,8 @@ from ..cluster import Cluster
 from ..errors import HttpError
 from ..locks import operation_number
 from ..queues import QueueStats
-from ..routing import Route
 from .listing import Listing, Shared, select
-from .queries import Affected, Limit, Named, route
+from .queries import Affected, Limit, Named, view
 
 PARTITION_S = 2.0
 RATE_WINDOW_MAX_S = 60.0
@@ -159,49 +158,52 @@ class QueueViews:
         self._cluster = cluster
         self._readings = readings
 
-    def routes(self) -> Sequence[Route]:
-        return [
-            route("GET", "/api/queues", self.page, "Search, sort and page queues"),
-            route("GET", "/api/queue", self.one, "A queue's statistics and settings"),
-            route("GET", "/api/queue/messages", self.messages, "Peek at messages or dead letters"),
-            route("POST", "/api/queue/pause", self.pause, "Stop deliveries"),
-            route("POST", "/api/queue/resume", self.resume, "Resume deliveries"),
-            route("POST", "/api/queue/purge", self.purge, "Delete ready and delayed messages"),
-            route("POST", "/api/queue/redrive", self.redrive, "Requeue one dead letter, or all"),
-        ]
-
+    @view("GET /api/queues")
     async def page(self, query: QueueListing, rights: Rights) -> QueuePage:
+        """Search, sort and page queues."""
         found = await self._readings.get()
         page, total = await select(
             list(found.queues), found.value(query.sort), query, rights, QUEUE
         )
         return QueuePage([found.row(name) for name in page], total, found.unavailable)
 
+    @view("GET /api/queue")
     async def one(self, query: Named, rights: Rights) -> QueueStats:
+        """A queue's statistics and settings."""
         queue = await self._existing(query)
         return msgspec.convert(await queue.stats(), QueueStats)
 
+    @view("GET /api/queue/messages")
     async def messages(self, query: MessageQuery, rights: Rights) -> MessagePage:
+        """Peek at messages or dead letters."""
         queue, end = await self._existing(query), query.offset + query.limit
         found = await (queue.dead_letters if query.dead else queue.peek)(min(end + 1, PEEK_MAX))
         return MessagePage([_message(one) for one in found[query.offset : end]], len(found) > end)
 
+    @view("POST /api/queue/pause")
     async def pause(self, query: Named, rights: Rights) -> QueueStats:
+        """Stop deliveries."""
         await (await self._existing(query)).pause()
         self._readings.expire()
         return await self.one(query, rights)
 
+    @view("POST /api/queue/resume")
     async def resume(self, query: Named, rights: Rights) -> QueueStats:
+        """Resume deliveries."""
         await (await self._existing(query)).resume()
         self._readings.expire()
         return await self.one(query, rights)
 
+    @view("POST /api/queue/purge")
     async def purge(self, query: Named, rights: Rights) -> Affected:
+        """Delete ready and delayed messages."""
         count = await (await self._existing(query)).purge()
         self._readings.expire()
         return Affected(count)
 
+    @view("POST /api/queue/redrive")
     async def redrive(self, query: RedriveQuery, rights: Rights) -> Affected:
+        """Requeue one dead letter, or all."""
         ids = [str(operation_number(query.id, "message id"))] if isinstance(query.id, str) else None
         count = await (await self._existing(query)).redrive(ids)
         self._readings.expire()

@@ -29,7 +29,7 @@ from coterie.nodes.gateway.idempotency import IdempotencyCache
 from coterie.nodes.gateway.locks import LockBody, LockRoutes
 from coterie.nodes.gateway.openapi import document
 from coterie.nodes.gateway.queues import QueueRoutes
-from coterie.nodes.gateway.routing import Request
+from coterie.nodes.gateway.routing import Request, routes_of
 from coterie.nodes.gateway.sessions import SessionBody, SessionRoutes
 
 
@@ -105,8 +105,10 @@ def test_query_parameters_are_parsed_and_invalid_ones_rejected() -> None:
     assert paths.parameters("prefix=a%2Fb") == {"prefix": "a/b"}
     for query in ("a", "a=1&a=2", "a=1&&b=2", "a=%ff", "&".join(f"k{n}=" for n in range(17))):
         assert refused(paths.parameters, query) == 400
-    asked = Request("GET", paths.split("/lock?prefix=a&x=1"), {}, b"")
-    assert refused(asked.parameters, "prefix") == 400
+    nobody: Any = None
+    listing = routes_of(LockRoutes(nobody, nobody))[0]
+    assert listing.parse_query("prefix=a&after=1") == {"prefix": "a", "after": "1"}
+    assert refused(listing.parse_query, "prefix=a&x=1") == 400
 
 
 HOSTS = {
@@ -248,7 +250,7 @@ def test_errors_have_a_fitting_status(error: CoterieError, status: int) -> None:
 
 def test_the_openapi_document_lists_every_route() -> None:
     sessions: Any = SessionRoutes(None, "node1", "")  # type: ignore[arg-type]
-    routes = [*sessions.routes(), *LockRoutes(None, sessions).routes()]  # type: ignore[arg-type]
+    routes = routes_of(sessions, LockRoutes(None, sessions))  # type: ignore[arg-type]
     told = document(routes, "1", token=True)
     assert set(told["paths"]) == {"/session", "/session/{id}", "/lock", "/lock/{name}"}
     assert set(told["paths"]["/lock/{name}"]) == {"get", "post", "delete"}
