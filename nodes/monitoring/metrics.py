@@ -6,6 +6,8 @@ Names follow Prometheus conventions: they carry their unit, and counters end in 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
+from itertools import accumulate, chain
 from typing import Any
 
 from prometheus_client import CollectorRegistry, generate_latest
@@ -124,13 +126,17 @@ class _Status(Collector):
 
     def collect(self) -> Iterable[Metric]:
         status = self._status
-        yield from _of_groups(status["node"], status["raft"]["groups"])
-        yield from _of_process(status["node"], status["process"])
-        yield from _of_plugins(status)
+        for metric in chain(
+            _of_groups(status["raft"]["groups"]),
+            _of_process(status["process"]),
+            _of_plugins(status),
+        ):
+            for sample in metric.samples:
+                sample.labels["node"] = status["node"]
+            yield metric
 
 
-def _of_groups(node: str, groups: Mapping[Any, Any]) -> Iterator[Metric]:
-    labels = ("node", "group")
+def _of_groups(groups: Mapping[Any, Any]) -> Iterator[Metric]:
     for name, text, key in (
         ("term", "Raft term.", "term"),
         ("log_first_index", "Index of the first entry kept in the log.", "first_index"),
@@ -139,139 +145,89 @@ def _of_groups(node: str, groups: Mapping[Any, Any]) -> Iterator[Metric]:
         ("commit_index", "Index of the last entry known to be committed.", "commit"),
         ("applied_index", "Index of the last entry applied.", "applied"),
     ):
-        yield _gauge(f"coterie_raft_{name}", text, labels, {
-            (node, str(number)): group[key] for number, group in groups.items()
-        })  # fmt: skip
-    yield _gauge("coterie_raft_lag_entries", "Committed entries not applied yet.", labels, {
-        (node, str(number)): group["commit"] - group["applied"] for number, group in groups.items()
-    })  # fmt: skip
-    yield _gauge("coterie_raft_role", "1 for the role this node has.", (*labels, "role"), {
-        (node, str(number), role): int(group["role"] == role)
+        yield _gauge(f"raft_{name}", text, {n: group[key] for n, group in groups.items()}, "group")
+    lags = {number: group["commit"] - group["applied"] for number, group in groups.items()}
+    yield _gauge("raft_lag_entries", "Committed entries not applied yet.", lags, "group")
+    roles = {(n, role): group["role"] == role for n, group in groups.items() for role in ROLES}
+    yield _gauge("raft_role", "1 for the role this node has.", roles, "group", "role")
+    lags = {
+        (number, peer): group["last_index"] - match
         for number, group in groups.items()
-        for role in ROLES
-    })  # fmt: skip
-    yield _gauge(
-        "coterie_raft_peer_lag_entries",
-        "Entries of the leader's log that a peer is not known to have; leaders only.",
-        (*labels, "peer"),
-        {
-            (node, str(number), peer): group["last_index"] - match
-            for number, group in groups.items()
-            for peer, match in group["match"].items()
-        },
-    )
+        for peer, match in group["match"].items()
+    }
+    text = "Entries of the leader's log that a peer is not known to have; leaders only."
+    yield _gauge("raft_peer_lag_entries", text, lags, "group", "peer")
 
 
-def _of_process(node: str, process: Mapping[str, Any]) -> Iterator[Metric]:
-    healthy: Samples = {(node,): int(not process["health"])}
-    yield _gauge("coterie_healthy", "1 while /health returns 200.", ("node",), healthy)
-    info = ("node", "durability", "insecure")
-    yield _gauge("coterie_node_info", "Always 1; the labels show settings.", info, {
-        (node, process["durability"], str(process["insecure"]).lower()): 1
-    })  # fmt: skip
+def _of_process(process: Mapping[str, Any]) -> Iterator[Metric]:
+    yield _gauge("healthy", "1 while /health returns 200.", not process["health"])
+    info = {(process["durability"], str(process["insecure"]).lower()): 1}
+    yield _gauge("node_info", "Always 1; the labels show settings.", info, "durability", "insecure")
     for name, text, key in (
         ("up_seconds", "Seconds since the node's process began.", "up_s"),
         ("memory_bytes", "Resident memory.", "memory_bytes"),
         ("log_backlog_records", "Records that wait for the disk.", "log_backlog"),
         ("operations_a_turn_max", "Most operations received in one turn.", "operations_a_turn_max"),
     ):
-        yield _gauge(f"coterie_{name}", text, ("node",), {(node,): process[key]})
-    yield _gauge(
-        "coterie_log_write_seconds",
-        "Quantiles of the last 1,024 writes to the log with their sync.",
-        ("node", "quantile"),
-        {
-            (node, "0.5"): process["log_write_ms_p50"] / 1000,
-            (node, "0.99"): process["log_write_ms_p99"] / 1000,
-        },
-    )
-    yield _counter("coterie_cpu_seconds", "CPU time used.", ("node",), {
-        (node,): process["cpu_s"]
-    })  # fmt: skip
-    yield _counter("coterie_operations", "Operations received from clients.", ("node",), {
-        (node,): process["operations"]
-    })  # fmt: skip
-    yield _histogram("coterie_turn_seconds", "Turns of the node's loop.", ("node",), {
-        (node,): process["turn"]
-    })  # fmt: skip
-    yield from _of_bus(node, process)
+        yield _gauge(name, text, process[key])
+    writes = {"0.5": process["log_write_ms_p50"] / 1000, "0.99": process["log_write_ms_p99"] / 1000}
+    text = "Quantiles of the last 1,024 writes to the log with their sync."
+    yield _gauge("log_write_seconds", text, writes, "quantile")
+    yield _counter("cpu_seconds", "CPU time used.", process["cpu_s"])
+    yield _counter("operations", "Operations received from clients.", process["operations"])
+    yield _histogram("turn_seconds", "Turns of the node's loop.", process["turn"])
+    yield from _of_bus(process)
     if process.get("store"):
-        yield from _of_store(node, process["store"])
+        yield from _of_store(process["store"])
 
 
-def _of_store(node: str, store: Mapping[str, Any]) -> Iterator[Metric]:
-    for name, text, key in (
-        ("up", "1 while the cache's store answers without errors.", "up"),
-        ("full", "1 while the store is at its memory limit.", "full"),
-        ("running_tasks", "Requests in flight to the store.", "running"),
-        ("waiting_tasks", "Requests queued for the store.", "waiting"),
-    ):
-        yield _gauge(f"coterie_store_{name}", text, ("node",), {(node,): int(store[key])})
+def _of_store(store: Mapping[str, Any]) -> Iterator[Metric]:
+    yield _gauge("store_up", "1 while the cache's store answers without errors.", store["up"])
+    yield _gauge("store_full", "1 while the store is at its memory limit.", store["full"])
+    yield _gauge("store_running_tasks", "Requests in flight to the store.", store["running"])
+    yield _gauge("store_waiting_tasks", "Requests queued for the store.", store["waiting"])
     outcomes = {"done": 0, "no_store": 0, "store_unsure": 0, "not_leader": 0, **store["outcomes"]}
-    yield _counter("coterie_store_tasks", "Store requests, by outcome.", ("node", "outcome"), {
-        (node, outcome): count for outcome, count in outcomes.items()
-    })  # fmt: skip
-    yield _histogram("coterie_store_task_seconds", "Duration of store requests.", ("node",), {
-        (node,): store["duration"]
-    })  # fmt: skip
+    yield _counter("store_tasks", "Store requests, by outcome.", outcomes, "outcome")
+    yield _histogram("store_task_seconds", "Duration of store requests.", store["duration"])
 
 
-def _of_bus(node: str, process: Mapping[str, Any]) -> Iterator[Metric]:
-    yield _counter(
-        "coterie_dropped", "Frames and messages dropped, by cause.", ("node", "cause"),
-        {(node, cause): count for cause, count in process["dropped"].items()},
-    )  # fmt: skip
-    yield _gauge("coterie_bus_connections", "Incoming connections.", ("node", "role"), {
-        (node, role): count for role, count in process["connections"].items()
-    })  # fmt: skip
+def _of_bus(process: Mapping[str, Any]) -> Iterator[Metric]:
+    yield _counter("dropped", "Frames and messages dropped, by cause.", process["dropped"], "cause")
+    yield _gauge("bus_connections", "Incoming connections.", process["connections"], "role")
     for name, text in (
         ("descriptor_limit", "The limit of open files."),
         ("refusing_connections", "1 while too few descriptors are free for another client."),
     ):
-        yield _gauge(f"coterie_{name}", text, ("node",), {(node,): int(process[name])})
+        yield _gauge(name, text, process[name])
     for unit in ("frames", "bytes"):
-        yield _counter(
-            f"coterie_bus_{unit}",
-            f"{unit.capitalize()} through the node's sockets.",
-            ("node", "role", "direction"),
-            {
-                (node, role, direction): traffic[f"{unit}_{direction}"]
-                for role, traffic in process["bus"].items()
-                for direction in ("in", "out")
-            },
-        )
+        totals = {
+            (role, direction): traffic[f"{unit}_{direction}"]
+            for role, traffic in process["bus"].items()
+            for direction in ("in", "out")
+        }
+        text = f"{unit.capitalize()} through the node's sockets."
+        yield _counter(f"bus_{unit}", text, totals, "role", "direction")
 
 
 def _of_plugins(status: Mapping[str, Any]) -> Iterator[Metric]:
-    node, process = status["node"], status["process"]
-    answers = process["answers"]
-    yield _counter("coterie_proposals", "Commands proposed on this node.", ("node",), {
-        (node,): status["proposals"]
-    })  # fmt: skip
-    yield _counter("coterie_reads", "Linearizable reads asked for on this node.", ("node",), {
-        (node,): status["reads"]
-    })  # fmt: skip
-    by_kind = ("node", "protocol", "result")
-    yield _counter("coterie_results", "Results answered to clients, by kind.", by_kind, {
-        (node, plugin, kind): count
-        for plugin, answered in answers.items()
-        for kind, count in answered["results"].items()
-    })  # fmt: skip
-    by_code = ("node", "protocol", "code")
-    yield _counter("coterie_failures", "Failures answered to clients, by code.", by_code, {
-        (node, plugin, code): count
-        for plugin, answered in answers.items()
-        for code, count in answered["failures"].items()
-    })  # fmt: skip
-    labels = ("node", "protocol")
-    yield _counter("coterie_hints", "Notifications sent to clients.", labels, {
-        (node, plugin): count for plugin, count in process["hints"].items()
-    })  # fmt: skip
-    yield _histogram("coterie_answer_seconds", "Time from request to response.", labels, {
-        (node, plugin): answered["answer"] for plugin, answered in answers.items()
-    })  # fmt: skip
+    process = status["process"]
+    yield _counter("proposals", "Commands proposed on this node.", status["proposals"])
+    yield _counter("reads", "Linearizable reads asked for on this node.", status["reads"])
+    for name, text, label in (
+        ("results", "Results answered to clients, by kind.", "result"),
+        ("failures", "Failures answered to clients, by code.", "code"),
+    ):
+        counts = {
+            (plugin, kind): count
+            for plugin, responses in process["answers"].items()
+            for kind, count in responses[name].items()
+        }
+        yield _counter(name, text, counts, "protocol", label)
+    yield _counter("hints", "Notifications sent to clients.", process["hints"], "protocol")
+    times = {plugin: responses["answer"] for plugin, responses in process["answers"].items()}
+    yield _histogram("answer_seconds", "Time from request to response.", times, "protocol")
     for plugin in (key for key in status if key not in PLUGINLESS):
-        yield from _of_plugin(node, plugin, status[plugin])
+        yield from _of_plugin(plugin, status[plugin])
 
 
 QUEUE_COUNTERS = (
@@ -285,19 +241,19 @@ COUNTERS = {
 """Plugin values exported as counters; all others are gauges."""
 
 
-def _of_plugin(node: str, plugin: str, report: Mapping[str, Any]) -> Iterator[Metric]:
+def _of_plugin(plugin: str, report: Mapping[str, Any]) -> Iterator[Metric]:
     for key, value in report.items():
         if isinstance(value, int | float) and not isinstance(value, bool):
             make = _counter if (plugin, key) in COUNTERS else _gauge
             text = f"The {plugin} protocol's {key!r} statistic on this node."
-            yield make(f"coterie_{plugin}_{key}", text, ("node",), {(node,): value})
+            yield make(f"{plugin}_{key}", text, value)
     if plugin == "queue":
-        yield from _of_queues(node, report["queues"])
+        yield from _of_queues(report["queues"])
     elif plugin == "mesi":
-        yield from _of_cache(node, report)
+        yield from _of_cache(report)
 
 
-def _of_cache(node: str, report: Mapping[str, Any]) -> Iterator[Metric]:
+def _of_cache(report: Mapping[str, Any]) -> Iterator[Metric]:
     cacher, homes, memory = report["cacher"], report["homes"], report["memory"]
     for make, name, text, value in (
         (_counter, "hits", "Reads served from this node's memory, with no fetch.", cacher["hits"]),
@@ -310,50 +266,48 @@ def _of_cache(node: str, report: Mapping[str, Any]) -> Iterator[Metric]:
         (_gauge, "dirty_lines", "Lines owned for write-back.", homes["dirty"]),
         (_gauge, "memory_limit_bytes", "--cache-memory-bytes, or 0.", memory["limit_bytes"]),
     ):
-        yield make(f"coterie_cache_{name}", text, ("node",), {(node,): value})
-    yield _counter("coterie_cache_misses", "Reads that needed a fetch.", ("node", "cause"), {
-        (node, cause): count for cause, count in cacher["misses"].items()
-    })  # fmt: skip
-    yield _gauge("coterie_cache_memory_bytes", "Values, with overhead.", ("node", "mode"), {
-        (node, mode): memory[f"{mode}_bytes"] for mode in ("durable", "volatile")
-    })  # fmt: skip
+        yield make(f"cache_{name}", text, value)
+    yield _counter("cache_misses", "Reads that needed a fetch.", cacher["misses"], "cause")
+    sizes = {mode: memory[f"{mode}_bytes"] for mode in ("durable", "volatile")}
+    yield _gauge("cache_memory_bytes", "Values, with overhead.", sizes, "mode")
 
 
-def _of_queues(node: str, queues: Mapping[str, Mapping[str, Any]]) -> Iterator[Metric]:
+def _of_queues(queues: Mapping[str, Mapping[str, Any]]) -> Iterator[Metric]:
     """Each queue by name, from the leader of its partition."""
     for key in next(iter(queues.values()), ()):
         make = _counter if key in QUEUE_COUNTERS else _gauge
         unit = {"bytes": "size_bytes", "oldest_s": "oldest_seconds"}.get(key, key)
         text = f"The {key!r} statistic of a queue, reported by its leader."
-        yield make(f"coterie_queues_{unit}", text, ("node", "queue"), {
-            (node, name): queue[key] for name, queue in queues.items()
-        })  # fmt: skip
+        yield make(f"queues_{unit}", text, {n: queue[key] for n, queue in queues.items()}, "queue")
 
 
-Samples = Mapping[tuple[str, ...], Any]
-"""Sample values by label values."""
+def _samples(values: Any, labels: tuple[str, ...]) -> Iterator[tuple[list[str], Any]]:
+    """`values` is one value without labels, a mapping with one, and keyed by tuples with more."""
+    for key, value in values.items() if labels else [((), values)]:
+        yield [str(key)] if len(labels) == 1 else list(map(str, key)), value
 
 
-def _gauge(name: str, text: str, labels: tuple[str, ...], samples: Samples) -> Metric:
-    family = GaugeMetricFamily(name, text, labels=labels)
-    for values, value in samples.items():
-        family.add_metric(values, value)
+def _simple(
+    kind: type[GaugeMetricFamily | CounterMetricFamily],
+    name: str,
+    text: str,
+    values: Any,
+    *labels: str,
+) -> Metric:
+    family = kind(f"coterie_{name}", text, labels=labels)
+    for key, value in _samples(values, labels):
+        family.add_metric(key, float(value))
     return family
 
 
-def _counter(name: str, text: str, labels: tuple[str, ...], samples: Samples) -> Metric:
-    family = CounterMetricFamily(name, text, labels=labels)
-    for values, value in samples.items():
-        family.add_metric(values, value)
-    return family
+_gauge = partial(_simple, GaugeMetricFamily)
+_counter = partial(_simple, CounterMetricFamily)
 
 
-def _histogram(name: str, text: str, labels: tuple[str, ...], samples: Samples) -> Metric:
-    family = HistogramMetricFamily(name, text, labels=labels)
-    for values, report in samples.items():
-        count, buckets = 0, []
-        for bound, counted in zip((*map(str, BOUNDS_S), "+Inf"), report["buckets"], strict=True):
-            count += counted
-            buckets.append((bound, count))
-        family.add_metric(values, buckets, report["ms_sum"] / 1000)
+def _histogram(name: str, text: str, values: Any, *labels: str) -> Metric:
+    family = HistogramMetricFamily(f"coterie_{name}", text, labels=labels)
+    for key, report in _samples(values, labels):
+        bounds = (*map(str, BOUNDS_S), "+Inf")
+        buckets = list(zip(bounds, accumulate(report["buckets"]), strict=True))
+        family.add_metric(key, buckets, report["ms_sum"] / 1000)
     return family
