@@ -6,11 +6,12 @@ with its event loop stalled.
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
+
+import click
 
 from ..local.cluster import LocalCluster
 
@@ -56,43 +57,33 @@ class CacheRun:
         }
 
 
-async def play(cache_run: CacheRun, cluster: LocalCluster, write: Callable[[str], object]) -> None:
+def play(cache_run: CacheRun, cluster: LocalCluster) -> None:
     """Run the demo, printing each step."""
-    await asyncio.to_thread(_play, cache_run, cluster, write)
+    click.echo("\nA cache: one program writes a price, another keeps it in its own memory.\n")
+    with cluster.client(name="writer") as writer, cluster.client(name="reader") as reader:
+        _run(cache_run, writer, reader)
 
 
-def _play(cache_run: CacheRun, cluster: LocalCluster, write: Callable[[str], object]) -> None:
-    write("\nA cache: one program writes a price, another keeps it in its own memory.\n\n")
-    try:
-        with cluster.client(name="writer") as writer, cluster.client(name="reader") as reader:
-            _run(cache_run, writer, reader, write)
-    except Exception as error:
-        cache_run.errors.append(f"the cache: {error!r}")
-        write(f"  {error!r}\n")
-
-
-def _run(
-    cache_run: CacheRun, writer: Client, reader: Client, write: Callable[[str], object]
-) -> None:
+def _run(cache_run: CacheRun, writer: Client, reader: Client) -> None:
     prices, near = writer.cache("prices"), reader.cache("prices", near=100)
     prices["apple"] = b"1.00"
     cache_run.check_read(near, b"1.00")
     cache_run.hits_per_s = hits_per_s(near)
-    write(
-        f"  the reader reads 1.00 out of its memory, {cache_run.hits_per_s:,.0f} times a second\n"
+    click.echo(
+        f"  the reader reads 1.00 out of its memory, {cache_run.hits_per_s:,.0f} times a second"
     )
     cache_run.write_s = seconds(lambda: prices.set("apple", b"1.10"))
     cache_run.check_read(near, b"1.10")
-    write(f"  1.10 is written in {cache_run.write_s * 1000:.1f} ms; the reader is invalidated\n")
+    click.echo(f"  1.10 is written in {cache_run.write_s * 1000:.1f} ms; the reader is invalidated")
     # Stall the reader's loop: it receives no invalidation and renews no lease.
     loop = reader._thread.attach()
     loop.call_soon_threadsafe(time.sleep, STALL_S)
-    write(f"  now the reader stalls for {STALL_S:g} s, and 1.20 is written …\n")
+    click.echo(f"  now the reader stalls for {STALL_S:g} s, and 1.20 is written …")
     cache_run.stalled_write_s = seconds(lambda: prices.set("apple", b"1.20"))
     cache_run.check_read(near, b"1.20")
-    write(
+    click.echo(
         f"  the write took {cache_run.stalled_write_s * 1000:,.0f} ms, until the reader's lease "
-        "expired;\n  the reader's next read returned 1.20\n"
+        "expired;\n  the reader's next read returned 1.20"
     )
 
 

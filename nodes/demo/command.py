@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import sys
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -106,10 +106,9 @@ class LockRun:
 class Table:
     """The live table: repainted in place on a terminal, otherwise printed as periodic lines."""
 
-    def __init__(self, run: LockRun, write: Callable[[str], object], terminal: bool) -> None:
+    def __init__(self, run: LockRun) -> None:
         self._run = run
-        self._write = write
-        self._terminal = terminal
+        self._terminal = sys.stdout.isatty()
         self._lines = 0
         self._began = time.monotonic()
 
@@ -123,7 +122,7 @@ class Table:
         run, elapsed = self._run, time.monotonic() - self._began
         if not self._terminal:
             counted = f"{run.grants:6} grants  {run.overlaps} overlaps"
-            self._write(f"{elapsed:5.1f} s  {counted}  {run.headline}\n")
+            click.echo(f"{elapsed:5.1f} s  {counted}  {run.headline}")
             return
         lines = [
             f"{elapsed:5.1f} s  {run.headline}",
@@ -134,7 +133,7 @@ class Table:
             lines.append(f"  {name:10}{lock.holder:12}{lock.token:>10}{lock.grants:>10}")
         lines += ["", f"  overlaps {run.overlaps}   tokens out of order {run.not_rising}"]
         up = f"\x1b[{self._lines}A" if self._lines else ""
-        self._write(up + "".join(f"\x1b[2K{line}\n" for line in lines))
+        click.echo(up + "\n".join(f"\x1b[2K{line}" for line in lines))
         self._lines = len(lines)
 
 
@@ -199,10 +198,9 @@ async def play(run: LockRun, cluster: LocalCluster) -> None:
         await asyncio.sleep(AFTER_S / 2)
 
 
-async def perform(run: LockRun, cluster: LocalCluster, write: Callable[[str], object]) -> None:
+async def perform(run: LockRun, cluster: LocalCluster) -> None:
     """Run the lock demo with its live table."""
-    terminal = sys.stdout.isatty()
-    table = Table(run, write, terminal)
+    table = Table(run)
     painting = asyncio.create_task(table.run())
     try:
         await play(run, cluster)
@@ -227,6 +225,15 @@ def verdict(run: LockRun, guarantees: dict[str, bool], errors: list[str]) -> lis
     return lines
 
 
+@contextlib.contextmanager
+def _noting_error(demo: str, errors: list[str]) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:
+        errors.append(f"{demo}: {error!r}")
+        click.echo(f"  {error!r}")
+
+
 @click.command()
 def demo() -> None:
     """Demonstrate leader failover under lock contention, deadlock detection, message redelivery
@@ -234,18 +241,16 @@ def demo() -> None:
 
     Exits 0 if every guarantee held.
     """
-
-    def write(text: str) -> None:
-        click.echo(text, nl=False)
-
     run, deadlock_run = LockRun(), demo_deadlock.DeadlockRun()
     queue_run, cache_run = demo_queue.QueueRun(), demo_cache.CacheRun()
     click.echo("Three node processes in a temporary directory, their logs on disk.\n")
     with LocalCluster(3) as cluster:
-        asyncio.run(perform(run, cluster, write))
-        asyncio.run(demo_deadlock.play(deadlock_run, cluster, write))
-        asyncio.run(demo_queue.play(queue_run, cluster, write))
-        asyncio.run(demo_cache.play(cache_run, cluster, write))
+        asyncio.run(perform(run, cluster))
+        asyncio.run(demo_deadlock.play(deadlock_run, cluster))
+        with _noting_error("the queue", queue_run.errors):
+            demo_queue.play(queue_run, cluster)
+        with _noting_error("the cache", cache_run.errors):
+            demo_cache.play(cache_run, cluster)
     guarantees: dict[str, bool] = {}
     for part in (run, deadlock_run, queue_run, cache_run):
         guarantees |= part.guarantees()

@@ -6,12 +6,13 @@ The younger must be aborted at once and receive the cycle; the other must get bo
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+import click
+
+from ...clients.errors import Deadlock
 from ..local.cluster import LocalCluster
 
 if TYPE_CHECKING:
@@ -49,8 +50,6 @@ async def take_both(
     seen: DeadlockRun, client: AsyncClient, names: tuple[str, str], meet: asyncio.Barrier
 ) -> None:
     """Take one lock, wait for the other transaction, then request its lock."""
-    from ...clients.errors import Deadlock
-
     asked_at = 0.0
     try:
         async with client.transaction() as transaction:
@@ -66,25 +65,21 @@ async def take_both(
         seen.detected_s = time.monotonic() - asked_at
 
 
-async def play(seen: DeadlockRun, cluster: LocalCluster, write: Callable[[str], object]) -> None:
+async def play(seen: DeadlockRun, cluster: LocalCluster) -> None:
     """Let two transactions take two locks in opposite order, and draw what happens."""
-    write("\nTwo transactions: one takes left, then right; the other right, then left.\n")
-    async with contextlib.AsyncExitStack() as stack:
-        clients = [
-            await stack.enter_async_context(cluster.async_client(name=name))
-            for name in ("demo-one", "demo-two")
-        ]
+    click.echo("\nTwo transactions: one takes left, then right; the other right, then left.")
+    async with (
+        cluster.async_client(name="demo-one") as one,
+        cluster.async_client(name="demo-two") as two,
+    ):
         meet = asyncio.Barrier(2)
-        orders = (("left", "right"), ("right", "left"))
         await asyncio.gather(
-            *(
-                take_both(seen, client, names, meet)
-                for client, names in zip(clients, orders, strict=True)
-            )
+            take_both(seen, one, ("left", "right"), meet),
+            take_both(seen, two, ("right", "left"), meet),
         )
-        seen.left = len(await clients[0].wait_graph())
+        seen.left = len(await one.wait_graph())
     for line in describe(seen):
-        write(line + "\n")
+        click.echo(line)
 
 
 def describe(seen: DeadlockRun) -> list[str]:

@@ -5,16 +5,17 @@ When the lease expires, the other worker must receive the message with a deliver
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable
 from dataclasses import dataclass, field
+from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING
+
+import click
 
 from ..local.cluster import LocalCluster
 from ..local.launcher import environment
@@ -72,68 +73,55 @@ class Worker:
             self.process.stdin.close()
 
 
-async def play(queue_run: QueueRun, cluster: LocalCluster, write: Callable[[str], object]) -> None:
+def play(queue_run: QueueRun, cluster: LocalCluster) -> None:
     """Run the demo, printing each step."""
-    await asyncio.to_thread(_play, queue_run, cluster, write)
+    click.echo("\nA queue: two worker processes wait for a message.\n")
+    with contextlib.ExitStack() as stack:
+        workers = [Worker(number, cluster.endpoints) for number in (1, 2)]
+        for worker in workers:
+            stack.callback(worker.end)
+        for worker in workers:
+            if worker.read_line() != "ready":
+                raise RuntimeError(f"worker {worker.number} did not start")
+        client = stack.enter_context(cluster.client(name="demo"))
+        _run(queue_run, client.queue(QUEUE, visibility=VISIBILITY_S), workers)
 
 
-def _play(queue_run: QueueRun, cluster: LocalCluster, write: Callable[[str], object]) -> None:
-    write("\nA queue: two worker processes wait for a message.\n\n")
-    try:
-        with contextlib.ExitStack() as stack:
-            workers = [Worker(number, cluster.endpoints) for number in (1, 2)]
-            for worker in workers:
-                stack.callback(worker.end)
-            for worker in workers:
-                if worker.read_line() != "ready":
-                    raise RuntimeError(f"worker {worker.number} did not start")
-            client = stack.enter_context(cluster.client(name="demo"))
-            _run(queue_run, client.queue(QUEUE, visibility=VISIBILITY_S), workers, write)
-    except Exception as error:
-        queue_run.errors.append(f"the queue: {error!r}")
-        write(f"  {error!r}\n")
-
-
-def _run(
-    queue_run: QueueRun, queue: Queue, workers: list[Worker], write: Callable[[str], object]
-) -> None:
-    said: list[tuple[Worker, str]] = []
-    heard = threading.Condition()
+def _run(queue_run: QueueRun, queue: Queue, workers: list[Worker]) -> None:
+    lines: SimpleQueue[tuple[Worker, str]] = SimpleQueue()
 
     def listen(worker: Worker) -> None:
         while line := worker.read_line():
-            with heard:
-                said.append((worker, line))
-                heard.notify()
+            lines.put((worker, line))
 
     for worker in workers:
         threading.Thread(target=listen, args=(worker,), daemon=True).start()
 
-    def hear() -> tuple[Worker, str]:
-        with heard:
-            if not heard.wait_for(lambda: said, WAIT_MAX_S):
-                raise TimeoutError(f"no worker said anything for {WAIT_MAX_S:g} s")
-            return said.pop(0)
+    def next_line() -> tuple[Worker, str]:
+        try:
+            return lines.get(timeout=WAIT_MAX_S)
+        except Empty:
+            raise TimeoutError(f"no worker said anything for {WAIT_MAX_S:g} s") from None
 
     queue.put(b"photo-7.jpg")
-    first, line = hear()
+    first, line = next_line()
     _took(queue_run, first, line)
-    write(f"  worker {first.number} takes photo-7.jpg, delivery {queue_run.deliveries[0]}\n")
+    click.echo(f"  worker {first.number} takes photo-7.jpg, delivery {queue_run.deliveries[0]}")
     killed_at = time.monotonic()
     first.process.kill()
-    write(f"  kill -9 of worker {first.number}, in the middle of it\n")
-    second, line = hear()
+    click.echo(f"  kill -9 of worker {first.number}, in the middle of it")
+    second, line = next_line()
     queue_run.again_s = time.monotonic() - killed_at
     _took(queue_run, second, line)
-    write(
+    click.echo(
         f"  worker {second.number} takes photo-7.jpg, delivery {queue_run.deliveries[1]}, "
-        f"{queue_run.again_s:.1f} s later (it was leased for {VISIBILITY_S:g} s)\n"
+        f"{queue_run.again_s:.1f} s later (it was leased for {VISIBILITY_S:g} s)"
     )
-    if hear() != (second, "done"):
+    if next_line() != (second, "done"):
         raise RuntimeError(f"worker {second.number} did not acknowledge the message")
     stats = queue.stats()
     queue_run.left = stats["ready"] + stats["delayed"] + stats["leased"]
-    write("  and acks it; the queue is empty\n")
+    click.echo("  and acks it; the queue is empty")
 
 
 def _took(queue_run: QueueRun, worker: Worker, line: str) -> None:
