@@ -7,28 +7,22 @@ from __future__ import annotations
 
 from importlib.metadata import entry_points
 
-from ..protocols.mesi.eviction import Eviction
 from ..protocols.plugin import Plugin
-from ..protocols.queue.plugin import MEMORY_BYTES
 from ..protocols.registry import builtin, discover
+from .config.configuration import NodeConfiguration
 
 
-def installed(
-    deadlock_detection: str = "both",
-    *,
-    queue_memory_bytes: int = MEMORY_BYTES,
-    cache_memory_bytes: int = 0,
-    cache_lines: int = 100,
-    cache_eviction: Eviction = "lru",
-    external: bool = False,
-) -> list[Plugin]:
+def installed(node: NodeConfiguration | None = None, *, external: bool = False) -> list[Plugin]:
     """New instances of all plugins except Raft: built-in ones first, then the others by name."""
-    ours = builtin(
-        deadlock_detection,
-        queue_memory_bytes=queue_memory_bytes,
-        cache_memory_bytes=cache_memory_bytes,
-        cache_lines=cache_lines,
-        cache_eviction=cache_eviction,
-        external=external,
-    )
+    if node is None:
+        ours = builtin(external=external)
+    else:
+        ours = builtin(
+            node.deadlock_detection,
+            queue_memory_bytes=node.queue_memory_bytes,
+            cache_memory_bytes=node.cache_memory_bytes,
+            cache_lines=node.cache_lines,
+            cache_eviction=node.cache_eviction,
+            external=external,
+        )
     return [*ours, *discover(entry_points(group="coterie.protocols"))]

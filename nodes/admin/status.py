@@ -20,6 +20,7 @@ from .probe import NodeProbe, await_leader, located, members_known, reads, repor
 
 if TYPE_CHECKING:
     from rich.table import Table
+    from rich.text import Text
 
 ANSWER_WAIT_S = 0.5
 PATIENCE_S = 1.5
@@ -32,7 +33,7 @@ COLUMNS = (
     "NODE", "ENDPOINT", "ROLE", "TERM", "LED", "LOG", "APPLIED", "LAG", "FSYNC P99", "MEMORY",
     "DURABILITY", "INSECURE", "VERSION",
 )  # fmt: skip
-NUMBERS = ("TERM", "LED", "LOG", "APPLIED", "LAG", "FSYNC P99", "MEMORY")
+WORDS = ("NODE", "ENDPOINT", "ROLE", "DURABILITY", "INSECURE", "VERSION")
 OPTIONAL_COLUMNS = ("LOG", "APPLIED", "VERSION", "DURABILITY", "LED", "MEMORY", "FSYNC P99", "TERM")
 """Columns that a narrow terminal drops, in this order."""
 
@@ -209,39 +210,44 @@ def aligned(rows: Sequence[Sequence[str]]) -> str:
     return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
 
 
-def fitting(
-    columns: Sequence[str], rows: Sequence[Sequence[str]], optional: Sequence[str], width: int
-) -> list[int]:
-    """Indexes of the columns that fit into `width`, dropping those in `optional` in order."""
+def fitted_table(
+    columns: Sequence[str],
+    rows: Sequence[Sequence[Text]],
+    *,
+    left: Sequence[str],
+    optional: Sequence[str] = (),
+    width: int = 0,
+    wrapped: str = "",
+) -> Table:
+    """A table that drops its `optional` columns, in order, until it fits into `width`. The cells
+    are `Text`, not markup, because they come from remote nodes."""
+    from rich import box
+    from rich.table import Table
+
     widths = [2 + max(map(len, column)) for column in zip(columns, *rows, strict=True)]
     places = list(range(len(columns)))
     for name in optional:
-        if sum(widths[place] for place in places) <= width:
-            break
-        places.remove(columns.index(name))
-    return places
+        if sum(widths[place] for place in places) > width:
+            places.remove(columns.index(name))
+    table = Table(box=box.SIMPLE_HEAD, pad_edge=False, padding=(0, 1, 0, 0))
+    for name in [columns[place] for place in places]:
+        table.add_column(name, justify="left" if name in left else "right", no_wrap=name != wrapped)
+    for row in rows:
+        table.add_row(*[row[place] for place in places])
+    return table
 
 
 def to_table(status: Status, width: int) -> Table:
     """The table for a terminal of this width."""
-    from rich import box
-    from rich.table import Table
     from rich.text import Text
 
-    table = Table(box=box.SIMPLE_HEAD, pad_edge=False, padding=(0, 1, 0, 0))
-    found = rows(status)
-    places = fitting(COLUMNS, found, OPTIONAL_COLUMNS, width)
-    for column in [COLUMNS[place] for place in places]:
-        table.add_column(column, justify="right" if column in NUMBERS else "left", no_wrap=True)
-    for row in found:
-        role = row[2]
-        style = {"leader": "green", "silent": "red"}.get(role, "")
-        # Text, not markup: the cells come from remote nodes.
-        cells = [Text(cell, style=style if column < 3 else "") for column, cell in enumerate(row)]
+    styled = []
+    for row in rows(status):
+        style = {"leader": "green", "silent": "red"}.get(row[COLUMNS.index("ROLE")], "")
+        styled.append([Text(cell, style if column < 3 else "") for column, cell in enumerate(row)])
         if row[insecure := COLUMNS.index("INSECURE")] == "yes":
-            cells[insecure].stylize("yellow")
-        table.add_row(*[cells[place] for place in places])
-    return table
+            styled[-1][insecure].stylize("yellow")
+    return fitted_table(COLUMNS, styled, left=WORDS, optional=OPTIONAL_COLUMNS, width=width)
 
 
 def rows(status: Status) -> list[list[str]]:

@@ -12,17 +12,16 @@ import shlex
 import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 import click
 
 from ...clients.cli.common import WrongUsage
 from ..config.configuration import SETTINGS, NodeConfiguration
-from ..config.sources import ConfigurationError, Sources
-from .common import DATA, data_option, port_option
-
-if TYPE_CHECKING:
-    from ..local.layout import NodePlan
+from ..config.sources import Sources
+from ..local import layout
+from ..local.layout import NodePlan, PlanDiffers
+from .common import DATA, checking, data_option, port_option
 
 
 def _options() -> list[click.Parameter]:
@@ -56,15 +55,13 @@ def configure(
 ) -> tuple[NodeConfiguration, Sources]:
     """The settings for the options of `node`. Carries out `--join`, except in a dry run."""
     flags = {k: "yes" if v is True else v for k, v in options.items() if v is not False}
-    try:
+    with checking():
         sources = Sources(SETTINGS, os.environ, flags)
         if sources.join:
             from .members import joined_peers
 
             sources.flags["peers"] = joined_peers(sources, dry_run)
         return NodeConfiguration.from_sources(sources), sources
-    except ConfigurationError as error:
-        raise WrongUsage(str(error)) from None
 
 
 @click.command()
@@ -88,18 +85,20 @@ def up(
 
     The data stays in --data and is reused by the next run.
     """
-    from ..local.layout import DirectoryInUse, DirectoryLock, PlanDiffers, PortInUse, check_ports
-
     options = [] if durability is None else ["--durability", durability]
     # Not a flag: command lines are visible to all users, and the URL may hold a password.
     env = {} if store is None else {"COTERIE_STORE": store}
-    lock: DirectoryLock | None = None
+    lock: layout.DirectoryLock | None = None
     try:
         plans = _plans(data, nodes, port, http_port)
-        _check_configuration(plans, data, durability, store)
+        with checking():  # once here, before every node fails on an invalid setting
+            flags = layout.node_flags(plans, 0, data)
+            NodeConfiguration.from_options(
+                os.environ, **flags, durability=durability, store=store, keys=""
+            )
         data.mkdir(parents=True, exist_ok=True)
-        lock = DirectoryLock(data)
-        check_ports(plans)
+        lock = layout.DirectoryLock(data)
+        layout.check_ports(plans)
         if detach:
             lock.release()
             options += [] if http_port is None else ["--http-port", str(http_port)]
@@ -107,9 +106,9 @@ def up(
         sys.exit(_serve(data, plans, options, env))
     except PlanDiffers as error:
         raise WrongUsage(str(error)) from None
-    except DirectoryInUse as error:
+    except layout.DirectoryInUse as error:
         raise click.ClickException(f"{error}; stop it: coterie down --data {data}") from None
-    except PortInUse as error:
+    except layout.PortInUse as error:
         text = "stop it, or use --http-port (for HTTP), or --port with a new --data"
         raise click.ClickException(f"{error}; {text}") from None
     except OSError as error:
@@ -125,11 +124,9 @@ def _plans(
     data: Path, nodes: int | None, port: int | None, http_port: int | None
 ) -> list[NodePlan]:
     """The layout saved in the directory, or a new one from the flags."""
-    from ..local.layout import PlanDiffers, load_layout, numbered, serving_http
-
-    found = load_layout(data)
+    found = layout.load_layout(data)
     if found is None:
-        return numbered(nodes, port, http_port)
+        return layout.numbered(nodes, port, http_port)
     plans = [plan for plan in found if not plan.removed]
     if nodes is not None and nodes != len(plans):
         raise PlanDiffers(
@@ -141,41 +138,15 @@ def _plans(
             f"--port: {port}: the nodes of {data} start at port {plans[0].client}; "
             "leave --port out, or take another --data"
         )
-    return serving_http(plans, http_port) if http_port is not None else plans
-
-
-def _check_configuration(
-    plans: list[NodePlan], data: Path, durability: str | None, store: str | None
-) -> None:
-    """Report an invalid setting once here, before every node fails on it."""
-    from ..local.layout import peers_option
-
-    plan = plans[0]
-    try:
-        NodeConfiguration.from_options(
-            os.environ,
-            name=plan.name,
-            peers=peers_option(plans),
-            data=str(data / plan.name),
-            bind=plan.address,
-            advertise=f"127.0.0.1:{plan.client}",
-            http_listen=plan.host,
-            http_port=str(plan.http),
-            durability=durability,
-            store=store,
-            keys="",
-        )
-    except ConfigurationError as error:
-        raise WrongUsage(str(error)) from None
+    return layout.serving_http(plans, http_port) if http_port is not None else plans
 
 
 def _serve(data: Path, plans: list[NodePlan], options: list[str], env: dict[str, str]) -> int:
-    from ..local.layout import load_layout, save_layout
     from ..local.live_view import live_view
     from ..local.supervisor import Supervisor
 
-    if load_layout(data) is None:
-        save_layout(data, plans)
+    if layout.load_layout(data) is None:
+        layout.save_layout(data, plans)
     cluster = Supervisor(data, plans, options, functools.partial(print, flush=True), env)
     try:
         leader = cluster.await_ready()

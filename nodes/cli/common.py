@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator
+
 import click
 
 from ...bus import parsing
@@ -9,6 +12,15 @@ from ...clients.cli import common
 from ...clients.cli.values import ShellPath
 
 DATA = "coterie-data"
+
+
+@contextlib.contextmanager
+def checking(flag: str = "") -> Iterator[None]:
+    """Report a ValueError as wrong usage, of `flag` if the error does not name its source."""
+    try:
+        yield
+    except ValueError as error:
+        raise common.WrongUsage(f"{flag}: {error}" if flag else str(error)) from None
 
 
 def listed(endpoints: str) -> list[str]:

@@ -13,10 +13,11 @@ import click
 
 from ...bus import keys as key_files
 from ...bus import parsing
-from ...clients.cli.common import Failed, WrongUsage
+from ...clients.cli.common import Failed
 from ..admin import rotation
 from ..config.addresses import Peer, parse_peers, peer_address
 from ..files import replace_file, sync_directory
+from .common import checking
 
 ADMIN_KEY, NODE_KEY, CONFIG = "admin.key", "node.key", "coterie.toml"
 
@@ -28,10 +29,8 @@ ADMIN_KEY, NODE_KEY, CONFIG = "admin.key", "node.key", "coterie.toml"
 )
 def init(peers: str, out: Path) -> None:
     """Create the keys of a new cluster, and a folder with the key and settings of each node."""
-    try:
+    with checking("--peers"):
         nodes = parse_peers(peers)
-    except ValueError as error:
-        raise WrongUsage(f"--peers: {error}") from None
     try:
         out.mkdir(mode=0o700, parents=True, exist_ok=True)
         if any(out.iterdir()):
@@ -105,12 +104,10 @@ def rotate(step: str, paths: tuple[Path, ...], admin: bool) -> None:
             else [path]
         )
     ]
-    try:
+    with checking():
         before = {file: key_files.load(file) for file in found}
         for file, after in rotation.rotate(step, before, admin=admin).items():
             if after != before[file]:
                 key_files.save(file, after, replace=True)
                 click.echo(f"changed {file}")
-    except ValueError as error:
-        raise WrongUsage(str(error)) from None
     click.echo(rotation.NEXT_ACTION[step] + (" --admin" if admin and step != "finish" else ""))

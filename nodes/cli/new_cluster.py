@@ -14,7 +14,7 @@ from ..config.addresses import parse_peers
 from ..local.layout import numbered, peers_option, save_layout
 from ..storage.disk import DiskError
 from ..storage.restore import PluginsDiffer
-from .common import data_option, port_option
+from .common import checking, data_option, port_option
 
 _OPTIONS = (
     data_option,
@@ -41,10 +41,8 @@ class NewCluster:
         self._data = data
         self._peers_option = peers
         self._plans = numbered(nodes, port)
-        try:
+        with checking("--peers"):
             self.peers = parse_peers(peers_option(self._plans) if peers is None else peers)
-        except ValueError as error:
-            raise WrongUsage(f"--peers: {error}") from None
 
     def require_empty(self) -> None:
         if self._data.exists() and any(self._data.iterdir()):

@@ -10,14 +10,13 @@ from typing import Any, NamedTuple, NoReturn
 import click
 
 from ...clients.cli import queue as queue_commands
-from ...clients.cli.common import WrongUsage
 from ...clients.errors import CoterieError
 from ...clients.sync import Client
 from ...protocols.placement.messages import Ring
 from ...protocols.plugin import GroupId
 from ..admin.administration import Administration
 from ..admin.status import aligned, collect, summary, to_json, to_table, to_text
-from .common import endpoints_option, json_option, listed
+from .common import checking, endpoints_option, json_option, listed
 
 COLUMNS = ("GROUP", "SHOULD HOLD", "HOLDS", "LEADER", "MOVING")
 QUEUES_SHOWN = 20
@@ -107,10 +106,8 @@ def status(endpoints: str, as_json: bool) -> NoReturn:
     Exits 1, with the cause and the next step, if any data is unavailable or members disagree.
     """
     addresses = listed(endpoints)
-    try:
+    with checking("--endpoints"):
         found = collect(addresses)
-    except ValueError as error:
-        raise WrongUsage(f"--endpoints: {error}") from None
     ring = collect_ring(addresses) if found.quorum else None
     queues = collect_queues(addresses) if ring and found.ok else []
     if as_json:

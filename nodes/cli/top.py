@@ -11,20 +11,17 @@ import select
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple, NoReturn
 
 import click
-from rich import box
 from rich.console import Console, Group
 from rich.live import Live
-from rich.table import Table
 from rich.text import Text
 
-from ...clients.cli.common import WrongUsage
-from ..admin.status import Observer, Status, fitting, summary, to_table
+from ..admin.status import Observer, Status, fitted_table, summary, to_table
 from ..monitoring.counters import quantile_s
-from .common import endpoints_option, listed
+from .common import checking, endpoints_option, listed
 
 PERIOD_S = 1.0
 PIPE_WIDTH = 160
@@ -156,25 +153,15 @@ def _milliseconds(buckets: list[int], q: float) -> str:
 
 def render(before: Sample, after: Sample, width: int) -> Group:
     """One screen for a terminal of this width."""
-    rates = node_rates(before, after)
-    places = fitting(RATES, rates, OPTIONAL_COLUMNS, width)
+    nodes = [list(map(Text, row)) for row in node_rates(before, after)]
+    protocols = [list(map(Text, row)) for row in protocol_rates(before, after)]
     return Group(
         Text(summary(after.status), style="bold" if after.status.ok else "bold red"),
         to_table(after.status, width),
-        _table([RATES[place] for place in places], [[row[p] for p in places] for row in rates]),
-        _table(PROTOCOLS, protocol_rates(before, after)),
-    )
-
-
-def _table(columns: Sequence[str], rows: list[list[str]]) -> Table:
-    table = Table(box=box.SIMPLE_HEAD, pad_edge=False, padding=(0, 1, 0, 0))
-    for column in columns:
-        left = column in ("NODE", "PROTOCOL", "NOW")
+        fitted_table(RATES, nodes, left=["NODE"], optional=OPTIONAL_COLUMNS, width=width),
         # Only NOW has no fixed width, so only it wraps.
-        table.add_column(column, justify="left" if left else "right", no_wrap=column != "NOW")
-    for row in rows:
-        table.add_row(*map(Text, row))
-    return table
+        fitted_table(PROTOCOLS, protocols, left=["PROTOCOL", "NOW"], wrapped="NOW"),
+    )
 
 
 @contextlib.contextmanager
@@ -221,11 +208,8 @@ def top(endpoints: str) -> NoReturn:
     """
     terminal = sys.stdout.isatty()
     console = Console(highlight=False, width=None if terminal else PIPE_WIDTH)
-    try:
-        code = _show(console, listed(endpoints), live=terminal)
-    except ValueError as error:
-        raise WrongUsage(f"--endpoints: {error}") from None
-    sys.exit(code)
+    with checking("--endpoints"):
+        sys.exit(_show(console, listed(endpoints), live=terminal))
 
 
 def _show(console: Console, endpoints: list[str], *, live: bool) -> int:

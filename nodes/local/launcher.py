@@ -21,8 +21,9 @@ from ...clients.errors import CoterieError
 from ...protocols.session.messages import Locate, Located
 from ..admin.probe import NodeProbe, await_leader, located
 from ..admin.status import collect
+from ..config.configuration import SETTINGS
 from . import watcher
-from .layout import NodePlan, peers_option
+from .layout import NodePlan, node_flags
 
 NODE = ("-m", __package__.partition(".")[0], "node")
 """The interpreter arguments that run a node."""
@@ -115,14 +116,9 @@ class Launcher:
 
     def start(self, index: int) -> None:
         """Start a node without waiting for it to serve."""
-        plan = self.plans[index]
-        home = self.directory / plan.name
         arguments = [sys.executable, "-P", *self._program]
-        arguments += ["--name", plan.name, "--peers", peers_option(self.plans)]
-        arguments += ["--bootstrap", "all"]
-        arguments += ["--data", str(home.absolute()), "--bind", plan.address]
-        arguments += ["--advertise", f"{plan.host}:{plan.client}"]
-        arguments += ["--http-listen", plan.host, "--http-port", str(plan.http)]
+        for key, value in node_flags(self.plans, index, self.directory).items():
+            arguments += [SETTINGS[key].flag, value]
         arguments += ["--parent-pipe", str(self._owner), *self._options]
         path = self._log(index)
         if path.exists() and path.stat().st_size > LOG_BYTES:

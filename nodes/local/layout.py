@@ -106,6 +106,21 @@ def peers_option(plans: Sequence[NodePlan]) -> str:
     return ",".join(f"{plan.name}={plan.address}" for plan in plans if not plan.removed)
 
 
+def node_flags(plans: Sequence[NodePlan], index: int, directory: Path) -> dict[str, str]:
+    """The settings that the layout gives a node, by key."""
+    plan = plans[index]
+    return {
+        "name": plan.name,
+        "peers": peers_option(plans),
+        "bootstrap": "all",
+        "data": str(directory.absolute() / plan.name),
+        "bind": plan.address,
+        "advertise": f"{plan.host}:{plan.client}",
+        "http_listen": plan.host,
+        "http_port": str(plan.http),
+    }
+
+
 def load_layout(directory: Path) -> list[NodePlan] | None:
     """The saved layout, or None for a new directory. Raises `PlanDiffers` if it is unreadable."""
     path = directory / PLAN_FILE

@@ -89,14 +89,7 @@ class NodeProcess:
             self._storage = storage = open_storage(configuration)
             undo.callback(storage.disk.close)
             self._store_urls = choose_store(configuration, storage)
-            plugins = installed(
-                configuration.deadlock_detection,
-                queue_memory_bytes=configuration.queue_memory_bytes,
-                cache_memory_bytes=configuration.cache_memory_bytes,
-                cache_lines=configuration.cache_lines,
-                cache_eviction=configuration.cache_eviction,
-                external=bool(self._store_urls),
-            )
+            plugins = installed(configuration, external=bool(self._store_urls))
             self._codec = bus_codec(plugins)
             self._sockets = NodeSockets(
                 self._context,
