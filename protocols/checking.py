@@ -26,7 +26,7 @@ from .plugin import (
     Request,
     Result,
 )
-from .replica import MEMORYLESS
+from .replica import leader_command
 
 RETRY_S = 0.1
 """Delay before a rejected internal command is proposed again."""
@@ -151,8 +151,7 @@ class Checking(Replicated):
         """Propose a batch of internal commands, unless it is empty."""
         if proposals:
             token = self._batches[group] = object()
-            numbers = [MEMORYLESS] * len(proposals)
-            self.port.propose(group, Command(self.name, 0, 0, 0, 0, numbers, proposals), token)
+            self.port.propose(group, leader_command(self.name, proposals), token)
 
     def _propose_rest(self, request: Request, refused: dict[int, Failure]) -> None:
         command = self.command(request)

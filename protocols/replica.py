@@ -69,6 +69,20 @@ NO_PRINCIPAL = Failure(
 Reply: TypeAlias = list[Result]
 
 
+def leader_command(plugin: str, operations: Sequence[Operation | Internal]) -> Command:
+    """A command of the leader itself. It has no client, no deadline and no deduplication."""
+    sequences = [MEMORYLESS] * len(operations)
+    return Command(
+        plugin,
+        client=0,
+        session=0,
+        done_below=0,
+        not_after_us=0,
+        sequences=sequences,
+        operations=operations,
+    )
+
+
 class Replica:
     """One group's state on one node.
 
@@ -173,9 +187,17 @@ class Replica:
         at the last applied entry."""
         moment = self.moment
         header = Header(
-            VERSION, self.group, self.applied, term, moment.time_us, moment.number,
-            self.digest_at, configuration_index, configuration, self.clock_mark,
-        )  # fmt: skip
+            version=VERSION,
+            group=self.group,
+            index=self.applied,
+            term=term,
+            time_us=moment.time_us,
+            number=moment.number,
+            digest_at=self.digest_at,
+            configuration_index=configuration_index,
+            configuration=configuration,
+            clock_mark=self.clock_mark,
+        )
         windows = [
             (key, Window(w.client, w.done_below, w.last_not_after_us, w.answers.copy()))
             for key, w in self.windows.items()

@@ -67,10 +67,14 @@ def _within(field: str, least: int, most: int, failure: Failure) -> Callable[[An
     return check
 
 
+_check_value = _within("value", least=0, most=VALUE_MAX, failure=_BAD_VALUE)
+_check_parties = _within("parties", least=1, most=PARTIES_MAX, failure=_BAD_PARTIES)
+
+
 def _check_give(operation: GivePermits) -> Failure | None:
     if not 1 <= operation.count <= COUNT_MAX or len(operation.permits or ()) > operation.count:
         return _BAD_COUNT
-    return _within("value", 0, VALUE_MAX, _BAD_VALUE)(operation)
+    return _check_value(operation)
 
 
 def _check_campaign(operation: Campaign) -> Failure | None:
@@ -91,19 +95,19 @@ class CoordinationPlugin(Checking):
     version = 1
     messages: Sequence[type[Message]] = MESSAGES
     checks: ClassVar[Checks] = {
-        TakePermit: _within("value", 0, VALUE_MAX, _BAD_VALUE),
+        TakePermit: _check_value,
         GivePermits: _check_give,
         SetEvent: refuse_name,
         ClearEvent: refuse_name,
         WaitEvent: refuse_name,
-        WaitBarrier: _within("parties", 1, PARTIES_MAX, _BAD_PARTIES),
-        BreakBarrier: _within("parties", 1, PARTIES_MAX, _BAD_PARTIES),
-        ResetBarrier: _within("parties", 1, PARTIES_MAX, _BAD_PARTIES),
+        WaitBarrier: _check_parties,
+        BreakBarrier: _check_parties,
+        ResetBarrier: _check_parties,
         WaitCondition: refuse_name,
-        NotifyCondition: _within("count", 0, VALUE_MAX, _BAD_NUMBER),
+        NotifyCondition: _within("count", least=0, most=VALUE_MAX, failure=_BAD_NUMBER),
         Campaign: _check_campaign,
         Resign: refuse_name,
-        CheckFence: _within("token", 1, TOKEN_MAX, _BAD_TOKEN),
+        CheckFence: _within("token", least=1, most=TOKEN_MAX, failure=_BAD_TOKEN),
     }
 
     def __init__(self) -> None:

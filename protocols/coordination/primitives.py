@@ -120,11 +120,16 @@ class Semaphores:
         key = (SEMAPHORE, name)
         primitive = self._store.primitives.get(key)
         if primitive is None:
-            return SemaphoreState(False)
+            return SemaphoreState(exists=False)
         held = sum(map(len, self._store.held.get(key, {}).values()))
         waiting = self._store.waiting(key)
         return SemaphoreState(
-            True, primitive.size, primitive.bounded, primitive.free, held, waiting
+            exists=True,
+            value=primitive.size,
+            bounded=primitive.bounded,
+            free=primitive.free,
+            held=held,
+            waiting=waiting,
         )
 
 
@@ -145,13 +150,13 @@ class Signals:
         if operation.durable and name not in durable and len(durable) >= DURABLE_EVENTS_MAX:
             text = f"the limit of {DURABLE_EVENTS_MAX} set durable events is reached; clear some"
             return Failure(Code.NO_ROOM, text)
-        result = self._flag_event(moment, name, True)
+        result = self._flag_event(moment, name, flag=True)
         if operation.durable and not isinstance(result, Failure):
             durable[name] = None
         return result
 
     def clear_event(self, moment: Moment, operation: ClearEvent) -> Result:
-        return self._flag_event(moment, operation.name, False)
+        return self._flag_event(moment, operation.name, flag=False)
 
     def _join_event(self, moment: Moment, name: str) -> Primitive | Failure:
         new = Primitive(EVENT, name, flag=name in self._store.durable_events)
@@ -273,7 +278,7 @@ class Barriers:
     def state(self, key: Key) -> BarrierState:
         primitive = self._store.primitives.get(key)
         if primitive is None:
-            return BarrierState(0, 0, False)
+            return BarrierState(parties=0, waiting=0, broken=False)
         return BarrierState(primitive.size, self._store.waiting(key), primitive.flag)
 
 

@@ -19,6 +19,9 @@ SEMAPHORE, EVENT, BARRIER, CONDITION, ELECTION = range(5)
 
 KINDS = ("semaphore", "event", "barrier", "condition", "election")
 
+_PRIMITIVES, _USES, _ROWS, _FENCES, _DURABLE_EVENTS = range(5)
+"""The parts of a snapshot, in order."""
+
 Key: TypeAlias = tuple[int, str]
 """Kind and name."""
 
@@ -141,7 +144,8 @@ class PrimitiveStore:
         if row.token == 0:
             self.queues.setdefault(key, {})[row.number] = row
         elif row.kind in (SEMAPHORE, ELECTION):
-            self.leader_changes += row.kind == ELECTION
+            if row.kind == ELECTION:
+                self.leader_changes += 1
             of_session = self.held.setdefault(key, {}).setdefault(row.session, {})
             late = bool(of_session) and next(reversed(of_session)) > row.number
             of_session[row.number] = row
@@ -156,7 +160,8 @@ class PrimitiveStore:
             if not queue:
                 del self.queues[key]
         elif row.kind in (SEMAPHORE, ELECTION):
-            self.leader_changes += row.kind == ELECTION
+            if row.kind == ELECTION:
+                self.leader_changes += 1
             held = self.held[key]
             del held[row.session][row.number]
             if not held[row.session]:
@@ -180,16 +185,16 @@ class PrimitiveStore:
         """Load the next snapshot chunk."""
         part, rows = msgspec.msgpack.decode(chunk)
         for row in rows:
-            if part == 0:
+            if part == _PRIMITIVES:
                 primitive = Primitive(*row)
                 self.primitives[primitive.kind, primitive.name] = primitive
-            elif part == 1:
+            elif part == _USES:
                 session, kind, name = row
                 self.uses.setdefault(session, {})[kind, name] = 0
-            elif part == 2:
+            elif part == _ROWS:
                 number, session = row[:2]
                 self.rows.setdefault(session, {})[number] = Row(*row)
-            elif part == 3:
+            elif part == _FENCES:
                 self.fences[row[0]] = row[1]
             else:
                 self.durable_events[row[0]] = None

@@ -153,7 +153,7 @@ class CoordinationTable:
             number = answered.leadership
         row = self.store.rows.get(moment.session, {}).get(number)
         if row is not None:
-            self._withdraw(moment, row, True)
+            self._withdraw(moment, row, unheard=True)
         return None
 
     def news(self, moment: Moment, session: SessionId, number: int) -> Result | None:
@@ -184,7 +184,7 @@ class CoordinationTable:
         waiting = self.store.waiting((ELECTION, name))
         row = self.elections.leader((ELECTION, name))
         if row is None:
-            return ElectionState("", 0, b"", 0, waiting)
+            return ElectionState(client="", session=0, value=b"", token=0, waiting=waiting)
         client = self._sessions.name_of(row.session)
         return ElectionState(client, row.session, row.value, row.token, waiting)
 

@@ -47,7 +47,7 @@ class Waiters:
         failure = self.session_full(moment.session)
         if failure is not None:
             return failure
-        self._store.put(row_of(moment, key, 0, value))
+        self._store.put(row_of(moment, key, token=0, value=value))
         return Waiting(moment.number)
 
     def next_due(self, key: Key, count: int, due: Callable[[Row], bool]) -> list[Row]:

@@ -21,6 +21,9 @@ from ..plugin import ClientId, SessionId
 NAMES_MAX = 1_000
 """Locks in one AcquireAll."""
 
+NOT_REENTERED, REENTERED_SHARED, REENTERED_EXCLUSIVE = range(3)
+"""Values of `Claim.reentry`, from weakest to strongest."""
+
 Edge: TypeAlias = tuple[int, int, str]
 """(waiting owner, holding owner, lock name)."""
 
@@ -37,7 +40,7 @@ class Claim(msgspec.Struct, array_like=True, frozen=True, gc=False):
     - `upgrade`: the Upgrade it waits for (if shared) or that made it exclusive.
     - `before`: its token before that upgrade.
     - `refs`: the reference count of a claim requested with `once`; otherwise 0.
-    - `reentry`: 1 if its transaction re-acquired it, 2 if it was exclusive at the time.
+    - `reentry`: whether its transaction re-acquired it, and its mode at the time.
     - `requesters`: the clients that requested this wait on behalf of its session.
     """
 
@@ -53,7 +56,7 @@ class Claim(msgspec.Struct, array_like=True, frozen=True, gc=False):
     upgrade: int = 0
     before: int = 0
     refs: int = 0
-    reentry: int = 0
+    reentry: int = NOT_REENTERED
     requesters: tuple[Requester, ...] = ()
 
     @property

@@ -10,8 +10,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from msgspec.structs import replace
+
 from ..plugin import ClientId, Moment, SessionId
-from .claims import Claim, ClaimIndex
+from .claims import NOT_REENTERED, REENTERED_SHARED, Claim, ClaimIndex
 from .deferrals import Deferrals
 from .events import EventLog
 from .messages import GrantedAllLater, GrantedLater
@@ -145,6 +147,7 @@ class Granter:
         self.budget -= len(granted)
 
     def _hold(self, wait: Claim, token: int) -> None:
+        reentered = not wait.refs and len(wait.requesters) > 1
         claim = Claim(
             wait.number,
             wait.session,
@@ -156,7 +159,7 @@ class Granter:
             token,
             wait.group,
             refs=self._live_refs(wait),
-            reentry=int(not wait.refs and len(wait.requesters) > 1),
+            reentry=REENTERED_SHARED if reentered else NOT_REENTERED,
         )
         self._index.put(claim)
         self._events.record("granted", claim)
@@ -179,7 +182,9 @@ class Granter:
             moment.tell(claim.client, notification)
 
     def make_exclusive(self, moment: Moment, claim: Claim, upgrade: int) -> Claim:
-        upgraded = converted(claim, False, moment.number, upgrade, claim.token)
+        upgraded = converted(
+            claim, shared=False, token=moment.number, upgrade=upgrade, before=claim.token
+        )
         self._index.put(upgraded)
         self._events.record("upgraded", upgraded)
         return upgraded
@@ -256,19 +261,14 @@ class Granter:
             assert not ready or first.session not in self.alive, f"{name}: upgrade"
 
 
-def converted(claim: Claim, shared: bool, token: int, upgrade: int, before: int) -> Claim:
-    return Claim(
-        claim.number,
-        claim.session,
-        claim.client,
-        claim.name,
-        shared,
-        claim.owner,
-        claim.lock_delay_us,
-        token,
-        claim.group,
-        upgrade,
-        before,
-        claim.refs,
-        min(claim.reentry, 1),
+def converted(claim: Claim, shared: bool, token: int, upgrade: int = 0, before: int = 0) -> Claim:
+    reentry = min(claim.reentry, REENTERED_SHARED)
+    return replace(
+        claim,
+        shared=shared,
+        token=token,
+        upgrade=upgrade,
+        before=before,
+        reentry=reentry,
+        requesters=(),
     )

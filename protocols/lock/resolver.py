@@ -156,7 +156,7 @@ class DeadlockResolver:
         ):
             names: dict[str, None] = {}
             if not self._withdraw_abandoned(cycle, names):
-                self._abort_victim(moment, cycle, names, 0)
+                self._abort_victim(moment, cycle, names, request=0)
             self._granter.advance_all(moment, names)
         return Released()
 

@@ -31,7 +31,15 @@ from ..replica import Replica
 from ..session.machine import SessionTable
 from . import inspection, snapshot
 from .ages import Ages
-from .claims import Claim, ClaimIndex, Owner, Requester, Transaction
+from .claims import (
+    REENTERED_EXCLUSIVE,
+    REENTERED_SHARED,
+    Claim,
+    ClaimIndex,
+    Owner,
+    Requester,
+    Transaction,
+)
 from .deadlock import owner_id
 from .deferrals import Deferrals
 from .events import EventLog
@@ -296,7 +304,7 @@ class LockTable:
             operation.shared,
             operation.owner,
             operation.lock_delay_us,
-            0,
+            token=0,
             refs=int(once),
             requesters=(requester,) if once or requester[0] != moment.session else (),
         )
@@ -364,8 +372,8 @@ class LockTable:
                 operation.shared,
                 owner,
                 operation.lock_delay_us,
-                tokens[-1],
-                first,
+                token=tokens[-1],
+                group=first,
             )
             index.put(claim)
             if number == owner_id(claim):
@@ -389,7 +397,8 @@ class LockTable:
                     if not claim.requesters or claim.shared != operation.shared:
                         return WAITED_FOR
                     return self._join(moment, claim) if operation.wait else WOULD_BLOCK
-                reentry = max(claim.reentry, 1 if claim.shared else 2)
+                mode = REENTERED_SHARED if claim.shared else REENTERED_EXCLUSIVE
+                reentry = max(claim.reentry, mode)
                 client = claim.client if claim.upgrading else moment.client
                 if (reentry, client) != (claim.reentry, claim.client):
                     claim = replace(claim, client=client, reentry=reentry)
@@ -463,7 +472,7 @@ class LockTable:
         claim = index.claims.get(session, {}).get(number)
         upgraded = index.upgrades.get(number)
         if claim is None and upgraded is not None:
-            if upgraded.session == session and upgraded.reentry < 2:
+            if upgraded.session == session and upgraded.reentry != REENTERED_EXCLUSIVE:
                 token = upgraded.token if upgraded.shared else upgraded.before
                 self._share(moment, upgraded, token, "withdrawn")
             return None
@@ -520,18 +529,18 @@ class LockTable:
         """Make a grant exclusive. While the upgrade waits, the shared grant stays held."""
         name, number = claim.name, moment.number
         if not claim.shared:
-            return Converted(claim.number, claim.token, False)
+            return Converted(claim.number, claim.token, shared=False)
         if claim.upgrade:
             return WAITED_FOR
         if name not in self.deferrals.until and len(self.index.holders[name]) == 1:
             self._granter.make_exclusive(moment, claim, number)
             # A shared AcquireAll now waits for this owner, which can close a cycle.
-            done = Converted(claim.number, number, False, number)
+            done = Converted(claim.number, number, shared=False, upgrade=number)
             return self.resolver.resolve(moment, owner_id(claim), number) or done
         if not wait:
             return WOULD_BLOCK
         self.index.ensure_owner(claim)
-        self.index.put(converted(claim, True, claim.token, number, 0))
+        self.index.put(converted(claim, shared=True, token=claim.token, upgrade=number))
         self.events.record("waiting", claim)
         return self.resolver.resolve(moment, owner_id(claim), number) or Queued(number)
 
@@ -541,11 +550,11 @@ class LockTable:
             return NOT_HELD
         if not claim.shared:
             self._share(moment, claim, claim.token, "downgraded")
-        return Converted(claim.number, claim.token, True)
+        return Converted(claim.number, claim.token, shared=True)
 
     def _share(self, moment: Moment, claim: Claim, token: int, kind: str) -> None:
         """Make a grant shared and cancel any pending upgrade."""
-        shared = converted(claim, True, token, 0, 0)
+        shared = converted(claim, shared=True, token=token)
         self.index.put(shared)
         self.events.record(kind, shared)
         self._granter.advance_all(moment, (claim.name,))
@@ -566,7 +575,7 @@ class LockTable:
             return SESSION_FULL
         if 0 < operation.first < number and not index.is_used(operation.first):
             number = operation.first
-        index.put_transaction(Transaction(number, session, moment.client, True))
+        index.put_transaction(Transaction(number, session, moment.client, begun=True))
         return Begun(number)
 
     def _commit(self, moment: Moment, operation: Commit) -> Result:

@@ -62,6 +62,9 @@ BYTES_MAX = 1 << 30
 
 STEP = 1_000
 CHUNK_ROWS, CHUNK_BYTES = 1_000, 1 << 20
+ADD, REMOVE = 1, -1
+"""Signs for the accounting of a row."""
+
 INTEGER_MAX = (1 << 63) - 1
 
 FULL = Failure(Code.FULL, "this partition's cache takes no more; delete some, or set a ttl")
@@ -166,11 +169,13 @@ class CacheMachine:
         after = query.after
         for index, key in enumerate(table.order.after(after) if table is not None else ()):
             if index == STEP or len(keys) == count:
-                return KeyList(tuple(keys), True) if keys else ListKeys(query.cache, after, count)
+                if not keys:
+                    return ListKeys(query.cache, after, count)
+                return KeyList(tuple(keys), more=True)
             if self.look((query.cache, key)):
                 keys.append(key)
             after = key
-        return KeyList(tuple(keys), False)
+        return KeyList(tuple(keys), more=False)
 
     def query(self, moment: Moment, query: Any) -> Result:
         return Failure(Code.MALFORMED, "a home answers this query, not its state")
@@ -273,38 +278,41 @@ class CacheMachine:
     # Writes
 
     def _set(self, moment: Moment, operation: Any) -> Result:
-        return self._write(moment, operation, moment.real_time_us) or Written(True, moment.number)
+        failure = self._write(moment, operation, moment.real_time_us)
+        return failure or Written(done=True, version=moment.number)
 
     def _add(self, moment: Moment, operation: Add) -> Result:
         row = self.look((operation.cache, operation.key))
         if row is not None:
             if operation.tell:
-                return Taken(True, row.value, row.version)
-            return Written(False, row.version)
+                return Taken(found=True, value=row.value, version=row.version)
+            return Written(done=False, version=row.version)
         failure = self._write(moment, operation, moment.real_time_us)
         if failure is not None:
             return failure
         if operation.tell:
-            return Taken(False, operation.value, moment.number)
-        return Written(True, moment.number)
+            return Taken(found=False, value=operation.value, version=moment.number)
+        return Written(done=True, version=moment.number)
 
     def _cas(self, moment: Moment, operation: Cas) -> Result:
         row = self.look((operation.cache, operation.key))
         version = row.version if row is not None else 0
         if not operation.matches(version):
-            return Written(False, version)
+            return Written(done=False, version=version)
         return self._set(moment, operation)
 
     def _delete(self, moment: Moment, operation: Delete) -> Result:
         name = (operation.cache, operation.key)
         if self.look(name) is None or self._remove(name) is None:
-            return Written(False, 0)
-        return Written(True, moment.number)
+            return Written(done=False, version=0)
+        return Written(done=True, version=moment.number)
 
     def _take(self, moment: Moment, operation: Take) -> Result:
         name = (operation.cache, operation.key)
         row = self.look(name) and self._remove(name)
-        return Taken(False, b"", 0) if row is None else Taken(True, row.value, row.version)
+        if row is None:
+            return Taken(found=False, value=b"", version=0)
+        return Taken(found=True, value=row.value, version=row.version)
 
     def _increment(self, moment: Moment, operation: Increment) -> Result:
         name = (operation.cache, operation.key)
@@ -331,10 +339,10 @@ class CacheMachine:
         name = (operation.cache, operation.key)
         row = self.look(name)
         if row is None:
-            return Written(False, 0)
+            return Written(done=False, version=0)
         deadline_us = moment.real_time_us + operation.ttl_us if operation.ttl_us else 0
         self._put(name, Row(row.version, row.value, deadline_us))
-        return Written(True, row.version)
+        return Written(done=True, version=row.version)
 
     def _clear(self, moment: Moment, operation: Clear) -> Result:
         table = self.tables.pop(operation.cache, None)
@@ -453,10 +461,10 @@ class CacheMachine:
         if before is None:
             table.order.add(key)
         else:
-            self._account(table, name, unpack(before), -1)
+            self._account(table, name, unpack(before), REMOVE)
             table.mark_used(key)
         table.rows[key] = pack(row)
-        self._account(table, name, row, 1)
+        self._account(table, name, row, ADD)
         if share:
             self.shrink(cache, share)
 
@@ -467,13 +475,13 @@ class CacheMachine:
             return None
         row = unpack(table.rows.pop(key))
         table.order.remove(key)
-        self._account(table, name, row, -1)
+        self._account(table, name, row, REMOVE)
         if not table.rows:
             del self.tables[cache]
         return row
 
     def _account(self, table: Table, name: Name, row: Row, sign: int) -> None:
-        """Add a row to the sizes and the deadline index (`sign` 1), or take it out (-1)."""
+        """Add a row to the sizes and the deadline index (ADD), or take it out (REMOVE)."""
         size = len(name[1].encode()) + len(row.value)
         memory = size + table.row_bytes
         if row.deadline_us:

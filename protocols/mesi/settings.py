@@ -42,7 +42,9 @@ REOPENED: Attempt = (0, 0)
 
 def requested(operation: Configure) -> Settings:
     share = operation.max_bytes // max(1, operation.partitions)
-    return Settings(True, operation.durable, operation.max_bytes, share)
+    return Settings(
+        stored=True, durable=operation.durable, max_bytes=operation.max_bytes, share_bytes=share
+    )
 
 
 def loses_keys(settings: Settings) -> bool:

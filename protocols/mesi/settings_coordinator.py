@@ -118,7 +118,7 @@ class SettingsCoordinator:
             self._on_step_done(home, message)
         elif isinstance(message, RequestDecision):
             for cache, wanted in message.caches:
-                self._begin(home, cache, wanted, None)
+                self._begin(home, cache, wanted, write=None)
 
     def on_closed(self, group: GroupId, failure: Failure) -> None:
         """This node's home of `group` has closed."""

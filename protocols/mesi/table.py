@@ -42,7 +42,9 @@ class Table(msgspec.Struct):
 
     @classmethod
     def empty(cls, evicts: bool) -> Table:
-        return cls(OrderedDict() if evicts else {}, SortedKeys(), ROW_BYTES + evicts * QUEUE_BYTES)
+        if evicts:
+            return cls(OrderedDict(), SortedKeys(), ROW_BYTES + QUEUE_BYTES)
+        return cls({}, SortedKeys(), ROW_BYTES)
 
     def stop_evicting(self) -> int:
         """Drop the eviction queue, and return the memory that this frees."""

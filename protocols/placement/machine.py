@@ -133,7 +133,8 @@ class PlacementTable:
         assert self.found is not None
         known = {member.node: member.incarnation for member in self.found.members}
         nodes = sorted(self.found.placement[group - 1])
-        return Configuration(cluster, tuple(Member(node, known[node], True) for node in nodes))
+        members = tuple(Member(node, known[node], voter=True) for node in nodes)
+        return Configuration(cluster, members)
 
     # --- operations -----------------------------------------------------------------------------
 
@@ -201,7 +202,7 @@ class PlacementTable:
         for group, nodes in enumerate(operation.placement, start=1):
             founding = self.initial_configuration(group, 0)
             members = tuple((m.node, m.incarnation, True) for m in founding.members)
-            self.groups[group] = Placed(group, nodes, 1, members)
+            self.groups[group] = Placed(group, nodes, index=1, members=members)
 
     def _place(self, operation: Place) -> None:
         row = self.groups.get(operation.group)

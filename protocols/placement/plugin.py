@@ -16,7 +16,6 @@ from ..errors import Code
 from ..plugin import (
     CONTROL,
     ClientId,
-    Command,
     Failure,
     GroupId,
     Internal,
@@ -28,7 +27,7 @@ from ..plugin import (
     answers,
 )
 from ..records import VOTERS_MAX, Member
-from ..replica import MEMORYLESS
+from ..replica import leader_command
 from .copies import Copies
 from .groups import Groups
 from .machine import Placed, PlacementTable, endpoints_of
@@ -202,15 +201,15 @@ class PlacementPlugin(Replicated):
             rows.append(
                 MemberRow(
                     node,
-                    member.incarnation if member else 0,
-                    member.voter if member else False,
-                    row.state if row else "member" if table.found is None else "leaving",
-                    where.client_endpoint,
-                    where.peer_endpoint,
-                    where.publish_endpoint,
-                    tuple(placed.group for placed in groups if node in placed.nodes),
-                    tuple(p.group for p in groups if any(m[0] == node for m in p.members)),
-                    row.added if row else 0,
+                    incarnation=member.incarnation if member else 0,
+                    voter=member.voter if member else False,
+                    state=row.state if row else "member" if table.found is None else "leaving",
+                    client_endpoint=where.client_endpoint,
+                    peer_endpoint=where.peer_endpoint,
+                    publish_endpoint=where.publish_endpoint,
+                    groups=tuple(placed.group for placed in groups if node in placed.nodes),
+                    holds=tuple(p.group for p in groups if any(m[0] == node for m in p.members)),
+                    added=row.added if row else 0,
                 )
             )
         return MemberList(tuple(rows))
@@ -429,8 +428,7 @@ class PlacementPlugin(Replicated):
     def _propose(self, key: GroupId, operations: Sequence[Internal]) -> None:
         if key not in self._proposed:
             token = self._proposed[key] = object()
-            numbers = [MEMORYLESS] * len(operations)
-            self.port.propose(CONTROL, Command(self.name, 0, 0, 0, 0, numbers, operations), token)
+            self.port.propose(CONTROL, leader_command(self.name, operations), token)
 
     # --- leaderships ----------------------------------------------------------------------------
 

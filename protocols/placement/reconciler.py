@@ -67,7 +67,7 @@ def next_step(
             return Reconfigure(without(present, member.node))
     for node in wanted:
         if node not in here and node in known and known[node].incarnation:
-            return Reconfigure((*present, Member(node, known[node].incarnation, False)))
+            return Reconfigure((*present, Member(node, known[node].incarnation, voter=False)))
     if not all(node in here and here[node].voter for node in wanted):
         return Wait()
     for member in present:
@@ -87,7 +87,12 @@ def next_control_step(
     for row in nodes.values():
         if row.state == "joining" and row.node not in here:
             newcomer = Member(
-                row.node, 0, False, row.client_endpoint, row.peer_endpoint, row.publish_endpoint
+                row.node,
+                incarnation=0,
+                voter=False,
+                client_endpoint=row.client_endpoint,
+                peer_endpoint=row.peer_endpoint,
+                publish_endpoint=row.publish_endpoint,
             )
             return Reconfigure((*present, newcomer))
     leaving = [

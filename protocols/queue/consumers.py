@@ -177,7 +177,7 @@ class ConsumerRegistry:
             at_once = 0 if consumer.begun else idle.get(consumer.key, 0)
             rest = given.get(consumer.key, 0) - at_once
             if at_once:
-                shares.append(Share(consumer, at_once, True))
+                shares.append(Share(consumer, at_once, begun=True))
             if rest:
                 shares.append(Share(consumer, rest, consumer.begun))
         for share in shares:

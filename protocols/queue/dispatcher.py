@@ -12,8 +12,8 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from ..errors import Code
-from ..plugin import Command, Failure, GroupId, Internal, Port, Result
-from ..replica import MEMORYLESS
+from ..plugin import Failure, GroupId, Internal, Port, Result
+from ..replica import leader_command
 from .consumers import CONSUMER_TTL_S, CONSUMERS_MAX, Consumer, ConsumerRegistry, Key, Share
 from .messages import Attending, Delivered, Delivery, Lease, Leased
 from .queue import Queue
@@ -126,7 +126,7 @@ class Dispatcher:
         total = 0
         for record in leased:
             row = record.row
-            count = record.deliveries + (not record.begun)
+            count = record.deliveries if record.begun else record.deliveries + 1
             left_us = max(0, record.due_us - now_us)
             deliveries.append(
                 Delivery(
@@ -201,8 +201,7 @@ class Dispatcher:
                 if after := self._expected.pop(name, 0) + change:
                     self._expected[name] = after
         if leases:
-            numbers = [MEMORYLESS] * len(leases)
-            command = Command("queue", 0, 0, 0, 0, numbers, leases)
+            command = leader_command("queue", leases)
             self._port.propose(self._group, command, LeaseProposal(self, shares, expected))
 
     def unreserve(self, proposal: LeaseProposal) -> None:

@@ -301,7 +301,7 @@ class Queue:
                 record.id,
                 record.row,
                 record.at_us,
-                deliveries + begun,
+                deliveries + 1 if begun else deliveries,
                 token,
                 lease.client,
                 lease.consumer,
@@ -398,7 +398,8 @@ class Queue:
             self.store.put_leased(replace(record, due_us=due_us))
             return
         self.delivered += 1
-        self.redelivered += record.deliveries > 0
+        if record.deliveries:
+            self.redelivered += 1
         self.store.put_leased(
             replace(record, begun=True, deliveries=record.deliveries + 1, due_us=due_us)
         )
@@ -413,7 +414,8 @@ class Queue:
         record = store.leased.get(message)
         if record is not None and record.due_us == deadline_us <= moment.time_us:
             store.take_leased(record)
-            self._fail_delivery(record, moment, 0, "its last lease ran out", expired=True)
+            why = "its last lease ran out"
+            self._fail_delivery(record, moment, delay_us=0, why=why, expired=True)
             return True
         record = store.delayed.get(message)
         if record is not None and record.due_us == deadline_us:
@@ -574,4 +576,5 @@ def _settled(record: Record) -> Record:
 
 
 def _uncounted(record: Record) -> Record:
-    return replace(_settled(record), deliveries=record.deliveries - record.begun)
+    deliveries = record.deliveries - 1 if record.begun else record.deliveries
+    return replace(_settled(record), deliveries=deliveries)

@@ -134,7 +134,8 @@ class QueueTable:
         del self.names[bisect_left(self.names, queue.name)]
         count = queue.store.count
         for client, consumer in islice(queue.store.holders, CONSUMERS_MAX):
-            moment.tell(client, Delivered(queue.name, consumer, 0, (), deleted=True))
+            deleted = Delivered(queue.name, consumer, after=0, deliveries=(), deleted=True)
+            moment.tell(client, deleted)
         self._garbage.append(queue.delete())
         self.dirty[queue.name] = None
         return Counted(count)

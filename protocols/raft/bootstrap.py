@@ -66,9 +66,13 @@ class Bootstrap:
     def us(self) -> Member:
         identity: Identity = self.identity
         return Member(
-            identity.node, identity.incarnation, True, identity.client_endpoint,
-            identity.peer_endpoint, identity.publish_endpoint,
-        )  # fmt: skip
+            identity.node,
+            identity.incarnation,
+            voter=True,
+            client_endpoint=identity.client_endpoint,
+            peer_endpoint=identity.peer_endpoint,
+            publish_endpoint=identity.publish_endpoint,
+        )
 
     def in_force(self) -> Versions:
         """The cluster's versions. Until they are known, ours in a form that any release accepts."""

@@ -89,7 +89,8 @@ class Digests:
         if count <= group.voters // 2:
             return
         if found == ours:
-            self.compared += node == group.node or count == group.voters // 2 + 1
+            if node == group.node or count == group.voters // 2 + 1:
+                self.compared += 1
         else:
             self.turn.port.stop(_diverged(group, index, ours, found))
 

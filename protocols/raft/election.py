@@ -71,7 +71,8 @@ def campaign(group: Group, transfer: bool) -> None:
         turn.send_when_durable(
             node, RequestVote(group.group, term, log.last_index, log.last_term, transfer)
         )
-    turn.send_when_durable(group.node, Voted(group.group, term, True, group.incarnation))
+    own_vote = Voted(group.group, term, granted=True, incarnation=group.incarnation)
+    turn.send_when_durable(group.node, own_vote)
 
 
 def on_request_pre_vote(group: Group, sender: NodeId, message: RequestPreVote) -> None:

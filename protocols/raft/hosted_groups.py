@@ -10,10 +10,8 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
 from ..plugin import CONTROL, Failure
 from ..records import (
-    CONFIGURATION,
     Configuration,
     DropRecord,
-    Entry,
     GroupId,
     GroupState,
     Member,
@@ -88,7 +86,7 @@ class HostedGroups:
         made, settings = self._groups[group], self._turn.settings
         payload = membership.encode(configuration)
         made.term, made.dirty = 1, True
-        made.follow((Entry(1, 1, 0, CONFIGURATION, payload),))
+        made.follow((membership.first_entry(payload),))
         if at_once and made.voting:
             made.deadline = self._turn.port.now() + 2 * settings.heartbeat_s
 
@@ -104,11 +102,14 @@ class HostedGroups:
         self._snapshots.forget(group)
         self._digests.forget(group)
         floor = max(floor, gone.floor)
-        self.dormant[group] = GroupState(gone.term, gone.vote, 0, [], None, floor)
+        self.dormant[group] = GroupState(gone.term, gone.vote, floor=floor)
         turn = self._turn
         turn.touched = [touched for touched in turn.touched if touched is not gone]
         turn.writing = [writing for writing in turn.writing if writing is not gone]
-        turn.records += [DropRecord(group), StateRecord(group, gone.term, gone.vote, 0, floor)]
+        turn.records += [
+            DropRecord(group),
+            StateRecord(group, gone.term, gone.vote, commit=0, floor=floor),
+        ]
 
     # --- members --------------------------------------------------------------------------------
 

@@ -13,7 +13,7 @@ import msgspec
 
 from ..errors import Code
 from ..plugin import CONTROL, Failure
-from ..records import CONFIGURATION, NOOP, Configuration, Member
+from ..records import CONFIGURATION, NOOP, Configuration, Entry, Member
 from .election import is_healthy_voter
 from .group import Group, Role
 from .messages import Introduce
@@ -23,6 +23,11 @@ REMOVED_MAX = 256
 """Number of removed members that group 0 remembers."""
 
 _encoder = msgspec.msgpack.Encoder()
+
+
+def first_entry(configuration: bytes) -> Entry:
+    """The entry that begins a group's log. It is the same on every replica."""
+    return Entry(index=1, term=1, time_us=0, kind=CONFIGURATION, payload=configuration)
 
 
 def encode(configuration: Configuration) -> bytes:

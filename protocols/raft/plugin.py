@@ -177,7 +177,7 @@ class Raft:
         self.joining = cluster
         control = self.groups[CONTROL]
         control.term, control.dirty = max(control.term, 1), True
-        control.follow((Entry(1, 1, 0, CONFIGURATION, payload),))
+        control.follow((membership.first_entry(payload),))
         control.touch()
 
     def _joined(self, cluster: int) -> None:

@@ -30,7 +30,9 @@ _heard_beat = attrgetter("heard_beat")
 def accept_leader(group: Group, leader: NodeId, term: int) -> bool:
     """Follow the sender. If its term is stale, send it the current one and return False."""
     if term < group.term:
-        group.respond(leader, Heard(group.group, group.term, 0, group.incarnation))
+        group.respond(
+            leader, Heard(group.group, group.term, round=0, incarnation=group.incarnation)
+        )
         return False
     now = group.turn.port.now()
     if term > group.term or group.role is not Role.FOLLOWER or group.leader != leader:
@@ -80,9 +82,14 @@ def _reject(group: Group, leader: NodeId, message: AppendEntries, term: int | No
     else:
         index, conflict_term = group.log.first_of_term(term), term
     rejected = Rejected(
-        group.group, group.term, message.previous_index, index, conflict_term, message.round,
-        group.incarnation,
-    )  # fmt: skip
+        group.group,
+        group.term,
+        previous_index=message.previous_index,
+        conflict_index=index,
+        conflict_term=conflict_term,
+        round=message.round,
+        incarnation=group.incarnation,
+    )
     group.respond(leader, rejected)
 
 

@@ -223,9 +223,14 @@ class Snapshots:
         if incoming.replica is not None and not incoming.written:
             self.wanted = {group.group: None, **self.wanted}
         received = SnapshotReceived(
-            group.group, group.term, snapshot.index, snapshot.digest, incoming.offset,
-            message.round, group.incarnation,
-        )  # fmt: skip
+            group.group,
+            group.term,
+            index=snapshot.index,
+            digest=snapshot.digest,
+            offset=incoming.offset,
+            round=message.round,
+            incarnation=group.incarnation,
+        )
         group.respond(sender, received)
 
     def _receiving(self, group: Group, message: InstallSnapshot) -> Incoming | None:
@@ -233,7 +238,8 @@ class Snapshots:
         number, found = group.group, self.incoming.get(group.group)
         if found is not None:
             if found.snapshot == message.snapshot:
-                self.resumed += message.term > found.term and found.offset > 0
+                if message.term > found.term and found.offset > 0:
+                    self.resumed += 1
                 found.term = max(found.term, message.term)
                 return found
             ours, theirs = (

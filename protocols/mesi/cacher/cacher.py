@@ -183,7 +183,8 @@ class Cacher:
         """Send the acknowledgement that waited for a write-back. Call it before `end_write`."""
         pending = self.dirty.pending.pop(name)
         if pending.floor:
-            self.invalidator.invalidate(pending.line.lease.group, name, pending.floor, True)
+            group = pending.line.lease.group
+            self.invalidator.invalidate(group, name, pending.floor, acknowledge=True)
 
     # Messages from homes
 
@@ -194,7 +195,7 @@ class Cacher:
             lease.until = max(lease.until, sent + LEASE_S)
         for cache, key, floor in grants.owed:
             self.counts["invalidations"] += 1
-            self.invalidator.invalidate(group, (cache, key), floor, True)
+            self.invalidator.invalidate(group, (cache, key), floor, acknowledge=True)
         valid = lease is not None and self._clock() < lease.until
         for fill in grants.fills:
             flight = self.flights.get(((fill.cache, fill.key), fill.how))

@@ -10,7 +10,7 @@ import msgspec
 
 from ...errors import STORE_FAULT, Code
 from ...plugin import Command, Failure, GroupId, Internal, Port, Request, Result
-from ...replica import MEMORYLESS
+from ...replica import leader_command
 from ..machine import CacheMachine
 from ..messages import ListKeys, Name, Set, WriteBack
 from ..replies import part
@@ -189,7 +189,7 @@ def client_command(writes: Sequence[Write], request: Request, operations: list[A
 
 
 def internal_command(operation: Internal) -> Command:
-    return Command("mesi", 0, 0, 0, 0, [MEMORYLESS], [operation])
+    return leader_command("mesi", [operation])
 
 
 def retry_later(fault: Failure) -> Failure:

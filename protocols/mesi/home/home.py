@@ -145,7 +145,8 @@ class Home:
         if writing and (name in writing or (name[0], "") in writing):
             return None
         result = self.backend.volatile.write_now(request, 0, operation)
-        self.writes.counts["writes"] += result is not None
+        if result is not None:
+            self.writes.counts["writes"] += 1
         return result
 
     def read_now(self, cache: str, key: str, clock: float) -> Entry | None:
@@ -193,7 +194,8 @@ class Home:
         if waiting + len(wants.fetches) <= FETCHES_MAX:
             for cache, key, how in wants.fetches:
                 fetch = ((cache, key), how)
-                self._unconfirmed_fetches += fetch not in pending.fetches
+                if fetch not in pending.fetches:
+                    self._unconfirmed_fetches += 1
                 pending.fetches[fetch] = max(pending.fetches.get(fetch, 0), wants.number)
         if reply_to is not None:
             pending.requests.append(reply_to)
@@ -257,7 +259,11 @@ class Home:
             self._replies.add(request, position, TOO_MANY_READS)
             return
         reader = f"{request.client}/{request.sequences[position]}"  # A retry replaces its original.
-        self._start_fetch(Fetch(reader, request.client, 0, name, SAMPLE, 0, (request, position)))
+        reply_to = (request, position)
+        fetch = Fetch(
+            reader, request.client, capacity=0, name=name, how=SAMPLE, number=0, reply_to=reply_to
+        )
+        self._start_fetch(fetch)
 
     # Granting leases and lines
 
@@ -336,7 +342,7 @@ class Home:
             return result
         self.directory.record(holder, write.name, write.operation.number, result.version, now)
         self.invalidations.trim(holder, now)
-        return Written(True, result.version, self.term, holder.session)
+        return Written(done=True, version=result.version, term=self.term, session=holder.session)
 
     # Called by the backend
 

@@ -42,7 +42,7 @@ class PendingGrants:
     def grants(self, term: int) -> list[Grants]:
         """Split into one or more messages that each fit a frame."""
         owed = [(*name, floor) for name, floor in self.owed.items()]
-        first = Grants(term, self.session, self.leased, (), tuple(owed[:OWED_MAX]))
+        first = Grants(term, self.session, self.leased, owed=tuple(owed[:OWED_MAX]))
         pieces: list[Grants] = []
         fills: list[Fill] = []
         size = 0
@@ -50,13 +50,13 @@ class PendingGrants:
             fills.append(fill)
             size += len(fill.value or b"") + len(fill.key) + len(fill.cache)
             if size > FILLS_BYTES:
-                pieces.append(Grants(term, self.session, 0, tuple(fills)))
+                pieces.append(Grants(term, self.session, fills=tuple(fills)))
                 fills, size = [], 0
         shared = tuple(self.shared)
         pieces.insert(0, msgspec.structs.replace(first, fills=tuple(fills), shared=shared))
         for start in range(OWED_MAX, len(owed), OWED_MAX):
             more = tuple(owed[start : start + OWED_MAX])
-            pieces.append(Grants(term, self.session, 0, (), more))
+            pieces.append(Grants(term, self.session, owed=more))
         return pieces
 
 

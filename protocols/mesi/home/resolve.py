@@ -28,7 +28,7 @@ from ..store import SAME_END, Kept
 
 
 def cleared(cache: str) -> Resolve:
-    return Resolve(cache, "", True, None, 0, CLEARED, True)
+    return Resolve(cache, key="", keep=True, value=None, ttl_us=0, kind=CLEARED, done=True)
 
 
 def resolve(operation: Any, row: Kept | None) -> Resolve | Failure:
@@ -36,33 +36,45 @@ def resolve(operation: Any, row: Kept | None) -> Resolve | Failure:
     kind, cache, key = type(operation), operation.cache, operation.key
     version = row.version if row is not None else 0
 
-    def keeps(value: bytes | None, ttl_us: int, how: int = WRITTEN, **more: Any) -> Resolve:
-        return Resolve(cache, key, True, value, ttl_us, how, True, **more)
+    def keeps(
+        value: bytes | None, ttl_us: int = 0, kind: int = WRITTEN, done: bool = True, **more: Any
+    ) -> Resolve:
+        return Resolve(
+            cache, key, keep=True, value=value, ttl_us=ttl_us, kind=kind, done=done, **more
+        )
 
-    def refuses(how: int = WRITTEN, **more: Any) -> Resolve:
-        return Resolve(cache, key, False, None, 0, how, False, version, **more)
+    def refuses(kind: int = WRITTEN, done: bool = False, told: bytes = b"") -> Resolve:
+        return Resolve(
+            cache,
+            key,
+            keep=False,
+            value=None,
+            ttl_us=0,
+            kind=kind,
+            done=done,
+            version=version,
+            told=told,
+        )
 
     if kind is Set:
         return keeps(operation.value, operation.ttl_us)
     if kind is Add:
         if row is None and operation.tell:
-            return Resolve(
-                cache, key, True, operation.value, operation.ttl_us, TAKEN, False, 0,
-                operation.value,
-            )  # fmt: skip
+            # In a `Taken`, `done` says whether the key was found.
+            return keeps(operation.value, operation.ttl_us, TAKEN, done=False, told=operation.value)
         if row is None:
             return keeps(operation.value, operation.ttl_us)
         if operation.tell:
-            return Resolve(cache, key, False, None, 0, TAKEN, True, version, row.value)
+            return refuses(TAKEN, done=True, told=row.value)
         return refuses()
     if kind is Cas:
         return keeps(operation.value, operation.ttl_us) if operation.matches(version) else refuses()
     if kind is Delete:
-        return keeps(None, 0) if row is not None else refuses()
+        return keeps(None) if row is not None else refuses()
     if kind is Take:
         if row is None:
             return refuses(TAKEN)
-        return keeps(None, 0, TAKEN, version=version, told=row.value)
+        return keeps(None, kind=TAKEN, version=version, told=row.value)
     if kind is Touch:
         return keeps(row.value, operation.ttl_us) if row is not None else refuses()
     assert kind is Increment

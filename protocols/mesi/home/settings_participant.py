@@ -141,4 +141,13 @@ class SettingsParticipant:
     def _request(self, operations: Sequence[Any]) -> Request:
         first, self._sequence = self._sequence + 1, self._sequence + len(operations)
         sequences = list(range(first, self._sequence + 1))
-        return Request("mesi", 0, 0, self._home.group, 0, 0, sequences, operations)
+        return Request(
+            "mesi",
+            client=0,
+            session=0,
+            group=self._home.group,
+            done_below=0,
+            not_after_us=0,
+            sequences=sequences,
+            operations=operations,
+        )

@@ -140,7 +140,8 @@ class WriteScheduler:
             self._backend.read(fetch)
         else:
             key = fetch.key
-            self.blocked_fetches += key not in batch.fetches
+            if key not in batch.fetches:
+                self.blocked_fetches += 1
             batch.fetches[key] = fetch
 
     def applied(self, writes: Sequence[Write], results: Sequence[Result]) -> None:
