@@ -5,17 +5,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import importlib.util
+import itertools
 import os
 import platform
 import shutil
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 
 import click
 import msgspec
 
 from ...clients.cli.common import Failed
-from .. import options
+from ..harness import options
+from ..harness.runs import in_turns
 from .report import OURS, Comparison, Row, html, show, summarize
 from .systems.base import System
 from .workloads import WORKLOADS
@@ -125,22 +128,24 @@ def measure(
     seconds: float,
     pairs: int,
 ) -> dict[str, Row]:
+    steps = itertools.count(1)
+
+    def once(workload: str, name: str) -> float:
+        system, function = systems[name], WORKLOADS[workload].measure
+        with explained(f"{workload} failed on {name}"):
+            figure = function(system, seconds) if function else getattr(system, workload)(seconds)
+            return round(float(runner.run(figure) if asyncio.iscoroutine(figure) else figure), 3)
+
+    def progress(workload: str, runs: dict[str, list[float]]) -> None:
+        step = f"[{next(steps)}/{len(workloads) * pairs}]"
+        latest = ", ".join(f"{name} {figures[-1]:.1f}" for name, figures in runs.items())
+        click.echo(f"{step} {workload}: {latest} {WORKLOADS[workload].unit}", err=True)
+
     rows = {}
-    for index, workload in enumerate(workloads):
-        order = [name for name in (OURS, *WORKLOADS[workload].rivals) if name in systems]
-        runs: dict[str, list[float]] = {name: [] for name in order}
-        for pair in range(1, pairs + 1):
-            for name in order:
-                with explained(f"{workload} failed on {name}"):
-                    figure = getattr(systems[name], workload)(seconds)
-                    if asyncio.iscoroutine(figure):
-                        figure = runner.run(figure)
-                runs[name].append(round(figure, 3))
-            order.reverse()  # so that no system always goes first
-            step = f"[{index * pairs + pair}/{len(workloads) * pairs}]"
-            latest = ", ".join(f"{name} {figures[-1]:.1f}" for name, figures in runs.items())
-            click.echo(f"{step} {workload}: {latest} {WORKLOADS[workload].unit}", err=True)
-        rows[workload] = summarize(workload, runs)
+    for workload in workloads:
+        names = [name for name in (OURS, *WORKLOADS[workload].rivals) if name in systems]
+        variants = {name: partial(once, workload, name) for name in names}
+        rows[workload] = summarize(workload, in_turns(variants, pairs, partial(progress, workload)))
     return rows
 
 

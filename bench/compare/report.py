@@ -9,6 +9,7 @@ import click
 import msgspec
 
 from ...clients.cli.common import table
+from ..harness.runs import paired_ratio
 from .workloads import WORKLOADS
 
 OURS = "coterie"
@@ -47,12 +48,11 @@ class Comparison(msgspec.Struct):
 
 
 def summarize(workload: str, runs: dict[str, list[float]]) -> Row:
-    """Take ratios within each round, so that a change in the machine's speed cancels out."""
-    ratios = {}
-    for name, figures in runs.items():
-        paired = [ours / theirs for ours, theirs in zip(runs[OURS], figures, strict=True) if theirs]
-        if name != OURS and paired:
-            ratios[name] = round(median(paired), 3)
+    ratios = {
+        name: ratio
+        for name, figures in runs.items()
+        if name != OURS and (ratio := paired_ratio(runs[OURS], figures)) is not None
+    }
     medians = {name: median(figures) for name, figures in runs.items()}
     return Row(WORKLOADS[workload].title, WORKLOADS[workload].unit, runs, medians, ratios)
 

@@ -1,23 +1,27 @@
-"""The rows of the comparison, their data, and the loops that time them.
+"""The rows of the comparison, their data, and the load of each.
 
-To add a row, list it in `WORKLOADS` and give coterie and each of its rivals a method of that name.
+To add a row, list it in `WORKLOADS`. Give it a `measure` function, or else give coterie and each of
+its rivals a method of the row's name.
 """
 
 from __future__ import annotations
 
 import asyncio
 import functools
-import multiprocessing
 import os
 import random
 import struct
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from concurrent.futures import ProcessPoolExecutor
 from itertools import cycle
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
-from ..figures import milliseconds
+import msgspec
+
+from ..harness.figures import milliseconds
+from ..harness.loops import Operation, repeat, repeat_in_tasks, schedule
+from ..harness.processes import Worker
+from ..harness.worker import Parent
 from ..workloads.zipf import Keys
 
 KEYS = [f"key{number}" for number in range(10_000)]
@@ -32,34 +36,11 @@ WARM_UP_S = 0.2
 WAIT_S = 30.0
 _STAMP = struct.Struct("d")
 
+Call: TypeAlias = Callable[[], Any]
+"""Blocking or awaitable, like the client that it calls."""
 
-class Workload(NamedTuple):
-    title: str
-    rivals: tuple[str, ...]
-    unit: str = "per second"
-    needs: str = ""
-    """An optional package without which the row is skipped."""
-
-
-WORKLOADS = {
-    "get": Workload("get", ("redis", "etcd")),
-    "get_many": Workload(f"get_many of {BATCH}", ("redis", "etcd")),
-    "set": Workload("set", ("redis", "etcd")),
-    "set_volatile": Workload("set, volatile", ("durable", "redis")),
-    "mix_volatile": Workload("95 % reads, volatile, near", ("durable", "redis")),
-    "django_get": Workload("Django cache.get, hot key", ("redis",), needs="django"),
-    "lock": Workload("acquire + release", ("redis", "etcd")),
-    "queue": Workload("put + get + ack", ("redis", "nats")),
-    "celery": Workload("Celery, no-op tasks", ("redis",), needs="celery"),
-    "get_tasks": Workload(f"get, {TASKS} tasks", ("redis", "etcd")),
-    "get_many_tasks": Workload(f"get_many of {BATCH}, {TASKS} tasks", ("redis", "etcd")),
-    "mix_volatile_tasks": Workload(
-        f"95 % reads, volatile, near, {TASKS} tasks", ("durable", "redis")
-    ),
-    "lock_tasks": Workload(f"acquire + release, {LOCK_TASKS} tasks", ("bare", "redis", "etcd")),
-    "queue_tasks": Workload(f"put + get + ack, {TASKS} tasks", ("redis", "nats")),
-    "queue_latency": Workload(f"put to receipt at {RATE}/s", ("nats", "redis"), "ms"),
-}
+Measure: TypeAlias = Callable[[Any, float], Any]
+"""Takes a `System` and the seconds. Returns the figure, or a coroutine that does."""
 
 
 @functools.cache
@@ -79,64 +60,102 @@ def zipf_batches() -> list[list[str]]:
     return [list(batch) for batch in batches[:-1]]
 
 
-def blocking_rate(call: Callable[[], object], seconds: float) -> float:
+def blocking_rate(call: Call, seconds: float) -> float:
     """Return the calls per second of this thread."""
-    clock = time.perf_counter
     call()  # connects
-    for duration in (min(seconds, WARM_UP_S), seconds):
-        began, count = clock(), 0
-        while (elapsed := clock() - began) < duration or not count:
-            call()
-            count += 1
-    return count / elapsed
+    repeat(call, min(seconds, WARM_UP_S))
+    return repeat(call, seconds).per_s
 
 
-def django_get_rate(backend: str, location: object, seconds: float) -> float:
-    """Measure in a new process, because a backend stays connected until its process exits."""
-    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
-        return pool.submit(_django_get_rate, backend, location, seconds).result()
-
-
-def _django_get_rate(backend: str, location: object, seconds: float) -> float:
-    """Read one key through the kind of proxy that `django.core.cache.cache` is."""
-    from django.core.cache import CacheHandler, ConnectionProxy  # type: ignore[import-untyped]
-
-    os.environ.pop("COTERIE_KEYS", None)  # the temporary cluster has none
-    caches = CacheHandler({"default": {"BACKEND": backend, "LOCATION": location}})
-    cache = ConnectionProxy(caches, "default")
-    cache.set("hot", VALUE, 2 * seconds + WAIT_S)
-    rate = blocking_rate(lambda: cache.get("hot"), seconds)
-    if cache.get("hot") != VALUE:
-        raise RuntimeError("the key was lost during the run; run it again")
-    return rate
-
-
-async def task_rate(calls: Sequence[Callable[[], Awaitable[object]]], seconds: float) -> float:
+async def task_rate(calls: Sequence[Operation], seconds: float) -> float:
     """Repeat each call in a task of its own, and return the total calls per second."""
-    clock = time.perf_counter
-
-    async def repeat(call: Callable[[], Awaitable[object]], until: float) -> int:
-        count = 0
-        while clock() < until or not count:
-            await call()
-            count += 1
-        return count
-
-    for duration in (0, min(seconds, WARM_UP_S), seconds):  # the first round connects
-        began = clock()
-        counts = await asyncio.gather(*(repeat(call, began + duration) for call in calls))
-    return sum(counts) / (clock() - began)
+    for warm_up_s in (0, min(seconds, WARM_UP_S)):  # the first round connects
+        await repeat_in_tasks(calls, warm_up_s)
+    return (await repeat_in_tasks(calls, seconds)).per_s
 
 
-async def mix_rate(cache: Any, tasks: int, seconds: float) -> float:
-    """Return the rate of 95 % reads and 5 % writes, both of Zipf-distributed keys."""
+def reads(cache: Any) -> Call:
+    keys = cycle(zipf_keys())
+    return lambda: cache.get(next(keys))
+
+
+def batch_reads(cache: Any) -> Call:
+    batches = cycle(zipf_batches())
+    return lambda: cache.get_many(next(batches))
+
+
+def writes(cache: Any) -> Call:
+    keys = cycle(zipf_keys())
+    return lambda: cache.set(next(keys), VALUE)
+
+
+def mix(cache: Any) -> Call:
+    """95 % reads and 5 % writes."""
     steps = enumerate(cycle(zipf_keys()))
 
     def step() -> Any:
         number, key = next(steps)
         return cache.get(key) if number % 20 else cache.set(key, VALUE)
 
-    return await task_rate([step] * tasks, seconds)
+    return step
+
+
+def on_cache(call_of: Callable[[Any], Call], *, tasks: int = 0, volatile: bool = False) -> Measure:
+    """Repeat a call in `tasks` tasks. Without any, use the system's blocking client if it has one,
+    and else one task."""
+
+    async def in_tasks(system: Any, seconds: float) -> float:
+        async with system.async_cache(volatile) as cache:
+            return await task_rate([call_of(cache)] * (tasks or 1), seconds)
+
+    def measure(system: Any, seconds: float) -> Any:
+        if tasks or not hasattr(system, "cache"):
+            return in_tasks(system, seconds)
+        with system.cache(volatile) as cache:
+            return blocking_rate(call_of(cache), seconds)
+
+    return measure
+
+
+def lock_rate(lock: Any, seconds: float) -> float:
+    def once() -> None:
+        lock.acquire()
+        lock.release()
+
+    return blocking_rate(once, seconds)
+
+
+async def async_lock_rate(open_lock: Callable[[str], Any], seconds: float) -> float:
+    async def once(lock: Any) -> None:
+        await lock.acquire()
+        await lock.release()
+
+    calls = [functools.partial(once, open_lock(f"lock{n}")) for n in range(LOCK_TASKS)]
+    return await task_rate(calls, seconds)
+
+
+class DjangoLoad(msgspec.Struct):
+    backend: dict[str, Any]
+    seconds: float
+
+
+def django_get_rate(system: Any, seconds: float) -> Any:
+    """Measure in a new process, because a backend stays connected until its process exits."""
+    with Worker(_django_get_rate, DjangoLoad(system.django_backend(), seconds)) as worker:
+        return worker.finish()
+
+
+def _django_get_rate(load: DjangoLoad, parent: Parent) -> float:
+    """Read one key through the kind of proxy that `django.core.cache.cache` is."""
+    from django.core.cache import CacheHandler, ConnectionProxy  # type: ignore[import-untyped]
+
+    os.environ.pop("COTERIE_KEYS", None)  # the temporary cluster has none
+    cache = ConnectionProxy(CacheHandler({"default": load.backend}), "default")
+    cache.set("hot", VALUE, 2 * load.seconds + WAIT_S)
+    rate = blocking_rate(lambda: cache.get("hot"), load.seconds)
+    if cache.get("hot") != VALUE:
+        raise RuntimeError("the key was lost during the run; run it again")
+    return rate
 
 
 async def delivery_ms(
@@ -161,9 +180,7 @@ async def delivery_ms(
         await ack(message)
 
     async def produce() -> None:
-        began = clock()
-        for number in range(count):
-            await asyncio.sleep(began + number / RATE - clock())
+        async for _ in schedule(RATE, count):
             tasks.create_task(send())
 
     async with asyncio.timeout(seconds + WAIT_S), asyncio.TaskGroup() as tasks:
@@ -173,3 +190,39 @@ async def delivery_ms(
             latencies.append(clock() - _STAMP.unpack_from(body)[0])
             tasks.create_task(settle(message))
     return milliseconds(sorted(latencies[warm_up:]), 0.5)
+
+
+class Workload(NamedTuple):
+    title: str
+    rivals: tuple[str, ...]
+    measure: Measure | None = None
+    unit: str = "per second"
+    needs: str = ""
+    """An optional package without which the row is skipped."""
+
+
+STORES, VOLATILE = ("redis", "etcd"), ("durable", "redis")
+MIX = "95 % reads, volatile, near"
+WORKLOADS = {
+    "get": Workload("get", STORES, on_cache(reads)),
+    "get_many": Workload(f"get_many of {BATCH}", STORES, on_cache(batch_reads)),
+    "set": Workload("set", STORES, on_cache(writes)),
+    "set_volatile": Workload("set, volatile", VOLATILE, on_cache(writes, volatile=True)),
+    "mix_volatile": Workload(MIX, VOLATILE, on_cache(mix, tasks=1, volatile=True)),
+    "django_get": Workload(
+        "Django cache.get, hot key", ("redis",), django_get_rate, needs="django"
+    ),
+    "lock": Workload("acquire + release", STORES),
+    "queue": Workload("put + get + ack", ("redis", "nats")),
+    "celery": Workload("Celery, no-op tasks", ("redis",), needs="celery"),
+    "get_tasks": Workload(f"get, {TASKS} tasks", STORES, on_cache(reads, tasks=TASKS)),
+    "get_many_tasks": Workload(
+        f"get_many of {BATCH}, {TASKS} tasks", STORES, on_cache(batch_reads, tasks=TASKS)
+    ),
+    "mix_volatile_tasks": Workload(
+        f"{MIX}, {TASKS} tasks", VOLATILE, on_cache(mix, tasks=TASKS, volatile=True)
+    ),
+    "lock_tasks": Workload(f"acquire + release, {LOCK_TASKS} tasks", ("bare", *STORES)),
+    "queue_tasks": Workload(f"put + get + ack, {TASKS} tasks", ("redis", "nats")),
+    "queue_latency": Workload(f"put to receipt at {RATE}/s", ("nats", "redis"), unit="ms"),
+}

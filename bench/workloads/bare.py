@@ -1,39 +1,41 @@
 """The bare path: replication with no protocol logic, as an upper bound for benchmarks.
 
 A client's batch goes to a leader, two followers and three disks with the same sockets, encoding,
-batching and background fsync as in a cluster. There are no terms, votes, locks or retries. A node
-exits when its standard input closes, so none outlives the benchmark.
+batching and background fsync as in a cluster. There are no terms, votes, locks or retries.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import os
 import queue
-import subprocess
-import sys
 import tempfile
 import threading
 import time
+from array import array
 from collections.abc import Callable, Iterator, Sequence
-from typing import IO
 
 import msgspec
 import zmq
 
 from ...nodes.files import sync_data, sync_file
-from ..figures import CpuMeter, Figures, Recorder, loop_closed
+from ..harness import loops
+from ..harness.figures import Figures, summarize
+from ..harness.processes import Worker
+from ..harness.worker import Parent
 
 FRAMES_PER_TURN = 256
 LOG_BYTES = 16 << 20
 WARM_UP_S = 0.5
+ACQUIRE, RELEASE = 1, 2
 
 encode = msgspec.msgpack.Encoder().encode
 
 
 class Operation(msgspec.Struct, array_like=True, gc=False):
-    """One lock operation as a client sends it: acquire is 1, release 2."""
+    """One lock operation as a client sends it."""
 
     sequence: int
     kind: int
@@ -192,9 +194,7 @@ class Leader:
 class Follower:
     """Stores and acknowledges the leader's entries."""
 
-    def __init__(
-        self, context: zmq.Context[zmq.Socket[bytes]], durability: str, _: list[str]
-    ) -> None:
+    def __init__(self, context: zmq.Context[zmq.Socket[bytes]], durability: str) -> None:
         self.leader = b""
         self.disk = Disk(durability, self.on_durable)
         socket = context.socket(zmq.ROUTER)
@@ -223,14 +223,24 @@ def connect(context: zmq.Context[zmq.Socket[bytes]], endpoint: str) -> zmq.Socke
     return socket
 
 
-async def serve(role: str, durability: str, peers: list[str]) -> None:
-    """Print the node's endpoint and serve until standard input closes."""
-    loop = asyncio.get_running_loop()
-    ended = asyncio.Event()
-    loop.add_reader(sys.stdin, ended.set)
-    node = (Leader if role == "leader" else Follower)(zmq.Context(), durability, peers)
-    print(node.endpoint, flush=True)
-    await ended.wait()
+class NodeSettings(msgspec.Struct):
+    durability: str
+    followers: list[str] = []
+    """Only the leader has any."""
+
+
+async def serve(load: NodeSettings, parent: Parent) -> None:
+    """Serve until killed. Report the CPU time between two signals."""
+    context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+    node = (
+        Leader(context, load.durability, load.followers)
+        if load.followers
+        else Follower(context, load.durability)
+    )
+    await asyncio.to_thread(parent.ready, node.endpoint)
+    await asyncio.to_thread(parent.wait)
+    parent.done()
+    await asyncio.to_thread(parent.wait)
 
 
 class Client:
@@ -264,80 +274,51 @@ class Client:
 
 
 @contextlib.contextmanager
-def bare_nodes(durability: str) -> Iterator[tuple[str, dict[str, int]]]:
-    """Run three nodes, with anonymous log files. Yield the leader's endpoint and the pids."""
-    processes: list[subprocess.Popen[str]] = []
-
-    def start(role: str, peers: list[str]) -> str:
-        process = subprocess.Popen(
-            [sys.executable, "-P", "-m", __name__, role, durability, *peers],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-            process_group=0,  # The parent handles Ctrl-C.
-        )
-        processes.append(process)
-        assert process.stdout is not None
-        return first_line(process.stdout)
-
-    try:
-        followers = [start("follower", []) for _ in range(2)]
-        endpoint = start("leader", followers)
-        names = ("node2", "node3", "node1")
-        pids = {name: process.pid for name, process in zip(names, processes, strict=True)}
-        yield endpoint, dict(sorted(pids.items()))
-    finally:
-        for process in processes:
-            process.kill()
-        for process in processes:
-            process.communicate()
+def bare_nodes(durability: str) -> Iterator[tuple[str, dict[str, Worker]]]:
+    """Run three nodes, with anonymous log files. Yield the leader's endpoint and the nodes."""
+    follower = NodeSettings(durability)
+    with Worker(serve, follower) as node2, Worker(serve, follower) as node3:
+        followers = [node2.expect("ready"), node3.expect("ready")]
+        with Worker(serve, NodeSettings(durability, followers)) as node1:
+            yield node1.expect("ready"), {"node1": node1, "node2": node2, "node3": node3}
 
 
-def first_line(output: IO[str]) -> str:
-    line = output.readline().strip()
-    if not line:
-        raise RuntimeError("a node of the bare path exited early; see its message above")
-    return line
-
-
-async def drive(endpoint: str, tasks: int, seconds: float, meter: CpuMeter) -> Recorder:
-    """`tasks` loops of acquire and release, each of a lock of its own."""
+async def drive(
+    endpoint: str, tasks: int, seconds: float, on_warm: Callable[[], None] = lambda: None
+) -> Sequence[float]:
+    """Return the latencies of `tasks` loops of acquire and release, each of a lock of its own."""
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    client = Client(connect(context, endpoint))
-    recorder, warm_up = Recorder(), Recorder()
+    client, latencies_s = Client(connect(context, endpoint)), array("d")
 
-    async def worker(number: int, into: Recorder, until: float) -> None:
-        name, kind = f"bench/{number}", 2
+    def operation_of(name: str) -> loops.Operation:
+        kinds = itertools.cycle((ACQUIRE, RELEASE))
+        return lambda: client.call(next(kinds), name)
 
-        def operation() -> asyncio.Future[int]:
-            nonlocal kind
-            kind = 3 - kind
-            return client.call(kind, name)
-
-        await loop_closed(operation, into, until)
-
-    async def run(into: Recorder, duration_s: float) -> None:
-        until = time.perf_counter() + duration_s
-        await asyncio.gather(*(worker(number, into, until) for number in range(tasks)))
-
+    operations = [operation_of(f"bench/{number}") for number in range(tasks)]
     try:
-        await run(warm_up, WARM_UP_S)
-        meter.start()
-        await run(recorder, seconds)
+        await loops.repeat_in_tasks(operations, WARM_UP_S)
+        on_warm()
+        await loops.closed_loop(operations, seconds, latencies_s.append)
     finally:
         client.socket.close()
         context.term()
-    return recorder
+    return latencies_s
 
 
 def run_bare(tasks: int, seconds: float, durability: str = "fsync") -> Figures:
     """Measure the bare path with `tasks` loops in this process and three nodes beside it."""
-    with bare_nodes(durability) as (endpoint, pids):
-        meter = CpuMeter({**pids, "client": os.getpid()})
-        recorder = asyncio.run(drive(endpoint, tasks, seconds, meter))
-        return recorder.figures("bare path", tasks, seconds, durability, meter.used())
+    own_cpu_s = []
 
+    def read_cpu() -> None:
+        own_cpu_s.append(time.process_time())
+        for node in nodes.values():
+            node.signal()
 
-if __name__ == "__main__":
-    role_, durability_, *peers_ = sys.argv[1:]
-    asyncio.run(serve(role_, durability_, peers_))
+    with bare_nodes(durability) as (endpoint, nodes):
+        latencies_s = asyncio.run(drive(endpoint, tasks, seconds, on_warm=read_cpu))
+        read_cpu()
+        cpu_s = {name: float(node.expect("done")) for name, node in nodes.items()}
+    cpu_s["client"] = own_cpu_s[1] - own_cpu_s[0]
+    return summarize(
+        "bare path", latencies_s, tasks=tasks, seconds=seconds, durability=durability, cpu_s=cpu_s
+    )

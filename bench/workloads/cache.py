@@ -6,25 +6,22 @@ Hit rates are compared with an ideal MESI cache, and near hits with a plain dict
 from __future__ import annotations
 
 import contextlib
-import json
 import statistics
 import time
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Any
 
 import click
 import msgspec
 
 from ...clients.sync import Client
-from ...nodes.admin.probe import NodeProbe
-from .. import options
-from ..clusters import cluster_endpoints, node_statuses
-from ..processes import (
-    LoadProcess,
-    run_together,
-    started,
-)
-from .cache_load import MODES, CacheLoad
+from ..harness import options
+from ..harness.clusters import cluster_endpoints
+from ..harness.figures import report
+from ..harness.processes import Worker
+from ..harness.runs import Run, in_turns, middle, paired_ratio, run_workers
+from .cache_load import MODES, CacheLoad, ClusterSettings, Counts, run_async, run_cluster, run_sync
 from .zipf import ideal_hit_rate
 
 LINES = 100
@@ -37,133 +34,111 @@ WORKLOADS = ("near", "reads", "get_many", "writes", "mix", "headline", "rewrites
 def workloads(
     endpoints: list[str], seconds: float, keys: int, zipf: float, writes: Sequence[float],
     caches: int, only: Sequence[str],
-) -> Iterator[tuple[str, list[CacheLoad], int]]:  # fmt: skip
-    """Yield (description, processes, how many of the first processes are counted)."""
-    cache = f"bench/{time.time_ns()}"
-
-    def load(role: Any, count: int, exponent: float = 0.0, **more: Any) -> CacheLoad:
-        return CacheLoad(role, endpoints, cache, count, exponent, seconds, **more)
-
+) -> Iterator[tuple[str, list[CacheLoad]]]:  # fmt: skip
+    """Yield the description and the processes of each workload."""
     few = 80  # Fits a node's cacher.
-    wanted = only or WORKLOADS
+    cache, wanted = f"bench/{time.time_ns()}", only or WORKLOADS
+    load = partial(CacheLoad, endpoints=endpoints, cache=cache, keys=few, seconds=seconds)
+    near = partial(load, lines=LINES)
     if "near" in wanted:
-        yield "look-up in a plain dict, 1 thread", [load("dict", few)], 1
-        yield "near hits, 1 thread", [load("near", few, lines=LINES)], 1
+        yield "look-up in a plain dict, 1 thread", [load(role="dict")]
+        yield "near hits, 1 thread", [near(role="near")]
     if "reads" in wanted:
-        yield "reads at a node, 64 tasks", [load("reads", few, tasks=64)], 1
+        yield "reads at a node, 64 tasks", [load(role="reads", tasks=64)]
     if "get_many" in wanted:
-        text = "get_many of 32 at a node, 8 tasks (keys)"
-        yield text, [load("get_many", few, tasks=8, batch=32)], 1
+        yield "get_many of 32 at a node, 8 tasks (keys)", [load(role="get_many", tasks=8, batch=32)]
     if "writes" in wanted:
-        sharers = [load("sharer", few, lines=LINES) for _ in range(2)]
-        writer = load("writes", few, tasks=64, writes=1.0)
-        yield "writes with two sharers, 64 tasks", [writer, *sharers], 1
+        writer, sharer = load(role="writes", tasks=64, writes=1.0), near(role="sharer")
+        yield "writes with two sharers, 64 tasks", [writer, sharer, sharer]
     if "mix" in wanted:
         for part in writes:
             mixed = [
-                load("mix", keys, zipf, tasks=TASKS, writes=part, lines=LINES, seed=seed)
+                near(role="mix", keys=keys, zipf=zipf, tasks=TASKS, writes=part, seed=seed)
                 for seed in range(1, caches + 1)
             ]
             text = f"{keys} keys, Zipf {zipf:g}, {part:.0%} writes, {caches} near caches"
-            yield f"{text} of {LINES} lines, {TASKS} tasks each", mixed, caches
+            yield f"{text} of {LINES} lines, {TASKS} tasks each", mixed
     if "headline" in wanted:
         text = f"headline: 10000 keys, Zipf 1.6, 2% even writes, {LINES} lines, 64 tasks"
-        yield text, [load("headline", 10_000, 1.6, tasks=64, writes=0.02, lines=LINES)], 1
+        yield text, [near(role="headline", keys=10_000, zipf=1.6, tasks=64, writes=0.02)]
     if "rewrites" in wanted:
         text = f"repeated write-back writes of {few} keys, 1 thread"
-        yield text, [load("rewrites", few, lines=LINES, mode="write-back")], 1
-
-
-@contextlib.contextmanager
-def baseline_cluster(python: str, durability: str, store: str) -> Iterator[list[str]]:
-    """Yield the endpoints of a temporary cluster of the release that `python` has."""
-    settings = {"store": store, "env": {"COTERIE_DURABILITY": durability}}
-    load = CacheLoad("cluster", [], "", 0, 0, 0, cluster=settings)
-    with LoadProcess(CacheLoad.__module__, load, python) as process:
-        endpoints = process.expect("ready").split()
-        try:
-            yield endpoints
-        finally:
-            process.go()
-            process.output()
+        yield text, [near(role="rewrites", mode="write-back")]
 
 
 def paired(
-    name: str, loads: list[CacheLoad], counted: int, modes: Sequence[str], repeat: int,
-    baseline: tuple[str, list[str]] | None,
-) -> Iterator[dict[str, Any]]:  # fmt: skip
-    """Run a workload in each mode in turn, `repeat` times, and yield each mode's median run."""
+    loads: list[CacheLoad], modes: Sequence[str], repeat: int, baseline: dict[str, Any]
+) -> Iterator[dict[str, Any]]:
+    """Run a workload in each mode in turn, `repeat` times, and yield each mode's median run.
+    `baseline` has the `python` and the `endpoints` of an earlier release, if any."""
     first = loads[0]
-    # By label: the interpreter, and changes to the loads. The reference, if any, comes first.
-    variants: dict[str, tuple[str, dict[str, Any]]] = {}
+    variants = {}  # The reference, if any, comes first.
     if first.role == "rewrites":
-        variants["near hits"] = ("", {"role": "near", "mode": "durable"})
+        variants["near hits"] = partial(measure, loads, role="near", mode="durable")
     elif baseline:
-        variants["baseline"] = (baseline[0], {"endpoints": baseline[1]})
+        variants["baseline"] = partial(measure, loads, **baseline)
     reference = next(iter(variants), "")
     for mode in modes if first.role in ("mix", "headline") else (first.mode,):
-        variants[mode] = ("", {"mode": mode, "cache": f"{first.cache}/{mode}"})
-    runs: dict[str, list[dict[str, Any]]] = {label: [] for label in variants}
-    for _ in range(repeat):
-        for label, (python, changes) in variants.items():
-            changed = [msgspec.structs.replace(load, **changes) for load in loads]
-            fill(changed[0])
-            runs[label].append(measured(name, changed, counted, python))
-            empty(changed[0].endpoints, changed[0].cache)
+        variants[mode] = partial(measure, loads, mode=mode, cache=f"{first.cache}/{mode}")
+    runs = in_turns(variants, repeat)
     rates = [max(1, run["ops_per_s"]) for run in runs.pop(reference, ())]
-    for mode, found in runs.items():
-        middle = sorted(found, key=lambda run: run["ops_per_s"])[repeat // 2] | {"mode": mode}
+    for mode, own in runs.items():
+        found = middle(own, lambda run: run["ops_per_s"]) | {"mode": mode}
         if rates:
-            ratios = [run["ops_per_s"] / rate for run, rate in zip(found, rates, strict=True)]
-            middle["ratio"] = round(statistics.median(ratios), 2)
-            middle["reference"] = {"name": reference, "ops_per_s": statistics.median_high(rates)}
-        yield middle
+            found["ratio"] = paired_ratio([run["ops_per_s"] for run in own], rates, digits=2)
+            found["reference"] = {"name": reference, "ops_per_s": statistics.median_high(rates)}
+        yield found
 
 
-def measured(name: str, loads: list[CacheLoad], counted: int, python: str) -> dict[str, Any]:
-    """Run the processes together and summarize the first `counted`."""
-    with started(CacheLoad.__module__, loads, in_order=True, python=python) as processes:
-        before = counted_by_nodes(loads[0].endpoints)
-        clients_s = run_together(processes)
-        after = counted_by_nodes(loads[0].endpoints)
-        reports = [json.loads(process.output()) for process in processes][:counted]
-    load, seconds = loads[0], loads[0].seconds
-    operations = sum(one["operations"] for one in reports)
+def measure(loads: list[CacheLoad], python: str = "", **changes: Any) -> dict[str, Any]:
+    """Write every key once, run the loads with these changes, and clear the cache."""
+    loads = [msgspec.structs.replace(load, **changes) for load in loads]
+    first = loads[0]
+    with Client(first.endpoints, name="bench") as client:
+        settings: dict[str, Any] = MODES[first.mode] if first.mode == "volatile" else {}
+        client.cache(first.cache, **settings).set_many(dict.fromkeys(first.names, first.value))
+    function = run_sync if first.role in ("dict", "near", "rewrites") else run_async
+    run = run_workers(function, loads, in_order=True, python=python)
+    with Client(first.endpoints, name="bench") as client:
+        client.cache(first.cache).clear()
+    return summarize(first, run)
+
+
+def summarize(load: CacheLoad, run: Run) -> dict[str, Any]:
+    counts: list[Counts] = run.results[:1] if load.role == "writes" else run.results  # no sharers
+    nodes_s = sum(run.after.cpu_since(run.before).values())
     found: dict[str, Any] = {
-        "workload": name,
-        "ops_per_s": round(operations / seconds),
-        "cpu_s": {"clients": round(clients_s, 2), "nodes": round(after[0] - before[0], 2)},
+        "ops_per_s": round(sum(one.operations for one in counts) / load.seconds),
+        "cpu_s": {"clients": round(run.workers_cpu_s, 2), "nodes": round(nodes_s, 2)},
     }
-    if "hits" in reports[0]:
-        hits = sum(one["hits"] for one in reports)
-        misses = {c: sum(one["misses"][c] for one in reports) for c in reports[0]["misses"]}
-        reads = hits + sum(misses.values())
-        found["hit_rate"] = round(hits / reads, 4) if reads else 0.0
-        found["misses"] = misses
-        found["stale"] = sum(one["stale"] for one in reports)
-        found["sampled"] = sum(one["sampled"] for one in reports)
+    near = [(one.near_before, one.near_after) for one in counts]
+    if readings := [(before, after) for before, after in near if before and after]:
+        found |= near_figures(readings)
     if load.role == "mix":
-        found["ideal_hit_rate"] = round(
-            ideal_hit_rate(load.keys, load.zipf, load.writes, counted, load.lines), 4
-        )
+        ideal = ideal_hit_rate(load.keys, load.zipf, load.writes, len(counts), load.lines)
+        found["ideal_hit_rate"] = round(ideal, 4)
     if load.writes and load.role != "headline":
-        written = after[1] - before[1]
-        found["holders_per_write"] = round((after[2] - before[2]) / written, 2) if written else 0.0
-        found["write_ms_p50"] = max(one["write_ms_p50"] for one in reports)
-        found["write_ms_p99"] = max(one["write_ms_p99"] for one in reports)
+        written = run.after.of_homes("writes") - run.before.of_homes("writes")
+        holders = run.after.of_homes("invalidated") - run.before.of_homes("invalidated")
+        found["holders_per_write"] = round(holders / written, 2) if written else 0.0
+        found["write_ms_p50"] = max(one.write_ms_p50 for one in counts)
+        found["write_ms_p99"] = max(one.write_ms_p99 for one in counts)
     return found
 
 
-def counted_by_nodes(endpoints: Sequence[str]) -> tuple[float, int, int]:
-    """Return the cluster's total CPU seconds, writes and invalidated holders."""
-    with NodeProbe() as asker:
-        statuses = node_statuses(asker, endpoints).values()
-    homes = [node["mesi"]["homes"] for node in statuses]
-    return (
-        sum(float(node["process"]["cpu_s"]) for node in statuses),
-        sum(home["writes"] for home in homes),
-        sum(home["invalidated"] for home in homes),
+def near_figures(readings: list[tuple[dict[str, Any], dict[str, Any]]]) -> dict[str, Any]:
+    """Sum what the near caches counted between their readings before and after the run."""
+    hits, stale, sampled = (
+        sum(after[name] - before[name] for before, after in readings)
+        for name in ("hits", "stale", "sampled")
     )
+    misses = {
+        cause: sum(after["misses"][cause] - before["misses"][cause] for before, after in readings)
+        for cause in readings[0][1]["misses"]
+    }
+    reads = hits + sum(misses.values())
+    hit_rate = round(hits / reads, 4) if reads else 0.0
+    return {"hit_rate": hit_rate, "misses": misses, "stale": stale, "sampled": sampled}
 
 
 def line(found: dict[str, Any]) -> str:
@@ -181,19 +156,6 @@ def line(found: dict[str, Any]) -> str:
     if found.get("sampled"):
         text += f"; {found['stale']} of {found['sampled']} sampled hits stale"
     return text
-
-
-def fill(load: CacheLoad) -> None:
-    """Write every key once."""
-    with Client(load.endpoints, name="bench") as client:
-        settings: dict[str, Any] = MODES[load.mode] if load.mode == "volatile" else {}
-        cache = client.cache(load.cache, **settings)
-        cache.set_many({f"k{number}": load.value for number in range(load.keys)})
-
-
-def empty(endpoints: list[str], name: str) -> None:
-    with Client(endpoints, name="bench") as client:
-        client.cache(name).clear()
 
 
 @click.command()
@@ -237,18 +199,19 @@ def cache(
         cluster_endpoints(endpoints, durability, store, secure=secure) as addresses,
         contextlib.ExitStack() as stack,
     ):
-        earlier = None
+        earlier: dict[str, Any] = {}
         if baseline:
-            earlier = baseline, stack.enter_context(baseline_cluster(baseline, durability, store))
-        for name, loads, counted in workloads(addresses, seconds, keys, zipf, writes, caches, only):
-            for found in paired(name, loads, counted, modes, repeat, earlier):
-                runs.append(found)
+            nodes = Worker(run_cluster, ClusterSettings(store, durability), baseline)
+            stack.enter_context(nodes)
+            earlier = {"python": baseline, "endpoints": nodes.expect("ready").split()}
+            stack.callback(nodes.finish)
+        for name, loads in workloads(addresses, seconds, keys, zipf, writes, caches, only):
+            for found in paired(loads, modes, repeat, earlier):
+                runs.append({"workload": name, **found})
                 if not as_json:
-                    click.echo(line(found))
-    if as_json:
-        click.echo(json.dumps({"store": store, "durability": durability, "runs": runs}))
-    else:
-        click.echo(
-            "values of 64 bytes, or 100 in the headline and write-back writes; "
-            f"store {store}, {durability}; clients on the same machine"
-        )
+                    click.echo(line(runs[-1]))
+    text = (
+        "values of 64 bytes, or 100 in the headline and write-back writes; "
+        f"store {store}, {durability}; clients on the same machine"
+    )
+    report({"store": store, "durability": durability, "runs": runs}, text, as_json)

@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import json
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from statistics import median
 from typing import Literal, TypeAlias
 
@@ -21,19 +20,19 @@ from ...clients.aio import AsyncClient
 from ...clients.cli.common import NoQuorum
 from ...clients.core.cache import partition_key
 from ...nodes.admin.administration import Administration
-from ...nodes.admin.probe import NodeProbe, located
+from ...nodes.admin.probe import NodeProbe, find_leader_of
 from ...nodes.local.cluster import LocalCluster
 from ...protocols.placement.ring import partition_of
 from ...protocols.plugin import CONTROL, GroupId
-from ...protocols.session.messages import Locate
-from .. import options
-from ..clusters import NODES, WAIT_S, caught_up, temporary_cluster
+from ..harness import options
+from ..harness.clusters import NODES, WAIT_S, caught_up, temporary_cluster
+from ..harness.figures import report
+from ..harness.loops import Operation, background
 
 POLL_S = 0.002
 """Polling interval for the new leader."""
 
 Workload: TypeAlias = Literal["lock", "queue", "cache"]
-Step: TypeAlias = Callable[[], Awaitable[object]]
 CACHE = "bench"
 
 HEAD = ("kill", "node", "longest gap", "began after", "of one task", "new leader", "caught up")
@@ -84,7 +83,7 @@ class Gaps:
         return found
 
 
-def steps(workload: Workload, client: AsyncClient, name: str) -> tuple[Step, Step]:
+def steps(workload: Workload, client: AsyncClient, name: str) -> tuple[Operation, Operation]:
     """Return the two operations that a task alternates."""
     if workload == "lock":
         lock = client.lock(name)
@@ -100,7 +99,7 @@ def steps(workload: Workload, client: AsyncClient, name: str) -> tuple[Step, Ste
     return (lambda: queue.put(b"x")), take
 
 
-async def operate(both: tuple[Step, Step], task: int, gaps: Gaps) -> None:
+async def operate(both: tuple[Operation, Operation], task: int, gaps: Gaps) -> None:
     """Repeat two steps until cancelled."""
     while True:
         for step in both:
@@ -126,10 +125,10 @@ class Failover:
         group: GroupId,
         signal: str,
         gaps: Gaps,
-        load: Sequence[asyncio.Task[None]],
+        check_load: Callable[[], None],
     ) -> None:
         self._group = group
-        self._load = load
+        self._check_load = check_load
         self._cluster = cluster
         self._end = {"KILL": cluster.kill, "TERM": cluster.stop}[signal]
         self._gaps = gaps
@@ -164,9 +163,7 @@ class Failover:
         goals = [done + 3 for done in self._gaps.done]
         deadline = time.perf_counter() + WAIT_S
         while any(done < goal for done, goal in zip(self._gaps.done, goals, strict=True)):
-            for task in self._load:
-                if task.done():
-                    task.result()  # only an error ends it
+            self._check_load()
             if time.perf_counter() > deadline:
                 raise NoQuorum(f"the clients made no progress for {WAIT_S:g} s after a kill")
             await asyncio.sleep(0.005)
@@ -176,10 +173,9 @@ class Failover:
         endpoints = list(self._cluster.endpoints)
         del endpoints[killed]
         deadline = time.perf_counter() + WAIT_S
-        with NodeProbe() as asker:
+        with NodeProbe() as probe:
             while time.perf_counter() < deadline:
-                answers = located(asker.ask(endpoints, Locate())).values()
-                if any(led[0] == self._group for answer in answers for led in answer.led):
+                if find_leader_of(probe, endpoints, self._group):
                     return time.perf_counter()
                 time.sleep(POLL_S)
         raise NoQuorum(f"no node leads for {WAIT_S:g} s after a kill")
@@ -201,19 +197,12 @@ async def measure(
     gaps = Gaps(tasks, time.perf_counter())
     found = []
     async with cluster.async_client(name="bench", timeout=WAIT_S) as client:
-        load = [
-            asyncio.create_task(operate(steps(workload, client, name), task, gaps))
-            for task, name in enumerate(names)
-        ]
-        try:
-            failover = Failover(cluster, group, signal, gaps, load)
+        load = (operate(steps(workload, client, name), n, gaps) for n, name in enumerate(names))
+        async with background(load) as check_load:
+            failover = Failover(cluster, group, signal, gaps, check_load)
             for number in range(1, kills + 1):
                 found.append(await failover.kill())
                 progress(number, found[-1])
-        finally:
-            for task in load:
-                task.cancel()
-            await asyncio.gather(*load, return_exceptions=True)
     return found
 
 
@@ -248,41 +237,19 @@ def failover(
         click.echo(row(HEAD))
     with temporary_cluster(durability) as cluster:
         found = asyncio.run(measure(cluster, workload, tasks, kills, signal, progress))
-    show(found, signal, workload, tasks, durability, as_json)
-
-
-def show(
-    found: Sequence[Kill],
-    signal: str,
-    workload: Workload,
-    tasks: int,
-    durability: str,
-    as_json: bool,
-) -> None:
-    """Print the median and the worst of all kills."""
-    columns = {name: [getattr(kill, name) for kill in found] for name in Kill.__struct_fields__[1:]}
-    figures = {
-        name: {"median": round(median(values), 3), "max": max(values)}
-        for name, values in columns.items()
-    }
-    if as_json:
-        head = {
-            "signal": signal,
-            "workload": workload,
-            "tasks": tasks,
-            "nodes": NODES,
-            "durability": durability,
-        }
-        kills = [msgspec.to_builtins(kill) for kill in found]
-        click.echo(json.dumps({**head, **figures, "kills": kills}))
-        return
+    figures = {}
+    for name in Kill.__struct_fields__[1:]:
+        values = [getattr(kill, name) for kill in found]
+        figures[name] = {"median": round(median(values), 3), "max": max(values)}
     gap, leader = figures["gap_ms"], figures["leader_ms"]
-    click.echo(
+    text = (
         f"\nlongest gap: median {gap['median']:,.0f} ms, max {gap['max']:,.0f} ms; a new leader "
         f"after: median {leader['median']:,.0f} ms, max {leader['max']:,.0f} ms\n"
-        f"{len(found)} SIG{signal} to the leader of {NODES} nodes, {tasks} tasks ({workload}), "
+        f"{kills} SIG{signal} to the leader of {NODES} nodes, {tasks} tasks ({workload}), "
         f"{durability}"
     )
+    head = {"signal": signal, "workload": workload, "tasks": tasks, "nodes": NODES}
+    report({**head, "durability": durability, **figures, "kills": found}, text, as_json)
 
 
 def row(cells: Sequence[object]) -> str:

@@ -8,28 +8,30 @@ from __future__ import annotations
 import asyncio
 import json
 import socket
-from collections.abc import Awaitable, Callable, Sequence
-from statistics import median
-from typing import NamedTuple
 from urllib.parse import urlsplit
 
 import click
+import msgspec
 
-from ...nodes.local.cluster import LocalCluster
-from .. import options
-from ..clusters import NODES, read_counters
-from ..figures import Figures, Recorder, table
-from ..processes import (
-    child_main,
-    go_signal,
-    run_together,
-    started,
-)
-from .load import Load, measure
+from ..harness import options
+from ..harness.clusters import NODES, read_counters, temporary_cluster
+from ..harness.figures import report, table
+from ..harness.loops import Load, Operation, measure
+from ..harness.processes import Worker
+from ..harness.runs import in_turns, paired_ratio, run_workers
+from ..harness.worker import Parent
+from . import lock_load
 
 PROBES = 8
 PROBE_RATE = 400.0
 """Operations per second of the `PROBES` ZeroMQ tasks together."""
+
+PROBE_START_S = 30.0
+"""The HTTP load outlasts the ZeroMQ tasks' measurement by up to this, while they start."""
+
+
+class HttpLoad(Load, frozen=True, kw_only=True):
+    url: str
 
 
 class Connection(asyncio.Protocol):
@@ -81,7 +83,7 @@ def request(method: str, path: str, body: object = None) -> bytes:
     return head.encode() + b"\r\n\r\n" + content
 
 
-async def lock_operation(url: str, number: int) -> Callable[[], Awaitable[object]]:
+async def lock_operation(url: str, number: int) -> Operation:
     """Alternately acquire and release an uncontended lock."""
     parts = urlsplit(url)
     loop = asyncio.get_running_loop()
@@ -104,64 +106,27 @@ async def lock_operation(url: str, number: int) -> Callable[[], Awaitable[object
     return operation
 
 
-async def run(load: Load) -> Recorder:
-    """The load of one process; see `load.run`. `load.endpoints` is one URL."""
-    recorder, go = Recorder(), go_signal()
-    numbers = range(load.first, load.first + load.tasks)
-    operations = [await lock_operation(load.endpoints[0], number) for number in numbers]
-    await measure(operations, load, recorder, go)
-    return recorder
+async def run(load: HttpLoad, parent: Parent) -> bytes:
+    return await measure([await lock_operation(load.url, n) for n in load.numbers], load, parent)
 
 
-class Effect(NamedTuple):
-    """ZeroMQ's p99 in milliseconds without HTTP and with it."""
+def zeromq_p99_ms(load: HttpLoad, http_rate: float, repeat: int) -> dict[str, list[float]]:
+    """Measure ZeroMQ latency in pairs, without and with `http_rate` HTTP operations per second."""
+    probe = lock_load.LockLoad(
+        endpoints=load.endpoints, seconds=load.seconds, tasks=PROBES, rate=PROBE_RATE
+    )
+    paced = msgspec.structs.replace(load, seconds=load.seconds + PROBE_START_S, rate=http_rate)
 
-    idle_ms: float
-    loaded_ms: float
+    def p99_ms() -> float:
+        return run_workers(lock_load.run, [probe]).figures("probe").p99_ms
 
+    def loaded_p99_ms() -> float:
+        with Worker(run, paced) as worker:
+            worker.expect("ready")
+            worker.signal()
+            return p99_ms()
 
-def throughput(url: str, connections: int, seconds: float, endpoints: Sequence[str]) -> Figures:
-    recorder = Recorder()
-    with started(__name__, [Load([url], connections, seconds)]) as processes:
-        before = read_counters(list(endpoints))
-        used = run_together(processes)
-        cpu_s = read_counters(list(endpoints)).cpu_since(before)
-        recorder.merge(processes[0].output())
-    return recorder.figures("http", connections, seconds, "fsync", {**cpu_s, "driver": used})
-
-
-def effect(
-    url: str, connections: int, seconds: float, rate: float, endpoints: Sequence[str]
-) -> Effect:
-    """Measure ZeroMQ latency without and with `rate` HTTP operations per second."""
-    probe = Load(list(endpoints), PROBES, seconds, PROBE_RATE)
-    idle = _p99(probe)
-    with started(__name__, [Load([url], connections, seconds + 4, rate)]) as (process,):
-        process.go()
-        return Effect(idle, _p99(probe))
-
-
-def _p99(load: Load) -> float:
-    recorder = Recorder()
-    with started(Load.__module__, [load]) as processes:
-        run_together(processes)
-        recorder.merge(processes[0].output())
-    return recorder.figures("probe", load.tasks, load.seconds, "", {}).p99_ms
-
-
-def format_results(
-    figures: Figures, pairs: Sequence[Effect], elections: int, *, as_json: bool
-) -> str:
-    ratio = round(median(pair.loaded_ms / pair.idle_ms for pair in pairs if pair.idle_ms), 3)
-    if as_json:
-        found = {"http": figures.as_dict(), "elections": elections, "p99_ratio": ratio}
-        return json.dumps({**found, "pairs": [pair._asdict() for pair in pairs]})
-    lines = [table([figures])]
-    for pair in pairs:
-        lines.append(f"ZeroMQ p99: {pair.idle_ms:.2f} ms alone, {pair.loaded_ms:.2f} ms with HTTP")
-    lines.append(f"at half of that HTTP load, ZeroMQ's p99 is {ratio:.2f} x its idle value")
-    lines.append(f"elections during the run: {elections}")
-    return "\n".join(lines)
+    return in_turns({"idle": p99_ms, "loaded": loaded_p99_ms}, repeat)
 
 
 @click.command()
@@ -172,18 +137,21 @@ def format_results(
 @options.as_json
 def http(connections: int, seconds: float, at: str, repeat: int, as_json: bool) -> None:
     """Measure locks over HTTP, and ZeroMQ latency under half of that load."""
-    with LocalCluster(nodes=NODES) as cluster:
+    with temporary_cluster("fsync") as cluster:
         leader = cluster.leader()
         url = cluster.http[leader if at == "leader" else (leader + 1) % NODES]
+        load = HttpLoad(url=url, endpoints=cluster.endpoints, seconds=seconds, tasks=connections)
         before = read_counters(cluster.endpoints)
-        figures = throughput(url, connections, seconds, cluster.endpoints)
-        pairs = [
-            effect(url, connections, seconds, figures.ops_per_s / 2, cluster.endpoints)
-            for _ in range(repeat)
-        ]
-        elections = read_counters(cluster.endpoints).term - before.term
-    click.echo(format_results(figures, pairs, elections, as_json=as_json))
-
-
-if __name__ == "__main__":
-    child_main(run, Load)
+        figures = run_workers(run, [load]).figures("http", role="driver")
+        p99_ms = zeromq_p99_ms(load, figures.ops_per_s / 2, repeat)
+        elections = read_counters(cluster.endpoints).elections_since(before)
+    ratio = paired_ratio(p99_ms["loaded"], p99_ms["idle"])
+    lines, pairs = [table([figures])], []
+    for idle_ms, loaded_ms in zip(p99_ms["idle"], p99_ms["loaded"], strict=True):
+        pairs.append({"idle_ms": idle_ms, "loaded_ms": loaded_ms})
+        lines.append(f"ZeroMQ p99: {idle_ms:.2f} ms alone, {loaded_ms:.2f} ms with HTTP")
+    if ratio is not None:
+        lines.append(f"at half of that HTTP load, ZeroMQ's p99 is {ratio:.2f} x its idle value")
+    lines.append(f"elections during the run: {elections}")
+    found = {"http": figures, "elections": elections, "p99_ratio": ratio, "pairs": pairs}
+    report(found, "\n".join(lines), as_json)

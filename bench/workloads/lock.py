@@ -5,23 +5,20 @@ Results include durability, CPU time and the ratio to the bare path measured in 
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 from statistics import median
-from typing import Any, NamedTuple
+from typing import Any
 
 import click
 import msgspec
 
-from .. import options
-from ..clusters import cluster_endpoints, read_counters
-from ..figures import Figures, Recorder, middle, table
-from ..processes import (
-    run_together,
-    started,
-)
+from ..harness import options
+from ..harness.clusters import cluster_endpoints, read_counters
+from ..harness.figures import Figures, report, table
+from ..harness.runs import in_turns, middle, paired_ratio, run_workers
+from . import lock_load
 from .bare import run_bare
-from .load import Load
+from .lock_load import LockLoad
 
 CLIENTS = options.integer("--clients", 128, 1, 100_000, "Concurrent tasks.")
 MEASURING = (
@@ -72,10 +69,7 @@ def lock(clients: int, names: int, **shared: Any) -> None:
     With --names, tasks contend for that many locks and a handover (acquire and release) is one
     operation. Its cost is compared with that of an uncontended operation.
     """
-    how = Measuring(**shared)
-    load = Load([], clients, how.seconds, how.rate, names=names)
-    alone = Load([], 1, how.seconds) if 0 < names < clients else None
-    measure(load, how, alone)
+    measure(Measuring(**shared), tasks=clients, names=names)
 
 
 @click.command()
@@ -85,110 +79,54 @@ def lock(clients: int, names: int, **shared: Any) -> None:
 @measuring
 def transactions(clients: int, locks: int, by_one: bool, **shared: Any) -> None:
     """Measure transactions: begin, take uncontended locks and commit, as one operation."""
-    how = Measuring(**shared)
-    measure(Load([], clients, how.seconds, how.rate, locks=locks, by_one=by_one), how, None)
+    measure(Measuring(**shared), tasks=clients, locks=locks, by_one=by_one)
 
 
-def measure(load: Load, how: Measuring, alone: Load | None) -> None:
-    """Alternate the load with its baselines and print the results."""
-    runs: list[Run] = []
-    ceilings: list[Figures] = []
-    singles: list[Run] = []
-    with cluster_endpoints(how.endpoints, how.durability, secure=how.secure) as addresses:
-        before = read_counters(addresses)
-        load = msgspec.structs.replace(load, endpoints=addresses)
-        for _ in range(how.repeat):
-            runs.append(run_loads(split(load, min(how.processes, load.tasks))))
-            if alone is not None:
-                singles.append(run_loads([msgspec.structs.replace(alone, endpoints=addresses)]))
-            if how.bare:
-                ceilings.append(run_bare(load.tasks, load.seconds, before.durability))
-        elections = read_counters(addresses).term - before.term
-    show(runs, ceilings, singles, elections, how.as_json)
+def measure(how: Measuring, **fields: Any) -> None:
+    """Alternate a `LockLoad` that has these fields with its baselines, and print the results."""
+    commits: list[int] = []
+
+    def on_cluster() -> Figures:
+        run = run_workers(lock_load.run, load.split(how.processes))
+        commits.append(run.after.of_group_0("commit") - run.before.of_group_0("commit"))
+        return run.figures("coterie")
+
+    with cluster_endpoints(how.endpoints, how.durability, secure=how.secure) as endpoints:
+        before = read_counters(endpoints)
+        load = LockLoad(endpoints=endpoints, seconds=how.seconds, rate=how.rate, **fields)
+        variants: dict[str, Callable[[], Figures]] = {"cluster": on_cluster}
+        if 0 < load.names < load.tasks:
+            alone = LockLoad(endpoints=endpoints, seconds=how.seconds)
+            variants["alone"] = lambda: run_workers(lock_load.run, [alone]).figures("coterie")
+        if how.bare:
+            variants["bare"] = lambda: run_bare(load.tasks, load.seconds, before.durability)
+        runs = in_turns(variants, how.repeat)
+        elections = read_counters(endpoints).elections_since(before)
+    show(runs, commits, elections, how.as_json)
 
 
-class Run(NamedTuple):
-    """One run of a load, and how many entries the cluster committed in it."""
-
-    figures: Figures
-    commits: int
-
-
-def split(load: Load, processes: int) -> list[Load]:
-    """The same load spread over several processes; every task keeps its own number."""
-    loads = []
-    first = 0
-    for number in range(processes):
-        tasks = load.tasks // processes + (number < load.tasks % processes)
-        rate = load.rate * tasks / load.tasks
-        loads.append(msgspec.structs.replace(load, tasks=tasks, rate=rate, first=first))
-        first += tasks
-    return loads
-
-
-def run_loads(loads: list[Load]) -> Run:
-    """Run the processes side by side, over the same seconds."""
-    recorder, addresses = Recorder(), loads[0].endpoints
-    with started(Load.__module__, loads) as processes:
-        before = read_counters(addresses)
-        clients_s = run_together(processes)
-        after = read_counters(addresses)
-        for process in processes:
-            recorder.merge(process.output())
-    used = after.cpu_since(before)
-    tasks = sum(load.tasks for load in loads)
-    figures = recorder.figures(
-        "coterie", tasks, loads[0].seconds, before.durability, {**used, "clients": clients_s}
-    )
-    return Run(figures, after.commits - before.commits)
-
-
-def show(
-    runs: list[Run], ceilings: list[Figures], singles: list[Run], elections: int, as_json: bool
-) -> None:
+def show(runs: dict[str, list[Figures]], commits: list[int], elections: int, as_json: bool) -> None:
     """Print the median run of each kind and the median of the paired ratios."""
-    measured = [run.figures for run in runs]
-    alone = [run.figures for run in singles]
-    shown = {
-        kind: middle(figures)
-        for kind, figures in (("cluster", measured), ("alone", alone), ("bare", ceilings))
-        if figures
-    }
-    pairs = zip(measured, ceilings, strict=False)
-    ratios = [run.ops_per_s / bare.ops_per_s for run, bare in pairs if bare.ops_per_s]
-    ratio = round(median(ratios), 3) if ratios else None
-    handed = handover(runs, singles)
-    if as_json:
-        found = {kind: figures.as_dict() for kind, figures in shown.items()}
-        both = {"cluster": None, "bare": None, **found, **handed}
-        click.echo(json.dumps({**both, "ratio": ratio, "elections": elections}))
-        return
-    click.echo(table(shown.values()))
-    if ratio is not None:
-        click.echo(f"ratio to the bare path: {ratio:.2f}")
-    if handed:
-        click.echo(
-            f"a handover: {handed['handover_ms']:.2f} ms, {handed['handover_ratio']:.2f} x an "
-            f"operation of one task; {handed['commits_per_handover']:.2f} commits each"
+    shown = {kind: middle(own, lambda run: run.ops_per_s) for kind, own in runs.items()}
+    rates = {kind: [run.ops_per_s for run in own] for kind, own in runs.items()}
+    lines = [table(shown.values())]
+    if (ratio := paired_ratio(rates["cluster"], rates.get("bare", ()))) is not None:
+        lines.append(f"ratio to the bare path: {ratio:.2f}")
+    handover = {}
+    # This compares a contended handover with an uncontended operation.
+    if handover_ratio := paired_ratio(rates.get("alone", ()), rates["cluster"]):
+        handover_ms = round(1000 / median(filter(None, rates["cluster"])), 3)
+        each = paired_ratio(commits, [run.operations for run in runs["cluster"]])
+        handover = {
+            "handover_ms": handover_ms,
+            "handover_ratio": handover_ratio,
+            "commits_per_handover": each,
+        }
+        lines.append(
+            f"a handover: {handover_ms:.2f} ms, {handover_ratio:.2f} x an operation of one task; "
+            f"{each:.2f} commits each"
         )
     if elections:
-        click.echo(f"elections during the run: {elections}")
-
-
-def handover(runs: list[Run], singles: list[Run]) -> dict[str, float]:
-    """Compare a contended handover with an uncontended operation, as medians of paired runs."""
-    pairs = [
-        (run, single.figures.ops_per_s)
-        for run, single in zip(runs, singles, strict=False)
-        if run.figures.operations and single.figures.ops_per_s
-    ]
-    if not pairs:
-        return {}
-    per_s = [run.figures.ops_per_s for run, _ in pairs]
-    commits = [run.commits / run.figures.operations for run, _ in pairs]
-    ratios = [single / rate for (_, single), rate in zip(pairs, per_s, strict=True)]
-    return {
-        "handover_ms": round(1000 / median(per_s), 3),
-        "handover_ratio": round(median(ratios), 3),
-        "commits_per_handover": round(median(commits), 3),
-    }
+        lines.append(f"elections during the run: {elections}")
+    found = {"cluster": None, "bare": None, **shown, **handover}
+    report({**found, "ratio": ratio, "elections": elections}, "\n".join(lines), as_json)

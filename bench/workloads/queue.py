@@ -5,22 +5,19 @@ Each workload starts with empty queues. At a fixed rate, latency counts from the
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
-from typing import Any
+from functools import partial
 
 import click
+import msgspec
 
 from ...clients.sync import Client
-from .. import options
-from ..clusters import cluster_endpoints, read_counters
-from ..figures import Figures, Recorder, table
-from ..processes import (
-    run_together,
-    started,
-)
+from ..harness import options
+from ..harness.clusters import cluster_endpoints
+from ..harness.figures import Figures, report, table
+from ..harness.runs import run_workers
+from . import queue_load
 from .queue_load import QueueLoad
 
 MANY = 256
@@ -28,6 +25,7 @@ WINDOW = 256
 BATCHES = 8
 HANDLERS = 1_024
 """Messages that a consumer handles at once."""
+PACED_IN_FLIGHT_MAX = 4_096
 
 Workload = tuple[str, list[QueueLoad]]
 
@@ -37,77 +35,51 @@ WORKLOADS = ("one", "window", "many", "end_to_end", "taken_many", "all_many", "p
 def workloads(
     endpoints: list[str], queues: int, seconds: float, body: int, rate: float, only: Sequence[str]
 ) -> Iterator[Workload]:
-    """Each workload and its processes; the last process is the one that is measured."""
+    """Each workload and its processes; the first process is the one that is measured."""
     names = [f"bench/{time.time_ns()}/{number}" for number in range(queues)]
     on = "1 queue" if queues == 1 else f"{queues} queues"
-
-    def load(role: Any, tasks: int, **more: Any) -> QueueLoad:
-        return QueueLoad(role, endpoints, names, tasks, seconds, body, **more)
-
-    consumer = load("consume", HANDLERS, waits=True)
-    consumer_of_many = load("consume", max(BATCHES, 2 * queues), batch=MANY, waits=True)
+    load = partial(QueueLoad, endpoints=endpoints, queues=names, seconds=seconds, body_bytes=body)
+    put = partial(load, role="put")
+    put_many = partial(load, role="put_many", tasks=max(BATCHES, queues), batch=MANY)
+    consumer = load(role="consume", tasks=HANDLERS, waits=True)
+    consumer_of_many = load(role="consume", tasks=max(BATCHES, 2 * queues), batch=MANY, waits=True)
     found: dict[str, Workload] = {
-        "one": (f"put, one at a time, {on}", [load("put", 1)]),
-        "window": (f"put, {WINDOW} under way, {on}", [load("put", WINDOW)]),
-        "many": (
-            f"put_many of {MANY}, {BATCHES} under way, {on}",
-            [load("put_many", max(BATCHES, queues), batch=MANY)],
-        ),
+        "one": (f"put, one at a time, {on}", [put(tasks=1)]),
+        "window": (f"put, {WINDOW} under way, {on}", [put(tasks=WINDOW)]),
+        "many": (f"put_many of {MANY}, {BATCHES} under way, {on}", [put_many()]),
         "end_to_end": (
             f"put to ack, {WINDOW} puts and {HANDLERS:,} acks under way, {on}",
-            [load("put", WINDOW, waits=True), consumer],
+            [consumer, put(tasks=WINDOW, waits=True)],
         ),
         "taken_many": (
             f"put to ack, {2 * WINDOW} puts under way, get_many and ack_many of {MANY}, {on}",
-            [load("put", 2 * WINDOW, waits=True), consumer_of_many],
+            [consumer_of_many, put(tasks=2 * WINDOW, waits=True)],
         ),
         "all_many": (
             f"put to ack, put_many, get_many and ack_many of {MANY}, {on}",
-            [load("put_many", max(BATCHES, queues), batch=MANY, waits=True), consumer_of_many],
+            [consumer_of_many, put_many(waits=True)],
         ),
         "paced": (
             f"put to ack, {rate:,.0f}/s, {on}",
-            [load("put_paced", 4_096, rate=rate, waits=True), consumer],
+            [consumer, load(role="put_paced", tasks=PACED_IN_FLIGHT_MAX, rate=rate, waits=True)],
         ),
     }
     for kind in only or WORKLOADS:
         yield found[kind]
 
 
-def measured(workload: Workload) -> Figures:
-    """Run a workload and return the figures of its last process."""
-    name, loads = workload
-    recorder = Recorder()
-    with started(QueueLoad.__module__, loads[::-1], in_order=True) as processes:  # consumers first
-        before = read_counters(loads[0].endpoints)
-        clients_s = run_together(processes)
-        after = read_counters(loads[0].endpoints)
-        if loads[-1].role == "consume":
-            processes[0].go()
-        recorder.merge(processes[0].output())
-    used = after.cpu_since(before)
-    last = loads[-1]
-    figures = recorder.figures(
-        name, last.tasks, last.seconds, before.durability, {**used, "clients": clients_s}
-    )
-    messages = figures.operations * (last.batch if last.role == "put_many" else 1)
-    return replace(figures, operations=messages, ops_per_s=round(messages / last.seconds, 1))
-
-
-def delete(endpoints: list[str], names: Sequence[str]) -> None:
-    with Client(endpoints, name="bench") as client:
-        for name in names:
-            client.queue(name).delete()
-
-
-def format_results(figures: Sequence[Figures], body: int, as_json: bool) -> str:
-    if as_json:
-        return json.dumps({"body_bytes": body, "runs": [each.as_dict() for each in figures]})
-    note = (
-        f"bodies of {body} bytes; ops are messages; producers and consumers are a process each, "
-        "on the machine of the nodes"
-    )
-    return f"{table(figures)}\n{note}"
+def measure(name: str, loads: list[QueueLoad]) -> Figures:
+    """Run a workload, delete its queues, and return the figures of its first process."""
+    first = loads[0]
+    try:
+        figures = run_workers(queue_load.run, loads, in_order=True).figures(name, counted=1)
+    finally:
+        with Client(first.endpoints, name="bench") as client:
+            for each in first.queues:
+                client.queue(each).delete()
+    messages = figures.operations * (first.batch if first.role == "put_many" else 1)
+    rate = round(messages / first.seconds, 1)
+    return msgspec.structs.replace(figures, operations=messages, ops_per_s=rate)
 
 
 @click.command()
@@ -133,16 +105,15 @@ def queue(
 ) -> None:
     """Measure queues: puts (sequential, concurrent, batched) and put to ack (single, batched, at a
     fixed rate)."""
-
     figures: list[Figures] = []
     with cluster_endpoints(endpoints, durability, secure=secure) as addresses:
         for count in queues:
-            for workload in workloads(addresses, count, seconds, body, rate, only):
-                try:
-                    run = measured(workload)
-                finally:
-                    delete(addresses, workload[1][0].queues)
-                figures.append(run)
+            for name, loads in workloads(addresses, count, seconds, body, rate, only):
+                figures.append(run := measure(name, loads))
                 if not as_json:
                     click.echo(f"{run.name}: {run.ops_per_s:,.0f}/s ({run.durability})", err=True)
-    click.echo(format_results(figures, body, as_json))
+    text = (
+        f"{table(figures)}\nbodies of {body} bytes; ops are messages; producers and consumers are "
+        "a process each, on the machine of the nodes"
+    )
+    report({"body_bytes": body, "runs": figures}, text, as_json)

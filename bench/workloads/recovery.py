@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import sys
 import time
 from collections.abc import Callable
@@ -12,22 +11,21 @@ from concurrent.futures import ThreadPoolExecutor
 import click
 import msgspec
 
-from ...clients.aio import AsyncClient
-from ...nodes.admin.probe import NodeProbe
 from ...nodes.local.cluster import LocalCluster
-from .. import options
-from ..clusters import (
+from ..harness import options
+from ..harness.clusters import (
     NODES,
     WAIT_S,
     Disk,
     caught_up,
     disk_of,
-    node_statuses,
+    poll_counters,
     temporary_cluster,
 )
+from ..harness.figures import MEBIBYTE, report
+from ..harness.loops import background
 
 TASKS = 1_024
-MEBIBYTE = 1024 * 1024
 
 
 class Recovery(msgspec.Struct, frozen=True):
@@ -43,7 +41,7 @@ class Recovery(msgspec.Struct, frozen=True):
     all_s: float
 
 
-async def operate(client: AsyncClient, operations: int, progress: Callable[[int], None]) -> None:
+async def load(cluster: LocalCluster, operations: int, progress: Callable[[int], None]) -> None:
     """Acquire and release uncontended locks."""
     left = operations
 
@@ -55,21 +53,16 @@ async def operate(client: AsyncClient, operations: int, progress: Callable[[int]
             await lock.acquire()
             await lock.release()
 
-    async def report() -> None:
+    async def show_progress() -> None:
         while True:
             progress(operations - left)
             await asyncio.sleep(1.0)
 
-    reporting = asyncio.create_task(report())
-    try:
+    async with (
+        cluster.async_client(name="bench", timeout=WAIT_S) as client,
+        background([show_progress()]),
+    ):
         await asyncio.gather(*(one(task) for task in range(TASKS)))
-    finally:
-        reporting.cancel()
-
-
-async def load(cluster: LocalCluster, operations: int, progress: Callable[[int], None]) -> None:
-    async with cluster.async_client(name="bench", timeout=WAIT_S) as client:
-        await operate(client, operations, progress)
 
 
 def measure(
@@ -79,9 +72,7 @@ def measure(
     began = time.perf_counter()
     asyncio.run(load(cluster, operations, progress))
     rate = operations / (time.perf_counter() - began)
-    with NodeProbe() as asker:
-        statuses = node_statuses(asker, cluster.endpoints)
-    memory = [statuses[endpoint]["process"]["memory_bytes"] for endpoint in cluster.endpoints]
+    memory = poll_counters(cluster.endpoints).of_processes("memory_bytes")
     disks = [disk_of(cluster.data_dir / f"node{n + 1}") for n in range(NODES)]
     follower = (cluster.leader() + 1) % NODES
     cluster.kill(follower)
@@ -121,7 +112,7 @@ def recovery(operations: int, durability: str, as_json: bool) -> None:
 
     with temporary_cluster(durability) as cluster:
         found = measure(cluster, operations, durability, progress)
-    click.echo(json.dumps(msgspec.to_builtins(found)) if as_json else format_results(found))
+    report(found, format_results(found), as_json)
 
 
 def format_results(found: Recovery) -> str:

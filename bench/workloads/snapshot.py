@@ -7,15 +7,13 @@ while it is written, and while it is sent to a wiped follower.
 from __future__ import annotations
 
 import asyncio
-import json
 import shutil
 import sys
 import threading
 import time
 from bisect import bisect_left
-from collections.abc import Callable, Iterator
-from contextlib import AsyncExitStack, contextmanager
-from typing import NamedTuple
+from collections.abc import Callable
+from contextlib import AsyncExitStack
 
 import click
 import msgspec
@@ -23,16 +21,14 @@ import msgspec
 from ...clients.aio import AsyncClient
 from ...clients.errors import Unavailable
 from ...clients.locks.lock import AsyncLock
-from ...nodes.admin.probe import NodeProbe
 from ...nodes.local.cluster import LocalCluster
 from ...nodes.monitoring.counters import BOUNDS_S
-from ...protocols.plugin import CONTROL
-from .. import options
-from ..clusters import NODES, caught_up, node_statuses, sizes, temporary_cluster
-from ..processes import (
-    started,
-)
-from .probe import Pace, Samples, stop_probe
+from ..harness import options
+from ..harness.clusters import NODES, Counters, caught_up, poll_counters, sizes, temporary_cluster
+from ..harness.figures import MEBIBYTE, milliseconds, report
+from ..harness.loops import Load
+from ..harness.processes import Worker
+from . import probe
 
 SESSION_LOCKS = 50_000
 """A session holds 100,000 locks at most."""
@@ -41,7 +37,6 @@ TASKS_EACH = 128
 RECORD_BYTES = 20
 """Snapshot bytes per lock, excluding its name."""
 
-MEBIBYTE = 1024 * 1024
 SESSION_TTL_S = 60.0
 TIMEOUT_S = 60.0
 WAIT_S = 300.0
@@ -125,12 +120,13 @@ class Holders:
 
 
 class Snapshots:
-    """Watches the nodes' files to time their large snapshots."""
+    """Watches the nodes' files to time their large snapshots, within a `with` block."""
 
     def __init__(self, cluster: LocalCluster, least_bytes: int) -> None:
         self._directories = [cluster.data_dir / f"node{n + 1}" / "snapshots" for n in range(NODES)]
         self._least = least_bytes
         self._ended = threading.Event()
+        self._thread = threading.Thread(target=self._watch)
         self.since = [0.0] * NODES
         """When each node last began one."""
         self.times: list[tuple[float, float]] = []
@@ -138,14 +134,18 @@ class Snapshots:
         self.finished = [False] * NODES
         self.bytes = 0
 
-    def watch(self) -> None:
-        """Poll until `end` is called."""
+    def __enter__(self) -> Snapshots:
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._ended.set()
+        self._thread.join()
+
+    def _watch(self) -> None:
         while not self._ended.wait(POLL_S):
             for node in range(NODES):
                 self._poll(node, time.monotonic())
-
-    def end(self) -> None:
-        self._ended.set()
 
     def _poll(self, node: int, now: float) -> None:
         writing = bool(sizes(self._directories[node], ".unfinished"))
@@ -160,51 +160,22 @@ class Snapshots:
             self.since[node] = 0.0
 
 
-@contextmanager
-def watching(snapshots: Snapshots) -> Iterator[None]:
-    thread = threading.Thread(target=snapshots.watch)
-    thread.start()
-    try:
-        yield
-    finally:
-        snapshots.end()
-        thread.join()
+def long_turns(before: Counters, after: Counters) -> list[int]:
+    """Count each node's turns over 20 ms since `before`, or since the node restarted."""
 
+    def by_pid(counters: Counters) -> dict[int, int]:
+        processes = [node["process"] for node in counters.nodes.values()]
+        return {process["pid"]: sum(process["turn"]["buckets"][LONG:]) for process in processes}
 
-class Turns(NamedTuple):
-    """Per node: longest turn, turns over 20 ms, pid and memory. `term` is that of group 0."""
-
-    longest_ms: list[float]
-    long: list[int]
-    pids: list[int]
-    term: int
-    memory_bytes: list[int]
-
-    def long_since(self, before: Turns) -> list[int]:
-        """Subtract an earlier reading, except for nodes that have restarted."""
-        both = zip(self.long, before.long, self.pids, before.pids, strict=True)
-        return [now - then * (pid == old) for now, then, pid, old in both]
-
-
-def turns(cluster: LocalCluster) -> Turns:
-    with NodeProbe() as asker:
-        statuses = node_statuses(asker, cluster.endpoints)
-    present = [statuses[endpoint] for endpoint in cluster.endpoints if endpoint in statuses]
-    processes = [node["process"] for node in present]
-    return Turns(
-        [process["turn"]["ms_max"] for process in processes],
-        [sum(process["turn"]["buckets"][LONG:]) for process in processes],
-        [process["pid"] for process in processes],
-        max(node["raft"]["groups"][str(CONTROL)]["term"] for node in present),
-        [process["memory_bytes"] for process in processes],
-    )
+    earlier = by_pid(before)
+    return [count - earlier.get(pid, 0) for pid, count in by_pid(after).items()]
 
 
 async def measure(
     cluster: LocalCluster,
     state_bytes: int,
     name_bytes: int,
-    pace: Pace,
+    probe_load: Load,
     durability: str,
     progress: Callable[[str], None],
 ) -> Cost:
@@ -222,29 +193,36 @@ async def measure(
         await holders.take(goal)
         for node in range(NODES):
             await asyncio.to_thread(caught_up, cluster.endpoints, node)
-        (probe,) = stack.enter_context(started(Pace.__module__, [pace]))
-        snapshots = Snapshots(cluster, state_bytes)
-        stack.enter_context(watching(snapshots))
+        prober = stack.enter_context(Worker(probe.run, probe_load))
+        prober.expect("ready")
+        snapshots = stack.enter_context(Snapshots(cluster, state_bytes))
         progress("waiting for the next snapshot")
         began = time.monotonic()
-        before = await asyncio.to_thread(turns, cluster)
+        before = await asyncio.to_thread(poll_counters, cluster.endpoints)
         deadline = began + WAIT_S
         await holders.churn(lambda: all(snapshots.finished) or time.monotonic() > deadline)
         if not all(snapshots.finished):
             raise Unavailable(f"no snapshot of {state_bytes:,} bytes within {WAIT_S:g} s")
         progress("restoring a wiped follower")
         wiped_at, filled_at = await asyncio.to_thread(wipe, cluster)
-        after = await asyncio.to_thread(turns, cluster)
-        samples = await asyncio.to_thread(stop_probe, probe)
+        after = await asyncio.to_thread(poll_counters, cluster.endpoints)
+        samples = await asyncio.to_thread(prober.finish)
     first = min(start for start, _ in snapshots.times)
     last = max(end for _, end in snapshots.times)
     return Cost(
-        durability, len(holders), snapshots.bytes, phase(samples, began, first),
-        phase(samples, first, last), phase(samples, wiped_at, filled_at),
-        round(filled_at - wiped_at, 2),
-        before.longest_ms, after.longest_ms, after.long_since(before), after.term - before.term,
-        after.memory_bytes,
-    )  # fmt: skip
+        durability=durability,
+        locks=len(holders),
+        snapshot_bytes=snapshots.bytes,
+        before=phase(samples, began, first),
+        snapshot=phase(samples, first, last),
+        filling=phase(samples, wiped_at, filled_at),
+        filled_s=round(filled_at - wiped_at, 2),
+        turn_ms_before=[turn["ms_max"] for turn in before.of_processes("turn")],
+        turn_ms_max=[turn["ms_max"] for turn in after.of_processes("turn")],
+        long_turns=long_turns(before, after),
+        leader_changes=after.elections_since(before),
+        memory_bytes=after.of_processes("memory_bytes"),
+    )
 
 
 def wipe(cluster: LocalCluster) -> tuple[float, float]:
@@ -258,9 +236,12 @@ def wipe(cluster: LocalCluster) -> tuple[float, float]:
     return began, time.monotonic()
 
 
-def phase(samples: Samples, start: float, end: float) -> Phase:
-    operations, p99_ms, max_ms = samples.between(start, end)
-    return Phase(round(end - start, 2), operations, p99_ms, max_ms)
+def phase(samples: probe.Samples, start: float, end: float) -> Phase:
+    """Summarize the operations that overlap the interval."""
+    found = sorted(took for ended, took in samples if ended >= start and ended - took <= end)
+    return Phase(
+        round(end - start, 2), len(found), milliseconds(found, 0.99), milliseconds(found, 1)
+    )
 
 
 @click.command()
@@ -280,10 +261,10 @@ def snapshot(
             click.echo(f"… {text}", err=True)
 
     with temporary_cluster(durability) as cluster:
-        pace = Pace(list(cluster.endpoints), tasks, rate)
+        load = Load(endpoints=cluster.endpoints, seconds=0, tasks=tasks, rate=rate)
         state_bytes = state_mib * MEBIBYTE
-        found = asyncio.run(measure(cluster, state_bytes, name_bytes, pace, durability, progress))
-    click.echo(json.dumps(msgspec.to_builtins(found)) if as_json else format_results(found))
+        found = asyncio.run(measure(cluster, state_bytes, name_bytes, load, durability, progress))
+    report(found, format_results(found), as_json)
 
 
 def format_results(found: Cost) -> str:

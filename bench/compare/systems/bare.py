@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from ...figures import CpuMeter
 from ...workloads.bare import bare_nodes, drive
 from ..workloads import LOCK_TASKS
 from .base import System
@@ -15,5 +14,5 @@ class Bare(System):
         self.endpoint, _ = self.stack.enter_context(bare_nodes("fsync"))
 
     async def lock_tasks(self, seconds: float) -> float:
-        operations = await drive(self.endpoint, LOCK_TASKS, seconds, CpuMeter({}))
+        operations = await drive(self.endpoint, LOCK_TASKS, seconds)
         return len(operations) / 2 / seconds

@@ -19,7 +19,9 @@ HOST = "127.0.0.1"
 
 
 class System(ABC):
-    """Has a method per workload, plain or async, that takes the seconds and returns the figure.
+    """For a row without a `measure` function it has a method, plain or async, that takes the
+    seconds and returns the figure. For the cache rows it has the context managers `async_cache`
+    and, with a blocking client, `cache`. They yield an object with `get`, `get_many` and `set`.
 
     Each method opens its own client, so that none runs in another system's turn. Closing `stack`
     stops the servers and deletes their data.

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from functools import partial
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from importlib.metadata import version
-from itertools import cycle
 from typing import Any
 
-from ...clusters import temporary_cluster
+from ...harness.clusters import temporary_cluster
 from .. import workloads as w
 from .base import System
 
@@ -27,50 +27,34 @@ class Coterie(System):
 
         return consume_rate(";".join(self.cluster.endpoints).replace("tcp", "coterie"), seconds)
 
-    def get(self, seconds: float) -> float:
+    @contextmanager
+    def cache(self, volatile: bool) -> Iterator[Any]:
         with self.cluster.client() as client:
-            cache, keys = client.cache("bench"), cycle(w.zipf_keys())
-            return w.blocking_rate(lambda: cache.get(next(keys)), seconds)
+            if volatile:
+                yield client.cache("modes", durable=self.always_durable)
+            else:
+                yield client.cache("bench")
 
-    def get_many(self, seconds: float) -> float:
-        with self.cluster.client() as client:
-            cache, batches = client.cache("bench"), cycle(w.zipf_batches())
-            return w.blocking_rate(lambda: cache.get_many(next(batches)), seconds)
-
-    def set(self, seconds: float) -> float:
-        with self.cluster.client() as client:
-            cache, keys = client.cache("bench"), cycle(w.zipf_keys())
-            return w.blocking_rate(lambda: cache.set(next(keys), w.VALUE), seconds)
-
-    def set_volatile(self, seconds: float) -> float:
-        with self.cluster.client() as client:
-            cache, keys = client.cache("modes", durable=self.always_durable), cycle(w.zipf_keys())
-            return w.blocking_rate(lambda: cache.set(next(keys), w.VALUE), seconds)
-
-    async def mix_volatile(self, seconds: float, tasks: int = 1) -> float:
+    @asynccontextmanager
+    async def async_cache(self, volatile: bool) -> AsyncIterator[Any]:
         async with self.cluster.async_client() as client:
+            if not volatile:
+                yield client.cache("bench")
+                return
             cache = client.cache("modes", near=w.NEAR, durable=self.always_durable)
             await cache.set_many(dict.fromkeys(w.KEYS, w.VALUE))
             keys = w.zipf_keys()  # brings the near cache to its steady state
             for start in range(len(keys) // 2, len(keys), 1_000):
                 await cache.get_many(keys[start : start + 1_000])
-            return await w.mix_rate(cache, tasks, seconds)
+            yield cache
 
-    async def mix_volatile_tasks(self, seconds: float) -> float:
-        return await self.mix_volatile(seconds, w.TASKS)
-
-    def django_get(self, seconds: float) -> float:
+    def django_backend(self) -> dict[str, Any]:
         backend = "coterie.clients.contrib.django.CoterieCache"
-        return w.django_get_rate(backend, self.cluster.endpoints, seconds)
+        return {"BACKEND": backend, "LOCATION": self.cluster.endpoints}
 
     def lock(self, seconds: float) -> float:
-        def once() -> None:
-            lock.acquire()
-            lock.release()
-
         with self.cluster.client() as client:
-            lock = client.lock("lock")
-            return w.blocking_rate(once, seconds)
+            return w.lock_rate(client.lock("lock"), seconds)
 
     def queue(self, seconds: float) -> float:
         def once() -> None:
@@ -81,24 +65,9 @@ class Coterie(System):
             queue = client.queue("jobs")
             return w.blocking_rate(once, seconds)
 
-    async def get_tasks(self, seconds: float) -> float:
-        async with self.cluster.async_client() as client:
-            cache, keys = client.cache("bench"), cycle(w.zipf_keys())
-            return await w.task_rate([lambda: cache.get(next(keys))] * w.TASKS, seconds)
-
-    async def get_many_tasks(self, seconds: float) -> float:
-        async with self.cluster.async_client() as client:
-            cache, batches = client.cache("bench"), cycle(w.zipf_batches())
-            return await w.task_rate([lambda: cache.get_many(next(batches))] * w.TASKS, seconds)
-
     async def lock_tasks(self, seconds: float) -> float:
-        async def once(lock: Any) -> None:
-            await lock.acquire()
-            await lock.release()
-
         async with self.cluster.async_client() as client:
-            calls = [partial(once, client.lock(f"lock{n}")) for n in range(w.LOCK_TASKS)]
-            return await w.task_rate(calls, seconds)
+            return await w.async_lock_rate(client.lock, seconds)
 
     async def queue_tasks(self, seconds: float) -> float:
         async def once() -> None:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from functools import partial, partialmethod
-from itertools import cycle
+from types import SimpleNamespace
 from typing import Any
 
 import aetcd  # type: ignore[import-untyped,unused-ignore]
@@ -48,24 +50,17 @@ class Etcd(System):
     def _client(self) -> Any:
         return aetcd.Client(HOST, self.port, options={"grpc.enable_http_proxy": 0})
 
-    async def get(self, seconds: float, tasks: int = 1) -> float:
-        async with self._client() as client:
-            keys = cycle(w.zipf_keys())
-            return await w.task_rate([lambda: client.get(next(keys).encode())] * tasks, seconds)
-
-    async def get_many(self, seconds: float, tasks: int = 1) -> float:
-        async def once() -> None:
-            gets = [client.transactions.get(key.encode()) for key in next(batches)]
-            await client.transaction([], gets, [])
+    @asynccontextmanager
+    async def async_cache(self, volatile: bool) -> AsyncIterator[Any]:
+        def get_many(keys: list[str]) -> Any:
+            return client.transaction([], [client.transactions.get(k.encode()) for k in keys], [])
 
         async with self._client() as client:
-            batches = cycle(w.zipf_batches())
-            return await w.task_rate([once] * tasks, seconds)
-
-    async def set(self, seconds: float) -> float:
-        async with self._client() as client:
-            keys = cycle(w.zipf_keys())
-            return await w.task_rate([lambda: client.put(next(keys).encode(), w.VALUE)], seconds)
+            yield SimpleNamespace(
+                get=lambda key: client.get(key.encode()),
+                get_many=get_many,
+                set=lambda key, value: client.put(key.encode(), value),
+            )
 
     async def lock(self, seconds: float, tasks: int = 1) -> float:
         # aetcd's own lock takes a new lease for each acquire, which would be a third commit.
@@ -78,6 +73,4 @@ class Etcd(System):
             lease = await client.lease(round(seconds + w.WAIT_S))
             return await w.task_rate([partial(once, b"lock%d" % n) for n in range(tasks)], seconds)
 
-    get_tasks = partialmethod(get, tasks=w.TASKS)
-    get_many_tasks = partialmethod(get_many, tasks=w.TASKS)
     lock_tasks = partialmethod(lock, tasks=w.LOCK_TASKS)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from functools import partial
-from itertools import cycle
+from types import SimpleNamespace
 from typing import Any
 
 import hiredis  # noqa: F401  (without it, redis-py silently uses a slower parser)
@@ -48,21 +48,6 @@ class Redis(System):
 
         return consume_rate(f"redis://{HOST}:{self.port}", seconds)
 
-    def get(self, seconds: float) -> float:
-        with self._client() as client:
-            keys = cycle(w.zipf_keys())
-            return w.blocking_rate(lambda: client.get(next(keys)), seconds)
-
-    def get_many(self, seconds: float) -> float:
-        with self._client() as client:
-            batches = cycle(w.zipf_batches())
-            return w.blocking_rate(lambda: client.mget(next(batches)), seconds)
-
-    def set(self, seconds: float) -> float:
-        with self._client() as client:
-            keys = cycle(w.zipf_keys())
-            return w.blocking_rate(lambda: client.set(next(keys), w.VALUE), seconds)
-
     @contextmanager
     def _without_log(self) -> Iterator[None]:
         with self._client() as client:
@@ -74,30 +59,24 @@ class Redis(System):
             ]:
                 time.sleep(0.02)
 
-    def set_volatile(self, seconds: float) -> float:
-        with self._without_log():
-            return self.set(seconds)
+    @contextmanager
+    def cache(self, volatile: bool) -> Iterator[Any]:
+        with self._without_log() if volatile else nullcontext(), self._client() as client:
+            yield SimpleNamespace(get=client.get, get_many=client.mget, set=client.set)
 
-    async def mix_volatile(self, seconds: float, tasks: int = 1) -> float:
-        with self._without_log():
+    @asynccontextmanager
+    async def async_cache(self, volatile: bool) -> AsyncIterator[Any]:
+        with self._without_log() if volatile else nullcontext():
             async with self._async_client() as client:
-                return await w.mix_rate(client, tasks, seconds)
+                yield SimpleNamespace(get=client.get, get_many=client.mget, set=client.set)
 
-    async def mix_volatile_tasks(self, seconds: float) -> float:
-        return await self.mix_volatile(seconds, w.TASKS)
-
-    def django_get(self, seconds: float) -> float:
+    def django_backend(self) -> dict[str, Any]:
         backend = "django.core.cache.backends.redis.RedisCache"
-        return w.django_get_rate(backend, f"redis://{HOST}:{self.port}", seconds)
+        return {"BACKEND": backend, "LOCATION": f"redis://{HOST}:{self.port}"}
 
     def lock(self, seconds: float) -> float:
-        def once() -> None:
-            lock.acquire()
-            lock.release()
-
         with self._client() as client:
-            lock = client.lock("lock", timeout=w.WAIT_S)
-            return w.blocking_rate(once, seconds)
+            return w.lock_rate(client.lock("lock", timeout=w.WAIT_S), seconds)
 
     def queue(self, seconds: float) -> float:
         def once() -> None:
@@ -108,24 +87,9 @@ class Redis(System):
         with self._client() as client:
             return w.blocking_rate(once, seconds)
 
-    async def get_tasks(self, seconds: float) -> float:
-        async with self._async_client() as client:
-            keys = cycle(w.zipf_keys())
-            return await w.task_rate([lambda: client.get(next(keys))] * w.TASKS, seconds)
-
-    async def get_many_tasks(self, seconds: float) -> float:
-        async with self._async_client() as client:
-            batches = cycle(w.zipf_batches())
-            return await w.task_rate([lambda: client.mget(next(batches))] * w.TASKS, seconds)
-
     async def lock_tasks(self, seconds: float) -> float:
-        async def once(lock: Any) -> None:
-            await lock.acquire()
-            await lock.release()
-
         async with self._async_client() as client:
-            locks = [client.lock(f"lock{n}", timeout=w.WAIT_S) for n in range(w.LOCK_TASKS)]
-            return await w.task_rate([partial(once, lock) for lock in locks], seconds)
+            return await w.async_lock_rate(partial(client.lock, timeout=w.WAIT_S), seconds)
 
     async def queue_tasks(self, seconds: float) -> float:
         async def once() -> None:

@@ -18,7 +18,7 @@ from redis import RedisError
 
 from ....clients.errors import Unavailable
 from ....protocols.versions import CLUSTER_VERSION
-from ...clusters import as_user
+from ...harness.clusters import as_user
 from . import workloads
 from .client_pool import ClientDied, ClientPool
 from .cluster import RUNNER, ChaosCluster, Sandbox

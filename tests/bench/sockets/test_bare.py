@@ -24,17 +24,18 @@ def test_a_run_reports_operations_and_cpu_time_per_process(durability: str) -> N
 
 
 def test_its_nodes_end_with_the_block() -> None:
-    with bare_nodes("relaxed") as (_, pids):
-        assert all(alive(pid) for pid in pids.values())
-    assert not any(alive(pid) for pid in pids.values())
+    with bare_nodes("relaxed") as (_, nodes):
+        pids = [node.process.pid for node in nodes.values()]
+        assert all(map(alive, pids))
+    assert not any(map(alive, pids))
 
 
 def test_its_nodes_end_when_their_starter_is_killed() -> None:
     script = (
         "import json, sys\n"
         "from coterie.bench.workloads.bare import bare_nodes\n"
-        "with bare_nodes('relaxed') as (_, pids):\n"
-        "    print(json.dumps(list(pids.values())), flush=True)\n"
+        "with bare_nodes('relaxed') as (_, nodes):\n"
+        "    print(json.dumps([node.process.pid for node in nodes.values()]), flush=True)\n"
         "    sys.stdin.read()\n"
     )
     starter = subprocess.Popen(

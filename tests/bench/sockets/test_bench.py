@@ -14,8 +14,6 @@ import pytest
 
 import coterie
 from coterie.bench.workloads.failover import Gaps
-from coterie.bench.workloads.load import Load
-from coterie.bench.workloads.lock import split
 
 from support.processes import DEADLINE_S, alive, until
 
@@ -93,15 +91,9 @@ def test_no_process_outlives_the_benchmark(how: signal.Signals) -> None:
 
 def is_load(pid: int) -> bool:
     try:
-        return b"coterie.bench.workloads.load" in Path(f"/proc/{pid}/cmdline").read_bytes()
+        return b"coterie.bench.workloads.lock_load" in Path(f"/proc/{pid}/cmdline").read_bytes()
     except OSError:
         return False
-
-
-def test_a_load_is_split_without_loss() -> None:
-    loads = split(Load(["tcp://127.0.0.1:1"], tasks=10, seconds=1.0, rate=100.0), 3)
-    assert [(load.first, load.tasks) for load in loads] == [(0, 4), (4, 3), (7, 3)]
-    assert sum(load.rate for load in loads) == pytest.approx(100.0)
 
 
 def measured(*arguments: str, **environ: str) -> dict[str, Any]:

@@ -9,7 +9,6 @@ from unittest.mock import Mock
 import pytest
 
 import coterie
-from coterie.bench import figures
 from coterie.clients.cli.child_process import Guard
 from coterie.nodes import files, identity, ports, system
 
@@ -76,18 +75,17 @@ def test_a_reboot_is_detected_without_a_boot_id(tmp_path, monkeypatch, uptime, s
 
 
 def test_tools_replace_proc(tmp_path, monkeypatch):
-    outputs = {"kern.bootsessionuuid": "A-B", "lsof": "42", "command=": "nginx", "time=": "2:03.50"}
+    outputs = {"kern.bootsessionuuid": "A-B", "lsof": "42", "command=": "nginx"}
 
     def tool(*command):
         return next(outputs[word] for word in command if word in outputs)
 
     assert system.tool_output("echo", "a") == "a" and not system.tool_output(str(tmp_path / "no"))
-    for module in (identity, ports, figures):
+    for module in (identity, ports):
         monkeypatch.setattr(module, "tool_output", tool)
     for module in (identity, ports):
         monkeypatch.setattr(module, "Path", lambda _: tmp_path / "missing")
     assert identity._boot() == "A-B" and ports.holder(1) == (42, "nginx")
-    assert figures.cpu_seconds(-1) == 123.5
 
 
 @pytest.mark.parametrize(("platform", "size"), [("linux", 2048), ("darwin", 2)])

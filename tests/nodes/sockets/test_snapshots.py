@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 import coterie
-from coterie.bench.clusters import caught_up, disk_of, sizes
+from coterie.bench.harness.clusters import caught_up, disk_of, sizes
 from coterie.clients.locks.election import AsyncElection
 from coterie.nodes.admin.administration import Administration
 from coterie.nodes.admin.probe import NodeProbe, find_leader

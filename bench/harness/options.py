@@ -7,7 +7,7 @@ from typing import Any, TypeAlias
 
 import click
 
-from ..clients.cli.values import Seconds
+from ...clients.cli.values import Seconds
 
 Option: TypeAlias = Callable[[Callable[..., None]], Callable[..., None]]
 

@@ -12,16 +12,16 @@ from typing import Any, NamedTuple
 import click
 import msgspec
 
-from ..bus import keys
-from ..clients.cli.common import NoQuorum, WrongUsage, exported
-from ..clients.errors import Unavailable
-from ..nodes.admin.administration import Administration
-from ..nodes.admin.probe import NodeProbe
-from ..nodes.admin.status import collect
-from ..nodes.local.cluster import LocalCluster
-from ..protocols.plugin import CONTROL
-from ..protocols.session.messages import Describe, Described
-from ..protocols.users.messages import AddUser, User
+from ...bus import keys
+from ...clients.cli.common import NoQuorum, WrongUsage, exported
+from ...clients.errors import Unavailable
+from ...nodes.admin.administration import Administration
+from ...nodes.admin.probe import NodeProbe
+from ...nodes.admin.status import collect
+from ...nodes.local.cluster import LocalCluster
+from ...protocols.plugin import CONTROL
+from ...protocols.session.messages import Describe, Described
+from ...protocols.users.messages import AddUser, User
 
 ANSWER_S = 1.0
 NODES = 3
@@ -74,18 +74,37 @@ def as_user(cluster: LocalCluster) -> contextlib.AbstractContextManager[None]:
 
 
 class Counters(NamedTuple):
-    """Cumulative counters: CPU seconds by node, and the term and commit index of group 0."""
+    """The status of each reachable node, by name. Its counters are cumulative."""
 
-    cpu_s: dict[str, float]
-    durability: str
-    term: int
-    commits: int
+    nodes: dict[str, dict[str, Any]]
+
+    @property
+    def durability(self) -> str:
+        return "/".join(sorted(set(self.of_processes("durability"))))
+
+    def of_processes(self, field: str) -> list[Any]:
+        return [node["process"][field] for node in self.nodes.values()]
+
+    def of_group_0(self, field: str) -> int:
+        """The highest "term" or "commit" index that a node reports."""
+        return max(int(node["raft"]["groups"][str(CONTROL)][field]) for node in self.nodes.values())
+
+    def of_homes(self, field: str) -> int:
+        """A cache counter, summed over the nodes."""
+        return sum(node["mesi"]["homes"][field] for node in self.nodes.values())
+
+    def elections_since(self, before: Counters) -> int:
+        return self.of_group_0("term") - before.of_group_0("term")
 
     def cpu_since(self, before: Counters) -> dict[str, float]:
-        return {node: cpu_s - before.cpu_s.get(node, 0.0) for node, cpu_s in self.cpu_s.items()}
+        earlier = {name: node["process"]["cpu_s"] for name, node in before.nodes.items()}
+        return {
+            name: node["process"]["cpu_s"] - earlier.get(name, 0.0)
+            for name, node in self.nodes.items()
+        }
 
 
-def read_counters(addresses: list[str]) -> Counters:
+def read_counters(addresses: Sequence[str]) -> Counters:
     """Query every node. Raises `NoQuorum` if there is no leader."""
     try:
         status = collect(addresses)
@@ -93,19 +112,19 @@ def read_counters(addresses: list[str]) -> Counters:
         raise click.BadParameter(str(error), param_hint="--endpoints") from error
     if not status.quorum:
         raise NoQuorum("no leader is reachable; run 'coterie status'")
-    statuses = {name: reported for name, _, reported in status.nodes if reported is not None}
-    modes = sorted({reported["process"]["durability"] for reported in statuses.values()})
-    return Counters(
-        {name: reported["process"]["cpu_s"] for name, reported in statuses.items()},
-        "/".join(modes),
-        max(reported["raft"]["groups"]["0"]["term"] for reported in statuses.values()),
-        max(reported["raft"]["groups"]["0"]["commit"] for reported in statuses.values()),
-    )
+    return Counters({name: node for name, _, node in status.nodes if node is not None})
 
 
-def node_statuses(asker: NodeProbe, endpoints: Sequence[str]) -> dict[str, dict[str, Any]]:
+def poll_counters(endpoints: Sequence[str]) -> Counters:
+    """Query these nodes once, without waiting for the cluster to settle."""
+    with NodeProbe() as probe:
+        statuses = _node_statuses(probe, endpoints)
+    return Counters({statuses[e]["node"]: statuses[e] for e in endpoints if e in statuses})
+
+
+def _node_statuses(probe: NodeProbe, endpoints: Sequence[str]) -> dict[str, dict[str, Any]]:
     """Return the status of each reachable node, by endpoint."""
-    answers = asker.ask(endpoints, Describe(), timeout_s=ANSWER_S)
+    answers = probe.ask(endpoints, Describe(), timeout_s=ANSWER_S)
     return {
         endpoint: json.loads(answer.status)
         for endpoint, answer in answers.items()
@@ -119,11 +138,11 @@ def caught_up(endpoints: Sequence[str], index: int) -> None:
     own, control = endpoints[index], str(CONTROL)
     goals: dict[str, int] = {}
     deadline = time.perf_counter() + WAIT_S
-    with NodeProbe() as asker:
+    with NodeProbe() as probe:
         while time.perf_counter() < deadline:
             asked = [own] if goals else endpoints
             reported = {
-                e: node["raft"]["groups"] for e, node in node_statuses(asker, asked).items()
+                e: node["raft"]["groups"] for e, node in _node_statuses(probe, asked).items()
             }
             for groups in reported.values():
                 if not goals and groups.get(control, {}).get("role") == "leader":
