@@ -123,12 +123,20 @@ class ClientPool:
 
     def kill(self, one: Client) -> None:
         """Kill a client and start a replacement."""
+        self._kill(one)
+        self.start(one.config.workload, one.config.part + 100)
+
+    def _kill(self, one: Client) -> None:
         with self._mutex:
             self._killed.add(one.config.name)
         one.process.kill()
         one.process.wait()
-        config = one.config
-        self.start(config.workload, config.part + 100)
+
+    def _await_exit(self, one: Client, timeout_s: float) -> None:
+        try:
+            one.process.wait(timeout_s)
+        except subprocess.TimeoutExpired:
+            self._kill(one)
 
     def pause(self, one: Client) -> None:
         one.process.send_signal(signal.SIGSTOP)
@@ -170,29 +178,18 @@ class ClientPool:
                 one.process.stdin.flush()
         deadline = time.monotonic() + END_S + 20
         for one in self.all:
-            try:
-                one.process.wait(max(deadline - time.monotonic(), 0.1))
-            except subprocess.TimeoutExpired:
-                self._killed.add(one.config.name)
-                one.process.kill()
-                one.process.wait()
+            self._await_exit(one, max(deadline - time.monotonic(), 0.1))
         self.check()
 
     def finish(self, workload: str, timeout_s: float) -> None:
         """Run a workload's final step in a new client and wait for it."""
-        one = self.start(workload, FINISHER, finish=True)
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            one.process.wait(timeout_s)
-        if one.process.poll() is None:
-            self._killed.add(one.config.name)
-            one.process.kill()
+        self._await_exit(self.start(workload, FINISHER, finish=True), timeout_s)
         self.check()
 
     def close(self) -> None:
         """Kill the remaining clients."""
         for one in self.all:
-            one.process.kill()
-            one.process.wait()
+            self._kill(one)
             if one.process.stdin is not None:
                 with contextlib.suppress(BrokenPipeError):
                     one.process.stdin.close()

@@ -24,7 +24,6 @@ from ....nodes.local.launcher import Launcher, environment
 from ....nodes.local.layout import NodePlan
 from ....protocols.plugin import CONTROL
 from . import node, release
-from .damage import Lost, flip, power_off, truncate
 from .mix import Mix
 from .namespaces import enter, inside, missing, mount_memory, own_mounts, resize_memory
 from .network import Host, Network, mount_point
@@ -169,16 +168,6 @@ class ChaosCluster(LocalCluster):
             found = cluster.leader(CONTROL)
             return next((index for index in self.indexes if self.name(index) == found), None)
         return None
-
-    def power_off(self, index: int, source: Any, *, torn: bool = True) -> Lost:
-        """Drop unsynced writes of a killed node."""
-        return power_off(self.home(index), source, torn=torn)
-
-    def flip(self, index: int, source: Any) -> str:
-        return flip(self.home(index), source)
-
-    def truncate(self, index: int, source: Any) -> str:
-        return truncate(self.home(index), source)
 
     def wipe(self, index: int) -> None:
         """Give a stopped node an empty disk."""

@@ -18,7 +18,7 @@ from typing import NamedTuple, TypeAlias
 from ....clients.errors import CoterieError
 from ....nodes.local.cluster import NodeNotRunning
 from ....nodes.server.main import EXIT_DATA
-from . import redis_faults
+from . import damage, redis_faults
 from .cluster import RUNNER, ChaosCluster
 from .network import Network
 from .redis_servers import REDIS_HOST
@@ -31,62 +31,71 @@ FULL = "disk full"
 BEYOND_TIMEOUT_S = (1.5, 5.0)
 """By how much an outage outlasts the clients' timeout."""
 
+MEMBERS_WAIT_S = 20.0
+
 Fault: TypeAlias = Callable[[Testbed, random.Random], Iterator[float]]
 
 
-def kill(testbed: Testbed, source: random.Random) -> Iterator[float]:
-    index = testbed.take(source)
-    if index is None:
-        return
-    try:
-        testbed.note(f"kill {testbed.cluster.name(index)}")
-        testbed.cluster.kill(index)
-        yield source.choice((0.0, source.uniform(0.1, 4.0)))
-        testbed.restart(index)
-    finally:
-        testbed.release(index)
+def _on_a_node(fault: Callable[[Testbed, random.Random, int], Iterator[float]]) -> Fault:
+    """Reserve a running node for the fault. If none is free, the fault cannot begin."""
+
+    def reserving(testbed: Testbed, source: random.Random) -> Iterator[float]:
+        if (index := testbed.take(source)) is not None:
+            try:
+                yield from fault(testbed, source, index)
+            finally:
+                testbed.release(index)
+
+    return reserving
 
 
-def stop(testbed: Testbed, source: random.Random) -> Iterator[float]:
-    index = testbed.take(source)
-    if index is None:
-        return
-    try:
-        testbed.note(f"stop {testbed.cluster.name(index)}")
-        testbed.cluster.stop(index)
-        yield source.uniform(0.0, 3.0)
-        testbed.restart(index)
-    finally:
-        testbed.release(index)
+def _holding_members(testbed: Testbed, steps: Iterator[float]) -> Iterator[float]:
+    """Run a fault with `testbed.members` held. If that lock stays taken, the fault cannot begin."""
+    if testbed.members.acquire(timeout=MEMBERS_WAIT_S):
+        try:
+            yield from steps
+        finally:
+            testbed.members.release()
 
 
-def pause(testbed: Testbed, source: random.Random) -> Iterator[float]:
-    index = testbed.take(source)
-    if index is None:
-        return
-    try:
-        testbed.note(f"pause {testbed.cluster.name(index)}")
-        testbed.cluster.pause(index)
-        yield source.choice((source.uniform(0.05, 0.4), source.uniform(0.5, 5.0)))
-        testbed.note(f"resume {testbed.cluster.name(index)}")
-        testbed.cluster.resume(index)
-    finally:
-        testbed.release(index)
+@_on_a_node
+def kill(testbed: Testbed, source: random.Random, index: int) -> Iterator[float]:
+    testbed.note(f"kill {testbed.cluster.name(index)}")
+    testbed.cluster.kill(index)
+    yield source.choice((0.0, source.uniform(0.1, 4.0)))
+    testbed.restart(index)
+
+
+@_on_a_node
+def stop(testbed: Testbed, source: random.Random, index: int) -> Iterator[float]:
+    testbed.note(f"stop {testbed.cluster.name(index)}")
+    testbed.cluster.stop(index)
+    yield source.uniform(0.0, 3.0)
+    testbed.restart(index)
+
+
+@_on_a_node
+def pause(testbed: Testbed, source: random.Random, index: int) -> Iterator[float]:
+    testbed.note(f"pause {testbed.cluster.name(index)}")
+    testbed.cluster.pause(index)
+    yield source.choice((source.uniform(0.05, 0.4), source.uniform(0.5, 5.0)))
+    testbed.note(f"resume {testbed.cluster.name(index)}")
+    testbed.cluster.resume(index)
 
 
 def kill_all(testbed: Testbed, source: random.Random) -> Iterator[float]:
-    yield from _all_down(testbed, source, power=False)
+    return _holding_members(testbed, _all_down(testbed, source, power=False))
 
 
 def power_loss(testbed: Testbed, source: random.Random) -> Iterator[float]:
-    yield from _all_down(testbed, source, power=True)
+    return _holding_members(testbed, _all_down(testbed, source, power=True))
 
 
 def outage(testbed: Testbed, source: random.Random) -> Iterator[float]:
     """All nodes stay down for longer than the clients' timeout. Then each fails once more, so that
     every partition has a failover while the jobs from before the outage still run."""
     began = False
-    for hold_s in _all_down(testbed, source, power=False):
+    for hold_s in kill_all(testbed, source):
         began = True
         yield hold_s
         _outlast_timeout(testbed, source)
@@ -125,58 +134,39 @@ def upgrade(testbed: Testbed, source: random.Random) -> Iterator[float]:
 
 
 def _all_down(testbed: Testbed, source: random.Random, *, power: bool) -> Iterator[float]:
-    if not testbed.members.acquire(timeout=20.0):
-        return
-    try:
-        cluster = testbed.cluster
-        running = [i for i in cluster.indexes if cluster.running(i)]
-        with ThreadPoolExecutor(len(running)) as pool:
-            list(pool.map(cluster.kill, running))
-        testbed.note("power loss" if power else "kill all")
-        if power:
-            torn = testbed.torn and source.random() < 0.7
-            for index in cluster.indexes:
-                lost = cluster.power_off(index, source, torn=torn)
-                testbed.events["unsynced bytes at a power loss"] += lost.unsynced
-                testbed.events["bytes lost at a power loss"] += lost.lost
-        yield source.uniform(0.0, 0.5)
-        testbed.restart_all()
+    cluster = testbed.cluster
+    running = [i for i in cluster.indexes if cluster.running(i)]
+    with ThreadPoolExecutor(len(running)) as pool:
+        list(pool.map(cluster.kill, running))
+    testbed.note("power loss" if power else "kill all")
+    if power:
+        torn = testbed.torn and source.random() < 0.7
+        for index in cluster.indexes:
+            lost = damage.power_off(cluster.home(index), source, torn=torn)
+            testbed.events["unsynced bytes at a power loss"] += lost.unsynced
+            testbed.events["bytes lost at a power loss"] += lost.lost
+    yield source.uniform(0.0, 0.5)
+    testbed.restart_all()
+    testbed.await_converged()
+
+
+def _damaging(harm: Callable[[Path, random.Random], str]) -> Fault:
+    @_on_a_node
+    def damage_one(testbed: Testbed, source: random.Random, index: int) -> Iterator[float]:
+        testbed.cluster.kill(index)
+        where = harm(testbed.cluster.home(index), source)
+        testbed.note(f"damage {testbed.cluster.name(index)}: {where}")
+        yield source.uniform(0.0, 1.0)
+        intact = testbed.restart(index, EXIT_DATA)
+        testbed.events["damage that mattered to nothing" if intact else "damage noticed"] += 1
         testbed.await_converged()
-    finally:
-        testbed.members.release()
 
-
-def flip(testbed: Testbed, source: random.Random) -> Iterator[float]:
-    yield from _damage(testbed, source, ChaosCluster.flip)
-
-
-def truncate(testbed: Testbed, source: random.Random) -> Iterator[float]:
-    yield from _damage(testbed, source, ChaosCluster.truncate)
-
-
-def _damage(
-    testbed: Testbed, source: random.Random, harm: Callable[[ChaosCluster, int, random.Random], str]
-) -> Iterator[float]:
-    if not testbed.members.acquire(timeout=20.0):
-        return
-    try:
+    def steps(testbed: Testbed, source: random.Random) -> Iterator[float]:
         # The other nodes must have everything that this one is about to lose.
         testbed.await_converged()
-        index = testbed.take(source)
-        if index is None:
-            return
-        try:
-            testbed.cluster.kill(index)
-            where = harm(testbed.cluster, index, source)
-            testbed.note(f"damage {testbed.cluster.name(index)}: {where}")
-            yield source.uniform(0.0, 1.0)
-            intact = testbed.restart(index, EXIT_DATA)
-            testbed.events["damage that mattered to nothing" if intact else "damage noticed"] += 1
-            testbed.await_converged()
-        finally:
-            testbed.release(index)
-    finally:
-        testbed.members.release()
+        yield from damage_one(testbed, source)
+
+    return lambda testbed, source: _holding_members(testbed, steps(testbed, source))
 
 
 def replace_disks(testbed: Testbed, source: random.Random) -> Iterator[float]:
@@ -235,23 +225,18 @@ def _await_replicated(cluster: ChaosCluster, without: int) -> None:
     wait_until("not replicated", behind)
 
 
-def full(testbed: Testbed, source: random.Random) -> Iterator[float]:
+@_on_a_node
+def full(testbed: Testbed, source: random.Random, index: int) -> Iterator[float]:
     """Fill one node's disk. The node must keep running."""
-    index = testbed.take(source)
-    if index is None:
-        return
-    try:
-        testbed.note(f"fill the disk of {testbed.cluster.name(index)}")
-        before = testbed.cluster.count_in_log(index, FULL)
-        testbed.cluster.fill(index)
-        yield source.uniform(4.0, 10.0)
-        testbed.cluster.drain(index)
-        noticed = testbed.cluster.count_in_log(index, FULL) > before
-        if not testbed.cluster.running(index):
-            raise Broken(f"on a full disk: {testbed.cluster.log_tail(index)}")
-        testbed.events["full disk noticed" if noticed else "full disk not met"] += 1
-    finally:
-        testbed.release(index)
+    testbed.note(f"fill the disk of {testbed.cluster.name(index)}")
+    before = testbed.cluster.count_in_log(index, FULL)
+    testbed.cluster.fill(index)
+    yield source.uniform(4.0, 10.0)
+    testbed.cluster.drain(index)
+    noticed = testbed.cluster.count_in_log(index, FULL) > before
+    if not testbed.cluster.running(index):
+        raise Broken(f"on a full disk: {testbed.cluster.log_tail(index)}")
+    testbed.events["full disk noticed" if noticed else "full disk not met"] += 1
 
 
 def cut(testbed: Testbed, source: random.Random) -> Iterator[float]:
@@ -358,7 +343,7 @@ def pause_client(testbed: Testbed, source: random.Random) -> Iterator[float]:
 def members(testbed: Testbed, source: random.Random) -> Iterator[float]:
     """One node joins, then one leaves."""
     for change in (_join, _leave):
-        if not testbed.members.acquire(timeout=20.0):
+        if not testbed.members.acquire(timeout=MEMBERS_WAIT_S):
             return
         try:
             change(testbed, source)
@@ -413,8 +398,8 @@ KINDS: dict[str, Kind] = {
     "kill-all": Kind(kill_all, "processes", 1),
     "power-loss": Kind(power_loss, "processes", 2),
     "outage": Kind(outage, "processes", 2),
-    "flip": Kind(flip, "processes", 1, nodes_min=3),
-    "truncate": Kind(truncate, "processes", 1, nodes_min=3),
+    "flip": Kind(_damaging(damage.flip), "processes", 1, nodes_min=3),
+    "truncate": Kind(_damaging(damage.truncate), "processes", 1, nodes_min=3),
     "full": Kind(full, "processes", 1, "disks"),
     "cut": Kind(cut, "network", 3, "network"),
     "cut-one-way": Kind(cut_one_way, "network", 2, "network"),

@@ -9,8 +9,8 @@ import ctypes
 import os
 import shutil
 import sys
-import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -49,21 +49,8 @@ def missing() -> str:
 def in_thread(function: Callable[[], T]) -> T:
     """Call a function in a new thread. Namespace changes affect only that thread and the processes
     it starts."""
-    results: list[T] = []
-    errors: list[BaseException] = []
-
-    def run() -> None:
-        try:
-            results.append(function())
-        except BaseException as error:
-            errors.append(error)
-
-    thread = threading.Thread(target=run)
-    thread.start()
-    thread.join()
-    if errors:
-        raise errors[0]
-    return results[0]
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(function).result()
 
 
 def new_network(set_up: Callable[[], T]) -> tuple[int, T]:

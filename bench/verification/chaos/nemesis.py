@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 import threading
-import time
 from collections import deque
 from collections.abc import Sequence
 
@@ -83,11 +82,6 @@ class Nemesis:
         for thread in self._threads:
             thread.start()
 
-    @property
-    def failed(self) -> bool:
-        """Whether a lane raised an error. `end` re-raises it."""
-        return bool(self._errors)
-
     def end(self) -> None:
         """Undo all faults and wait for convergence. Raises `Broken`."""
         self._stopping.set()
@@ -123,6 +117,4 @@ class Nemesis:
 
     def wait(self, seconds: float) -> None:
         """Wait for `seconds`, or until a lane fails."""
-        deadline = time.monotonic() + seconds
-        while not self._stopping.wait(0.05) and time.monotonic() < deadline:
-            pass
+        self._stopping.wait(seconds)

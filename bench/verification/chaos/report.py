@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from .mix import Mix
-from .workloads.base import CheckResult
+from .workloads.base import CheckResult, added
 
 
 class Report(msgspec.Struct):
@@ -53,12 +53,9 @@ class Report(msgspec.Struct):
         self.keys += checked.keys
         self.undecided += checked.undecided
         self.configurations += checked.configurations
-        sums = Counter(self.operations)
-        sums.update({f"{workload}: {name}": count for name, count in checked.counts.items()})
-        self.operations = dict(sorted(sums.items()))
-        messages = Counter(self.messages)
-        messages.update(checked.messages)
-        self.messages = dict(messages)
+        counts = {f"{workload}: {name}": count for name, count in checked.counts.items()}
+        self.operations = dict(sorted(added(self.operations, counts).items()))
+        self.messages = added(self.messages, checked.messages)
         if checked.failures:
             self.result = "violated"
             self.failures += [title for title, _, _ in checked.failures]

@@ -18,7 +18,7 @@ SHARES = {"frame": 10, "request": 4, "log": 4, "snapshot": 2}
 """Relative number of inputs per target."""
 
 MEMORY_BYTES_MAX = 512 << 20
-COMPACTION_RETRY_S = 30.0
+PROGRESS_S = 30.0
 
 
 def inputs(name: str, seed: int) -> tuple[Target, random.Random]:
@@ -41,7 +41,7 @@ def feed(name: str, count: int, seed: int) -> Counter[str]:
             again = f"python -m coterie.bench.fuzz --target {name} --seed {seed}"
             click.echo(f"input {number}: {data[:200].hex()}…\nagain: {again} --inputs {number + 1}")
             sys.exit(1)
-        if number % 1024 == 0 and time.monotonic() - told > COMPACTION_RETRY_S:
+        if number % 1024 == 0 and time.monotonic() - told > PROGRESS_S:
             told = time.monotonic()
             click.echo(f"{name}: {number} inputs, {peak_resident_bytes() >> 20} MiB", err=True)
             if peak_resident_bytes() > MEMORY_BYTES_MAX:

@@ -92,15 +92,12 @@ def in_text(drawn: Picture) -> str:
     """Render numbered spans with a legend."""
     lines = [drawn.title, ""]
     numbers = {record.name: number for number, record in enumerate(drawn.records, 1)}
-    processes = list(dict.fromkeys(sorted(record.process for record in drawn.records)))
-    margin = max(len(process) for process in processes) + 2
-    for process in processes:
-        own = [record for record in drawn.records if record.process == process]
-        for row in _rows(own):
-            line = [" "] * (WIDTH + 2)
-            for record in row:
-                _span(line, drawn, record, numbers[record.name])
-            lines.append(process.ljust(margin) + "".join(line).rstrip())
+    margin = max(len(record.process) for record in drawn.records) + 2
+    for process, row in _rows(drawn.records):
+        line = [" "] * (WIDTH + 2)
+        for record in row:
+            _span(line, drawn, record, numbers[record.name])
+        lines.append(process.ljust(margin) + "".join(line).rstrip())
     low, high = (_column(drawn, time) for time in drawn.window)
     lines.append(" " * (margin + low) + "^" * (high - low + 1) + " cannot be explained")
     lines.append("")
@@ -114,17 +111,17 @@ def in_text(drawn: Picture) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _rows(records: Sequence[Record]) -> list[list[Record]]:
-    """Pack a process's records into rows without overlap."""
-    rows: list[list[Record]] = []
-    for record in records:
-        for row in rows:
+def _rows(records: Sequence[Record]) -> list[tuple[str, list[Record]]]:
+    """Pack each process's records into rows without overlap. Return (process, row) in order."""
+    rows: list[tuple[str, list[Record]]] = []
+    for record in sorted(records, key=lambda record: record.process):
+        for process, row in rows:
             until = row[-1].until
-            if until is not None and until <= record.invoked:
+            if process == record.process and until is not None and until <= record.invoked:
                 row.append(record)
                 break
         else:
-            rows.append([record])
+            rows.append((record.process, [record]))
     return rows
 
 
@@ -153,11 +150,7 @@ def _ms(drawn: Picture, time: int | None) -> str:
 
 def in_svg(drawn: Picture) -> str:
     """Render an SVG document with a tooltip on each bar."""
-    processes = list(dict.fromkeys(sorted(record.process for record in drawn.records)))
-    rows: list[tuple[str, list[Record]]] = []
-    for process in processes:
-        own = [record for record in drawn.records if record.process == process]
-        rows += [(process, row) for row in _rows(own)]
+    rows = _rows(drawn.records)
     height = ROW * (len(rows) + 2)
     low, high = (_x(drawn, time) for time in drawn.window)
     parts = [

@@ -7,6 +7,7 @@ response. The window starts at the latest time from which that response still fa
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Sequence
 
 import msgspec
@@ -73,11 +74,4 @@ def _reaches(record: Record, start: float | None, end: float) -> bool:
 
 def _first(count: int, holds: Callable[[int], bool]) -> int:
     """The first index at which a monotone condition holds, or `count`."""
-    low, high = 0, count
-    while low < high:
-        middle = (low + high) // 2
-        if holds(middle):
-            high = middle
-        else:
-            low = middle + 1
-    return low
+    return bisect_left(range(count), True, key=holds)

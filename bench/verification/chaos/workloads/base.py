@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import math
 import random
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
 
 from .....clients.aio import AsyncClient
+from .....clients.errors import CoterieError
 from .....protocols.placement.ring import partition_of
 from ...histories.history import Record, Value
 from ...histories.store_losses import Loss
@@ -70,6 +72,15 @@ class Work:
     def begin(self, key: str, action: str, **arguments: Value) -> Record:
         return self.log.begin(self.process, key, action, **arguments)
 
+    @contextlib.contextmanager
+    def attempt(self, key: str, action: str, **arguments: Value) -> Iterator[Record]:
+        """Record an invocation. A `CoterieError` ends the block and is recorded as the outcome."""
+        record = self.begin(key, action, **arguments)
+        try:
+            yield record
+        except CoterieError as error:
+            self.log.failed(record, error)
+
     def unique(self) -> str:
         """A text that no other call in this round returns."""
         return f"{self.process}/{next(self._numbers)}"
@@ -107,6 +118,11 @@ class CheckResult(msgspec.Struct):
     failures: list[tuple[str, str, str]] = []
     reached: dict[str, int] = {}
     """Rare situations that the history contains."""
+
+
+def added(totals: Mapping[str, int], counts: Mapping[str, int]) -> dict[str, int]:
+    """Sum counts by name. Unlike a sum of `Counter`s, this keeps zeros."""
+    return {**totals, **{name: totals.get(name, 0) + count for name, count in counts.items()}}
 
 
 class Workload(ABC):

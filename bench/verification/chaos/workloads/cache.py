@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any
 
-from .....clients.errors import CoterieError
 from ...histories.history import Record, Value, by_key
 from ...histories.models import Register, VolatileRegister
 from ...histories.store_losses import Loss, between, wrong_read
@@ -104,18 +103,14 @@ class Task:
 
     async def get(self, epoch: int, number: int) -> None:
         key = self._key(epoch, number)
-        asked = self._work.begin(key, "get")
-        try:
+        with self._work.attempt(key, "get") as record:
             value, version = await self._read(key)
-        except CoterieError as error:
-            self._work.log.failed(asked, error)
-            return
-        result: Value = None
-        if value is not None:
-            result = {"value": int(value) if number < NUMBERS else value.decode()}
-            if version is not None:
-                result["version"] = self._seen[key] = version
-        self._work.log.done(asked, result)
+            result: Value = None
+            if value is not None:
+                result = {"value": int(value) if number < NUMBERS else value.decode()}
+                if version is not None:
+                    result["version"] = self._seen[key] = version
+            self._work.log.done(record, result)
 
     async def _read(self, key: str) -> tuple[bytes | None, int | None]:
         """Only `get` takes the fast paths, and only `get_with_meta` shows the version."""
@@ -147,12 +142,8 @@ class Task:
             await self._call(key, "set", lambda: cache.set(key, body), value=value)
 
     async def _call(self, key: str, action: str, call: Any, **arguments: Value) -> None:
-        asked = self._work.begin(key, action, **arguments)
-        try:
+        with self._work.attempt(key, action, **arguments) as record:
             result = await call()
-        except CoterieError as error:
-            self._work.log.failed(asked, error)
-            return
-        self._work.log.done(asked, result)
-        if action in ("set", "cas") and result is not None:
-            self._seen[key] = result
+            self._work.log.done(record, result)
+            if action in ("set", "cas") and result is not None:
+                self._seen[key] = result

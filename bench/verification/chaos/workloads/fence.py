@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import cast
 
-from .....clients.errors import CoterieError, StaleToken
+from .....clients.errors import StaleToken
 from ...histories.history import Record
 from ...histories.linearizability import State
 from ...histories.models import Fence, Rising
@@ -43,16 +43,14 @@ class FenceWorkload(Workload):
         token = now() // 1_000_000 - source.randrange(LATE_MS)
         if key in self._passed and source.random() < BELOW:
             token = self._passed[key] - 1
-        asked = work.begin(key, "check", token=token)
-        try:
-            await work.client.fence(key).check(token)
-        except StaleToken:
-            work.log.done(asked, False)
-        except CoterieError as error:
-            work.log.failed(asked, error)
-        else:
-            work.log.done(asked, True)
-            self._passed[key] = token
+        with work.attempt(key, "check", token=token) as record:
+            try:
+                await work.client.fence(key).check(token)
+            except StaleToken:
+                work.log.done(record, False)
+            else:
+                work.log.done(record, True)
+                self._passed[key] = token
 
 
 def _carry(state: State, records: Sequence[Record]) -> State:

@@ -6,6 +6,7 @@ It checks mutual exclusion as the holders saw it, and that tokens rise, across r
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Sequence
 from typing import Any, cast
 
@@ -119,17 +120,11 @@ class Holding:
             log.failed(asked, error)
 
     async def release(self) -> None:
-        if not self._holds():
-            try:
-                await self._lock.release()
-            except CoterieError:
-                return  # the outcome of the release stays unknown
-            return
-        try:
+        held = self._holds()
+        with contextlib.suppress(CoterieError):  # the outcome of the release stays unknown
             await self._lock.release()
-        except CoterieError:
-            return
-        self._work.log.done(self._release)
+            if held:
+                self._work.log.done(self._release)
 
 
 def _carry(state: State, records: Sequence[Record]) -> State:

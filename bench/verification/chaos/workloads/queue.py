@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
@@ -17,7 +16,7 @@ from ...histories.history import Record, by_key
 from ...histories.queues import check_queue
 from ...histories.store_losses import Loss
 from ..log import now
-from .base import CheckResult, Work, Workload
+from .base import CheckResult, Work, Workload, added
 from .checking import FAILURES_MAX, outcomes, pictures
 
 VISIBILITY_S = 3.0
@@ -76,9 +75,8 @@ class QueueWorkload(Workload):
             verdict = check_queue(own, order="groups", drained=drained)
             checked.keys += 1
             checked.undecided += not drained
-            sums = Counter(checked.messages)
-            sums.update({name: getattr(verdict, name) for name in COUNTED})
-            checked.messages = dict(sums)
+            counts = {name: getattr(verdict, name) for name in COUNTED}
+            checked.messages = added(checked.messages, counts)
             checked.failures += pictures(key, verdict.violations[:FAILURES_MAX])
         return checked
 
@@ -149,10 +147,6 @@ async def _take(work: Work, *, settle: bool) -> bool:
 
 
 async def _act(work: Work, action: Any, name: str, body: str, token: int) -> None:
-    asked = work.begin(_key(work), name, body=body, token=token)
-    try:
+    with work.attempt(_key(work), name, body=body, token=token) as record:
         await action()
-    except CoterieError as error:
-        work.log.failed(asked, error)
-    else:
-        work.log.done(asked, True)
+        work.log.done(record, True)

@@ -7,12 +7,12 @@ its parent's keys, so the values come from the clock.
 from __future__ import annotations
 
 import contextlib
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Sequence
 
 from .....clients.cache.cache import AsyncCache
 from .....clients.errors import CoterieError, DirtyLost
-from ...histories.history import Record
+from ...histories.history import Record, by_key
 from ...histories.store_losses import Loss
 from ...histories.write_back import stale_read, stale_read_between
 from ..log import now
@@ -26,17 +26,15 @@ class WriteBackWorkload(Workload):
     cluster_version = 2
 
     def check(self, records: Sequence[Record], losses: Sequence[Loss] = ()) -> CheckResult:
-        by_key = defaultdict(list)
-        for record in records:
-            by_key[record.key].append(record)
+        histories = by_key(records)
         counts = Counter(
             "set local"
             if one.action == "set" and one.result == 0
             else f"{one.action} {one.outcome}"
             for one in records
         )
-        result = CheckResult(len(by_key), len(records), counts=dict(counts))
-        for key, history in by_key.items():
+        result = CheckResult(len(histories), len(records), counts=dict(counts))
+        for key, history in histories.items():
             volatile = key.startswith(VOLATILE)
             if (
                 text := stale_read(history, True)
