@@ -27,7 +27,7 @@ def test_percentiles_are_the_nearest_rank(share: float, expected: float) -> None
     assert milliseconds([n / 1000 for n in range(1, 101)], share) == expected
 
 
-def test_percentiles_of_few() -> None:
+def test_percentiles_of_zero_or_one_sample_are_defined() -> None:
     assert milliseconds([], 0.5) == 0.0
     assert milliseconds([0.004], 0.5) == milliseconds([0.004], 0.99) == 4.0
 

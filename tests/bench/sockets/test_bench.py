@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -34,10 +35,24 @@ def bench(*arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+def timed(complete: Callable[[Any], object], *arguments: str) -> dict[str, Any]:
+    """The JSON object of `coterie bench …`. On a busy machine no operation may end within 0.3 s, so
+    the run is repeated for longer until its result is `complete`."""
+    environment = {k: v for k, v in os.environ.items() if k != "COTERIE_ENDPOINTS"}
+    for seconds in ("0.3", "3", "30"):
+        command = [*BENCH[:-1], *arguments, "--seconds", seconds, "--json"]
+        run = subprocess.run(
+            command, cwd="/", env=environment, capture_output=True, text=True, timeout=600
+        )
+        assert run.returncode == 0, run.stderr
+        found: dict[str, Any] = json.loads(run.stdout)
+        if complete(found):
+            return found
+    pytest.fail(f"the result is incomplete: {found}")
+
+
 def test_it_measures_a_cluster_beside_the_bare_path() -> None:
-    run = bench("--clients", "5", "--processes", "2", "--seconds", "0.3", "--json")
-    assert run.returncode == 0, run.stderr
-    found = json.loads(run.stdout)
+    found = timed(lambda found: found["ratio"], "lock", "--clients", "5", "--processes", "2")
     cluster, bare = found["cluster"], found["bare"]
     assert cluster["durability"] == bare["durability"] == "fsync"
     assert cluster["tasks"] == bare["tasks"] == 5
@@ -165,16 +180,10 @@ def test_the_cost_of_a_snapshot_is_measured() -> None:
 
 
 def test_it_measures_http_and_its_effect_on_other_clients() -> None:
-    command = [sys.executable, "-m", "coterie", "bench", "http"]
-    run = subprocess.run(
-        [*command, "--connections", "4", "--seconds", "0.3", "--json"],
-        cwd="/",
-        capture_output=True,
-        text=True,
-        timeout=120,
-    )
-    assert run.returncode == 0, run.stderr
-    found = json.loads(run.stdout)
+    found = timed(
+        lambda found: found["http"]["operations"] and found["p99_ratio"],
+        "http", "--connections", "4",
+    )  # fmt: skip
     assert found["http"]["operations"] > 0 and found["http"]["tasks"] == 4
     assert len(found["pairs"]) == 1 and found["p99_ratio"] > 0
 
@@ -182,30 +191,21 @@ def test_it_measures_http_and_its_effect_on_other_clients() -> None:
 def test_it_measures_lock_handovers_and_transactions(
     cluster: coterie.LocalCluster,
 ) -> None:
-    running = ["--endpoints", ",".join(cluster.endpoints), "--no-bare", "--json"]
-    run = bench("--clients", "4", "--names", "1", "--seconds", "0.3", *running)
-    assert run.returncode == 0, run.stderr
-    found = json.loads(run.stdout)
+    running = ["--endpoints", ",".join(cluster.endpoints), "--no-bare"]
+    contended = ["lock", "--clients", "4", "--names", "1", *running]
+    found = timed(lambda found: "handover_ratio" in found, *contended)
     assert found["alone"]["tasks"] == 1 and found["cluster"]["tasks"] == 4
     assert found["handover_ratio"] > 0 and found["commits_per_handover"] > 0.5
-    command = [*BENCH[:-1], "transactions", "--clients", "2", "--seconds", "0.3"]
-    run = subprocess.run([*command, *running], cwd="/", capture_output=True, text=True, timeout=60)
-    assert run.returncode == 0 and json.loads(run.stdout)["cluster"]["operations"] > 0, run.stderr
+    transactions = ["transactions", "--clients", "2", *running]
+    assert timed(lambda found: found["cluster"]["operations"], *transactions)["bare"] is None
 
 
 def run_on(cluster: coterie.LocalCluster, *arguments: str) -> list[dict[str, Any]]:
-    """The runs of `coterie bench …` on the cluster that is there. On a busy machine nothing of what
-    began in 0.3 s may end in them: then longer ones."""
-    runs: list[dict[str, Any]] = []
-    for seconds in ("0.3", "3", "30"):
-        asked = ["--endpoints", ",".join(cluster.endpoints), "--seconds", seconds, "--json"]
-        command = [*BENCH[:-1], *arguments, *asked]
-        run = subprocess.run(command, cwd="/", capture_output=True, text=True, timeout=600)
-        assert run.returncode == 0, run.stderr
-        runs = json.loads(run.stdout)["runs"]
-        if all(run["ops_per_s"] > 0 for run in runs):
-            break
-    return runs
+    """The runs of `coterie bench …` on the cluster that is there."""
+    return timed(
+        lambda found: all(run["ops_per_s"] > 0 for run in found["runs"]),
+        *arguments, "--endpoints", ",".join(cluster.endpoints),
+    )["runs"]  # fmt: skip
 
 
 def test_it_measures_queues(cluster: coterie.LocalCluster) -> None:
