@@ -180,7 +180,7 @@ async def delivery_ms(
         await ack(message)
 
     async def produce() -> None:
-        async for _ in schedule(RATE, count):
+        async for _ in schedule(RATE, count, bursts=False):
             tasks.create_task(send())
 
     async with asyncio.timeout(seconds + WAIT_S), asyncio.TaskGroup() as tasks:

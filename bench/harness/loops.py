@@ -125,13 +125,14 @@ async def paced_loop(
     )
 
 
-async def schedule(rate: float, count: int) -> AsyncIterator[float]:
-    """Yield `count` start times as they fall due, for a load that does not wait for responses."""
+async def schedule(rate: float, count: int, *, bursts: bool) -> AsyncIterator[float]:
+    """Yield `count` start times as they fall due, for a load that does not wait for responses.
+    With `bursts`, overdue starts follow each other without a turn of the event loop."""
     clock = time.perf_counter
     began = clock()
     for number in range(count):
         due = began + number / rate
-        if (early_s := due - clock()) > 0:
+        if (early_s := due - clock()) > 0 or not bursts:
             await asyncio.sleep(early_s)
         yield due
 

@@ -70,7 +70,7 @@ async def put_paced(load: QueueLoad, queues: Sequence[AsyncQueue], parent: Paren
     await asyncio.gather(*[queue.put(MOMENT.pack(clock()) + padding) for queue in queues])
     await asyncio.to_thread(parent.ready)
     async with asyncio.TaskGroup() as puts:
-        async for due in schedule(load.rate, int(load.rate * load.seconds)):
+        async for due in schedule(load.rate, int(load.rate * load.seconds), bursts=True):
             await in_flight.acquire()
             puts.create_task(put(due))
     parent.done()
