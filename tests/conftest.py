@@ -15,6 +15,8 @@ from hypothesis import HealthCheck, settings
 
 import coterie
 
+from support import ports
+
 ROOT = Path(__file__).resolve().parents[1]
 PACKAGES = ("protocols", "bus", "clients", "nodes", "bench")
 
@@ -123,6 +125,20 @@ def no_client_outlives_its_module() -> Iterator[None]:
         if adapter := sys.modules.get(f"coterie.clients.contrib.{module}"):
             for cache in caches:
                 getattr(adapter, cache).cache_clear()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def reserved_ports() -> Iterator[None]:
+    """A `LocalCluster` must not take the port of a node that another worker is restarting."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("coterie.nodes.local.cluster.find_free", ports.find_free)
+        yield
+
+
+@pytest.fixture(scope="module", autouse=True)
+def base_ports_end_with_their_module() -> Iterator[None]:
+    yield
+    ports.release_bases()
 
 
 @pytest.fixture(scope="session")

@@ -15,12 +15,11 @@ import coterie
 from coterie.bus.bundle import bundle, unbundle
 from coterie.bus.frame import HEADER_BYTES, Kind
 from coterie.nodes.engine.assembly import bus_codec, replicas_of
-from coterie.nodes.ports import find_free
 from coterie.protocols.records import COMMANDS, Entry
 from coterie.protocols.registry import builtin
 from coterie.protocols.versions import CLUSTER, CLUSTER_VERSION
 
-from support.processes import free_base
+from support.ports import find_free, free_base
 from support.redis_server import NEEDED, redis_server
 from support.releases import FIXTURES, PROGRAMS, RELEASES, Installation
 

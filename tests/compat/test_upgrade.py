@@ -12,11 +12,11 @@ import pytest
 import coterie
 from coterie.nodes.admin.administration import Administration
 from coterie.nodes.admin.status import collect, rows, summary
-from coterie.nodes.ports import find_free
 from coterie.protocols.versions import CLUSTER_VERSION
 
+from support.ports import find_free, free_base
 from support.processes import coterie as command
-from support.processes import free_base, until
+from support.processes import until
 from support.redis_server import NEEDED, redis_server
 from support.releases import (
     FIXTURES,

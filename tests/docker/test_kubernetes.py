@@ -10,10 +10,10 @@ import pytest
 import yaml
 
 from coterie.bus.parsing import size
-from coterie.nodes.ports import find_free
 
 from support.http_client import ask
 from support.kubernetes import Kubernetes
+from support.ports import find_free
 from support.releases import ROOT
 
 MANIFEST = ROOT / "docker" / "kubernetes.yaml"

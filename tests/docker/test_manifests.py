@@ -17,8 +17,9 @@ from coterie.__main__ import cli
 
 from support import private_dns
 from support.http_client import ask
+from support.ports import free_base
 from support.processes import coterie as command
-from support.processes import free_base, running, until
+from support.processes import running, until
 from support.redis_server import NEEDED, redis_server
 
 DOCKER = Path(__file__).resolve().parents[2] / "docker"

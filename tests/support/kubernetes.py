@@ -17,7 +17,8 @@ from pathlib import Path
 import yaml
 
 from . import private_dns
-from .processes import clean_environment, command_line, free_base
+from .ports import free_base
+from .processes import clean_environment, command_line
 
 DEADLINE_S = 300
 RESTART_S = 3.0

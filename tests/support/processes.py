@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any
 
 from coterie.nodes.local.launcher import environment
-from coterie.nodes.ports import LOWEST, is_free
 
 DEADLINE_S = 30.0
 
@@ -159,17 +158,6 @@ def ended_after(process: subprocess.Popen[str], line: str) -> tuple[int, str, st
     """Like `ended`, after writing `line` to its standard input."""
     output, complaints = process.communicate(line, timeout=DEADLINE_S)
     return process.returncode, output, complaints
-
-
-def free_base(nodes: int = 3) -> int:
-    """A port such that it and all that `up` derives from it are free. They are below those that a
-    `LocalCluster` draws: one that starts meanwhile must not take them."""
-    source = iter(range(10_000 + os.getpid() % 300 * 10, LOWEST - 1_000 - nodes, nodes))
-    for base in source:
-        ports = [base + offset + node for offset in (0, 100, 200, 1000) for node in range(nodes)]
-        if all(is_free(port) for port in ports):
-            return base
-    raise AssertionError("no free ports")
 
 
 def alive(pid: int) -> bool:

@@ -13,7 +13,7 @@ import resource
 import select
 import socket
 import struct
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
 from typing import Any
 
@@ -36,6 +36,7 @@ from coterie.bus.node_sockets import NodeSockets
 from coterie.protocols.raft.settings import Settings
 
 from support.processes import DEADLINE_S, eventually
+from support.zmq_contexts import end_contexts, new_context, run  # noqa: F401
 
 FREE = "tcp://127.0.0.1:*"
 TURN = 256
@@ -118,36 +119,6 @@ async def closing(*things: Any) -> AsyncIterator[None]:
     finally:
         for thing in things:
             thing.close()
-
-
-contexts: list[zmq.Context[Any]] = []
-
-
-def new_context() -> zmq.Context[Any]:
-    contexts.append(zmq.Context())
-    return contexts[-1]
-
-
-@pytest.fixture(autouse=True)
-def end_contexts() -> Iterator[None]:
-    """A test that died before it closed its sockets must not hang in the context's end."""
-    yield
-    while contexts:
-        contexts.pop().destroy(linger=0)
-
-
-def run(test: Callable[[], Awaitable[None]]) -> None:
-    """Run a test on a loop where any exception in a callback fails it."""
-    failures: list[dict[str, Any]] = []
-
-    async def guarded() -> None:
-        asyncio.get_running_loop().set_exception_handler(
-            lambda _, context: failures.append(context)
-        )
-        await test()
-
-    asyncio.run(guarded())
-    assert not failures
 
 
 async def settled(node: Node) -> None:

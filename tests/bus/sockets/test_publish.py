@@ -9,12 +9,9 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
-
-import pytest
-import zmq
 
 from coterie.bus.client_sockets import ClientSockets
 from coterie.bus.node_sockets import NodeSockets
@@ -32,6 +29,7 @@ from coterie.protocols.records import Identity, Member
 from coterie.protocols.registry import builtin
 
 from support.processes import eventually
+from support.zmq_contexts import end_contexts, new_context, run  # noqa: F401
 
 FREE = "tcp://127.0.0.1:*"
 
@@ -186,22 +184,6 @@ class Listener:
         self.context.term()
 
 
-contexts: list[zmq.Context[Any]] = []
-
-
-def new_context() -> zmq.Context[Any]:
-    contexts.append(zmq.Context())
-    return contexts[-1]
-
-
-@pytest.fixture(autouse=True)
-def end_contexts() -> Iterator[None]:
-    """A test that died before it closed its sockets must not hang in the context's end."""
-    yield
-    while contexts:
-        contexts.pop().destroy(linger=0)
-
-
 @asynccontextmanager
 async def founded(count: int) -> AsyncIterator[list[Node]]:
     """Nodes that have founded a cluster and hear each other."""
@@ -249,19 +231,6 @@ def hears(node: Node, nodes: list[Node]) -> bool:
     node.cry(b"hello", f"hello from {node.name}")
     said = (node.name, f"hello from {node.name}")
     return all(said in other.crier.heard for other in nodes if other is not node)
-
-
-def run(test: Callable[[], Awaitable[None]]) -> None:
-    failures: list[dict[str, Any]] = []
-
-    async def guarded() -> None:
-        asyncio.get_running_loop().set_exception_handler(
-            lambda _, context: failures.append(context)
-        )
-        await test()
-
-    asyncio.run(guarded())
-    assert not failures
 
 
 def test_what_a_turn_publishes_comes_to_all_others_in_order() -> None:

@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -145,8 +146,13 @@ def test_every_count_is_there_once_when_a_leader_is_killed(
 def test_a_client_whose_partitions_are_down_raises_and_closes_in_time(
     counting: coterie.LocalCluster, tallies: Any
 ) -> None:
+    def served(client: coterie.Client) -> bool:
+        with suppress(coterie.Unavailable, coterie.Indeterminate):
+            return client.call("tallies", tallies.Count("a"), key="a") is not None
+        return False
+
     client = counting.client(timeout=1.0)
-    client.call("tallies", tallies.Count("a"), key="a")
+    until(lambda: served(client), "the partition is served")
     with ThreadPoolExecutor(3) as pool:
         list(pool.map(counting.kill, range(3)))
     with pytest.raises((coterie.Unavailable, coterie.Indeterminate), match="leader of partition"):
@@ -157,4 +163,4 @@ def test_a_client_whose_partitions_are_down_raises_and_closes_in_time(
     with ThreadPoolExecutor(3) as pool:
         list(pool.map(counting.restart, range(3)))
     with counting.client() as other:
-        until(lambda: other.call("tallies", tallies.Look("a"), key="a"), "partitions are led again")
+        until(lambda: served(other), "partitions are led again")

@@ -10,14 +10,15 @@ import pytest
 
 import coterie
 
-from support.processes import command_line, free_base, script
+from support.ports import free_base
+from support.processes import command_line, script
 from support.processes import coterie as command
 
 pytestmark = pytest.mark.slow
 
 HOLDER = """
 import coterie, sys
-client = coterie.Client({endpoints!r}, name="holder", session_ttl=5.0)
+client = coterie.Client({endpoints!r}, name="holder", session_ttl=10.0)
 lock = client.lock("held")
 assert lock.acquire()
 print(lock.token, flush=True)

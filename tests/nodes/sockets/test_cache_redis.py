@@ -22,7 +22,8 @@ import pytest
 import coterie
 from coterie.protocols.placement.ring import partition_of
 
-from support.processes import free_base, until
+from support.ports import free_base
+from support.processes import until
 from support.redis_server import NEEDED, RedisServer, redis_cluster, redis_server
 from support.register import OUTAGES, registers
 

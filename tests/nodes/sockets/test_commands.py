@@ -18,7 +18,8 @@ from coterie.nodes.admin.probe import NodeProbe, located
 from coterie.protocols.session.messages import Locate, Located
 
 from support.healing import recorded
-from support.processes import coterie, free_base, processes_of, running, until
+from support.ports import free_base
+from support.processes import coterie, processes_of, running, until
 
 pytestmark = pytest.mark.slow
 
@@ -116,10 +117,14 @@ def test_status_is_a_table_or_json(ups: UpCluster) -> None:
 
 def test_status_shows_where_queues_are(ups: UpCluster) -> None:
     assert ups.run("queue", "put", "seen", "x").returncode == 0
-    (seen,) = ups.status()["queues"]
-    assert seen["name"] == "seen" and len(seen["replicas"]) == 3
-    row = next(line.split() for line in ups.table().splitlines() if line.startswith("seen "))
-    assert row[1:3] == [str(seen["partition"]), seen["primary"]]
+
+    def table_matches_json() -> bool:  # the primary may move between the two commands
+        queues = ups.status()["queues"]
+        rows = [line.split()[:3] for line in ups.table().splitlines() if line.startswith("seen ")]
+        placed = [[one["name"], str(one["partition"]), one["primary"]] for one in queues]
+        return [len(one["replicas"]) for one in queues] == [3] and rows == placed
+
+    until(table_matches_json, "both formats show the queue with its primary")
 
 
 def test_one_reachable_node_is_enough_for_status(ups: UpCluster) -> None:
@@ -170,9 +175,7 @@ def test_a_directory_in_use_is_named_with_who_holds_it(ups: UpCluster) -> None:
 
 def test_a_port_in_use_is_named_with_who_holds_it(tmp_path: Path) -> None:
     port = free_base()
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", port + 101))
-        taken.listen()
+    with socket.create_server(("127.0.0.1", port + 101)):
         done = coterie("up", "--port", port, cwd=tmp_path)
     assert done.returncode == 1
     assert f"port {port + 101} of node2 is in use by process {os.getpid()} (" in done.stderr
@@ -238,6 +241,7 @@ def test_up_reports_nodes_that_left_or_cannot_start(tmp_path: Path) -> None:
         done = coterie("restart", "node2", cwd=tmp_path)
         assert done.returncode == 1 and "node.json is damaged" in done.stderr
         (tmp_path / "coterie-data/node2/node.json").write_text(kept)
+    until(lambda: not processes_of(tmp_path), "the nodes of the killed `up` have ended")
     (tmp_path / "output").unlink()
     with running("up", cwd=tmp_path) as process:
         serves(tmp_path, process)
@@ -332,7 +336,7 @@ def test_status_exits_1_when_no_node_responds(tmp_path: Path) -> None:
 
 
 def test_single_node_runs_until_sigterm(tmp_path: Path) -> None:
-    port = free_base(1)
+    port = free_base()  # `locate` probes three ports
     with running("node", "--peers", f"node1=127.0.0.1:{port}", cwd=tmp_path) as process:
         until(lambda: any(answer.leader for answer in locate(port)), "it leads itself")
         process.send_signal(signal.SIGTERM)

@@ -25,6 +25,8 @@ from support.http_client import (
 from support.processes import until
 
 NUMBERS = count()
+SHORT_TTL_S = 3
+"""Long enough to outlast the first request at each node, which loads its gateway."""
 
 
 def free(url: str, name: str) -> None:
@@ -63,7 +65,7 @@ def test_a_session_is_kept_and_ended_at_any_node(nodes: list[str], name: str) ->
 
 
 def test_a_session_expires_unless_it_is_renewed_at_some_node(nodes: list[str], name: str) -> None:
-    kept, left = open_session(nodes[0], ttl=1), open_session(nodes[0], ttl=1)
+    kept, left = open_session(nodes[0], ttl=SHORT_TTL_S), open_session(nodes[0], ttl=SHORT_TTL_S)
     assert take(nodes[0], name, session=kept).status == 200
     assert take(nodes[1], f"{name}/left", session=left).status == 200
     turns = iter(range(10_000))
@@ -192,8 +194,8 @@ def under_way(url: str) -> int:
 def test_waiting_renews_the_session(
     nodes: list[str], name: str, threads: ThreadPoolExecutor
 ) -> None:
-    held, session = take(nodes[0], name).json, open_session(nodes[0], ttl=1)
-    other = open_session(nodes[0], ttl=1)
+    held, session = take(nodes[0], name).json, open_session(nodes[0], ttl=SHORT_TTL_S)
+    other = open_session(nodes[0], ttl=SHORT_TTL_S)
     asked = threads.submit(take, nodes[1], name, session=session, timeout=60)
     wait_for_waiters(nodes[0], name)
 

@@ -258,13 +258,15 @@ def test_other_ports_are_taken_when_one_is_lost(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_exit_report_shows_only_the_last_run(tmp_path: Path) -> None:
-    program = ["-c", "import os, sys; print('process', os.getpid(), file=sys.stderr)"]
+    source = "import os, signal; os.write(2, b'process %d\\n' % os.getpid()); signal.pause()"
+    program = ["-c", source]
     launch = Launcher(numbered(1, 7001, 8001), tmp_path, program=program)
     try:
         for _ in range(2):
             launch.start(0)
             process = launch.pid(0)
-            until(lambda: launch.exit_code(0) == 0, "it has ended")
+            until(lambda pid=process: str(pid) in launch.last_lines(0), "it has written its line")
+            launch.kill(0)
             assert launch.last_lines(0) == f"process {process}"
     finally:
         launch.close(gracefully=True)

@@ -21,8 +21,9 @@ from coterie.nodes.demo.command import LockRun
 from coterie.protocols.placement.messages import MemberRow
 
 from support.contention import Holder, go_on, under_load
+from support.ports import free_base
 from support.processes import coterie as command
-from support.processes import free_base, processes_of, running, until
+from support.processes import processes_of, running, until
 
 pytestmark = pytest.mark.slow
 
@@ -160,6 +161,8 @@ def test_a_join_survives_a_kill(role: str) -> None:
             except coterie.Unavailable:
                 assert 3 in killed  # it was given up, and is taken out again
                 assert await asyncio.to_thread(cluster.add_node) == 4
+            else:  # it had joined before the kill
+                await asyncio.to_thread(cluster.restart, 3)
             await go_on(act)
 
         try:

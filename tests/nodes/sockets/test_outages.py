@@ -6,8 +6,9 @@ import pytest
 
 import coterie
 
+from support.ports import free_base
 from support.processes import coterie as command
-from support.processes import free_base, until
+from support.processes import until
 
 pytestmark = pytest.mark.slow
 

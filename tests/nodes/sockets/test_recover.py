@@ -29,7 +29,8 @@ from coterie.protocols.records import (
     StateRecord,
 )
 
-from support.processes import free_base, until
+from support.ports import free_base
+from support.processes import until
 
 pytestmark = pytest.mark.slow
 
@@ -177,10 +178,13 @@ def test_the_step_that_status_names_recovers_from_a_second_lost_disk(old, new):
 
         def lost():
             errors = collect(cluster.endpoints).diagnosis.errors
-            return next((error for error in errors if error.code == "majority_lost"), None)
+            return any(
+                (error.code, error.groups) == ("majority_lost", tuple(range(1, 13)))
+                and "coterie recover" in error.next_step
+                for error in errors
+            )
 
-        until(lost, "the diagnosis")
-        assert lost().groups == tuple(range(1, 13)) and "coterie recover" in lost().next_step
+        until(lost, "the diagnosis of all partitions, with its next step")
     run(old, to=new)
     with coterie.LocalCluster(1, data_dir=new) as cluster, cluster.client(timeout=30) as client:
         assert dict(client.cache("values").items()) == VALUES

@@ -11,8 +11,8 @@ import sys
 import pytest
 
 import coterie
-from coterie.nodes.ports import find_free
 
+from support.ports import find_free
 from support.processes import clean_environment, processes_of, until
 from support.releases import ROOT, export_release
 

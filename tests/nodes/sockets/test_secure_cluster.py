@@ -14,8 +14,8 @@ from click.testing import CliRunner
 import coterie
 from coterie.__main__ import cli
 from coterie.bus import keys
-from coterie.nodes.ports import find_free
 
+from support.ports import find_free
 from support.processes import running, until
 
 ADMIN = "cluster/admin.key"

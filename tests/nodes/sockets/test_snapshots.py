@@ -90,6 +90,18 @@ def terms(cluster: coterie.LocalCluster) -> dict[str, dict[str, int]]:
         }
 
 
+def all_terms(cluster: coterie.LocalCluster) -> dict[str, dict[str, int]]:
+    """`terms` from a sample that no node has missed."""
+    samples = []
+
+    def complete() -> bool:
+        samples.append(terms(cluster))
+        return len(samples[-1]) == len(NODES)
+
+    until(complete, "all nodes respond")
+    return samples[-1]
+
+
 def test_the_data_stay_bounded_and_all_is_there_after_a_restart(tmp_path: Path) -> None:
     """Twelve groups were idle since the first day and pin nothing, nor does a message that nobody
     reads; their votes survive."""
@@ -101,14 +113,13 @@ def test_the_data_stay_bounded_and_all_is_there_after_a_restart(tmp_path: Path) 
             for _ in range(3):
                 asyncio.run(write(cluster, 8))
                 await_compacted(cluster)
-            before = terms(cluster)
+            before = all_terms(cluster)
             assert all(len(groups) == 13 for groups in before.values())
             on_all(cluster, "kill")
             for node in NODES:
                 verified(directory(cluster, node))
             on_all(cluster, "restart")
-            until(lambda: len(terms(cluster)) == 3, "all nodes answer")
-            for node, groups in terms(cluster).items():
+            for node, groups in all_terms(cluster).items():
                 assert all(term >= before[node][group] for group, term in groups.items())
             holder.check(cluster)
             with cluster.client() as client:

@@ -24,7 +24,8 @@ from coterie.protocols.users.rules import KINDS
 
 from support.fixtures import secure_cluster  # noqa: F401
 from support.http_client import ask
-from support.processes import free_base, until
+from support.ports import free_base
+from support.processes import until
 
 pytestmark = pytest.mark.slow
 NUMBERS = count()
@@ -208,7 +209,12 @@ def test_http_users_share_no_sessions_leases_or_responses(cluster):
     for path in ("/lock/secret", "/queue/secret"):
         assert root.http("POST", path).status == 200
     for path in ("/lock", "/metrics", "/metrics?format=prometheus"):
-        assert any(b"secret" in root.http("GET", path, node=n).body for n in range(3))
+        until(
+            lambda path=path: any(
+                b"secret" in root.http("GET", path, node=n).body for n in range(3)
+            ),
+            f"{path} shows the name to the admin",
+        )
         replies = [ann.http("GET", path, node=n) for n in range(3)]
         assert all(reply.status == 200 and b"secret" not in reply.body for reply in replies)
     for path in ("/lock/web/../secret", "/lock/web%2F..%2Fsecret"):

@@ -18,7 +18,8 @@ import pytest
 
 from coterie import LocalCluster
 
-from support.processes import DEADLINE_S, clean_environment, coterie, free_base, processes_of, until
+from support.ports import free_base
+from support.processes import DEADLINE_S, clean_environment, coterie, processes_of, until
 
 pytestmark = pytest.mark.slow
 
