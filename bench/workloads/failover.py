@@ -20,10 +20,11 @@ from ...clients.aio import AsyncClient
 from ...clients.cli.common import NoQuorum
 from ...clients.core.cache import partition_key
 from ...nodes.admin.administration import Administration
-from ...nodes.admin.probe import NodeProbe, find_leader_of
+from ...nodes.admin.probe import NodeProbe, located
 from ...nodes.local.cluster import LocalCluster
 from ...protocols.placement.ring import partition_of
 from ...protocols.plugin import CONTROL, GroupId
+from ...protocols.session.messages import Locate
 from ..harness import options
 from ..harness.clusters import NODES, WAIT_S, caught_up, temporary_cluster
 from ..harness.figures import report
@@ -175,7 +176,8 @@ class Failover:
         deadline = time.perf_counter() + WAIT_S
         with NodeProbe() as probe:
             while time.perf_counter() < deadline:
-                if find_leader_of(probe, endpoints, self._group):
+                responses = located(probe.ask(endpoints, Locate())).values()
+                if any(led[0] == self._group for one in responses for led in one.led):
                     return time.perf_counter()
                 time.sleep(POLL_S)
         raise NoQuorum(f"no node leads for {WAIT_S:g} s after a kill")
