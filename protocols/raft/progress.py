@@ -196,10 +196,11 @@ class Progress:
 
     def retry(self) -> None:
         """The peer echoed a round after `append_round`, so what it has not acknowledged is lost."""
+        # Even during a transfer: late responses can make the leader probe from memory again.
+        if self.state is PAUSED:
+            self.state = PROBE
         if self.sending is not None:
             self.sending.retry()
-        elif self.state is not REPLICATE:
-            self.state = PROBE
         elif self.inflight:
             self.needs_empty_append = True
 
