@@ -28,7 +28,7 @@ from .frame import (
 T = TypeVar("T")
 
 OPERATIONS = 10_000
-"""The most operations in an `Ask`, and results in an `Answer`."""
+"""The most operations in a `RequestFrame`, and results in a `ResponseFrame`."""
 
 Count = Annotated[int, Meta(ge=0)]
 Name = Annotated[str, Meta(max_length=255)]
@@ -45,7 +45,7 @@ class PeerFrame(msgspec.Struct, Generic[T], array_like=True, frozen=True, gc=Fal
     messages: list[T]
 
 
-class Ask(
+class RequestFrame(
     msgspec.Struct, Generic[T], array_like=True, frozen=True, gc=False, forbid_unknown_fields=True
 ):
     """A client's requests to one plugin and group. `Command` describes the fields."""
@@ -60,7 +60,7 @@ class Ask(
     principals: UpTo[Count] = []
 
 
-class Answer(msgspec.Struct, Generic[T], array_like=True, frozen=True, gc=False):
+class ResponseFrame(msgspec.Struct, Generic[T], array_like=True, frozen=True, gc=False):
     """`results[i]` answers the operation that its client numbered `sequences[i]`."""
 
     group: Count
@@ -68,13 +68,13 @@ class Answer(msgspec.Struct, Generic[T], array_like=True, frozen=True, gc=False)
     results: UpTo[T]
 
 
-class Tell(msgspec.Struct, Generic[T], array_like=True, frozen=True, gc=False):
+class NotificationFrame(msgspec.Struct, Generic[T], array_like=True, frozen=True, gc=False):
     """Notifications to a client."""
 
-    hints: list[T]
+    notifications: list[T]
 
 
-class Publish(msgspec.Struct, Generic[T], array_like=True, frozen=True, gc=False):
+class PublishFrame(msgspec.Struct, Generic[T], array_like=True, frozen=True, gc=False):
     """Published messages. `number` counts the sender's frames of this topic: a gap shows a loss."""
 
     sender: Name
@@ -83,17 +83,23 @@ class Publish(msgspec.Struct, Generic[T], array_like=True, frozen=True, gc=False
     messages: list[T]
 
 
-Envelope: TypeAlias = PeerFrame[Any] | Ask[Any] | Answer[Any] | Tell[Any] | Publish[Any]
+Envelope: TypeAlias = (
+    PeerFrame[Any]
+    | RequestFrame[Any]
+    | ResponseFrame[Any]
+    | NotificationFrame[Any]
+    | PublishFrame[Any]
+)
 
 
-class Vocabulary(msgspec.Struct, frozen=True):
-    """A plugin's message types by role: `peer` messages (also published), requests (`asked`),
-    responses (`answered`) and notifications (`told`)."""
+class MessageTypes(msgspec.Struct, frozen=True):
+    """A plugin's message types by role: `peer` messages (also published), `requests`,
+    `responses` and `notifications`."""
 
     peer: Sequence[type[Any]] = ()
-    asked: Sequence[type[Any]] = ()
-    answered: Sequence[type[Any]] = ()
-    told: Sequence[type[Any]] = ()
+    requests: Sequence[type[Any]] = ()
+    responses: Sequence[type[Any]] = ()
+    notifications: Sequence[type[Any]] = ()
 
 
 class TooLarge(ValueError):
@@ -144,27 +150,27 @@ def _holds_any(info: Any, above: tuple[type[Any], ...]) -> bool:
 class Codec:
     """Encodes and decodes the frames of a set of plugins. Holds no state between calls."""
 
-    def __init__(self, vocabularies: Mapping[str, Vocabulary]) -> None:
+    def __init__(self, types_by_plugin: Mapping[str, MessageTypes]) -> None:
         """Raises TypeError for an unsupported type, ValueError if two plugin codes collide."""
         self._encode: Callable[[Any], bytes] = msgspec.msgpack.Encoder(enc_hook=_plain).encode
         self._codes: dict[str, bytes] = {}
         self._names: dict[bytes, str] = {}
         self._decoders: dict[bytes, tuple[str, Kind, Callable[[memoryview], Envelope]]] = {}
-        requests = [kind for vocabulary in vocabularies.values() for kind in vocabulary.asked]
+        requests = [kind for types in types_by_plugin.values() for kind in types.requests]
         self.versioned = frozenset(kind for kind in requests if hasattr(kind, "__since__"))
         """The request types that older nodes may not understand (`protocols.versions.since`)."""
         self._trim = {kind: kind.__trimmed__ for kind in requests if hasattr(kind, "__trimmed__")}
-        for name, vocabulary in vocabularies.items():
+        for name, types in types_by_plugin.items():
             code = plugin_code(name)
             if code in self._names:
                 raise ValueError(f"plugins {self._names[code]} and {name} have the same code")
             self._codes[name] = code
             self._names[code] = name
-            self._add(name, code, Kind.PEER, PeerFrame, vocabulary.peer)
-            self._add(name, code, Kind.PUBLISH, Publish, vocabulary.peer)
-            self._add(name, code, Kind.ASK, Ask, vocabulary.asked)
-            self._add(name, code, Kind.ANSWER, Answer, vocabulary.answered)
-            self._add(name, code, Kind.TELL, Tell, vocabulary.told)
+            self._add(name, code, Kind.PEER, PeerFrame, types.peer)
+            self._add(name, code, Kind.PUBLISH, PublishFrame, types.peer)
+            self._add(name, code, Kind.REQUEST, RequestFrame, types.requests)
+            self._add(name, code, Kind.RESPONSE, ResponseFrame, types.responses)
+            self._add(name, code, Kind.NOTIFICATION, NotificationFrame, types.notifications)
 
     def _add(
         self, name: str, code: bytes, kind: Kind, envelope: Any, types: Sequence[type[Any]]
@@ -192,7 +198,7 @@ class Codec:
 
         return self._frames(Kind.PEER, plugin, cluster, messages, len(messages), envelope)
 
-    def encode_ask(
+    def encode_request(
         self,
         plugin: str,
         cluster: int,
@@ -211,13 +217,15 @@ class Codec:
             operations = [trim[type(o)](o) if type(o) in trim else o for o in operations]
 
         def envelope(start: int, stop: int) -> Envelope:
-            numbers, asked = list(sequences[start:stop]), list(operations[start:stop])
+            numbers, requested = list(sequences[start:stop]), list(operations[start:stop])
             who = list(principals[start:stop])
-            return Ask(client, session, group, done_below, not_after_us, numbers, asked, who)
+            return RequestFrame(
+                client, session, group, done_below, not_after_us, numbers, requested, who
+            )
 
-        return self._frames(Kind.ASK, plugin, cluster, operations, OPERATIONS, envelope)
+        return self._frames(Kind.REQUEST, plugin, cluster, operations, OPERATIONS, envelope)
 
-    def encode_answer(
+    def encode_response(
         self,
         plugin: str,
         cluster: int,
@@ -228,17 +236,21 @@ class Codec:
         """Frames of about 1 MiB and at most 10,000 results. Raises `TooLarge`."""
 
         def envelope(start: int, stop: int) -> Envelope:
-            return Answer(group, list(sequences[start:stop]), list(results[start:stop]))
+            return ResponseFrame(group, list(sequences[start:stop]), list(results[start:stop]))
 
-        return self._frames(Kind.ANSWER, plugin, cluster, results, OPERATIONS, envelope)
+        return self._frames(Kind.RESPONSE, plugin, cluster, results, OPERATIONS, envelope)
 
-    def encode_tell(self, plugin: str, cluster: int, hints: Sequence[Any]) -> list[bytes]:
+    def encode_notification(
+        self, plugin: str, cluster: int, notifications: Sequence[Any]
+    ) -> list[bytes]:
         """Frames of about 1 MiB with the notifications in order. Raises `TooLarge`."""
 
         def envelope(start: int, stop: int) -> Envelope:
-            return Tell(list(hints[start:stop]))
+            return NotificationFrame(list(notifications[start:stop]))
 
-        return self._frames(Kind.TELL, plugin, cluster, hints, len(hints), envelope)
+        return self._frames(
+            Kind.NOTIFICATION, plugin, cluster, notifications, len(notifications), envelope
+        )
 
     def encode_publish(
         self,
@@ -251,7 +263,7 @@ class Codec:
     ) -> bytes:
         """One frame with the messages of one topic; it is not cut. Raises `TooLarge`."""
         code = self._codes[plugin]
-        body = self._encode(Publish(sender, incarnation, number, list(messages)))
+        body = self._encode(PublishFrame(sender, incarnation, number, list(messages)))
         limit = FRAME_BYTES[Kind.PUBLISH]
         if HEADER_BYTES + len(body) > limit:
             raise TooLarge(len(body), limit)
@@ -319,16 +331,16 @@ class Codec:
             envelope = decode(memoryview(frame)[HEADER_BYTES:])
         except Exception as error:  # also UnicodeDecodeError, RecursionError, …
             raise Malformed("body", str(error)) from error
-        if kind is Kind.ASK or kind is Kind.ANSWER:
+        if kind is Kind.REQUEST or kind is Kind.RESPONSE:
             self._check_lengths(envelope)
         return plugin, theirs, envelope
 
     @staticmethod
     def _check_lengths(envelope: Any) -> None:
-        items = envelope.operations if type(envelope) is Ask else envelope.results
+        items = envelope.operations if type(envelope) is RequestFrame else envelope.results
         if len(items) != len(envelope.sequences):
             raise Malformed("body", f"{len(envelope.sequences)} numbers for {len(items)} items")
-        if type(envelope) is Ask and len(envelope.principals) not in (0, len(items)):
+        if type(envelope) is RequestFrame and len(envelope.principals) not in (0, len(items)):
             text = f"{len(envelope.principals)} principals for {len(items)} items"
             raise Malformed("body", text)
 

@@ -26,13 +26,13 @@ class DirectSockets:
 
     def __init__(self) -> None:
         self.open: dict[str, RawSocket] = {}
-        self.unanswered = 0
+        self.outstanding = 0
         """Call `close` before the next exchange if this is not 0."""
 
     def connect(
         self, context: RawContext, endpoint: str, secure: Callable[[RawSocket, str], None]
     ) -> None:
-        self.unanswered += 1  # in case this is interrupted
+        self.outstanding += 1  # in case this is interrupted
         raw = new_socket(context, zmq.DEALER, endpoint, max_bytes=PEER_FRAME_BYTES)
         self.open[endpoint] = raw
         secure(raw, endpoint)
@@ -41,10 +41,10 @@ class DirectSockets:
         if not (found := resolver.addresses(endpoint)):
             raise zmq.ZMQError(zmq.EHOSTUNREACH)
         connect(raw, found[0])
-        self.unanswered -= 1
+        self.outstanding -= 1
 
     def send(self, endpoint: str, frame: bytes) -> None:
-        self.unanswered += 1
+        self.outstanding += 1
         _send(self.open[endpoint], frame, _NOBLOCK)
 
     def receive(self, endpoint: str, timeout_ms: int) -> bytes:
@@ -54,12 +54,12 @@ class DirectSockets:
         if not zmq_poll([(raw, _POLLIN)], timeout_ms):
             return b""
         frame: bytes = raw.recv(_NOBLOCK)
-        self.unanswered -= 1
+        self.outstanding -= 1
         return frame
 
     def close(self) -> None:
         """Close all sockets. They may be connected again."""
-        self.unanswered += 1  # in case this is interrupted
+        self.outstanding += 1  # in case this is interrupted
         for raw in self.open.values():
             raw.close(0)
-        self.open, self.unanswered = {}, 0
+        self.open, self.outstanding = {}, 0

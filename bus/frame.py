@@ -3,7 +3,7 @@
     offset  size  field
          0     2  magic    "cT"
          2     1  version  1
-         3     1  kind     PEER 1, ASK 2, ANSWER 3, TELL 4, PUBLISH 5
+         3     1  kind     PEER 1, REQUEST 2, RESPONSE 3, NOTIFICATION 4, PUBLISH 5
          4     4  plugin   the first four bytes of blake2b(plugin name)
          8     8  cluster  cluster id, big-endian; 0 on first contact
 
@@ -44,17 +44,17 @@ class Kind(enum.IntEnum):
     """The direction of a frame, which determines the message types it may hold."""
 
     PEER = 1  # node → node
-    ASK = 2  # client → node
-    ANSWER = 3  # node → client, to an ASK
-    TELL = 4  # node → client, notification
+    REQUEST = 2  # client → node
+    RESPONSE = 3  # node → client, to a REQUEST
+    NOTIFICATION = 4  # node → client, notification
     PUBLISH = 5  # node → subscribers
 
 
 FRAME_BYTES: dict[Kind, int] = {
     Kind.PEER: PEER_FRAME_BYTES,
-    Kind.ASK: CLIENT_FRAME_BYTES,
-    Kind.ANSWER: PEER_FRAME_BYTES,
-    Kind.TELL: PEER_FRAME_BYTES,
+    Kind.REQUEST: CLIENT_FRAME_BYTES,
+    Kind.RESPONSE: PEER_FRAME_BYTES,
+    Kind.NOTIFICATION: PEER_FRAME_BYTES,
     Kind.PUBLISH: PEER_FRAME_BYTES,
 }
 
@@ -99,7 +99,7 @@ def pack(kind: Kind, plugin: bytes, cluster: int) -> bytes:
 
 def version_notice() -> bytes:
     """The response to a request of another wire version: a bare header, which shows ours."""
-    return pack(Kind.ANSWER, bytes(4), 0)
+    return pack(Kind.RESPONSE, bytes(4), 0)
 
 
 def unpack(frame: bytes) -> Header:

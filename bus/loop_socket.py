@@ -170,15 +170,15 @@ class LoopSocket:
         return True
 
     def _on_descriptor(self) -> None:
-        if self.look():
+        if self.poll():
             self._owner.announce()
 
-    def poll(self) -> bool:
-        """As `look`, outside a turn: the owner is notified of any input."""
+    def poll_outside_turn(self) -> bool:
+        """As `poll`, outside a turn: the owner is notified of any input."""
         self._owner.touch()
-        return self.look()
+        return self.poll()
 
-    def look(self) -> bool:
+    def poll(self) -> bool:
         """Poll EVENTS and flush the outbox. Returns True if the socket is readable."""
         if monotonic() >= self.monitor.check_at and self._stuck():
             return False
@@ -221,7 +221,7 @@ class LoopSocket:
     @property
     def writable(self) -> bool:
         """True if the socket is connected and below its high-water mark."""
-        self.look()
+        self.poll()
         self._owner.touch()
         return self._writable
 
@@ -273,7 +273,7 @@ class LoopSocket:
             frames, self._unread = self._unread[:limit], self._unread[limit:]
             self._touched()
             return frames
-        receive, get, asked = self.raw.recv, self.raw.get, False
+        receive, get, polled = self.raw.recv, self.raw.get, False
         try:
             for _ in range(limit):
                 frame = receive(NOBLOCK)
@@ -292,8 +292,8 @@ class LoopSocket:
                 else:
                     self._owner.counters["empty"] += 1
                 # Usually there is one message, and polling is cheaper than catching `Again`.
-                if not self._mid_message and not asked:
-                    asked = True
+                if not self._mid_message and not polled:
+                    polled = True
                     if not int(get(EVENTS)) & POLLIN:
                         self._emptied()
                         return frames
@@ -355,8 +355,8 @@ class SendOnly(LoopSocket):
         if self._sends % SENDS_PER_POLL == 0:
             super()._touched()
 
-    def look(self) -> bool:
-        if super().look():
+    def poll(self) -> bool:
+        if super().poll():
             for _, frame in self.receive(DISCARDED_PER_POLL):
                 if not self.expects(frame):
                     self._owner.counters[self._cause] += 1
@@ -370,7 +370,7 @@ class SocketSet:
 
     `on_readable()` fires at most once until the next receive and should schedule a turn. A turn
     ends by calling `pending()` and schedules another if that returns True. The owner sets
-    `attended` during a turn, which saves a separate polling callback.
+    `in_turn` during a turn, which saves a separate polling callback.
     """
 
     def __init__(
@@ -387,7 +387,7 @@ class SocketSet:
         self._on_readable = on_readable
         self._sockets: list[LoopSocket] = []
         self._announced = False
-        self.attended = False
+        self.in_turn = False
         self._poll_scheduled = False
         self._closed = False
 
@@ -410,11 +410,11 @@ class SocketSet:
 
     def touch(self) -> None:
         """Ensure that a socket just used is polled before the loop sleeps."""
-        if not self.attended and not self._poll_scheduled:
+        if not self.in_turn and not self._poll_scheduled:
             self._poll_scheduled = True
-            self.loop.call_soon(self.look)
+            self.loop.call_soon(self.poll)
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Poll recently used sockets and notify the owner of input."""
         self._poll_scheduled = False
         if self.pending():
@@ -424,7 +424,7 @@ class SocketSet:
         """True if any socket may have input. Polls only those used since their last poll."""
         found = False
         for socket in self._sockets:
-            if (socket.needs_poll and socket.look()) or socket.readable:
+            if (socket.needs_poll and socket.poll()) or socket.readable:
                 found = True
         return found
 

@@ -70,7 +70,7 @@ class MessageLimit:
         if watch.exceeded_at is None:
             watch.exceeded_at = self._messages
         self._owner.touch()
-        return not self._socket.look() or self._messages > watch.exceeded_at + 2 * connections
+        return not self._socket.poll() or self._messages > watch.exceeded_at + 2 * connections
 
     def _on_message(self, descriptor: int) -> None:
         self._messages += 1

@@ -92,4 +92,4 @@ class Watchdog:
         """Whether a message waits to be read, or a part of one has arrived."""
         before = self._bytes_read
         self._bytes_read = sum(map(bytes_read, self._socket.monitor.connections()))
-        return self._socket.poll() or self._bytes_read != before
+        return self._socket.poll_outside_turn() or self._bytes_read != before

@@ -269,7 +269,7 @@ class AsyncClient:
         Never raises `Unavailable`: unreachable nodes are listed with `"answers": False`.
         """
         self._driver.future()
-        asked_at = now()
+        requested_at = now()
         self._driver.locate()
         core = self._driver.core
         assert core is not None
@@ -277,19 +277,19 @@ class AsyncClient:
             raise CoterieError(CLOSED)
         nodes = core.nodes
 
-        def answered() -> bool:
-            return all(nodes.located.get(e, (-1.0,))[0] >= asked_at for e in nodes.distinct())
+        def responded() -> bool:
+            return all(nodes.located.get(e, (-1.0,))[0] >= requested_at for e in nodes.distinct())
 
-        self._connected_by = self._connected_by or asked_at + CONNECT_S
-        deadline = max(asked_at + nodes.allowing_for_distance(STATUS_S), self._connected_by)
-        while not await self._driver.until(answered, min(STATUS_S, deadline - now())):
+        self._connected_by = self._connected_by or requested_at + CONNECT_S
+        deadline = max(requested_at + nodes.allow_for_latency(STATUS_S), self._connected_by)
+        while not await self._driver.until(responded, min(STATUS_S, deadline - now())):
             if now() >= deadline:
                 break
             self._driver.locate()  # reaches the members that the responses have named
         listed: list[dict[str, Any]] = []
         for endpoint in nodes.distinct():
             at, located = nodes.located.get(endpoint, (-1.0, None))
-            if located is None or at < asked_at:
+            if located is None or at < requested_at:
                 listed.append({"endpoint": endpoint, "answers": False})
             else:
                 listed.append(

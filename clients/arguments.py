@@ -8,7 +8,7 @@ from datetime import timedelta
 from typing import TypeAlias
 
 from ..bus import parsing
-from ..protocols.lock.plugin import name_is_good
+from ..protocols.lock.plugin import is_valid_name
 from .errors import BadName
 
 Duration: TypeAlias = float | timedelta | str
@@ -22,7 +22,7 @@ def check_name(name: str, kind: str = "lock") -> None:
     """Raise TypeError or `BadName` for an invalid name."""
     if not isinstance(name, str):
         raise TypeError(f"a {kind} name must be a string, not {name!r}")
-    if not name_is_good(name):
+    if not is_valid_name(name):
         raise BadName(
             f"{name!r} is an invalid name: use 1 to 255 bytes of UTF-8 without control characters, "
             "not . or .."

@@ -41,7 +41,7 @@ BAD_NAME = Failure(
 )
 
 
-def name_is_good(name: str) -> bool:
+def is_valid_name(name: str) -> bool:
     """1 to 255 bytes of UTF-8, no control characters, and not "." or ".."."""
     if name.isascii():
         return 0 < len(name) <= NAME_BYTES_MAX and name.isprintable() and name not in (".", "..")
@@ -54,7 +54,7 @@ def name_is_good(name: str) -> bool:
 
 def refuse_name(operation: Any) -> Failure | None:
     """Validate the `name` field of a request."""
-    return None if name_is_good(operation.name) else BAD_NAME
+    return None if is_valid_name(operation.name) else BAD_NAME
 
 
 class _Checked(msgspec.Struct):
@@ -69,7 +69,7 @@ class _Checked(msgspec.Struct):
         return [self.refused[n] if n in self.refused else next(rest) for n in range(count)]
 
 
-class Checking(Replicated):
+class ValidatingPlugin(Replicated):
     """`checks` maps request types to validators."""
 
     checks: ClassVar[Checks] = {}
@@ -90,7 +90,7 @@ class Checking(Replicated):
             return
         refused: dict[int, Failure] = {}
         for position, operation in enumerate(operations):
-            failure = self._fault(request, operation)
+            failure = self._validate(request, operation)
             if failure is not None:
                 refused[position] = failure
         if refused and len(refused) == len(operations):
@@ -102,7 +102,7 @@ class Checking(Replicated):
         else:
             self._submit(request, self.command(request), request)
 
-    def _fault(self, request: Request, operation: Any) -> Failure | None:
+    def _validate(self, request: Request, operation: Any) -> Failure | None:
         """Validate an operation before it is proposed."""
         check = self.checks.get(type(operation))
         return check(operation) if check is not None else None

@@ -23,7 +23,7 @@ from .plugin import (
     SessionId,
 )
 
-CHUNK_ANSWERS, CHUNK_BYTES = 1_000, 64 * 1024
+CHUNK_RESPONSES, CHUNK_BYTES = 1_000, 64 * 1024
 """The approximate size of a snapshot chunk of windows."""
 
 
@@ -48,13 +48,13 @@ class WindowRow(msgspec.Struct, array_like=True, gc=False):
     client: ClientId
     done_below: int
     last_not_after_us: int
-    answers: list[tuple[int, str, msgspec.Raw]]
+    responses: list[tuple[int, str, msgspec.Raw]]
 
 
 class CommandCodec:
-    """`vocabularies` maps each plugin name to its message types."""
+    """`types_by_plugin` maps each plugin name to its message types."""
 
-    def __init__(self, vocabularies: Mapping[str, Sequence[type[Message]]]) -> None:
+    def __init__(self, types_by_plugin: Mapping[str, Sequence[type[Message]]]) -> None:
         self._encoder = msgspec.msgpack.Encoder()
         self._outer = msgspec.msgpack.Decoder(list[Payload])
         self._inner: dict[str, msgspec.msgpack.Decoder[Any]] = {}
@@ -63,7 +63,7 @@ class CommandCodec:
         self._rows = msgspec.msgpack.Decoder(list[WindowRow])
         self._trim: dict[type[Any], Any] = {}
         """By type, how to omit unset fields that older nodes do not know (`versions.since`)."""
-        for plugin, messages in vocabularies.items():
+        for plugin, messages in types_by_plugin.items():
             self._trim |= {m: m.__trimmed__ for m in messages if hasattr(m, "__trimmed__")}
             results: list[Any] = [m for m in messages if issubclass(m, Result)]
             if results:
@@ -90,17 +90,17 @@ class CommandCodec:
             head = (key, window.client, window.done_below, window.last_not_after_us)
             rows.append(row := WindowRow(*head, []))
             count += 1
-            for sequence, answer in window.answers.items():
-                trim = self._trim.get(type(answer))
-                encoded = encode(trim(answer) if trim else answer)
-                row.answers.append((sequence, owners[type(answer)], msgspec.Raw(encoded)))
+            for sequence, response in window.responses.items():
+                trim = self._trim.get(type(response))
+                encoded = encode(trim(response) if trim else response)
+                row.responses.append((sequence, owners[type(response)], msgspec.Raw(encoded)))
                 count += 1
                 size += len(encoded)
-                if count >= CHUNK_ANSWERS or size >= CHUNK_BYTES:
+                if count >= CHUNK_RESPONSES or size >= CHUNK_BYTES:
                     yield encode(rows)
                     rows = [row := WindowRow(*head, [])]
                     count = size = 0
-            if count >= CHUNK_ANSWERS:
+            if count >= CHUNK_RESPONSES:
                 yield encode(rows)
                 rows, count, size = [], 0, 0
         if rows:
@@ -112,9 +112,9 @@ class CommandCodec:
             window = windows.get(row.key)
             if window is None:
                 head = (row.client, row.done_below, row.last_not_after_us)
-                window = windows[row.key] = Window(*head, answers={})
-            for sequence, owner, answer in row.answers:
-                window.answers[sequence] = self._results[owner].decode(answer)
+                window = windows[row.key] = Window(*head, responses={})
+            for sequence, owner, response in row.responses:
+                window.responses[sequence] = self._results[owner].decode(response)
 
     def encode(self, commands: Sequence[Command]) -> bytes:
         return self._encoder.encode([self._row(command) for command in commands])
@@ -148,14 +148,14 @@ class Window(msgspec.Struct):
     client: ClientId = 0
     done_below: int = 0
     last_not_after_us: int = 0
-    answers: dict[int, Result] = {}
+    responses: dict[int, Result] = {}
 
     def forget_below(self, done_below: int) -> None:
         """Drop the responses that the client has acknowledged."""
-        answers = self.answers
-        if done_below - self.done_below > len(answers):
-            self.answers = {n: answer for n, answer in answers.items() if n >= done_below}
+        responses = self.responses
+        if done_below - self.done_below > len(responses):
+            self.responses = {n: response for n, response in responses.items() if n >= done_below}
         else:
             for sequence in range(self.done_below, done_below):
-                answers.pop(sequence, None)
+                responses.pop(sequence, None)
         self.done_below = done_below

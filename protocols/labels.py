@@ -5,7 +5,48 @@ Dashboards and log filters depend on them, so a renamed class keeps the label th
 
 from __future__ import annotations
 
-_RENAMED: dict[str, dict[str, str]] = {}
+_RENAMED: dict[str, dict[str, str]] = {
+    "coordination": {
+        "AcquirePermit": "TakePermit",
+        "BarrierPassed": "Passed",
+        "PermitAcquired": "Permitted",
+        "PermitsReleased": "Given",
+        "ReleasePermits": "GivePermits",
+        "ResumeWaking": "GoOn",
+    },
+    "lock": {
+        "ResumeGranting": "OpenLock",
+    },
+    "mesi": {
+        "CacheStats": "Reported",
+        "GetCacheStats": "Report",
+        "NearRequest": "Attend",
+        "NearResponse": "Attended",
+        "Processed": "Stepped",
+    },
+    "placement": {
+        "CreatePartitions": "Found",
+        "RecordMembers": "Report",
+        "TransferLeadership": "HandOver",
+        "TransferStarted": "HandingOver",
+    },
+    "queue": {
+        "ConditionStatus": "Awaited",
+        "CreditUpdated": "Attended",
+        "GetStats": "Look",
+        "Processed": "Stepped",
+        "QueueStatsList": "Looked",
+        "UpdateCredit": "Attend",
+        "WatchCondition": "Await",
+    },
+    "session": {
+        "CleanUpSession": "EmptySession",
+        "KeepAliveRequest": "Pulse",
+        "KeepAliveResponse": "Pulsed",
+        "RenewSession": "KeepAlive",
+        "SessionRenewed": "KeptAlive",
+    },
+}
 """Released labels, by package and present class name."""
 
 _LABELS = {

@@ -11,14 +11,14 @@ The base class of a message gives its role:
 - `Query`: a client's read, served by the leader after it confirms its leadership.
 - `Internal`: a write that only a leader may propose, such as an expiry.
 - `Result`: the response to an operation or query.
-- `Hint`: a notification to a client, which may be lost.
+- `Notification`: sent to a client without a request. It may be lost.
 """
 
 from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Literal, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias
 
 import msgspec
 
@@ -61,8 +61,12 @@ class Result(Message, frozen=True):
     """The response to an operation or query."""
 
 
-class Hint(Message, frozen=True):
+class Notification(Message, frozen=True):
     """A notification to a client. It may be lost, so a query must reveal the same facts."""
+
+
+Hint: TypeAlias = Notification
+"""The released name of `Notification`."""
 
 
 class Cancel(Operation, frozen=True, tag=-2):
@@ -147,7 +151,7 @@ class Moment(msgspec.Struct, gc=False):
     client: ClientId = 0
     session: SessionId = 0
     sequence: int = 0
-    hints: list[tuple[ClientId, Hint]] = []
+    hints: list[tuple[ClientId, Notification]] = []
     principal: ClientId = 0
     cluster_version: int = CLUSTER_VERSION
     """The cluster version in force in this group. It is the same on all replicas at an entry."""
@@ -163,8 +167,13 @@ class Moment(msgspec.Struct, gc=False):
         """Whether an item with this real-time deadline is gone, even before an entry removes it."""
         return deadline_us <= self.time_us + self.outage_us and self.cluster_version >= 2
 
-    def tell(self, client: ClientId, hint: Hint) -> None:
-        self.hints.append((client, hint))
+    def notify(self, client: ClientId, notification: Notification) -> None:
+        """Have the leader send a notification to a client after this entry."""
+        self.hints.append((client, notification))
+
+    def tell(self, client: ClientId, hint: Notification) -> None:
+        """The released name of `notify`."""
+        self.notify(client, hint)
 
 
 class StateMachine(Protocol):
@@ -198,10 +207,16 @@ class StateMachine(Protocol):
         """
         ...
 
-    def news(self, moment: Moment, session: SessionId, number: int) -> Result | None:
+    def wait_state(self, moment: Moment, session: SessionId, number: int) -> Result | None:
         """The state of the wait with this operation number, polled by keepalives. None if the
         session has no such wait."""
         ...
+
+    if not TYPE_CHECKING:  # A machine needs only one of the two names.
+
+        def news(self, moment: Moment, session: SessionId, number: int) -> Result | None:
+            """The released name of `wait_state`. A node calls it if the machine has it."""
+            return self.wait_state(moment, session, number)
 
     def snapshot(self) -> Iterable[bytes]:
         """The state in chunks of about 1,000 records.
@@ -264,10 +279,17 @@ class Port(Protocol):
         ...
 
     def reply(self, request: Request, results: Sequence[Result]) -> None:
-        """Answer all of a request: `results[i]` answers `request.operations[i]`."""
+        """Respond to all of a request: `results[i]` is for `request.operations[i]`."""
         ...
 
-    def tell(self, client: ClientId, hint: Hint) -> None: ...
+    def notify(self, client: ClientId, notification: Notification) -> None:
+        """Send a notification to a client. It may be lost."""
+        ...
+
+    def tell(self, client: ClientId, hint: Notification) -> None:
+        """The released name of `notify`."""
+        ...
+
     def groups(self) -> Sequence[GroupId]: ...  # those this node replicates
 
     def propose(self, group: GroupId, command: Command, token: Any) -> None:
@@ -359,26 +381,31 @@ class Plugin(Protocol):
     def status(self) -> dict[str, Any]: ...
 
 
-ANSWERS_BYTES = 4 << 20
+RESPONSES_BYTES = 4 << 20
 """Once the responses to a frame exceed this, its remaining queries must be retried."""
 
-_ASK_AGAIN = Failure(
-    Code.BUSY, f"the responses to one frame exceed {ANSWERS_BYTES >> 20} MiB; retry the rest"
+_RETRY_REST = Failure(
+    Code.BUSY, f"the responses to one frame exceed {RESPONSES_BYTES >> 20} MiB; retry the rest"
 )
 _encode = msgspec.msgpack.Encoder().encode
 
 
-def answers(queries: Sequence[Any], answer: Callable[[Any], Result]) -> list[Result]:
-    """Answer the queries of one frame, bounding the total size of the responses."""
+def run_queries(queries: Sequence[Any], run: Callable[[Any], Result]) -> list[Result]:
+    """Run the queries of one frame, bounding the total size of the responses."""
     if len(queries) == 1:
-        return [answer(queries[0])]
+        return [run(queries[0])]
     results: list[Result] = []
-    left = ANSWERS_BYTES
+    left = RESPONSES_BYTES
     for query in queries:
-        result = answer(query) if left > 0 else _ASK_AGAIN
+        result = run(query) if left > 0 else _RETRY_REST
         left -= len(_encode(result))
         results.append(result)
     return results
+
+
+def answers(queries: Sequence[Any], answer: Callable[[Any], Result]) -> list[Result]:
+    """The released name of `run_queries`."""
+    return run_queries(queries, answer)
 
 
 class Replicated:
@@ -444,7 +471,7 @@ class Replicated:
 
     def on_read(self, group: GroupId, token: Any) -> None:
         machine, moment = self.port.machine(group), self.port.moment(group)
-        self.port.reply(token, answers(token.operations, lambda q: machine.query(moment, q)))
+        self.port.reply(token, run_queries(token.operations, lambda q: machine.query(moment, q)))
 
     def on_failed(self, group: GroupId, token: Any, failure: Failure) -> None:
         if token is not None:
@@ -471,7 +498,7 @@ class Replicated:
 
 __all__ = [
     "CONTROL", "Cancel", "Cancelled", "ClientId", "Command", "Failure", "GroupId", "GroupState",
-    "Hint", "Internal", "Message", "Migration", "Moment", "NodeId", "Operation",
+    "Hint", "Internal", "Message", "Migration", "Moment", "NodeId", "Notification", "Operation",
     "Plugin", "Port", "Query", "Record", "Replicated", "Request", "Result", "SessionId",
     "StateMachine", "WriteNumber",
 ]  # fmt: skip

@@ -21,10 +21,10 @@ from .plugin import (
     Cancelled,
     Failure,
     GroupId,
-    Hint,
     Internal,
     Message,
     Migration,
+    Notification,
     Operation,
     Plugin,
     Query,
@@ -38,8 +38,8 @@ from .users.plugin import UsersPlugin
 ENTRY_POINT_GROUP = "coterie.protocols"
 """The entry point group under which a distribution offers plugin classes."""
 
-Vocabulary: TypeAlias = dict[str, tuple[type[Message], ...]]
-"""Message types by role: the fields of the frame codec's own `Vocabulary`."""
+MessageTypes: TypeAlias = dict[str, tuple[type[Message], ...]]
+"""Message types by role: the fields of the frame codec's own `MessageTypes`."""
 
 PLACEMENTS = ("control", "partitioned")
 
@@ -50,7 +50,7 @@ METHODS = (
 """What the engine calls on every plugin."""
 
 _NAME = re.compile(r"[a-z0-9_-]{1,32}")
-_ROLES = (Operation, Query, Internal, Result, Hint)
+_ROLES = (Operation, Query, Internal, Result, Notification)
 
 
 class BadPlugin(ValueError):
@@ -88,19 +88,18 @@ def code(name: str) -> bytes:
     return blake2b(name.encode()).digest()[:4]
 
 
-def vocabulary(messages: Sequence[type[Message]]) -> Vocabulary:
-    """Message types by role, including those all plugins share: `peer` messages, requests
-    (`asked`), responses (`answered`) and notifications (`told`). `Internal` types appear only in
-    the log."""
+def message_types(messages: Sequence[type[Message]]) -> MessageTypes:
+    """Message types by role, including those all plugins share: `peer` messages, `requests`,
+    `responses` and `notifications`. `Internal` types appear only in the log."""
 
     def of(*roles: type[Message]) -> tuple[type[Message], ...]:
         return tuple(message for message in messages if issubclass(message, roles))
 
     return {
         "peer": tuple(message for message in messages if not issubclass(message, _ROLES)),
-        "asked": (*of(Operation, Query), Cancel),
-        "answered": (*of(Result), Cancelled, Failure),
-        "told": of(Hint),
+        "requests": (*of(Operation, Query), Cancel),
+        "responses": (*of(Result), Cancelled, Failure),
+        "notifications": of(Notification),
     }
 
 
@@ -147,9 +146,9 @@ class Registry:
         """Message types by plugin, for `CommandCodec`."""
         return {name: plugin.messages for name, plugin in self._plugins.items()}
 
-    def vocabularies(self) -> dict[str, Vocabulary]:
+    def types_by_plugin(self) -> dict[str, MessageTypes]:
         """Message types by plugin and role, for the codec of frames."""
-        return {name: vocabulary(plugin.messages) for name, plugin in self._plugins.items()}
+        return {name: message_types(plugin.messages) for name, plugin in self._plugins.items()}
 
     def machines(self, group: GroupId) -> dict[str, StateMachine]:
         """New state machines for a group's `Replica`, in order of plugin name."""

@@ -25,9 +25,9 @@ from .plugin import (
     Command,
     Failure,
     GroupId,
-    Hint,
     Internal,
     Moment,
+    Notification,
     Operation,
     Result,
     SessionId,
@@ -56,7 +56,7 @@ DIGEST_OPERATIONS = 100_000
 RELEASE_STEP = 4_000
 """Records freed per step when a replica is discarded."""
 
-MEMORYLESS = -1
+NO_DEDUP = -1
 """The sequence number of an idempotent operation, which skips deduplication."""
 
 SESSIONS = "session"
@@ -71,7 +71,7 @@ Reply: TypeAlias = list[Result]
 
 def leader_command(plugin: str, operations: Sequence[Operation | Internal]) -> Command:
     """A command of the leader itself. It has no client, no deadline and no deduplication."""
-    sequences = [MEMORYLESS] * len(operations)
+    sequences = [NO_DEDUP] * len(operations)
     return Command(
         plugin,
         client=0,
@@ -169,12 +169,12 @@ class Replica:
                     self.machines[name] = new
                     self._attach([new])
 
-    def take_hints(self) -> list[tuple[ClientId, Hint]]:
+    def take_notifications(self) -> list[tuple[ClientId, Notification]]:
         """Return and clear the pending client notifications."""
-        hints = self.moment.hints
-        if hints:
+        notifications = self.moment.hints
+        if notifications:
             self.moment.hints = []
-        return hints
+        return notifications
 
     def deadlines_pending(self) -> bool:
         """True while something here waits for log time to pass."""
@@ -199,7 +199,7 @@ class Replica:
             clock_mark=self.clock_mark,
         )
         windows = [
-            (key, Window(w.client, w.done_below, w.last_not_after_us, w.answers.copy()))
+            (key, Window(w.client, w.done_below, w.last_not_after_us, w.responses.copy()))
             for key, w in self.windows.items()
         ]
         sections: list[tuple[str, Iterable[bytes]]] = [
@@ -210,7 +210,7 @@ class Replica:
 
     def size(self) -> int:
         """How many records a snapshot would hold now."""
-        windows = sum(1 + len(window.answers) for window in self.windows.values())
+        windows = sum(1 + len(window.responses) for window in self.windows.values())
         return windows + sum(machine.size() for machine in self.machines.values())
 
     def schedule_digest(self) -> None:
@@ -265,10 +265,10 @@ class Replica:
         if isinstance(window, Failure):
             return [window] * len(operations)
         if window is None:
-            return [self._memoryless(machine, operation) for operation in operations]
+            return [self._apply_without_dedup(machine, operation) for operation in operations]
         if command.done_below > window.done_below:
             window.forget_below(command.done_below)
-        done_below, answers, apply = window.done_below, window.answers, machine.apply
+        done_below, responses, apply = window.done_below, window.responses, machine.apply
         acting, principals = bool(command.principals), iter(command.principals)
         replies: Reply = []
         for sequence, operation in zip(command.sequences, operations, strict=True):
@@ -277,14 +277,14 @@ class Replica:
                 self._act_for(next(principals), command.session)
             if type(operation) is Cancel:
                 result = self._cancel(machine, window, operation)
-            elif sequence == MEMORYLESS:
-                result = self._memoryless(machine, operation)
+            elif sequence == NO_DEDUP:
+                result = self._apply_without_dedup(machine, operation)
             elif sequence < done_below:
                 result = Failure(Code.STALE_REQUEST, "a late copy of a finished request")
             else:
-                result = answers.get(sequence)
+                result = responses.get(sequence)
                 if result is None:
-                    if len(answers) >= WINDOW_MAX:
+                    if len(responses) >= WINDOW_MAX:
                         # Not stored, as the window is full. Clients stay below this limit.
                         result = Failure(Code.BUSY, "too many unfinished operations; wait for some")
                     else:
@@ -294,7 +294,7 @@ class Replica:
                             result = NO_PRINCIPAL
                         else:
                             result = apply(moment, operation)
-                        answers[sequence] = result
+                        responses[sequence] = result
             replies.append(result)
         return replies
 
@@ -332,13 +332,15 @@ class Replica:
         if window is None:
             if len(self.windows) >= CLIENTS_MAX:
                 return Failure(Code.BUSY, "too many clients at this partition; retry later")
-            window = self.windows[command.client] = Window(command.client, answers={})
+            window = self.windows[command.client] = Window(command.client, responses={})
         else:
             self.windows.move_to_end(command.client)
         window.last_not_after_us = max(window.last_not_after_us, command.not_after_us)
         return window
 
-    def _memoryless(self, machine: StateMachine, operation: Operation | Internal) -> Result:
+    def _apply_without_dedup(
+        self, machine: StateMachine, operation: Operation | Internal
+    ) -> Result:
         if type(operation) is Cancel:
             return Failure(Code.MALFORMED, "without a session there is nothing to cancel")
         moment = self.moment
@@ -351,19 +353,19 @@ class Replica:
         sequence = operation.cancelled
         if sequence < window.done_below:
             return Cancelled()
-        answered = window.answers.get(sequence)
-        if answered is None and len(window.answers) >= WINDOW_MAX:
+        result = window.responses.get(sequence)
+        if result is None and len(window.responses) >= WINDOW_MAX:
             return Failure(Code.BUSY, "too many unfinished operations; wait for some")
-        failure = answered if isinstance(answered, Failure) else None
-        if answered is not None and failure is None:
+        failure = result if isinstance(result, Failure) else None
+        if result is not None and failure is None:
             self.moment.number += 1
             self.moment.sequence = sequence
-            failure = machine.cancel(self.moment, answered)
+            failure = machine.cancel(self.moment, result)
         if failure is None or failure.code is not Code.DEADLOCK:
             failure = None
         # Stored even if the operation has not arrived, so that it does nothing when it does.
         cancelled = Failure(Code.CANCELLED, "the operation was cancelled")
-        window.answers[sequence] = failure or cancelled
+        window.responses[sequence] = failure or cancelled
         return Cancelled(failure)
 
     def _drop_old_windows(self) -> None:

@@ -66,11 +66,11 @@ def main() -> None:
     parser.add_argument("--catches", type=int, default=5)
     parser.add_argument("--seeds", type=int, default=400)
     parser.add_argument("--processes", type=int, default=2)
-    asked = parser.parse_args()
-    names = asked.names or list(SAFEGUARDS)
-    work = [(name, asked.catches, asked.seeds) for name in names]
+    requested = parser.parse_args()
+    names = requested.names or list(SAFEGUARDS)
+    work = [(name, requested.catches, requested.seeds) for name in names]
     print("| without it | options | seed | mean seeds | seen as |\n|---|---|---|---|---|")
-    with multiprocessing.get_context("spawn").Pool(asked.processes, maxtasksperchild=1) as pool:
+    with multiprocessing.get_context("spawn").Pool(requested.processes, maxtasksperchild=1) as pool:
         for found in [pool.apply_async(measure, each) for each in work]:
             print(row(found.get()), flush=True)
 

@@ -23,7 +23,7 @@ from ...protocols.plugin import CONTROL
 from ...protocols.session.messages import Describe, Described
 from ...protocols.users.messages import AddUser, User
 
-ANSWER_S = 1.0
+RESPONSE_TIMEOUT_S = 1.0
 NODES = 3
 WAIT_S = 60.0
 """A benchmark fails if recovery or catching up takes longer."""
@@ -124,11 +124,11 @@ def poll_counters(endpoints: Sequence[str]) -> Counters:
 
 def _node_statuses(probe: NodeProbe, endpoints: Sequence[str]) -> dict[str, dict[str, Any]]:
     """Return the status of each reachable node, by endpoint."""
-    answers = probe.ask(endpoints, Describe(), timeout_s=ANSWER_S)
+    responses = probe.request(endpoints, Describe(), timeout_s=RESPONSE_TIMEOUT_S)
     return {
-        endpoint: json.loads(answer.status)
-        for endpoint, answer in answers.items()
-        if isinstance(answer, Described)
+        endpoint: json.loads(response.status)
+        for endpoint, response in responses.items()
+        if isinstance(response, Described)
     }
 
 
@@ -140,9 +140,9 @@ def caught_up(endpoints: Sequence[str], index: int) -> None:
     deadline = time.perf_counter() + WAIT_S
     with NodeProbe() as probe:
         while time.perf_counter() < deadline:
-            asked = [own] if goals else endpoints
+            requested = [own] if goals else endpoints
             reported = {
-                e: node["raft"]["groups"] for e, node in _node_statuses(probe, asked).items()
+                e: node["raft"]["groups"] for e, node in _node_statuses(probe, requested).items()
             }
             for groups in reported.values():
                 if not goals and groups.get(control, {}).get("role") == "leader":

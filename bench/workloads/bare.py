@@ -52,7 +52,7 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
 decode_operations = msgspec.msgpack.Decoder(list[Operation]).decode
 decode_entry = msgspec.msgpack.Decoder(Entry).decode
 decode_index = msgspec.msgpack.Decoder(int).decode
-decode_answers = msgspec.msgpack.Decoder(list[tuple[int, int]]).decode
+decode_responses = msgspec.msgpack.Decoder(list[tuple[int, int]]).decode
 
 
 class LoopSocket:
@@ -74,16 +74,16 @@ class LoopSocket:
                 frames.append(self.socket.recv_multipart(zmq.NOBLOCK))
         if frames:
             self.on_frames(frames)
-            self.look()
+            self.poll()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         if not self.waiting and int(self.socket.getsockopt(zmq.EVENTS)) & zmq.POLLIN:
             self.waiting = True
             self.loop.call_soon(self.drain)
 
     def send(self, frames: Sequence[bytes]) -> None:
         self.socket.send_multipart(frames, zmq.NOBLOCK)
-        self.look()
+        self.poll()
 
     def close(self) -> None:
         self.loop.remove_reader(self.socket.FD)
@@ -150,7 +150,7 @@ class Leader:
     ) -> None:
         self.index = self.committed = self.number = 0
         self.stored = [0] * (len(peers) + 1)
-        self.answers: dict[int, list[tuple[bytes, list[int]]]] = {}
+        self.responses: dict[int, list[tuple[bytes, list[int]]]] = {}
         self.disk = Disk(durability, lambda index: self.on_stored(0, index))
         clients = context.socket(zmq.ROUTER)
         self.endpoint = bind(clients)
@@ -163,12 +163,12 @@ class Leader:
     def on_clients(self, frames: list[list[bytes]]) -> None:
         self.index += 1
         operations: list[Operation] = []
-        answers = []
+        responses = []
         for client, body in frames:
             batch = decode_operations(body)
             operations += batch
-            answers.append((client, [operation.sequence for operation in batch]))
-        self.answers[self.index] = answers
+            responses.append((client, [operation.sequence for operation in batch]))
+        self.responses[self.index] = responses
         record = encode(Entry(self.index, encode(operations)))
         for peer in self.peers:
             peer.send([record])
@@ -183,12 +183,12 @@ class Leader:
         finished: dict[bytes, list[tuple[int, int]]] = {}
         while self.committed < majority:
             self.committed += 1
-            for client, sequences in self.answers.pop(self.committed):
+            for client, sequences in self.responses.pop(self.committed):
                 numbers = range(self.number + 1, self.number + 1 + len(sequences))
                 finished.setdefault(client, []).extend(zip(sequences, numbers, strict=True))
                 self.number += len(sequences)
-        for client, answers in finished.items():
-            self.clients.send([client, encode(answers)])
+        for client, responses in finished.items():
+            self.clients.send([client, encode(responses)])
 
 
 class Follower:
@@ -248,7 +248,7 @@ class Client:
 
     def __init__(self, socket: zmq.Socket[bytes]) -> None:
         self.loop = asyncio.get_running_loop()
-        self.socket = LoopSocket(socket, self.on_answers)
+        self.socket = LoopSocket(socket, self.on_responses)
         self.sequence = 0
         self.batch: list[Operation] = []
         self.open: dict[int, asyncio.Future[int]] = {}
@@ -265,9 +265,9 @@ class Client:
         batch, self.batch = self.batch, []
         self.socket.send([encode(batch)])
 
-    def on_answers(self, frames: list[list[bytes]]) -> None:
+    def on_responses(self, frames: list[list[bytes]]) -> None:
         for (body,) in frames:
-            for sequence, number in decode_answers(body):
+            for sequence, number in decode_responses(body):
                 future = self.open.pop(sequence)
                 if not future.done():
                     future.set_result(number)

@@ -176,7 +176,7 @@ class Failover:
         deadline = time.perf_counter() + WAIT_S
         with NodeProbe() as probe:
             while time.perf_counter() < deadline:
-                responses = located(probe.ask(endpoints, Locate())).values()
+                responses = located(probe.request(endpoints, Locate())).values()
                 if any(led[0] == self._group for one in responses for led in one.led):
                     return time.perf_counter()
                 time.sleep(POLL_S)

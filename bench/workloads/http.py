@@ -40,7 +40,7 @@ class Connection(asyncio.Protocol):
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None
         self._received = b""
-        self._answer: asyncio.Future[bytes] | None = None
+        self._response: asyncio.Future[bytes] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
@@ -48,13 +48,13 @@ class Connection(asyncio.Protocol):
         self._transport = transport
 
     def connection_lost(self, error: Exception | None) -> None:
-        if self._answer is not None and not self._answer.done():
-            self._answer.set_exception(error or ConnectionResetError("the node hung up"))
+        if self._response is not None and not self._response.done():
+            self._response.set_exception(error or ConnectionResetError("the node hung up"))
 
     def data_received(self, data: bytes) -> None:
         received = self._received = self._received + data
         end = received.find(b"\r\n\r\n")
-        if end < 0 or self._answer is None:
+        if end < 0 or self._response is None:
             return
         at = received.find(b"Content-Length: ") + 16
         length = int(received[at : received.index(b"\r", at)])
@@ -62,18 +62,18 @@ class Connection(asyncio.Protocol):
         if len(body) < length:
             return
         self._received = b""
-        answer, self._answer = self._answer, None
+        response, self._response = self._response, None
         if received.startswith(b"HTTP/1.1 200 "):
-            answer.set_result(body)
+            response.set_result(body)
         else:
-            answer.set_exception(RuntimeError(f"the node answered {received!r}"))
+            response.set_exception(RuntimeError(f"the node answered {received!r}"))
 
-    async def ask(self, request: bytes) -> bytes:
+    async def request(self, request: bytes) -> bytes:
         """Send a request and return the response body. Raises RuntimeError unless it is a 200."""
         assert self._transport is not None
-        self._answer = asyncio.get_running_loop().create_future()
+        self._response = asyncio.get_running_loop().create_future()
         self._transport.write(request)
-        return await self._answer
+        return await self._response
 
 
 def request(method: str, path: str, body: object = None) -> bytes:
@@ -89,7 +89,9 @@ async def lock_operation(url: str, number: int) -> Operation:
     loop = asyncio.get_running_loop()
     host, port = parts.hostname or "", parts.port or 80
     _, connection = await loop.create_connection(Connection, host, port)
-    session = json.loads(await connection.ask(request("POST", "/session", {"ttl": 600})))["session"]
+    session = json.loads(await connection.request(request("POST", "/session", {"ttl": 600})))[
+        "session"
+    ]
     path = f"/lock/bench/{session[:8]}/{number}"  # A killed run leaves its locks held.
     acquire = request("POST", path, {"session": session})
     token = 0
@@ -99,9 +101,9 @@ async def lock_operation(url: str, number: int) -> Operation:
         if token:
             query = f"?session={session}&token={token}"
             token = 0
-            await connection.ask(request("DELETE", path + query))
+            await connection.request(request("DELETE", path + query))
         else:
-            token = json.loads(await connection.ask(acquire))["token"]
+            token = json.loads(await connection.request(acquire))["token"]
 
     return operation
 

@@ -58,7 +58,7 @@ from .requests import (
     request_all,
     ttl_us,
 )
-from .settings import DECLARED_MAX, Wanted, declare, wanted
+from .settings import DECLARED_MAX, RequestedSettings, declare, wanted
 from .stats import cluster_stats, line_states
 from .write_backs import WriteBacks
 
@@ -364,7 +364,7 @@ class AsyncCache(Named):
             if found is ABSENT:
                 raise
             return found
-        add = mesi.Add(self.name, key, data, tell=True)
+        add = mesi.Add(self.name, key, data, return_value=True)
         taken = await self._write(add, mesi.Taken)
         return self.decoded(taken.value)
 
@@ -379,16 +379,16 @@ class AsyncCache(Named):
     def _pages(self, prefix: str = "") -> KeyPages:
         return KeyPages(self._channel, self.name, prefix)
 
-    async def _declare(self, want: Wanted, *, writing: bool = False) -> None:
+    async def _declare(self, requested: RequestedSettings, *, writing: bool = False) -> None:
         """Declare the settings, until that has succeeded once for this client and cluster."""
         plugin = self._channel.driver.cache_plugin
-        known = plugin.declared.get(want) if plugin is not None else None
+        known = plugin.declared.get(requested) if plugin is not None else None
         if known is None or (writing and not known.writes) or known.until <= now():
             declared = await self._declared()
-            known = await declare(self._channel, want)
+            known = await declare(self._channel, requested)
             if len(declared) >= DECLARED_MAX:
                 declared.clear()
-            declared[want] = known
+            declared[requested] = known
 
     @on_loop()
     async def _declared(self) -> dict[object, Declared]:

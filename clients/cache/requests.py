@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Literal, NamedTuple, TypeAlias
 
-from ...protocols.checking import name_is_good
+from ...protocols.checking import is_valid_name
 from ...protocols.mesi import messages as mesi
 from ...protocols.plugin import Failure, Message
 from ..arguments import Duration, to_seconds
@@ -70,7 +70,7 @@ def check_prefix(prefix: str) -> None:
     """Raise TypeError, or `BadName` if no key can start with the prefix."""
     if not isinstance(prefix, str):
         raise TypeError(f"a key prefix must be a string, not {prefix!r}")
-    if prefix not in ("", ".", "..") and not name_is_good(prefix):
+    if prefix not in ("", ".", "..") and not is_valid_name(prefix):
         raise BadName(
             f"{prefix!r} is an invalid key prefix: use up to 255 bytes of UTF-8 without control "
             "characters"

@@ -30,7 +30,7 @@ RECHECK_S = 1.0
 """How long a client relies on settings that it could not store."""
 
 
-class Wanted(NamedTuple):
+class RequestedSettings(NamedTuple):
     """The settings that a program gave. None accepts the stored value."""
 
     cache: str
@@ -63,29 +63,33 @@ class CacheInfo(NamedTuple):
     evictions: int
 
 
-def wanted(cache: str, durable: bool | None, max_bytes: int | None) -> Wanted | None:
+def wanted(cache: str, durable: bool | None, max_bytes: int | None) -> RequestedSettings | None:
     if durable is not None and type(durable) is not bool:
         raise ValueError(f"durable={durable!r} must be True, False or None")
     if max_bytes is not None and (type(max_bytes) is not int or not 0 < max_bytes < 1 << 63):
         raise ValueError(f"max_bytes={max_bytes!r} must be a positive integer or None")
-    return None if durable is None and max_bytes is None else Wanted(cache, durable, max_bytes)
+    return (
+        None
+        if durable is None and max_bytes is None
+        else RequestedSettings(cache, durable, max_bytes)
+    )
 
 
-async def declare(channel: Channel, want: Wanted) -> Declared:
+async def declare(channel: Channel, requested: RequestedSettings) -> Declared:
     """Store the settings, or compare them with the stored ones. Raises `SettingsDiffer`."""
-    results = await broadcast(channel, mesi.GetSettings(want.cache))
-    if want.is_default and any(isinstance(result, Unsupported) for result in results):
+    results = await broadcast(channel, mesi.GetSettings(requested.cache))
+    if requested.is_default and any(isinstance(result, Unsupported) for result in results):
         return Declared(now() + RECHECK_S, writes=True)  # such a cluster has only durable caches
     found = [expect(result, mesi.Settings) for result in results]
     try:
         if not _is_complete(found):
-            found = await _store(channel, want, found)
+            found = await _store(channel, requested, found)
     except PermissionDenied:  # a user who may only read leaves this to the first writer
-        _compare(want, found)
+        _compare(requested, found)
         return Declared(now() + RECHECK_S, writes=False)
-    _compare(want, found)
+    _compare(requested, found)
     if not _is_complete(found):
-        raise _split(want.cache)
+        raise _split(requested.cache)
     return Declared(math.inf, writes=True)
 
 
@@ -93,13 +97,14 @@ def _is_complete(found: list[mesi.Settings]) -> bool:
     return found[0].stored and all(settings == found[0] for settings in found)
 
 
-def _compare(want: Wanted, found: list[mesi.Settings]) -> None:
+def _compare(requested: RequestedSettings, found: list[mesi.Settings]) -> None:
     for one in found:
         if one.stored and (
-            want.durable not in (None, one.durable) or want.max_bytes not in (None, one.max_bytes)
+            requested.durable not in (None, one.durable)
+            or requested.max_bytes not in (None, one.max_bytes)
         ):
             raise SettingsDiffer(
-                f"cache {want.cache!r} exists with durable={one.durable} and "
+                f"cache {requested.cache!r} exists with durable={one.durable} and "
                 f"max_bytes={one.max_bytes or None}; omit these arguments or use another name"
             )
 
@@ -111,19 +116,21 @@ def _split(cache: str) -> SettingsDiffer:
     )
 
 
-async def _store(channel: Channel, want: Wanted, found: list[mesi.Settings]) -> list[mesi.Settings]:
+async def _store(
+    channel: Channel, requested: RequestedSettings, found: list[mesi.Settings]
+) -> list[mesi.Settings]:
     """Have partition 1 decide, and return the settings of every partition."""
-    cache, count = want.cache, len(found)
-    if want.max_bytes and want.max_bytes < count * SHARE_MIN:
+    cache, count = requested.cache, len(found)
+    if requested.max_bytes and requested.max_bytes < count * SHARE_MIN:
         least = f"{count * SHARE_MIN}, which is {SHARE_MIN} for each partition"
-        raise ValueError(f"max_bytes={want.max_bytes} must be at least {least}")
+        raise ValueError(f"max_bytes={requested.max_bytes} must be at least {least}")
     if not found[0].stored:
-        decided = await _create(channel, want, count)
+        decided = await _create(channel, requested, count)
     else:
-        durable = found[0].durable if want.durable is None else want.durable
-        again = mesi.Configure(cache, durable, want.max_bytes or found[0].max_bytes, count)
+        durable = found[0].durable if requested.durable is None else requested.durable
+        again = mesi.Configure(cache, durable, requested.max_bytes or found[0].max_bytes, count)
         decided = expect(await channel.request(Call(PLUGIN, again, group=1), True), mesi.Settings)
-    _compare(want, [decided])
+    _compare(requested, [decided])
     try:
         found = await _settings(channel, cache)
         return found if _is_complete(found) else await _distribute(channel, cache, decided)
@@ -158,16 +165,16 @@ async def _sizes(channel: Channel, cache: str) -> list[int]:
     return [expect(one, mesi.Sized).count for one in await broadcast(channel, mesi.Size(cache))]
 
 
-async def _create(channel: Channel, want: Wanted, count: int) -> mesi.Settings:
+async def _create(channel: Channel, requested: RequestedSettings, count: int) -> mesi.Settings:
     """Return the decision, which may be a concurrent creator's."""
-    call = Call(PLUGIN, mesi.GetSettings(want.cache), group=1)
-    if want.is_default or not any(await _sizes(channel, want.cache)):
-        durable = want.durable is not False
-        call.operation = mesi.Configure(want.cache, durable, want.max_bytes or 0, count)
+    call = Call(PLUGIN, mesi.GetSettings(requested.cache), group=1)
+    if requested.is_default or not any(await _sizes(channel, requested.cache)):
+        durable = requested.durable is not False
+        call.operation = mesi.Configure(requested.cache, durable, requested.max_bytes or 0, count)
     result = await channel.request(call, True)
     if result in (HAS_KEYS, NO_SETTINGS):
         raise SettingsDiffer(
-            f"cache {want.cache!r} already holds durable keys, with no max_bytes; "
+            f"cache {requested.cache!r} already holds durable keys, with no max_bytes; "
             "open it without settings and clear() it, or use another name"
         )
     return expect(result, mesi.Settings)

@@ -25,8 +25,10 @@ async def query_nodes(driver: Driver, query: Query) -> list[Any]:
 async def cluster_stats(driver: Driver, cache: str) -> dict[str, Any]:
     """See `AsyncCache.stats`."""
     sizes = [expect(size, mesi.Sized) for size in await broadcast(driver, mesi.Size(cache))]
-    response = await query_nodes(driver, mesi.Report())
-    nodes = {one.node: json.loads(one.status) for one in response if isinstance(one, mesi.Reported)}
+    response = await query_nodes(driver, mesi.GetCacheStats())
+    nodes = {
+        one.node: json.loads(one.status) for one in response if isinstance(one, mesi.CacheStats)
+    }
     cacher = driver.caches().cacher
     near = cacher.status() if cacher is not None else None
     return {

@@ -79,9 +79,9 @@ def _release(held: Lock) -> None:
 def _timed_out(client: Client, name: str, timeout: float) -> NoReturn:
     status = client.status()
     if status["leader"] is None:
-        answering = sum(node["answers"] for node in status["nodes"])
+        responding = sum(node["answers"] for node in status["nodes"])
         text = (
-            f"no leader; {answering} of {len(status['nodes'])} nodes answer; try 'coterie status'"
+            f"no leader; {responding} of {len(status['nodes'])} nodes answer; try 'coterie status'"
         )
         raise NoQuorum(client._driver.disk_full or text)
     text = f"the lock {name!r} was not acquired within {timeout:g} s; see 'coterie locks ls'"

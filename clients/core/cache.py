@@ -17,18 +17,18 @@ from ...protocols.mesi.cacher import SILENT, Cacher
 from ...protocols.mesi.eviction import COLD, LruCache
 from ...protocols.mesi.messages import (
     READS_MAX,
-    Attend,
-    Attended,
     Entry,
-    Given,
     Invalidate,
+    LineRequests,
     Name,
+    NearNotification,
+    NearRequest,
+    NearResponse,
     Read,
     ReadMany,
-    Wants,
     topic,
 )
-from ...protocols.plugin import Failure, GroupId, Hint, Message, NodeId, Query, Result
+from ...protocols.plugin import Failure, GroupId, Message, NodeId, Notification, Query, Result
 from ..errors import CLOSED, Busy, CoterieError, DirtyLost, Unavailable
 from .core import Core
 from .near_writes import PLUGIN as PLUGIN
@@ -164,7 +164,7 @@ class CacheClientPlugin:
                 return
             self._reads.homes.search(now)
         cacher.read(name, call, now, bounded=call.bounded)
-        if cacher.answered:
+        if cacher.completed:
             self._complete_reads()
 
     def has_dirty_lines(self) -> bool:
@@ -181,9 +181,9 @@ class CacheClientPlugin:
 
     # Responses and notifications
 
-    def on_notification(self, hint: Hint, now: float) -> None:
-        if type(hint) is Given and self.cacher is not None:
-            self.cacher.granted(hint.group, hint.grants)
+    def on_notification(self, notification: Notification, now: float) -> None:
+        if type(notification) is NearNotification and self.cacher is not None:
+            self.cacher.granted(notification.group, notification.grants)
             self._complete_reads()
 
     def _on_published(self, publisher: NodeId, message: Message, now: float) -> None:
@@ -198,7 +198,7 @@ class CacheClientPlugin:
         """Handle a home's response. The cacher itself retries lost requests."""
         cacher, result = self.cacher, sent.result
         assert cacher is not None
-        if type(result) is Attended:
+        if type(result) is NearResponse:
             cacher.granted(sent.group, result.grants)
         elif type(result) is Failure and result.code not in RETRIED_BY_CACHER:
             cacher.refused(number, result)
@@ -206,8 +206,8 @@ class CacheClientPlugin:
 
     def _complete_reads(self) -> None:
         assert self.cacher is not None
-        answered, self.cacher.answered = self.cacher.answered, []
-        for call, result in answered:
+        completed, self.cacher.completed = self.cacher.completed, []
+        for call, result in completed:
             self._core.complete(call, self._timeout_error() if result is SILENT else result)
 
     def _timeout_error(self) -> Unavailable:
@@ -225,14 +225,14 @@ class CacheClientPlugin:
         self._writes.send(now)
         pending = self._reads.in_flight() + len(cacher.flights) + len(self._writes.pacer.in_flight)
         self._busy = pending >= BUSY_CALLS
-        for group, wants in cacher.flush(now):
-            if not wants.fetches and not wants.renew:
-                self._core.send_oneway(group, PLUGIN, Attend(wants))
+        for group, line_requests in cacher.flush(now):
+            if not line_requests.fetches and not line_requests.renew:
+                self._core.send_oneway(group, PLUGIN, NearRequest(line_requests))
                 continue
-            attend = Call(PLUGIN, Attend(wants), group=group)
-            attend.done = partial(self._on_home_response, wants.number)
+            near_request = Call(PLUGIN, NearRequest(line_requests), group=group)
+            near_request.done = partial(self._on_home_response, line_requests.number)
             try:
-                self._core.submit(attend, now)
+                self._core.submit(near_request, now)
             except Busy:
                 continue  # retried like a lost request
         if cacher.flights and not self._core.partitions:
@@ -272,8 +272,8 @@ class CacheClientPlugin:
             return
         for flight in list(cacher.flights.values()):
             for waiter in flight.waiters:
-                if isinstance(waiter.who, Call):
-                    self._core.complete(waiter.who, CoterieError(CLOSED))
+                if isinstance(waiter.requester, Call):
+                    self._core.complete(waiter.requester, CoterieError(CLOSED))
         groups = cacher.groups()
         assert self._writes is not None
         for lru in self._lrus.values():  # Clean ones too: another thread may be about to write.
@@ -286,7 +286,12 @@ class CacheClientPlugin:
     def _leave(self, group: GroupId) -> None:
         assert self.cacher is not None
         self.cacher.number += 1
-        leave = Call(PLUGIN, Attend(Wants(self.cacher.number, 0)), group=group, done=lambda _: None)
+        leave = Call(
+            PLUGIN,
+            NearRequest(LineRequests(self.cacher.number, 0)),
+            group=group,
+            done=lambda _: None,
+        )
         with contextlib.suppress(CoterieError):  # the lease then expires
             self._core.submit(leave, self._clock())
 

@@ -11,7 +11,7 @@ import random
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, TypeAlias
 
-from ...bus.codec import Answer, Codec, Tell
+from ...bus.codec import Codec, NotificationFrame, ResponseFrame
 from ...bus.frame import Kind, Malformed, VersionMismatch, unpack
 from ...protocols.mesi.messages import WriteBack
 from ...protocols.plugin import GroupId, Message, Query
@@ -42,7 +42,7 @@ __all__ = ["Call", "ClientPlugin", "Core"]
 NodeHandler: TypeAlias = Callable[[str, Sequence[int], Sequence[Any], float], None]
 """Called with a node's endpoint, the sequence numbers it answered, their results and the time."""
 
-KINDS = (Kind.ANSWER, Kind.TELL)
+KINDS = (Kind.RESPONSE, Kind.NOTIFICATION)
 CONTROL_PLUGINS = ("lock", "coordination")
 
 CALLS_MAX = 65_536
@@ -88,7 +88,7 @@ class Core:
 
         self._outbox = outbox = Outbox(codec, self.client, nodes)
         self._discovery = discovery = Discovery(outbox.locate, source)
-        self._deadlines = Deadlines(DEADLINES_MIN, nodes.allowing_for_distance)
+        self._deadlines = Deadlines(DEADLINES_MIN, nodes.allow_for_latency)
         self._completions = completions = Completions()
         self._abandoned = abandoned = AbandonedCalls()
 
@@ -268,20 +268,20 @@ class Core:
                 self.replacement.on_foreign_response(endpoint, now)
             self.dropped += 1
             return
-        self.nodes.answered_at[endpoint] = now
+        self.nodes.responded_at[endpoint] = now
         self._sessions.check_expiry(now)
-        if type(envelope) is Answer:
+        if type(envelope) is ResponseFrame:
             self._on_response(endpoint, plugin, envelope, now)
-        elif type(envelope) is Tell:
+        elif type(envelope) is NotificationFrame:
             notify = self._plugins.by_name.get(plugin, self._control).on_notification
-            for notification in envelope.hints:
+            for notification in envelope.notifications:
                 notify(notification, now)
 
     def receive_published(self, topic: bytes, frame: bytes, now: float) -> None:
         self.subscriptions.receive(self._codec, self.nodes.cluster, topic, frame, now)
 
     def _on_response(
-        self, endpoint: str, plugin: str, response: Answer[Message], now: float
+        self, endpoint: str, plugin: str, response: ResponseFrame[Message], now: float
     ) -> None:
         if response.group:
             self._partitions.on_response(endpoint, response, now)

@@ -40,7 +40,7 @@ class Nodes:
         self.response_s = 0.0
         """The longest recent response time of discovery and of the session's own requests."""
         self._observed_at = LONG_AGO
-        self.answered_at: dict[str, float] = {}
+        self.responded_at: dict[str, float] = {}
         self.located: dict[str, tuple[float, Located]] = {}
         self.supported: dict[str, tuple[int, dict[str, int]]] = {}
         """Per endpoint, the sequence number of its last `Locate` and the versions it reported."""
@@ -132,13 +132,14 @@ class Nodes:
         share = 0.5 ** (max(0.0, now - self._observed_at) / RESPONSE_HALF_LIFE_S)
         self.response_s, self._observed_at = max(seconds, share * self.response_s), now
 
-    def allowing_for_distance(self, seconds: float) -> float:
+    def allow_for_latency(self, seconds: float) -> float:
         """Lengthen a wait for a response that suffices on a local network."""
         return seconds + 2 * self.response_s
 
-    def redirect(self, hint: str | None) -> bool:
-        """Drop the current leader. Return True if `hint` names another with a known endpoint."""
-        leader = self.endpoint_of(hint) if hint else None
+    def redirect(self, notification: str | None) -> bool:
+        """Drop the current leader. Return True if `notification` names another with a known
+        endpoint."""
+        leader = self.endpoint_of(notification) if notification else None
         moved = leader is not None and leader != self.leader
         self.leader = leader if moved else None
         return moved
@@ -158,12 +159,12 @@ class Nodes:
         if self.mismatch is not None and self.mismatch[0] >= since:
             return f"no {what} for {seconds:.1f} s; {self.mismatch[1]}; upgrade the older side"
         known = self.distinct()
-        answering = [e for e in known if self.answered_at.get(e, since - 1.0) >= since]
-        verb = "answers" if len(answering) == 1 else "answer"
+        responding = [e for e in known if self.responded_at.get(e, since - 1.0) >= since]
+        verb = "answers" if len(responding) == 1 else "answer"
         cause = self.disk_full(since) or f"no {what} for {seconds:.1f} s"
         return (
-            f"{cause}; {len(answering)} of {len(known)} nodes "
-            f"{verb} ({', '.join(answering or known)}); try 'coterie status'"
+            f"{cause}; {len(responding)} of {len(known)} nodes "
+            f"{verb} ({', '.join(responding or known)}); try 'coterie status'"
         )
 
     def ignored(self, call: Call, leader: str, now: float) -> str:

@@ -20,9 +20,9 @@ _OUTCOMES: dict[type[Message], Callable[[Any, int, Any], Message]] = {
     lock.Acquire: lambda request, wait, token: lock.Granted(wait, token),
     lock.AcquireAll: lambda request, wait, tokens: lock.GrantedAll(wait, tokens),
     lock.Upgrade: lambda request, wait, token: lock.Converted(request.grant, token, False, wait),
-    coordination.TakePermit: lambda request, wait, token: coordination.Permitted(wait),
+    coordination.AcquirePermit: lambda request, wait, token: coordination.PermitAcquired(wait),
     coordination.WaitEvent: lambda request, wait, token: coordination.EventState(True),
-    coordination.WaitBarrier: lambda request, wait, token: coordination.Passed(token - 1),
+    coordination.WaitBarrier: lambda request, wait, token: coordination.BarrierPassed(token - 1),
     coordination.WaitCondition: lambda request, wait, token: coordination.Notified(1),
     coordination.Campaign: lambda request, wait, token: coordination.Elected(wait, token),
 }
@@ -32,7 +32,7 @@ _UNDO: dict[type[Any], Callable[[Any], Message]] = {
     lock.GrantedAll: lambda result: lock.Withdraw(result.grant),
     lock.Converted: lambda result: lock.Withdraw(result.upgrade),
     lock.Begun: lambda result: lock.Abort(result.transaction),
-    coordination.Permitted: lambda result: coordination.Leave(result.permit),
+    coordination.PermitAcquired: lambda result: coordination.Leave(result.permit),
     coordination.Elected: lambda result: coordination.Leave(result.leadership),
 }
 
@@ -42,7 +42,7 @@ _RESTARTABLE = (
     lock.Acquire,
     lock.AcquireAll,
     lock.BeginTransaction,
-    coordination.TakePermit,
+    coordination.AcquirePermit,
     coordination.WaitEvent,
     coordination.Campaign,
 )
@@ -67,7 +67,7 @@ ACQUIRING = frozenset((*_OUTCOMES, lock.BeginTransaction, lock.Downgrade))
 """Operations that may leave a grant, wait or conversion behind. Abandoning one sends a `Cancel`."""
 
 RELEASING = frozenset(
-    (lock.Release, lock.Commit, lock.Abort, coordination.GivePermits, coordination.Resign)
+    (lock.Release, lock.Commit, lock.Abort, coordination.ReleasePermits, coordination.Resign)
 )
 """Operations that release something. The program cannot repeat them, so the core retries until they
 are confirmed or the session ends, even after the caller got an error."""
@@ -93,9 +93,10 @@ def undo_operation(operation: Message, result: object) -> Message | None:
     return undo(result)
 
 
-def withdrawal(plugin: str, wait: int, *, unheard: bool = False) -> Message:
-    """Return the operation that ends a wait by id. `unheard`: no outcome was received for it."""
-    return lock.Withdraw(wait) if plugin == "lock" else coordination.Leave(wait, unheard)
+def withdrawal(plugin: str, wait: int, *, outcome_unseen: bool = False) -> Message:
+    """Return the operation that ends a wait by id. `outcome_unseen`: no outcome was received for
+    it."""
+    return lock.Withdraw(wait) if plugin == "lock" else coordination.Leave(wait, outcome_unseen)
 
 
 def needs_cleanup(operation: Message) -> bool:

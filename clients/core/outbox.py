@@ -12,14 +12,14 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from ...bus.codec import Answer, Codec, TooLarge
+from ...bus.codec import Codec, ResponseFrame, TooLarge
 from ...bus.frame import Kind, Malformed
 from ...protocols.errors import Code
 from ...protocols.lock import messages as lock
 from ...protocols.mesi import messages as mesi
 from ...protocols.plugin import CONTROL, Failure, GroupId, Message, Query
 from ...protocols.queue import messages as queue
-from ...protocols.session.messages import Locate, Pulse
+from ...protocols.session.messages import KeepAliveRequest, Locate
 from ...protocols.versions import unsupported
 from .nodes import Nodes
 from .records import DONE, IS_QUERY, SENT, Call, Keepalive, Partition, Session
@@ -33,11 +33,11 @@ PREVALIDATED = frozenset(
         lock.Acquire,
         lock.Release,
         queue.Put,
-        queue.Attend,
+        queue.UpdateCredit,
         queue.Settle,
         mesi.Read,
         mesi.Get,
-        mesi.Attend,
+        mesi.NearRequest,
         mesi.Set,
     )
 )
@@ -71,7 +71,7 @@ class Outbox:
         """The number of a direct write in progress, which the cluster must not forget yet."""
         self._numbers = itertools.count(1)  # atomic, for `reserve`
         self.frames: list[tuple[str, bytes]] = []
-        self.rejected: list[tuple[str, Answer[Message]]] = []
+        self.rejected: list[tuple[str, ResponseFrame[Message]]] = []
         """(plugin, failure response) for each request that could not be encoded. The rest of its
         batch is still sent."""
 
@@ -183,7 +183,7 @@ class Outbox:
     def locate(self) -> int:
         """Send `Locate` to every node, of whichever cluster. Return its sequence number."""
         sequence = self.new_sequence()
-        for frame in self.codec.encode_ask(
+        for frame in self.codec.encode_request(
             "session", 0, self.client, 0, 0, 0, 0, [sequence], [Locate()]
         ):
             for endpoint in self.nodes.endpoints:
@@ -208,7 +208,7 @@ class Outbox:
             principals = _principals([call for _, call in part])
             if principals:
                 principals += (0,) * len(watched)
-            query = Pulse(renews_too, tuple(items), principals)
+            query = KeepAliveRequest(renews_too, tuple(items), principals)
             self._emit(self.nodes.leader, self._header("session", session), [sequence], [query])
         return keepalives
 
@@ -297,7 +297,7 @@ class Outbox:
         return kept
 
     def _reject(self, header: Header, sequence: int, failure: Failure) -> None:
-        self.rejected.append((header.plugin, Answer(header.group, [sequence], [failure])))
+        self.rejected.append((header.plugin, ResponseFrame(header.group, [sequence], [failure])))
 
     def encode(
         self,
@@ -307,7 +307,7 @@ class Outbox:
         principals: Sequence[int] = (),
     ) -> list[bytes]:
         """Thread-safe. Raises one of `UNSENDABLE`."""
-        frames = self.codec.encode_ask(
+        frames = self.codec.encode_request(
             header.plugin,
             self.nodes.cluster,
             self.client,
@@ -321,7 +321,7 @@ class Outbox:
         )
         if not PREVALIDATED.issuperset(map(type, operations)):
             for frame in frames:
-                self.codec.decode(frame, self.nodes.cluster, (Kind.ASK,), first_contact=True)
+                self.codec.decode(frame, self.nodes.cluster, (Kind.REQUEST,), first_contact=True)
         return frames
 
     def _encode_or_reject(

@@ -62,7 +62,7 @@ class NodeReads:
         self._random = source
         self._timeout_s = timeout_s
         self._node: str | None = None
-        self._heard_at = LONG_AGO
+        self._last_contact_at = LONG_AGO
         self._open: dict[int, ReadRequest] = {}
         """By sequence number, oldest first."""
         self._unsent: list[ReadRequest] = []
@@ -91,7 +91,7 @@ class NodeReads:
             return
         if self._node is None:
             self._node = self._random.choice(self._endpoints)
-            self._heard_at = now
+            self._last_contact_at = now
         calls, self._unsent = self._unsent, []
         new_sequence, opened = self._core.new_sequence, self._open
         by_node: defaultdict[str, list[ReadRequest]] = defaultdict(list)
@@ -117,7 +117,7 @@ class NodeReads:
         self, endpoint: str, sequences: Sequence[int], results: Sequence[Result], now: float
     ) -> None:
         if endpoint == self._node:
-            self._heard_at = now
+            self._last_contact_at = now
         opened, complete = self._open, self._core.complete
         for sequence, result in zip(sequences, results, strict=True):
             call = opened.get(sequence)
@@ -171,8 +171,8 @@ class NodeReads:
         self.homes.forget(slow)
         self._core.probe()  # notices a replaced cluster
         other = self._other_node(slow)
-        if slow == self._node and self._heard_at <= now - HEDGE_S:
-            self._node, self._heard_at = other, now
+        if slow == self._node and self._last_contact_at <= now - HEDGE_S:
+            self._node, self._last_contact_at = other, now
         self._send(other, calls, now)
 
     def _fail_timed_out(self, now: float) -> None:

@@ -183,7 +183,7 @@ class Partition(msgspec.Struct, eq=False):
     - `log_time_us`: the log time reported at local time `log_time_at`.
     - `open`, `queries`: operations and queries in flight by sequence number, oldest first.
     - `retries`: rejected calls to resend when `retry_timer` expires.
-    - `heard_at`: when the leader last responded.
+    - `last_contact_at`: when the leader last responded.
     - `keepalive_at`: when the oldest unanswered keepalive was sent.
     - `resent_at`: when all calls in flight were last resent.
     """
@@ -198,7 +198,7 @@ class Partition(msgspec.Struct, eq=False):
     queries: dict[int, Call] = {}
     retries: dict[int, Call] = {}
     retry_timer: RetryTimer = msgspec.field(default_factory=RetryTimer)
-    heard_at: float = LONG_AGO
+    last_contact_at: float = LONG_AGO
     keepalive_at: float = LONG_AGO
     resent_at: float = LONG_AGO
 

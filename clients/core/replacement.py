@@ -29,7 +29,7 @@ class ReplacementDetector:
         known = nodes.distinct()
         foreign = [one for one in known if nodes.foreign.get(one, 0) >= RESPONSES_MIN]
         self.certain = 2 * len(foreign) > len(known)
-        silent = now - max(nodes.answered_at.values(), default=LONG_AGO) > self._ttl_s
+        silent = now - max(nodes.responded_at.values(), default=LONG_AGO) > self._ttl_s
         # Before settling for a minority, give the other nodes time to be counted.
         if self.certain or (silent and nodes.foreign[endpoint] >= 3 * RESPONSES_MIN):
             self.endpoints = foreign

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeAlias
 
-from ...bus.codec import Codec, Publish
+from ...bus.codec import Codec, PublishFrame
 from ...bus.frame import Kind, Malformed
 from ...bus.publications import Gaps
 from ...protocols.plugin import Message, NodeId
@@ -43,7 +43,7 @@ class Subscriptions:
             plugin, _, envelope = codec.decode(frame, cluster, KINDS)
         except Malformed:
             return
-        assert isinstance(envelope, Publish)
+        assert isinstance(envelope, PublishFrame)
         self._gaps.record(envelope.sender, envelope.incarnation, plugin, topic, envelope.number)
         handler = self._handlers.get(plugin)
         if handler is not None:

@@ -11,10 +11,10 @@ from collections.abc import Awaitable
 from types import TracebackType
 
 from ...protocols.coordination.messages import (
+    BarrierPassed,
     BarrierState,
     BreakBarrier,
     InspectBarrier,
-    Passed,
     ResetBarrier,
     WaitBarrier,
 )
@@ -79,7 +79,7 @@ class AsyncBarrier(Named):
         self._driver.submit(call)
         try:
             assert self._driver.core is not None
-            lengthen = self._driver.core.nodes.allowing_for_distance
+            lengthen = self._driver.core.nodes.allow_for_latency
             wanted_s = None if limit == -1 else max(limit, lengthen(RESPONSE_GRACE_S))
             await asyncio.wait([call.future], timeout=wanted_s)
             late = not call.completed
@@ -97,7 +97,7 @@ class AsyncBarrier(Named):
         except BaseException:
             self._driver.cancel(call)
             raise
-        if type(result) is Passed:
+        if type(result) is BarrierPassed:
             return result.index
         if isinstance(result, Failure) and result.code is Code.SESSION_EXPIRED:
             raise BrokenBarrier(f"the barrier {self.name!r} is broken: our session ended")

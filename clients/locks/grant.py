@@ -49,6 +49,10 @@ class Grant(msgspec.Struct, frozen=True, eq=False):
 
     __reduce__ = refuse_pickling
 
+    @property
+    def _owner_grants(self) -> list[Grant] | None:
+        return self._nest  # The field's name is part of the released constructor.
+
     def __post_init__(self) -> None:
         self._session.held[self._plugin, self._number] = self._owner
 

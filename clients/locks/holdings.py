@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
-from ...protocols.coordination.messages import ClearEvent, GivePermits, SetEvent
+from ...protocols.coordination.messages import ClearEvent, ReleasePermits, SetEvent
 from ...protocols.plugin import Message
 from ..core.records import Session
 from ..runtime.channel import Channel
@@ -49,7 +49,7 @@ class Holdings(ClientState):
         if type(operation) is ClearEvent:
             self._signalled.discard((SetEvent, operation.name))
         elif (type(operation) is SetEvent and not operation.durable) or (
-            type(operation) is GivePermits and not operation.permits
+            type(operation) is ReleasePermits and not operation.permits
         ):
             overflow = len(self._signalled) >= SIGNALLED_MAX
             self._signalled.add((type(operation), "" if overflow else operation.name))

@@ -291,8 +291,8 @@ class AsyncLock:
                     raise RuntimeError(f"the lock {self.name!r} is not held here")
                 holder = holders[0]
             end(grant)
-            if grant._nest and grant in grant._nest:
-                grant._nest.remove(grant)
+            if grant._owner_grants and grant in grant._owner_grants:
+                grant._owner_grants.remove(grant)
             if len(held[holder]) == 1:  # last, so that an interrupted drop can run again
                 del held[holder]
             else:
@@ -302,7 +302,7 @@ class AsyncLock:
         """Replace every record of a grant with a copy in the given mode."""
         converted = replace(grant, mode="shared" if shared else "exclusive", token=token)
         with self._driver.mutex:
-            for grants in (*self._held.values(), grant._nest or []):
+            for grants in (*self._held.values(), grant._owner_grants or []):
                 for index, held in enumerate(grants):
                     if held._ended is grant._ended:
                         grants[index] = converted
@@ -345,13 +345,13 @@ class AsyncLock:
                 if self._holds(kept):
                     break
                 acquire = replace(self._waiting, shared=before.mode == "shared")
-                call = self._call(acquire, before._nest)
+                call = self._call(acquire, before._owner_grants)
                 call.future = channel.future()
                 channel.submit(call)
                 interrupt = await _defer_cancellation(call.future) or interrupt
                 result = await call.future
                 if type(result) is Granted:
-                    kept = self._keep(channel.caller(), call, result, before._nest)
+                    kept = self._keep(channel.caller(), call, result, before._owner_grants)
                 else:
                     _should_retry(call, result)
             except (CoterieError, GeneratorExit):

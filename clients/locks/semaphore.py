@@ -9,12 +9,12 @@ from operator import index
 from types import TracebackType
 
 from ...protocols.coordination.messages import (
-    Given,
-    GivePermits,
+    AcquirePermit,
     InspectSemaphore,
-    Permitted,
+    PermitAcquired,
+    PermitsReleased,
+    ReleasePermits,
     SemaphoreState,
-    TakePermit,
 )
 from ...protocols.errors import Code, definite
 from ...protocols.plugin import Failure
@@ -66,12 +66,12 @@ class AsyncSemaphore(Named):
             raise ValueError("can't specify timeout for non-blocking acquire")
         limit = timeout_limit(timeout) if blocking else 0
         waits = limit != 0
-        operation = TakePermit(self.name, self._value, self._bounded, waits)
+        operation = AcquirePermit(self.name, self._value, self._bounded, waits)
         call = Call("coordination", operation, None, waits)
         if waits and limit != -1:
             call.deadline = now() + limit
         result = await self._driver.request(call)
-        if type(result) is Permitted and call.session is not None:
+        if type(result) is PermitAcquired and call.session is not None:
             permit = Permit(call.session, result.permit, holder())
             self._permits.setdefault(self.name, []).append(permit)
             return True
@@ -142,7 +142,7 @@ class AsyncSemaphore(Named):
         """Release by number: the session may own other permits that are in flight or being
         cancelled."""
         numbers = tuple([permit.number for permit in permits])
-        operation = GivePermits(self.name, self._value, self._bounded, count, numbers)
+        operation = ReleasePermits(self.name, self._value, self._bounded, count, numbers)
         return Call("coordination", operation, session=permits[0].session if permits else None)
 
     async def _release(self, count: int, permits: list[Permit]) -> bool:
@@ -150,7 +150,7 @@ class AsyncSemaphore(Named):
         if permits and permits[0].session.is_lost(now()):
             return False
         result = await self._driver.request(self._release_call(count, permits))
-        if type(result) is Given:
+        if type(result) is PermitsReleased:
             return True
         if isinstance(result, Failure):
             if permits and result.code is Code.SESSION_EXPIRED:

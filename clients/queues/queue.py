@@ -20,16 +20,16 @@ from ...protocols.queue.messages import (
     Declare,
     Declared,
     DeleteQueue,
-    Look,
-    Looked,
+    GetStats,
     Peek,
     Peeked,
     Purge,
     QueueSettings,
+    QueueStats,
+    QueueStatsList,
     Redrive,
     Row,
     Settlement,
-    Standing,
 )
 from ..arguments import Duration, check_name, wait_of
 from ..codecs import Codec, encoder_of
@@ -234,7 +234,7 @@ class AsyncQueue(Named):
 
     async def qsize(self) -> int:
         """Return how many messages can be received right now."""
-        status = await self._standing()
+        status = await self._get_stats()
         if status is None or status.paused:
             return 0
         return status.ready - status.held
@@ -245,7 +245,7 @@ class AsyncQueue(Named):
 
     async def full(self) -> bool:
         """Return True if the queue has reached `max_length` or `max_bytes`."""
-        status = await self._standing()
+        status = await self._get_stats()
         if status is None:
             return False
         settings, length = status.settings, status.ready + status.delayed
@@ -305,7 +305,7 @@ class AsyncQueue(Named):
             raise TypeError(f"ids must be a list of ids, not {ids!r}")
         if ids is not None:
             return await self._redrive_ids([_parse_id(text) for text in ids])
-        status = await self._standing()
+        status = await self._get_stats()
         left = 0 if status is None else status.dead  # ignore those that fail again
         count, more, last = 0, True, 0
         while more and count < left:
@@ -332,9 +332,9 @@ class AsyncQueue(Named):
     async def stats(self) -> dict[str, Any]:
         """Return the queue's counts (`ready`, `delayed`, `leased`, `dead`), the age in seconds of
         its `oldest` ready message, lifetime totals, settings and partition."""
-        status = await self._standing()
+        status = await self._get_stats()
         if status is None:
-            status = Standing(self.name, self._defaults, False, *[0] * 13)
+            status = QueueStats(self.name, self._defaults, False, *[0] * 13)
         return {**stats_dict(status), **await self._location()}
 
     async def delete(self) -> bool:
@@ -344,9 +344,9 @@ class AsyncQueue(Named):
         await self._forget_prefetched()
         return counted.found
 
-    async def _standing(self) -> Standing | None:
-        looked = await self._request(Look(self.name, exact=True), Looked)
-        return looked.queues[0] if looked.queues else None
+    async def _get_stats(self) -> QueueStats | None:
+        response = await self._request(GetStats(self.name, exact=True), QueueStatsList)
+        return response.queues[0] if response.queues else None
 
     async def _peek(self, count: int, dead: bool) -> list[PeekedMessage]:
         if count < 1:
@@ -363,7 +363,7 @@ class AsyncQueue(Named):
         return expect(result, kind)
 
     async def _put(
-        self, rows: tuple[Row, ...], block: bool, timeout: Duration | None, whole: bool
+        self, rows: tuple[Row, ...], block: bool, timeout: Duration | None, atomic: bool
     ) -> tuple[int, ...]:
         limit = wait_of(block, timeout)
         deadline = None if limit is None or not block else now() + limit
@@ -373,7 +373,7 @@ class AsyncQueue(Named):
             rows=rows,
             waits=limit != 0.0,
             deadline=deadline,
-            whole=whole,
+            atomic=atomic,
         )
         result = await self._channel.request(request, True)
         if type(result) is tuple:

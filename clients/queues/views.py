@@ -10,11 +10,11 @@ from ...protocols.placement.messages import DescribeRing, Ring
 from ...protocols.queue.messages import (
     BLOCK,
     DROP_OLDEST,
-    Look,
-    Looked,
+    GetStats,
+    PeekedRow,
     QueueSettings,
-    Seen,
-    Standing,
+    QueueStats,
+    QueueStatsList,
 )
 from ..codecs import Loads
 from ..core.core import Call
@@ -41,7 +41,7 @@ class PeekedMessage(NamedTuple):
     reason: str
 
 
-def peeked(seen: Seen, loads: Loads | None) -> PeekedMessage:
+def peeked(seen: PeekedRow, loads: Loads | None) -> PeekedMessage:
     body = seen.body
     if loads is not None:
         with contextlib.suppress(Exception):  # malformed dead letters must stay listable
@@ -69,7 +69,7 @@ def settings_dict(settings: QueueSettings) -> dict[str, Any]:
     }
 
 
-def stats_dict(status: Standing) -> dict[str, Any]:
+def stats_dict(status: QueueStats) -> dict[str, Any]:
     """Build the `stats()` dict. The counts from `put` onwards are lifetime totals."""
     return {
         "name": status.queue,
@@ -107,11 +107,13 @@ async def _queues_of(driver: Driver, group: int) -> list[dict[str, Any]]:
     queues: list[dict[str, Any]] = []
     after, more = "", True
     while more:
-        looked = expect(await driver.request(Call(PLUGIN, Look("", after), group=group)), Looked)
+        response = expect(
+            await driver.request(Call(PLUGIN, GetStats("", after), group=group)), QueueStatsList
+        )
         where = {"partition": group, "primary": driver.core.primary(group)}
-        queues += [{**stats_dict(queue), **where} for queue in looked.queues]
-        more = len(looked.queues) == LISTED_MAX
-        after = looked.queues[-1].queue if more else ""
+        queues += [{**stats_dict(queue), **where} for queue in response.queues]
+        more = len(response.queues) == LISTED_MAX
+        after = response.queues[-1].queue if more else ""
     return queues
 
 

@@ -44,7 +44,7 @@ PAUSE = 256
 FRAME_BYTES_MAX = 64 * 1024
 """A larger request gains little and would be costly to send twice."""
 
-_RESPONSES = (Kind.ANSWER,)
+_RESPONSES = (Kind.RESPONSE,)
 _NO_SUCCESS = object()
 
 refuse_eventlet()  # or the next line fails with an AttributeError
@@ -171,7 +171,7 @@ class DirectPath:
         if uses_gevent() or self._user.setdefault(0, holder) is not holder:
             self._skip = PAUSE
             return False
-        if self._sockets.unanswered:
+        if self._sockets.outstanding:
             self._sockets.close()
         return self.unfinished is None
 
@@ -193,9 +193,9 @@ class DirectPath:
     def _decode(self, core: Core, frame: bytes, sequences: list[int]) -> object:
         """Return the result, or None if the expected response did not arrive."""
         if frame:
-            answer: Any = core.direct.outbox.codec.decode(frame, core.nodes.cluster, _RESPONSES)[2]
-            if answer.sequences == sequences:
-                return answer.results[0]
+            reply: Any = core.direct.outbox.codec.decode(frame, core.nodes.cluster, _RESPONSES)[2]
+            if reply.sequences == sequences:
+                return reply.results[0]
         self._pause()
         return None
 

@@ -501,7 +501,7 @@ class Driver:
         for call in calls:
             harmless = isinstance(call, Receiver | JoinRequest) or isinstance(call.operation, Query)
             harmless = harmless or type(call.operation) in ACQUIRING
-            harmless = harmless or not old.nodes.answered_at  # no leader was ever found
+            harmless = harmless or not old.nodes.responded_at  # no leader was ever found
             call.result = error(text) if harmless else Indeterminate(text)
         self._resolve(calls)
         if session is not None:
@@ -556,7 +556,7 @@ class Driver:
         core, sockets = self.core, self._sockets
         if core is None or sockets is None:
             return
-        sockets.attended = True
+        sockets.in_turn = True
         try:
             outgoing: dict[str, list[bytes]] = {}
             for endpoint, frame in core.flush(now()):
@@ -567,7 +567,7 @@ class Driver:
                 sockets.send(endpoint, *frames)
             sockets.listen(core.nodes.publishers, core.subscriptions.topics)
         finally:
-            sockets.attended = False
+            sockets.in_turn = False
         self._complete(core)
         if core.closed:
             self._teardown()
@@ -575,7 +575,7 @@ class Driver:
         deadline = core.deadline()
         if deadline is not None and deadline < self._timer_at:
             self._arm(deadline)
-        sockets.look()
+        sockets.poll()
 
     def _connect(self, sockets: ClientSockets, endpoint: str) -> None:
         try:

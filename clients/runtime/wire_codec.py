@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 
-from ...bus.codec import Codec, Vocabulary
+from ...bus.codec import Codec, MessageTypes
 from ...protocols.coordination.messages import MESSAGES as COORDINATION
 from ...protocols.lock.messages import MESSAGES as LOCK
 from ...protocols.mesi.messages import MESSAGES as MESI
@@ -30,7 +30,7 @@ def _builtin() -> Codec:
 
 def _build(plugins: list[Plugin]) -> Codec:
     # Imported late because the registry loads the state machines.
-    from ...protocols.registry import vocabulary
+    from ...protocols.registry import message_types
 
     ours = {
         "session": SESSION,
@@ -41,7 +41,7 @@ def _build(plugins: list[Plugin]) -> Codec:
         "placement": PLACEMENT,
     }
     messages = {**ours, **{plugin.name: plugin.messages for plugin in plugins}}
-    return Codec({name: Vocabulary(**vocabulary(spoken)) for name, spoken in messages.items()})
+    return Codec({name: MessageTypes(**message_types(types)) for name, types in messages.items()})
 
 
 def third_party_plugins() -> list[Plugin]:

@@ -75,10 +75,10 @@ class Buckets:
     def end_session(self, moment: Moment, session: int, limit: int) -> int:
         return 0
 
-    def cancel(self, moment: Moment, answered: Result) -> None:
+    def cancel(self, moment: Moment, result: Result) -> None:
         """Tokens are not returned, which errs on the safe side."""
 
-    def news(self, moment: Moment, session: int, number: int) -> Result | None:
+    def wait_state(self, moment: Moment, session: int, number: int) -> Result | None:
         return None
 
     def snapshot(self) -> Iterable[bytes]:

@@ -70,10 +70,10 @@ class Totals:
     def end_session(self, moment: Moment, session: int, limit: int) -> int:
         return 0
 
-    def cancel(self, moment: Moment, answered: Result) -> None:
+    def cancel(self, moment: Moment, result: Result) -> None:
         """Increments are not undone."""
 
-    def news(self, moment: Moment, session: int, number: int) -> Result | None:
+    def wait_state(self, moment: Moment, session: int, number: int) -> Result | None:
         return None
 
     def snapshot(self) -> Iterable[bytes]:

@@ -15,11 +15,20 @@ from ...protocols import scopes
 from ...protocols.errors import Code
 from ...protocols.labels import label_of
 from ...protocols.mesi.plugin import MesiPlugin
-from ...protocols.plugin import CONTROL, ClientId, Failure, Hint, Plugin, Query, Request, Result
+from ...protocols.plugin import (
+    CONTROL,
+    ClientId,
+    Failure,
+    Notification,
+    Plugin,
+    Query,
+    Request,
+    Result,
+)
 from ...protocols.queue.messages import Settle, SettleOwn
 from ...protocols.queue.plugin import QueuePlugin
 from ...protocols.raft.plugin import Raft
-from ...protocols.session.messages import Locate, Pulse, SessionList
+from ...protocols.session.messages import KeepAliveRequest, Locate, SessionList
 from ...protocols.users.messages import PLUGIN, User
 from ...protocols.users.permissions import (
     ADMIN,
@@ -48,7 +57,7 @@ OUT_OF_DATE = Failure(
 
 _UNREPLICATED = {rights.user.id: rights for rights in (NODE, INITIAL_ADMIN)}
 _REMOVED = Rights(User("(removed)"))
-_REWRITTEN = frozenset((Pulse, Settle))
+_REWRITTEN = frozenset((KeepAliveRequest, Settle))
 
 
 class AccessControl:
@@ -171,24 +180,26 @@ class AccessControl:
         user, kind = rights.user, type(operation)
         if kind is Settle and not user.admin:
             return SettleOwn(operation.queue, operation.rows)
-        if kind is Pulse and operation.principals:
+        if kind is KeepAliveRequest and operation.principals:
             principals = tuple(scopes.scoped(user.id, one) for one in operation.principals)
             return replace(operation, principals=principals)
         return operation
 
     # Responses
 
-    def notification(self, client: ClientId, hint: Hint) -> Hint | None:
+    def notification(self, client: ClientId, notification: Notification) -> Notification | None:
         """What a client may see of a notification."""
         rights = self.rights_of(scopes.user_of(client))
-        return None if rights is None else self._redact(rights, hint)
+        return None if rights is None else self._redact(rights, notification)
 
     def finish(self, effects: Effects) -> None:
         """Filter a turn's responses and add its refusals."""
-        if effects.answers:
-            effects.answers = [(r, self._response(r, results)) for r, results in effects.answers]
+        if effects.responses:
+            effects.responses = [
+                (r, self._response(r, results)) for r, results in effects.responses
+            ]
         if self._refused:
-            effects.answers += self._refused
+            effects.responses += self._refused
             self._refused = []
         now, removed_at = self._engine.now, self.users.removed_at
         if now >= self._tick_at or now >= self._freshness.until:

@@ -24,14 +24,14 @@ class Freshness:
     def update(self, group: Group, now: float) -> None:
         self._check_goal(group)
         leads = group.leader == self._node
-        heard_at = now if leads else group.heard_at
-        if group.leader is None or now - heard_at > group.settings.election_timeout_max_s:
+        last_contact_at = now if leads else group.last_contact_at
+        if group.leader is None or now - last_contact_at > group.settings.election_timeout_max_s:
             self._lost_at = now
             return
         # A heartbeat's commit index is capped at what we have, so it hides what we missed.
-        informed = leads or group.append_heard_at > self._lost_at or now > self._lost_at + REJOIN_S
+        informed = leads or group.last_append_at > self._lost_at or now > self._lost_at + REJOIN_S
         if self._goal is None and informed and group.log.term_at(group.commit) == group.term:
-            self._goal = max(group.commit, group.leader_commit), heard_at
+            self._goal = max(group.commit, group.leader_commit), last_contact_at
             self._check_goal(group)
 
     def _check_goal(self, group: Group) -> None:

@@ -9,9 +9,9 @@ import msgspec
 from msgspec.structs import replace
 
 from ...protocols.errors import Code
-from ...protocols.lock.messages import AbortedLater, GraphEdges, LockEvents
+from ...protocols.lock.messages import AbortNotification, GraphEdges, LockEvents
 from ...protocols.plugin import Cancelled, Failure
-from ...protocols.session.messages import Described, Pulsed
+from ...protocols.session.messages import Described, KeepAliveResponse
 from ...protocols.users.permissions import BUILT_IN
 from ...protocols.users.rules import LOCK, QUEUE, READ, Rights
 
@@ -50,12 +50,14 @@ def _failure(rights: Rights, failure: Failure) -> Failure:
     return replace(failure, detail=tuple(detail))
 
 
-def _nested(rights: Rights, message: Cancelled | AbortedLater) -> Cancelled | AbortedLater:
+def _nested(
+    rights: Rights, message: Cancelled | AbortNotification
+) -> Cancelled | AbortNotification:
     return replace(message, failure=message.failure and _failure(rights, message.failure))
 
 
-def _keepalive(rights: Rights, pulsed: Pulsed) -> Pulsed:
-    return replace(pulsed, failures=tuple((n, _failure(rights, f)) for n, f in pulsed.failures))
+def _keepalive(rights: Rights, response: KeepAliveResponse) -> KeepAliveResponse:
+    return replace(response, failures=tuple((n, _failure(rights, f)) for n, f in response.failures))
 
 
 def _graph(rights: Rights, graph: GraphEdges) -> GraphEdges:
@@ -76,8 +78,8 @@ def _status(rights: Rights, described: Described) -> Described:
 REDACTIONS: dict[type[Any], Callable[[Rights, Any], Any]] = {
     Failure: _failure,
     Cancelled: _nested,
-    AbortedLater: _nested,
-    Pulsed: _keepalive,
+    AbortNotification: _nested,
+    KeepAliveResponse: _keepalive,
     GraphEdges: _graph,
     LockEvents: _events,
     Described: _status,

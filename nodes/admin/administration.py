@@ -19,8 +19,6 @@ from ...protocols.placement.messages import (
     AddMember,
     Changed,
     DescribeRing,
-    HandingOver,
-    HandOver,
     ListMembers,
     MemberList,
     MemberRow,
@@ -28,6 +26,8 @@ from ...protocols.placement.messages import (
     RemoveMember,
     Ring,
     StatePiece,
+    TransferLeadership,
+    TransferStarted,
 )
 from ...protocols.plugin import CONTROL, Failure, GroupId, Operation, Query, Result
 from ...protocols.session.messages import Describe
@@ -38,7 +38,7 @@ from .probe import NodeProbe, find_leader, find_members, reports, rounds
 WAIT_S = 5.0
 """How long to wait for a leader before raising `Unavailable`."""
 
-ANSWER_S = 1.0
+RESPONSE_TIMEOUT_S = 1.0
 """Timeout of one request, which a majority may have to commit first."""
 
 RETRYABLE = (Code.NOT_LEADER, Code.LEADER_LOST, Code.UNKNOWN_GROUP, Code.BUSY)
@@ -106,15 +106,15 @@ class Administration:
         """Commit a change, and give the reachable nodes a moment to apply it."""
         changed = self._request(operation, Revision)
         with contextlib.suppress(PermissionDenied):  # an admin removed itself
-            for timeout_s in rounds(time.monotonic() + ANSWER_S):
+            for timeout_s in rounds(time.monotonic() + RESPONSE_TIMEOUT_S):
                 endpoints = find_members(self._probe, self._given, timeout_s)
-                applied = self._probe.ask(endpoints, AppliedRevision()).values()
+                applied = self._probe.request(endpoints, AppliedRevision()).values()
                 if all(a.revision >= changed.revision for a in applied if type(a) is Revision):
                     return
 
-    def hand_over(self, group: GroupId, name: str) -> None:
+    def transfer_leadership(self, group: GroupId, name: str) -> None:
         """Start a leadership transfer; `leaders` shows whether it succeeded."""
-        self._request(HandOver(name), HandingOver, group)
+        self._request(TransferLeadership(name), TransferStarted, group)
 
     def state(self, group: GroupId) -> Iterator[bytes]:
         """Stream a snapshot of one group in chunks. Raises `Unavailable` if the leader changes
@@ -126,7 +126,7 @@ class Administration:
             if piece.last:
                 return
             query = ReadState(copy, number)
-            responses = self._probe.ask([endpoint], query, group=group, timeout_s=self._wait_s)
+            responses = self._probe.request([endpoint], query, group=group, timeout_s=self._wait_s)
             if not isinstance(response := responses.get(endpoint), StatePiece):
                 raise Unavailable(f"the leader of group {group} changed; try again")
             piece = response
@@ -146,8 +146,8 @@ class Administration:
                 return None
             members = described[name]["raft"]["groups"][str(group)]["members"]
             voters = [member["node"] for member in members if member["voter"]]
-            heard = sum(voter in described for voter in voters)
-            return name if heard > len(voters) // 2 else None
+            responding = sum(voter in described for voter in voters)
+            return name if responding > len(voters) // 2 else None
 
         return leader(self._reports(enough=lambda found: leader(reports(found)) is not None))
 
@@ -159,7 +159,7 @@ class Administration:
         """The nodes of each cluster id seen among the responding nodes and their peers."""
         found: dict[int, set[str]] = {}
         # By endpoint, because two clusters may use the same names.
-        for report in self._reports(ANSWER_S).values():
+        for report in self._reports(RESPONSE_TIMEOUT_S).values():
             seen = {report["node"]: report["cluster"], **report["raft"].get("foreign", {})}
             for node, cluster in seen.items():
                 found.setdefault(cluster, set()).add(node)
@@ -176,11 +176,13 @@ class Administration:
 
     def _reports(
         self,
-        timeout_s: float = ANSWER_S / 2,
+        timeout_s: float = RESPONSE_TIMEOUT_S / 2,
         enough: Callable[[dict[str, Result]], bool] | None = None,
     ) -> dict[str, Report]:
         endpoints = find_members(self._probe, self._given)
-        return reports(self._probe.ask(endpoints, Describe(), timeout_s=timeout_s, enough=enough))
+        return reports(
+            self._probe.request(endpoints, Describe(), timeout_s=timeout_s, enough=enough)
+        )
 
     def _request(self, message: Query | Operation, kind: type[R], group: GroupId = CONTROL) -> R:
         return self._request_leader(message, kind, group)[1]
@@ -196,8 +198,12 @@ class Administration:
             if found is None:
                 continue
             endpoint, leader = found
-            response = self._probe.ask(
-                [endpoint], message, group=group, cluster=leader.cluster, timeout_s=ANSWER_S
+            response = self._probe.request(
+                [endpoint],
+                message,
+                group=group,
+                cluster=leader.cluster,
+                timeout_s=RESPONSE_TIMEOUT_S,
             ).get(endpoint)
             if isinstance(response, kind):
                 return endpoint, response

@@ -57,14 +57,14 @@ class Diagnosis(NamedTuple):
 def diagnose(nodes: Sequence[Node], quorum: bool, earlier: Sequence[Node] = ()) -> Diagnosis:
     """`quorum`: whether group 0 served a read. A replica must have applied what was committed in
     the `earlier` sample, if there is one; under load it always trails the current one."""
-    answers = [report for _, _, report in nodes if report]
-    if not answers:
+    responses = [report for _, _, report in nodes if report]
+    if not responses:
         step = "start them (coterie up), or name others in COTERIE_ENDPOINTS"
         return Diagnosis([Reason(Cause.UNAVAILABLE, "no node answers", step)])
-    sizes = Counter(report["cluster"] for report in answers if report["cluster"])
-    first = max(answers, key=lambda report: sizes[report["cluster"]])
+    sizes = Counter(report["cluster"] for report in responses if report["cluster"])
+    first = max(responses, key=lambda report: sizes[report["cluster"]])
     cluster = first["cluster"]
-    reports = {r["node"]: r for r in answers if r["cluster"] in (0, cluster)}
+    reports = {r["node"]: r for r in responses if r["cluster"] in (0, cluster)}
     before = [r for _, _, r in earlier or nodes if r and r["cluster"] == cluster]
     partitions = max(report["placement"]["partitions"] for report in reports.values())
     groups = [_Group(number, reports, before) for number in range(partitions + 1)]
@@ -72,7 +72,7 @@ def diagnose(nodes: Sequence[Node], quorum: bool, earlier: Sequence[Node] = ()) 
 
     problems = [
         foreign_cluster(first["node"], cluster, report["node"], report["cluster"])
-        for report in answers
+        for report in responses
         if report["cluster"] not in (0, cluster)
     ]
     problems += group_reasons(
@@ -85,7 +85,7 @@ def diagnose(nodes: Sequence[Node], quorum: bool, earlier: Sequence[Node] = ()) 
     explained = {problem.code for problem in problems}
     down = {group for problem in problems for group in problem.groups}
     for name in members:
-        if all(report["node"] != name for report in answers):
+        if all(report["node"] != name for report in responses):
             step = f"start it, or if it is gone for good: coterie member remove {name}"
             problems.append(Reason(Cause.UNREACHABLE, f"{name} does not answer", step))
     for name, report in reports.items():

@@ -13,7 +13,7 @@ import zmq
 
 from ...bus import resolver
 from ...bus.bundle import unbundle
-from ...bus.codec import Answer, Codec, Vocabulary
+from ...bus.codec import Codec, MessageTypes, ResponseFrame
 from ...bus.credentials import Credentials
 from ...bus.descriptors import new_context
 from ...bus.frame import PEER_FRAME_BYTES, Kind, Malformed, VersionMismatch
@@ -69,7 +69,7 @@ class NodeProbe:
         self._retry_at: dict[str, float] = {}
         self._sockets: dict[str, zmq.Socket[Any]] = {}
         self._created: dict[str, float] = {}
-        self._codec = Codec({plugin: _vocabulary(kinds) for plugin, kinds in MESSAGES.items()})
+        self._codec = Codec({plugin: _message_types(kinds) for plugin, kinds in MESSAGES.items()})
         self._client = random.SystemRandom().getrandbits(63) | 1
         self._sequence = 0
         self.mismatches: dict[str, str] = {}
@@ -88,7 +88,7 @@ class NodeProbe:
         self._credentials.close()
         self._context.term()
 
-    def ask(
+    def request(
         self,
         endpoints: Iterable[str],
         query: Query | Operation,
@@ -106,14 +106,14 @@ class NodeProbe:
         """
         self._sequence += 1
         plugin = _PLUGINS[type(query)]
-        frame = self._codec.encode_ask(
+        frame = self._codec.encode_request(
             plugin, cluster, self._client, 0, group, self._sequence, 0, [self._sequence], [query]
         )[0]
         waiting = dict.fromkeys(endpoints, zmq.POLLOUT)  # a socket may still be connecting
-        asked, refusals = list(waiting), self._credentials.refusals
-        answers: dict[str, Result] = {}
+        targets, refusals = list(waiting), self._credentials.refusals
+        responses: dict[str, Result] = {}
         if self._sequence == 1:
-            resolver.wait_for_any(asked, time.monotonic() + RESOLVE_S)
+            resolver.wait_for_any(targets, time.monotonic() + RESOLVE_S)
         deadline = time.monotonic() + timeout_s
         sent_at: dict[str, float] = {}
         while waiting and time.monotonic() <= (last := self._extend(deadline, waiting)):
@@ -128,15 +128,15 @@ class NodeProbe:
                     if endpoint not in self._round_trip_s:  # the handshake shows that it runs
                         self._first_response_by[endpoint] = sent_at[endpoint] + CONNECT_S
                 else:
-                    self._receive(socket, endpoint, answers)
+                    self._receive(socket, endpoint, responses)
                     if socket.get(zmq.RCVMORE):  # no node sends this, and reading on can abort
                         self._drop(endpoint)
-                    if endpoint in answers:
+                    if endpoint in responses:
                         self._on_response(endpoint, time.monotonic() - sent_at[endpoint])
-                    if endpoint in answers or endpoint not in self._sockets:
+                    if endpoint in responses or endpoint not in self._sockets:
                         del waiting[endpoint]
-                    if enough is not None and enough(answers):
-                        return answers
+                    if enough is not None and enough(responses):
+                        return responses
         for endpoint in waiting:
             connected = endpoint in self._first_response_by and endpoint in self._sockets
             if connected and waiting[endpoint] == zmq.POLLOUT and not self._overdue(endpoint):
@@ -144,9 +144,9 @@ class NodeProbe:
             self._drop(endpoint)  # discards a late response and a pending reconnect
             if waiting[endpoint] == zmq.POLLOUT and (tried := resolver.addresses(endpoint)):
                 resolver.demote(endpoint, tried[0])
-        if not self._accepted and (causes := [refusals[e] for e in asked if e in refusals]):
+        if not self._accepted and (causes := [refusals[e] for e in targets if e in refusals]):
             raise PermissionDenied(causes[0])
-        return answers
+        return responses
 
     def _extend(self, deadline: float, endpoints: Iterable[str]) -> float:
         """Allow for the distance to these nodes, and for their handshakes."""
@@ -198,14 +198,14 @@ class NodeProbe:
         except zmq.Again:
             return  # disconnected again; the request times out
 
-    def _receive(self, socket: Any, endpoint: str, answers: dict[str, Result]) -> None:
+    def _receive(self, socket: Any, endpoint: str, responses: dict[str, Result]) -> None:
         try:
             part = socket.recv(zmq.NOBLOCK)
         except zmq.Again:
             return
         for frame in unbundle(part):
             try:
-                _, _, answer = self._codec.decode(frame, 0, (Kind.ANSWER,), first_contact=True)
+                _, _, response = self._codec.decode(frame, 0, (Kind.RESPONSE,), first_contact=True)
             except Malformed as error:
                 if isinstance(error, VersionMismatch):
                     self.mismatches[endpoint] = error.difference
@@ -213,10 +213,10 @@ class NodeProbe:
             self.mismatches.pop(endpoint, None)
             self._credentials.reset(endpoint)
             self._accepted = True
-            assert isinstance(answer, Answer)
-            for sequence, result in zip(answer.sequences, answer.results, strict=True):
+            assert isinstance(response, ResponseFrame)
+            for sequence, result in zip(response.sequences, response.results, strict=True):
                 if sequence == self._sequence:
-                    answers[endpoint] = result
+                    responses[endpoint] = result
 
     def _socket(self, endpoint: str) -> zmq.Socket[Any]:
         socket = self._sockets.get(endpoint)
@@ -256,10 +256,10 @@ class NodeProbe:
             socket.close(0)
 
 
-def _vocabulary(kinds: Sequence[type[Any]]) -> Vocabulary:
-    return Vocabulary(
-        asked=[kind for kind in kinds if issubclass(kind, Operation | Query)],
-        answered=[*(kind for kind in kinds if issubclass(kind, Result)), Failure],
+def _message_types(kinds: Sequence[type[Any]]) -> MessageTypes:
+    return MessageTypes(
+        requests=[kind for kind in kinds if issubclass(kind, Operation | Query)],
+        responses=[*(kind for kind in kinds if issubclass(kind, Result)), Failure],
     )
 
 
@@ -268,20 +268,20 @@ def reports(responses: dict[str, Result]) -> dict[str, Report]:
     return {e: json.loads(r.status) for e, r in responses.items() if isinstance(r, Described)}
 
 
-def located(answers: dict[str, Result]) -> dict[str, Located]:
+def located(responses: dict[str, Result]) -> dict[str, Located]:
     """The successful responses to a `Locate`."""
-    return {e: answer for e, answer in answers.items() if isinstance(answer, Located)}
+    return {e: response for e, response in responses.items() if isinstance(response, Located)}
 
 
-def members_known(answers: dict[str, Result]) -> bool:
+def members_known(responses: dict[str, Result]) -> bool:
     """Whether a node that follows a leader, and so knows the members, has responded."""
-    return any(answer.leader for answer in located(answers).values())
+    return any(response.leader for response in located(responses).values())
 
 
 def reads(probe: NodeProbe, leader: str, cluster: int, timeout_s: float = 1.0) -> bool:
     """Whether the node serves a linearizable read, which proves that it has a quorum."""
-    answers = probe.ask([leader], ListSessions(), cluster=cluster, timeout_s=timeout_s)
-    return isinstance(answers.get(leader), SessionList)
+    responses = probe.request([leader], ListSessions(), cluster=cluster, timeout_s=timeout_s)
+    return isinstance(responses.get(leader), SessionList)
 
 
 def find_leader(
@@ -296,7 +296,7 @@ def find_leader(
         known = located(responses)
         return len(known) >= needed and _leader_among(known, group) is not None
 
-    known = located(probe.ask(endpoints, Locate(), timeout_s=timeout_s, enough=enough))
+    known = located(probe.request(endpoints, Locate(), timeout_s=timeout_s, enough=enough))
     endpoint = _leader_among(known, group)
     return None if endpoint is None else (endpoint, known[endpoint])
 
@@ -312,9 +312,9 @@ def _leader_among(known: dict[str, Located], group: GroupId) -> str | None:
 
 def all_agree(probe: NodeProbe, endpoints: Sequence[str], leader: str) -> bool:
     """Whether every node has joined the cluster and follows this leader."""
-    known = located(probe.ask(endpoints, Locate()))
+    known = located(probe.request(endpoints, Locate()))
     return len(known) == len(endpoints) and all(
-        answer.settled and answer.leader == leader for answer in known.values()
+        response.settled and response.leader == leader for response in known.values()
     )
 
 
@@ -345,10 +345,12 @@ def find_members(
 ) -> dict[str, str]:
     """Node names ("?" if unknown) by endpoint: the given endpoints, and the advertised ones of the
     other members."""
-    heard = located(probe.ask(endpoints, Locate(), timeout_s=timeout_s, enough=members_known))
-    names = {endpoint: answer.node for endpoint, answer in heard.items()}
-    for answer in heard.values():
-        for member in answer.members:
+    located_by = located(
+        probe.request(endpoints, Locate(), timeout_s=timeout_s, enough=members_known)
+    )
+    names = {endpoint: response.node for endpoint, response in located_by.items()}
+    for response in located_by.values():
+        for member in response.members:
             if member.node not in names.values() and member.client_endpoint:
                 names.setdefault(member.client_endpoint, member.node)
     for endpoint in endpoints:
@@ -360,10 +362,10 @@ def running_members(endpoints: Sequence[str], keys: KeyPath, timeout_s: float) -
     """The responses of those nodes that accept the keys and belong to a cluster."""
     try:
         with NodeProbe(keys) as probe:
-            answers = located(probe.ask(endpoints, Locate(), timeout_s=timeout_s))
+            responses = located(probe.request(endpoints, Locate(), timeout_s=timeout_s))
     except PermissionDenied:
         return []
-    return [answer for answer in answers.values() if answer.cluster]
+    return [response for response in responses.values() if response.cluster]
 
 
 def rounds(deadline: float, pause_s: float = PAUSE_MS / 1000) -> Iterator[float]:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from rich.table import Table
     from rich.text import Text
 
-ANSWER_WAIT_S = 0.5
+RESPONSE_WAIT_S = 0.5
 PATIENCE_S = 1.5
 """How long nodes get to respond before their silence is believed."""
 
@@ -62,7 +62,7 @@ class Status(NamedTuple):
         return self.quorum and all(p.code not in OUTAGES for p in self.diagnosis.problems)
 
     @property
-    def answering(self) -> int:
+    def responding(self) -> int:
         return sum(report is not None for _, _, report in self.nodes)
 
 
@@ -84,41 +84,43 @@ class Observer:
         self._probe.close()
 
     def sample(
-        self, *, wait_s: float = ANSWER_WAIT_S, read: bool = True, trust_followers: bool = False
+        self, *, wait_s: float = RESPONSE_WAIT_S, read: bool = True, trust_followers: bool = False
     ) -> Status:
         """Discover the members and collect their reports. Without `read`, a claim to lead is taken
         on trust. With `trust_followers`, so is a leader that has followers but does not respond to
         us. Raises ValueError for an invalid endpoint."""
         probe = self._probe
-        heard = located(probe.ask(self._given, Locate(), timeout_s=wait_s, enough=members_known))
+        located_by = located(
+            probe.request(self._given, Locate(), timeout_s=wait_s, enough=members_known)
+        )
         advertised = {
             member.node: member.client_endpoint
-            for answer in heard.values()
-            for member in answer.members
+            for response in located_by.values()
+            for member in response.members
         }
-        reached = {answer.node for answer in heard.values()}
-        asked = [*self._given, *(e for node, e in advertised.items() if node not in reached)]
-        answers = reports(probe.ask(asked, Describe(), timeout_s=wait_s))
+        reached = {response.node for response in located_by.values()}
+        targets = [*self._given, *(e for node, e in advertised.items() if node not in reached)]
+        responses = reports(probe.request(targets, Describe(), timeout_s=wait_s))
         # Two clusters may use the same names.
         distinct: dict[tuple[str, int], Node] = {}
-        for endpoint in asked:
-            if report := answers.get(endpoint):
+        for endpoint in targets:
+            if report := responses.get(endpoint):
                 name = report["node"]
                 distinct.setdefault((name, report["cluster"]), (name, endpoint, report))
         nodes = list(distinct.values())
-        answering = {name for name, _ in distinct}
-        nodes += [(name, e, None) for name, e in advertised.items() if name not in answering]
+        responding = {name for name, _ in distinct}
+        nodes += [(name, e, None) for name, e in advertised.items() if name not in responding]
         if not advertised:  # no member list, so silent nodes have no name
-            nodes += [("?", e, None) for e in self._given if not answers.get(e)]
+            nodes += [("?", e, None) for e in self._given if not responses.get(e)]
         nodes.sort(key=lambda node: node[:2])
         leader = _claimed(nodes)
-        if read and heard:
+        if read and located_by:
             leader = self._serving(nodes, leader, max(READ_WAIT_S, wait_s))
         if trust_followers and not leader:
             leader = _followed(nodes)
         diagnosis = diagnose(nodes, leader != "", self._baseline)
         if mismatches := [version_mismatch(*item) for item in probe.mismatches.items()]:
-            others = diagnosis.problems if answering else ()
+            others = diagnosis.problems if responding else ()
             diagnosis = diagnosis._replace(problems=[*mismatches, *others])
         # Give lagging replicas a fixed goal: under load they never reach a moving one.
         if not self._baseline or all(p.code != Cause.BEHIND for p in diagnosis.problems):
@@ -143,16 +145,16 @@ class Observer:
 def collect(endpoints: Sequence[str], keys: KeyPath | None = None) -> Status:
     """Poll until passing problems are gone, for at most about `SETTLE_S`. Raises ValueError for an
     invalid endpoint."""
-    deadline, wait_s = time.monotonic() + SETTLE_S, ANSWER_WAIT_S
+    deadline, wait_s = time.monotonic() + SETTLE_S, RESPONSE_WAIT_S
     with Observer(endpoints, keys) as observer:
         while True:
             status = observer.sample(wait_s=wait_s)
             settled = all(problem.code in LASTING for problem in status.diagnosis.problems)
             # A slow link looks like a silent node at first.
-            hopeless = not status.answering and wait_s == PATIENCE_S
+            hopeless = not status.responding and wait_s == PATIENCE_S
             if settled or hopeless or time.monotonic() > deadline:
                 return status
-            wait_s = ANSWER_WAIT_S if status.available else PATIENCE_S
+            wait_s = RESPONSE_WAIT_S if status.available else PATIENCE_S
             time.sleep(0.05)
 
 
@@ -272,8 +274,8 @@ def lag(report: Mapping[str, Any], commits: Mapping[str, int]) -> int:
 
 def summary(status: Status) -> str:
     """The leader, the fault tolerance, and each problem with its next step."""
-    answer = f"{status.answering} of {len(status.nodes)} nodes answer"
-    lines = [f"{status.leader} leads; {answer}" if status.quorum else f"no quorum: {answer}"]
+    response = f"{status.responding} of {len(status.nodes)} nodes answer"
+    lines = [f"{status.leader} leads; {response}" if status.quorum else f"no quorum: {response}"]
     diagnosis = status.diagnosis
     if status.ok:
         lines.append(tolerance(diagnosis))

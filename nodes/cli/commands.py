@@ -242,11 +242,11 @@ def _detach(data: Path, plans: list[NodePlan], options: list[str], env: dict[str
         while process.poll() is None and time.monotonic() < deadline:
             try:
                 state = read_state(data)
-                told = log.read_text(encoding="utf-8")
+                text = log.read_text(encoding="utf-8")
                 # The child becomes ready just before it prints its banner.
-                if state["ready"] and state["pid"] == process.pid and told.endswith("\n"):
+                if state["ready"] and state["pid"] == process.pid and text.endswith("\n"):
                     serves = True
-                    click.echo(told, nl=False)
+                    click.echo(text, nl=False)
                     return 0
             except NoCluster:
                 pass
@@ -259,7 +259,7 @@ def _detach(data: Path, plans: list[NodePlan], options: list[str], env: dict[str
     return process.returncode or 1
 
 
-def _ask(data: Path, verb: str, name: str = "-") -> str:
+def _send_command(data: Path, verb: str, name: str = "-") -> str:
     from ..local.supervisor import NoCluster, Refused, request
 
     try:
@@ -272,7 +272,7 @@ def _ask(data: Path, verb: str, name: str = "-") -> str:
 @data_option
 def down(data: Path) -> None:
     """Stop a cluster started with `up`. Its data is kept."""
-    click.echo(_ask(data, "down"))
+    click.echo(_send_command(data, "down"))
 
 
 def _for_node(verb: str, text: str) -> Callable[..., Any]:
@@ -280,7 +280,7 @@ def _for_node(verb: str, text: str) -> Callable[..., Any]:
     @click.argument("name", metavar="NODE")
     @data_option
     def command(name: str, data: Path) -> None:
-        click.echo(_ask(data, verb, name))
+        click.echo(_send_command(data, verb, name))
 
     return command
 

@@ -282,7 +282,7 @@ def transfer(where: tuple[str, ...], endpoints: str, as_json: bool) -> None:
             raise WrongUsage(f"no group {group}; the groups are 0 to {partitions}")
         now = before = cluster.leaders().get(group)
         if before != name:
-            cluster.hand_over(group, name)
+            cluster.transfer_leadership(group, name)
             for _ in rounds(time.monotonic() + TRANSFER_S, POLL_S / 4):
                 if (now := cluster.leaders().get(group)) == name:
                     break

@@ -70,7 +70,7 @@ def node_rates(before: Sample, after: Sample) -> list[list[str]]:
 def protocol_rates(before: Sample, after: Sample) -> list[list[str]]:
     """A row of `PROTOCOLS` per protocol, over all nodes, for the interval between the samples."""
     seconds = after.at - before.at
-    answers: dict[str, list[int]] = {}
+    responses: dict[str, list[int]] = {}
     failures: dict[str, int] = {}
     operations: dict[str, int] = {}
     for _, old, new in _pairs(before.status, after.status):
@@ -81,8 +81,8 @@ def protocol_rates(before: Sample, after: Sample) -> list[list[str]]:
             buckets = _difference(
                 counted["answer"]["buckets"], known and known["answer"]["buckets"]
             )
-            total = answers.setdefault(plugin, [0] * len(buckets))
-            answers[plugin] = [a + b for a, b in zip(total, buckets, strict=True)]
+            total = responses.setdefault(plugin, [0] * len(buckets))
+            responses[plugin] = [a + b for a, b in zip(total, buckets, strict=True)]
             failed = _failures(counted) - (_failures(known) if known else 0)
             failures[plugin] = failures.get(plugin, 0) + failed
             done = counted["operations"] - (known["operations"] if known else 0)
@@ -92,11 +92,11 @@ def protocol_rates(before: Sample, after: Sample) -> list[list[str]]:
         [
             plugin,
             _rate(operations[plugin], seconds),
-            *(_milliseconds(answers[plugin], q) for q in (0.50, 0.99)),
+            *(_milliseconds(responses[plugin], q) for q in (0.50, 0.99)),
             _rate(failures[plugin], seconds),
             " ".join(f"{key} {value}" for key, value in now.get(plugin, {}).items()),
         ]
-        for plugin in sorted(answers)
+        for plugin in sorted(responses)
     ]
 
 

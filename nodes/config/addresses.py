@@ -108,18 +108,18 @@ def own_address(bind: str | None, advertise: str | None) -> str:
     """The HOST:PORT:PEERS:PUB at which peers reach a joining node. Raises ValueError if `bind` and
     `advertise` do not determine it."""
     bound = _BIND.fullmatch(parsing.address(bind or "127.0.0.1"))
-    told = _ADDRESS.fullmatch(parsing.address(advertise)) if advertise else None
+    advertised = _ADDRESS.fullmatch(parsing.address(advertise)) if advertise else None
     if bound is None:
         raise ValueError(f"{bind!r} is not HOST[:PORT[:PEERS[:PUB]]], as in 10.0.0.4:7001")
-    host = told["host"] if told else bound["host"]
+    host = advertised["host"] if advertised else bound["host"]
     if host in _WILDCARDS:
         raise ValueError(f"{host} is a wildcard; use --advertise HOST:PORT to say where "
                          "the others reach this node")  # fmt: skip
-    default = told["client"] if told else str(PORT)
+    default = advertised["client"] if advertised else str(PORT)
     listened = bound if bound["client"] else _ADDRESS.fullmatch(f"{host}:{default}")
     assert listened is not None
     ports = _ports(_endpoints(listened))
-    return ":".join([host, default if told else ports[0], *ports[1:]])
+    return ":".join([host, default if advertised else ports[0], *ports[1:]])
 
 
 def _listen_host(host: str) -> str:

@@ -164,10 +164,10 @@ def _load(path: Path, known: Mapping[str, Form]) -> dict[str, str]:
         key = toml_text.normalize_key(written)
         if key not in known:
             close = toml_text.closest_key(key, known)
-            hint = f"did you mean {close!r}?" if close else "see 'coterie node --help'"
+            notification = f"did you mean {close!r}?" if close else "see 'coterie node --help'"
             if isinstance(value, dict):
-                hint = "settings go at the top level, not in a [table]"
-            raise ValueError(f"unknown key {_shorten(written)!r}; {hint}")
+                notification = "settings go at the top level, not in a [table]"
+            raise ValueError(f"unknown key {_shorten(written)!r}; {notification}")
         if key in values:
             raise ValueError(f"{key} is set twice")
         try:

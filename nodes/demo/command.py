@@ -66,7 +66,7 @@ class LockRun:
     gap_s: float = 0.0
     """The longest time without any grant since the leader was killed."""
     succeeded: bool = False
-    went_on: asyncio.Event = field(default_factory=asyncio.Event)
+    resumed: asyncio.Event = field(default_factory=asyncio.Event)
     """Set by the first grant under the new leader."""
     headline: str = "three nodes start …"
 
@@ -82,7 +82,7 @@ class LockRun:
         if self.killed_at:
             self.gap_s = max(self.gap_s, now - max(self.granted_at, self.killed_at))
         if self.succeeded:
-            self.went_on.set()
+            self.resumed.set()
         self.granted_at = now
         seen.holder, seen.token, seen.grants = who, token, seen.grants + 1
 
@@ -91,11 +91,11 @@ class LockRun:
 
     def guarantees(self) -> dict[str, bool]:
         """Each guarantee and whether it held."""
-        went_on = self.went_on.is_set() and self.gap_s < GAP_MAX_S
+        resumed = self.resumed.is_set() and self.gap_s < GAP_MAX_S
         return {
             "no lock ever had two holders": self.overlaps == 0,
             "the tokens of each lock rise strictly": self.not_rising == 0,
-            f"grants resumed within {GAP_MAX_S:g} s": went_on,
+            f"grants resumed within {GAP_MAX_S:g} s": resumed,
             "no client saw an error": not self.errors,
             "every lock was granted repeatedly": all(
                 lock.grants > 1 for lock in self.locks.values()
@@ -188,7 +188,7 @@ async def play(run: LockRun, cluster: LocalCluster) -> None:
         successor = await asyncio.to_thread(cluster.leader)
         run.succeeded = True
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(run.went_on.wait(), GAP_MAX_S)
+            await asyncio.wait_for(run.resumed.wait(), GAP_MAX_S)
         await asyncio.sleep(AFTER_S / 2)
         run.headline = (
             f"node{successor + 1} leads; grants paused for {run.gap_s * 1000:.0f} ms; "

@@ -28,7 +28,7 @@ class DeadlockRun:
 
     ids: list[int] = field(default_factory=list)
     victims: list[int] = field(default_factory=list)
-    went_on: list[int] = field(default_factory=list)
+    resumed: list[int] = field(default_factory=list)
     cycle: list[tuple[int, int, str]] = field(default_factory=list)
     detected_s: float = 0.0
     left: int = 0
@@ -36,7 +36,7 @@ class DeadlockRun:
 
     def guarantees(self) -> dict[str, bool]:
         """Each guarantee and whether it held."""
-        one_each = len(self.victims) == len(self.went_on) == 1
+        one_each = len(self.victims) == len(self.resumed) == 1
         return {
             "a deadlock aborts the younger transaction at once": one_each
             and self.victims == [max(self.ids)]
@@ -50,19 +50,19 @@ async def take_both(
     seen: DeadlockRun, client: AsyncClient, names: tuple[str, str], meet: asyncio.Barrier
 ) -> None:
     """Take one lock, wait for the other transaction, then request its lock."""
-    asked_at = 0.0
+    requested_at = 0.0
     try:
         async with client.transaction() as transaction:
             seen.ids.append(transaction.id)
             await transaction.lock(names[0])
             await meet.wait()
-            asked_at = time.monotonic()
+            requested_at = time.monotonic()
             await transaction.lock(names[1], timeout=WAIT_S)
-            seen.went_on.append(transaction.id)
+            seen.resumed.append(transaction.id)
     except Deadlock as deadlock:
         seen.victims.append(transaction.id)
         seen.cycle = deadlock.cycle
-        seen.detected_s = time.monotonic() - asked_at
+        seen.detected_s = time.monotonic() - requested_at
 
 
 async def play(seen: DeadlockRun, cluster: LocalCluster) -> None:
@@ -92,4 +92,4 @@ def describe(seen: DeadlockRun) -> list[str]:
         f"  transaction {victim} got Deadlock after {seen.detected_s * 1000:.0f} ms; locks released"
         for victim in seen.victims
     ]
-    return lines + [f"  transaction {other} has both" for other in seen.went_on]
+    return lines + [f"  transaction {other} has both" for other in seen.resumed]

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TypeAlias
 
-from ...bus.codec import Codec, Vocabulary
+from ...bus.codec import Codec, MessageTypes
 from ...protocols.commands import CommandCodec
 from ...protocols.migrations import Migrations
 from ...protocols.placement.plugin import PlacementPlugin
@@ -88,8 +88,8 @@ def assemble(
 
 def bus_codec(plugins: Sequence[Plugin]) -> Codec:
     """The codec of a node with these plugins and raft."""
-    vocabularies = {
-        name: Vocabulary(**roles) for name, roles in Registry(plugins).vocabularies().items()
+    types_by_plugin = {
+        name: MessageTypes(**roles) for name, roles in Registry(plugins).types_by_plugin().items()
     }
-    vocabularies[Raft.name] = Vocabulary(peer=RAFT_MESSAGES)
-    return Codec(vocabularies)
+    types_by_plugin[Raft.name] = MessageTypes(peer=RAFT_MESSAGES)
+    return Codec(types_by_plugin)

@@ -32,10 +32,10 @@ from ...protocols.plugin import (
     Command,
     Failure,
     GroupId,
-    Hint,
     Message,
     Moment,
     NodeId,
+    Notification,
     Plugin,
     Query,
     Request,
@@ -59,8 +59,8 @@ class Effects(msgspec.Struct):
     records: list[Record] = []
     write_number: WriteNumber = 0
     messages: dict[tuple[NodeId, str], list[Message]] = {}
-    answers: list[tuple[Request, Sequence[Result]]] = []
-    hints: dict[tuple[Any, str], list[Hint]] = {}
+    responses: list[tuple[Request, Sequence[Result]]] = []
+    notifications: dict[tuple[Any, str], list[Notification]] = {}
     """Notifications by (client route, plugin)."""
     published: list[tuple[str, bytes, Message]] = []
     led: list[tuple[GroupId, NodeId | None, int]] = []
@@ -82,7 +82,7 @@ class Access(Protocol):
     """Permission checks; see `nodes/access/control.py`."""
 
     def admit(self, request: Request) -> Request | None: ...
-    def notification(self, client: ClientId, hint: Hint) -> Hint | None: ...
+    def notification(self, client: ClientId, notification: Notification) -> Notification | None: ...
     def finish(self, effects: Effects) -> None: ...
 
 
@@ -113,11 +113,11 @@ class Engine:
         self._plugins: dict[str, Plugin] = {plugin.name: plugin for plugin in plugins}
         self._plugins[log.name] = log
         self._others = tuple(plugins)
-        self._hint_owner = {
+        self._notification_owner = {
             message: plugin.name
             for plugin in plugins
             for message in plugin.messages
-            if issubclass(message, Hint)
+            if issubclass(message, Notification)
         }
         self._routes: OrderedDict[ClientId, Any] = OrderedDict()
         self._write_number = 0
@@ -175,7 +175,7 @@ class Engine:
                 continue
             receiver.on_message(sender, message)
 
-    def ask(self, request: Request, admitted: bool = False) -> None:
+    def on_request(self, request: Request, admitted: bool = False) -> None:
         """Deliver a client request."""
         if self.access is not None and not admitted:
             if (permitted := self.access.admit(request)) is None:
@@ -204,15 +204,15 @@ class Engine:
         elif self.refusing is not None and not isinstance(request.operations[0], Query):
             failure = self.refusing
         elif gated := self.gate.failures(request.plugin, request.group, request.operations):
-            self._effects.answers.append((select(request, list(gated)), list(gated.values())))
+            self._effects.responses.append((select(request, list(gated)), list(gated.values())))
             rest = [n for n in range(len(request.operations)) if n not in gated]
-            self.ask(select(request, rest), admitted=True)
+            self.on_request(select(request, rest), admitted=True)
             return
         else:
             self._scheduler.wake(request.plugin)
             plugin.on_request(request)
             return
-        self._effects.answers.append((request, [failure] * len(request.operations)))
+        self._effects.responses.append((request, [failure] * len(request.operations)))
 
     def disk_full(self) -> bool:
         return self.refusing is not None and self.refusing.code is Code.DISK_FULL
@@ -234,8 +234,8 @@ class Engine:
 
     def stored(self, plugin: str, group: GroupId, token: Any, outcome: Any) -> None:
         """Deliver the outcome of a store task. Call it once per task, within a turn."""
-        asker: Any = self.called(plugin)
-        asker.on_stored(group, token, outcome)
+        requester: Any = self.called(plugin)
+        requester.on_stored(group, token, outcome)
 
     def called(self, name: str) -> Plugin:
         """Return the named plugin and schedule it for the end of the turn."""
@@ -289,17 +289,17 @@ class Engine:
     def _drop(self, cause: str) -> None:
         self.dropped[cause] = self.dropped.get(cause, 0) + 1
 
-    def _tell(self, client: ClientId, hint: Hint) -> None:
+    def _notify(self, client: ClientId, notification: Notification) -> None:
         route = self._routes.get(client)
         if route is None:
             self._drop("hint_without_route")
             return
         if self.access is not None:
-            if (shown := self.access.notification(client, hint)) is None:
+            if (shown := self.access.notification(client, notification)) is None:
                 return
-            hint = shown
-        owner = self._hint_owner[type(hint)]
-        self._effects.hints.setdefault((route, owner), []).append(hint)
+            notification = shown
+        owner = self._notification_owner[type(notification)]
+        self._effects.notifications.setdefault((route, owner), []).append(notification)
 
 
 class EnginePort:
@@ -324,10 +324,13 @@ class EnginePort:
         self._engine._effects.published.append((self._plugin, topic, message))
 
     def reply(self, request: Request, results: Sequence[Result]) -> None:
-        self._engine._effects.answers.append((request, results))
+        self._engine._effects.responses.append((request, results))
 
-    def tell(self, client: ClientId, hint: Hint) -> None:
-        self._engine._tell(client, hint)
+    def notify(self, client: ClientId, notification: Notification) -> None:
+        self._engine._notify(client, notification)
+
+    def tell(self, client: ClientId, hint: Notification) -> None:
+        self.notify(client, hint)
 
     def propose(self, group: GroupId, command: Command, token: Any) -> None:
         if gated := self._engine.gate.failures(self._plugin, group, command.operations):

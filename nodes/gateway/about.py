@@ -67,13 +67,13 @@ class Caller(msgspec.Struct):
 
 
 class About:
-    """`status` is `NodeProcess.status`; `answering` counts the members that answer."""
+    """`status` is `NodeProcess.status`; `responding` counts the members that answer."""
 
     def __init__(
-        self, status: Callable[[], dict[str, Any]], answering: Callable[[], Awaitable[int]]
+        self, status: Callable[[], dict[str, Any]], responding: Callable[[], Awaitable[int]]
     ) -> None:
         self._status = status
-        self._answering = answering
+        self._responding = responding
         self.document: Callable[[], dict[str, Any]] = dict
         self.figures: Callable[[], dict[str, Any]] = dict
         """The gateway's own metrics (`Gateway.figures`)."""
@@ -84,7 +84,7 @@ class About:
         status = self._status()
         process, group = status["process"], _control(status)
         leader = group.get("leader") or None
-        answering = await self._answering()
+        responding = await self._responding()
         reasons = msgspec.convert(process["health"], list[Reason])
         trouble = "disk full" if process["disk_full"] else "unhealthy" if leader else "no quorum"
         health = Health(
@@ -96,7 +96,7 @@ class About:
             leader is not None,
             f"{status['cluster']:016x}",
             len(group.get("members", ())),
-            answering,
+            responding,
             process["durability"],
             process["insecure"],
             version("coterie"),

@@ -49,10 +49,10 @@ from ...protocols.plugin import Message, Operation
 from ...protocols.queue.messages import QueueSettings
 from ...protocols.session.messages import (
     EndSession,
-    KeepAlive,
-    KeptAlive,
     OpenSession,
+    RenewSession,
     SessionOpened,
+    SessionRenewed,
 )
 
 ATTEMPTS = 3
@@ -102,9 +102,9 @@ class Cluster:
     def lengthen(self, seconds: float) -> float:
         """Adapt a wait for a response to the distance between the nodes."""
         core = self._driver.core
-        return seconds if core is None else core.nodes.allowing_for_distance(seconds)
+        return seconds if core is None else core.nodes.allow_for_latency(seconds)
 
-    async def answering(self) -> int:
+    async def responding(self) -> int:
         """Return how many members respond right now."""
         driver = self.driver
         sent_at = now()
@@ -114,7 +114,7 @@ class Cluster:
         nodes = core.nodes
 
         def count() -> int:
-            return sum(nodes.answered_at.get(e, -1.0) >= sent_at for e in nodes.distinct())
+            return sum(nodes.responded_at.get(e, -1.0) >= sent_at for e in nodes.distinct())
 
         await driver.until(lambda: count() == len(nodes.distinct()), self.lengthen(PROBE_S))
         return count()
@@ -129,7 +129,7 @@ class Cluster:
 
     async def keep_alive(self, principal: int) -> float:
         """Renew a session and return its ttl in seconds."""
-        kept = await self._retry("session", KeepAlive(), principal, KeptAlive)
+        kept = await self._retry("session", RenewSession(), principal, SessionRenewed)
         return kept.ttl_us / 1e6
 
     async def end_session(self, principal: int) -> None:
@@ -208,10 +208,12 @@ class Cluster:
 
     def renew(self, shared: _SharedAcquire) -> None:
         """Renew a waiting caller's session. If it has expired, the acquire itself fails."""
-        call = Call("session", KeepAlive(), self._driver.future(), principal=shared.key.principal)
+        call = Call(
+            "session", RenewSession(), self._driver.future(), principal=shared.key.principal
+        )
 
         def renewed(future: asyncio.Future[object]) -> None:
-            if not future.cancelled() and isinstance(kept := future.result(), KeptAlive):
+            if not future.cancelled() and isinstance(kept := future.result(), SessionRenewed):
                 shared.renew_s = kept.ttl_us / 1e6 / RENEWALS_PER_TTL
 
         call.future.add_done_callback(renewed)
@@ -255,18 +257,18 @@ class Cluster:
     async def _retry_release(self, operation: Operation, principal: int, kind: type[M]) -> M:
         """Retry a release or commit. If a retry finds the lock gone, raise the earlier error:
         either the unanswered attempt released it, or it was revoked before that."""
-        unanswered: CoterieError | None = None
+        no_response: CoterieError | None = None
         for _ in range(ATTEMPTS):
             try:
                 return await self._request("lock", operation, principal, kind)
             except (Indeterminate, SessionExpired) as error:
-                unanswered = error
+                no_response = error
             except LockLost:
-                if unanswered is None:
+                if no_response is None:
                     raise
                 break
-        assert unanswered is not None
-        raise unanswered
+        assert no_response is not None
+        raise no_response
 
     async def _retry(self, plugin: str, operation: Message, principal: int, kind: type[M]) -> M:
         """Retry an idempotent request while its outcome is unknown."""

@@ -11,7 +11,7 @@ import re
 from typing import NamedTuple
 from urllib.parse import parse_qsl
 
-from ...protocols.lock.plugin import name_is_good
+from ...protocols.lock.plugin import is_valid_name
 from .errors import HttpError
 
 _ESCAPE = re.compile(rb"%([0-9A-Fa-f]{2})")
@@ -38,7 +38,7 @@ def split(target: str) -> Target:
 def name(raw: str) -> str:
     """Decode and validate a name. Raises `HttpError`."""
     decoded = decode(raw)
-    if not name_is_good(decoded) or any(part in (".", "..") for part in decoded.split("/")):
+    if not is_valid_name(decoded) or any(part in (".", "..") for part in decoded.split("/")):
         text = (
             f"{decoded!r} is not a valid name: use 1 to 255 bytes of UTF-8 without control "
             "characters or the segments . and .."

@@ -154,7 +154,7 @@ class QueueRoutes:
     async def stats(self, request: Request) -> Response:
         """Get a queue's statistics and settings."""
         queue = self._cluster.queue(request.name)
-        if await queue._standing() is None:
+        if await queue._get_stats() is None:
             text = f"there is no queue {request.name!r}; putting a message creates it"
             raise HttpError(404, "NotFound", text)
         return Response(msgspec.convert(await queue.stats(), QueueStats))
@@ -193,7 +193,7 @@ class QueueRoutes:
 
     async def _require_queue(self, request: Request) -> None:
         """A path that looks mistyped may use a queue, but not create one."""
-        if await self._cluster.queue(request.name)._standing() is None:
+        if await self._cluster.queue(request.name)._get_stats() is None:
             text = (
                 f"there is no route or queue {request.name!r}. Use /queue/NAME, /queue/NAME/receive"
                 " or /queue/NAME/ID/ack (nack, extend, reject), in lower case and without a final"

@@ -137,7 +137,7 @@ class Gateway:
         self._idempotency = IdempotencyCache()  # outlives the users' clients
         proxied = self._routes_through(self._cluster, options.token)
         self._proxied = {route.path for route in proxied}
-        about = About(status, self._cluster.answering)
+        about = About(status, self._cluster.responding)
         routes = [*routes_of(about, Files(), self._overview), *proxied]
         # Longest paths first, or a verb would be read as part of the name.
         self._routes = sorted(routes, key=lambda route: -route.path.count("/"))

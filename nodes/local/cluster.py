@@ -225,7 +225,7 @@ class LocalCluster:
         may still have to catch up."""
         launch, index = self._running, self._index(i)
         launch.restart(index)
-        self._await_answer(launch, index)
+        self._await_response(launch, index)
 
     def pid(self, i: int) -> int:
         """The process id of node i."""
@@ -247,7 +247,7 @@ class LocalCluster:
                 cluster.add(plan.name, plan.endpoint, *plan.peer_endpoints)
                 self._save_layout(launch)
                 launch.start(index)
-                self._await_answer(launch, index)
+                self._await_response(launch, index)
                 self._await_member(launch, cluster, index)
             except BaseException:
                 launch.remove(index)
@@ -330,7 +330,7 @@ class LocalCluster:
             raise Unavailable(f"the cluster did not start; {self._reports(launch)}")
 
     @staticmethod
-    def _await_answer(launch: Launcher, index: int) -> None:
+    def _await_response(launch: Launcher, index: int) -> None:
         if not launch.await_response(index, START_WAIT_S):
             raise Unavailable(f"the node does not answer; {launch.report(index)}")
 

@@ -147,7 +147,7 @@ class Launcher:
         deadline = time.monotonic() + wait_s
         with NodeProbe(self.keys) as probe:
             while self.running(index) and time.monotonic() < deadline:
-                if located(probe.ask([self.plans[index].endpoint], Locate())):
+                if located(probe.request([self.plans[index].endpoint], Locate())):
                     return True
         return False
 

@@ -6,7 +6,7 @@ import contextlib
 import sys
 from collections.abc import Callable, Iterator, Sequence
 
-ANSWER_WAIT_S = 0.25
+RESPONSE_WAIT_S = 0.25
 """Short, because control commands wait while the view polls."""
 
 
@@ -28,7 +28,7 @@ def live_view(endpoints: Sequence[str]) -> Iterator[Callable[[], None] | None]:
     ):
 
         def show() -> None:
-            status = observer.sample(wait_s=ANSWER_WAIT_S, read=False)
+            status = observer.sample(wait_s=RESPONSE_WAIT_S, read=False)
             live.update(Group(to_table(status, console.width), summary(status)), refresh=True)
 
         yield show

@@ -25,8 +25,8 @@ from .layout import NodePlan, is_held, load_layout, save_layout
 
 CONTROL_FILE, STATE_FILE = "up.control", "up.json"
 START_WAIT_S = 30.0
-ANSWER_WAIT_S = 15.0
-ANSWERS_KEPT = 16
+RESPONSE_WAIT_S = 15.0
+RESPONSES_KEPT = 16
 TICK_S = 1.0
 LINE_BYTES = 512
 """POSIX's minimum PIPE_BUF, so that requests are written atomically."""
@@ -62,7 +62,7 @@ class Supervisor:
         self._output = output
         self.leaving = False
         """Whether shutdown was requested."""
-        self._answers: dict[str, tuple[bool, str]] = {}
+        self._responses: dict[str, tuple[bool, str]] = {}
         self._reported: dict[int, int] = {}
         self._ready = False
         self._request = b""
@@ -140,9 +140,9 @@ class Supervisor:
             words = line.decode(errors="replace").split(" ", 2)
             if len(words) == 3 and words[1] in VERBS:
                 name, verb, node = words
-                self._answers[name] = self._execute(verb, node)
-                while len(self._answers) > ANSWERS_KEPT:
-                    del self._answers[next(iter(self._answers))]
+                self._responses[name] = self._execute(verb, node)
+                while len(self._responses) > RESPONSES_KEPT:
+                    del self._responses[next(iter(self._responses))]
         self._report_deaths()
         self._save_state()
 
@@ -212,7 +212,7 @@ class Supervisor:
             pid = self.launch.pid(index) if running else None
             nodes.append({"name": plan.name, "endpoint": plan.endpoint, "pid": pid, "state": state})
         content = {
-            "pid": os.getpid(), "ready": self._ready, "nodes": nodes, "answers": self._answers,
+            "pid": os.getpid(), "ready": self._ready, "nodes": nodes, "answers": self._responses,
         }  # fmt: skip
         temporary = self._directory / f".{STATE_FILE}.new"
         # The nodes survive a full disk, so the supervisor must too.
@@ -249,14 +249,14 @@ def request(directory: Path, verb: str, node: str = "-") -> str:
         os.write(control, line)
     finally:
         os.close(control)
-    deadline = time.monotonic() + ANSWER_WAIT_S
+    deadline = time.monotonic() + RESPONSE_WAIT_S
     while time.monotonic() < deadline:
         with contextlib.suppress(NoCluster):
-            answer = read_state(directory)["answers"].get(name)
-            if answer is not None and verb != "down":
-                if answer[0]:
-                    return str(answer[1])
-                raise Refused(answer[1])
+            response = read_state(directory)["answers"].get(name)
+            if response is not None and verb != "down":
+                if response[0]:
+                    return str(response[1])
+                raise Refused(response[1])
         if not is_held(directory):
             if verb == "down":
                 return "all nodes have stopped; the data stays"

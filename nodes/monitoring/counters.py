@@ -12,7 +12,7 @@ from typing import Any
 
 from ...protocols.errors import Code
 from ...protocols.labels import label_of
-from ...protocols.plugin import Failure, Hint, Request, Result
+from ...protocols.plugin import Failure, Notification, Request, Result
 
 BOUNDS_S = (
     0.0001, 0.0002, 0.0003, 0.0005, 0.00075, 0.001, 0.0015, 0.002, 0.003, 0.005, 0.0075,
@@ -63,7 +63,7 @@ def quantile_s(buckets: Sequence[int], q: float) -> float:
     return BOUNDS_S[-1]
 
 
-class Answers:
+class ResponseCounters:
     """One plugin's responses: latency, result types and failure codes."""
 
     __slots__ = ("failures", "kinds", "seconds")
@@ -90,8 +90,8 @@ class Counters:
         self.operations = 0
         self.operations_max = 0
         self.dropped: Counter[str] = Counter()
-        self._answers: dict[str, Answers] = {}
-        self._hints: dict[str, int] = {}
+        self._responses: dict[str, ResponseCounters] = {}
+        self._notifications: dict[str, int] = {}
 
     def turn(self, seconds: float, operations: int) -> None:
         """Record a turn's duration and the number of operations it received."""
@@ -100,12 +100,14 @@ class Counters:
         if operations > self.operations_max:
             self.operations_max = operations
 
-    def answered(self, answers: Iterable[tuple[Request, Sequence[Result]]], now: float) -> None:
+    def record_responses(
+        self, responses: Iterable[tuple[Request, Sequence[Result]]], now: float
+    ) -> None:
         """Record the responses sent at `now`."""
-        for request, results in answers:
-            counted = self._answers.get(request.plugin)
+        for request, results in responses:
+            counted = self._responses.get(request.plugin)
             if counted is None:
-                counted = self._answers[request.plugin] = Answers()
+                counted = self._responses[request.plugin] = ResponseCounters()
             counted.seconds.observe(now - request.received_s)
             kinds = counted.kinds
             if len(results) == 1:
@@ -119,11 +121,11 @@ class Counters:
             if failed:
                 counted.failures.update(r.code for r in results if type(r) is Failure)
 
-    def answers_of(self, plugin: str) -> Answers:
-        return self._answers.get(plugin) or Answers()
+    def responses_of(self, plugin: str) -> ResponseCounters:
+        return self._responses.get(plugin) or ResponseCounters()
 
-    def hinted(self, plugin: str, hints: Sequence[Hint]) -> None:
-        self._hints[plugin] = self._hints.get(plugin, 0) + len(hints)
+    def record_notifications(self, plugin: str, notifications: Sequence[Notification]) -> None:
+        self._notifications[plugin] = self._notifications.get(plugin, 0) + len(notifications)
 
     def status(self) -> dict[str, Any]:
         """The counters as JSON types."""
@@ -134,6 +136,6 @@ class Counters:
             "operations_a_turn_mean": round(self.operations / turns, 3) if turns else 0.0,
             "operations_a_turn_max": self.operations_max,
             "turn": self.turns.status(),
-            "answers": {plugin: one.status() for plugin, one in sorted(self._answers.items())},
-            "hints": dict(sorted(self._hints.items())),
+            "answers": {plugin: one.status() for plugin, one in sorted(self._responses.items())},
+            "hints": dict(sorted(self._notifications.items())),
         }

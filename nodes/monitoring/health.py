@@ -17,7 +17,7 @@ from ...protocols.raft.group import FOREVER, Group, Role
 from ...protocols.raft.plugin import Raft
 from ...protocols.raft.replication import VERIFY_EVERY_BEATS
 from ...protocols.records import VOTERS_MAX, Member
-from .reasons import Cause, Reason, foreign_cluster, group_reasons, unheard
+from .reasons import Cause, Reason, foreign_cluster, group_reasons, unresponsive_peers
 
 POLL_S = 0.25
 """How often to call `check`. Rarer calls shorten the allowances."""
@@ -52,7 +52,7 @@ class _Progress:
         self._current_as_of = self._excused_at = -FOREVER
         verify_s = VERIFY_EVERY_BEATS * group.settings.heartbeat_s
         self._appends_s = max(LAG_S, self._election_s + 2 * verify_s)
-        self.unheard = False
+        self.isolated = False
         """It has long followed a leader that sends no appends."""
 
     def check(self, now: float, idle_appends: bool) -> Cause | None:
@@ -63,7 +63,7 @@ class _Progress:
         if group.leader is None:
             self._leaderless_at, self._led_since = now, FOREVER
         else:
-            self._led_at = now if group.role is Role.LEADER else group.heard_at
+            self._led_at = now if group.role is Role.LEADER else group.last_contact_at
             self._led_since = min(self._led_since, now)
         if now - self._led_at > self._election_s:
             self._goal, self._current_as_of = None, -FOREVER
@@ -73,8 +73,8 @@ class _Progress:
             self._goal = _last_known(group), now
             self._check_goal()
         since = now - self._appends_s
-        silent = idle_appends and max(group.append_heard_at, self._excused_at) < since
-        self.unheard = silent and self._led_since < since
+        silent = idle_appends and max(group.last_append_at, self._excused_at) < since
+        self.isolated = silent and self._led_since < since
         if silent:
             return Cause.BEHIND
         if group.guard is not None:  # restarted or rolled back, and its vote is still restricted
@@ -101,7 +101,7 @@ class _Progress:
         # that sends none for long has nothing for us.
         return (
             group.role is Role.LEADER
-            or group.append_heard_at > self._leaderless_at
+            or group.last_append_at > self._leaderless_at
             or now - self._led_since > self._election_s
         )
 
@@ -127,11 +127,11 @@ class HealthMonitor:
             for row, nodes in zip(table.groups.values(), target, strict=True):
                 cause = self._partition_cause(row, self._node in nodes, lag.get(row.group), now)
                 causes.append((row.group, cause))
-        cut_off = [n for n, cause in causes if cause is Cause.BEHIND and self._unheard(n)]
+        cut_off = [n for n, cause in causes if cause is Cause.BEHIND and self._isolated(n)]
         reasons = list(self._node_reasons(table))
         reasons += group_reasons((pair for pair in causes if pair[0] not in cut_off), self._node)
         if cut_off:
-            reasons.append(unheard(self._node, cut_off))
+            reasons.append(unresponsive_peers(self._node, cut_off))
         self._proven |= not reasons
         return reasons
 
@@ -142,8 +142,8 @@ class HealthMonitor:
         idle_appends = groups[CONTROL].replica.moment.cluster_version >= IDLE_APPENDS_VERSION
         return {n: progress.check(now, idle_appends) for n, progress in self._progress.items()}
 
-    def _unheard(self, group: GroupId) -> bool:
-        return self._progress[group].unheard and group not in self._raft.snapshots.incoming
+    def _isolated(self, group: GroupId) -> bool:
+        return self._progress[group].isolated and group not in self._raft.snapshots.incoming
 
     def _node_reasons(self, table: PlacementTable) -> Iterator[Reason]:
         """The problems that do not belong to one group."""
@@ -155,10 +155,10 @@ class HealthMonitor:
             silent = ", ".join(self._raft.bootstrap.waiting_for())
             step = f"if this lasts, check that it can reach {silent or 'its peers'}"
             if silent:
-                step += f". If they already form a cluster, {self._raft.bootstrap.how_to_add()}"
+                step += f". If they already form a cluster, {self._raft.bootstrap.join_advice()}"
             elif self._raft.cluster and self._raft.configuration() is None:
                 # Peers whose settings list a removed node still tell it their cluster id.
-                step += f". If it is not a member, {self._raft.bootstrap.how_to_add()}"
+                step += f". If it is not a member, {self._raft.bootstrap.join_advice()}"
             yield Reason(Cause.JOINING, message, step)
 
     def _control_cause(self, table: PlacementTable, lag: Cause | None) -> Cause | None:

@@ -13,10 +13,10 @@ PERIOD_S = 5.0
 SAMPLES = 60
 PLUGINS = ("lock", "queue", "mesi")
 BACKGROUND = (
-    queue.Attended,
-    queue.Looked,
+    queue.CreditUpdated,
+    queue.QueueStatsList,
     queue.Peeked,
-    mesi.Attended,
+    mesi.NearResponse,
     mesi.CacheList,
     mesi.Inspected,
 )
@@ -36,9 +36,9 @@ class History:
 
     def _sample(self) -> None:
         self._loop.call_later(PERIOD_S, self._sample)
-        now, answers = self._loop.time(), [self._counters.answers_of(name) for name in PLUGINS]
-        totals = [sum(n for k, n in a.kinds.items() if k not in BACKGROUND) for a in answers]
-        totals += map(sum, zip(*(one.seconds.buckets for one in answers), strict=True))
+        now, responses = self._loop.time(), [self._counters.responses_of(name) for name in PLUGINS]
+        totals = [sum(n for k, n in a.kinds.items() if k not in BACKGROUND) for a in responses]
+        totals += map(sum, zip(*(one.seconds.buckets for one in responses), strict=True))
         new = [total - before for total, before in zip(totals, self._totals, strict=True)]
         rates = [round(count / (now - self._at), 1) for count in new[: len(PLUGINS)]]
         buckets = new[len(PLUGINS) :] if any(rates) else []

@@ -97,18 +97,18 @@ def _times(histogram: Mapping[str, Any]) -> dict[str, float]:
 
 
 def _protocols(status: Mapping[str, Any]) -> dict[str, Any]:
-    answers, hints = status["process"]["answers"], status["process"]["hints"]
+    responses, notifications = status["process"]["answers"], status["process"]["hints"]
     protocols: dict[str, Any] = {}
     for plugin in (key for key in status if key not in PLUGINLESS):
         report = dict(status[plugin])
-        answered = answers.get(plugin)
-        if answered is not None:
-            report["operations"] = answered["operations"]
-            report["results"] = answered["results"]
-            report["failures"] = answered["failures"]
-            report["answers"] = {"count": answered["answer"]["count"], **_times(answered["answer"])}
-        if plugin in hints:
-            report["hints"] = hints[plugin]
+        counted = responses.get(plugin)
+        if counted is not None:
+            report["operations"] = counted["operations"]
+            report["results"] = counted["results"]
+            report["failures"] = counted["failures"]
+            report["answers"] = {"count": counted["answer"]["count"], **_times(counted["answer"])}
+        if plugin in notifications:
+            report["hints"] = notifications[plugin]
         protocols[plugin] = report
     return protocols
 

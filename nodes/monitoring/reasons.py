@@ -97,7 +97,7 @@ def disk_full(node: str) -> Reason:
     return Reason(Cause.DISK_FULL, f"the disk of {node} is full", step)
 
 
-def unheard(node: str, groups: list[int]) -> Reason:
+def unresponsive_peers(node: str, groups: list[int]) -> Reason:
     return Reason(
         Cause.BEHIND,
         f"{node} gets heartbeats but no entries in {describe_groups(groups)}, so its responses do"

@@ -313,11 +313,11 @@ class NodeProcess:
 
     def _take_turn(self) -> None:
         began = monotonic_s()
-        self._sockets.attended = True
+        self._sockets.in_turn = True
         operations = self._turns.run(began)
         ended = monotonic_s()
         self._counters.turn(ended - began, operations)
-        self._sockets.attended = False
+        self._sockets.in_turn = False
         if self._sockets.pending():
             self._schedule()
         self._set_timer(ended)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
-from ...bus.codec import Ask, Codec, PeerFrame, Publish
+from ...bus.codec import Codec, PeerFrame, PublishFrame, RequestFrame
 from ...bus.frame import Kind, Malformed, VersionMismatch, version_notice
 from ...bus.publications import Gaps
 from ...protocols.plugin import Request
@@ -26,7 +26,7 @@ MISMATCH_S = 5.0
 
 PEER_KINDS = (Kind.PEER,)
 PUBLISHED_KINDS = (Kind.PUBLISH,)
-CLIENT_KINDS = (Kind.ASK,)
+CLIENT_KINDS = (Kind.REQUEST,)
 
 
 class Sockets(Protocol):
@@ -115,7 +115,7 @@ class Receiver:
             except Malformed as malformed:
                 self._drop(malformed.reason)
                 continue
-            assert isinstance(envelope, Publish)
+            assert isinstance(envelope, PublishFrame)
             sender, incarnation = envelope.sender, envelope.incarnation
             missing = self._gaps.record(sender, incarnation, plugin, topic, envelope.number)
             if missing:
@@ -132,7 +132,7 @@ class Receiver:
             for route, frame in received:
                 frames += 1
                 try:
-                    plugin, _, ask = self._codec.decode(
+                    plugin, _, request = self._codec.decode(
                         frame, engine.identity.cluster, CLIENT_KINDS, first_contact=True
                     )
                 except Malformed as malformed:
@@ -140,20 +140,20 @@ class Receiver:
                         self._sockets.send_client(route, version_notice())
                     self._drop(malformed.reason)
                     continue
-                assert isinstance(ask, Ask)
-                operations += len(ask.operations)
-                engine.ask(
+                assert isinstance(request, RequestFrame)
+                operations += len(request.operations)
+                engine.on_request(
                     Request(
                         plugin,
-                        ask.client,
-                        ask.session,
-                        ask.group,
-                        ask.done_below,
-                        ask.not_after_us,
-                        ask.sequences,
-                        ask.operations,
+                        request.client,
+                        request.session,
+                        request.group,
+                        request.done_below,
+                        request.not_after_us,
+                        request.sequences,
+                        request.operations,
                         route,
-                        ask.principals,
+                        request.principals,
                         began,
                     )
                 )

@@ -12,7 +12,7 @@ from typing import Any, Protocol
 from ...bus.codec import Codec, TooLarge
 from ...bus.publications import Numbering
 from ...protocols.errors import Code
-from ...protocols.plugin import Failure, Hint, Message, Request, Result
+from ...protocols.plugin import Failure, Message, Notification, Request, Result
 from ..engine.engine import Effects, Engine
 from ..monitoring import logs
 from ..monitoring.counters import Counters
@@ -46,30 +46,32 @@ class Sender:
             self.send_peers(engine, effects.messages)
         if effects.published:
             self.publish(engine, effects.published)
-        if effects.answers or effects.hints:
-            self.send_clients(engine, effects.answers, effects.hints)
+        if effects.responses or effects.notifications:
+            self.send_clients(engine, effects.responses, effects.notifications)
 
     def send_clients(
         self,
         engine: Engine,
         responses: Responses,
-        notifications: Mapping[tuple[Any, str], list[Hint]],
+        notifications: Mapping[tuple[Any, str], list[Notification]],
     ) -> None:
         cluster = engine.identity.cluster
         outgoing: dict[bytes, list[bytes]] = {}
         if responses:
-            self._counters.answered(responses, self._clock())
-            self._answer(cluster, responses, outgoing)
-        for (route, plugin), hints in notifications.items():
-            outgoing.setdefault(route, []).extend(self._notifications(cluster, plugin, hints))
+            self._counters.record_responses(responses, self._clock())
+            self._respond(cluster, responses, outgoing)
+        for (route, plugin), pushed in notifications.items():
+            outgoing.setdefault(route, []).extend(self._notifications(cluster, plugin, pushed))
         for route, frames in outgoing.items():
             if frames:
                 self._sockets.send_client(route, *frames)
 
-    def _notifications(self, cluster: int, plugin: str, hints: Sequence[Hint]) -> list[bytes]:
-        self._counters.hinted(plugin, hints)
+    def _notifications(
+        self, cluster: int, plugin: str, notifications: Sequence[Notification]
+    ) -> list[bytes]:
+        self._counters.record_notifications(plugin, notifications)
         try:
-            return self._codec.encode_tell(plugin, cluster, hints)
+            return self._codec.encode_notification(plugin, cluster, notifications)
         except TooLarge as error:  # notifications may be lost
             self._counters.dropped["too_large_to_tell"] += 1
             logs.log(logs.error, "cannot notify a client", plugin=plugin, reason=error)
@@ -118,7 +120,7 @@ class Sender:
                 continue
             self._sockets.publish(topic, frame)
 
-    def _answer(
+    def _respond(
         self, cluster: int, responses: Responses, outgoing: dict[bytes, list[bytes]]
     ) -> None:
         merged: dict[tuple[bytes, str, int], tuple[list[int], list[Result]]] = {}
@@ -130,12 +132,14 @@ class Sender:
             else:
                 into[0].extend(request.sequences)
                 into[1].extend(results)
-        for (route, plugin, group), (sequences, answered) in merged.items():
+        for (route, plugin, group), (sequences, merged_results) in merged.items():
             try:
-                frames = self._codec.encode_answer(plugin, cluster, group, sequences, answered)
+                frames = self._codec.encode_response(
+                    plugin, cluster, group, sequences, merged_results
+                )
             except (TooLarge, OverflowError) as error:  # a plugin's integer may exceed 64 bits
                 failure = Failure(Code.TOO_LARGE, f"the answer is too large: {error}")
-                frames = self._codec.encode_answer(
+                frames = self._codec.encode_response(
                     plugin, cluster, group, sequences, [failure] * len(sequences)
                 )
             outgoing.setdefault(route, []).extend(frames)

@@ -13,7 +13,7 @@ from ...protocols.snapshot import DamagedSnapshot, Reader, UnknownFormat
 from ..config.configuration import NodeConfiguration
 from ..storage.data_directory import Storage
 
-ASK_S = 1.0
+PROBE_TIMEOUT_S = 1.0
 
 
 def choose_store(configuration: NodeConfiguration, storage: Storage) -> tuple[str, ...]:
@@ -29,7 +29,7 @@ def choose_store(configuration: NodeConfiguration, storage: Storage) -> tuple[st
         from ..admin.probe import running_members
 
         peers = [p.client_endpoint for p in configuration.peers if p.name != configuration.name]
-        members = running_members(peers, configuration.keys or "", ASK_S)
+        members = running_members(peers, configuration.keys or "", PROBE_TIMEOUT_S)
         external = all(("mesi", EXTERNAL) in member.supported for member in members)
     return configuration.initial_store if external else ()
 

@@ -51,7 +51,7 @@ class Writer(Protocol):
 class StoreTasks(Protocol):
     """The part of `StoreDispatcher` used here."""
 
-    def carry_out(self, tasks: Sequence[Submission]) -> None: ...
+    def execute(self, tasks: Sequence[Submission]) -> None: ...
     def deliver(self, engine: Engine) -> None: ...
 
 
@@ -101,7 +101,7 @@ class TurnRunner:
         if self.leaving_until is not None:
             self._transfer_leaderships(self.leaving_until)
         if self.space.failure is not None or writer.hangs:
-            self.maintenance.hand_over(engine)
+            self.maintenance.transfer_leaderships(engine)
         self._execute(engine.end())
         self.maintenance.work(self.clock())
         return operations
@@ -136,5 +136,5 @@ class TurnRunner:
         if effects.disk_tasks:
             self.maintenance.submit(effects.disk_tasks)
         if effects.store_tasks:
-            self.store.carry_out(effects.store_tasks)
+            self.store.execute(effects.store_tasks)
         self.after_effects(effects)

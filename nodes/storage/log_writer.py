@@ -132,7 +132,7 @@ class LogWriter:
             return taken, True
         return taken, False
 
-    def _write_all(self, writes: list[Write], go_on: bool) -> bool:
+    def _write_all(self, writes: list[Write], keep_running: bool) -> bool:
         """Write them as one batch."""
         if writes:
             records = [record for _, records in writes for record in records]
@@ -153,8 +153,8 @@ class LogWriter:
             try:
                 self._maintain_segments()
             except DiskFull as error:
-                return self._wait_for_space(error) and go_on
-        return go_on
+                return self._wait_for_space(error) and keep_running
+        return keep_running
 
     def _wait_for_space(self, error: DiskFull) -> bool:
         """Retry a stalled write until it succeeds. Returns False if the writer closes first."""

@@ -20,7 +20,7 @@ SLICE_S, REST_S = 0.002, 0.006
 """A slice of snapshot encoding and the pause after it. Nodes snapshot at the same entry and may
 share a machine, so the pause leaves CPU for clients."""
 
-HAND_OVER_S = 5.0
+TRANSFER_INTERVAL_S = 5.0
 """The interval between leadership transfers on a full disk. The next leader's disk may be full too,
 and each election uses some of the remaining space."""
 
@@ -44,7 +44,7 @@ class DiskMaintenance:
         self._schedule = schedule
         self._results: list[tuple[str, tuple[Any, ...]]] = []
         self._rests_until: float | None = None
-        self._hands_over_at = 0.0
+        self._next_transfer_at = 0.0
         self.on_full = on_full
         self.on_failed = on_failed
 
@@ -71,10 +71,10 @@ class DiskMaintenance:
             for name, arguments in results:
                 getattr(engine.log, name)(*arguments)
 
-    def hand_over(self, engine: Engine) -> None:
+    def transfer_leaderships(self, engine: Engine) -> None:
         """Transfer leaderships because the disk is full or hangs. Call within a turn."""
-        if engine.now >= self._hands_over_at and not engine.log.transfer():
-            self._hands_over_at = engine.now + HAND_OVER_S
+        if engine.now >= self._next_transfer_at and not engine.log.transfer():
+            self._next_transfer_at = engine.now + TRANSFER_INTERVAL_S
 
     def close(self) -> None:
         self._tasks.close()

@@ -121,7 +121,7 @@ def _replay(sources: Mapping[GroupId, Source], replicas: Replicas) -> Iterator[t
             restore(replica, blocks(copy.file))
         for entry in copy.entries:
             replica.apply(entry)
-            replica.take_hints()
+            replica.take_notifications()
         if group == CONTROL:
             if not partition_count(replica):  # this copy ends before they were created
                 place_partitions(replica, configuration.members, Settings().partitions)

@@ -19,7 +19,7 @@ import msgspec
 from ...protocols.mesi.machine import CacheMachine
 from ...protocols.migrations import UnsupportedVersion
 from ...protocols.placement.machine import PlacementTable
-from ...protocols.placement.messages import Found
+from ...protocols.placement.messages import CreatePartitions
 from ...protocols.placement.plugin import REPLICATION
 from ...protocols.placement.ring import place
 from ...protocols.plugin import CONTROL, GroupId, Moment
@@ -179,7 +179,7 @@ def place_partitions(
     names = tuple(member.node for member in members)
     table = replica.machines["placement"] = PlacementTable()
     placement = place(names, partitions, REPLICATION)
-    table.apply(Moment(), Found(REPLICATION, members, placement))
+    table.apply(Moment(), CreatePartitions(REPLICATION, members, placement))
     return table
 
 

@@ -41,7 +41,7 @@ class CorruptSnapshot(CorruptLog):
         self.reason = reason
 
 
-class Kept(NamedTuple):
+class GroupSnapshot(NamedTuple):
     """A snapshot and its group."""
 
     group: GroupId
@@ -53,12 +53,12 @@ def file_name(group: GroupId, snapshot: Snapshot) -> str:
     return "-".join(map(str, parts)) + _SUFFIX
 
 
-def parse_name(name: str) -> Kept | None:
+def parse_name(name: str) -> GroupSnapshot | None:
     """Parse a snapshot's file name. Returns None for other files."""
     try:
         group, index, term, size, digest = name.removesuffix(_SUFFIX).split("-")
         snapshot = Snapshot(int(index), int(term), int(size), bytes.fromhex(digest))
-        kept = Kept(int(group), snapshot)
+        kept = GroupSnapshot(int(group), snapshot)
     except ValueError:
         return None
     return kept if file_name(*kept) == name else None
@@ -82,7 +82,7 @@ class SnapshotStore:
         `CorruptSnapshot` if a current one is missing."""
         kept = self._kept()
         for group, snapshot in named.items():
-            if Kept(group, snapshot) not in kept:
+            if GroupSnapshot(group, snapshot) not in kept:
                 raise CorruptSnapshot(group, snapshot, "is missing")
         for name in self._disk.names():
             if name.endswith(_UNFINISHED):
@@ -172,7 +172,7 @@ class SnapshotStore:
         """Remove all snapshots of a group."""
         self._remove(group, [each.snapshot for each in self._kept() if each.group == group])
 
-    def _kept(self) -> list[Kept]:
+    def _kept(self) -> list[GroupSnapshot]:
         """The snapshots there are, by group and age."""
         found = [parse_name(name) for name in self._disk.names()]
         return sorted(

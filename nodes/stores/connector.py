@@ -124,7 +124,7 @@ class Connector:
     async def _update_primary(self, sentinel: SentinelUrl) -> str:
         """Ask the sentinels and return the primary's URL. Raises `NotConnected`."""
         before = self._primary
-        named = await _ask_sentinels(sentinel)
+        named = await _query_sentinels(sentinel)
         complete = len(named) == len(sentinel.sentinels) and self._primary == before
         self._primary = choose_primary(self._primary, named, complete)
         if not self._primary.url:
@@ -186,10 +186,10 @@ async def _inspect(url: str) -> _Server:
     return _Server(url, mode, about.get("role") != "slave", about.get("run_id", url))
 
 
-async def _ask_sentinels(sentinel: SentinelUrl) -> list[Primary]:
+async def _query_sentinels(sentinel: SentinelUrl) -> list[Primary]:
     """Return the responses of those that answer; at least one."""
 
-    async def ask(url: str) -> Primary:
+    async def query(url: str) -> Primary:
         service = sentinel.service
         async with _open(url) as client:
             state = _pairs(await _command(client, "SENTINEL", "MASTER", service))
@@ -198,7 +198,7 @@ async def _ask_sentinels(sentinel: SentinelUrl) -> list[Primary]:
         return Primary(int(state[b"config-epoch"]), sentinel.primary(host.decode(), int(port)))
 
     try:
-        return await _successes(map(ask, sentinel.sentinels))
+        return await _successes(map(query, sentinel.sentinels))
     except ERRORS as error:
         raise NotConnected(f"no sentinel names the primary of {sentinel.service!r}") from error
 

@@ -30,7 +30,7 @@ LATE = Failure(Code.STORE_UNSURE, f"the store did not answer within {TASK_S:g} s
 
 
 class Store(Protocol):
-    async def carry_out(self, group: GroupId, task: Any) -> Any:
+    async def execute(self, group: GroupId, task: Any) -> Any:
         """Return the task's outcome or a `Failure`; an exception is a bug.
 
         NO_STORE means that the task will never take effect, STORE_UNSURE that it still may.
@@ -62,7 +62,7 @@ class StoreDispatcher:
         self._counts: Counter[str] = Counter()
         self._duration = Histogram()
 
-    def carry_out(self, tasks: Sequence[Submission]) -> None:
+    def execute(self, tasks: Sequence[Submission]) -> None:
         for submission in tasks:
             if self._store is None:
                 self._end(submission, NONE)
@@ -121,7 +121,7 @@ class StoreDispatcher:
         began = self._loop.time()
         try:
             async with asyncio.timeout(TASK_S):
-                outcome = await self._store.carry_out(group, task)
+                outcome = await self._store.execute(group, task)
         except TimeoutError:
             outcome = LATE
         except Exception as error:

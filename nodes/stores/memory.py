@@ -15,21 +15,21 @@ from ...protocols.mesi.store import (
     NEWER,
     SAME_END,
     STEP_KEYS,
+    CountKeys,
     Fenced,
-    Keep,
-    Kept,
+    KeyCount,
     Load,
     Loaded,
     Outcome,
     Prune,
     Pruned,
     RaiseFence,
+    RowToSave,
     Save,
     Scan,
     Scanned,
     Stored,
-    Tallied,
-    Tally,
+    StoredValue,
     Task,
     Wipe,
     Wiped,
@@ -79,7 +79,7 @@ class MemoryStore:
         self._highest.clear()
         self._rows.clear()
 
-    def carry_out(self, group: GroupId, task: Task) -> Outcome | Failure:
+    def execute(self, group: GroupId, task: Task) -> Outcome | Failure:
         if type(task) is RaiseFence:
             return self._raise(group, task)
         fence = self._fences.get(group)
@@ -94,18 +94,18 @@ class MemoryStore:
             return Loaded(run, tuple(_loaded(rows, task.names, now)), self.refusal)
         if type(task) is Scan:
             return _scan(run, rows, task, now)
-        if type(task) is Tally:
+        if type(task) is CountKeys:
             live = [
                 name for name, row in rows.items() if row.value is not None and now < row.until_s
             ]
-            return Tallied(run, sum(cache == task.cache for cache, _ in live), 0)
+            return KeyCount(run, sum(cache == task.cache for cache, _ in live), 0)
         if type(task) is Prune:
             for name in [name for name, row in rows.items() if row.until_s <= now][:STEP_KEYS]:
                 del rows[name]
             return Pruned(run, _prune_in_us(rows.values(), now))
         if type(task) is Wipe:
             found = _scan(run, rows, Scan(task.cache, task.after, STEP_KEYS), now)
-            keeps = tuple(Keep(task.cache, key, task.up_to, None) for key in found.keys)
+            keeps = tuple(RowToSave(task.cache, key, task.up_to, None) for key in found.keys)
             count = sum(rows[task.cache, key].version <= task.up_to for key in found.keys)
             return self._write(group, keeps, task, now) or Wiped(run, count, found.after)
         assert type(task) is Save
@@ -113,7 +113,7 @@ class MemoryStore:
         return failure or Stored(run, self.refusal, _prune_in_us(rows.values(), now))
 
     def _write(
-        self, group: GroupId, keeps: Iterable[Keep], task: Save | Wipe, now: float
+        self, group: GroupId, keeps: Iterable[RowToSave], task: Save | Wipe, now: float
     ) -> Failure | None:
         rows, failure = self._rows[group], None
         for keep in keeps:
@@ -140,7 +140,7 @@ class MemoryStore:
         return Fenced(run, fence is None, self.refusal, wait_us, self.failover_epoch)
 
 
-def _save(rows: Rows, keep: Keep, found: Row | None, now: float) -> None:
+def _save(rows: Rows, keep: RowToSave, found: Row | None, now: float) -> None:
     name = (keep.cache, keep.key)
     if keep.value is not None and keep.ttl_us == SAME_END:
         if found is not None:
@@ -178,7 +178,7 @@ def _live(rows: Rows, name: Name, now: float) -> Row | None:
     return row if row is not None and now < row.until_s else None
 
 
-def _loaded(rows: Rows, names: Iterable[Name], now: float) -> Iterator[Kept | None]:
+def _loaded(rows: Rows, names: Iterable[Name], now: float) -> Iterator[StoredValue | None]:
     size = 0
     for name in names:
         if size >= LOADED_BYTES:
@@ -188,8 +188,8 @@ def _loaded(rows: Rows, names: Iterable[Name], now: float) -> Iterator[Kept | No
         yield _kept(row, now)
 
 
-def _kept(row: Row | None, now: float) -> Kept | None:
+def _kept(row: Row | None, now: float) -> StoredValue | None:
     if row is None or row.value is None:
         return None
     ttl_us = -1 if row.until_s == float("inf") else round((row.until_s - now) * 1e6)
-    return Kept(row.version, row.value, ttl_us)
+    return StoredValue(row.version, row.value, ttl_us)

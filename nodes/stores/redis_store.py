@@ -28,21 +28,21 @@ from ...protocols.errors import Code
 from ...protocols.mesi.store import (
     NEWER,
     STEP_KEYS,
+    CountKeys,
     Fenced,
-    Keep,
-    Kept,
+    KeyCount,
     Load,
     Loaded,
     Outcome,
     Prune,
     Pruned,
     RaiseFence,
+    RowToSave,
     Save,
     Scan,
     Scanned,
     Stored,
-    Tallied,
-    Tally,
+    StoredValue,
     Task,
     Wipe,
     Wiped,
@@ -140,12 +140,12 @@ class RedisStore:
         """Run `check` periodically until `close`."""
         self._monitor = loop.create_task(self._check_periodically())
 
-    async def carry_out(self, group: GroupId, task: Task) -> Outcome | Failure:
+    async def execute(self, group: GroupId, task: Task) -> Outcome | Failure:
         at = self._partitions.get(group)
         if at is None:
             at = self._partitions[group] = _Partition(self._cluster(), group)
         try:
-            return await self._carry_out(at, task)
+            return await self._execute(at, task)
         except _Refused as refused:
             outranked = type(task) is RaiseFence and task.still_leader
             if refused.outcome is NEWER or (outranked and refused.outcome is FENCED_OUT):
@@ -224,7 +224,7 @@ class RedisStore:
 
     # Tasks
 
-    async def _carry_out(self, at: _Partition, task: Task) -> Outcome:
+    async def _execute(self, at: _Partition, task: Task) -> Outcome:
         if type(task) is RaiseFence:
             return await self._raise_fence(at, task)
         if type(task) is Load:
@@ -233,9 +233,9 @@ class RedisStore:
             return Loaded(run, tuple(map(decode_row, found[::2], found[1::2])), at.refusal)
         if type(task) is Save:
             return await self._save(at, task)
-        if type(task) is Tally:
+        if type(task) is CountKeys:
             run, _, (count,) = await self._run(at, _TALLY, [at.fence, *at.sets(task.cache)], [""])
-            return Tallied(run, count, 0)
+            return KeyCount(run, count, 0)
         if type(task) is Scan:
             return await self._scan(at, "", task)
         if type(task) is Prune:
@@ -299,16 +299,16 @@ class RedisStore:
         # A concurrent write could raise the stamp of a rolled-back server and hide the loss.
         async with at.writing if writes and at.needs_stamps else nullcontext():
             stamp = arguments[0] + number(next(self._stamps)) if writes else ""
-            epoch, answer = await self._evaluate(
+            epoch, response = await self._evaluate(
                 script, [*keys, at.stamp], [*arguments, at.acknowledged, stamp]
             )
-            if answer[0] != b"ok":
-                raise _Refused(_REFUSALS[answer[0]])
+            if response[0] != b"ok":
+                raise _Refused(_REFUSALS[response[0]])
             at.acknowledged = stamp or at.acknowledged
-        at.needs_stamps = answer[1].startswith(b"/")
-        at.refusal = self._refusal(answer[2])
+        at.needs_stamps = response[1].startswith(b"/")
+        at.refusal = self._refusal(response[2])
         # Without INFO, only the epoch shows a failover that lost nothing.
-        return _Reply(f"{answer[1].decode()}/{epoch or 0}", epoch, answer[3:])
+        return _Reply(f"{response[1].decode()}/{epoch or 0}", epoch, response[3:])
 
     async def _evaluate(
         self, script: _Script, keys: list[Any], arguments: list[Any]
@@ -372,19 +372,19 @@ def number(value: int) -> str:
     return f"{value:0{scripts.VERSION_DIGITS}d}"
 
 
-def save_arguments(row: Keep) -> list[Any]:
+def save_arguments(row: RowToSave) -> list[Any]:
     if row.value is None:
         return [row.cache, row.key, number(row.version), "-", b"", TOMBSTONE_MS]
     life_ms = max(1, row.ttl_us // 1000) if row.ttl_us > 0 else row.ttl_us
     return [row.cache, row.key, number(row.version), "=", row.value, life_ms]
 
 
-def decode_row(found: bytes | None, left_ms: int) -> Kept | None:
+def decode_row(found: bytes | None, left_ms: int) -> StoredValue | None:
     """Decode the results of `GET` and `PTTL`."""
     end = scripts.VERSION_DIGITS
     if found is None or found[end : end + 1] != b"=":
         return None
-    return Kept(int(found[:end]), found[end + 1 :], _to_us(left_ms))
+    return StoredValue(int(found[:end]), found[end + 1 :], _to_us(left_ms))
 
 
 def _to_us(ms: int) -> int:

@@ -126,8 +126,8 @@ def _validate(url: str, secret: bool) -> int:
         raise ValueError(f"names a TLS file that cannot be loaded: {error.strerror}") from None
     except (TypeError, ValueError, AttributeError, RedisError) as error:
         named = [name for name in options if f"'{name}'" in str(error) and not secret]
-        hint = f"correct or remove {named[0]}" if named else f"check them, and {_ENCODE}"
-        raise ValueError(f"has options that redis-py does not accept; {hint}") from None
+        notification = f"correct or remove {named[0]}" if named else f"check them, and {_ENCODE}"
+        raise ValueError(f"has options that redis-py does not accept; {notification}") from None
     if int(connection.db) < 0:
         raise ValueError("has a negative database number")
     return int(connection.db)

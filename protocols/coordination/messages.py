@@ -4,14 +4,14 @@ Positions in `MESSAGES` are wire codes: append only. Each kind has its own names
 creates a primitive and stores its settings; other settings fail with SETTINGS_DIFFER (`detail`:
 stored, given). See `table.py` for lifetimes.
 
-`Waiting` identifies a wait by its operation number. `WokenLater`, `FailedLater` or `Pulsed` reports
-the outcome. A finished wait, a permit or a leadership stays until the client sends `Leave` or
-`Cancel`.
+`Waiting` identifies a wait by its operation number. `WakeNotification`, `FailureNotification` or
+`KeepAliveResponse` reports the outcome. A finished wait, a permit or a leadership stays until the
+client sends `Leave` or `Cancel`.
 """
 
 from __future__ import annotations
 
-from ..plugin import Failure, Hint, Internal, Message, Operation, Query, Result
+from ..plugin import Failure, Internal, Message, Notification, Operation, Query, Result
 from ..versions import since
 
 
@@ -21,7 +21,7 @@ class Waiting(Result, frozen=True, tag=0):
     wait: int
 
 
-class WokenLater(Hint, frozen=True, tag=1):
+class WakeNotification(Notification, frozen=True, tag=1):
     """Notifies a client that its wait succeeded.
 
     `token` is positive: the permit number (that of the wait), the number of the command that
@@ -34,7 +34,7 @@ class WokenLater(Hint, frozen=True, tag=1):
     token: int
 
 
-class FailedLater(Hint, frozen=True, tag=2):
+class FailureNotification(Notification, frozen=True, tag=2):
     """Notifies a client that its wait failed with BROKEN_BARRIER."""
 
     session: int
@@ -45,21 +45,21 @@ class FailedLater(Hint, frozen=True, tag=2):
 class Leave(Operation, frozen=True, tag=3):
     """Remove the session's wait, permit or leadership with this number; always returns `Left`.
 
-    `unheard` means the client gave up before seeing the outcome, so a condition's notification
-    passes to another waiter.
+    `outcome_unseen` means the client gave up before seeing the outcome, so a condition's
+    notification passes to another waiter.
     """
 
     wait: int
-    unheard: bool = False
+    outcome_unseen: bool = False
 
 
 class Left(Result, frozen=True, tag=4):
     pass
 
 
-class TakePermit(Operation, frozen=True, tag=5):
-    """Take a permit for the session from a semaphore with initial `value`. Returns `Permitted` or
-    `Waiting` (WOULD_BLOCK if `wait` is false)."""
+class AcquirePermit(Operation, frozen=True, tag=5):
+    """Take a permit for the session from a semaphore with initial `value`. Returns `PermitAcquired`
+    or `Waiting` (WOULD_BLOCK if `wait` is false)."""
 
     name: str
     value: int = 1
@@ -67,12 +67,12 @@ class TakePermit(Operation, frozen=True, tag=5):
     wait: bool = True
 
 
-class Permitted(Result, frozen=True, tag=6):
+class PermitAcquired(Result, frozen=True, tag=6):
     permit: int
 
 
-class GivePermits(Operation, frozen=True, tag=7):
-    """Release `count` (1 to 1,000) permits; returns `Given`.
+class ReleasePermits(Operation, frozen=True, tag=7):
+    """Release `count` (1 to 1,000) permits; returns `PermitsReleased`.
 
     `permits` selects them. The default is the session's oldest, which may be on their way to
     another caller in the same client. If the session holds too few, a bounded semaphore fails with
@@ -86,7 +86,7 @@ class GivePermits(Operation, frozen=True, tag=7):
     permits: tuple[int, ...] | None = None
 
 
-class Given(Result, frozen=True, tag=8):
+class PermitsReleased(Result, frozen=True, tag=8):
     pass
 
 
@@ -138,14 +138,14 @@ class EventState(Result, frozen=True, tag=15):
 
 class WaitBarrier(Operation, frozen=True, tag=16):
     """Arrive at a barrier of `parties` (1 to 1,000): `Waiting`, or for the last to arrive
-    `Passed`. BROKEN_BARRIER if it is broken, or gets broken or reset. A wait that leaves by
+    `BarrierPassed`. BROKEN_BARRIER if it is broken, or gets broken or reset. A wait that leaves by
     `Cancel` or `Leave` does not break it; a session that ends while it waits there does."""
 
     name: str
     parties: int
 
 
-class Passed(Result, frozen=True, tag=17):
+class BarrierPassed(Result, frozen=True, tag=17):
     """`index` from 0; the last to arrive has parties - 1."""
 
     index: int
@@ -261,7 +261,7 @@ class FencePassed(Result, frozen=True, tag=33):
     pass
 
 
-class GoOn(Internal, frozen=True, tag=34):
+class ResumeWaking(Internal, frozen=True, tag=34):
     """Continue waking a primitive's waits; one command wakes at most 1,000. `kind` is defined in
     `store.py`."""
 
@@ -270,9 +270,10 @@ class GoOn(Internal, frozen=True, tag=34):
 
 
 MESSAGES: tuple[type[Message], ...] = (
-    Waiting, WokenLater, FailedLater, Leave, Left, TakePermit, Permitted, GivePermits, Given,
-    InspectSemaphore, SemaphoreState, SetEvent, ClearEvent, WaitEvent, InspectEvent, EventState,
-    WaitBarrier, Passed, BreakBarrier, ResetBarrier, InspectBarrier, BarrierState, WaitCondition,
-    NotifyCondition, Notified, InspectCondition, ConditionState, Campaign, Elected, Resign,
-    InspectElection, ElectionState, CheckFence, FencePassed, GoOn,
+    Waiting, WakeNotification, FailureNotification, Leave, Left, AcquirePermit, PermitAcquired,
+    ReleasePermits, PermitsReleased, InspectSemaphore, SemaphoreState, SetEvent, ClearEvent,
+    WaitEvent, InspectEvent, EventState, WaitBarrier, BarrierPassed, BreakBarrier, ResetBarrier,
+    InspectBarrier, BarrierState, WaitCondition, NotifyCondition, Notified, InspectCondition,
+    ConditionState, Campaign, Elected, Resign, InspectElection, ElectionState, CheckFence,
+    FencePassed, ResumeWaking,
 )  # fmt: skip

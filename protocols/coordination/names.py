@@ -26,7 +26,7 @@ _TOO_MANY_USED = Failure(
 )
 _PRIMITIVES_FULL = Failure(Code.NO_ROOM, f"{PRIMITIVES_MAX} names are in use; retry later")
 
-_ANSWERS = (Code.WOULD_BLOCK, Code.BROKEN_BARRIER)
+_EXPECTED_FAILURES = (Code.WOULD_BLOCK, Code.BROKEN_BARRIER)
 """These failures report a primitive's state. The operation was not refused, so it is a use."""
 
 
@@ -75,14 +75,14 @@ class Names:
         if key is None:
             return
         to_forget, self._to_forget = self._to_forget, []
-        if isinstance(result, Failure) and result.code not in _ANSWERS:
+        if isinstance(result, Failure) and result.code not in _EXPECTED_FAILURES:
             to_forget = [(moment.session, key)]
         for session, key in dict.fromkeys(to_forget):
             self._store.leave(session, key)
 
     def _idle_uses(self, session: SessionId) -> list[tuple[SessionId, Key]]:
         uses = self._store.uses[session]
-        idle = (key for key, rows in uses.items() if not rows and self._is_as_new(key))
+        idle = (key for key, rows in uses.items() if not rows and self._is_initial_state(key))
         return [(session, key) for key in islice(idle, FORGET_STEP)]
 
     def _idle_primitives(self) -> list[tuple[SessionId, Key]]:
@@ -92,13 +92,13 @@ class Names:
         for key in list(islice(store.primitives, FORGET_STEP)):
             store.primitives[key] = store.primitives.pop(key)
             users = store.users[key]
-            if self._is_as_new(key) and not any(store.uses[user][key] for user in users):
+            if self._is_initial_state(key) and not any(store.uses[user][key] for user in users):
                 found += [(user, key) for user in users]
                 if len(found) >= FORGET_STEP:
                     break
         return found
 
-    def _is_as_new(self, key: Key) -> bool:
+    def _is_initial_state(self, key: Key) -> bool:
         """Whether deleting the primitive, once nobody waits or holds, loses only its settings."""
         primitive = self._store.primitives[key]
         if primitive.kind == SEMAPHORE:

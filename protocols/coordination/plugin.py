@@ -8,23 +8,23 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from ..checking import Checking, Checks, name_is_good, refuse_name
+from ..checking import Checks, ValidatingPlugin, is_valid_name, refuse_name
 from ..errors import Code
 from ..plugin import CONTROL, Failure, GroupId, Message, Request
 from .messages import (
     MESSAGES,
+    AcquirePermit,
     BreakBarrier,
     Campaign,
     CheckFence,
     ClearEvent,
-    GivePermits,
-    GoOn,
     InspectElection,
     NotifyCondition,
+    ReleasePermits,
     ResetBarrier,
     Resign,
+    ResumeWaking,
     SetEvent,
-    TakePermit,
     WaitBarrier,
     WaitCondition,
     WaitEvent,
@@ -43,7 +43,7 @@ VALUE_BYTES_MAX = 64 * 1024
 LINGER_MAX_US = 2_000_000
 
 STEPS_MAX = 8
-"""`GoOn` commands per entry; each wakes up to 1,000 waits."""
+"""`ResumeWaking` commands per entry; each wakes up to 1,000 waits."""
 
 WATCHERS_MAX = 1_000
 """Parked requests. Further ones are answered immediately."""
@@ -71,7 +71,7 @@ _check_value = _within("value", least=0, most=VALUE_MAX, failure=_BAD_VALUE)
 _check_parties = _within("parties", least=1, most=PARTIES_MAX, failure=_BAD_PARTIES)
 
 
-def _check_give(operation: GivePermits) -> Failure | None:
+def _check_release(operation: ReleasePermits) -> Failure | None:
     if not 1 <= operation.count <= COUNT_MAX or len(operation.permits or ()) > operation.count:
         return _BAD_COUNT
     return _check_value(operation)
@@ -88,15 +88,15 @@ class _Watcher(msgspec.Struct):
     until_s: float
 
 
-class CoordinationPlugin(Checking):
+class CoordinationPlugin(ValidatingPlugin):
     """Serves the requests in `messages.py`."""
 
     name = "coordination"
     version = 1
     messages: Sequence[type[Message]] = MESSAGES
     checks: ClassVar[Checks] = {
-        TakePermit: _check_value,
-        GivePermits: _check_give,
+        AcquirePermit: _check_value,
+        ReleasePermits: _check_release,
         SetEvent: refuse_name,
         ClearEvent: refuse_name,
         WaitEvent: refuse_name,
@@ -125,11 +125,11 @@ class CoordinationPlugin(Checking):
             and type(query) is InspectElection
             and query.linger_us > 0
             and len(self._watchers) < WATCHERS_MAX
-            and name_is_good(query.name)
+            and is_valid_name(query.name)
         ):
             until_s = self.port.now() + min(query.linger_us, LINGER_MAX_US) / 1e6
             self._watchers.append(_Watcher(token, query.name, query.after, until_s))
-            self._answer_watchers()
+            self._respond_to_watchers()
         else:
             super().on_read(group, token)
 
@@ -143,20 +143,20 @@ class CoordinationPlugin(Checking):
         if not self._may_propose() or self.port.now() < self._retry_at():
             return
         pending = list(self._table().store.pending)[:STEPS_MAX]
-        self._propose([GoOn(kind, name) for kind, name in pending])
+        self._propose([ResumeWaking(kind, name) for kind, name in pending])
 
     def flush(self) -> None:
         if self._watchers and (
             self._table().store.leader_changes != self._seen
             or self.port.now() >= min(watcher.until_s for watcher in self._watchers)
         ):
-            self._answer_watchers()
+            self._respond_to_watchers()
 
     def status(self) -> dict[str, Any]:
         table = self._table()
         return {"names": len(table.store.primitives), "fences": len(table.store.fences)}
 
-    def _answer_watchers(self) -> None:
+    def _respond_to_watchers(self) -> None:
         """Answer the watchers whose election changed leader or who timed out."""
         table, now, waiting = self._table(), self.port.now(), []
         for watcher in self._watchers:

@@ -7,23 +7,23 @@ from msgspec.structs import replace
 from ..errors import Code
 from ..plugin import Failure, Moment, Result
 from .messages import (
+    AcquirePermit,
+    BarrierPassed,
     BarrierState,
     BreakBarrier,
     Campaign,
     ClearEvent,
     Elected,
     EventState,
-    FailedLater,
-    Given,
-    GivePermits,
+    FailureNotification,
     Notified,
     NotifyCondition,
-    Passed,
-    Permitted,
+    PermitAcquired,
+    PermitsReleased,
+    ReleasePermits,
     ResetBarrier,
     SemaphoreState,
     SetEvent,
-    TakePermit,
     WaitBarrier,
     WaitCondition,
     WaitEvent,
@@ -59,7 +59,7 @@ class Semaphores:
         self._names = names
         self._waiters = waiters
 
-    def take(self, moment: Moment, operation: TakePermit) -> Result:
+    def take(self, moment: Moment, operation: AcquirePermit) -> Result:
         primitive = self._semaphore(moment, operation)
         if isinstance(primitive, Failure):
             return primitive
@@ -71,9 +71,9 @@ class Semaphores:
             return failure
         self._store.primitives[key] = replace(primitive, free=primitive.free - 1)
         self._store.put(row_of(moment, key, moment.number))
-        return Permitted(moment.number)
+        return PermitAcquired(moment.number)
 
-    def give(self, moment: Moment, operation: GivePermits) -> Result:
+    def release_permits(self, moment: Moment, operation: ReleasePermits) -> Result:
         primitive = self._semaphore(moment, operation)
         if isinstance(primitive, Failure):
             return primitive
@@ -92,10 +92,10 @@ class Semaphores:
             self._store.remove(row)
         self._store.primitives[key] = replace(primitive, free=primitive.free + operation.count)
         self.serve(moment, key)
-        return Given()
+        return PermitsReleased()
 
     def _semaphore(
-        self, moment: Moment, operation: TakePermit | GivePermits
+        self, moment: Moment, operation: AcquirePermit | ReleasePermits
     ) -> Primitive | Failure:
         name, value, bounded = operation.name, operation.value, operation.bounded
         key = (SEMAPHORE, name)
@@ -243,7 +243,7 @@ class Barriers:
             return BROKEN_BARRIER
         for index, row in enumerate(list(queue.values())):
             self._waiters.wake(moment, row, index + 1)
-        return Passed(primitive.size - 1)
+        return BarrierPassed(primitive.size - 1)
 
     def abort(self, moment: Moment, operation: BreakBarrier) -> Result:
         key = (BARRIER, operation.name)
@@ -266,7 +266,7 @@ class Barriers:
         self._store.primitives[key] = replace(self._store.primitives[key], flag=broken)
         for row in list(self._store.queues.get(key, {}).values()):
             self._store.put(replace(row, token=BROKEN))
-            moment.tell(row.client, FailedLater(row.session, row.number, BROKEN_BARRIER))
+            moment.notify(row.client, FailureNotification(row.session, row.number, BROKEN_BARRIER))
 
     def _barrier(self, moment: Moment, name: str, parties: int) -> Primitive | Failure:
         key = (BARRIER, name)

@@ -5,8 +5,8 @@ released, and any barrier it waited at breaks. Until that cleanup, its waits are
 primitive is deleted with its last user (see `names.py`); a condition or election with its last wait
 or leader; a fence never. A durable event's flag outlives its primitive.
 
-One command wakes at most `STEP` waits, and the leader proposes `GoOn` for the rest. Failure texts
-returned by `apply` are replicated state and must not be reworded.
+One command wakes at most `STEP` waits, and the leader proposes `ResumeWaking` for the rest. Failure
+texts returned by `apply` are replicated state and must not be reworded.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from ..plugin import Failure, Moment, Result, SessionId
 from ..replica import Replica
 from ..session.machine import SessionTable
 from .messages import (
+    AcquirePermit,
     BreakBarrier,
     Campaign,
     CheckFence,
@@ -30,8 +31,6 @@ from .messages import (
     Elected,
     ElectionState,
     FencePassed,
-    GivePermits,
-    GoOn,
     InspectBarrier,
     InspectCondition,
     InspectElection,
@@ -40,10 +39,11 @@ from .messages import (
     Leave,
     Left,
     NotifyCondition,
+    ReleasePermits,
     ResetBarrier,
     Resign,
+    ResumeWaking,
     SetEvent,
-    TakePermit,
     WaitBarrier,
     WaitCondition,
     WaitEvent,
@@ -83,8 +83,8 @@ class CoordinationTable:
         self.barriers = Barriers(self.store, self._names, self._waiters)
         self.elections = Elections(self.store, self._names, self._waiters)
         self._apply: dict[type[Any], Callable[[Moment, Any], Result]] = {
-            TakePermit: self.semaphores.take,
-            GivePermits: self.semaphores.give,
+            AcquirePermit: self.semaphores.take,
+            ReleasePermits: self.semaphores.release_permits,
             SetEvent: self.signals.set_event,
             ClearEvent: self.signals.clear_event,
             WaitEvent: self.signals.wait_event,
@@ -97,7 +97,7 @@ class CoordinationTable:
             Resign: self._resign,
             CheckFence: self._check_fence,
             Leave: self._leave,
-            GoOn: self._resume,
+            ResumeWaking: self._resume,
         }
 
     def attach(self, replica: Replica) -> None:
@@ -147,16 +147,16 @@ class CoordinationTable:
             store.leave(session, key)
         return len(numbers) + len(keys)
 
-    def cancel(self, moment: Moment, answered: Result) -> Failure | None:
-        number = getattr(answered, "wait", getattr(answered, "permit", 0))
-        if type(answered) is Elected:
-            number = answered.leadership
+    def cancel(self, moment: Moment, result: Result) -> Failure | None:
+        number = getattr(result, "wait", getattr(result, "permit", 0))
+        if type(result) is Elected:
+            number = result.leadership
         row = self.store.rows.get(moment.session, {}).get(number)
         if row is not None:
-            self._withdraw(moment, row, unheard=True)
+            self._withdraw(moment, row, outcome_unseen=True)
         return None
 
-    def news(self, moment: Moment, session: SessionId, number: int) -> Result | None:
+    def wait_state(self, moment: Moment, session: SessionId, number: int) -> Result | None:
         row = self.store.rows.get(session, {}).get(abs(number))
         if row is None:
             return None
@@ -209,12 +209,12 @@ class CoordinationTable:
     def _leave(self, moment: Moment, operation: Leave) -> Result:
         row = self.store.rows.get(moment.session, {}).get(operation.wait)
         if row is not None:
-            self._withdraw(moment, row, operation.unheard)
+            self._withdraw(moment, row, operation.outcome_unseen)
         return _LEFT
 
-    def _withdraw(self, moment: Moment, row: Row, unheard: bool) -> None:
+    def _withdraw(self, moment: Moment, row: Row, outcome_unseen: bool) -> None:
         """Remove a row, passing on a notification that its client never saw."""
-        notified = unheard and self.store.is_notified(row)
+        notified = outcome_unseen and self.store.is_notified(row)
         self._remove(moment, row)
         if notified:
             self.signals.wake_more(moment, (CONDITION, row.name), 1)
@@ -238,7 +238,7 @@ class CoordinationTable:
         elif key[0] in (EVENT, CONDITION):
             self.signals.serve(moment, key)
 
-    def _resume(self, moment: Moment, operation: GoOn) -> Result:
+    def _resume(self, moment: Moment, operation: ResumeWaking) -> Result:
         key = (operation.kind, operation.name)
         self.store.pending.pop(key, None)  # not replicated, so it must not affect the outcome
         self._serve(moment, key)

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from ..errors import Code
 from ..plugin import Failure, Moment, Result, SessionId
-from .messages import Waiting, WokenLater
+from .messages import Waiting, WakeNotification
 from .store import KINDS, Key, PrimitiveStore, Row
 
 WAITS_PER_PRIMITIVE_MAX = 10_000
@@ -65,7 +65,7 @@ class Waiters:
 
     def wake(self, moment: Moment, row: Row, token: int) -> None:
         self._store.put(replace(row, token=token))
-        moment.tell(row.client, WokenLater(row.session, row.number, token))
+        moment.notify(row.client, WakeNotification(row.session, row.number, token))
 
 
 def row_of(moment: Moment, key: Key, token: int, value: bytes = b"") -> Row:

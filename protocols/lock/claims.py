@@ -340,8 +340,8 @@ class ClaimIndex:
         assert self.branching == fresh.branching
         assert self.failed == fresh.failed
         assert self.once == fresh.once
-        asked = sum(c.refs > 0 for rows in self.claims.values() for c in rows.values())
-        assert len(self.once) == asked
+        referenced = sum(c.refs > 0 for rows in self.claims.values() for c in rows.values())
+        assert len(self.once) == referenced
         for number, owner in self.owners.items():
             assert owner.claims or owner.transaction is not None
             anew = fresh.owners.get(number)

@@ -1,4 +1,4 @@
-"""Locks that grant nothing until the leader proposes `OpenLock`.
+"""Locks that grant nothing until the leader proposes `ResumeGranting`.
 
 A lock is deferred for the lock delay of an expired holder, or when a command runs out of budget.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import heapq
 
-from .messages import OpenLock
+from .messages import ResumeGranting
 
 _HEAP_SLACK = 1_000
 
@@ -38,9 +38,9 @@ class Deferrals:
         self._drop_stale()
         return self._heap[0][0] if self._heap else None
 
-    def due(self, time_us: int, limit: int) -> list[OpenLock]:
+    def due(self, time_us: int, limit: int) -> list[ResumeGranting]:
         """Return up to `limit` commands that open locks whose deferral is over, earliest first."""
-        found: list[OpenLock] = []
+        found: list[ResumeGranting] = []
         while len(found) < limit:
             self._drop_stale()
             if not self._heap or self._heap[0][0] > time_us:
@@ -48,7 +48,7 @@ class Deferrals:
             deadline_us, name = first = heapq.heappop(self._heap)
             while self._heap and self._heap[0] == first:
                 heapq.heappop(self._heap)  # deferred twice with the same deadline
-            found.append(OpenLock(name, deadline_us))
+            found.append(ResumeGranting(name, deadline_us))
         for opening in found:
             heapq.heappush(self._heap, (opening.deadline_us, opening.name))
         return found

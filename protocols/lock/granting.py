@@ -16,7 +16,7 @@ from ..plugin import ClientId, Moment, SessionId
 from .claims import NOT_REENTERED, REENTERED_SHARED, Claim, ClaimIndex
 from .deferrals import Deferrals
 from .events import EventLog
-from .messages import GrantedAllLater, GrantedLater
+from .messages import GrantAllNotification, GrantNotification
 
 HOLDERS_PER_LOCK_MAX = 10_000
 
@@ -143,7 +143,7 @@ class Granter:
         for wait in granted:
             self._hold(wait, token)
             for client in dict.fromkeys(self._live_requesters(wait)) or (wait.client,):
-                moment.tell(client, GrantedLater(wait.session, wait.number, token))
+                moment.notify(client, GrantNotification(wait.session, wait.number, token))
         self.budget -= len(granted)
 
     def _hold(self, wait: Claim, token: int) -> None:
@@ -178,8 +178,8 @@ class Granter:
     def _advance_upgrade(self, moment: Moment, claim: Claim) -> None:
         if len(self._index.holders[claim.name]) == 1 and claim.session in self.alive:
             self.make_exclusive(moment, claim, claim.upgrade)
-            notification = GrantedLater(claim.session, claim.upgrade, moment.number)
-            moment.tell(claim.client, notification)
+            notification = GrantNotification(claim.session, claim.upgrade, moment.number)
+            moment.notify(claim.client, notification)
 
     def make_exclusive(self, moment: Moment, claim: Claim, upgrade: int) -> Claim:
         upgraded = converted(
@@ -238,7 +238,7 @@ class Granter:
             self._hold(member, token)
         self._obstacles.pop(wait.group, None)
         self.budget -= len(members)
-        moment.tell(wait.client, GrantedAllLater(wait.session, wait.group, tokens))
+        moment.notify(wait.client, GrantAllNotification(wait.session, wait.group, tokens))
 
     def check(self) -> None:
         """Assert that holders are compatible and that no grantable request is left waiting."""

@@ -41,7 +41,7 @@ EVENTS_MAX = 1_000
 """Events in one response."""
 
 
-def answer(
+def run_query(
     index: ClaimIndex, log: EventLog, query: object, name_of: NameOf, readable: Readable = None
 ) -> Result:
     if isinstance(query, Inspect):

@@ -7,15 +7,15 @@ command that began the lock's current epoch (see `table.py`).
 task. An owner's id is the number of its `BeginTransaction` or of its outermost Acquire. That
 Acquire has `owner` 0, and nested requests name it. A grant that nothing names is its own owner.
 
-A deadlock *victim* loses all its locks at once. Its waits (reported by `AbortedLater` and `Pulsed`)
-and later requests fail with DEADLOCK until the client sends `Abort` or `Commit`. `Failure.detail`
-holds the cycle as three strings per edge: waiting owner, holding owner, lock name. The victim is
-the highest waiting owner.
+A deadlock *victim* loses all its locks at once. Its waits (reported by `AbortNotification` and
+`KeepAliveResponse`) and later requests fail with DEADLOCK until the client sends `Abort` or
+`Commit`. `Failure.detail` holds the cycle as three strings per edge: waiting owner, holding owner,
+lock name. The victim is the highest waiting owner.
 """
 
 from __future__ import annotations
 
-from ..plugin import Failure, Hint, Internal, Message, Operation, Query, Result
+from ..plugin import Failure, Internal, Message, Notification, Operation, Query, Result
 
 
 class Acquire(Operation, frozen=True, tag=0):
@@ -45,7 +45,8 @@ class Granted(Result, frozen=True, tag=1):
 
 
 class Queued(Result, frozen=True, tag=2):
-    """The request waits under this number. `GrantedLater` or `Pulsed` reports the outcome."""
+    """The request waits under this number. `GrantNotification` or `KeepAliveResponse` reports the
+    outcome."""
 
     wait: int
 
@@ -63,7 +64,7 @@ class Released(Result, frozen=True, tag=4):
     pass
 
 
-class GrantedLater(Hint, frozen=True, tag=5):
+class GrantNotification(Notification, frozen=True, tag=5):
     """Notifies a client that its wait or upgrade was granted."""
 
     session: int
@@ -119,7 +120,7 @@ class GraphEdges(Result, frozen=True, tag=10):
     owners: tuple[tuple[int, str, int, bool], ...] = ()
 
 
-class OpenLock(Internal, frozen=True, tag=11):
+class ResumeGranting(Internal, frozen=True, tag=11):
     """Resume granting a lock that was deferred until `deadline_us`, by a lock delay or by the limit
     of 1,000 grants per command."""
 
@@ -143,9 +144,9 @@ class Begun(Result, frozen=True, tag=13):
 class AcquireAll(Operation, frozen=True, tag=14):
     """Request 1 to 1,000 distinct locks atomically. The fields are as in Acquire.
 
-    Returns `GrantedAll`, or `Queued` followed by `GrantedAllLater`. It waits in every lock's queue.
-    MALFORMED if the owner already has one of the locks. If the operation number is n, the grant of
-    `names[i]` is n + i, and the owner defaults to n.
+    Returns `GrantedAll`, or `Queued` followed by `GrantAllNotification`. It waits in every lock's
+    queue. MALFORMED if the owner already has one of the locks. If the operation number is n, the
+    grant of `names[i]` is n + i, and the owner defaults to n.
     """
 
     names: tuple[str, ...]
@@ -162,8 +163,9 @@ class GrantedAll(Result, frozen=True, tag=15):
     tokens: tuple[int, ...]
 
 
-class GrantedAllLater(Hint, frozen=True, tag=16):
-    """Notifies a client that its AcquireAll was granted. `Pulsed.tokens` reports it too."""
+class GrantAllNotification(Notification, frozen=True, tag=16):
+    """Notifies a client that its AcquireAll was granted. `KeepAliveResponse.tokens` reports it
+    too."""
 
     session: int
     wait: int
@@ -193,7 +195,7 @@ class Ended(Result, frozen=True, tag=19):
 class Upgrade(Operation, frozen=True, tag=20):
     """Make a shared grant exclusive, ahead of all waiters.
 
-    Returns `Converted`, or `Queued` followed by `GrantedLater` with this operation's number.
+    Returns `Converted`, or `Queued` followed by `GrantNotification` with this operation's number.
     Meanwhile the grant stays shared and no new shared grants are made. One of two concurrent
     upgrades gets DEADLOCK. Also fails with NOT_HELD, or WOULD_BLOCK if `wait` is false. `Cancel`
     and `Withdraw` restore the shared grant and its token.
@@ -222,7 +224,7 @@ class Converted(Result, frozen=True, tag=22):
     upgrade: int = 0
 
 
-class AbortedLater(Hint, frozen=True, tag=23):
+class AbortNotification(Notification, frozen=True, tag=23):
     """Notifies a victim's client that `waits` failed and `owner` lost all its locks."""
 
     session: int
@@ -240,7 +242,7 @@ class Withdraw(Operation, frozen=True, tag=24):
 
 class ForceRelease(Operation, frozen=True, tag=25):
     """Revoke a lock from up to 1,000 holders; repeat for more. Returns `ForceReleased`. The holders
-    get `LostLater`, and waiters are granted."""
+    get `RevokeNotification`, and waiters are granted."""
 
     name: str
 
@@ -251,7 +253,7 @@ class ForceReleased(Result, frozen=True, tag=26):
     holders: tuple[tuple[str, int, int], ...]
 
 
-class LostLater(Hint, frozen=True, tag=27):
+class RevokeNotification(Notification, frozen=True, tag=27):
     """Notifies a client that `ForceRelease` revoked its grant."""
 
     session: int
@@ -300,8 +302,9 @@ class BreakDeadlock(Internal, frozen=True, tag=31):
 
 
 MESSAGES: tuple[type[Message], ...] = (
-    Acquire, Granted, Queued, Release, Released, GrantedLater, Inspect, ListLocks, LockStates,
-    Graph, GraphEdges, OpenLock, BeginTransaction, Begun, AcquireAll, GrantedAll, GrantedAllLater,
-    Commit, Abort, Ended, Upgrade, Downgrade, Converted, AbortedLater, Withdraw, ForceRelease,
-    ForceReleased, LostLater, Watch, LockEvents, SetDetection, BreakDeadlock,
+    Acquire, Granted, Queued, Release, Released, GrantNotification, Inspect, ListLocks, LockStates,
+    Graph, GraphEdges, ResumeGranting, BeginTransaction, Begun, AcquireAll, GrantedAll,
+    GrantAllNotification, Commit, Abort, Ended, Upgrade, Downgrade, Converted, AbortNotification,
+    Withdraw, ForceRelease, ForceReleased, RevokeNotification, Watch, LockEvents, SetDetection,
+    BreakDeadlock,
 )  # fmt: skip

@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any, ClassVar
 
-from ..checking import BAD_NAME, Checking, Checks, name_is_good, refuse_name
+from ..checking import BAD_NAME, Checks, ValidatingPlugin, is_valid_name, refuse_name
 from ..errors import Code
-from ..plugin import CONTROL, Failure, GroupId, Internal, Message, NodeId, answers
+from ..plugin import CONTROL, Failure, GroupId, Internal, Message, NodeId, run_queries
 from .messages import (
     MESSAGES,
     Acquire,
@@ -48,7 +48,7 @@ _BAD_NAMES = Failure(Code.MALFORMED, f"request 1 to {CLAIMS_PER_OWNER_MAX} disti
 def _check_acquire(operation: Acquire) -> Failure | None:
     if not 0 <= operation.lock_delay_us <= LOCK_DELAY_MAX_US:
         return _BAD_DELAY
-    return None if name_is_good(operation.name) else BAD_NAME
+    return None if is_valid_name(operation.name) else BAD_NAME
 
 
 def _check_acquire_all(operation: AcquireAll) -> Failure | None:
@@ -57,10 +57,10 @@ def _check_acquire_all(operation: AcquireAll) -> Failure | None:
         return _BAD_DELAY
     if not 1 <= len(names) <= CLAIMS_PER_OWNER_MAX or len(dict.fromkeys(names)) < len(names):
         return _BAD_NAMES
-    return None if all(name_is_good(name) for name in names) else BAD_NAME
+    return None if all(is_valid_name(name) for name in names) else BAD_NAME
 
 
-class LockPlugin(Checking):
+class LockPlugin(ValidatingPlugin):
     """Serves the requests in `messages.py`.
 
     `detection` is one of `DETECTIONS`. The mode in effect is replicated state; a new leader
@@ -100,8 +100,8 @@ class LockPlugin(Checking):
         if len(token.operations) == 1 and type(query) is Watch and query.linger_us > 0:
             self._watchers.admit(self.port, self._table(), token, query)
         else:
-            answer = partial(self._table().query, self.port.moment(group), readable=token.readable)
-            self.port.reply(token, answers(token.operations, answer))
+            respond = partial(self._table().query, self.port.moment(group), readable=token.readable)
+            self.port.reply(token, run_queries(token.operations, respond))
 
     def on_leader(self, group: GroupId, leader: NodeId | None, term: int) -> None:
         super().on_leader(group, leader, term)
@@ -180,4 +180,4 @@ class LockPlugin(Checking):
         return table
 
 
-__all__ = ["DETECTIONS", "LockPlugin", "name_is_good"]
+__all__ = ["DETECTIONS", "LockPlugin", "is_valid_name"]

@@ -16,7 +16,7 @@ from .claims import Claim, ClaimIndex, Edge, Transaction
 from .deadlock import Cycle, Search, blocks, owner_id, search_backwards, victim_of
 from .granting import Granter
 from .messages import (
-    AbortedLater,
+    AbortNotification,
     BreakDeadlock,
     Released,
 )
@@ -78,7 +78,7 @@ class DeadlockResolver:
         """
         if self.detection == SWEEP:
             return None
-        answer: Result | None = None
+        response: Result | None = None
         names: dict[str, None] = {}
         for _ in range(VICTIMS_MAX):
             cycle = self._cycle_through(root)
@@ -88,12 +88,12 @@ class DeadlockResolver:
                 continue
             failure = self._abort_victim(moment, cycle, names, request)
             if owner_id(victim_of(cycle)) == root:
-                answer = failure
+                response = failure
                 break
         else:
             self.may_have_missed = True
         self._granter.advance_all(moment, names)
-        return answer
+        return response
 
     def _cycle_through(self, root: int) -> Cycle | None:
         owner = self._index.owners.get(root)
@@ -138,7 +138,7 @@ class DeadlockResolver:
             Transaction(number, session, client, begun, tuple(waits), edges)
         )
         failure = deadlock(edges)
-        moment.tell(client, AbortedLater(session, number, tuple(waits), failure))
+        moment.notify(client, AbortNotification(session, number, tuple(waits), failure))
         self.deadlocks += 1
         self.victims.append((moment.time_us, number, edges))
         self.clients.append(self.name_of(session))

@@ -59,11 +59,11 @@ from .messages import (
     ForceReleased,
     Granted,
     GrantedAll,
-    LostLater,
-    OpenLock,
     Queued,
     Release,
     Released,
+    ResumeGranting,
+    RevokeNotification,
     SetDetection,
     Upgrade,
     Withdraw,
@@ -133,7 +133,7 @@ class LockTable:
             Upgrade: self._upgrade,
             Downgrade: self._downgrade,
             ForceRelease: self._force,
-            OpenLock: self._open,
+            ResumeGranting: self._open,
             SetDetection: self._set_detection,
             BreakDeadlock: self.resolver.break_cycle,
         }
@@ -165,7 +165,9 @@ class LockTable:
         return self._apply[type(operation)](moment, operation)
 
     def query(self, moment: Moment, query: Any, readable: inspection.Readable = None) -> Result:
-        return inspection.answer(self.index, self.events, query, self._sessions.name_of, readable)
+        return inspection.run_query(
+            self.index, self.events, query, self._sessions.name_of, readable
+        )
 
     def end_session(self, moment: Moment, session: SessionId, limit: int) -> int:
         index = self.index
@@ -193,20 +195,20 @@ class LockTable:
             del index.claims[session]
         return len(dropped) + len(ended)
 
-    def cancel(self, moment: Moment, answered: Result) -> Failure | None:
+    def cancel(self, moment: Moment, result: Result) -> Failure | None:
         self._granter.budget = STEP
         self.ages.mark(moment)
-        if type(answered) is Granted or type(answered) is GrantedAll:
-            return self._undo(moment, answered.grant, cancelled=True)
-        if type(answered) is Queued:
-            return self._undo(moment, answered.wait, cancelled=True)
-        if type(answered) is Converted and answered.upgrade:
-            return self._undo(moment, answered.upgrade)
-        if type(answered) is Begun:
-            self._end_owner(moment, answered.transaction)
+        if type(result) is Granted or type(result) is GrantedAll:
+            return self._undo(moment, result.grant, cancelled=True)
+        if type(result) is Queued:
+            return self._undo(moment, result.wait, cancelled=True)
+        if type(result) is Converted and result.upgrade:
+            return self._undo(moment, result.upgrade)
+        if type(result) is Begun:
+            self._end_owner(moment, result.transaction)
         return None
 
-    def news(self, moment: Moment, session: SessionId, number: int) -> Result | None:
+    def wait_state(self, moment: Moment, session: SessionId, number: int) -> Result | None:
         index = self.index
         if number < 0:  # asks whether this exact grant is still held
             held = index.claims.get(session, {}).get(-number)
@@ -510,7 +512,7 @@ class LockTable:
             owner = self.index.owners.get(claim.owner)
             if owner is not None and owner.transaction is not None:
                 self.index.put_transaction(replace(owner.transaction, taken=name))
-            moment.tell(claim.client, LostLater(claim.session, claim.number, name))
+            moment.notify(claim.client, RevokeNotification(claim.session, claim.number, name))
         self._granter.advance_all(moment, (name,))
         taken = tuple((name_of(c.session), c.session, c.number) for c in holders)
         if taken:
@@ -607,7 +609,7 @@ class LockTable:
 
     # Commands from the leader
 
-    def _open(self, moment: Moment, operation: OpenLock) -> Result:
+    def _open(self, moment: Moment, operation: ResumeGranting) -> Result:
         if self.deferrals.open(operation.name, operation.deadline_us, moment.time_us):
             self._granter.advance_all(moment, (operation.name,))
         return RELEASED

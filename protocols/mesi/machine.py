@@ -39,6 +39,7 @@ from .messages import (
     ListKeys,
     Name,
     PrepareSettings,
+    Processed,
     RecordFailover,
     Reserve,
     Reserved,
@@ -47,14 +48,13 @@ from .messages import (
     Set,
     Settings,
     Sized,
-    Stepped,
     Take,
     Taken,
     Touch,
     Written,
 )
 from .settings import NO_SETTINGS, Decision, SettingsTable
-from .store import Keep
+from .store import RowToSave
 from .table import DEADLINE_BYTES, ROW_BYTES, Row, Table, memory_needed, pack, unpack
 
 BYTES_MAX = 1 << 30
@@ -97,7 +97,7 @@ class CacheMachine:
         self._cleared = [] if cleared is None else cleared
         self._moment = Moment()
         self.tables: dict[str, Table] = {}
-        self.unsaved: dict[Name, Keep] = {}
+        self.unsaved: dict[Name, RowToSave] = {}
         self.unsaved_bytes = 0
         self.deadlines = Deadlines()
         self.bytes = 0
@@ -137,7 +137,7 @@ class CacheMachine:
 
     # Reads
 
-    def look(self, name: Name) -> Row | None:
+    def lookup(self, name: Name) -> Row | None:
         """The row, unless it is overdue: after an outage, removing all such rows takes a while."""
         row = self._stored(name)
         if row is not None and row.deadline_us and self._moment.is_overdue(row.deadline_us):
@@ -172,7 +172,7 @@ class CacheMachine:
                 if not keys:
                     return ListKeys(query.cache, after, count)
                 return KeyList(tuple(keys), more=True)
-            if self.look((query.cache, key)):
+            if self.lookup((query.cache, key)):
                 keys.append(key)
             after = key
         return KeyList(tuple(keys), more=False)
@@ -209,10 +209,10 @@ class CacheMachine:
     def end_session(self, moment: Moment, session: SessionId, limit: int) -> int:
         return 0
 
-    def cancel(self, moment: Moment, answered: Result) -> None:
+    def cancel(self, moment: Moment, result: Result) -> None:
         """Writes cannot be cancelled."""
 
-    def news(self, moment: Moment, session: SessionId, number: int) -> Result | None:
+    def wait_state(self, moment: Moment, session: SessionId, number: int) -> Result | None:
         return None
 
     def deadlines_pending(self) -> bool:
@@ -241,7 +241,7 @@ class CacheMachine:
             for key, row in rows:
                 self._put((cache, key), row)
         for keep in decoded.unsaved:
-            self._add_unsaved(Keep(*keep))
+            self._add_unsaved(RowToSave(*keep))
 
     def restored(self) -> None:
         """`restore` has already built the indexes."""
@@ -282,20 +282,20 @@ class CacheMachine:
         return failure or Written(done=True, version=moment.number)
 
     def _add(self, moment: Moment, operation: Add) -> Result:
-        row = self.look((operation.cache, operation.key))
+        row = self.lookup((operation.cache, operation.key))
         if row is not None:
-            if operation.tell:
+            if operation.return_value:
                 return Taken(found=True, value=row.value, version=row.version)
             return Written(done=False, version=row.version)
         failure = self._write(moment, operation, moment.real_time_us)
         if failure is not None:
             return failure
-        if operation.tell:
+        if operation.return_value:
             return Taken(found=False, value=operation.value, version=moment.number)
         return Written(done=True, version=moment.number)
 
     def _cas(self, moment: Moment, operation: Cas) -> Result:
-        row = self.look((operation.cache, operation.key))
+        row = self.lookup((operation.cache, operation.key))
         version = row.version if row is not None else 0
         if not operation.matches(version):
             return Written(done=False, version=version)
@@ -303,20 +303,20 @@ class CacheMachine:
 
     def _delete(self, moment: Moment, operation: Delete) -> Result:
         name = (operation.cache, operation.key)
-        if self.look(name) is None or self._remove(name) is None:
+        if self.lookup(name) is None or self._remove(name) is None:
             return Written(done=False, version=0)
         return Written(done=True, version=moment.number)
 
     def _take(self, moment: Moment, operation: Take) -> Result:
         name = (operation.cache, operation.key)
-        row = self.look(name) and self._remove(name)
+        row = self.lookup(name) and self._remove(name)
         if row is None:
             return Taken(found=False, value=b"", version=0)
         return Taken(found=True, value=row.value, version=row.version)
 
     def _increment(self, moment: Moment, operation: Increment) -> Result:
         name = (operation.cache, operation.key)
-        row = self.look(name)
+        row = self.lookup(name)
         if operation.ttl_us and row is not None and 0 < row.deadline_us <= moment.real_time_us:
             row = None  # its `Expire` is still on the way; this increment opens the next window
         if row is None and operation.must_exist:
@@ -337,7 +337,7 @@ class CacheMachine:
 
     def _touch(self, moment: Moment, operation: Touch) -> Result:
         name = (operation.cache, operation.key)
-        row = self.look(name)
+        row = self.lookup(name)
         if row is None:
             return Written(done=False, version=0)
         deadline_us = moment.real_time_us + operation.ttl_us if operation.ttl_us else 0
@@ -361,7 +361,7 @@ class CacheMachine:
             if row is not None and row.deadline_us == deadline_us <= moment.real_time_us:
                 self._remove((cache, key))
                 count += 1
-        return Stepped(count)
+        return Processed(count)
 
     def _configure(self, moment: Moment, operation: Configure) -> Result:
         return self.declarations.configure(operation, operation.cache in self.tables)
@@ -385,7 +385,7 @@ class CacheMachine:
 
     def _record_failover(self, moment: Moment, operation: RecordFailover) -> Result:
         self.failover_epoch = operation.epoch
-        return Stepped(1)
+        return Processed(1)
 
     def _resolve(self, moment: Moment, operation: Resolve) -> Result:
         version = operation.version
@@ -398,12 +398,14 @@ class CacheMachine:
             life_us = ttl_us if ttl_us >= 0 else operation.left_us
             deadline_us = moment.real_time_us + life_us if life_us else 0
             self._add_unsaved(
-                Keep(operation.cache, operation.key, version, operation.value, ttl_us, deadline_us)
+                RowToSave(
+                    operation.cache, operation.key, version, operation.value, ttl_us, deadline_us
+                )
             )
         if operation.kind == CLEARED:
             return Cleared(0, version)
         if operation.kind == TAKEN:
-            return Taken(operation.done, operation.told, operation.version or version)
+            return Taken(operation.done, operation.returned, operation.version or version)
         if operation.kind == INCREMENTED:
             return Incremented(operation.amount, version)
         return Written(operation.done, version)
@@ -415,9 +417,9 @@ class CacheMachine:
             if keep is not None and keep.version == version:
                 self._remove_unsaved((cache, key))
                 count += 1
-        return Stepped(count)
+        return Processed(count)
 
-    def _add_unsaved(self, keep: Keep) -> None:
+    def _add_unsaved(self, keep: RowToSave) -> None:
         name = (keep.cache, keep.key)
         self._remove_unsaved(name)
         self.unsaved[name] = keep
@@ -548,7 +550,9 @@ def _decision_chunks(decisions: list[Decision]) -> Iterator[bytes]:
         )
 
 
-def _chunks(tables: list[tuple[str, dict[str, bytes]]], unsaved: list[Keep]) -> Iterator[bytes]:
+def _chunks(
+    tables: list[tuple[str, dict[str, bytes]]], unsaved: list[RowToSave]
+) -> Iterator[bytes]:
     encode = msgspec.msgpack.encode
     rows: list[tuple[str, list[tuple[str, Row]]]] = []
     count = size = 0

@@ -14,17 +14,17 @@ from __future__ import annotations
 from typing import TypeAlias
 
 from ..errors import Code
-from ..plugin import Failure, Hint, Internal, Message, Operation, Query, Result
+from ..plugin import Failure, Internal, Message, Notification, Operation, Query, Result
 from ..versions import since
 
 Name: TypeAlias = tuple[str, str]
 """A line's name: (cache, key). Key "" stands for all keys of the cache."""
 
-LINEAR, GLANCE, SAMPLE = 0, 1, 2
+LINEARIZABLE, BOUNDED, SAMPLE = 0, 1, 2
 """Fetch modes.
 
-- LINEAR: waits for writes in progress and records the holder.
-- GLANCE: for a bounded read; does not wait and records nothing.
+- LINEARIZABLE: waits for writes in progress and records the holder.
+- BOUNDED: for a bounded read; does not wait and records nothing.
 - SAMPLE: to verify a hit; waits but records nothing.
 """
 
@@ -92,15 +92,15 @@ class Set(Operation, frozen=True, tag=4):
 
 
 class Add(Operation, frozen=True, tag=5):
-    """Write if absent. Returns `Written`, or with `tell` a `Taken` with the resulting value, where
-    `found` means that it already existed."""
+    """Write if absent. Returns `Written`, or with `return_value` a `Taken` with the resulting
+    value, where `found` means that it already existed."""
 
     cache: str
     key: str
     value: bytes
     ttl_us: int = 0
     number: int = 0
-    tell: bool = False
+    return_value: bool = False
 
 
 @since(3, "any_version")
@@ -224,8 +224,8 @@ class KeyList(Result, frozen=True, tag=19):
 
 
 class Fill(Message, frozen=True):
-    """Answers a fetch in the `Wants` with this `number`. `value` is None if absent. `ttl_us` is the
-    remaining TTL, or -1 for none.
+    """Answers a fetch in the `LineRequests` with this `number`. `value` is None if absent. `ttl_us`
+    is the remaining TTL, or -1 for none.
 
     With `number` 0 it answers nothing: the fetch is to be retried, and `failure` is the cause to
     report if it times out.
@@ -233,7 +233,7 @@ class Fill(Message, frozen=True):
 
     cache: str
     key: str
-    how: int
+    mode: int
     number: int
     as_of: int
     version: int
@@ -243,7 +243,7 @@ class Fill(Message, frozen=True):
     failure: Failure | None = None
 
 
-class Wants(Message, frozen=True):
+class LineRequests(Message, frozen=True):
     """One turn's requests from a cacher to a home.
 
     - `capacity`: how many lines it can hold.
@@ -260,11 +260,11 @@ class Wants(Message, frozen=True):
     acks: tuple[tuple[str, str, int], ...] = ()
 
 
-class Grants(Message, frozen=True):
+class LineGrants(Message, frozen=True):
     """One turn's responses from a home to a cacher.
 
     - `session`: rises when the lease has expired, which voids all earlier lines.
-    - `leased`: the number of the `Wants` that the lease counts from; 0 for no extension.
+    - `leased`: the number of the `LineRequests` that the lease counts from; 0 for no extension.
     - `owed`: invalidations to acknowledge, as (cache, key, floor).
     - `shared`: lines downgraded from E to S.
     """
@@ -277,38 +277,38 @@ class Grants(Message, frozen=True):
     shared: tuple[Name, ...] = ()
 
 
-class Attend(Query, frozen=True, tag=20):
+class NearRequest(Query, frozen=True, tag=20):
     """From a near cache to a home. Answered only if it fetches, renews or leaves (`capacity` 0); a
-    lost acknowledgement is requested again. Delayed fills follow as `Given`."""
+    lost acknowledgement is requested again. Delayed fills follow as `NearNotification`."""
 
-    wants: Wants
-
-
-class Attended(Result, frozen=True, tag=21):
-    grants: Grants
+    line_requests: LineRequests
 
 
-class Given(Hint, frozen=True, tag=22):
+class NearResponse(Result, frozen=True, tag=21):
+    grants: LineGrants
+
+
+class NearNotification(Notification, frozen=True, tag=22):
     """From a home to a near cache: delayed fills and direct invalidations."""
 
     group: int
-    grants: Grants
+    grants: LineGrants
 
 
-class Want(Message, frozen=True, tag=23):
+class NodeRequest(Message, frozen=True, tag=23):
     """From a node's cacher to a home. `cacher` is unique to one start of the node."""
 
     group: int
     cacher: str
-    wants: Wants
+    line_requests: LineRequests
 
 
-class Give(Message, frozen=True, tag=24):
+class NodeResponse(Message, frozen=True, tag=24):
     """A home to a node's cacher."""
 
     group: int
     cacher: str
-    grants: Grants
+    grants: LineGrants
 
 
 class Redirect(Message, frozen=True, tag=25):
@@ -357,7 +357,7 @@ class Expire(Internal, frozen=True, tag=29):
     rows: tuple[tuple[str, str, int], ...]
 
 
-class Stepped(Result, frozen=True, tag=30):
+class Processed(Result, frozen=True, tag=30):
     """Number of rows that an internal command affected."""
 
     count: int
@@ -372,7 +372,7 @@ class Resolve(Internal, frozen=True, tag=31):
 
     If `keep`, `value` is saved (None deletes) under the operation number as its version; otherwise
     nothing changes and `version` is reported. `kind` selects the result type, built from `done`,
-    `told` and `amount`. `left_us` is the remaining TTL when `ttl_us` is `SAME_END`.
+    `returned` and `amount`. `left_us` is the remaining TTL when `ttl_us` is `SAME_END`.
     """
 
     cache: str
@@ -383,7 +383,7 @@ class Resolve(Internal, frozen=True, tag=31):
     kind: int
     done: bool
     version: int = 0
-    told: bytes = b""
+    returned: bytes = b""
     amount: int = 0
     left_us: int = 0
 
@@ -394,11 +394,11 @@ class Saved(Internal, frozen=True, tag=32):
     rows: tuple[tuple[str, str, int], ...]
 
 
-class Report(Query, frozen=True, tag=33):
+class GetCacheStats(Query, frozen=True, tag=33):
     """Ask any node for its cache statistics."""
 
 
-class Reported(Result, frozen=True, tag=34):
+class CacheStats(Result, frozen=True, tag=34):
     """`status` is the plugin's status as JSON."""
 
     node: str
@@ -432,8 +432,9 @@ class GetMany(Query, frozen=True, tag=36):
 class WriteBack(Operation, frozen=True, tag=37):
     """A `Set` by a write-back near cache. The home logs it as a `Set` or `Cas`.
 
-    With a `capacity` (as in `Wants`) it asks to own the line. With a `term` it carries a dirty
-    line, which that term's home granted at `version`; `Written.done` is false if it came too late.
+    With a `capacity` (as in `LineRequests`) it asks to own the line. With a `term` it carries a
+    dirty line, which that term's home granted at `version`; `Written.done` is false if it came too
+    late.
     """
 
     cache: str
@@ -583,12 +584,9 @@ class Ttl(Result, frozen=True, tag=53):
 
 MESSAGES: tuple[type[Message], ...] = (
     Read, Entry, ReadMany, Entries, Set, Add, Cas, Delete, Take, Increment, Touch, Clear, Written,
-    Taken, Incremented, Cleared, Size, Sized, ListKeys, KeyList, Attend, Attended, Given, Want,
-    Give, Redirect, Invalidate, Inspect, Inspected, Expire, Stepped, Resolve, Saved,
-    Report, Reported, Get, GetMany,
-    WriteBack, Owned,
-    Configure, GetSettings, Settings, Reserve, Reserved, ListCaches, CacheList,
-    RecordFailover,
-    PrepareSettings, DecideSettings, RunStep, StepDone, RequestDecision,
-    GetTtl, Ttl,
+    Taken, Incremented, Cleared, Size, Sized, ListKeys, KeyList, NearRequest, NearResponse,
+    NearNotification, NodeRequest, NodeResponse, Redirect, Invalidate, Inspect, Inspected, Expire,
+    Processed, Resolve, Saved, GetCacheStats, CacheStats, Get, GetMany, WriteBack, Owned, Configure,
+    GetSettings, Settings, Reserve, Reserved, ListCaches, CacheList, RecordFailover,
+    PrepareSettings, DecideSettings, RunStep, StepDone, RequestDecision, GetTtl, Ttl,
 )  # fmt: skip

@@ -14,8 +14,8 @@ import msgspec
 from ..errors import Code
 from ..placement.ring import partition_of
 from ..plugin import (
-    ANSWERS_BYTES,
     CONTROL,
+    RESPONSES_BYTES,
     Failure,
     GroupId,
     Message,
@@ -23,7 +23,7 @@ from ..plugin import (
     Port,
     Request,
     Result,
-    answers,
+    run_queries,
 )
 from .cacher import Cacher
 from .eviction import Eviction
@@ -37,34 +37,34 @@ from .messages import (
     EMBEDDED,
     EXTERNAL,
     MESSAGES,
-    Attend,
+    CacheStats,
     Configure,
     Get,
+    GetCacheStats,
     GetMany,
     GetSettings,
     GetTtl,
-    Give,
-    Given,
-    Grants,
     Increment,
     Inspect,
     Inspected,
     Invalidate,
+    LineGrants,
+    LineRequests,
     ListCaches,
     ListKeys,
     Name,
+    NearNotification,
+    NearRequest,
+    NodeRequest,
+    NodeResponse,
     Read,
     ReadMany,
     Redirect,
-    Report,
-    Reported,
     RequestDecision,
     RunStep,
     Set,
     Size,
     StepDone,
-    Want,
-    Wants,
     topic,
 )
 from .reads import CacherReads, HomeReads
@@ -80,7 +80,7 @@ READ_TIMEOUT_S = 2.0
 ROUNDS_MAX = 8
 """Exchanges between the cacher and local homes per turn."""
 
-_QUERIES = (Attend, Size, ListKeys, Read, ReadMany, Get, GetMany)
+_QUERIES = (NearRequest, Size, ListKeys, Read, ReadMany, Get, GetMany)
 
 _WRONG_GROUP = Failure(Code.MALFORMED, "read at group 0 of any node; write at the key's partition")
 
@@ -108,7 +108,7 @@ class MesiPlugin:
         """Set on a node with keys; see `InvalidationTracker.private`."""
         self.homes: dict[GroupId, Home] = {}
         self._replies = Replies()
-        self._again = False
+        self._needs_flush = False
         self._changed = True
         """Since the last flush, something happened other than hits and requests to homes."""
         self._partly_flushed = False
@@ -201,16 +201,16 @@ class MesiPlugin:
                 entries += len(operation.keys)  # type: ignore[union-attr]
             elif kind is Inspect:
                 result = self._inspect(operation)
-            elif kind is Report:
-                result = Reported(self.port.node, msgspec.json.encode(self.status()))
+            elif kind is GetCacheStats:
+                result = CacheStats(self.port.node, msgspec.json.encode(self.status()))
             else:
                 result = _WRONG_GROUP
             if result is not None:
                 positions.append(position)
                 results.append(result)
         # Always measuring would double the cost.
-        if homes.frame_bytes + entries * self.lru.longest > ANSWERS_BYTES:
-            results = answers(results, lambda result: result)
+        if homes.frame_bytes + entries * self.lru.longest > RESPONSES_BYTES:
+            results = run_queries(results, lambda result: result)
         if len(positions) == len(request.operations):
             self.port.reply(request, results)
             return
@@ -224,9 +224,9 @@ class MesiPlugin:
             self._replies.add(request, position, self._inspect(operation))
         elif (failure := validate(operation)) is not None:
             self._replies.add(request, position, failure)
-        elif kind is Attend:
+        elif kind is NearRequest:
             client = request.client
-            home.want(str(client), client, operation.wants, (request, position))
+            home.on_line_requests(str(client), client, operation.line_requests, (request, position))
         elif kind in (Size, ListKeys, GetTtl, GetSettings, ListCaches):
             home.query(request, position)
         elif kind in _QUERIES:
@@ -264,19 +264,19 @@ class MesiPlugin:
         kind, now = type(message), self.port.now()
         if isinstance(message, Invalidate):
             self.cacher.invalidated(message)
-        elif isinstance(message, Want):
+        elif isinstance(message, NodeRequest):
             home = self.homes.get(message.group)
             if home is not None:
-                home.want(message.cacher, sender, message.wants)
-            elif message.wants.fetches or message.wants.renew:
+                home.on_line_requests(message.cacher, sender, message.line_requests)
+            elif message.line_requests.fetches or message.line_requests.renew:
                 leader, _ = self.port.leader(message.group)
                 known = leader if leader not in (None, self.port.node) else ""
-                number = message.wants.number
+                number = message.line_requests.number
                 redirect = Redirect(message.group, message.cacher, number, known or "")
                 self.port.send(sender, redirect)
-        elif isinstance(message, Give):
+        elif isinstance(message, NodeResponse):
             if message.cacher == self.cacher.name:
-                self._routes.answered(message.group, sender)
+                self._routes.confirm(message.group, sender)
                 self.cacher.granted(message.group, message.grants)
         elif kind is Redirect:
             assert isinstance(message, Redirect)
@@ -294,7 +294,7 @@ class MesiPlugin:
             return  # Its clients were already told to retry.
         token.done(results)
         if self._external:
-            self._again = True  # Save all of this turn's writes in one batch.
+            self._needs_flush = True  # Save all of this turn's writes in one batch.
         else:
             self._settle(token.home)
 
@@ -348,17 +348,17 @@ class MesiPlugin:
             self.homes[group] = home
         if leader is not None:
             self.cacher.led(group)
-        self._again = True
+        self._needs_flush = True
 
     # Messages from homes
 
-    def _grant(self, group: GroupId, route: Route, cacher: str, grants: Grants) -> None:
+    def _grant(self, group: GroupId, route: Route, cacher: str, grants: LineGrants) -> None:
         if cacher == self.cacher.name:
             self.cacher.granted(group, grants)
         elif isinstance(route, int):
-            self.port.tell(route, Given(group, grants))
+            self.port.notify(route, NearNotification(group, grants))
         else:
-            self.port.send(route, Give(group, cacher, grants))
+            self.port.send(route, NodeResponse(group, cacher, grants))
 
     def _publish(self, message: Invalidate) -> None:
         self.port.publish(topic(message.cache), message)
@@ -377,29 +377,29 @@ class MesiPlugin:
             if not wanted:
                 break
             addressed: dict[GroupId, Home] = {}
-            for group, wants in wanted:
+            for group, line_requests in wanted:
                 home = self.homes.get(group)
                 if home is not None:
-                    home.want(cacher.name, self.port.node, wants)
+                    home.on_line_requests(cacher.name, self.port.node, line_requests)
                     addressed[group] = home
                 else:
-                    self._send_wants(group, wants)
+                    self._send_line_requests(group, line_requests)
             for home in addressed.values():
                 home.flush()
         else:
-            self._again = True
-        self._reads.answer()
+            self._needs_flush = True
+        self._reads.respond()
         self._replies.flush(self.port)
 
-    def _send_wants(self, group: GroupId, wants: Wants) -> None:
+    def _send_line_requests(self, group: GroupId, line_requests: LineRequests) -> None:
         to = self._routes.home(group)
         if to is not None:
-            self.port.send(to, Want(group, self.cacher.name, wants))
+            self.port.send(to, NodeRequest(group, self.cacher.name, line_requests))
 
     # Time
 
     def deadline(self) -> float | None:
-        if self._again or self._cleared or self.memory.excess() > 0:
+        if self._needs_flush or self._cleared or self.memory.excess() > 0:
             return self.port.now()
         if self._partly_flushed and not self._changed:
             return self._deadline
@@ -416,7 +416,7 @@ class MesiPlugin:
 
     def on_deadline(self) -> None:
         self._changed = True
-        self._again = False
+        self._needs_flush = False
         now = self.port.now()
         self.cacher.on_deadline(now)
         self._settings.on_deadline()

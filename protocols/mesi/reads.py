@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from ..checking import name_is_good
+from ..checking import is_valid_name
 from ..errors import Code
 from ..plugin import Failure, GroupId, Port, Request, Result
 from .cacher import Cacher
@@ -107,19 +107,19 @@ class CacherReads:
             self._cacher.read((cache, read.keys[place]), (many, place), now, bounded=read.bounded)
         return None
 
-    def answer(self) -> None:
+    def respond(self) -> None:
         """Answer the misses that the cacher has completed."""
         cacher = self._cacher
-        if not cacher.answered:
+        if not cacher.completed:
             return
-        answered, cacher.answered = cacher.answered, []
-        for (asked, place), result in answered:
-            if type(asked) is PendingReadMany:
-                self._answer_one(asked, place, result)
+        completed, cacher.completed = cacher.completed, []
+        for (request, place), result in completed:
+            if type(request) is PendingReadMany:
+                self._respond_one(request, place, result)
             else:
-                self._replies.add(asked, place, result)
+                self._replies.add(request, place, result)
 
-    def _answer_one(self, many: PendingReadMany, place: int, result: Any) -> None:
+    def _respond_one(self, many: PendingReadMany, place: int, result: Any) -> None:
         many.missing -= 1
         if type(result) is Entry:
             many.put(place, result)
@@ -201,4 +201,4 @@ class HomeReads:
 
 
 def _is_valid(cache: str, key: str) -> bool:
-    return name_is_good(cache) and name_is_good(key)
+    return is_valid_name(cache) and is_valid_name(key)

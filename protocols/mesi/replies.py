@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ..plugin import Port, Query, Request, Result, answers
+from ..plugin import Port, Query, Request, Result, run_queries
 
 
 class Replies:
@@ -24,10 +24,10 @@ class Replies:
         if self._gathered:
             gathered, self._gathered = self._gathered, {}
             for request, (positions, results) in gathered.items():
-                answered = part(request, positions)
-                if isinstance(answered.operations[0], Query):
-                    results = answers(results, lambda result: result)
-                port.reply(answered, results)
+                completed = part(request, positions)
+                if isinstance(completed.operations[0], Query):
+                    results = run_queries(results, lambda result: result)
+                port.reply(completed, results)
 
 
 def part(request: Request, positions: Sequence[int]) -> Request:

@@ -35,7 +35,7 @@ class Routes:
         turn = self._turn[group] = self._turn.get(group, group) + 1
         return members[turn % len(members)]
 
-    def answered(self, group: GroupId, home: NodeId) -> None:
+    def confirm(self, group: GroupId, home: NodeId) -> None:
         self._known[group] = home
 
     def redirected(self, group: GroupId, sender: NodeId, home: NodeId, now: float) -> bool:

@@ -23,7 +23,8 @@ from ..plugin import Failure
 from .messages import Name
 
 SAME_END = -1
-"""A `Keep.ttl_us` that retains the stored value's expiry. If that has passed, nothing is saved."""
+"""A `RowToSave.ttl_us` that retains the stored value's expiry. If that has passed, nothing is
+saved."""
 
 STEP_KEYS = 1_000
 """Keys that one `Scan`, `Wipe` or `Prune` examines, including expired ones."""
@@ -72,7 +73,7 @@ class Load(msgspec.Struct, frozen=True):
     names: tuple[Name, ...]
 
 
-class Kept(msgspec.Struct, frozen=True):
+class StoredValue(msgspec.Struct, frozen=True):
     """A stored value. `ttl_us` is the remaining TTL, or -1 for none."""
 
     version: int
@@ -84,11 +85,11 @@ class Loaded(msgspec.Struct, frozen=True):
     """Rows for a non-empty prefix of the names; None for an absent key."""
 
     run: str
-    rows: tuple[Kept | None, ...]
+    rows: tuple[StoredValue | None, ...]
     refusal: Failure | None = None
 
 
-class Keep(msgspec.Struct, frozen=True):
+class RowToSave(msgspec.Struct, frozen=True):
     """A row to save. A `value` of None writes a tombstone.
 
     An empty key stands for a clear and never appears in a `Save`. `ttl_us` may be 0 (no expiry) or
@@ -107,7 +108,7 @@ class Save(msgspec.Struct, frozen=True):
     """Write each row whose stored version is lower. Idempotent; returns `Stored`."""
 
     token: int
-    rows: tuple[Keep, ...]
+    rows: tuple[RowToSave, ...]
     assigned: int = ANY_VERSION
 
 
@@ -117,13 +118,13 @@ class Stored(msgspec.Struct, frozen=True):
     prune_in_us: int = -1
 
 
-class Tally(msgspec.Struct, frozen=True):
-    """Count a cache's keys and bytes in this partition. Returns `Tallied`."""
+class CountKeys(msgspec.Struct, frozen=True):
+    """Count a cache's keys and bytes in this partition. Returns `KeyCount`."""
 
     cache: str
 
 
-class Tallied(msgspec.Struct, frozen=True):
+class KeyCount(msgspec.Struct, frozen=True):
     run: str
     count: int
     bytes: int
@@ -174,5 +175,5 @@ class Pruned(msgspec.Struct, frozen=True):
     prune_in_us: int
 
 
-Task: TypeAlias = RaiseFence | Load | Save | Tally | Scan | Wipe | Prune
-Outcome: TypeAlias = Fenced | Loaded | Stored | Tallied | Scanned | Wiped | Pruned
+Task: TypeAlias = RaiseFence | Load | Save | CountKeys | Scan | Wipe | Prune
+Outcome: TypeAlias = Fenced | Loaded | Stored | KeyCount | Scanned | Wiped | Pruned

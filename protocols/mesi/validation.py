@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from typing import Any
 
-from ..checking import BAD_NAME, name_is_good
+from ..checking import BAD_NAME, is_valid_name
 from ..errors import Code
 from ..plugin import Failure
 from .messages import (
     READS_MAX,
-    Attend,
     Clear,
     Configure,
     GetMany,
     GetSettings,
     ListCaches,
     ListKeys,
+    NearRequest,
     ReadMany,
     Size,
 )
@@ -32,15 +32,15 @@ _TOO_MANY = Failure(Code.MALFORMED, f"ask for at most {READS_MAX} keys at once")
 
 def validate(operation: Any) -> Failure | None:
     """Return why a request is invalid, or None."""
-    if type(operation) is Attend:
-        wanted = operation.wants.fetches
-        good = all(name_is_good(cache) and name_is_good(key) for cache, key, _ in wanted)
+    if type(operation) is NearRequest:
+        wanted = operation.line_requests.fetches
+        good = all(is_valid_name(cache) and is_valid_name(key) for cache, key, _ in wanted)
         return None if good else BAD_NAME
     if type(operation) is ListCaches:
         return None
     if not hasattr(operation, "cache"):
         return _UNSUPPORTED  # A cancellation, or a query meant for group 0.
-    if not name_is_good(operation.cache):
+    if not is_valid_name(operation.cache):
         return BAD_NAME
     kind = type(operation)
     if kind in (Clear, Size, ListKeys, GetSettings):
@@ -51,8 +51,8 @@ def validate(operation: Any) -> Failure | None:
     if kind is ReadMany or kind is GetMany:
         if len(operation.keys) > READS_MAX:
             return _TOO_MANY
-        return None if all(map(name_is_good, operation.keys)) else BAD_NAME
-    if not name_is_good(operation.key):
+        return None if all(map(is_valid_name, operation.keys)) else BAD_NAME
+    if not is_valid_name(operation.key):
         return BAD_NAME
     if len(getattr(operation, "value", b"")) > VALUE_BYTES_MAX:
         return _TOO_LARGE

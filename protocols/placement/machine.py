@@ -20,11 +20,11 @@ from .messages import (
     NODES_MAX,
     AddMember,
     Changed,
-    Found,
+    CreatePartitions,
     MemberState,
     Place,
+    RecordMembers,
     RemoveMember,
-    Report,
     Ring,
     RingRow,
 )
@@ -83,7 +83,7 @@ class PlacementTable:
     replicated."""
 
     def __init__(self) -> None:
-        self.found: Found | None = None
+        self.found: CreatePartitions | None = None
         self.nodes: dict[NodeId, Node] = {}
         self.groups: dict[GroupId, Placed] = {}
         self.control_index = 0
@@ -95,11 +95,11 @@ class PlacementTable:
             return self._add(operation, moment.number)
         if isinstance(operation, RemoveMember):
             return self._remove(operation)
-        if isinstance(operation, Found):
+        if isinstance(operation, CreatePartitions):
             self._found(operation)
         elif isinstance(operation, Place):
             self._place(operation)
-        elif isinstance(operation, Report):
+        elif isinstance(operation, RecordMembers):
             self._report(operation)
         else:
             return Failure(Code.MALFORMED, "a leadership is handed over by the group's leader")
@@ -150,7 +150,7 @@ class PlacementTable:
             return Failure(Code.MALFORMED, "a node has three endpoints: clients, peers, PUB")
         present = self.nodes.get(operation.node)
         if present is not None:
-            return self._again(present, endpoints)
+            return self._add_again(present, endpoints)
         for other in self.nodes.values():
             if other.peer_endpoint == operation.peer_endpoint:
                 text = f"{other.node} has that address already; choose other ports"
@@ -162,7 +162,7 @@ class PlacementTable:
         return _CHANGED
 
     @staticmethod
-    def _again(present: Node, endpoints: tuple[str, str, str]) -> Result:
+    def _add_again(present: Node, endpoints: tuple[str, str, str]) -> Result:
         name = present.node
         if present.state == "leaving":
             text = f"{name} is leaving; wait until it is gone, then add it with an empty directory"
@@ -189,7 +189,7 @@ class PlacementTable:
         self.nodes[operation.node] = msgspec.structs.replace(present, state="leaving")
         return _CHANGED
 
-    def _found(self, operation: Found) -> None:
+    def _found(self, operation: CreatePartitions) -> None:
         if self.found is not None:
             return  # proposed again by a new leader
         self.found = operation
@@ -200,8 +200,8 @@ class PlacementTable:
             state: MemberState = "member" if there else "joining"
             self.nodes[member.node] = Node(member.node, state, *endpoints_of(member))
         for group, nodes in enumerate(operation.placement, start=1):
-            founding = self.initial_configuration(group, 0)
-            members = tuple((m.node, m.incarnation, True) for m in founding.members)
+            initial = self.initial_configuration(group, 0)
+            members = tuple((m.node, m.incarnation, True) for m in initial.members)
             self.groups[group] = Placed(group, nodes, index=1, members=members)
 
     def _place(self, operation: Place) -> None:
@@ -211,7 +211,7 @@ class PlacementTable:
         if row is not None and states == ["member"] * len(operation.nodes) and states:
             self.groups[row.group] = msgspec.structs.replace(row, nodes=operation.nodes)
 
-    def _report(self, report: Report) -> None:
+    def _report(self, report: RecordMembers) -> None:
         if report.group == CONTROL:
             self._report_control(report)
             return
@@ -221,7 +221,7 @@ class PlacementTable:
                 row, index=report.index, members=report.members
             )
 
-    def _report_control(self, report: Report) -> None:
+    def _report_control(self, report: RecordMembers) -> None:
         if report.index < self.control_index:
             return
         self.control_index = report.index
@@ -244,10 +244,10 @@ class PlacementTable:
     def end_session(self, moment: Moment, session: SessionId, limit: int) -> int:
         return 0
 
-    def cancel(self, moment: Moment, answered: Result) -> None:
+    def cancel(self, moment: Moment, result: Result) -> None:
         """Placement operations have no session, so there is nothing to cancel."""
 
-    def news(self, moment: Moment, session: SessionId, number: int) -> Result | None:
+    def wait_state(self, moment: Moment, session: SessionId, number: int) -> Result | None:
         return None
 
     def size(self) -> int:
@@ -264,7 +264,7 @@ class PlacementTable:
 
     def restore(self, chunk: bytes) -> None:
         found, self.control_index, nodes, groups = _decode(chunk)
-        self.found = msgspec.convert(found, Found | None)
+        self.found = msgspec.convert(found, CreatePartitions | None)
         self.nodes = {row[0]: msgspec.convert(row, Node) for row in nodes}
         self.groups = {row[0]: msgspec.convert(row, Placed) for row in groups}
 

@@ -47,7 +47,7 @@ class Changed(Result, frozen=True, tag=2):
     """The change has started. `ListMembers` and `DescribeRing` show its progress."""
 
 
-class HandOver(Operation, frozen=True, tag=3):
+class TransferLeadership(Operation, frozen=True, tag=3):
     """Transfer leadership of the request's group. Sent to its leader; not replicated.
 
     Fails with MALFORMED if the node is not a voter and BUSY if it is behind or unresponsive.
@@ -57,7 +57,7 @@ class HandOver(Operation, frozen=True, tag=3):
     node: str
 
 
-class HandingOver(Result, frozen=True, tag=4):
+class TransferStarted(Result, frozen=True, tag=4):
     """The transfer has started and may still fail. `Locate` shows the outcome."""
 
 
@@ -114,7 +114,7 @@ class Ring(Result, frozen=True, tag=8):
     remaining: int
 
 
-class Found(Internal, frozen=True, tag=9):
+class CreatePartitions(Internal, frozen=True, tag=9):
     """Create the partitions. `members` are group 0's, with incarnation 0 for those not seen yet.
 
     `placement[i]` lists the nodes of group i + 1, the preferred leader first.
@@ -132,7 +132,7 @@ class Place(Internal, frozen=True, tag=10):
     nodes: tuple[str, ...]
 
 
-class Report(Internal, frozen=True, tag=11):
+class RecordMembers(Internal, frozen=True, tag=11):
     """A group's committed (node, incarnation, voter) members as of `index`.
 
     For group 0 it records that a node joined, moved or left, and `endpoints` holds each member's
@@ -145,7 +145,7 @@ class Report(Internal, frozen=True, tag=11):
     endpoints: tuple[tuple[str, str, str], ...] = ()
 
 
-class Reported(Message, frozen=True, tag=12):
+class MembersReport(Message, frozen=True, tag=12):
     """Sent by a partition's leader to the leader of group 0 until the report is recorded."""
 
     group: int
@@ -172,6 +172,7 @@ class StatePiece(Result, frozen=True, tag=14):
 
 
 MESSAGES: tuple[type[Message], ...] = (
-    AddMember, RemoveMember, Changed, HandOver, HandingOver, ListMembers, MemberList, DescribeRing,
-    Ring, Found, Place, Report, Reported, ReadState, StatePiece,
+    AddMember, RemoveMember, Changed, TransferLeadership, TransferStarted, ListMembers, MemberList,
+    DescribeRing, Ring, CreatePartitions, Place, RecordMembers, MembersReport, ReadState,
+    StatePiece,
 )  # fmt: skip

@@ -24,7 +24,7 @@ from ..plugin import (
     Replicated,
     Request,
     Result,
-    answers,
+    run_queries,
 )
 from ..records import VOTERS_MAX, Member
 from ..replica import leader_command
@@ -34,16 +34,16 @@ from .machine import Placed, PlacementTable, endpoints_of
 from .messages import (
     MESSAGES,
     AddMember,
-    Found,
-    HandingOver,
-    HandOver,
+    CreatePartitions,
     ListMembers,
     MemberList,
     MemberRow,
+    MembersReport,
     ReadState,
+    RecordMembers,
     RemoveMember,
-    Report,
-    Reported,
+    TransferLeadership,
+    TransferStarted,
 )
 from .planner import plan
 from .reconciler import (
@@ -119,8 +119,10 @@ class PlacementPlugin(Replicated):
 
     def on_request(self, request: Request) -> None:
         operations = request.operations
-        if any(type(one) is HandOver for one in operations):
-            self.port.reply(request, [self._hand_over(request.group, one) for one in operations])
+        if any(type(one) is TransferLeadership for one in operations):
+            self.port.reply(
+                request, [self._transfer_leadership(request.group, one) for one in operations]
+            )
         elif all(type(one) is ReadState for one in operations):
             self.port.read(request.group, request)
         elif request.group != CONTROL:
@@ -154,34 +156,34 @@ class PlacementPlugin(Replicated):
         added = (operation.client_endpoint, operation.peer_endpoint, operation.publish_endpoint)
         return all(map(self.is_endpoint, added))
 
-    def _hand_over(self, group: GroupId, operation: object) -> Result:
-        if type(operation) is not HandOver:
+    def _transfer_leadership(self, group: GroupId, operation: object) -> Result:
+        if type(operation) is not TransferLeadership:
             return Failure(Code.MALFORMED, "send HandOver in a frame of its own")
         leader, node = self.port.leader(group)[0], operation.node
         if leader != self.port.node or self._groups is None:
             text = f"the leader is {leader}" if leader else "no leader is known here; retry"
             return Failure(Code.NOT_LEADER, text, (leader,) if leader else ())
         if node == leader:
-            return HandingOver()
+            return TransferStarted()
         present = self._groups.configuration(group)
         members = {member.node: member.voter for member in present.members} if present else {}
         if not members.get(node):
             voters = ", ".join(name for name, voter in members.items() if voter)
             return Failure(Code.MALFORMED, f"{node} has no vote in group {group} ({voters} have)")
-        if not self._groups.is_healthy_voter(group, node) or not self._groups.hand_over(
+        if not self._groups.is_healthy_voter(group, node) or not self._groups.transfer_leadership(
             group, node
         ):
             return Failure(
                 Code.BUSY, f"{node} is unresponsive or behind in group {group}; retry later"
             )
         self._healthy_since.pop(group, None)
-        return HandingOver()
+        return TransferStarted()
 
     def on_read(self, group: GroupId, token: Any) -> None:
-        answer = partial(self._answer, group, token.client)
-        self.port.reply(token, answers(token.operations, answer))
+        respond = partial(self._respond, group, token.client)
+        self.port.reply(token, run_queries(token.operations, respond))
 
-    def _answer(self, group: GroupId, client: ClientId, query: Any) -> Result:
+    def _respond(self, group: GroupId, client: ClientId, query: Any) -> Result:
         if type(query) is ReadState:
             name = (group, self.port.leader(group)[1], query.copy)
             return self._copies.read(client, name, query.piece, self.port.now())
@@ -217,9 +219,9 @@ class PlacementPlugin(Replicated):
     # --- events ---------------------------------------------------------------------------------
 
     def on_message(self, sender: NodeId, message: Message) -> None:
-        assert isinstance(message, Reported)
+        assert isinstance(message, MembersReport)
         if self._leads(CONTROL):
-            self._record(Report(message.group, message.index, message.members))
+            self._record(RecordMembers(message.group, message.index, message.members))
 
     def on_applied(self, group: GroupId, token: Any, results: Sequence[Result]) -> None:
         if isinstance(token, Request):
@@ -294,15 +296,15 @@ class PlacementPlugin(Replicated):
             return True
         if not row.concerns(us):
             return False
-        founding = table.initial_configuration(group, self.port.cluster())
+        initial = table.initial_configuration(group, self.port.cluster())
         ours = any(
             (member.node, member.incarnation) == (us, self._incarnation)
-            for member in founding.members
+            for member in initial.members
         )
         if ours and groups.unknown(group):
             assert table.found is not None
             first = table.found.placement[group - 1][0] == us
-            groups.bootstrap(group, founding, first)
+            groups.bootstrap(group, initial, first)
         elif us in row.nodes:
             groups.begin(group)
         return False
@@ -364,7 +366,7 @@ class PlacementPlugin(Replicated):
         if (
             successor is not None
             and tried < TRANSFER_ATTEMPTS
-            and groups.hand_over(group, successor)
+            and groups.transfer_leadership(group, successor)
         ):
             self._transfer_attempts[group] = tried + 1
         elif tried >= TRANSFER_ATTEMPTS or not successors:
@@ -380,13 +382,13 @@ class PlacementPlugin(Replicated):
         At most one absent node gets partitions: only a partition's leader can record its arrival,
         and electing one takes a majority.
         """
-        heard = [member.node for member in members if member.incarnation]
+        seen = [member.node for member in members if member.incarnation]
         waited = self.port.now() >= self._led_since + BOOTSTRAP_WAIT_S
-        if waited or len(heard) == len(members):
-            placed = heard if len(heard) < len(members) - 1 else [m.node for m in members]
+        if waited or len(seen) == len(members):
+            placed = seen if len(seen) < len(members) - 1 else [m.node for m in members]
             nodes = tuple(sorted(placed))
             placement = place(nodes, self._partitions, REPLICATION)
-            self._propose(CONTROL, [Found(REPLICATION, tuple(members), placement)])
+            self._propose(CONTROL, [CreatePartitions(REPLICATION, tuple(members), placement)])
 
     def _report(
         self, table: PlacementTable, group: GroupId, index: int, members: Sequence[Member]
@@ -398,9 +400,9 @@ class PlacementPlugin(Replicated):
                 return False
             leader = self.port.leader(CONTROL)[0]
             if leader == self.port.node:
-                self._record(Report(group, index, rows))
+                self._record(RecordMembers(group, index, rows))
             elif leader is not None:
-                self.port.send(leader, Reported(group, index, rows))
+                self.port.send(leader, MembersReport(group, index, rows))
             return True
         here = {member.node: member for member in members}
         for row in table.nodes.values():
@@ -410,7 +412,7 @@ class PlacementPlugin(Replicated):
             moved = member is not None and endpoints_of(member) != row.endpoints
             if joined or left or moved:
                 where = tuple(map(endpoints_of, members))
-                self._record(Report(CONTROL, index, rows, where))
+                self._record(RecordMembers(CONTROL, index, rows, where))
                 return True
         assert table.found is not None
         steps = plan(table.staying(), table.groups.values(), table.found.replication)
@@ -418,7 +420,7 @@ class PlacementPlugin(Replicated):
             self._propose(CONTROL, steps)
         return bool(steps) or any(row.state == "leaving" for row in table.nodes.values())
 
-    def _record(self, report: Report) -> None:
+    def _record(self, report: RecordMembers) -> None:
         table = self._table()
         row = table.groups.get(report.group)
         if report.group == CONTROL or (row is not None and report.index > row.index):
@@ -448,7 +450,7 @@ class PlacementPlugin(Replicated):
             if now >= since + self._return_s and now >= self._returned_at + min(1, self._return_s):
                 self._returned_at = now
                 del self._healthy_since[group]
-                groups.hand_over(group, preferred)
+                groups.transfer_leadership(group, preferred)
 
     def _promotable(self, group: GroupId, node: NodeId) -> bool:
         """Whether a caught-up learner may become a voter."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from ..checking import BAD_NAME, name_is_good
+from ..checking import BAD_NAME, is_valid_name
 from ..errors import Code
 from ..plugin import Failure
 from .messages import (
@@ -14,12 +14,10 @@ from .messages import (
     EXTEND,
     REJECT,
     ROOM,
-    Attend,
-    Await,
     Configure,
     Declare,
     DeleteQueue,
-    Look,
+    GetStats,
     Peek,
     Purge,
     Put,
@@ -28,6 +26,8 @@ from .messages import (
     Row,
     Settle,
     SettleOwn,
+    UpdateCredit,
+    WatchCondition,
 )
 from .records import MESSAGE_BYTES, STEP
 
@@ -44,8 +44,8 @@ LATER_MAX_US = 366 * 24 * HOUR_US
 
 COUNT_MAX = 1 << 40
 CONSUMER_MAX = (1 << 63) - 1
-ATTENDING_MAX = 1_000
-"""Consumers in one `Attend`."""
+CREDITS_MAX = 1_000
+"""Consumers in one `UpdateCredit`."""
 
 _NO_ROWS = Failure(Code.MALFORMED, f"put 1 to {ROWS_MAX} messages at once")
 _BODY = Failure(Code.TOO_LARGE, f"a body has at most {BODY_BYTES_MAX} bytes")
@@ -67,18 +67,20 @@ _SETTINGS = Failure(
     " negative; on_full is reject, drop_oldest or block; the dedup window is at most 366 days",
 )
 _IDS = Failure(Code.MALFORMED, f"name at most {STEP} messages at once; ids must not be negative")
-_ATTENDING = Failure(
+_BAD_CREDIT = Failure(
     Code.MALFORMED,
-    f"list at most {ATTENDING_MAX} consumers at once; their numbers must not be negative",
+    f"list at most {CREDITS_MAX} consumers at once; their numbers must not be negative",
 )
-_AWAIT = Failure(Code.MALFORMED, "wait for room for 1 to 10000 messages, or for a drained queue")
+_BAD_CONDITION = Failure(
+    Code.MALFORMED, "wait for room for 1 to 10000 messages, or for a drained queue"
+)
 _COUNT = Failure(Code.MALFORMED, "count must not be negative")
 
 
-def weigh(put: Put) -> int | Failure:
+def estimate_bytes(put: Put) -> int | Failure:
     """Validate a put and estimate the bytes of memory it needs."""
     rows = put.rows
-    if not name_is_good(put.queue):
+    if not is_valid_name(put.queue):
         return BAD_NAME
     if not 1 <= len(rows) <= ROWS_MAX:
         return _NO_ROWS
@@ -91,14 +93,14 @@ def weigh(put: Put) -> int | Failure:
         if (
             row.headers or row.delay_us or row.ttl_us or row.priority or row.group or row.dedup_id
         ):  # fmt: skip
-            options = _weigh_options(row)
+            options = _estimate_option_bytes(row)
             if isinstance(options, Failure):
                 return options
             total += options
     return total
 
 
-def _weigh_options(row: Row) -> int | Failure:
+def _estimate_option_bytes(row: Row) -> int | Failure:
     if not -128 <= row.priority <= 127:
         return _PRIORITY
     if not (0 <= row.delay_us <= LATER_MAX_US and 0 <= row.ttl_us <= LATER_MAX_US):
@@ -112,7 +114,7 @@ def _weigh_options(row: Row) -> int | Failure:
 
 
 def _queue(operation: Any) -> Failure | None:
-    return None if name_is_good(operation.queue) else BAD_NAME
+    return None if is_valid_name(operation.queue) else BAD_NAME
 
 
 def _settings(settings: QueueSettings) -> Failure | None:
@@ -140,7 +142,7 @@ def _configure(operation: Configure) -> Failure | None:
 
 def _settle(operation: Settle) -> Failure | None:
     rows = operation.rows
-    if not name_is_good(operation.queue):
+    if not is_valid_name(operation.queue):
         return BAD_NAME
     if not 1 <= len(rows) <= STEP:
         return _SETTLEMENTS
@@ -159,20 +161,20 @@ def _redrive(operation: Redrive) -> Failure | None:
     return _queue(operation)
 
 
-def _attend(operation: Attend) -> Failure | None:
+def _check_credit(operation: UpdateCredit) -> Failure | None:
     rows = operation.rows
-    if len(rows) > ATTENDING_MAX:
-        return _ATTENDING
+    if len(rows) > CREDITS_MAX:
+        return _BAD_CREDIT
     for row in rows:
-        if min(row.consumer, row.known, row.credit, row.hungry) < 0 or row.consumer > CONSUMER_MAX:
-            return _ATTENDING
+        if min(row.consumer, row.known, row.credit, row.waiting) < 0 or row.consumer > CONSUMER_MAX:
+            return _BAD_CREDIT
     return None
 
 
-def _await(operation: Await) -> Failure | None:
+def _check_watch(operation: WatchCondition) -> Failure | None:
     room = 1 <= operation.size <= ROWS_MAX and operation.bytes >= 0
-    if operation.what not in (ROOM, DRAINED) or not room:
-        return _AWAIT
+    if operation.condition not in (ROOM, DRAINED) or not room:
+        return _BAD_CONDITION
     return _queue(operation)
 
 
@@ -180,7 +182,7 @@ def _peek(operation: Peek) -> Failure | None:
     return _COUNT if operation.count < 0 else _queue(operation)
 
 
-def _look(operation: Look) -> Failure | None:
+def _check_get_stats(operation: GetStats) -> Failure | None:
     if len(operation.prefix) > NAME_MAX or len(operation.after) > NAME_MAX:
         return BAD_NAME
     return None
@@ -194,9 +196,9 @@ CHECKS: Mapping[type[Any], Callable[[Any], Failure | None]] = {
     Purge: _queue,
     DeleteQueue: _queue,
     Redrive: _redrive,
-    Attend: _attend,
-    Await: _await,
+    UpdateCredit: _check_credit,
+    WatchCondition: _check_watch,
     Peek: _peek,
-    Look: _look,
+    GetStats: _check_get_stats,
 }
-"""Validators by request type. `Put` is validated by `weigh`."""
+"""Validators by request type. `Put` is validated by `estimate_bytes`."""

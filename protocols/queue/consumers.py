@@ -14,7 +14,7 @@ from typing import TypeAlias
 import msgspec
 
 from ..plugin import ClientId
-from .messages import Attending, Await
+from .messages import ConsumerCredit, WatchCondition
 
 CONSUMER_TTL_S = 1.0
 """A consumer that is silent this long gets no more messages."""
@@ -29,7 +29,7 @@ SEQUENCES_MAX = 4_096
 """Consumers, even departed ones, whose latest sequence number is remembered."""
 
 WAITS_MAX = 10_000
-"""`Await`s at one partition."""
+"""`WatchCondition`s at one partition."""
 
 Key: TypeAlias = tuple[str, ClientId, int]
 """Queue, client, and the client's number for the consumer."""
@@ -59,8 +59,8 @@ class Consumer(msgspec.Struct, gc=False):
     def key(self) -> Key:
         return (self.queue, self.client, self.number)
 
-    def update(self, request: Attending, until_s: float) -> None:
-        self.credit, self.receivers, self.begun = request.credit, request.hungry, request.begun
+    def update(self, request: ConsumerCredit, until_s: float) -> None:
+        self.credit, self.receivers, self.begun = request.credit, request.waiting, request.begun
         self.until_s = until_s
         if request.known > self.known:
             self.known = request.known
@@ -85,7 +85,7 @@ class Consumer(msgspec.Struct, gc=False):
 
 
 class Wait(msgspec.Struct, gc=False):
-    """A registered `Await`."""
+    """A registered `WatchCondition`."""
 
     size: int
     bytes: int
@@ -128,7 +128,7 @@ class ConsumerRegistry:
             self._sequences.popitem(last=False)
         return sequence == latest
 
-    def register(self, client: ClientId, request: Attending) -> Consumer | None:
+    def register(self, client: ClientId, request: ConsumerCredit) -> Consumer | None:
         """Register a new consumer. Return None if there are too many."""
         if self.count >= CONSUMERS_MAX:
             return None
@@ -186,26 +186,26 @@ class ConsumerRegistry:
 
     # --- waits ----------------------------------------------------------------------------------
 
-    def wait(self, client: ClientId, request: Await, until_s: float) -> None:
-        waits = self.waits.setdefault((request.queue, request.what), {})
+    def wait(self, client: ClientId, request: WatchCondition, until_s: float) -> None:
+        waits = self.waits.setdefault((request.queue, request.condition), {})
         if client not in waits:
             if self.waiting >= WAITS_MAX:
                 return
             self.waiting += 1
         waits[client] = Wait(request.size, request.bytes, until_s)
 
-    def end_wait(self, client: ClientId, queue: str, what: int) -> None:
-        waits = self.waits.get((queue, what), {})
+    def end_wait(self, client: ClientId, queue: str, condition: int) -> None:
+        waits = self.waits.get((queue, condition), {})
         if waits.pop(client, None) is not None:
             self.waiting -= 1
             if not waits:
-                del self.waits[queue, what]
+                del self.waits[queue, condition]
 
     def waits_of(self, queue: str) -> Iterator[tuple[ClientId, int, Wait]]:
         """(client, what, wait) of one queue."""
-        for what in (1, 2):
-            for client, wait in list(self.waits.get((queue, what), {}).items()):
-                yield client, what, wait
+        for condition in (1, 2):
+            for client, wait in list(self.waits.get((queue, condition), {}).items()):
+                yield client, condition, wait
 
 
 def _divide(

@@ -15,7 +15,7 @@ from ..errors import Code
 from ..plugin import Failure, GroupId, Internal, Port, Result
 from ..replica import leader_command
 from .consumers import CONSUMER_TTL_S, CONSUMERS_MAX, Consumer, ConsumerRegistry, Key, Share
-from .messages import Attending, Delivered, Delivery, Lease, Leased
+from .messages import ConsumerCredit, Delivered, Delivery, Lease, Leased
 from .queue import Queue
 from .records import LEASE_BYTES, STEP, Record, size
 from .table import QueueTable
@@ -62,7 +62,7 @@ class Dispatcher:
         self.incoming[name] = self.incoming.get(name, 0) + count
         self.dirty[name] = None
 
-    def attend(self, client: int, sequence: int, request: Attending) -> int | Failure:
+    def update_credit(self, client: int, sequence: int, request: ConsumerCredit) -> int | Failure:
         """Update a consumer. Return the highest token sent to it, or -1 if there is no queue."""
         queue = self._table().queues.get(request.queue)
         key = (request.queue, client, request.consumer)
@@ -89,17 +89,17 @@ class Dispatcher:
             if consumer is None:
                 return _MANY_CONSUMERS
         consumer.update(request, self._port.now() + CONSUMER_TTL_S)
-        if new or request.again:
+        if new or request.resend:
             self._resend(queue, consumer)
         self.dirty[request.queue] = None
         return consumer.sent
 
     def _depart(
-        self, queue: Queue, consumer: Consumer | None, client: int, request: Attending
+        self, queue: Queue, consumer: Consumer | None, client: int, request: ConsumerCredit
     ) -> int:
         """Report all leases to a departing consumer, even unreceived ones, so it can return
         them."""
-        if request.again:
+        if request.resend:
             self._resend(
                 queue, Consumer(request.queue, client, request.consumer, known=request.known)
             )
@@ -151,7 +151,7 @@ class Dispatcher:
     def _send_frame(self, consumer: Consumer, deliveries: list[Delivery]) -> None:
         notification = Delivered(consumer.queue, consumer.number, consumer.sent, tuple(deliveries))
         consumer.mark_sent([delivery.token for delivery in deliveries])
-        self._port.tell(consumer.client, notification)
+        self._port.notify(consumer.client, notification)
 
     def start(self) -> None:
         """Start dispatching. Schedule recalls for lease holders, in case they never reconnect."""

@@ -12,10 +12,10 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from ..plugin import Failure, Hint, Internal, Message, Operation, Query, Result
+from ..plugin import Failure, Internal, Message, Notification, Operation, Query, Result
 from ..versions import since
 
-PLACES = 1 << 14
+IDS_PER_OPERATION = 1 << 14
 """Ids or tokens reserved per operation number."""
 
 REJECT, DROP_OLDEST, BLOCK = 0, 1, 2
@@ -32,7 +32,7 @@ DONE, STALE = 0, 1
 """How a settlement ended. STALE: the message was leased again since, or is gone."""
 
 ROOM, DRAINED = 1, 2
-"""What an `Await` waits for: room for more; nothing ready, delayed or leased."""
+"""What a `WatchCondition` waits for: room for more; nothing ready, delayed or leased."""
 
 
 class QueueSettings(Message, frozen=True):
@@ -87,12 +87,12 @@ class Declared(Result, frozen=True, tag=2):
 
 
 class Put(Operation, frozen=True, tag=3):
-    """Enqueue up to 10,000 messages: atomically if `whole`, otherwise as many as fit, in order
+    """Enqueue up to 10,000 messages: all or none if `atomic`, otherwise as many as fit, in order
     (used to batch the puts of several callers)."""
 
     queue: str
     rows: Annotated[tuple[Row, ...], Meta(max_length=10_000)]
-    whole: bool = False
+    atomic: bool = False
 
 
 class Stored(Result, frozen=True, tag=4):
@@ -135,38 +135,38 @@ class Settled(Result, frozen=True, tag=6):
     outcomes: tuple[int, ...]
 
 
-class Attending(Message, frozen=True):
+class ConsumerCredit(Message, frozen=True):
     """One consumer's flow-control state.
 
     - `known`: it has received all its leases up to this token.
     - `credit`: how many more it accepts. 0 unregisters it; its leases stay and are still sent.
-    - `hungry`: how many of those are for waiting receivers. They are served before any prefetch and
-      count as begun.
+    - `waiting`: how many of those are for waiting receivers. They are served before any prefetch
+      and count as begun.
     - `begun`: the rest count as begun too.
-    - `again`: resend its leases after `known`.
+    - `resend`: it needs another copy of its leases after `known`.
     """
 
     queue: str
     consumer: int
     known: int
     credit: int
-    hungry: int
+    waiting: int
     begun: bool
-    again: bool = False
+    resend: bool = False
 
 
-class Attend(Query, frozen=True, tag=7):
+class UpdateCredit(Query, frozen=True, tag=7):
     """Register or refresh consumers. Sent when credit changes and with each keepalive. The leader
     responds immediately and keeps them in memory for a second."""
 
-    rows: Annotated[tuple[Attending, ...], Meta(max_length=1_000)]
+    rows: Annotated[tuple[ConsumerCredit, ...], Meta(max_length=1_000)]
 
 
-class Attended(Result, frozen=True, tag=8):
+class CreditUpdated(Result, frozen=True, tag=8):
     """Per row: the highest token sent to the consumer in this term (at least `known`), or -1 if the
     queue does not exist. For a departing consumer, unsent and proposed leases count too."""
 
-    told: tuple[int, ...]
+    last_sent: tuple[int, ...]
 
 
 class Delivery(Message, frozen=True):
@@ -185,10 +185,10 @@ class Delivery(Message, frozen=True):
     ttl_us: int | None = None
 
 
-class Delivered(Hint, frozen=True, tag=9):
+class Delivered(Notification, frozen=True, tag=9):
     """Deliveries in token order. `after` is the previous token sent; a consumer that lacks it
-    missed a notification and sets `Attending.again`. With `deleted` there are none: the queue was
-    deleted, so the consumer must discard what it prefetched."""
+    missed a notification and sets `ConsumerCredit.resend`. With `deleted` there are none: the queue
+    was deleted, so the consumer must discard what it prefetched."""
 
     queue: str
     consumer: int
@@ -197,7 +197,7 @@ class Delivered(Hint, frozen=True, tag=9):
     deleted: bool = False
 
 
-class Await(Query, frozen=True, tag=10):
+class WatchCondition(Query, frozen=True, tag=10):
     """Subscribe to room for `size` messages totalling `bytes`, or to the queue draining.
 
     The response is a linearizable read of the condition. The subscription lasts a second, so
@@ -205,20 +205,20 @@ class Await(Query, frozen=True, tag=10):
     """
 
     queue: str
-    what: int
+    condition: int
     size: int = 1
     bytes: int = 0
 
 
-class Awaited(Result, frozen=True, tag=11):
-    there: bool
+class ConditionStatus(Result, frozen=True, tag=11):
+    met: bool
 
 
-class Came(Hint, frozen=True, tag=12):
-    """The condition of an `Await` may hold now; the client should check again."""
+class ConditionMet(Notification, frozen=True, tag=12):
+    """The condition of a `WatchCondition` may hold now; the client should check again."""
 
     queue: str
-    what: int
+    condition: int
 
 
 class Purge(Operation, frozen=True, tag=13):
@@ -258,7 +258,7 @@ class Peek(Query, frozen=True, tag=17):
     dead: bool = False
 
 
-class Seen(Message, frozen=True):
+class PeekedRow(Message, frozen=True):
     """A peeked message. `reason` says why it was dead-lettered."""
 
     id: int
@@ -272,10 +272,10 @@ class Seen(Message, frozen=True):
 
 
 class Peeked(Result, frozen=True, tag=18):
-    messages: tuple[Seen, ...]
+    messages: tuple[PeekedRow, ...]
 
 
-class Look(Query, frozen=True, tag=19):
+class GetStats(Query, frozen=True, tag=19):
     """Read statistics of up to 1,000 of this partition's queues that start with `prefix`, in name
     order after `after`. With `exact`, `prefix` is the whole name."""
 
@@ -284,7 +284,7 @@ class Look(Query, frozen=True, tag=19):
     exact: bool = False
 
 
-class Standing(Message, frozen=True):
+class QueueStats(Message, frozen=True):
     """A queue's current sizes and lifetime counters. `oldest_us` is the age of the oldest ready
     message in real time. `held` counts ready messages blocked behind their group."""
 
@@ -308,8 +308,8 @@ class Standing(Message, frozen=True):
     held: int = 0
 
 
-class Looked(Result, frozen=True, tag=20):
-    queues: tuple[Standing, ...]
+class QueueStatsList(Result, frozen=True, tag=20):
+    queues: tuple[QueueStats, ...]
 
 
 class Lease(Internal, frozen=True, tag=21):
@@ -346,7 +346,7 @@ class Recall(Internal, frozen=True, tag=24):
     up_to: int
 
 
-class Stepped(Result, frozen=True, tag=25):
+class Processed(Result, frozen=True, tag=25):
     """How many items an internal command processed."""
 
     count: int
@@ -359,7 +359,7 @@ class SettleOwn(Settle, frozen=True, tag=26):
 
 
 MESSAGES: tuple[type[Message], ...] = (
-    Declare, Configure, Declared, Put, Stored, Settle, Settled, Attend, Attended, Delivered, Await,
-    Awaited, Came, Purge, DeleteQueue, Redrive, Counted, Peek, Peeked, Look, Looked, Lease, Leased,
-    Expire, Recall, Stepped, SettleOwn,
+    Declare, Configure, Declared, Put, Stored, Settle, Settled, UpdateCredit, CreditUpdated,
+    Delivered, WatchCondition, ConditionStatus, ConditionMet, Purge, DeleteQueue, Redrive, Counted,
+    Peek, Peeked, GetStats, QueueStatsList, Lease, Leased, Expire, Recall, Processed, SettleOwn,
 )  # fmt: skip

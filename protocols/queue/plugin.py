@@ -12,7 +12,7 @@ from typing import Any, ClassVar, Literal
 
 import msgspec
 
-from ..checking import RETRY_S, Checking, Checks
+from ..checking import RETRY_S, Checks, ValidatingPlugin
 from ..errors import NOT_REMEMBERED, Code
 from ..plugin import (
     CONTROL,
@@ -25,7 +25,7 @@ from ..plugin import (
     Query,
     Request,
     Result,
-    answers,
+    run_queries,
 )
 from . import admission
 from .consumers import CONSUMER_TTL_S
@@ -34,17 +34,17 @@ from .messages import (
     BEGIN,
     MESSAGES,
     ROOM,
-    Attend,
-    Attended,
-    Await,
-    Awaited,
-    Came,
+    ConditionMet,
+    ConditionStatus,
+    CreditUpdated,
     Expire,
-    Look,
-    Looked,
+    GetStats,
     Put,
+    QueueStatsList,
     Recall,
     Settle,
+    UpdateCredit,
+    WatchCondition,
 )
 from .queue import Queue
 from .records import MESSAGE_BYTES
@@ -82,7 +82,7 @@ def _only_begins(request: Request) -> bool:
     return isinstance(only, Settle) and {row.verb for row in only.rows} == {BEGIN}
 
 
-class QueuePlugin(Checking):
+class QueuePlugin(ValidatingPlugin):
     """Serves the requests in `messages.py`.
 
     A leader refuses puts with FULL once all queue replicas on its node use `memory_bytes`. The
@@ -128,17 +128,17 @@ class QueuePlugin(Checking):
             dispatcher is not None
             and dispatcher.ready
             and request.operations
-            and all(type(one) is Attend for one in request.operations)
+            and all(type(one) is UpdateCredit for one in request.operations)
         ):
-            self._answer(request.group, dispatcher, request)
+            self._respond(request.group, dispatcher, request)
         else:
             self._weight = 0
             super().on_request(request)
 
-    def _fault(self, request: Request, operation: Any) -> Failure | None:
+    def _validate(self, request: Request, operation: Any) -> Failure | None:
         if type(operation) is not Put:
-            return super()._fault(request, operation)
-        weight = admission.weigh(operation)
+            return super()._validate(request, operation)
+        weight = admission.estimate_bytes(operation)
         if isinstance(weight, Failure):
             return weight
         dispatcher = self._dispatchers.get(request.group)
@@ -197,56 +197,58 @@ class QueuePlugin(Checking):
             return
         if not dispatcher.ready:
             dispatcher.start()
-        self._answer(group, dispatcher, token)
+        self._respond(group, dispatcher, token)
 
-    def _answer(self, group: GroupId, dispatcher: Dispatcher, request: Request) -> None:
-        answer = partial(self._answered, group, dispatcher, request)
-        self.port.reply(request, answers(request.operations, answer))
+    def _respond(self, group: GroupId, dispatcher: Dispatcher, request: Request) -> None:
+        respond = partial(self._run_query, group, dispatcher, request)
+        self.port.reply(request, run_queries(request.operations, respond))
 
-    def _answered(
+    def _run_query(
         self, group: GroupId, dispatcher: Dispatcher, request: Request, query: Any
     ) -> Result:
         client = request.client
-        fault = self._fault_of_query(query)
+        fault = self._validate_query(query)
         if fault is not None:
             return fault
         table = self._table(group)
-        if type(query) is Attend:
-            rows = [dispatcher.attend(client, request.sequences[-1], row) for row in query.rows]
+        if type(query) is UpdateCredit:
+            rows = [
+                dispatcher.update_credit(client, request.sequences[-1], row) for row in query.rows
+            ]
             refused = next((row for row in rows if isinstance(row, Failure)), None)
-            return refused or Attended(tuple(row for row in rows if isinstance(row, int)))
-        if type(query) is Look:
+            return refused or CreditUpdated(tuple(row for row in rows if isinstance(row, int)))
+        if type(query) is GetStats:
             time_us = self.port.real_time_us(group)
             consumers = {name: len(present) for name, present in dispatcher.registry.queues.items()}
-            found = table.look(query, time_us, lambda n: consumers.get(n, 0), request.readable)
-            return Looked(tuple(found))
-        if type(query) is Await:
+            found = table.stats(query, time_us, lambda n: consumers.get(n, 0), request.readable)
+            return QueueStatsList(tuple(found))
+        if type(query) is WatchCondition:
             return self._await(dispatcher, table, client, query)
         return table.query(self.port.moment(group), query)
 
-    def _fault_of_query(self, query: Query) -> Failure | None:
+    def _validate_query(self, query: Query) -> Failure | None:
         check = self.checks.get(type(query))
         return check(query) if check is not None else None
 
     def _await(
-        self, dispatcher: Dispatcher, table: QueueTable, client: int, query: Await
+        self, dispatcher: Dispatcher, table: QueueTable, client: int, query: WatchCondition
     ) -> Result:
         queue = table.queues.get(query.queue)
         if queue is None:
             return NO_QUEUE
-        if self._is_satisfied(queue, query.what, query.size, query.bytes):
-            dispatcher.registry.end_wait(client, query.queue, query.what)
-            return Awaited(True)
+        if self._is_satisfied(queue, query.condition, query.size, query.bytes):
+            dispatcher.registry.end_wait(client, query.queue, query.condition)
+            return ConditionStatus(True)
         until_s = self.port.now() + CONSUMER_TTL_S
         dispatcher.registry.wait(client, query, until_s)
-        return Awaited(False)
+        return ConditionStatus(False)
 
-    def _is_satisfied(self, queue: Queue, what: int, count: int, total: int) -> bool:
+    def _is_satisfied(self, queue: Queue, condition: int, count: int, total: int) -> bool:
         weight = count * MESSAGE_BYTES + total
-        if what == ROOM and self.memory() + weight > self._memory_bytes:
+        if condition == ROOM and self.memory() + weight > self._memory_bytes:
             self._refused_for_memory = True
             return False
-        return is_satisfied(queue, what, count, total)
+        return is_satisfied(queue, condition, count, total)
 
     # --- the turn ends --------------------------------------------------------------------------
 
@@ -288,10 +290,10 @@ class QueuePlugin(Checking):
             names = dict.fromkeys(name for name, _ in dispatcher.registry.waits)
         for name in names:
             queue = table.queues.get(name)
-            for client, what, wait in dispatcher.registry.waits_of(name):
-                if queue is None or self._is_satisfied(queue, what, wait.size, wait.bytes):
-                    dispatcher.registry.end_wait(client, name, what)
-                    self.port.tell(client, Came(name, what))
+            for client, condition, wait in dispatcher.registry.waits_of(name):
+                if queue is None or self._is_satisfied(queue, condition, wait.size, wait.bytes):
+                    dispatcher.registry.end_wait(client, name, condition)
+                    self.port.notify(client, ConditionMet(name, condition))
 
     # --- leadership and time --------------------------------------------------------------------
 

@@ -37,8 +37,8 @@ from .messages import (
     DROP_OLDEST,
     DROPPING,
     EXTEND,
+    IDS_PER_OPERATION,
     NACK,
-    PLACES,
     REJECTED,
     RELEASE,
     STALE,
@@ -46,10 +46,10 @@ from .messages import (
     Lease,
     Put,
     QueueSettings,
+    QueueStats,
     Redrive,
     Row,
     Settlement,
-    Standing,
     Stored,
 )
 from .records import (
@@ -117,7 +117,7 @@ class Queue:
     # --- puts -------------------------------------------------------------------------------------
 
     def put(self, moment: Moment, put: Put) -> Result:
-        rows, first = put.rows, moment.number * PLACES
+        rows, first = put.rows, moment.number * IDS_PER_OPERATION
         if not rows:
             return Stored(())
         if self.dedup.entries:
@@ -127,8 +127,8 @@ class Queue:
             self._put_fresh(first, rows, moment, total)
             return Stored(tuple(range(first, first + len(rows))))
         self._drops_left = STEP + len(rows)
-        if put.whole:
-            return self._put_whole(first, rows, moment)
+        if put.atomic:
+            return self._put_atomic(first, rows, moment)
         return self._put_each(first, rows, moment)
 
     def has_room(self, count: int, total: int) -> bool:
@@ -174,7 +174,7 @@ class Queue:
             self._drops_left -= 1
             self.dropped += 1
 
-    def _put_whole(self, first: int, rows: Sequence[Row], moment: Moment) -> Result:
+    def _put_atomic(self, first: int, rows: Sequence[Row], moment: Moment) -> Result:
         new: dict[str, None] = {}
         count = total = 0
         window_us = self.settings.dedup_us
@@ -266,7 +266,10 @@ class Queue:
     def lease(self, moment: Moment, lease: Lease) -> int:
         """Lease messages under consecutive tokens and return how many."""
         count = min(lease.count, LEASE_COUNT_MAX, self.leases_left)
-        token, due_us = moment.number * PLACES, moment.time_us + self.settings.visibility_us
+        token, due_us = (
+            moment.number * IDS_PER_OPERATION,
+            moment.time_us + self.settings.visibility_us,
+        )
         given, left, expired_max = 0, LEASE_BYTES, self.expired + STEP
         while given < count and left > 0 and not self.paused and self.expired < expired_max:
             order, fresh = self.store.order, self.store.fresh
@@ -519,10 +522,10 @@ class Queue:
         """Nothing is ready, delayed or leased."""
         return not self.store.length and not self.store.leased
 
-    def stats(self, time_us: int, consumers: int = 0) -> Standing:
+    def stats(self, time_us: int, consumers: int = 0) -> QueueStats:
         store = self.store
         oldest = store.oldest()
-        return Standing(
+        return QueueStats(
             self.name,
             self.settings,
             self.paused,

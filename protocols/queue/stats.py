@@ -8,7 +8,7 @@ from itertools import chain, zip_longest
 from operator import attrgetter
 from typing import Any
 
-from .messages import Standing
+from .messages import QueueStats
 from .table import QueueTable
 
 LISTED_MAX = 200
@@ -20,7 +20,7 @@ SUMS = (
 )  # fmt: skip
 """Fields summed over all queues."""
 
-RANKINGS: tuple[Callable[[Standing], int], ...] = (
+RANKINGS: tuple[Callable[[QueueStats], int], ...] = (
     lambda stats: 0 if stats.paused else stats.oldest_us,
     lambda stats: stats.ready + stats.delayed + stats.leased,
     attrgetter("dead"),
@@ -57,7 +57,7 @@ def summarize(
     }
 
 
-def _listed(queues: list[Standing]) -> list[Standing]:
+def _listed(queues: list[QueueStats]) -> list[QueueStats]:
     """Take from each ranking in turn, so that one kind of trouble cannot hide another."""
     if len(queues) <= LISTED_MAX:
         return queues

@@ -18,12 +18,10 @@ from ..plugin import Failure, Moment, Result, SessionId
 from . import snapshot
 from .consumers import CONSUMERS_MAX
 from .messages import (
-    PLACES,
+    IDS_PER_OPERATION,
     ROOM,
     STALE,
-    Attend,
-    Await,
-    Awaited,
+    ConditionStatus,
     Configure,
     Counted,
     Declare,
@@ -31,22 +29,24 @@ from .messages import (
     DeleteQueue,
     Delivered,
     Expire,
+    GetStats,
     Lease,
     Leased,
-    Look,
-    Looked,
     Peek,
     Peeked,
+    PeekedRow,
+    Processed,
     Purge,
     Put,
+    QueueStats,
+    QueueStatsList,
     Recall,
     Redrive,
-    Seen,
     Settle,
     Settled,
     SettleOwn,
-    Standing,
-    Stepped,
+    UpdateCredit,
+    WatchCondition,
 )
 from .queue import Queue
 from .records import QUEUES_MAX, STEP, Record, size
@@ -55,7 +55,7 @@ from .store import MessageStore, Shared
 PEEK_BYTES = 1 << 20
 """Limit on bodies and headers per peek. The first message is always returned."""
 
-LOOK_MAX = 1_000
+STATS_MAX = 1_000
 
 NO_QUEUE = Failure(Code.NO_QUEUE, "there is no such queue; declare it first")
 _TABLE_FULL = Failure(
@@ -92,15 +92,15 @@ class QueueTable:
         return self._apply[type(operation)](moment, operation)
 
     def query(self, moment: Moment, query: Any) -> Result:
-        if type(query) is Look:
-            return Looked(tuple(self.look(query, moment.real_time_us)))
-        if type(query) is Attend:
+        if type(query) is GetStats:
+            return QueueStatsList(tuple(self.stats(query, moment.real_time_us)))
+        if type(query) is UpdateCredit:
             return _NOT_READ
         queue = self.queues.get(query.queue)
         if queue is None:
             return NO_QUEUE
-        if type(query) is Await:
-            return Awaited(is_satisfied(queue, query.what, query.size, query.bytes))
+        if type(query) is WatchCondition:
+            return ConditionStatus(is_satisfied(queue, query.condition, query.size, query.bytes))
         assert type(query) is Peek, query
         return Peeked(tuple(_peek(queue, query, moment)))
 
@@ -135,7 +135,7 @@ class QueueTable:
         count = queue.store.count
         for client, consumer in islice(queue.store.holders, CONSUMERS_MAX):
             deleted = Delivered(queue.name, consumer, after=0, deliveries=(), deleted=True)
-            moment.tell(client, deleted)
+            moment.notify(client, deleted)
         self._garbage.append(queue.delete())
         self.dirty[queue.name] = None
         return Counted(count)
@@ -181,7 +181,7 @@ class QueueTable:
         expired, count = queue.expired, queue.lease(moment, operation)
         if queue.expired > expired:
             self.dirty[queue.name] = None
-        return Leased(moment.number * PLACES, count)
+        return Leased(moment.number * IDS_PER_OPERATION, count)
 
     def _expire(self, moment: Moment, operation: Expire) -> Result:
         count = 0
@@ -195,7 +195,7 @@ class QueueTable:
                 continue
             self.dirty[name] = None
             count += 1
-        return Stepped(count)
+        return Processed(count)
 
     def _recall(self, moment: Moment, operation: Recall) -> Result:
         queue = self.queues.get(operation.queue)
@@ -203,7 +203,7 @@ class QueueTable:
             return NO_QUEUE
         self.dirty[queue.name] = None
         client, consumer = operation.client, operation.consumer
-        return Stepped(queue.recall(moment, client, consumer, operation.up_to, STEP))
+        return Processed(queue.recall(moment, client, consumer, operation.up_to, STEP))
 
     # --- deadlines ------------------------------------------------------------------------------
 
@@ -269,10 +269,10 @@ class QueueTable:
     def end_session(self, moment: Moment, session: SessionId, limit: int) -> int:
         return 0
 
-    def cancel(self, moment: Moment, answered: Result) -> None:
+    def cancel(self, moment: Moment, result: Result) -> None:
         """Partitions do not support `Cancel`."""
 
-    def news(self, moment: Moment, session: SessionId, number: int) -> Result | None:
+    def wait_state(self, moment: Moment, session: SessionId, number: int) -> Result | None:
         return None
 
     def snapshot(self) -> Iterable[bytes]:
@@ -321,37 +321,39 @@ class QueueTable:
 
     # --- inspection -----------------------------------------------------------------------------
 
-    def look(
+    def stats(
         self,
-        look: Look,
+        query: GetStats,
         time_us: int,
         consumers: Callable[[str], int] = lambda name: 0,
         readable: Callable[[str], bool] | None = None,
-    ) -> list[Standing]:
+    ) -> list[QueueStats]:
         """Return queue statistics in name order."""
-        if look.exact:
-            names = [look.prefix] if look.prefix in self.queues else []
+        if query.exact:
+            names = [query.prefix] if query.prefix in self.queues else []
         else:
-            start = max(bisect_left(self.names, look.prefix), bisect_right(self.names, look.after))
+            start = max(
+                bisect_left(self.names, query.prefix), bisect_right(self.names, query.after)
+            )
             names = []
-            for name in islice(filter(readable, islice(self.names, start, None)), LOOK_MAX):
-                if not name.startswith(look.prefix):
+            for name in islice(filter(readable, islice(self.names, start, None)), STATS_MAX):
+                if not name.startswith(query.prefix):
                     break
                 names.append(name)
         return [self.queues[name].stats(time_us, consumers(name)) for name in names]
 
 
-def is_satisfied(queue: Queue, what: int, count: int, total: int) -> bool:
-    """Whether the condition of an `Await` holds. A request for more room than the queue's capacity
-    is satisfied when the queue is empty."""
-    if what != ROOM:
+def is_satisfied(queue: Queue, condition: int, count: int, total: int) -> bool:
+    """Whether the condition of a `WatchCondition` holds. A request for more room than the queue's
+    capacity is satisfied when the queue is empty."""
+    if condition != ROOM:
         return queue.drained()
     most, most_bytes = queue.settings.max_length, queue.settings.max_bytes
     count, total = min(count, most or count), min(max(total, 1), most_bytes or total + 1)
     return queue.has_room(count, total)
 
 
-def _peek(queue: Queue, peek: Peek, moment: Moment) -> Iterator[Seen]:
+def _peek(queue: Queue, peek: Peek, moment: Moment) -> Iterator[PeekedRow]:
     total = 0
     live = (record for record in _next(queue) if not record.is_overdue(moment))
     for record in islice(_dead(queue) if peek.dead else live, min(peek.count, STEP)):
@@ -359,7 +361,7 @@ def _peek(queue: Queue, peek: Peek, moment: Moment) -> Iterator[Seen]:
         total += size(row)
         if total > PEEK_BYTES and total > size(row):
             return
-        yield Seen(
+        yield PeekedRow(
             record.id,
             record.deliveries,
             row.body,

@@ -22,7 +22,7 @@ CHALLENGE_TIMEOUTS = 4
 class Admission:
     """The challenge is an `Introduce` without a cluster and with a nonce for an incarnation.
 
-    Nodes of every release echo that nonce in `Introduced.asker` and record nothing.
+    Nodes of every release echo that nonce in `Introduced.requester` and record nothing.
     """
 
     def __init__(self, control: Group, introduction: Callable[[], Introduce]) -> None:
@@ -39,7 +39,10 @@ class Admission:
             membership.consider_newcomer(control, newcomer)
             return
         port = control.turn.port
-        if control.peers[node].heard_beat < control.turn.beat - control.settings.silence_beats:
+        if (
+            control.peers[node].last_contact_beat
+            < control.turn.beat - control.settings.silence_beats
+        ):
             port.introduced(newcomer)  # it may have a new address too
         nonce = self._nonce(node)
         if nonce is None:
@@ -47,13 +50,13 @@ class Admission:
             lifetime_s = CHALLENGE_TIMEOUTS * control.settings.election_timeout_max_s
             self._challenges[node] = (nonce, port.now() + lifetime_s)
         ours = self._introduction()
-        asker = msgspec.structs.replace(ours.member, incarnation=nonce)
-        port.send(node, msgspec.structs.replace(ours, cluster=0, member=asker))
+        requester = msgspec.structs.replace(ours.member, incarnation=nonce)
+        port.send(node, msgspec.structs.replace(ours, cluster=0, member=requester))
 
     def on_introduced(self, message: Introduced) -> None:
         """Record the responder if this answers an open challenge."""
         member = message.member
-        if message.asker == self._nonce(member.node):
+        if message.requester == self._nonce(member.node):
             del self._challenges[member.node]
             if not membership.removed(self._control, member):
                 membership.consider_newcomer(self._control, member)

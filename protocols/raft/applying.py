@@ -59,15 +59,15 @@ def _apply(group: Group, entry: Entry, digests: Digests) -> int:
     replies = group.replica.apply(entry, commands)
     if group.replica.number >= group.replica.digest_at:
         digests.begin(group)
-    hints, operations = group.replica.take_hints(), 1
+    notifications, operations = group.replica.take_notifications(), 1
     for reply in replies:
         operations += len(reply)
     if tokens:
         for (plugin, token), reply in zip(tokens, replies, strict=True):
             port.applied(plugin, group.group, token, reply)
-    if hints and group.role is Role.LEADER:
-        for client, hint in hints:
-            port.tell(client, hint)
+    if notifications and group.role is Role.LEADER:
+        for client, notification in notifications:
+            port.notify(client, notification)
     return operations
 
 

@@ -50,7 +50,7 @@ class Bootstrap:
         self.payload = b""
         self.reported: dict[NodeId, int] = {}  # each peer's cluster id; 0 if it is empty
         self.consenting: dict[NodeId, Member] = {}
-        self.asked: list[NodeId] = []
+        self.pending_responses: list[NodeId] = []
         self.unlisted: tuple[NodeId, ...] = ()
         """The last node of our cluster that introduced itself and is missing from our
         configuration. It may be the leader, and only the leader can record us."""
@@ -82,12 +82,12 @@ class Bootstrap:
     def introduction(self) -> Introduce:
         return Introduce(self.cluster, self.us(), self.in_force(), self.plugins)
 
-    def _response(self, asker: int = 0, recorded: int = 0, removed: bool = False) -> Introduced:
+    def _response(self, requester: int = 0, recorded: int = 0, removed: bool = False) -> Introduced:
         versions, payload = self.in_force(), self.payload
         if payload and _decoder.decode(payload).plugins != versions:
             payload = b""  # a newcomer would check itself against outdated versions
         return Introduced(
-            self.cluster, self.us(), versions, asker, recorded, payload, removed, self.plugins
+            self.cluster, self.us(), versions, requester, recorded, payload, removed, self.plugins
         )
 
     def introduce(self) -> None:
@@ -103,10 +103,10 @@ class Bootstrap:
             self.warn_at = port.now() + WARN_EVERY_S
             why = self._why_waiting()
             if self.waiting_for():
-                why += f". If they already form a cluster, {self.how_to_add()}"
+                why += f". If they already form a cluster, {self.join_advice()}"
             port.warn("waiting", f"this node is in no cluster yet; {why}")
 
-    def how_to_add(self) -> str:
+    def join_advice(self) -> str:
         """A running cluster does not respond to a node that it does not know, so to that node it
         looks the same as stopped peers."""
         us = self.us()
@@ -159,23 +159,23 @@ class Bootstrap:
         beat = self.turn.beat
         if control.role is Role.LEADER and beat % REMIND_EVERY_BEATS == 0:
             for peer in control.peers.values():
-                if peer.heard_beat < beat - REMIND_EVERY_BEATS:
+                if peer.last_contact_beat < beat - REMIND_EVERY_BEATS:
                     message = self.introduction()
                     self.turn.port.send(peer.node, message)
 
-    def answer(self, message: Introduce, recorded: int, removed: bool) -> None:
+    def respond(self, message: Introduce, recorded: int, removed: bool) -> None:
         node = message.member.node
-        if not self.cluster and node in self.turn.configured and node not in self.asked:
-            self.asked.append(node)
+        if not self.cluster and node in self.turn.configured and node not in self.pending_responses:
+            self.pending_responses.append(node)
         # An empty node consents to a bootstrap by echoing the asker's incarnation.
         echo = not self.waiting_for() or self._majority_suffices()
-        asker = message.member.incarnation if echo else 0
-        answer = self._response(asker, recorded, removed)
-        self.turn.port.send(node, answer)
+        requester = message.member.incarnation if echo else 0
+        response = self._response(requester, recorded, removed)
+        self.turn.port.send(node, response)
 
     def on_introduced(self, message: Introduced) -> None:
         """Join the responder's cluster, or count the responder as empty."""
-        if message.removed and message.asker == self.identity.incarnation:
+        if message.removed and message.requester == self.identity.incarnation:
             text = (
                 "this node was removed from its cluster; disable its service or scale its"
                 " StatefulSet down. To add it again, empty its directory"
@@ -186,20 +186,20 @@ class Bootstrap:
             return
         if message.cluster:
             # Prefer the plugin set of the bootstrap entry; not every responder still has it.
-            payload = message.founding
-            founding = _decoder.decode(payload) if payload else None
-            theirs = founding.plugins if founding else message.plugins
+            payload = message.bootstrap_entry
+            initial = _decoder.decode(payload) if payload else None
+            theirs = initial.plugins if initial else message.plugins
             differ = check_support(self.plugins, theirs)
             if differ is not None:
                 self.turn.port.stop(differ)
                 return
-            ours = founding is not None and any(
+            ours = initial is not None and any(
                 (member.node, member.incarnation) == (self.identity.node, self.identity.incarnation)
-                for member in founding.members
+                for member in initial.members
             )
             self.decided = True
             self.join(message.cluster, payload if ours else b"")
-        elif message.asker == self.identity.incarnation and self._configured(message.member):
+        elif message.requester == self.identity.incarnation and self._configured(message.member):
             self.consenting[message.member.node] = message.member
             self.peer_versions[message.member.node] = message.supported or message.plugins
             self.try_bootstrap()
@@ -211,18 +211,18 @@ class Bootstrap:
             return
         port = self.turn.port
         names = [member.node for member in configured]
-        heard = {us.node: us, **self.consenting}
+        seen = {us.node: us, **self.consenting}
         if any(self.reported.values()):
             return
-        if len(heard) < len(names):
-            if 2 * len(heard) <= len(names) or not self._majority_suffices():
+        if len(seen) < len(names):
+            if 2 * len(seen) <= len(names) or not self._majority_suffices():
                 return
-            absent = ", ".join(name for name in names if name not in heard)
+            absent = ", ".join(name for name in names if name not in seen)
             port.warn("bootstrap", f"creating a new, empty cluster without {absent}")
         # Prefer nodes that responded: a majority of the voters must be running.
-        voters = sorted(names, key=lambda name: name not in heard)[:VOTERS_MAX]
+        voters = sorted(names, key=lambda name: name not in seen)[:VOTERS_MAX]
         members = tuple(
-            self._recorded(member, heard.get(member.node), member.node in voters)
+            self._recorded(member, seen.get(member.node), member.node in voters)
             for member in configured
         )
         cluster = port.random.getrandbits(64) or 1
@@ -234,20 +234,20 @@ class Bootstrap:
         return member.node in self.turn.configured and member.node != self.identity.node
 
     @staticmethod
-    def _recorded(configured: Member, heard: Member | None, voter: bool) -> Member:
-        if heard is None:
+    def _recorded(configured: Member, seen: Member | None, voter: bool) -> Member:
+        if seen is None:
             return msgspec.structs.replace(configured, incarnation=0, voter=voter)
         return Member(
-            configured.node, heard.incarnation, voter,
-            heard.client_endpoint or configured.client_endpoint,
-            heard.peer_endpoint or configured.peer_endpoint,
-            heard.publish_endpoint or configured.publish_endpoint,
+            configured.node, seen.incarnation, voter,
+            seen.client_endpoint or configured.client_endpoint,
+            seen.peer_endpoint or configured.peer_endpoint,
+            seen.publish_endpoint or configured.publish_endpoint,
         )  # fmt: skip
 
     def joined(self, cluster: int) -> None:
         """Record the cluster id and tell the peers that asked while we had none."""
         self.cluster = cluster
-        asked, self.asked = self.asked, []
-        for node in asked:
+        pending, self.pending_responses = self.pending_responses, []
+        for node in pending:
             port = self.turn.port
             port.send(node, self._response())

@@ -13,7 +13,7 @@ from ..records import Entry, GroupId, Snapshot
 from .group import Group, Role
 from .log import size
 from .messages import AppendEntries, InstallSnapshot
-from .progress import NEVER, PROBE, QUERY, REPLICATE, STREAM, Progress, Sending
+from .progress import NEVER, PROBE, QUERY, REPLICATE, STREAM, Progress, SnapshotTransfer
 from .turn import ReadKey, Turn
 
 RequestSnapshot = Callable[[Group], None]
@@ -90,7 +90,7 @@ def _begin_snapshot(group: Group, peer: Progress, request: RequestSnapshot) -> N
     snapshot = group.snapshot
     if snapshot is not None and snapshot.index >= peer.next:
         peer.probe(peer.next)
-        peer.sending = Sending(snapshot)
+        peer.sending = SnapshotTransfer(snapshot)
     else:
         _wait_for_snapshot(group, peer, request)
 
@@ -101,7 +101,7 @@ def _wait_for_snapshot(group: Group, peer: Progress, request: RequestSnapshot) -
     peer.pause(group.reads.round)
 
 
-def _send_snapshot(group: Group, peer: Progress, sending: Sending) -> None:
+def _send_snapshot(group: Group, peer: Progress, sending: SnapshotTransfer) -> None:
     snapshot, settings = sending.snapshot, group.settings
     if sending.state is QUERY:
         sending.queried()
@@ -117,7 +117,7 @@ def _send_snapshot(group: Group, peer: Progress, sending: Sending) -> None:
         sending.reading = sending.sent
 
 
-def _send_piece(group: Group, peer: Progress, sending: Sending, data: bytes) -> None:
+def _send_piece(group: Group, peer: Progress, sending: SnapshotTransfer, data: bytes) -> None:
     peer.append_round = group.reads.round
     piece = InstallSnapshot(
         group.group, group.term, group.reads.round, sending.snapshot, sending.sent, data
@@ -129,7 +129,7 @@ def _send_piece(group: Group, peer: Progress, sending: Sending, data: bytes) -> 
 def _on_piece(
     group: Group,
     peer: Progress,
-    sending: Sending,
+    sending: SnapshotTransfer,
     offset: int,
     data: bytes,
     request: RequestSnapshot,
@@ -167,7 +167,7 @@ class Fetches:
         self.request = request
 
     def on_fetched(self, number: GroupId, first: int, entries: Sequence[Entry]) -> None:
-        group = self._answered((number, first, b""))
+        group = self._finish_read((number, first, b""))
         if group is None:
             return
         usable = _committed(group, first, entries)
@@ -179,7 +179,7 @@ class Fetches:
     def on_snapshot_fetched(
         self, number: GroupId, snapshot: Snapshot, offset: int, data: bytes
     ) -> None:
-        group = self._answered((number, offset, snapshot.digest))
+        group = self._finish_read((number, offset, snapshot.digest))
         if group is None:
             return
         for peer in group.peers.values():
@@ -187,7 +187,7 @@ class Fetches:
             if sending is not None and (sending.snapshot, sending.reading) == (snapshot, offset):
                 _on_piece(group, peer, sending, offset, data, self.request)
 
-    def _answered(self, key: ReadKey) -> Group | None:
+    def _finish_read(self, key: ReadKey) -> Group | None:
         """Complete a read. Return its group if we still lead it in the term of the read."""
         term, group = self.turn.disk_reads.pop(key), self.groups.get(key[0])
         if group is None or group.role is not Role.LEADER:

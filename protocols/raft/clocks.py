@@ -31,10 +31,10 @@ DISAGREEMENT_US, TIEBREAK_US = 500_000, 2_000_000
 
 
 class _Reading(NamedTuple):
-    """A wall clock, read after monotonic time `asked_us` and before log time `received_us`."""
+    """A wall clock, read after monotonic time `requested_us` and before log time `received_us`."""
 
     wall_us: int
-    asked_us: int
+    requested_us: int
     received_us: int
 
 
@@ -47,7 +47,7 @@ class LeaderClock:
         self._port = group.turn.port
         self._epochs: dict[int, int] = {}
         self._readings: dict[int, _Reading] = {}
-        self._asked_us = 0
+        self._requested_us = 0
         self._began_us: int | None = None  # of the measurement in progress
         self._began_skipped_us = 0
         mark = _last_mark(group)
@@ -66,8 +66,8 @@ class LeaderClock:
             return
         if not self._epochs:
             group.skipped_us = group.skipped_us or 1  # the first mark needs a majority too
-        if self._began_us is not None or group.clock_us >= self._asked_us + POLL_US:
-            self._ask()
+        if self._began_us is not None or group.clock_us >= self._requested_us + POLL_US:
+            self._read_clocks()
 
     def catch_up(self) -> None:
         """Continue measuring the outage. `group.skipped_us` is 0 once it is in the log."""
@@ -79,7 +79,7 @@ class LeaderClock:
         if self._began_us is None or group.skipped_us > self._began_skipped_us + group.stall_us:
             self._began_us, self._began_skipped_us = group.clock_us, group.skipped_us
             self._readings.clear()
-            self._ask()
+            self._read_clocks()
         missed_us = self._agreed_us(waited_us=group.clock_us - self._began_us)
         if missed_us is not None:
             group.outage_us += missed_us
@@ -114,30 +114,32 @@ class LeaderClock:
         ahead_us = reading.wall_us - group.outage_us
         return (
             ahead_us - reading.received_us,
-            ahead_us + group.clock_us - reading.asked_us - group.time_us,
+            ahead_us + group.clock_us - reading.requested_us - group.time_us,
         )
 
     def _voters(self) -> list[int]:
         group = self.group
         return [group.incarnation] * group.voting + [p.incarnation for p in group.voting_peers]
 
-    def _ask(self) -> None:
+    def _read_clocks(self) -> None:
         group, port = self.group, self._port
-        self._asked_us = max(group.clock_us, int(port.clock() * 1e6))
+        self._requested_us = max(group.clock_us, int(port.clock() * 1e6))
         for peer in group.voting_peers:
-            port.send(peer.node, ReadClock(group.group, self.term, self._asked_us))
-        self.on_reading(group.incarnation, self._asked_us, port.wall_us())
+            port.send(peer.node, ReadClock(group.group, self.term, self._requested_us))
+        self.on_reading(group.incarnation, self._requested_us, port.wall_us())
 
-    def on_reading(self, voter: int, asked_us: int, wall_us: int) -> None:
+    def on_reading(self, voter: int, requested_us: int, wall_us: int) -> None:
         group = self.group
         if voter not in self._voters():
             return
         received_us = group.clock() + int(self._port.clock() * 1e6) - group.clock_us
-        reading = _Reading(wall_us, asked_us, received_us)
+        reading = _Reading(wall_us, requested_us, received_us)
         if self._began_us is not None:
-            if asked_us >= max(self._began_us, self._readings.get(voter, reading).asked_us):
+            if requested_us >= max(self._began_us, self._readings.get(voter, reading).requested_us):
                 self._readings[voter] = reading
-        elif not group.skipped_us and asked_us == self._asked_us and group.transferee is None:
+        elif (
+            not group.skipped_us and requested_us == self._requested_us and group.transferee is None
+        ):
             least_us, most_us = self._bounds(reading)
             epoch_us = self._epochs.get(voter)
             if epoch_us is None or not least_us - DRIFT_US <= epoch_us <= most_us + DRIFT_US:
@@ -184,7 +186,7 @@ class Clocks:
 
     def on_reading(self, group: Group, message: ClockReading) -> None:
         if group.role is Role.LEADER and message.term == group.term and group.group != CONTROL:
-            self._of(group).on_reading(message.incarnation, message.asked_us, message.wall_us)
+            self._of(group).on_reading(message.incarnation, message.requested_us, message.wall_us)
 
 
 def on_read_clock(group: Group, sender: NodeId, message: ReadClock) -> None:
@@ -192,6 +194,6 @@ def on_read_clock(group: Group, sender: NodeId, message: ReadClock) -> None:
     port.send(
         sender,
         ClockReading(
-            group.group, message.term, message.asked_us, port.wall_us(), group.incarnation
+            group.group, message.term, message.requested_us, port.wall_us(), group.incarnation
         ),
     )

@@ -72,11 +72,11 @@ class Digests:
         self._digests.pop(number, None)
 
     def _compare(self, group: Group, node: NodeId, index: int, digest: bytes) -> None:
-        told = self._digests.setdefault(group.group, {})
-        at = told.setdefault(index, {})
+        by_index = self._digests.setdefault(group.group, {})
+        at = by_index.setdefault(index, {})
         at[node] = digest
-        while len(told) > KEPT:
-            del told[min(told)]
+        while len(by_index) > KEPT:
+            del by_index[min(by_index)]
         ours = at.get(group.node)
         if ours is None:
             return

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from ..plugin import NodeId
 from .group import FOREVER, Group, Role
-from .messages import PreVoted, RequestPreVote, RequestVote, TimeoutNow, Voted
+from .messages import PreVoteResponse, RequestPreVote, RequestVote, TimeoutNow, VoteResponse
 from .vote_guard import VoteGuard
 
 
@@ -71,7 +71,7 @@ def campaign(group: Group, transfer: bool) -> None:
         turn.send_when_durable(
             node, RequestVote(group.group, term, log.last_index, log.last_term, transfer)
         )
-    own_vote = Voted(group.group, term, granted=True, incarnation=group.incarnation)
+    own_vote = VoteResponse(group.group, term, granted=True, incarnation=group.incarnation)
     turn.send_when_durable(group.node, own_vote)
 
 
@@ -83,7 +83,7 @@ def on_request_pre_vote(group: Group, sender: NodeId, message: RequestPreVote) -
     granted = message.term > group.term and up_to_date
     granted = granted and guard_permits(group, message.last_term, message.last_index)
     term = message.term if granted else group.term
-    group.respond(sender, PreVoted(group.group, term, granted, group.incarnation))
+    group.respond(sender, PreVoteResponse(group.group, term, granted, group.incarnation))
     behind = message.last_term == group.log.last_term and message.last_index < group.log.last_index
     if behind and group.leader is not None and group.settings.hedge_s:
         # A standby noticed the leader's silence first, but cannot win. Campaign in its place.
@@ -94,10 +94,10 @@ def on_request_pre_vote(group: Group, sender: NodeId, message: RequestPreVote) -
         group.turn.port.send(sender, _pre_vote_request(group))
 
 
-def on_pre_voted(group: Group, sender: NodeId, message: PreVoted) -> None:
+def on_pre_vote_response(group: Group, sender: NodeId, message: PreVoteResponse) -> None:
     if message.granted:
-        asking = group.role is Role.PRE_CANDIDATE and message.term == group.term + 1
-        if asking and group.counts(sender, message.incarnation):
+        campaigning = group.role is Role.PRE_CANDIDATE and message.term == group.term + 1
+        if campaigning and group.counts(sender, message.incarnation):
             _count_pre_vote(group, sender)
     elif message.term > group.term:
         group.become_follower(message.term, None)
@@ -126,24 +126,26 @@ def on_request_vote(group: Group, sender: NodeId, message: RequestVote) -> None:
         if group.vote != sender:
             group.vote, group.dirty = sender, True
         group.reset_election_timer()
-    group.turn.send_when_durable(sender, Voted(group.group, group.term, granted, group.incarnation))
+    group.turn.send_when_durable(
+        sender, VoteResponse(group.group, group.term, granted, group.incarnation)
+    )
 
 
-def on_voted(group: Group, sender: NodeId, message: Voted) -> None:
+def on_vote_response(group: Group, sender: NodeId, message: VoteResponse) -> None:
     if message.term > group.term:
         group.become_follower(message.term, None)
         return
-    asking = group.role is Role.CANDIDATE and message.term == group.term
-    if asking and message.granted and group.counts(sender, message.incarnation):
+    campaigning = group.role is Role.CANDIDATE and message.term == group.term
+    if campaigning and message.granted and group.counts(sender, message.incarnation):
         group.votes[sender] = True
         if len(group.votes) > group.voters // 2:
             group.become_leader()
 
 
 def on_timeout_now(group: Group, sender: NodeId, message: TimeoutNow) -> None:
-    told = message.term == group.term and sender == group.leader
+    from_leader = message.term == group.term and sender == group.leader
     # The leader chose us for our acknowledgements, which a guarded replica may have forgotten.
-    if told and group.role is Role.FOLLOWER and group.voting and group.guard is None:
+    if from_leader and group.role is Role.FOLLOWER and group.voting and group.guard is None:
         campaign(group, transfer=True)
 
 
@@ -170,7 +172,7 @@ def is_healthy_voter(group: Group, node: NodeId) -> bool:
         return False
     recent = group.turn.beat - group.settings.silence_beats
     return (
-        peer.heard_beat >= recent
+        peer.last_contact_beat >= recent
         and peer.match >= group.log.last_index - group.settings.promotion_entries
     )
 
@@ -181,11 +183,11 @@ def successor(group: Group) -> NodeId | None:
     Ties are broken at random, so a retry can avoid a node that cannot lead (its disk is full too).
     """
     recent = group.turn.beat - group.settings.silence_beats
-    heard = [peer for peer in group.voting_peers if peer.heard_beat >= recent]
-    if not heard:
+    responsive = [peer for peer in group.voting_peers if peer.last_contact_beat >= recent]
+    if not responsive:
         return None
-    match = max(peer.match for peer in heard)
-    return group.turn.port.random.choice([peer.node for peer in heard if peer.match == match])
+    match = max(peer.match for peer in responsive)
+    return group.turn.port.random.choice([peer.node for peer in responsive if peer.match == match])
 
 
 def send_timeout_now(group: Group) -> None:

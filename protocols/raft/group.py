@@ -55,7 +55,7 @@ class Role(enum.Enum):
     LEADER = "leader"
 
 
-class Configured(NamedTuple):
+class ConfigurationEntry(NamedTuple):
     """A configuration and the index `at` of its entry.
 
     `payload` keeps the original bytes: another release may encode it differently, and snapshots
@@ -101,7 +101,7 @@ class Group:
         self.deferred_bytes = 0  # received since it was last adopted
         self.timeout_s = 0.0
         self.elections = 0  # terms started since a leader was last known
-        self.heard_at = self.append_heard_at = -FOREVER
+        self.last_contact_at = self.last_append_at = -FOREVER
         self.following_since = FOREVER  # the current leader, without an election timeout
         self.leader_commit = 0  # the highest commit index heard, even beyond our log
         self.guard = self.new_guard() if turn.restarted and self.settings.restart_grace else None
@@ -118,7 +118,7 @@ class Group:
         self.postponed = False  # the proposals have waited because their turn was long
         # The last compacted configuration and all later ones. The latest is in effect (thesis
         # §4.1).
-        self.configurations: list[Configured] = []
+        self.configurations: list[ConfigurationEntry] = []
         self.members: dict[NodeId, Member] = {}
         self.voting = False
         self.voters = 0
@@ -159,7 +159,9 @@ class Group:
             self._remember(header.configuration_index, header.configuration)
 
     def _remember(self, index: int, payload: bytes) -> None:
-        self.configurations.append(Configured(index, _decode_configuration(payload), payload))
+        self.configurations.append(
+            ConfigurationEntry(index, _decode_configuration(payload), payload)
+        )
 
     def touch(self) -> None:
         """Include this group in the flush at the end of the turn."""
@@ -191,7 +193,7 @@ class Group:
         self.clock()
         return self.skipped_us + self.outage_us - self.replica.moment.outage_us
 
-    def hear_time(self, term: int, time_us: int) -> None:
+    def observe_time(self, term: int, time_us: int) -> None:
         """Adopt the log time sent by the leader of `term`."""
         if term > self.time_term:
             self.time_term, self.time_us = term, time_us
@@ -229,7 +231,7 @@ class Group:
         """Whether to ignore vote requests because a leader is alive (thesis §4.2.3)."""
         if self.role is Role.LEADER:
             return True
-        return self.turn.port.now() < self.heard_at + self.settings.election_timeout_min_s
+        return self.turn.port.now() < self.last_contact_at + self.settings.election_timeout_min_s
 
     # --- configuration --------------------------------------------------------------------------
 
@@ -418,7 +420,7 @@ class Group:
         if first <= log.last_index:
             self.truncate(first)
         log.extend(entries)
-        self.hear_time(self.term, entries[-1].time_us)
+        self.observe_time(self.term, entries[-1].time_us)
         self._record(entries)
 
     def adopt_commit(self) -> None:

@@ -140,7 +140,9 @@ class HostedGroups:
         """On the leader of group 0: this node and those that responded recently."""
         control = self._groups[CONTROL]
         recent = self._turn.beat - self._turn.settings.silence_beats
-        peers = [p for p in control.peers.values() if p.round != NEVER and p.heard_beat >= recent]
+        peers = [
+            p for p in control.peers.values() if p.round != NEVER and p.last_contact_beat >= recent
+        ]
         return [control.node, *(peer.node for peer in peers)]
 
     def led(self) -> list[GroupId]:
@@ -170,7 +172,7 @@ class HostedGroups:
         """Whether the peer is a voter that responded recently and is nearly caught up."""
         return election.is_healthy_voter(self._groups[group], node)
 
-    def hand_over(self, group: GroupId, node: NodeId) -> bool:
+    def transfer_leadership(self, group: GroupId, node: NodeId) -> bool:
         """Start a leadership transfer (thesis §3.10). Returns False if that is not possible."""
         self._groups[group].touch()
         return election.start_transfer(self._groups[group], node)

@@ -8,10 +8,10 @@ from __future__ import annotations
 from typing import Any
 
 from .group import Group, Role
-from .snapshots import Incoming
+from .snapshots import IncomingSnapshot
 
 
-def status(group: Group, incoming: Incoming | None) -> dict[str, Any]:
+def status(group: Group, incoming: IncomingSnapshot | None) -> dict[str, Any]:
     """The group's state on this node.
 
     `log_first` is the first entry in memory. `match` and `sending` are per peer and set on the

@@ -19,7 +19,7 @@ class RequestPreVote(Message, frozen=True, tag=0):
     last_term: int
 
 
-class PreVoted(Message, frozen=True, tag=1):
+class PreVoteResponse(Message, frozen=True, tag=1):
     """`term` is the requested term if granted, otherwise the responder's term."""
 
     group: int
@@ -38,7 +38,7 @@ class RequestVote(Message, frozen=True, tag=2):
     transfer: bool = False
 
 
-class Voted(Message, frozen=True, tag=3):
+class VoteResponse(Message, frozen=True, tag=3):
     group: int
     term: int
     granted: bool
@@ -60,7 +60,7 @@ class AppendEntries(Message, frozen=True, tag=4):
     entries: tuple[Entry, ...]
 
 
-class Appended(Message, frozen=True, tag=5):
+class AppendAccepted(Message, frozen=True, tag=5):
     """The follower's log matches the leader's up to `index` and is durable."""
 
     group: int
@@ -70,7 +70,7 @@ class Appended(Message, frozen=True, tag=5):
     incarnation: int
 
 
-class Rejected(Message, frozen=True, tag=6):
+class AppendRejected(Message, frozen=True, tag=6):
     """The follower's log does not match at `previous_index` (paper §5.3).
 
     `conflict_term` is its term at that index and `conflict_index` the first index of that term. If
@@ -96,7 +96,7 @@ class Heartbeat(Message, frozen=True, tag=7):
     round: int
 
 
-class Heard(Message, frozen=True, tag=8):
+class HeartbeatResponse(Message, frozen=True, tag=8):
     """The response to a heartbeat. Also tells a stale leader the current term."""
 
     group: int
@@ -125,18 +125,18 @@ class Introduce(Message, frozen=True, tag=10):
 class Introduced(Message, frozen=True, tag=11):
     """The responder's identity and cluster.
 
-    - `asker`: the requester's incarnation, echoed.
+    - `requester`: the requester's incarnation, echoed.
     - `recorded`: the incarnation in the responder's configuration for that node, or 0.
-    - `founding`: the payload of group 0's first entry, if the responder has it.
+    - `bootstrap_entry`: the payload of group 0's first entry, if the responder has it.
     - `removed`: the requester's incarnation was removed from the cluster.
     """
 
     cluster: int
     member: Member
     plugins: tuple[tuple[str, int], ...]
-    asker: int
+    requester: int
     recorded: int = 0
-    founding: bytes = b""
+    bootstrap_entry: bytes = b""
     removed: bool = False
     supported: tuple[tuple[str, int], ...] = ()
 
@@ -156,8 +156,8 @@ class InstallSnapshot(Message, frozen=True, tag=12):
 
 
 class SnapshotReceived(Message, frozen=True, tag=13):
-    """The first `offset` bytes have arrived. `Appended` follows once the snapshot is installed or
-    no longer needed."""
+    """The first `offset` bytes have arrived. `AppendAccepted` follows once the snapshot is
+    installed or no longer needed."""
 
     group: int
     term: int
@@ -178,23 +178,23 @@ class Digested(Message, frozen=True, tag=14):
 
 
 class ReadClock(Message, frozen=True, tag=15):
-    """Asks a voter for its wall clock (cluster version 2). `term` and `asked_us` are echoed."""
+    """Asks a voter for its wall clock (cluster version 2). `term` and `requested_us` are echoed."""
 
     group: int
     term: int
-    asked_us: int
+    requested_us: int
 
 
 class ClockReading(Message, frozen=True, tag=16):
     group: int
     term: int
-    asked_us: int
+    requested_us: int
     wall_us: int
     incarnation: int
 
 
 MESSAGES: tuple[type[Message], ...] = (
-    RequestPreVote, PreVoted, RequestVote, Voted, AppendEntries, Appended, Rejected, Heartbeat,
-    Heard, TimeoutNow, Introduce, Introduced, InstallSnapshot, SnapshotReceived, Digested,
-    ReadClock, ClockReading,
+    RequestPreVote, PreVoteResponse, RequestVote, VoteResponse, AppendEntries, AppendAccepted,
+    AppendRejected, Heartbeat, HeartbeatResponse, TimeoutNow, Introduce, Introduced,
+    InstallSnapshot, SnapshotReceived, Digested, ReadClock, ClockReading,
 )  # fmt: skip

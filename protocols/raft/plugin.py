@@ -37,23 +37,23 @@ from .group import FOREVER, Group, Role
 from .hosted_groups import HostedGroups
 from .messages import (
     MESSAGES,
-    Appended,
+    AppendAccepted,
     AppendEntries,
+    AppendRejected,
     ClockReading,
     Digested,
-    Heard,
     Heartbeat,
+    HeartbeatResponse,
     InstallSnapshot,
     Introduce,
     Introduced,
-    PreVoted,
+    PreVoteResponse,
     ReadClock,
-    Rejected,
     RequestPreVote,
     RequestVote,
     SnapshotReceived,
     TimeoutNow,
-    Voted,
+    VoteResponse,
 )
 from .settings import Settings
 from .snapshots import Snapshots
@@ -65,14 +65,14 @@ HELD_MAX = 4_096
 
 _HANDLERS: dict[type[Message], Callable[[Group, NodeId, Any], None]] = {
     AppendEntries: replication.on_append_entries,
-    Appended: replication.on_appended,
-    Rejected: replication.on_rejected,
+    AppendAccepted: replication.on_append_accepted,
+    AppendRejected: replication.on_append_rejected,
     Heartbeat: replication.on_heartbeat,
-    Heard: replication.on_heard,
+    HeartbeatResponse: replication.on_heartbeat_response,
     RequestPreVote: election.on_request_pre_vote,
-    PreVoted: election.on_pre_voted,
+    PreVoteResponse: election.on_pre_vote_response,
     RequestVote: election.on_request_vote,
-    Voted: election.on_voted,
+    VoteResponse: election.on_vote_response,
     TimeoutNow: election.on_timeout_now,
     SnapshotReceived: replication.on_snapshot_received,
     ReadClock: on_read_clock,
@@ -276,7 +276,7 @@ class Raft:
             self.port.introduced(newcomer)
             if recorded is None and not removed:
                 self.bootstrap.unlisted = (newcomer.node,)
-        self.bootstrap.answer(message, recorded.incarnation if recorded else 0, removed)
+        self.bootstrap.respond(message, recorded.incarnation if recorded else 0, removed)
         if not message.cluster or not newcomer.incarnation or removed:
             return
         if not check_support(message.supported or message.plugins, self.bootstrap.in_force()):
@@ -379,9 +379,9 @@ class Raft:
         """Propose a change of one member. Returns None if it was appended."""
         return membership.reconfigure(self.groups[group], members)
 
-    def hand_over(self, group: GroupId, target: NodeId) -> bool:
+    def transfer_leadership(self, group: GroupId, target: NodeId) -> bool:
         """Start a leadership transfer (thesis §3.10). Returns False if that is not possible."""
-        return self.hosted.hand_over(group, target)
+        return self.hosted.transfer_leadership(group, target)
 
     def transfer(self) -> bool:
         done = True

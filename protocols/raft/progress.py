@@ -63,7 +63,7 @@ class Window:
         self.bytes = 0
 
 
-class Sending:
+class SnapshotTransfer:
     """An outgoing snapshot transfer.
 
     `received <= sent` are byte offsets. `reading` is the offset being read from disk, or NEVER.
@@ -110,7 +110,7 @@ class Progress:
       those have all arrived or are lost.
     - `match_round`: our round when `match` last rose. Only a later rejection proves a rollback.
     - `close_round`: the round since which a learner has been nearly caught up, or NEVER.
-    - `heard_beat`: our heartbeat count at its last response.
+    - `last_contact_beat`: our heartbeat count at its last response.
     - `rolled_back`: the peer lost acknowledged entries and is neither demoted nor refilled yet.
     - `fetching`: the index being read from disk for the peer, or NEVER.
     - `known`: (index, term) of the last entry read from disk, which saves reading it again.
@@ -121,10 +121,10 @@ class Progress:
         "append_round",
         "close_round",
         "fetching",
-        "heard_beat",
         "incarnation",
         "inflight",
         "known",
+        "last_contact_beat",
         "match",
         "match_round",
         "needs_empty_append",
@@ -162,11 +162,11 @@ class Progress:
         self.append_round = NEVER
         self.since_round = NEVER
         self.close_round = NEVER
-        self.heard_beat = beat
+        self.last_contact_beat = beat
         self.window = window
         self.fetching = NEVER
         self.known: tuple[int, int] = (0, 0)
-        self.sending: Sending | None = None
+        self.sending: SnapshotTransfer | None = None
 
     def sent(self, last_index: int, count: int, round_number: int) -> None:
         """Record an append of `count` bytes that ends at `last_index`."""

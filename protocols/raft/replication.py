@@ -13,7 +13,14 @@ from ..plugin import NodeId
 from . import catch_up, election, membership, standby
 from .group import Group, Role
 from .log import size
-from .messages import Appended, AppendEntries, Heard, Heartbeat, Rejected, SnapshotReceived
+from .messages import (
+    AppendAccepted,
+    AppendEntries,
+    AppendRejected,
+    Heartbeat,
+    HeartbeatResponse,
+    SnapshotReceived,
+)
 from .progress import PROBE, REPLICATE, Progress
 
 VERIFY_EVERY_BEATS = 20
@@ -21,7 +28,7 @@ VERIFY_EVERY_BEATS = 20
 
 _match = attrgetter("match")
 _round = attrgetter("round")
-_heard_beat = attrgetter("heard_beat")
+_last_contact_beat = attrgetter("last_contact_beat")
 
 
 # --- follower -----------------------------------------------------------------------------------
@@ -31,7 +38,8 @@ def accept_leader(group: Group, leader: NodeId, term: int) -> bool:
     """Follow the sender. If its term is stale, send it the current one and return False."""
     if term < group.term:
         group.respond(
-            leader, Heard(group.group, group.term, round=0, incarnation=group.incarnation)
+            leader,
+            HeartbeatResponse(group.group, group.term, round=0, incarnation=group.incarnation),
         )
         return False
     now = group.turn.port.now()
@@ -39,7 +47,7 @@ def accept_leader(group: Group, leader: NodeId, term: int) -> bool:
         assert term > group.term or group.role is not Role.LEADER, f"two leaders in term {term}"
         group.become_follower(term, leader)
         group.following_since = now
-    group.heard_at = now
+    group.last_contact_at = now
     group.deadline = now + group.timeout_s
     return True
 
@@ -47,7 +55,7 @@ def accept_leader(group: Group, leader: NodeId, term: int) -> bool:
 def on_append_entries(group: Group, sender: NodeId, message: AppendEntries) -> None:
     if not accept_leader(group, sender, message.term):
         return
-    group.append_heard_at = group.heard_at
+    group.last_append_at = group.last_contact_at
     group.leader_commit = max(group.leader_commit, message.commit)
     if group.guard is not None:
         group.guard.on_leader()
@@ -72,7 +80,7 @@ def on_append_entries(group: Group, sender: NodeId, message: AppendEntries) -> N
     if not (entries and group.settings.follower_apply_bytes):
         group.adopt_commit()
     group.turn.send_when_durable(
-        sender, Appended(group.group, group.term, matched, message.round, group.incarnation)
+        sender, AppendAccepted(group.group, group.term, matched, message.round, group.incarnation)
     )
 
 
@@ -81,7 +89,7 @@ def _reject(group: Group, leader: NodeId, message: AppendEntries, term: int | No
         index, conflict_term = group.log.last_index + 1, 0
     else:
         index, conflict_term = group.log.first_of_term(term), term
-    rejected = Rejected(
+    rejected = AppendRejected(
         group.group,
         group.term,
         previous_index=message.previous_index,
@@ -112,7 +120,9 @@ def _check_own_log(group: Group, commit: int) -> None:
         log = group.log
         caught_up = group.commit >= group.leader_commit and log.term_at(group.commit) == group.term
         # A few heartbeats may have been delayed since before a rollback; a lasting stream is not.
-        alive = group.heard_at - group.following_since >= group.settings.election_timeout_max_s
+        alive = (
+            group.last_contact_at - group.following_since >= group.settings.election_timeout_max_s
+        )
         longer = group.guard.holders_beyond((log.last_term, log.last_index))
         if caught_up and alive and not longer:
             group.guard = None
@@ -135,9 +145,11 @@ def on_heartbeat(group: Group, sender: NodeId, message: Heartbeat) -> None:
         commit = min(message.commit, log.last_index)
         if commit > group.commit:
             group.commit = commit
-    group.hear_time(message.term, message.time_us)
+    group.observe_time(message.term, message.time_us)
     _check_own_log(group, message.commit)
-    group.respond(sender, Heard(group.group, group.term, message.round, group.incarnation))
+    group.respond(
+        sender, HeartbeatResponse(group.group, group.term, message.round, group.incarnation)
+    )
 
 
 def after_acknowledging(group: Group) -> None:
@@ -152,7 +164,9 @@ def after_acknowledging(group: Group) -> None:
 
 
 def _responding_peer(
-    group: Group, sender: NodeId, message: Appended | Rejected | Heard | SnapshotReceived
+    group: Group,
+    sender: NodeId,
+    message: AppendAccepted | AppendRejected | HeartbeatResponse | SnapshotReceived,
 ) -> Progress | None:
     """Record a response and return its peer, or None if the response must be ignored."""
     if message.term > group.term:
@@ -165,11 +179,11 @@ def _responding_peer(
         return None
     if message.round <= peer.since_round:
         return None
-    peer.heard_beat = group.turn.beat
+    peer.last_contact_beat = group.turn.beat
     if (
         peer.state is not REPLICATE
         or peer.match < group.log.last_index
-        or type(message) is not Heard
+        or type(message) is not HeartbeatResponse
     ):
         group.send_pending = True
     if message.round > peer.round:
@@ -177,7 +191,7 @@ def _responding_peer(
     return peer
 
 
-def on_appended(group: Group, sender: NodeId, message: Appended) -> None:
+def on_append_accepted(group: Group, sender: NodeId, message: AppendAccepted) -> None:
     peer = _responding_peer(group, sender, message)
     if peer is not None and peer.appended(message.index):
         peer.match_round = group.reads.round
@@ -186,7 +200,7 @@ def on_appended(group: Group, sender: NodeId, message: Appended) -> None:
             election.send_timeout_now(group)
 
 
-def on_rejected(group: Group, sender: NodeId, message: Rejected) -> None:
+def on_append_rejected(group: Group, sender: NodeId, message: AppendRejected) -> None:
     peer = _responding_peer(group, sender, message)
     if peer is None:
         return
@@ -208,7 +222,7 @@ def on_rejected(group: Group, sender: NodeId, message: Rejected) -> None:
     peer.probe(min(next_index, message.previous_index))
 
 
-def _on_rollback(group: Group, peer: Progress, message: Rejected) -> None:
+def _on_rollback(group: Group, peer: Progress, message: AppendRejected) -> None:
     """Discard what a voter acknowledged, including responses still in flight, and refill it."""
     group.turn.port.warn(
         "rollback",
@@ -229,7 +243,7 @@ def on_snapshot_received(group: Group, sender: NodeId, message: SnapshotReceived
             peer.sending.acknowledge(message.offset)
 
 
-def on_heard(group: Group, sender: NodeId, message: Heard) -> None:
+def on_heartbeat_response(group: Group, sender: NodeId, message: HeartbeatResponse) -> None:
     peer = _responding_peer(group, sender, message)
     if peer is None:
         return
@@ -264,24 +278,24 @@ def has_quorum(group: Group) -> bool:
     Time is counted in our own heartbeats, so a pause of this process does not depose it.
     """
     recent = group.turn.beat - group.settings.silence_beats
-    return group.quorum_value(group.turn.beat, _heard_beat) >= recent
+    return group.quorum_value(group.turn.beat, _last_contact_beat) >= recent
 
 
 def send(group: Group) -> None:
     """Send the leader's appends and heartbeats for this turn, starting a round if needed."""
     reads, beat = group.reads, group.heartbeat_due
-    asked = bool(reads.arrived)
+    has_reads = bool(reads.arrived)
     if group.standbys:
-        standby.review(group, urgent=beat or asked)
+        standby.review(group, urgent=beat or has_reads)
     group.send_pending = False
-    if beat or asked:
+    if beat or has_reads:
         reads.start_round(max(group.commit, group.first_of_term))
         group.heartbeat_due = False
-    time_us = group.clock() if beat or asked else 0
+    time_us = group.clock() if beat or has_reads else 0
     for peer in group.peers.values():
         if peer in group.standbys:
             continue
-        if beat or (asked and peer.voter and not _sendable(group, peer)):
+        if beat or (has_reads and peer.voter and not _sendable(group, peer)):
             commit = min(group.commit, peer.match)
             heartbeat = Heartbeat(group.group, group.term, commit, time_us, reads.round)
             group.turn.port.send(peer.node, heartbeat)
@@ -331,7 +345,7 @@ def beat(group: Group) -> None:
             election.send_timeout_now(group)
     silent = group.turn.beat - settings.silence_beats
     for peer in group.peers.values():
-        if peer.heard_beat < silent and peer.state is REPLICATE:
+        if peer.last_contact_beat < silent and peer.state is REPLICATE:
             peer.probe(peer.match + 1)
         elif group.turn.beat % VERIFY_EVERY_BEATS == 0 and peer.match == group.log.last_index:
             peer.needs_empty_append = True

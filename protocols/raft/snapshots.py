@@ -19,14 +19,14 @@ from ..snapshot import DamagedSnapshot
 from . import compaction, replication
 from .digests import Digests
 from .group import FOREVER, Group, Role
-from .messages import Appended, Heard, InstallSnapshot, SnapshotReceived
+from .messages import AppendAccepted, HeartbeatResponse, InstallSnapshot, SnapshotReceived
 from .turn import Turn
 
 DAMAGED_MAX = 3
 """The node stops after this many consecutive bad snapshots of one group."""
 
 
-class Incoming:
+class IncomingSnapshot:
     """A snapshot being received. `offset` bytes have arrived.
 
     `replica` is set when it is complete, and `written` when saving it to our disk has started.
@@ -37,7 +37,7 @@ class Incoming:
         self.term = message.term
         self.round = message.round
         self.offset = 0
-        self.heard_at = 0.0
+        self.last_contact_at = 0.0
         self.made = replica
         self.restoring: Restoring | None = Restoring(replica)
         self.replica: Replica | None = None
@@ -76,7 +76,7 @@ class Snapshots:
         self.groups = groups
         self.wanted: dict[GroupId, None] = {}
         self.saving: GroupId | None = None
-        self.incoming: dict[GroupId, Incoming] = {}
+        self.incoming: dict[GroupId, IncomingSnapshot] = {}
         self.damaged: dict[GroupId, int] = {}
         self.released: deque[Iterator[None]] = deque()
         """Discarded replicas, freed one step per turn."""
@@ -86,13 +86,13 @@ class Snapshots:
 
     # --- taking snapshots ---
 
-    def want(self, group: Group) -> None:
+    def schedule(self, group: Group) -> None:
         """Queue a snapshot of the group."""
         self.wanted[group.group] = None
 
     def request(self, group: Group) -> None:
         if self.saving != group.group:
-            self.want(group)
+            self.schedule(group)
 
     def take(self, group: Group) -> None:
         """Snapshot the group at the entry just applied if possible, otherwise queue it."""
@@ -100,7 +100,7 @@ class Snapshots:
         if self._may_save() and group.recorded_write <= self.turn.durable:
             self._save(group)
         else:
-            self.want(group)
+            self.schedule(group)
 
     def compact(self, numbers: Sequence[GroupId]) -> None:
         """Make these groups independent of the oldest WAL segment."""
@@ -110,7 +110,7 @@ class Snapshots:
                 continue
             behind = group.replica.applied > (group.snapshot.index if group.snapshot else 0)
             if (behind and not compaction.is_cheap(group)) or not compaction.copy_forward(group):
-                self.want(group)
+                self.schedule(group)
 
     def forget(self, number: GroupId) -> None:
         """Delete a dropped replica's snapshots once this turn's `DropRecord` is durable."""
@@ -189,7 +189,7 @@ class Snapshots:
         if incoming is not None and incoming.written:
             self._drop(number)
         elif group is not None:
-            self.want(group)
+            self.schedule(group)
 
     def _drop(self, number: GroupId) -> None:
         """Abandon an incoming snapshot and free its replica."""
@@ -210,9 +210,11 @@ class Snapshots:
             return
         incoming = self._receiving(group, message)
         if incoming is None:
-            group.respond(sender, Heard(group.group, group.term, message.round, group.incarnation))
+            group.respond(
+                sender, HeartbeatResponse(group.group, group.term, message.round, group.incarnation)
+            )
             return
-        incoming.heard_at = turn.port.now()
+        incoming.last_contact_at = turn.port.now()
         incoming.round = message.round
         try:
             incoming.take(message.offset, message.data)
@@ -233,7 +235,7 @@ class Snapshots:
         )
         group.respond(sender, received)
 
-    def _receiving(self, group: Group, message: InstallSnapshot) -> Incoming | None:
+    def _receiving(self, group: Group, message: InstallSnapshot) -> IncomingSnapshot | None:
         """Find or start the transfer for a message. None if it is stale or must wait."""
         number, found = group.group, self.incoming.get(group.group)
         if found is not None:
@@ -251,19 +253,19 @@ class Snapshots:
         elif len(self.incoming) >= self.turn.settings.incoming_snapshots:
             return None
         self._drop(number)
-        incoming = self.incoming[number] = Incoming(message, self.replicas.make(number))
+        incoming = self.incoming[number] = IncomingSnapshot(message, self.replicas.make(number))
         return incoming
 
-    def _reconsider(self, number: GroupId, incoming: Incoming) -> None:
+    def _reconsider(self, number: GroupId, incoming: IncomingSnapshot) -> None:
         """Abandon a transfer that is obsolete or idle."""
         group, settings = self.groups.get(number), self.turn.settings
         if incoming.written:
             return
-        idle = self.turn.port.now() - incoming.heard_at > settings.incoming_idle_s
+        idle = self.turn.port.now() - incoming.last_contact_at > settings.incoming_idle_s
         if group is None or incoming.snapshot.index <= group.commit or idle:
             self._drop(number)
 
-    def _install(self, group: Group, incoming: Incoming, snapshot: Snapshot) -> bool:
+    def _install(self, group: Group, incoming: IncomingSnapshot, snapshot: Snapshot) -> bool:
         """Install a saved snapshot if its digest matches and it is still ahead of our log."""
         if snapshot != incoming.snapshot:
             self._damaged(group, "it restores to a different state than on the leader")
@@ -295,5 +297,5 @@ class Snapshots:
             self.turn.port.stop(Failure(Code.STATE_DIVERGED, text))
 
 
-def _appended(group: Group, index: int, round_number: int) -> Appended:
-    return Appended(group.group, group.term, index, round_number, group.incarnation)
+def _appended(group: Group, index: int, round_number: int) -> AppendAccepted:
+    return AppendAccepted(group.group, group.term, index, round_number, group.incarnation)

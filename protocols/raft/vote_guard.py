@@ -25,7 +25,7 @@ Position = tuple[int, int]
 """(term, index) of a log's last entry. Greater is more up to date."""
 
 
-class _Shown(NamedTuple):
+class _CandidateLog(NamedTuple):
     log: Position
     at_s: float
 
@@ -38,7 +38,7 @@ class VoteGuard:
         self._grace_s = settings.restart_grace_s
         self._silence_s = settings.longer_log_wait_s
         self._logs: dict[NodeId, Position] = {}  # the latest ones, since the last leader
-        self._longest: dict[NodeId, _Shown] = {}
+        self._longest: dict[NodeId, _CandidateLog] = {}
         self._waiting_since_s: float | None = None
         self._clock_s = 0.0
         self._ticked_at: float | None = None
@@ -58,7 +58,7 @@ class VoteGuard:
         self._logs[node] = log
         # A delayed request shows an earlier log, and must not hide the later one.
         if node not in self._longest or log >= self._longest[node].log:
-            self._longest[node] = _Shown(log, self._clock_s)
+            self._longest[node] = _CandidateLog(log, self._clock_s)
 
     def holders_beyond(self, log: Position) -> list[NodeId]:
         """The nodes that recently showed a log more up to date than `log`."""

@@ -20,16 +20,16 @@ from ..plugin import ClientId, Failure, Moment, Result, SessionId
 from ..replica import NO_PRINCIPAL, Replica
 from ..scopes import user_of
 from .messages import (
-    EmptySession,
+    CleanUpSession,
     EndSession,
     ExpireSession,
-    KeepAlive,
-    KeptAlive,
     ListSessions,
     OpenSession,
+    RenewSession,
     SessionEnded,
     SessionList,
     SessionOpened,
+    SessionRenewed,
 )
 
 SESSIONS_MAX = 100_000
@@ -79,11 +79,11 @@ class SessionTable:
         # lazily, so keepalives never touch the heap.
         self._heap: list[tuple[int, SessionId]] = []
         self._apply: dict[type[Any], Callable[[Moment, Any], Result]] = {
-            KeepAlive: self._keep_alive,
+            RenewSession: self._keep_alive,
             OpenSession: self._open,
             EndSession: self._end_by_client,
             ExpireSession: self._expire,
-            EmptySession: self._empty,
+            CleanUpSession: self._empty,
         }
 
     def attach(self, replica: Replica) -> None:
@@ -111,10 +111,10 @@ class SessionTable:
     def end_session(self, moment: Moment, session: SessionId, limit: int) -> int:
         return 0
 
-    def cancel(self, moment: Moment, answered: Result) -> None:
+    def cancel(self, moment: Moment, result: Result) -> None:
         """Session operations cannot be undone; they are idempotent instead."""
 
-    def news(self, moment: Moment, session: SessionId, number: int) -> Result | None:
+    def wait_state(self, moment: Moment, session: SessionId, number: int) -> Result | None:
         return None
 
     def alive(self, session: SessionId, client: ClientId) -> bool:
@@ -209,14 +209,14 @@ class SessionTable:
             number, client, operation.attempt, operation.ttl_us, deadline_us, operation.name
         )
         self.by_client[client] = number
-        self.replica.windows[number] = Window(client=client, answers={})
+        self.replica.windows[number] = Window(client=client, responses={})
         if len(self._heap) > 2 * len(self.sessions) + STEP:
             self._rebuild_heap()
         else:
             heapq.heappush(self._heap, (deadline_us, number))
         return SessionOpened(number, operation.ttl_us)
 
-    def _keep_alive(self, moment: Moment, operation: KeepAlive) -> Result:
+    def _keep_alive(self, moment: Moment, operation: RenewSession) -> Result:
         session = self.sessions.get(moment.session)
         if session is None:
             return NO_PRINCIPAL if moment.principal else _EXPIRED
@@ -228,7 +228,7 @@ class SessionTable:
             moment.time_us + session.ttl_us,
             session.name,
         )
-        return KeptAlive(session.ttl_us)
+        return SessionRenewed(session.ttl_us)
 
     def _end_by_client(self, moment: Moment, operation: EndSession) -> Result:
         own = moment.session if moment.principal else 0
@@ -249,7 +249,7 @@ class SessionTable:
             self._end(moment, session.number, expired=True, limit=EXPIRY_STEP)
         return _ENDED
 
-    def _empty(self, moment: Moment, operation: EmptySession) -> Result:
+    def _empty(self, moment: Moment, operation: CleanUpSession) -> Result:
         if operation.session in self.ending:
             self._clean_up(moment, operation.session, STEP)
         return _ENDED

@@ -34,7 +34,7 @@ class Located(Result, frozen=True, tag=1):
 
 
 class OpenSession(Operation, frozen=True, tag=2):
-    """Open this client's session number `attempt` (1, 2, …; sent with session 0, MEMORYLESS).
+    """Open this client's session number `attempt` (1, 2, …; sent with session 0, NO_DEDUP).
 
     Idempotent: the same attempt answers with the same session while it lives; a lower attempt than
     the last one seen alive is refused (STALE_REQUEST); a higher one ends the older session first.
@@ -50,11 +50,11 @@ class SessionOpened(Result, frozen=True, tag=3):
     ttl_us: int
 
 
-class KeepAlive(Operation, frozen=True, tag=4):
-    """Move the deadline of the session to now + ttl (log time). MEMORYLESS."""
+class RenewSession(Operation, frozen=True, tag=4):
+    """Move the deadline of the session to now + ttl (log time). NO_DEDUP."""
 
 
-class KeptAlive(Result, frozen=True, tag=5):
+class SessionRenewed(Result, frozen=True, tag=5):
     """The session lives for `ttl_us` from now (0: not reported)."""
 
     ttl_us: int = 0
@@ -63,7 +63,7 @@ class KeptAlive(Result, frozen=True, tag=5):
 class EndSession(Operation, frozen=True, tag=6):
     """End a session and release its locks. Idempotent: an unknown session counts as ended.
 
-    Sent MEMORYLESS, with session 0 in the request header. For a principal, `session` 0 means its
+    Sent NO_DEDUP, with session 0 in the request header. For a principal, `session` 0 means its
     current session. `lost` means the client failed to renew it in time, so lock delays apply as on
     expiry.
     """
@@ -83,13 +83,13 @@ class ExpireSession(Internal, frozen=True, tag=8):
     deadline_us: int
 
 
-class EmptySession(Internal, frozen=True, tag=9):
+class CleanUpSession(Internal, frozen=True, tag=9):
     """Proposed by the leader: release the next 1,000 resources of an ended session."""
 
     session: int
 
 
-class Pulse(Query, frozen=True, tag=10):
+class KeepAliveRequest(Query, frozen=True, tag=10):
     """The keepalive and poll that an active client sends every 333 ms.
 
     `keep_alive` renews the request's session. `waits` lists up to 1,000 open waits as (plugin,
@@ -102,14 +102,15 @@ class Pulse(Query, frozen=True, tag=10):
     principals: tuple[int, ...] = ()
 
 
-class Pulsed(Result, frozen=True, tag=11):
+class KeepAliveResponse(Result, frozen=True, tag=11):
     """The leader's response, after confirming its leadership or committing the renewal.
 
     - `alive`: the session exists.
     - `kept_alive`: the requested renewal is committed.
-    - `news`: (state, token) per wait. GONE means cancelled, released or unknown.
-    - `failures`: up to 16 of (position in `news`, failure). The rest come in later responses.
-    - `tokens`: (position in `news`, tokens) for multi-lock grants.
+    - `wait_states`: (state, token) per wait. GONE means cancelled, released or unknown.
+    - `failures`: up to 16 of (position in `wait_states`, failure). The rest come in later
+      responses.
+    - `tokens`: (position in `wait_states`, tokens) for multi-lock grants.
     - `led`, `partitions`: as in `Located`.
     """
 
@@ -118,7 +119,7 @@ class Pulsed(Result, frozen=True, tag=11):
     leader: str
     term: int
     log_time_us: int
-    news: tuple[tuple[int, int], ...] = ()
+    wait_states: tuple[tuple[int, int], ...] = ()
     members: tuple[Member, ...] = ()
     failures: tuple[tuple[int, Failure], ...] = ()
     tokens: tuple[tuple[int, tuple[int, ...]], ...] = ()
@@ -147,10 +148,10 @@ class Described(Result, frozen=True, tag=15):
 
 
 WAITING, GRANTED, GONE, FAILED = 0, 1, 2, 3
-"""Wait states in `Pulsed.news`."""
+"""Wait states in `KeepAliveResponse.wait_states`."""
 
 MESSAGES: tuple[type[Message], ...] = (
-    Locate, Located, OpenSession, SessionOpened, KeepAlive, KeptAlive, EndSession, SessionEnded,
-    ExpireSession, EmptySession, Pulse, Pulsed, ListSessions, SessionList,
-    Describe, Described,
+    Locate, Located, OpenSession, SessionOpened, RenewSession, SessionRenewed, EndSession,
+    SessionEnded, ExpireSession, CleanUpSession, KeepAliveRequest, KeepAliveResponse, ListSessions,
+    SessionList, Describe, Described,
 )  # fmt: skip

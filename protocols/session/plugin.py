@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from ..checking import Checking
+from ..checking import ValidatingPlugin
 from ..errors import Code
 from ..placement.machine import PlacementTable
 from ..plugin import (
@@ -23,7 +23,7 @@ from ..plugin import (
     Request,
     Result,
 )
-from ..replica import MEMORYLESS
+from ..replica import NO_DEDUP
 from ..term_stamp import stamped
 from ..versions import Versions
 from .machine import SessionTable
@@ -33,16 +33,16 @@ from .messages import (
     GRANTED,
     MESSAGES,
     WAITING,
+    CleanUpSession,
     Describe,
     Described,
-    EmptySession,
-    KeepAlive,
-    KeptAlive,
+    KeepAliveRequest,
+    KeepAliveResponse,
     Locate,
     Located,
     OpenSession,
-    Pulse,
-    Pulsed,
+    RenewSession,
+    SessionRenewed,
 )
 
 EXPIRIES_MAX = 256
@@ -52,15 +52,15 @@ CLEANUPS_MAX = 8
 """Cleanup steps proposed in one entry; each releases up to 1,000 resources."""
 
 WAITS_MAX = 1_000
-"""Waits polled by one `Pulse`."""
+"""Waits polled by one `KeepAliveRequest`."""
 
 FAILURES_MAX = 16
-"""Failures in one `Pulsed`. A deadlock's detail can be large."""
+"""Failures in one `KeepAliveResponse`. A deadlock's detail can be large."""
 
 NAME_BYTES_MAX = 255
 
 
-class SessionPlugin(Checking):
+class SessionPlugin(ValidatingPlugin):
     """Serves the requests in `messages.py`."""
 
     name = "session"
@@ -87,29 +87,29 @@ class SessionPlugin(Checking):
             self.port.reply(request, [self._located()] * len(operations))
         elif type(operations[0]) is Describe and len(operations) == 1:
             self.port.reply(request, [Described(msgspec.json.encode(self.port.describe()))])
-        elif any(type(one) is Pulse for one in operations):
-            self._on_pulse(request)
+        elif any(type(one) is KeepAliveRequest for one in operations):
+            self._on_keepalive(request)
         else:
             for one in operations:
-                if type(one) is OpenSession and not _name_is_good(one.name):
+                if type(one) is OpenSession and not _is_valid_name(one.name):
                     text = f"a client's name has at most {NAME_BYTES_MAX} bytes of UTF-8"
                     self._refuse(request, Failure(Code.BAD_NAME, text))
                     return
             super().on_request(request)
 
     def on_applied(self, group: GroupId, token: Any, results: Sequence[Result]) -> None:
-        if not isinstance(token, Request) or type(token.operations[0]) is not Pulse:
+        if not isinstance(token, Request) or type(token.operations[0]) is not KeepAliveRequest:
             super().on_applied(group, token, results)
-        elif type(results[0]) is KeptAlive:
-            self.port.reply(token, [self._pulsed(token, kept_alive=True)])
+        elif type(results[0]) is SessionRenewed:
+            self.port.reply(token, [self._keepalive_response(token, kept_alive=True)])
         elif _is_expired(results[0]):
-            self.port.reply(token, [self._pulsed(token, kept_alive=False)])
+            self.port.reply(token, [self._keepalive_response(token, kept_alive=False)])
         else:
             self.port.reply(token, results)
 
     def on_read(self, group: GroupId, token: Any) -> None:
-        if type(token.operations[0]) is Pulse:
-            self.port.reply(token, [self._pulsed(token, kept_alive=False)])
+        if type(token.operations[0]) is KeepAliveRequest:
+            self.port.reply(token, [self._keepalive_response(token, kept_alive=False)])
             return
         table, moment = self._table(), self.port.moment(CONTROL)
         self.port.reply(
@@ -138,7 +138,7 @@ class SessionPlugin(Checking):
             return
         table = self._table()
         proposals: list[Internal] = [
-            EmptySession(session)
+            CleanUpSession(session)
             for session, _ in zip(table.ending, range(CLEANUPS_MAX))  # noqa: B905
         ]
         proposals += table.due(self.port.log_time_us(CONTROL), EXPIRIES_MAX)
@@ -153,61 +153,63 @@ class SessionPlugin(Checking):
             "expired": table.expirations,
         }
 
-    def _on_pulse(self, request: Request) -> None:
-        pulse = request.operations[0]
-        if len(request.operations) != 1 or type(pulse) is not Pulse:
+    def _on_keepalive(self, request: Request) -> None:
+        keepalive = request.operations[0]
+        if len(request.operations) != 1 or type(keepalive) is not KeepAliveRequest:
             self._refuse(request, Failure(Code.MALFORMED, "send a Pulse in a frame of its own"))
-        elif len(pulse.principals) not in (0, len(pulse.waits)):
+        elif len(keepalive.principals) not in (0, len(keepalive.waits)):
             text = "a Pulse must name a principal for each wait or for none"
             self._refuse(request, Failure(Code.MALFORMED, text))
-        elif len(pulse.waits) > WAITS_MAX:
+        elif len(keepalive.waits) > WAITS_MAX:
             text = f"a Pulse may list at most {WAITS_MAX} waits; send several"
             self._refuse(request, Failure(Code.MALFORMED, text))
-        elif pulse.keep_alive and request.session:
+        elif keepalive.keep_alive and request.session:
             command = self.command(request)
-            command.sequences, command.operations = [MEMORYLESS], [KeepAlive()]
+            command.sequences, command.operations = [NO_DEDUP], [RenewSession()]
             self.port.propose(CONTROL, command, request)
         else:
             self.port.read(CONTROL, request)
 
-    def _pulsed(self, request: Request, *, kept_alive: bool) -> Result:
-        pulse = request.operations[0]
-        assert isinstance(pulse, Pulse)
+    def _keepalive_response(self, request: Request, *, kept_alive: bool) -> Result:
+        keepalive = request.operations[0]
+        assert isinstance(keepalive, KeepAliveRequest)
         table = self._table()
         alive = table.alive(request.session, request.client)
         machines, moment = table.replica.machines, self.port.moment(CONTROL)
-        news: list[tuple[int, int]] = []
+        wait_states: list[tuple[int, int]] = []
         failures: list[tuple[int, Failure]] = []
         tokens: list[tuple[int, tuple[int, ...]]] = []
-        principals = pulse.principals or (0,) * len(pulse.waits)
-        for place, (plugin, number) in enumerate(pulse.waits):
+        principals = keepalive.principals or (0,) * len(keepalive.waits)
+        for place, (plugin, number) in enumerate(keepalive.waits):
             machine = machines.get(plugin)
             if machine is None:
                 return Failure(Code.UNKNOWN_PLUGIN, f"no plugin {plugin!r} has waits here")
             principal = principals[place]
             session = table.by_client.get(principal, 0) if principal else request.session
-            found = machine.news(moment, session, number) if alive else None
+            # `news` is the released name, which third-party machines may define instead.
+            wait_state = getattr(machine, "news", None) or machine.wait_state
+            found = wait_state(moment, session, number) if alive else None
             together: tuple[int, ...] | None = getattr(found, "tokens", None)
             if type(found) is Failure:
                 if len(failures) < FAILURES_MAX:
                     failures.append((place, found))
-                    news.append((FAILED, 0))
+                    wait_states.append((FAILED, 0))
                 else:
-                    news.append((WAITING, 0))
+                    wait_states.append((WAITING, 0))
                 continue
             if together is not None:
                 tokens.append((place, together))
             # Only a granted wait has a token.
             token = together[0] if together else getattr(found, "token", 0)
-            news.append((GONE if found is None else GRANTED if token else WAITING, token))
+            wait_states.append((GONE if found is None else GRANTED if token else WAITING, token))
         leader, term = self.port.leader(CONTROL)
-        return Pulsed(
+        return KeepAliveResponse(
             alive=alive,
             kept_alive=kept_alive and alive,
             leader=leader or "",
             term=term,
             log_time_us=self.port.log_time_us(CONTROL),
-            news=tuple(news),
+            wait_states=tuple(wait_states),
             members=tuple(self.port.members()),
             failures=tuple(failures),
             tokens=tuple(tokens),
@@ -256,7 +258,7 @@ class SessionPlugin(Checking):
         return table
 
 
-def _name_is_good(name: str) -> bool:
+def _is_valid_name(name: str) -> bool:
     return len(name.encode("utf-8", "replace")) <= NAME_BYTES_MAX and name.isprintable()
 
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-from ..checking import Checking
+from ..checking import ValidatingPlugin
 from ..errors import Code
 from ..plugin import CONTROL, Cancel, Failure, GroupId, Message, Request
 from .messages import MESSAGES, PLUGIN, AddUser, AppliedRevision, GrantRules, User
@@ -16,7 +16,7 @@ from .table import UserTable
 _NAME = re.compile(r"\w[\w.@-]{0,63}")
 
 
-class UsersPlugin(Checking):
+class UsersPlugin(ValidatingPlugin):
     name = PLUGIN
     version = 1
     messages: Sequence[type[Message]] = MESSAGES
@@ -35,7 +35,7 @@ class UsersPlugin(Checking):
         else:
             super().on_request(request)
 
-    def _fault(self, request: Request, operation: Any) -> Failure | None:
+    def _validate(self, request: Request, operation: Any) -> Failure | None:
         if type(operation) is Cancel:  # it would pass the version gate, into older nodes' logs
             return Failure(Code.MALFORMED, "changes to users cannot be cancelled")
         if type(operation) is AddUser:

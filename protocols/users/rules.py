@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from .. import scopes
-from ..checking import name_is_good
+from ..checking import is_valid_name
 from .messages import User
 
 LOCK, QUEUE, CACHE = KINDS = ("lock", "queue", "cache")
@@ -30,7 +30,7 @@ def parse_rule(text: str) -> Rule:
     kind, _, rest = text.partition(":")
     pattern, _, mode = rest.rpartition(":")
     rule = Rule(kind.strip().lower(), pattern, mode.strip().lower())
-    if not rule.kind or rule.mode not in (READ, WRITE) or not name_is_good(pattern):
+    if not rule.kind or rule.mode not in (READ, WRITE) or not is_valid_name(pattern):
         raise ValueError(
             f"{text[:300]!r} is not a rule; write KIND:PATTERN:read or KIND:PATTERN:write, "
             "such as 'queue:jobs*:write'"

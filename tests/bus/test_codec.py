@@ -14,15 +14,15 @@ from hypothesis import strategies as st
 
 from coterie.bus.codec import (
     OPERATIONS,
-    Answer,
-    Ask,
     Codec,
     Envelope,
+    MessageTypes,
+    NotificationFrame,
     PeerFrame,
-    Publish,
-    Tell,
+    PublishFrame,
+    RequestFrame,
+    ResponseFrame,
     TooLarge,
-    Vocabulary,
 )
 from coterie.bus.frame import (
     CLIENT_FRAME_BYTES,
@@ -36,7 +36,15 @@ from coterie.bus.frame import (
     plugin_code,
 )
 from coterie.protocols.errors import Code
-from coterie.protocols.plugin import Failure, Hint, Internal, Message, Operation, Query, Result
+from coterie.protocols.plugin import (
+    Failure,
+    Internal,
+    Message,
+    Notification,
+    Operation,
+    Query,
+    Result,
+)
 
 
 class Vote(Message, frozen=True, tag=0):
@@ -62,12 +70,14 @@ class Got(Result, frozen=True, tag=4):
     value: bytes | None
 
 
-class Freed(Hint, frozen=True, tag=5):
+class Freed(Notification, frozen=True, tag=5):
     number: int
 
 
-WORDS = Vocabulary(peer=[Vote], asked=[Put, Get], answered=[Got, Failure], told=[Freed])
-CODEC = Codec({"toy": WORDS, "mute": Vocabulary(peer=[Vote])})
+WORDS = MessageTypes(
+    peer=[Vote], requests=[Put, Get], responses=[Got, Failure], notifications=[Freed]
+)
+CODEC = Codec({"toy": WORDS, "mute": MessageTypes(peer=[Vote])})
 CLUSTER = 2**64 - 1
 ALL = tuple(Kind)
 
@@ -78,9 +88,9 @@ def decode(frame: bytes, cluster: int = CLUSTER, **options: Any) -> Envelope:
     return envelope
 
 
-def ask(count: int = 1, value: bytes = b"") -> list[bytes]:
+def encode_request(count: int = 1, value: bytes = b"") -> list[bytes]:
     sequences, operations = list(range(count)), [Put(f"k{n}", value) for n in range(count)]
-    return CODEC.encode_ask("toy", CLUSTER, 7, 8, 9, 10, 11, sequences, operations)
+    return CODEC.encode_request("toy", CLUSTER, 7, 8, 9, 10, 11, sequences, operations)
 
 
 def reason(frame: bytes, cluster: int = CLUSTER, kinds: tuple[Kind, ...] = ALL, **o: Any) -> str:
@@ -97,26 +107,30 @@ GOLDEN: list[tuple[bytes, Envelope, list[Any], str]] = [
         "94a56e6f64653105009193000391c40165",
     ),
     (
-        CODEC.encode_ask("toy", CLUSTER, 7, 8, 9, 10, 11, [1, 2], [Put("k", b"v"), Get("k")])[0],
-        Ask(7, 8, 9, 10, 11, [1, 2], [Put("k", b"v"), Get("k")]),
+        CODEC.encode_request("toy", CLUSTER, 7, 8, 9, 10, 11, [1, 2], [Put("k", b"v"), Get("k")])[
+            0
+        ],
+        RequestFrame(7, 8, 9, 10, 11, [1, 2], [Put("k", b"v"), Get("k")]),
         [7, 8, 9, 10, 11, [1, 2], [[1, "k", b"v", []], [2, "k"]], []],
         "980708090a0b920102929401a16bc40176909202a16b90",
     ),
     (
-        CODEC.encode_answer("toy", CLUSTER, 9, [1, 2], [Got(None), Failure(Code.BUSY, "wait")])[0],
-        Answer(9, [1, 2], [Got(None), Failure(Code.BUSY, "wait")]),
+        CODEC.encode_response("toy", CLUSTER, 9, [1, 2], [Got(None), Failure(Code.BUSY, "wait")])[
+            0
+        ],
+        ResponseFrame(9, [1, 2], [Got(None), Failure(Code.BUSY, "wait")]),
         [9, [1, 2], [[4, None], [-1, 3, "wait", []]]],
         "930992010292" + "9204c0" + "94ff03a47761697490",
     ),
     (
-        CODEC.encode_tell("toy", CLUSTER, [Freed(2**40)])[0],
-        Tell([Freed(2**40)]),
+        CODEC.encode_notification("toy", CLUSTER, [Freed(2**40)])[0],
+        NotificationFrame([Freed(2**40)]),
         [[[5, 2**40]]],
         "919192" + "05cf0000010000000000",
     ),
     (
         CODEC.encode_publish("toy", CLUSTER, "node1", 5, 6, [Vote(1)]),
-        Publish("node1", 5, 6, [Vote(1)]),
+        PublishFrame("node1", 5, 6, [Vote(1)]),
         ["node1", 5, 6, [[0, 1, []]]],
         "94a56e6f6465310506" + "91930001" + "90",
     ),
@@ -135,21 +149,21 @@ def test_the_wire_format_of_frames_is_unchanged(
 
 def test_roles_are_kept_apart() -> None:
     """Neither a peer's message nor an internal write passes in a client's frame."""
-    header = pack(Kind.ASK, plugin_code("toy"), CLUSTER)
+    header = pack(Kind.REQUEST, plugin_code("toy"), CLUSTER)
     for message in (Vote(1), Expire(1), Got(b""), Freed(1)):
-        body = msgspec.msgpack.encode(Ask(7, 8, 9, 10, 11, [1], [message]))
+        body = msgspec.msgpack.encode(RequestFrame(7, 8, 9, 10, 11, [1], [message]))
         assert reason(header + body) == "body"
     peer = CODEC.encode_peer("toy", CLUSTER, "n", 1, 1, [Vote(1)])[0]
-    assert reason(peer, kinds=(Kind.ASK,)) == "role"
-    assert reason(ask()[0], kinds=(Kind.PEER,)) == "role"
-    assert reason(pack(Kind.ASK, plugin_code("mute"), CLUSTER) + b"\x90") == "role"
-    assert reason(pack(Kind.ASK, b"none", CLUSTER) + b"\x90") == "plugin"
+    assert reason(peer, kinds=(Kind.REQUEST,)) == "role"
+    assert reason(encode_request()[0], kinds=(Kind.PEER,)) == "role"
+    assert reason(pack(Kind.REQUEST, plugin_code("mute"), CLUSTER) + b"\x90") == "role"
+    assert reason(pack(Kind.REQUEST, b"none", CLUSTER) + b"\x90") == "plugin"
 
 
 def test_clusters_are_kept_apart() -> None:
     """Id 0 means unknown; it passes only where the caller allows a first contact."""
     foreign, unknown, ours = (
-        CODEC.encode_tell("toy", cluster, [])[0] for cluster in (1, 0, CLUSTER)
+        CODEC.encode_notification("toy", cluster, [])[0] for cluster in (1, 0, CLUSTER)
     )
     assert reason(foreign) == reason(foreign, first_contact=True) == "cluster"
     assert reason(unknown) == reason(unknown, 0) == reason(ours, 0) == "cluster"
@@ -163,9 +177,9 @@ def test_unknown_fields_from_peers_pass_from_clients_not() -> None:
     peer = pack(Kind.PEER, plugin_code("toy"), CLUSTER)
     newer = ["n", 1, 1, [[0, 3, [], "new field"]], "new field", {"and": ["more"]}]
     assert decode(peer + msgpack.packb(newer)) == PeerFrame("n", 1, 1, [Vote(3)])
-    header = pack(Kind.ASK, plugin_code("toy"), CLUSTER)
+    header = pack(Kind.REQUEST, plugin_code("toy"), CLUSTER)
     good: list[Any] = [7, 8, 9, 10, 11, [1], [[1, "k"]]]
-    assert decode(header + msgpack.packb(good)) == Ask(7, 8, 9, 10, 11, [1], [Put("k")])
+    assert decode(header + msgpack.packb(good)) == RequestFrame(7, 8, 9, 10, 11, [1], [Put("k")])
     assert reason(header + msgpack.packb([*good, 0])) == "body"
     good[6] = [[1, "k", b"", [], 0]]
     assert reason(header + msgpack.packb(good)) == "body"
@@ -189,7 +203,7 @@ def test_unknown_fields_from_peers_pass_from_clients_not() -> None:
     ],
 )
 def test_invalid_requests_are_rejected(body: Any) -> None:
-    assert reason(pack(Kind.ASK, plugin_code("toy"), CLUSTER) + msgpack.packb(body)) == "body"
+    assert reason(pack(Kind.REQUEST, plugin_code("toy"), CLUSTER) + msgpack.packb(body)) == "body"
 
 
 def test_values_of_a_programs_own_classes_are_plain_in_a_frame() -> None:
@@ -209,12 +223,12 @@ def test_values_of_a_programs_own_classes_are_plain_in_a_frame() -> None:
             return 7
 
     number: Any = Number()
-    (frame,) = CODEC.encode_ask(
+    (frame,) = CODEC.encode_request(
         "toy", CLUSTER, number, 8, 9, 10, 11, [1], [Put(Text("k"), Data(b"v"))]
     )
-    assert decode(frame) == Ask(7, 8, 9, 10, 11, [1], [Put("k", b"v")])
+    assert decode(frame) == RequestFrame(7, 8, 9, 10, 11, [1], [Put("k", b"v")])
     with pytest.raises(TypeError):
-        CODEC.encode_tell("toy", CLUSTER, [Freed(object())])  # type: ignore[arg-type]
+        CODEC.encode_notification("toy", CLUSTER, [Freed(object())])  # type: ignore[arg-type]
 
 
 def test_frames_are_cut_and_nothing_is_lost() -> None:
@@ -224,17 +238,20 @@ def test_frames_are_cut_and_nothing_is_lost() -> None:
     decoded: list[Any] = [decode(frame) for frame in frames]
     assert [message for envelope in decoded for message in envelope.messages] == messages
 
-    frames = ask(OPERATIONS * 2 + 1)
-    asked: list[Any] = [decode(frame) for frame in frames]
-    assert [len(a.operations) for a in asked] == [OPERATIONS, OPERATIONS, 1]
-    assert [n for a in asked for n in a.sequences] == list(range(OPERATIONS * 2 + 1))
+    frames = encode_request(OPERATIONS * 2 + 1)
+    requested: list[Any] = [decode(frame) for frame in frames]
+    assert [len(a.operations) for a in requested] == [OPERATIONS, OPERATIONS, 1]
+    assert [n for a in requested for n in a.sequences] == list(range(OPERATIONS * 2 + 1))
 
     results = [Got(b"x" * 500_000)] * 5
-    answered: list[Any] = [
-        decode(frame) for frame in CODEC.encode_answer("toy", CLUSTER, 1, [1, 2, 3, 4, 5], results)
+    responded: list[Any] = [
+        decode(frame)
+        for frame in CODEC.encode_response("toy", CLUSTER, 1, [1, 2, 3, 4, 5], results)
     ]
-    assert [a.sequences for a in answered] == [[1, 2], [3, 4], [5]]
-    assert [decode(frame) for frame in CODEC.encode_tell("toy", CLUSTER, [])] == [Tell([])]
+    assert [a.sequences for a in responded] == [[1, 2], [3, 4], [5]]
+    assert [decode(frame) for frame in CODEC.encode_notification("toy", CLUSTER, [])] == [
+        NotificationFrame([])
+    ]
 
 
 def test_one_large_message_stays_whole_up_to_the_limit() -> None:
@@ -250,9 +267,9 @@ def test_one_large_message_stays_whole_up_to_the_limit() -> None:
     assert caught.value.limit == PEER_FRAME_BYTES < caught.value.size
     with pytest.raises(TooLarge):
         CODEC.encode_publish("toy", CLUSTER, "n", 1, 2, [Vote(1, (b"x" * PEER_FRAME_BYTES,))])
-    assert len(ask(1, b"x" * CUT_BYTES)) == 1  # a body of 1 MiB fits
+    assert len(encode_request(1, b"x" * CUT_BYTES)) == 1  # a body of 1 MiB fits
     with pytest.raises(TooLarge):
-        ask(1, b"x" * CLIENT_FRAME_BYTES)
+        encode_request(1, b"x" * CLIENT_FRAME_BYTES)
 
 
 @pytest.mark.parametrize("kind", Kind)
@@ -261,18 +278,20 @@ def test_oversize_frames_are_refused(kind: Kind) -> None:
     assert reason(header + bytes(FRAME_BYTES[kind])) == "oversize"
 
 
-ASK_SO_FAR = bytes([0x97, 7, 8, 9, 10, 11])
+REQUEST_PREFIX = bytes([0x97, 7, 8, 9, 10, 11])
 BOMBS = {
     "nested": b"\x91" * 100_000,
     "huge array": b"\xdd\xff\xff\xff\xff",
     "maps": b"\x80" * CUT_BYTES,
-    "huge list": ASK_SO_FAR + b"\xdd\xff\xff\xff\xff" + bytes(1000),
-    "huge operations": ASK_SO_FAR + b"\x90\xdd\xff\xff\xff\xff" + bytes(1000),
-    "many operations": ASK_SO_FAR + b"\x90\xdd\x00\x0f\x00\x00" + b"\x92\x02\xa0" * 300_000,
-    "huge inside": ASK_SO_FAR + b"\x91\x01\x91\x94\x01\xa0\xc4\0\xdd\xff\xff\xff\xff" + bytes(1000),
-    "nested inside": ASK_SO_FAR + b"\x91\x01\x91\x92\x01" + b"\x91" * 100_000,
-    "huge bytes": ASK_SO_FAR + b"\x91\x01\x91\x93\x01\xa0\xc6\xff\xff\xff\xff" + bytes(1000),
-    "huge string": ASK_SO_FAR + b"\x91\x01\x91\x92\x01\xdb\xff\xff\xff\xff" + bytes(1000),
+    "huge list": REQUEST_PREFIX + b"\xdd\xff\xff\xff\xff" + bytes(1000),
+    "huge operations": REQUEST_PREFIX + b"\x90\xdd\xff\xff\xff\xff" + bytes(1000),
+    "many operations": REQUEST_PREFIX + b"\x90\xdd\x00\x0f\x00\x00" + b"\x92\x02\xa0" * 300_000,
+    "huge inside": REQUEST_PREFIX
+    + b"\x91\x01\x91\x94\x01\xa0\xc4\0\xdd\xff\xff\xff\xff"
+    + bytes(1000),
+    "nested inside": REQUEST_PREFIX + b"\x91\x01\x91\x92\x01" + b"\x91" * 100_000,
+    "huge bytes": REQUEST_PREFIX + b"\x91\x01\x91\x93\x01\xa0\xc6\xff\xff\xff\xff" + bytes(1000),
+    "huge string": REQUEST_PREFIX + b"\x91\x01\x91\x92\x01\xdb\xff\xff\xff\xff" + bytes(1000),
     "skipped by peers": b"\x95\xa1n\x01\x01\x90" + b"\x91" * 100_000,
     "skipped huge": b"\x95\xa1n\x01\x01\x90" + b"\xdd\xff\xff\xff\xff",
 }
@@ -328,10 +347,10 @@ def test_unsupported_message_types_are_refused() -> None:
 
     for wrong in (Untagged, Anything, Mapped, Tree, int):
         with pytest.raises(TypeError):
-            Codec({"toy": Vocabulary(asked=[wrong])})
+            Codec({"toy": MessageTypes(requests=[wrong])})
     with pytest.raises(TypeError):
-        Codec({"toy": Vocabulary(asked=[Put, Twin])})
-    Codec({"toy": Vocabulary(asked=[Nested])})
+        Codec({"toy": MessageTypes(requests=[Put, Twin])})
+    Codec({"toy": MessageTypes(requests=[Nested])})
 
 
 class Tree(Operation, frozen=True, tag=1):

@@ -23,8 +23,8 @@ from coterie.bus.frame import (
 def test_the_wire_format_of_the_header_is_unchanged() -> None:
     """Written by hand from the table in `frame.py`: it must never change."""
     golden = b"cT\x01\x02" + hashlib.blake2b(b"lock").digest()[:4] + bytes(6) + b"\x01\x02"
-    assert pack(Kind.ASK, plugin_code("lock"), 258) == golden
-    assert unpack(golden + b"body") == Header(Kind.ASK, plugin_code("lock"), 258)
+    assert pack(Kind.REQUEST, plugin_code("lock"), 258) == golden
+    assert unpack(golden + b"body") == Header(Kind.REQUEST, plugin_code("lock"), 258)
     assert len(golden) == HEADER_BYTES == 16
 
 

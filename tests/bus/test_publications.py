@@ -51,8 +51,8 @@ class Crier(Replicated):
     name = "crier"
     messages = (Cry,)
 
-    def __init__(self, heard: dict[str, list[tuple[str, int]]]) -> None:
-        self.heard = heard
+    def __init__(self, received: dict[str, list[tuple[str, int]]]) -> None:
+        self.received = received
         self.said = 0
         self.at = 0.0
 
@@ -61,7 +61,7 @@ class Crier(Replicated):
 
     def on_message(self, sender: str, message: Message) -> None:
         assert isinstance(message, Cry)
-        self.heard.setdefault(self.port.node, []).append((sender, message.number))
+        self.received.setdefault(self.port.node, []).append((sender, message.number))
 
     def deadline(self) -> float:
         return self.at
@@ -74,8 +74,8 @@ class Crier(Replicated):
 
 class CryingSimulation(Simulation):
     def __init__(self, seed: int) -> None:
-        self.heard: dict[str, list[tuple[str, int]]] = {}
-        super().__init__(seed, Options(seconds=4.0), extra_plugins=lambda: [Crier(self.heard)])
+        self.received: dict[str, list[tuple[str, int]]] = {}
+        super().__init__(seed, Options(seconds=4.0), extra_plugins=lambda: [Crier(self.received)])
         self.scenario.caches.publication_loss = 0.0
 
 
@@ -84,10 +84,10 @@ def test_a_simulated_publication_reaches_every_other_node(encode: bool) -> None:
     sim = CryingSimulation(7)
     sim.scenario.drawn = msgspec.structs.replace(sim.scenario.drawn, encode=encode)
     sim.run()
-    assert len(sim.heard) >= 3
-    for node, heard in sim.heard.items():
-        assert {sender for sender, _ in heard} >= sim.nodes.keys() - {node}
-        assert node not in {sender for sender, _ in heard}
+    assert len(sim.received) >= 3
+    for node, received in sim.received.items():
+        assert {sender for sender, _ in received} >= sim.nodes.keys() - {node}
+        assert node not in {sender for sender, _ in received}
 
 
 def test_subscribers_get_their_topics() -> None:

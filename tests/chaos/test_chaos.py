@@ -49,8 +49,8 @@ SHORT = "kill,pause,power-loss,flip,full,cut,cut-one-way,delay,lose,kill-client,
 
 def test_histories_recorded_under_faults_are_valid(tmp_path: Path) -> None:
     options = ("--minutes", 0.08, "--round", 5, "--clients", 1, "--seed", 3, "--faults", SHORT)
-    code, report, told = chaos(tmp_path, *options)
-    assert code == 0, f"{report}\n{told}"
+    code, report, output = chaos(tmp_path, *options)
+    assert code == 0, f"{report}\n{output}"
     assert (report["result"], report["rounds"], report["undecided"]) == ("linearizable", 1, 0)
     faults, operations, packets = report["faults"], report["operations"], report["packets"]
     assert isinstance(faults, dict) and isinstance(operations, dict) and isinstance(packets, dict)
@@ -59,19 +59,19 @@ def test_histories_recorded_under_faults_are_valid(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
     why = missing()
     if why:
-        assert f"left out: cut: {why}" in told
+        assert f"left out: cut: {why}" in output
         pytest.skip(f"cut, cut-one-way, delay, lose and full were left out: {why}")
     assert packets.keys() & {"cut", "delayed", "lost"}
 
 
 def test_a_disk_that_loses_synced_writes_is_detected(tmp_path: Path) -> None:
     """What must be able to fail: a power loss takes what the disk said it had synced."""
-    code, report, told = chaos(
+    code, report, output = chaos(
         tmp_path, "--minutes", 1, "--round", 7, "--seed", 5, "--faults", "power-loss",
         "--forget-syncs", 10, "--workload", "fence", "--clients", 2, "--api", "async",
     )  # fmt: skip
-    assert code == 1, f"{report}\n{told}"
-    assert "cannot be explained" in told
+    assert code == 1, f"{report}\n{output}"
+    assert "cannot be explained" in output
     kept = sorted(path.name for path in tmp_path.glob("chaos-failures/*/*"))
     assert {"fence-1.svg", "fence-1.txt", "fence0.jsonl"} <= set(kept)
 

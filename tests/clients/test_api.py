@@ -185,7 +185,7 @@ def test_a_fence_lets_rising_tokens_pass() -> None:
 
 
 @pytest.mark.parametrize(
-    "ask",
+    "call",
     [
         lambda client: client.queue("q").put(b"", priority=1.5),
         lambda client: client.queue("q").get_many(1.5, timeout=0.1),
@@ -194,11 +194,11 @@ def test_a_fence_lets_rising_tokens_pass() -> None:
     ],
 )
 def test_an_argument_that_would_fail_a_batch_is_refused_at_the_call(
-    ask: Callable[[coterie.Client], object],
+    call: Callable[[coterie.Client], object],
 ) -> None:
     """What several callers ask of a queue in a turn is one operation."""
     with pytest.raises(TypeError):
-        ask(coterie.Client(["tcp://127.0.0.1:1"], timeout=0.1))
+        call(coterie.Client(["tcp://127.0.0.1:1"], timeout=0.1))
 
 
 def test_a_lock_timeout_reports_a_missing_cluster() -> None:
@@ -237,16 +237,18 @@ def test_the_value_of_an_election_is_measured_where_it_is_given() -> None:
 
 def test_a_consumer_reports_a_fatal_error_to_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coterie.clients.core.queues.streams.STREAMS_MAX", 0)
-    heard: list[object] = []
+    received: list[object] = []
 
     async def consume() -> None:
-        asyncio.get_running_loop().set_exception_handler(lambda _, told: heard.append(told))
+        asyncio.get_running_loop().set_exception_handler(
+            lambda _, reported: received.append(reported)
+        )
         async with coterie.AsyncClient(["tcp://127.0.0.1:1"]) as client:
             await asyncio.wait_for(client.queue("jobs").consume(print).join(), 10)
 
     asyncio.run(consume())
-    [told] = heard
-    assert isinstance(told, dict) and isinstance(told["exception"], coterie.Busy)
+    [reported] = received
+    assert isinstance(reported, dict) and isinstance(reported["exception"], coterie.Busy)
 
 
 def test_a_consumer_that_is_stopped_before_it_begins_ends() -> None:
@@ -283,20 +285,20 @@ def test_running_out_of_descriptors_raises_unavailable() -> None:
 
 def test_closing_ends_what_another_thread_asks_of_all_nodes() -> None:
     client = coterie.Client(["tcp://127.0.0.1:1"], timeout=60.0)
-    told: queue.Queue[BaseException] = queue.Queue()
+    reported: queue.Queue[BaseException] = queue.Queue()
 
-    def ask() -> None:
+    def call() -> None:
         try:
             client.cache("a").size()
         except coterie.CoterieError as error:
-            told.put(error)
+            reported.put(error)
 
-    asking = threading.Thread(target=ask, daemon=True)
-    asking.start()
+    requesting = threading.Thread(target=call, daemon=True)
+    requesting.start()
     while client._driver.core is None:  # until it asks
-        asking.join(0.001)
+        requesting.join(0.001)
     client.close()
-    assert "closed" in str(told.get(timeout=10))
+    assert "closed" in str(reported.get(timeout=10))
 
 
 @pytest.mark.parametrize("name", coterie.__all__)

@@ -18,7 +18,7 @@ import pytest
 import coterie
 from coterie.clients.cache.call_keys import CallKeys
 from coterie.clients.codecs import KEY_BYTES_MAX, VALUE_BYTES_MAX, encoder_of
-from coterie.protocols.lock.plugin import name_is_good
+from coterie.protocols.lock.plugin import is_valid_name
 
 
 class Colour(enum.IntEnum):
@@ -69,7 +69,7 @@ DIFFERENT = [
 def test_different_calls_have_different_keys() -> None:
     keys = [coterie.key(*args, **kwargs) for args, kwargs in DIFFERENT]
     assert len(set(keys)) == len(keys)
-    assert all(name_is_good(key) and len(key.encode()) <= KEY_BYTES_MAX for key in keys)
+    assert all(is_valid_name(key) and len(key.encode()) <= KEY_BYTES_MAX for key in keys)
 
 
 def test_the_order_of_names_and_of_sets_does_not_matter() -> None:
@@ -81,7 +81,7 @@ def test_the_order_of_names_and_of_sets_does_not_matter() -> None:
 
 def test_a_key_is_the_same_in_every_process() -> None:
     code = "import coterie; print(coterie.key({'x', 'y', 'z'}, {'b': 1.5}, u=('ä' * 300,)))"
-    told = {
+    reported = {
         subprocess.run(
             [sys.executable, "-c", code],
             env={**os.environ, "PYTHONHASHSEED": seed},
@@ -91,7 +91,7 @@ def test_a_key_is_the_same_in_every_process() -> None:
         ).stdout
         for seed in ("1", "2")
     }
-    assert len(told) == 1
+    assert len(reported) == 1
 
 
 @pytest.mark.parametrize("value", [Odd(), [Odd()], {"a": Odd()}, lambda: None])
@@ -105,9 +105,9 @@ def test_a_memoized_call_has_the_name_of_its_function() -> None:
 
     key_of = CallKeys(odd, None).of
     key = key_of((1,), {})
-    assert ".odd(" in key and key.endswith("(1)") and name_is_good(key)
+    assert ".odd(" in key and key.endswith("(1)") and is_valid_name(key)
     long = key_of(("x" * 180,), {"y" * 100: 1})
-    assert name_is_good(long) and long != key_of(("x" * 180,), {"y" * 100: 2})
+    assert is_valid_name(long) and long != key_of(("x" * 180,), {"y" * 100: 2})
 
 
 def test_closures_over_different_values_have_different_keys() -> None:

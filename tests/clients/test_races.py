@@ -65,10 +65,10 @@ def test_an_rlock_given_back_by_one_thread_and_had_by_another_is_not_forgotten(
 ) -> None:
     lock, held = AsyncRLock(LoopThread(driver), "a"), session()
 
-    def asked() -> Call:
+    def requested() -> Call:
         return Call("lock", Acquire("a"), session=held)
 
-    first = lock._keep("another thread", asked(), Granted(1, 1), [])
+    first = lock._keep("another thread", requested(), Granted(1, 1), [])
     assert first is not None
     keep = AsyncLock._keep
 
@@ -77,7 +77,7 @@ def test_an_rlock_given_back_by_one_thread_and_had_by_another_is_not_forgotten(
         return keep(*arguments)
 
     monkeypatch.setattr(AsyncLock, "_keep", switching)
-    lock._keep(threading.get_ident(), asked(), Granted(2, 2), [])
+    lock._keep(threading.get_ident(), requested(), Granted(2, 2), [])
     assert lock._is_owned() and driver.state(Holdings).rlocks_held == {"a": lock}
 
 

@@ -15,6 +15,7 @@ import coterie
 from coterie.bus.bundle import bundle, unbundle
 from coterie.bus.frame import HEADER_BYTES, Kind
 from coterie.nodes.engine.assembly import bus_codec, replicas_of
+from coterie.protocols.labels import label_of
 from coterie.protocols.records import COMMANDS, Entry
 from coterie.protocols.registry import builtin
 from coterie.protocols.versions import CLUSTER, CLUSTER_VERSION
@@ -90,9 +91,9 @@ def test_redis_layout_opens_with_all_data(today, release, tmp_path):
     with redis_server() as server:
         for key, value, ttl_ms in load(release, "redis"):
             if isinstance(value, dict):
-                server.ask.zadd(key, value)
+                server.client.zadd(key, value)
             else:
-                server.ask.set(key, value, px=ttl_ms if ttl_ms > 0 else None)
+                server.client.set(key, value, px=ttl_ms if ttl_ms > 0 else None)
         with coterie.LocalCluster(1, data_dir=data, store=server.url, env=today.env) as cluster:
             today.application("check", cluster.endpoints, release)
 
@@ -144,16 +145,52 @@ def extends(new, old):
     return new == old
 
 
+RENAMED_TYPES = {
+    ("coordination", "FailedLater"): "FailureNotification",
+    ("coordination", "WokenLater"): "WakeNotification",
+    ("lock", "AbortedLater"): "AbortNotification",
+    ("lock", "GrantedAllLater"): "GrantAllNotification",
+    ("lock", "GrantedLater"): "GrantNotification",
+    ("lock", "LostLater"): "RevokeNotification",
+    ("mesi", "Give"): "NodeResponse",
+    ("mesi", "Given"): "NearNotification",
+    ("mesi", "Want"): "NodeRequest",
+    ("placement", "Reported"): "MembersReport",
+    ("queue", "Came"): "ConditionMet",
+    ("raft", "Appended"): "AppendAccepted",
+    ("raft", "Heard"): "HeartbeatResponse",
+    ("raft", "PreVoted"): "PreVoteResponse",
+    ("raft", "Rejected"): "AppendRejected",
+    ("raft", "Voted"): "VoteResponse",
+}
+"""Peer messages and notifications, which have no label."""
+
+RENAMED_FIELDS = {
+    "asked_us": "requested_us",
+    "asker": "requester",
+    "founding": "bootstrap_entry",
+    "news": "wait_states",
+    "tell": "return_value",
+    "there": "met",
+    "told": "last_sent",
+    "unheard": "outcome_unseen",
+    "wants": "line_requests",
+    "what": "condition",
+    "whole": "atomic",
+}
+"""Fields are encoded by position, so their names are not on the wire."""
+
+
 def test_every_message_type_keeps_its_encoding(release):
     codec = bus_codec(builtin())
     for plugin, name, fields, frame in load(release, "frames")["frames"]:
         found, cluster, envelope = codec.decode(frame, 7, list(Kind))
         values = msgspec.structs.astuple(envelope)
-        (message,) = envelope.operations if frame[3] == Kind.ASK else values[-1]
-        assert (found, type(message).__name__) == (plugin, name)
-        assert extends(message.__struct_fields__, fields), name
-        if frame[3] == Kind.ASK:  # released nodes reject requests with unknown fields
-            assert codec.encode_ask(plugin, cluster, *values) == [frame], name
+        (message,) = envelope.operations if frame[3] == Kind.REQUEST else values[-1]
+        assert (found, label_of(type(message))) == (plugin, RENAMED_TYPES.get((plugin, name), name))
+        assert extends(message.__struct_fields__, [RENAMED_FIELDS.get(f, f) for f in fields]), name
+        if frame[3] == Kind.REQUEST:  # released nodes reject requests with unknown fields
+            assert codec.encode_request(plugin, cluster, *values) == [frame], name
         else:
             encoded = msgspec.msgpack.decode(msgspec.msgpack.encode(envelope))
             assert extends(encoded, msgspec.msgpack.decode(frame[HEADER_BYTES:])), name

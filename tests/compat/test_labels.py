@@ -61,7 +61,7 @@ def labelled(*roles):
 def test_metrics_count_results_under_their_released_labels():
     for plugin, result, label in labelled(Result):
         counters = Counters()
-        counters.answered([(Request(plugin, 1, 0, 0, 0, 0, [1], []), [result])], 0.0)
+        counters.record_responses([(Request(plugin, 1, 0, 0, 0, 0, [1], []), [result])], 0.0)
         assert counters.status()["answers"][plugin]["results"] == {label: 1}
 
 

@@ -241,7 +241,7 @@ def test_old_and_new_homes_take_turns_on_one_redis(old, new, release, tmp_path):
                 cache.set_many(values)
                 assert near.get_many(keys) == values
                 assert writer.cache("steps").incr("count") == step + 1
-        until(lambda: not server.ask.keys("*:[kx]:brief"), "pruning of the old homes' indexes")
+        until(lambda: not server.client.keys("*:[kx]:brief"), "pruning of the old homes' indexes")
         old.application("check", nodes.endpoints, release)
         nodes.check()
     assert not any("is newer" in log.read_text() for log in tmp_path.glob("node*.log"))

@@ -73,9 +73,9 @@ class Engines:
                 self.members, replay.groups(), int(node[1:]),
             )  # fmt: skip
         self.inboxes[node] = deque()
-        self.carry_out(node, engine.start(self.now))
+        self.execute(node, engine.start(self.now))
 
-    def carry_out(self, node, effects):
+    def execute(self, node, effects):
         self.records[node] += effects.records
         if effects.records:
             self.inboxes[node].append(("durable", effects.write_number))
@@ -83,7 +83,7 @@ class Engines:
         for (to, plugin), messages in effects.messages.items():
             if to in self.engines:
                 self.inboxes[to].append(("receive", node, incarnation, 0, plugin, messages))
-        for request, results in effects.answers:
+        for request, results in effects.responses:
             self.results.update(zip(request.sequences, results, strict=True))
         if effects.stop:
             self.stops[node] = effects.stop.text
@@ -97,7 +97,7 @@ class Engines:
                 while self.inboxes[node]:
                     method, *arguments = self.inboxes[node].popleft()
                     getattr(engine, method)(*arguments)
-                self.carry_out(node, engine.end())
+                self.execute(node, engine.end())
 
     def leader(self):
         return next(node for node, e in self.engines.items() if e.log.leader(1)[0] == node)
@@ -106,7 +106,7 @@ class Engines:
         sequences = range(self.sequence, self.sequence + len(operations))
         self.sequence = sequences.stop
         request = Request("counter", 7, 0, 1, 0, 10**8, list(sequences), operations)
-        self.inboxes[node or self.leader()].append(("ask", request))
+        self.inboxes[node or self.leader()].append(("on_request", request))
         self.run(10)
         return [self.results[sequence] for sequence in sequences]
 
@@ -188,11 +188,13 @@ def test_unset_new_fields_are_not_encoded():
     codec, pack = CommandCodec({"counter": Counter.messages}), msgspec.msgpack.encode
     operations = [Add(), Add(note="x")]
     payload = codec.encode([Command("counter", 1, 0, 0, 0, [1, 2], operations)])
-    (frame,) = assembly.bus_codec([Counter()]).encode_ask("counter", *[1] * 6, [1, 2], operations)
+    (frame,) = assembly.bus_codec([Counter()]).encode_request(
+        "counter", *[1] * 6, [1, 2], operations
+    )
     expected = pack([[0, 1], [0, 1, "x"]])
     assert expected in payload and expected in frame
     assert codec.decode(payload)[0].operations == operations
-    (chunk,) = codec.encode_windows([(1, Window(1, answers={1: Total(5)}))])
+    (chunk,) = codec.encode_windows([(1, Window(1, responses={1: Total(5)}))])
     assert chunk.endswith(pack([2, 5]))
     assert encode(Configuration(1, ())) == pack([1, [], [], []])
 

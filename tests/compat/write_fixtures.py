@@ -143,12 +143,12 @@ def write_frames():
             *codec.encode_peer(plugin, 7, "node1", 1, 2, m),
             codec.encode_publish(plugin, 7, "node1", 1, 2, m),
         ],
-        "asked": lambda plugin, m: codec.encode_ask(plugin, 7, 1, 2, 3, 4, 5, [6], m),
-        "answered": lambda plugin, m: codec.encode_answer(plugin, 7, 3, [6], m),
-        "told": lambda plugin, m: codec.encode_tell(plugin, 7, m),
+        "requests": lambda plugin, m: codec.encode_request(plugin, 7, 1, 2, 3, 4, 5, [6], m),
+        "responses": lambda plugin, m: codec.encode_response(plugin, 7, 3, [6], m),
+        "notifications": lambda plugin, m: codec.encode_notification(plugin, 7, m),
     }
-    vocabularies = Registry(builtin()).vocabularies() | {"raft": {"peer": MESSAGES}}
-    for plugin, roles in vocabularies.items():
+    types_by_plugin = Registry(builtin()).types_by_plugin() | {"raft": {"peer": MESSAGES}}
+    for plugin, roles in types_by_plugin.items():
         for role, kinds in roles.items():
             for kind in kinds:
                 message = sample(inspect.type_info(kind), draw, range(1, 100))
@@ -161,9 +161,9 @@ def random_log(plugin, seed, external):
     """Entries of random operations, each with its results and a checksum of the state after it."""
     from coterie.nodes.engine.assembly import replicas_of
     from coterie.protocols.mesi.validation import validate
-    from coterie.protocols.placement.messages import Found
+    from coterie.protocols.placement.messages import CreatePartitions
     from coterie.protocols.plugin import Cancel, Command, Failure, Internal, Operation
-    from coterie.protocols.queue.admission import weigh
+    from coterie.protocols.queue.admission import estimate_bytes
     from coterie.protocols.queue.messages import Put
     from coterie.protocols.records import COMMANDS, Entry, Member
     from coterie.protocols.registry import builtin
@@ -186,9 +186,9 @@ def random_log(plugin, seed, external):
     while len(rows) < 100:
         recent = range(max(0, replica.number - 5), replica.number + 1)
         operation = sample(draw.choice(kinds), draw, [0, 0, 0, 1, 1, 1, 2, 3, 10**6, *recent])
-        if isinstance(operation, Found):  # a leader proposes only consistent placements
-            operation = Found(1, (Member("a", 1, True),), (("a",),) * 3)
-        check = (getattr(plugin, "checks", {}) | {Put: weigh}).get(type(operation))
+        if isinstance(operation, CreatePartitions):  # a leader proposes only consistent placements
+            operation = CreatePartitions(1, (Member("a", 1, True),), (("a",),) * 3)
+        check = (getattr(plugin, "checks", {}) | {Put: estimate_bytes}).get(type(operation))
         if check and isinstance(check(operation), Failure):
             continue
         if plugin.name == "mesi" and isinstance(operation, Operation) and validate(operation):

@@ -109,8 +109,8 @@ def get(node: int, path: str, method: str = "GET", body: dict[str, Any] | None =
         headers={"Content-Type": "application/json"},
     )
     try:
-        with urllib.request.urlopen(request, timeout=5) as answer:
-            return json.loads(answer.read())
+        with urllib.request.urlopen(request, timeout=5) as response:
+            return json.loads(response.read())
     except urllib.error.HTTPError as error:
         return {"status": error.code}
     except OSError:
@@ -129,8 +129,8 @@ def all_healthy() -> bool:
 
 def leader() -> str:
     """Who leads, where all nodes agree; "" else."""
-    said = {(get(number, "/health") or {}).get("leader") for number in (1, 2, 3)}
-    return str(said.pop() or "") if len(said) == 1 else ""
+    reported = {(get(number, "/health") or {}).get("leader") for number in (1, 2, 3)}
+    return str(reported.pop() or "") if len(reported) == 1 else ""
 
 
 def test_all_containers_become_healthy_and_none_is_root(compose: tuple[str, ...]) -> None:
@@ -143,8 +143,8 @@ def test_all_containers_become_healthy_and_none_is_root(compose: tuple[str, ...]
         assert run("docker", "exec", f"distributed-sync-{name}", "id", "-u").stdout == "10001\n"
         ports = state(name)["HostConfig"]["PortBindings"]
         assert {one["HostIp"] for bound in ports.values() for one in bound} == {"127.0.0.1"}
-    told = run("docker", "logs", "distributed-sync-node1")
-    assert "msg=start" in told.stdout + told.stderr
+    output = run("docker", "logs", "distributed-sync-node1")
+    assert "msg=start" in output.stdout + output.stderr
 
 
 def test_status_within_a_container_shows_three_nodes(compose: tuple[str, ...]) -> None:

@@ -11,7 +11,7 @@ import yaml
 
 from coterie.bus.parsing import size
 
-from support.http_client import ask
+from support.http_client import http_request
 from support.kubernetes import Kubernetes
 from support.ports import find_free
 from support.releases import ROOT
@@ -92,7 +92,7 @@ def prometheus(kubernetes, folder):
 
     def nodes_with(metric):
         with contextlib.suppress(OSError):
-            reply = ask(f"http://{address}", "GET", f"/api/v1/query?query={metric}")
+            reply = http_request(f"http://{address}", "GET", f"/api/v1/query?query={metric}")
             if reply.status == 200:
                 return sorted(one["metric"]["node"] for one in reply.json["data"]["result"])
 
@@ -114,8 +114,10 @@ def test_scale_to_five_scrape_them_and_scale_down_and_up_again(kubernetes, tmp_p
     kubernetes.run(f"for queue in {QUEUES}; do {COTERIE} queue put $queue $queue; done")
     start_pods, loop, add = SCALE_UP.partition("for pod")
     kubernetes.run(start_pods)
-    hint = "coterie member add coterie-3 coterie-3.coterie.default.svc:"
-    kubernetes.until(lambda: hint in kubernetes.log("coterie-3"), "the pod names the next step")
+    notification = "coterie member add coterie-3 coterie-3.coterie.default.svc:"
+    kubernetes.until(
+        lambda: notification in kubernetes.log("coterie-3"), "the pod names the next step"
+    )
     assert "Scale the StatefulSet" in kubernetes.log("coterie-3")
     kubernetes.until(lambda: kubernetes.passes("coterie-3", "startupProbe"), "it serves HTTPS")
     assert kubernetes.passes("coterie-3", "livenessProbe")

@@ -16,7 +16,7 @@ import coterie
 from coterie.__main__ import cli
 
 from support import private_dns
-from support.http_client import ask
+from support.http_client import http_request
 from support.ports import free_base
 from support.processes import coterie as command
 from support.processes import running, until
@@ -62,7 +62,7 @@ class Containers(contextlib.ExitStack):
             (self.dns / name).unlink()
 
     def http(self, index, method, path, body=None):
-        return ask(f"http://127.0.0.1:{self.base + 1000 + index}", method, path, body)
+        return http_request(f"http://127.0.0.1:{self.base + 1000 + index}", method, path, body)
 
     def wait(self, path="/health", indexes=range(3)):
         def succeeds():
@@ -181,7 +181,7 @@ def test_a_new_compose_cluster_uses_redis(containers):
                 published = {f"tcp://localhost:{containers.base + 200 + n}" for n in range(3)}
                 assert set(client._driver.core.nodes.publishers) == published
             containers.stop()
-        assert server.ask.dbsize()
+        assert server.client.dbsize()
 
 
 @pytest.mark.slow

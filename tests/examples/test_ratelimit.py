@@ -32,7 +32,7 @@ def group(ratelimit: Any) -> ControlGroup:
 
 
 def take(group: ControlGroup, session: int, operation: Any) -> Any:
-    return group.ask(session, operation, "ratelimit")
+    return group.request(session, operation, "ratelimit")
 
 
 def test_its_entry_point_is_discovered(ratelimit: Any) -> None:
@@ -48,9 +48,9 @@ def test_its_entry_point_is_discovered(ratelimit: Any) -> None:
 def test_a_bucket_gives_its_burst_and_then_its_rate(group: ControlGroup, ratelimit: Any) -> None:
     session = group.open(7)
     one = ratelimit.Take("login", 1, 2.0, 3)
-    answers = [take(group, session, one) for _ in range(4)]
-    assert [answer.allowed for answer in answers] == [True, True, True, False]
-    assert answers[3].wait_us == 500_000
+    responses = [take(group, session, one) for _ in range(4)]
+    assert [response.allowed for response in responses] == [True, True, True, False]
+    assert responses[3].wait_us == 500_000
     group.time_us += 499_999
     assert not take(group, session, one).allowed, "a refusal took nothing"
     group.time_us += 1
@@ -119,8 +119,8 @@ def test_a_snapshot_comes_back(group: ControlGroup, ratelimit: Any) -> None:
     assert list(other.full_at_us) == ["a", "b", "c"]
 
 
-def test_a_client_is_answered_through_the_plugin(group: ControlGroup, ratelimit: Any) -> None:
+def test_a_client_gets_a_response_through_the_plugin(group: ControlGroup, ratelimit: Any) -> None:
     port = DirectPort(group, ratelimit.RateLimit())
     port.request([ratelimit.Take("login", 1, 1.0, 1)], session=group.open(7))
     port.commit()
-    assert port.answered() == [ratelimit.Taken(True, 0)]
+    assert port.responded() == [ratelimit.Taken(True, 0)]

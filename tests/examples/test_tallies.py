@@ -60,7 +60,7 @@ def test_group_0_says_that_nothing_of_it_is_there(tallies: Any) -> None:
     plugin = tallies.Tallies()
     port = DirectPort(ControlGroup(), plugin)
     plugin.on_request(Request("tallies", 7, 0, CONTROL, 0, 0, [1], [tallies.Look("home")]))
-    ((_, (failure,)),) = port.answers
+    ((_, (failure,)),) = port.responses
     assert type(failure) is Failure and failure.code is Code.MALFORMED
 
 

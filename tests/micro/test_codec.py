@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
-from coterie.bus.codec import Ask, Codec, Vocabulary
+from coterie.bus.codec import Codec, MessageTypes, RequestFrame
 from coterie.bus.frame import Kind
 from coterie.protocols.commands import CommandCodec
 from coterie.protocols.lock.messages import MESSAGES, Acquire, Granted
@@ -23,28 +23,28 @@ CLUSTER = 7
 
 @pytest.fixture
 def codec() -> Codec:
-    return Codec({"lock": Vocabulary(asked=(Acquire,), answered=(Granted,))})
+    return Codec({"lock": MessageTypes(requests=(Acquire,), responses=(Granted,))})
 
 
-def ask(codec: Codec) -> list[bytes]:
-    return codec.encode_ask("lock", CLUSTER, 1, 2, 0, 1, 9_000_000, SEQUENCES, OPERATIONS)
+def encode_request(codec: Codec) -> list[bytes]:
+    return codec.encode_request("lock", CLUSTER, 1, 2, 0, 1, 9_000_000, SEQUENCES, OPERATIONS)
 
 
-def test_encode_ask(benchmark: BenchmarkFixture, codec: Codec) -> None:
-    frames = benchmark(ask, codec)
+def test_encode_request(benchmark: BenchmarkFixture, codec: Codec) -> None:
+    frames = benchmark(encode_request, codec)
     assert len(frames) == 1
 
 
-def test_decode_ask(benchmark: BenchmarkFixture, codec: Codec) -> None:
-    (frame,) = ask(codec)
-    plugin, _, envelope = benchmark(codec.decode, frame, CLUSTER, (Kind.ASK,))
+def test_decode_request(benchmark: BenchmarkFixture, codec: Codec) -> None:
+    (frame,) = encode_request(codec)
+    plugin, _, envelope = benchmark(codec.decode, frame, CLUSTER, (Kind.REQUEST,))
     assert plugin == "lock"
-    assert isinstance(envelope, Ask) and envelope.operations == OPERATIONS
+    assert isinstance(envelope, RequestFrame) and envelope.operations == OPERATIONS
 
 
-def test_encode_answer(benchmark: BenchmarkFixture, codec: Codec) -> None:
+def test_encode_response(benchmark: BenchmarkFixture, codec: Codec) -> None:
     results = [Granted(number, number) for number in SEQUENCES]
-    frames = benchmark(codec.encode_answer, "lock", CLUSTER, 0, SEQUENCES, results)
+    frames = benchmark(codec.encode_response, "lock", CLUSTER, 0, SEQUENCES, results)
     assert len(frames) == 1
 
 

@@ -44,7 +44,7 @@ class Crowd:
         self.moment.number += 1
         self.moment.session, self.moment.client = self.session, 7
         result = self.table.apply(self.moment, operation)
-        self.group.replica.take_hints()
+        self.group.replica.take_notifications()
         return result
 
     def begin(self) -> int:

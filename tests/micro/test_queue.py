@@ -26,7 +26,7 @@ from coterie.protocols.queue.messages import (
 )
 from coterie.protocols.queue.table import QueueTable
 from coterie.protocols.records import COMMANDS, Entry
-from coterie.protocols.replica import MEMORYLESS, Replica
+from coterie.protocols.replica import NO_DEDUP, Replica
 
 from support.queue_partition import SECOND
 
@@ -50,7 +50,7 @@ class Applier:
         self.apply(Declare("q", QueueSettings()))
 
     def encode(self, operation: Operation | Internal) -> bytes:
-        return self.codec.encode([Command("queue", 0, 0, 0, 0, [MEMORYLESS], [operation])])
+        return self.codec.encode([Command("queue", 0, 0, 0, 0, [NO_DEDUP], [operation])])
 
     def feed(self, payload: bytes) -> Result:
         entry = Entry(next(self.index), 1, 100 * SECOND, COMMANDS, payload)
@@ -83,7 +83,7 @@ def applier() -> Applier:
 
 
 def test_weigh_a_put_of_256(benchmark: BenchmarkFixture) -> None:
-    assert benchmark(admission.weigh, put()) == ROWS * 240
+    assert benchmark(admission.estimate_bytes, put()) == ROWS * 240
 
 
 def test_encode_an_entry_of_256(benchmark: BenchmarkFixture, applier: Applier) -> None:

@@ -50,7 +50,7 @@ class Trio:
             for number, node in enumerate(NODES, 1)
         }
         for node, engine in self.engines.items():
-            self.carry_out(node, engine.start(self.now))
+            self.execute(node, engine.start(self.now))
         while self.leader() is None:
             self.turn(step_s=0.01)
             assert self.now < DEADLINE_S, "no leader"
@@ -61,13 +61,13 @@ class Trio:
                 return engine
         return None
 
-    def carry_out(self, node: NodeId, effects: Effects) -> None:
+    def execute(self, node: NodeId, effects: Effects) -> None:
         assert effects.stop is None, effects.stop
         for (to, plugin), messages in effects.messages.items():
             self.mail[to].append((node, plugin, messages))
         if effects.records:
             self.written[node] = effects.write_number
-        for request, results in effects.answers:
+        for request, results in effects.responses:
             self.results[request.sequences[0]] = results
 
     def turn(self, step_s: float = 0.0) -> None:
@@ -82,9 +82,9 @@ class Trio:
             for sender, plugin, messages in mail[node]:
                 incarnation = self.engines[sender].identity.incarnation
                 engine.receive(sender, incarnation, engine.identity.incarnation, plugin, messages)
-            self.carry_out(node, engine.end())
+            self.execute(node, engine.end())
 
-    def ask(self, plugin: str, session: int, operations: list[Operation]) -> Sequence[Result]:
+    def request(self, plugin: str, session: int, operations: list[Operation]) -> Sequence[Result]:
         """Ask the leader, and take turns until it answers."""
         leader = self.leader()
         assert leader is not None
@@ -92,8 +92,8 @@ class Trio:
         first = sequences[0]
         request = Request(plugin, 7, session, CONTROL, first, 0, sequences, operations)
         leader.begin(self.now)
-        leader.ask(request)
-        self.carry_out(leader.identity.node, leader.end())
+        leader.on_request(request)
+        self.execute(leader.identity.node, leader.end())
         while first not in self.results:
             self.turn()
         return self.results.pop(first)
@@ -102,17 +102,17 @@ class Trio:
 def test_round_of_acquires_and_releases(benchmark: BenchmarkFixture) -> None:
     """256 operations in two entries, stepped, replicated and applied on all three."""
     trio = Trio()
-    (opened,) = trio.ask("session", 0, [OpenSession(1, 10_000_000)])
+    (opened,) = trio.request("session", 0, [OpenSession(1, 10_000_000)])
     assert isinstance(opened, SessionOpened), opened
     acquires: list[Operation] = [Acquire(f"bench/{number}") for number in range(TASKS)]
 
     def acquire_and_release() -> Sequence[Result]:
-        granted = trio.ask("lock", opened.session, acquires)
+        granted = trio.request("lock", opened.session, acquires)
         releases: list[Operation] = [
             Release(f"bench/{number}", grant.grant)
             for number, grant in enumerate(granted)
             if isinstance(grant, Granted)
         ]
-        return trio.ask("lock", opened.session, releases)
+        return trio.request("lock", opened.session, releases)
 
     assert list(benchmark(acquire_and_release)) == [Released()] * TASKS

@@ -190,9 +190,9 @@ def test_the_store_is_embedded_by_default() -> None:
 
 @pytest.mark.parametrize("store", ["redis:/u:secret@h", "http://u:secret@h", "redis://h,secret"])
 def test_a_wrong_store_is_refused_and_its_password_not_repeated(store: str) -> None:
-    with pytest.raises(ConfigurationError, match="embedded nor redis://") as told:
+    with pytest.raises(ConfigurationError, match="embedded nor redis://") as raised:
         configured(store=store)
-    assert "secret" not in str(told.value)
+    assert "secret" not in str(raised.value)
     assert "secret" not in repr(configured(store="redis://u:secret@h"))
 
 

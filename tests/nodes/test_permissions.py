@@ -47,7 +47,7 @@ class Node:
         self.owner = {m: p.name for p in plugins for m in p.messages} | {Cancel: "lock"}
         members = [Member("n", 0, True)]
         self.engine = assemble(Identity(0, "n", 1), plugins, Settings(partitions=1), members, {}, 1)
-        self.log, self.results, self.hints, self.sessions = [], {}, {}, {}
+        self.log, self.results, self.notifications, self.sessions = [], {}, {}, {}
         trusted = {"admin": INITIAL_ADMIN, "node": NODE}.get
         self.engine.access = self.access = AccessControl(
             self.engine, plugins, str, trusted, lambda *line: self.log.append(line)
@@ -63,12 +63,12 @@ class Node:
         if self.effects.records:
             self.engine.durable(self.effects.write_number)
         if request is not None:
-            self.engine.ask(request)
+            self.engine.on_request(request)
         self.effects = self.engine.end()
-        for asked, results in self.effects.answers:
-            self.results.update(zip(asked.sequences, results, strict=True))
-        for (route, _), hints in self.effects.hints.items():
-            self.hints.setdefault(route, []).extend(hints)
+        for requested, results in self.effects.responses:
+            self.results.update(zip(requested.sequences, results, strict=True))
+        for (route, _), notifications in self.effects.notifications.items():
+            self.notifications.setdefault(route, []).extend(notifications)
 
     def run(self, seconds):
         for _ in range(round(seconds * 50)):
@@ -118,20 +118,22 @@ def denied(result):
 
 
 def receive(*names):
-    return queue.Attend(tuple(queue.Attending(name, 1, 0, 5, 5, True) for name in names))
+    return queue.UpdateCredit(tuple(queue.ConsumerCredit(name, 1, 0, 5, 5, True) for name in names))
 
 
 def fetch(*caches):
-    return mesi.Attend(mesi.Wants(1, 10, fetches=tuple((c, "k", mesi.LINEAR) for c in caches)))
+    return mesi.NearRequest(
+        mesi.LineRequests(1, 10, fetches=tuple((c, "k", mesi.LINEARIZABLE) for c in caches))
+    )
 
 
 def about(kind, name):
     """A request of this type that touches `name`, valid only as far as permissions go."""
     special = {
         lock.AcquireAll: lock.AcquireAll(("open", name)),
-        queue.Attend: receive("open", name),
-        queue.Look: queue.Look(name, exact=True),
-        mesi.Attend: fetch("open", name),
+        queue.UpdateCredit: receive("open", name),
+        queue.GetStats: queue.GetStats(name, exact=True),
+        mesi.NearRequest: fetch("open", name),
     }
     fields = kind.__struct_fields__
     return special.get(kind) or kind(*(name if f == fields[0] else "open" for f in fields))
@@ -230,13 +232,13 @@ def test_a_third_party_plugin_is_denied_by_default(names_resources):
 def test_a_user_cannot_use_another_users_session_or_locks(node):
     held, ann = node.call("ann", lock.Acquire("open")), node.sessions["ann"]
     release = lock.Release("open", held.grant)
-    permit = node.call("ann", coordination.TakePermit("open")).permit
+    permit = node.call("ann", coordination.AcquirePermit("open")).permit
     for client in (7, scopes.scoped(node.id("ann"), 7), scopes.delegated(node.id("ann"), 7)):
         assert denied(node.call("bob", release, client=client, session=ann))
         assert denied(node.call("bob", session.EndSession(ann), client=client, session=0))
         assert node.call("bob", release, principals=[client]).code
-        poll = session.Pulse(False, (("lock", held.grant),), (client,))
-        assert node.call("bob", poll).news == ((session.GONE, 0),)
+        poll = session.KeepAliveRequest(False, (("lock", held.grant),), (client,))
+        assert node.call("bob", poll).wait_states == ((session.GONE, 0),)
     for kind in (lock.Abort, lock.Commit, lock.Withdraw):
         node.call("bob", kind(held.grant))
     node.call("bob", lock.Abort(node.call("bob", lock.BeginTransaction(held.grant)).transaction))
@@ -253,14 +255,14 @@ def test_stored_responses_and_notifications_stay_with_their_user(node):
     held = node.call("bob", lock.Acquire("open"))
     node.call("ann", lock.Acquire("open"))
     node.call("bob", lock.Release("open", held.grant))
-    assert list(node.hints) == ["ann"]
+    assert list(node.notifications) == ["ann"]
 
 
 @pytest.mark.parametrize("wait_s", [0, 1])
 def test_a_lease_belongs_to_its_user_even_after_it_expired(node, wait_s):
     node.put("open")
-    node.call("ann", queue.Attend((queue.Attending("open", 1, 0, 1, 1, True),)))
-    (message,) = node.hints["ann"][0].deliveries
+    node.call("ann", queue.UpdateCredit((queue.ConsumerCredit("open", 1, 0, 1, 1, True),)))
+    (message,) = node.notifications["ann"][0].deliveries
     node.run(wait_s)
     ack = queue.Settle("open", (queue.Settlement(message.id, message.token, queue.ACK),))
     assert node.call("bob", ack).outcomes == (queue.STALE,)
@@ -269,7 +271,7 @@ def test_a_lease_belongs_to_its_user_even_after_it_expired(node, wait_s):
 
 def test_listings_skip_whole_pages_of_unreadable_names(node, monkeypatch):
     monkeypatch.setattr(inspection, "LOCKS_MAX", 1)
-    monkeypatch.setattr(queue_table, "LOOK_MAX", 1)
+    monkeypatch.setattr(queue_table, "STATS_MAX", 1)
     for name in ("a-secret", "open", "secret"):
         node.put(name)
         node.call("admin", lock.Acquire(name), lock.Acquire(name))
@@ -277,7 +279,7 @@ def test_listings_skip_whole_pages_of_unreadable_names(node, monkeypatch):
         lock.ListLocks(),
         lock.Graph(),
         lock.Watch("", 0),
-        queue.Look(),
+        queue.GetStats(),
         session.Describe(),
     ):
         seen = repr(node.call("ann", query))
@@ -296,8 +298,11 @@ def test_a_deadlock_cycle_hides_unreadable_locks(node, victim_waits_first):
     ]
     if victim_waits_first:
         queued, *_ = [node.call(*wait) for wait in reversed(waits)]
-        cancel, poll = Cancel(node.sequence - 2), session.Pulse(False, (("lock", queued.wait),))
-        seen = [node.hints["ann"], node.call("ann", poll), node.call("ann", cancel)]
+        cancel, poll = (
+            Cancel(node.sequence - 2),
+            session.KeepAliveRequest(False, (("lock", queued.wait),)),
+        )
+        seen = [node.notifications["ann"], node.call("ann", poll), node.call("ann", cancel)]
     else:
         seen = [node.call(*wait) for wait in waits][2:]
     for text in map(repr, [*seen, json.loads(node.call("ann", session.Describe()).status)]):
@@ -309,7 +314,9 @@ def test_invalidations_go_directly_and_only_to_readers_of_the_cache(node):
         assert node.call("ann", fetch("open"), client=client).grants.fills
     node.call("admin", mesi.Clear("secret"))
     node.call("admin", mesi.Set("open", "k", b""))
-    owed = [row[:2] for hint in node.hints["ann"] for row in hint.grants.owed]
+    owed = [
+        row[:2] for notification in node.notifications["ann"] for row in notification.grants.owed
+    ]
     assert owed == [("open", "k")] * 10
 
 
@@ -323,10 +330,10 @@ def test_removal_ends_watches_deliveries_and_locks(node):
     node.remove("ann")
     node.put("open")
     node.call("admin", mesi.Set("open", "k", b""))
-    assert node.call("admin", queue.Look()).queues[0].ready == 1
+    assert node.call("admin", queue.GetStats()).queues[0].ready == 1
     assert type(node.call("bob", lock.Acquire("open"))) is lock.Queued
     node.run(1.1)
-    assert denied(node.results[watch]) and list(node.hints) == ["bob"]
+    assert denied(node.results[watch]) and list(node.notifications) == ["bob"]
     node.engine.check()
 
 
@@ -399,5 +406,5 @@ def test_the_audit_log_is_rate_limited_per_user(node):
 def test_a_denial_is_logged_under_the_released_label(node, user):
     node.log.clear()
     node.call(user, receive("secret"))
-    node.call(user, queue.Look("secret", exact=True))
+    node.call(user, queue.GetStats("secret", exact=True))
     assert [fields["action"] for _, fields in node.log] == ["Attend", "Look"]

@@ -169,8 +169,8 @@ def test_a_namesake_is_honoured(ours: type, namesake: type) -> None:
 def test_a_cache_is_as_the_page_says_and_a_mapping_for_threads() -> None:
     sync, asynchronous = public_methods(coterie.Cache), public_methods(coterie.AsyncCache)
     mapping = public_methods(MutableMapping)
-    asked = {name for name in asynchronous if hasattr(coterie.Cache, name)}
-    for name in asked:
+    requested = {name for name in asynchronous if hasattr(coterie.Cache, name)}
+    for name in requested:
         assert listed(inspect.signature(sync[name])) == listed(
             inspect.signature(asynchronous[name])
         )
@@ -179,7 +179,7 @@ def test_a_cache_is_as_the_page_says_and_a_mapping_for_threads() -> None:
             assert "`@cache.memoize(ttl=None, *, key=None)`" in PAGE
         else:
             assert listed(inspect.signature(sync[name])) == page_signature(name, section="Cache")
-    assert sorted(set(sync) - asked) == sorted(set(mapping) - {"get", "clear", "keys"})
+    assert sorted(set(sync) - requested) == sorted(set(mapping) - {"get", "clear", "keys"})
 
 
 @pytest.mark.parametrize(("sync", "asynchronous"), PAIRS)

@@ -18,9 +18,9 @@ from coterie.protocols.plugin import (
     Cancel,
     Cancelled,
     Failure,
-    Hint,
     Internal,
     Message,
+    Notification,
     Operation,
     Query,
     Result,
@@ -33,7 +33,7 @@ from coterie.protocols.users.messages import MESSAGES as USERS
 assert coterie.__file__ is not None
 PAGE = Path(coterie.__file__).parent / "docs" / "protocol.md"
 ROW = re.compile(r"^\| (-?\d+) \| (\w+) \| (\w+) \| (.*?) ?\|$", re.MULTILINE)
-ROLES = (Operation, Query, Internal, Result, Hint)
+ROLES = (Operation, Query, Internal, Result, Notification)
 
 
 def described(section: str) -> list[tuple[int, str, str, str]]:

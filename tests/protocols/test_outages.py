@@ -49,14 +49,14 @@ def test_an_overdue_value_is_absent(replica, operation):
 
 def test_version_1_keeps_a_value_until_an_entry_expires_it(replica):
     replica.moment.cluster_version = 1
-    assert replica.machines["mesi"].look(("c", "k")).value == b"5"
+    assert replica.machines["mesi"].lookup(("c", "k")).value == b"5"
 
 
 def test_a_snapshot_keeps_the_mark(replica):
     twin = empty()
     restore(twin, replica.snapshot(1, 0, b""))
     assert (twin.clock_mark, twin.moment.real_time_us) == (MARK, 60 * SECOND)
-    assert twin.machines["mesi"].look(("c", "k")) is None
+    assert twin.machines["mesi"].lookup(("c", "k")) is None
 
 
 def test_overdue_messages_are_skipped_in_bounded_steps():

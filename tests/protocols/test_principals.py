@@ -16,7 +16,7 @@ from coterie.protocols.lock.messages import (
     Commit,
     Converted,
     Granted,
-    GrantedLater,
+    GrantNotification,
     Queued,
     Release,
     Released,
@@ -28,13 +28,13 @@ from coterie.protocols.plugin import Cancel, Cancelled, Command, Operation, Requ
 from coterie.protocols.session.messages import (
     EndSession,
     ExpireSession,
-    KeepAlive,
-    KeptAlive,
+    KeepAliveRequest,
+    KeepAliveResponse,
     OpenSession,
-    Pulse,
-    Pulsed,
+    RenewSession,
     SessionEnded,
     SessionOpened,
+    SessionRenewed,
 )
 from coterie.protocols.session.plugin import SessionPlugin
 
@@ -92,7 +92,7 @@ def test_a_grant_belongs_to_the_principal_and_not_the_gateway(group: ProxyGroup)
     assert holders(group, "a") == []
 
 
-def test_a_repetition_is_answered_from_the_requesters_memory(group: ProxyGroup) -> None:
+def test_a_repetition_gets_a_response_from_the_requesters_memory(group: ProxyGroup) -> None:
     granted = group.act(FIRST, ALICE, Acquire("a"), sequence=1_000)
     assert group.act(FIRST, ALICE, Acquire("a"), sequence=1_000) == granted
     assert len(group.locks.index.holders["a"]) == 1
@@ -113,7 +113,7 @@ def test_one_command_acts_for_several(group: ProxyGroup) -> None:
 def test_an_unknown_principal_can_do_nothing(group: ProxyGroup) -> None:
     refused = group.act(FIRST, 999, Acquire("a"))
     assert code(refused) is Code.PERMISSION_DENIED and not group.locks.index.holders
-    assert code(group.act(FIRST, 999, KeepAlive(), "session")) is Code.PERMISSION_DENIED
+    assert code(group.act(FIRST, 999, RenewSession(), "session")) is Code.PERMISSION_DENIED
     assert group.act(FIRST, 999, EndSession(0), "session") == SessionEnded()
     assert len(group.sessions.sessions) == 4
 
@@ -127,7 +127,7 @@ def test_a_principals_session_is_opened_once_at_any_gateway(group: ProxyGroup) -
 def test_a_principals_session_is_kept_alive_and_ended_at_any_gateway(group: ProxyGroup) -> None:
     number = group.owned[ALICE]
     group.time_us += 4_000_000
-    assert group.act(SECOND, ALICE, KeepAlive(), "session") == KeptAlive(TTL_US)
+    assert group.act(SECOND, ALICE, RenewSession(), "session") == SessionRenewed(TTL_US)
     assert group.sessions.sessions[number].deadline_us == group.time_us + TTL_US
     group.act(FIRST, ALICE, Acquire("a"))
     assert group.act(SECOND, ALICE, EndSession(0), "session") == SessionEnded()
@@ -157,26 +157,41 @@ def test_a_wait_is_reported_to_its_requester(group: ProxyGroup) -> None:
     wait = group.act(SECOND, BOB, Acquire("a"))
     assert isinstance(wait, Queued)
     group.act(FIRST, ALICE, Release("a", held.grant))
-    ((client, hint),) = group.replica.take_hints()
-    assert isinstance(hint, GrantedLater)
-    assert (client, hint.session, hint.wait) == (SECOND, group.owned[BOB], wait.wait)
+    ((client, notification),) = group.replica.take_notifications()
+    assert isinstance(notification, GrantNotification)
+    assert (client, notification.session, notification.wait) == (
+        SECOND,
+        group.owned[BOB],
+        wait.wait,
+    )
 
 
-def test_a_keepalive_asks_about_the_waits_of_others(group: ProxyGroup) -> None:
+def test_a_keepalive_polls_the_waits_of_others(group: ProxyGroup) -> None:
     group.act(FIRST, ALICE, Acquire("a"))
     wait = group.act(SECOND, BOB, Acquire("a"))
     port = DirectPort(group, SessionPlugin())
     session = group.gateways[SECOND]
-    pulse = Pulse(False, (("lock", wait.wait), ("lock", wait.wait)), (BOB, 0))
-    port.plugin.on_request(Request("session", SECOND, session, 0, 0, 0, [1], [pulse]))
+    keepalive = KeepAliveRequest(False, (("lock", wait.wait), ("lock", wait.wait)), (BOB, 0))
+    port.plugin.on_request(Request("session", SECOND, session, 0, 0, 0, [1], [keepalive]))
     port.confirm_reads()
-    (pulsed,) = port.answered()
-    assert isinstance(pulsed, Pulsed)
-    assert [kind for kind, _ in pulsed.news] == [0, 2], "waiting in Bob's session, not in our own"
-    port.plugin.on_request(
-        Request("session", SECOND, session, 0, 0, 0, [2], [Pulse(False, (("lock", 1),), (1, 2))])
+    (response,) = port.responded()
+    assert isinstance(response, KeepAliveResponse)
+    assert [kind for kind, _ in response.wait_states] == [0, 2], (
+        "waiting in Bob's session, not in our own"
     )
-    assert code(port.answered()[0]) is Code.MALFORMED
+    port.plugin.on_request(
+        Request(
+            "session",
+            SECOND,
+            session,
+            0,
+            0,
+            0,
+            [2],
+            [KeepAliveRequest(False, (("lock", 1),), (1, 2))],
+        )
+    )
+    assert code(port.responded()[0]) is Code.MALFORMED
 
 
 def test_a_cancel_undoes_what_was_asked_for_another(group: ProxyGroup) -> None:
@@ -206,7 +221,7 @@ def test_a_wait_is_joined_and_reported_to_all_requesters(group: ProxyGroup) -> N
     refused = group.act(SECOND, BOB, Acquire("a", wait=False, once=True))
     assert code(refused) is Code.WOULD_BLOCK
     group.act(FIRST, ALICE, Release("a", held.grant))
-    assert [client for client, _ in group.replica.take_hints()] == [FIRST, SECOND]
+    assert [client for client, _ in group.replica.take_notifications()] == [FIRST, SECOND]
     assert holders(group, "a") == [group.owned[BOB]]
 
 
@@ -223,11 +238,11 @@ def test_a_wait_requested_only_by_a_dead_node_is_not_granted(group: ProxyGroup) 
     assert not group.locks.index.waits
 
 
-def test_a_group_gets_what_a_dead_node_asked_for_before_it(group: ProxyGroup) -> None:
+def test_a_group_gets_what_a_dead_node_requested_before_it(group: ProxyGroup) -> None:
     held = group.act(SECOND, ALICE, Acquire("a"))
     group.act(FIRST, BOB, Acquire("a", once=True))
     carol = group.open(77)
-    group.ask(carol, AcquireAll(("a", "b")))
+    group.request(carol, AcquireAll(("a", "b")))
     group.one("session", EndSession(group.gateways[FIRST], lost=True), client=FIRST)
     group.act(SECOND, ALICE, Release("a", held.grant))
     assert holders(group, "a") == holders(group, "b") == [carol]
@@ -352,17 +367,17 @@ def test_a_cancel_spares_a_grant_reported_through_another_gateway(
     if upgraded:
         group.act(FIRST, ALICE, Acquire("a", shared=True, owner=transaction))
     group.act(FIRST, ALICE, Acquire("a", owner=transaction), sequence=1_000)
-    told = group.act(SECOND, ALICE, Acquire("a", owner=transaction))
-    assert isinstance(told, Converted) and not told.shared
+    reported = group.act(SECOND, ALICE, Acquire("a", owner=transaction))
+    assert isinstance(reported, Converted) and not reported.shared
     assert group.act(FIRST, ALICE, Cancel(1_000)) == Cancelled()
-    assert [claim.token for claim in group.locks.index.holders["a"].values()] == [told.token]
+    assert [claim.token for claim in group.locks.index.holders["a"].values()] == [reported.token]
     assert not any(claim.shared for claim in group.locks.index.holders["a"].values())
     group.locks.check()
     group.act(SECOND, ALICE, Commit(transaction))
     assert not group.locks.index.holders
 
 
-def test_an_upgrade_asked_for_elsewhere_is_taken_back(group: ProxyGroup) -> None:
+def test_an_upgrade_requested_elsewhere_is_taken_back(group: ProxyGroup) -> None:
     transaction = group.act(FIRST, ALICE, BeginTransaction()).transaction
     group.act(FIRST, ALICE, Acquire("a", shared=True, owner=transaction))
     group.act(SECOND, ALICE, Acquire("a", owner=transaction), sequence=1_000)
@@ -388,7 +403,7 @@ def test_the_wait_of_a_transaction_is_joined_at_another_node(group: ProxyGroup) 
     refused = group.act(SECOND, BOB, Acquire("a", shared=True, owner=transaction))
     assert code(refused) is Code.NO_ROOM, "it would wait in two modes"
     group.act(SECOND, ALICE, Release("a", held.grant))
-    assert [client for client, _ in group.replica.take_hints()] == [FIRST, SECOND]
+    assert [client for client, _ in group.replica.take_notifications()] == [FIRST, SECOND]
     group.act(FIRST, BOB, Cancel(70), sequence=71)
     assert holders(group, "a") == [group.owned[BOB]], "the other was told that it has it"
     group.act(SECOND, BOB, Commit(transaction))
@@ -454,8 +469,8 @@ def test_a_wait_from_a_dead_node_blocks_no_reader(group: ProxyGroup) -> None:
     group.act(SECOND, ALICE, Acquire("a", shared=True, once=True))
     group.act(FIRST, BOB, Acquire("a", once=True))
     carol = group.open(77)
-    assert isinstance(group.ask(carol, Acquire("a", shared=True)), Queued), "nobody barges"
+    assert isinstance(group.request(carol, Acquire("a", shared=True)), Queued), "nobody barges"
     group.one("session", EndSession(group.gateways[FIRST], lost=True), client=FIRST)
     dave = group.open(78)
-    assert isinstance(group.ask(dave, Acquire("a", shared=True)), Granted)
+    assert isinstance(group.request(dave, Acquire("a", shared=True)), Granted)
     assert holders(group, "a") == [group.owned[ALICE], carol, dave]

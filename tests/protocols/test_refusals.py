@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from coterie.protocols.errors import Code
 from coterie.protocols.lock import messages as lock
 from coterie.protocols.mesi import messages as mesi
-from coterie.protocols.placement.messages import Found
+from coterie.protocols.placement.messages import CreatePartitions
 from coterie.protocols.plugin import CONTROL, Failure, Operation
 from coterie.protocols.queue import messages as queue
 from coterie.protocols.records import Member
@@ -152,21 +152,21 @@ class World(ControlGroup):
                 if client not in self.sessions.by_client or self.random.random() < 0.01:
                     self.one("session", OpenSession(len(self.log), 60 * SECOND, ""), client=client)
         if name == "placement" and self.random.random() < 0.1:
-            self.one(name, Found(1, (Member("a", 1, True, "a", "a", "a"),), (("a",),)))
+            self.one(name, CreatePartitions(1, (Member("a", 1, True, "a", "a", "a"),), (("a",),)))
         if name == "queue" and self.random.random() < 0.2:
             self.one(name, queue.Lease("a", 0, 1, 1, pick([False, True])))
         self.time_us += pick([0, SECOND // 10])
         if name == "queue":
             self.one(name, queue.Expire(self.replica.machines[name].passed(self.time_us, 256)))
         self.tick()
-        self.replica.take_hints()
+        self.replica.take_notifications()
 
     def write(self, operation):
         name = self.plugin.name
         if name == "session":
             return self.one(name, operation, client=self.random.randint(1, 6))
         if self.plugin.placement == "control":
-            return self.ask(self.random.choice(list(self.sessions.sessions)), operation, name)
+            return self.request(self.random.choice(list(self.sessions.sessions)), operation, name)
         return self.one(name, operation)
 
     def visible(self):
@@ -215,7 +215,7 @@ def is_refusal(operation, result):
 
 
 def is_first_use(plugin, before, after, result):
-    """An unsuccessful try is an answer, and makes its session a user of the primitive."""
+    """An unsuccessful try is a response, and makes its session a user of the primitive."""
     if plugin.name != "coordination" or result.code not in (Code.WOULD_BLOCK, Code.BROKEN_BARRIER):
         return False
     (old, _, old_rest), (new, _, new_rest) = before[plugin.name], after[plugin.name]
@@ -251,5 +251,5 @@ def test_a_refusal_changes_nothing(name):
                 after = world.visible()
                 unchanged = after == before or is_first_use(plugin, before, after, result)
                 assert unchanged, (seed, operation, result)
-                assert not world.replica.take_hints(), (seed, operation, result)
+                assert not world.replica.take_notifications(), (seed, operation, result)
     assert {kind.__name__ for kind in kinds} - refused == NEVER_REFUSED.get(name, set())

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from coterie.bus.codec import Codec, Vocabulary
+from coterie.bus.codec import Codec, MessageTypes
 from coterie.bus.frame import plugin_code
 from coterie.protocols import registry as registry_module
 from coterie.protocols.commands import CommandCodec
-from coterie.protocols.lock.messages import MESSAGES, Acquire, GrantedLater, OpenLock
+from coterie.protocols.lock.messages import MESSAGES, Acquire, GrantNotification, ResumeGranting
 from coterie.protocols.plugin import (
     Cancel,
     Cancelled,
@@ -68,16 +68,19 @@ def test_builtin_and_third_party_plugins_are_registered_together() -> None:
 
 
 def test_a_message_role_follows_from_its_base_class() -> None:
-    found = Registry([*builtin(), Example()]).vocabularies()
+    found = Registry([*builtin(), Example()]).types_by_plugin()
     assert found["example"] == {
         "peer": (Ping,),
-        "asked": (Poke, Cancel),
-        "answered": (Cancelled, Failure),
-        "told": (),
+        "requests": (Poke, Cancel),
+        "responses": (Cancelled, Failure),
+        "notifications": (),
     }
-    assert found["lock"]["told"][0] is GrantedLater and found["lock"]["asked"][0] is Acquire
-    assert not any(OpenLock in types for types in found["lock"].values()), "never in a frame"
-    Codec({name: Vocabulary(**roles) for name, roles in found.items()})
+    assert (
+        found["lock"]["notifications"][0] is GrantNotification
+        and found["lock"]["requests"][0] is Acquire
+    )
+    assert not any(ResumeGranting in types for types in found["lock"].values()), "never in a frame"
+    Codec({name: MessageTypes(**roles) for name, roles in found.items()})
 
 
 @pytest.mark.parametrize("name", ["lock", "session", "raft", "x" * 32])

@@ -18,7 +18,7 @@ from coterie.protocols.lock import table as table_module
 from coterie.protocols.lock.messages import (
     Acquire,
     Granted,
-    GrantedLater,
+    GrantNotification,
     Queued,
     Release,
     Released,
@@ -33,7 +33,7 @@ from coterie.protocols.plugin import (
     Replicated,
     Result,
 )
-from coterie.protocols.replica import MEMORYLESS, NOT_AFTER_MAX_US
+from coterie.protocols.replica import NO_DEDUP, NOT_AFTER_MAX_US
 
 from support.control_group import ControlGroup, code
 
@@ -79,26 +79,26 @@ def test_a_copy_in_the_same_entry_is_answered_again(group: ControlGroup) -> None
     assert one == two == three == four
 
 
-def test_answers_under_done_below_are_forgotten_and_late_copies_refused(
+def test_responses_under_done_below_are_forgotten_and_late_copies_refused(
     group: ControlGroup,
 ) -> None:
     session = group.open(7)
     granted = send(group, session, 1, Acquire("a"))
     send(group, session, 2, Release("a", granted.grant), done_below=2)
     window = group.replica.windows[session]
-    assert list(window.answers) == [2]
+    assert list(window.responses) == [2]
     assert code(send(group, session, 1, Acquire("a"))) is Code.STALE_REQUEST
     assert not group.locks.index.holders
     # A late, lower done_below brings nothing back.
     assert code(send(group, session, 1, Acquire("a"), done_below=0)) is Code.STALE_REQUEST
 
 
-def test_a_far_done_below_costs_no_more_than_the_answers(group: ControlGroup) -> None:
+def test_a_far_done_below_costs_no_more_than_the_responses(group: ControlGroup) -> None:
     session = group.open(7)
     send(group, session, 1, Acquire("a"))
     result = send(group, session, 2**62 + 1, Acquire("b"), done_below=2**62)
     assert isinstance(result, Granted)
-    assert list(group.replica.windows[session].answers) == [2**62 + 1]
+    assert list(group.replica.windows[session].responses) == [2**62 + 1]
 
 
 def test_an_unknown_ended_or_foreign_session_is_refused(group: ControlGroup) -> None:
@@ -172,10 +172,10 @@ class TestCancel:
         session = group.open(7)
         send(group, session, 2, Cancel(1))
         send(group, session, 3, Acquire("b"), done_below=3)
-        assert list(group.replica.windows[session].answers) == [3], "the tombstone is gone"
+        assert list(group.replica.windows[session].responses) == [3], "the tombstone is gone"
         assert code(send(group, session, 1, Acquire("a"))) is Code.STALE_REQUEST
         assert send(group, session, 2, Cancel(1)) == Cancelled(), "repeated until confirmed"
-        assert list(group.replica.windows[session].answers) == [3], "no tombstone is needed"
+        assert list(group.replica.windows[session].responses) == [3], "no tombstone is needed"
         assert list(group.locks.index.holders) == ["b"]
 
     def test_of_a_released_grant_harms_no_other(self, group: ControlGroup) -> None:
@@ -204,9 +204,13 @@ class TestCancel:
         first = send(group, one, 1, Acquire("a"))
         wait = send(group, two, 1, Acquire("a"), client=8).wait
         send(group, one, 2, Cancel(1))
-        ((client, hint),) = group.replica.take_hints()
-        assert isinstance(hint, GrantedLater)
-        assert client == 8 and hint.wait == wait and hint.token > max(first.token, wait)
+        ((client, notification),) = group.replica.take_notifications()
+        assert isinstance(notification, GrantNotification)
+        assert (
+            client == 8
+            and notification.wait == wait
+            and notification.token > max(first.token, wait)
+        )
 
 
 def test_a_window_is_bounded(group: ControlGroup, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -217,7 +221,7 @@ def test_a_window_is_bounded(group: ControlGroup, monkeypatch: pytest.MonkeyPatc
     assert code(send(group, session, 4, Acquire("d"))) is Code.BUSY
     assert code(send(group, session, 5, Cancel(4))) is Code.BUSY, "a tombstone takes a place too"
     assert send(group, session, 5, Cancel(3)) == Cancelled(), "an answer becomes its tombstone"
-    assert len(group.replica.windows[session].answers) == 3
+    assert len(group.replica.windows[session].responses) == 3
     # Not remembered: the same sequence passes once there is room.
     assert isinstance(send(group, session, 4, Acquire("d"), done_below=2), Granted)
 
@@ -238,10 +242,10 @@ def test_a_refusal_of_a_machine_is_remembered(
 def test_memoryless_operations_take_numbers_too(group: ControlGroup) -> None:
     session = group.open(7)
     before = group.replica.number
-    send(group, session, MEMORYLESS, Acquire("a"))
-    send(group, session, MEMORYLESS, Acquire("a"))
+    send(group, session, NO_DEDUP, Acquire("a"))
+    send(group, session, NO_DEDUP, Acquire("a"))
     assert group.replica.number == before + 2
-    assert not group.replica.windows[session].answers
+    assert not group.replica.windows[session].responses
 
 
 def test_log_time_never_goes_back(group: ControlGroup) -> None:
@@ -275,10 +279,10 @@ class CounterMachine:
     def end_session(self, moment: Moment, session: int, limit: int) -> int:
         return 0
 
-    def cancel(self, moment: Moment, answered: Result) -> None:
+    def cancel(self, moment: Moment, result: Result) -> None:
         pass
 
-    def news(self, moment: Moment, session: int, number: int) -> Result | None:
+    def wait_state(self, moment: Moment, session: int, number: int) -> Result | None:
         return None
 
     def snapshot(self) -> Iterable[bytes]:
@@ -390,11 +394,11 @@ sessions = [group.open(client, name=f"client{client}") for client in range(1, 9)
 for round in range(40):
     for place, session in enumerate(sessions):
         name = f"lock{(round * 7 + place * 3) % 5}"
-        result = group.ask(session, Acquire(name, shared=(round + place) % 3 == 0))
+        result = group.request(session, Acquire(name, shared=(round + place) % 3 == 0))
         if round % 4 == place % 4:
-            group.ask(session, Cancel(group.sequences[session]))
+            group.request(session, Cancel(group.sequences[session]))
         elif round % 5 == place % 5 and hasattr(result, "grant"):
-            group.ask(session, Release(name, result.grant))
+            group.request(session, Release(name, result.grant))
 group.one("session", EndSession(sessions[0]), client=1)
 group.time_us += 10_000_000
 group.one("session", ExpireSession(sessions[1], group.time_us - 0))

@@ -46,12 +46,14 @@ def group() -> ControlGroup:
         for place, session in enumerate(sessions):
             name = f"lock{(turn * 7 + place * 3) % 5}"
             delay_us = 1_000_000 * (place == 1)
-            result = group.ask(session, Acquire(name, (turn + place) % 3 == 0, True, 0, delay_us))
+            result = group.request(
+                session, Acquire(name, (turn + place) % 3 == 0, True, 0, delay_us)
+            )
             if turn % 4 == place % 4:
-                group.ask(session, Cancel(group.sequences[session]))
+                group.request(session, Cancel(group.sequences[session]))
             elif turn % 5 == place % 5 and isinstance(result, Granted):
-                group.ask(session, Release(name, result.grant))
-            group.ask(session, Add(place), plugin="counter")
+                group.request(session, Release(name, result.grant))
+            group.request(session, Add(place), plugin="counter")
         group.time_us += 1_000
     group.one("session", EndSession(sessions[0]), client=1)
     group.time_us += 10_000_000
@@ -61,10 +63,10 @@ def group() -> ControlGroup:
     return group
 
 
-def go_on(group: ControlGroup, replica: Replica, seed: int) -> list[Any]:
+def make_progress(group: ControlGroup, replica: Replica, seed: int) -> list[Any]:
     """What the next operations are answered; some of them were asked before."""
     source = random.Random(seed)
-    answers = []
+    responses = []
     for number in range(60):
         session = source.choice(list(group.sessions.sessions))
         client = group.sessions.sessions[session].client
@@ -73,15 +75,15 @@ def go_on(group: ControlGroup, replica: Replica, seed: int) -> list[Any]:
         command = Command("lock", client, session, 0, 0, [sequence], [operation])
         payload = group.codec.encode([command])
         entry = Entry(len(group.log) + 1 + number, 4, group.time_us + number, COMMANDS, payload)
-        answers.append(replica.apply(entry))
-    return answers
+        responses.append(replica.apply(entry))
+    return responses
 
 
 @pytest.mark.parametrize("size", [1, 7, 4096, 1 << 20])
 def test_a_restored_replica_has_the_same_stream(
     group: ControlGroup, size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(commands, "CHUNK_ANSWERS", 11)
+    monkeypatch.setattr(commands, "CHUNK_RESPONSES", 11)
     data = stream_of(group.replica)
     other = fresh(group)
     header = restore(other, pieces(data, size))
@@ -101,14 +103,14 @@ def test_a_restored_replica_behaves_like_the_original(group: ControlGroup, seed:
     next grant has the same token."""
     other = fresh(group)
     restore(other, [stream_of(group.replica)])
-    assert go_on(group, other, seed) == go_on(group, group.replica, seed)
+    assert make_progress(group, other, seed) == make_progress(group, group.replica, seed)
     assert stream_of(other) == stream_of(group.replica)
 
 
-def test_a_stream_is_of_the_moment_it_was_asked_for(group: ControlGroup) -> None:
+def test_a_stream_is_of_the_moment_it_was_requested(group: ControlGroup) -> None:
     before = stream_of(group.replica)
     stream = group.replica.snapshot(3, 1, b"members")
-    go_on(group, group.replica, 1)
+    make_progress(group, group.replica, 1)
     group.replica.windows.popitem()
     assert b"".join(stream) == before != stream_of(group.replica)
 
@@ -139,7 +141,7 @@ def test_a_stream_that_is_not_whole_is_refused(group: ControlGroup) -> None:
 
 def test_two_streams_are_never_mixed(group: ControlGroup) -> None:
     one = stream_of(group.replica)
-    go_on(group, group.replica, 5)
+    make_progress(group, group.replica, 5)
     two = stream_of(group.replica)
     half = len(one) // 2
     restoring = Restoring(fresh(group))
@@ -193,9 +195,9 @@ def test_replicas_make_fresh_ones() -> None:
 
 def test_a_restore_keeps_the_order_of_a_locks_waiters(group: ControlGroup) -> None:
     sessions = list(group.sessions.sessions)
-    group.ask(sessions[5], Acquire("z"))
+    group.request(sessions[5], Acquire("z"))
     for place in (3, 1, 4, 1, 0):
-        assert isinstance(group.ask(sessions[place], Acquire("z")), Queued)
+        assert isinstance(group.request(sessions[place], Acquire("z")), Queued)
     other = fresh(group)
     restore(other, [stream_of(group.replica)])
     other.check()
@@ -217,7 +219,7 @@ def test_claims_change_while_they_are_written(group: ControlGroup) -> None:
     idle = group.replica.snapshot(3, 1, b"members")
     first = group.replica.snapshot(3, 1, b"members")
     begun = next(first)
-    go_on(group, group.replica, 3)
+    make_progress(group, group.replica, 3)
     between = stream_of(group.replica)
     second = group.replica.snapshot(3, 1, b"members")
     begun_again = next(second)
@@ -267,7 +269,7 @@ def test_large_state_is_split_into_readable_chunks(group: ControlGroup) -> None:
     session = group.open(7)
     for number in range(140):
         campaign = Campaign(f"election {number}", b"x" * 65_536)
-        assert not isinstance(group.ask(session, campaign, plugin="coordination"), Failure)
+        assert not isinstance(group.request(session, campaign, plugin="coordination"), Failure)
     stream = list(group.replica.snapshot(1, 0, b""))
     assert max(map(len, stream)) < 1 << 20
     fresh = Replica(0, Registry([*builtin(), Counter()]).machines(0), group.codec)

@@ -21,21 +21,21 @@ from coterie.protocols.session.messages import (
     GONE,
     GRANTED,
     WAITING,
+    CleanUpSession,
     Describe,
     Described,
-    EmptySession,
     EndSession,
     ExpireSession,
-    KeepAlive,
-    KeptAlive,
+    KeepAliveRequest,
+    KeepAliveResponse,
     ListSessions,
     Locate,
     Located,
     OpenSession,
-    Pulse,
-    Pulsed,
+    RenewSession,
     SessionEnded,
     SessionOpened,
+    SessionRenewed,
 )
 from coterie.protocols.session.plugin import SessionPlugin
 
@@ -61,7 +61,7 @@ class TestTable:
 
     def test_a_higher_attempt_ends_the_older_a_lower_is_refused(self, group: ControlGroup) -> None:
         first = group.open(7)
-        group.ask(first, Acquire("a"))
+        group.request(first, Acquire("a"))
         second = group.open(7, attempt=2)
         assert list(group.sessions.sessions) == [second] == list(group.replica.windows)
         assert not group.locks.index.holders
@@ -77,8 +77,8 @@ class TestTable:
     def test_a_keep_alive_moves_the_deadline(self, group: ControlGroup) -> None:
         session = group.open(7)
         group.time_us += 4_000_000
-        result = group.one("session", KeepAlive(), client=7, session=session)
-        assert result == KeptAlive(10_000_000)
+        result = group.one("session", RenewSession(), client=7, session=session)
+        assert result == SessionRenewed(10_000_000)
         assert group.sessions.sessions[session].deadline_us == group.time_us + TTL_US
 
     def test_an_expiry_is_checked_again(self, group: ControlGroup) -> None:
@@ -87,7 +87,7 @@ class TestTable:
         group.time_us = deadline_us - 1
         group.one("session", ExpireSession(session, deadline_us))
         assert session in group.sessions.sessions, "too early"
-        group.one("session", KeepAlive(), client=7, session=session)
+        group.one("session", RenewSession(), client=7, session=session)
         group.time_us = deadline_us
         group.one("session", ExpireSession(session, deadline_us))
         assert session in group.sessions.sessions, "it was renewed since the leader looked"
@@ -97,7 +97,7 @@ class TestTable:
         deadline_us = group.sessions.sessions[session].deadline_us
         group.one("session", ExpireSession(session, deadline_us))
         assert not group.sessions.sessions and not group.replica.windows
-        result = group.one("session", KeepAlive(), client=7, session=session)
+        result = group.one("session", RenewSession(), client=7, session=session)
         assert code(result) is Code.SESSION_EXPIRED
 
     def test_only_its_client_ends_a_session(self, group: ControlGroup) -> None:
@@ -115,14 +115,14 @@ class TestTable:
         monkeypatch.setattr(machine, "STEP", 3)
         session = group.open(7)
         for number in range(7):
-            group.ask(session, Acquire(f"lock{number}"))
+            group.request(session, Acquire(f"lock{number}"))
         group.one("session", EndSession(session), client=7)
         left = [len(group.locks.index.holders)]
         while group.sessions.ending:
-            group.one("session", EmptySession(session))
+            group.one("session", CleanUpSession(session))
             left.append(len(group.locks.index.holders))
         assert left == [4, 1, 0]
-        group.one("session", EmptySession(session))
+        group.one("session", CleanUpSession(session))
 
     def test_sessions_are_bounded_the_ending_included(
         self, group: ControlGroup, monkeypatch: pytest.MonkeyPatch
@@ -131,12 +131,12 @@ class TestTable:
         monkeypatch.setattr(machine, "STEP", 1)
         session = group.open(7)
         assert code(group.one("session", OpenSession(1, TTL_US), client=8)) is Code.BUSY
-        group.ask(session, Acquire("a"))
-        group.ask(session, Acquire("b"))
+        group.request(session, Acquire("a"))
+        group.request(session, Acquire("b"))
         group.one("session", EndSession(session), client=7)
         assert code(group.one("session", OpenSession(1, TTL_US), client=8)) is Code.BUSY
-        group.one("session", EmptySession(session))
-        group.one("session", EmptySession(session))
+        group.one("session", CleanUpSession(session))
+        group.one("session", CleanUpSession(session))
         assert group.open(8)
 
     def test_the_earliest_deadline_is_found_though_sessions_move(self, group: ControlGroup) -> None:
@@ -146,7 +146,7 @@ class TestTable:
         start_us = group.time_us
         assert table.next_deadline_us() == start_us + TTL_US
         group.time_us += 5_000_000
-        group.one("session", KeepAlive(), client=1, session=one)
+        group.one("session", RenewSession(), client=1, session=one)
         assert table.next_deadline_us() == start_us + TTL_US + 5_000_000
         group.one("session", EndSession(one), client=1)
         assert table.next_deadline_us() == start_us + 2 * TTL_US
@@ -169,8 +169,8 @@ class TestTable:
         for client in (1, 2, 3):
             group.open(client, name=f"client{client}")
         session = group.open(4)
-        group.ask(session, Acquire("a"))
-        group.ask(session, Acquire("b"))
+        group.request(session, Acquire("a"))
+        group.request(session, Acquire("b"))
         group.one("session", EndSession(session), client=4)
         table = SessionTable()
         table.attach(group.replica)
@@ -201,163 +201,169 @@ class TestTable:
 
 
 class TestRequests:
-    def test_locate_is_answered_at_once_by_any_node(self, port: DirectPort) -> None:
+    def test_locate_is_served_at_once_by_any_node(self, port: DirectPort) -> None:
         port.leading = False
         port.request([Locate(), Locate()])
-        first, second = port.answered()
+        first, second = port.responded()
         assert isinstance(first, Located) and first == second
         assert (first.cluster, first.node, first.leader, first.term) == (42, "node1", "node2", 7)
         assert first.settled and not port.reads
 
-    def test_an_empty_frame_is_answered_empty(self, port: DirectPort) -> None:
+    def test_an_empty_frame_gets_an_empty_response(self, port: DirectPort) -> None:
         port.request([])
-        assert port.answered() == [] and not port.proposals
+        assert port.responded() == [] and not port.proposals
 
-    def test_describe_is_answered_at_once_by_any_node(self, port: DirectPort) -> None:
+    def test_describe_is_served_at_once_by_any_node(self, port: DirectPort) -> None:
         port.leading = False
         port.request([Describe()])
-        assert port.answered() == [Described(b"{}")]
+        assert port.responded() == [Described(b"{}")]
         port.request([Locate(), Describe()])
         port.confirm_reads()
-        located, refused = port.answered()
+        located, refused = port.responded()
         assert isinstance(located, Located) and code(refused) is Code.MALFORMED
 
     def test_a_session_is_opened_and_ended_through_the_log(self, port: DirectPort) -> None:
         port.request([OpenSession(1, TTL_US, "x")])
-        assert not port.answers
+        assert not port.responses
         port.commit()
-        (opened,) = port.answered()
+        (opened,) = port.responded()
         assert isinstance(opened, SessionOpened)
         port.request([EndSession(opened.session)])
         port.commit()
-        assert port.answered() == [SessionEnded()]
+        assert port.responded() == [SessionEnded()]
 
     @pytest.mark.parametrize("name", ["x" * 256, "a\nb", "ä" * 128])
     def test_a_bad_name_never_reaches_the_log(self, port: DirectPort, name: str) -> None:
         port.request([OpenSession(1, TTL_US, name)])
-        assert code(port.answered()[0]) is Code.BAD_NAME and not port.proposals
+        assert code(port.responded()[0]) is Code.BAD_NAME and not port.proposals
 
     def test_refusals_of_the_log_are_passed_on(self, port: DirectPort) -> None:
         failure = Failure(Code.NOT_LEADER, "ask node2", ("node2",))
         port.request([OpenSession(1, TTL_US)])
         port.fail(failure)
-        assert port.answered() == [failure]
-        port.request([Pulse(False)])
+        assert port.responded() == [failure]
+        port.request([KeepAliveRequest(False)])
         port.plugin.on_failed(CONTROL, port.reads.pop(), failure)
-        assert port.answered() == [failure]
+        assert port.responded() == [failure]
 
     def test_mixed_frames_are_refused(self, port: DirectPort) -> None:
         for operations in (
-            [Pulse(False), Pulse(False)],
-            [Locate(), Pulse(False)],
-            [KeepAlive(), ListSessions()],
+            [KeepAliveRequest(False), KeepAliveRequest(False)],
+            [Locate(), KeepAliveRequest(False)],
+            [RenewSession(), ListSessions()],
         ):
             port.request(operations)
-            assert {code(result) for result in port.answered()} == {Code.MALFORMED}
+            assert {code(result) for result in port.responded()} == {Code.MALFORMED}
         port.request([Locate()], group=1)
-        assert code(port.answered()[0]) is Code.MALFORMED
+        assert code(port.responded()[0]) is Code.MALFORMED
 
     def test_a_list_is_read_after_a_round(self, port: DirectPort) -> None:
         port.request([ListSessions(), Locate()])
-        assert not port.answers
+        assert not port.responses
         port.confirm_reads()
-        listed, located = port.answered()
+        listed, located = port.responded()
         assert listed.sessions == () and isinstance(located, Located)
 
 
-class TestPulse:
+class TestKeepAlive:
     def test_keeps_alive_once_it_is_committed(self, port: DirectPort) -> None:
         session = port.group.open(7)
         port.group.time_us += 1_000_000
-        port.request([Pulse(True)], session=session)
-        assert not port.answers and not port.reads
+        port.request([KeepAliveRequest(True)], session=session)
+        assert not port.responses and not port.reads
         port.commit()
-        (pulsed,) = port.answered()
-        assert isinstance(pulsed, Pulsed) and pulsed.alive and pulsed.kept_alive
-        assert (pulsed.leader, pulsed.term) == ("node1", 7)
+        (response,) = port.responded()
+        assert isinstance(response, KeepAliveResponse) and response.alive and response.kept_alive
+        assert (response.leader, response.term) == ("node1", 7)
         deadline_us = port.group.sessions.sessions[session].deadline_us
         assert deadline_us == port.group.time_us + TTL_US
 
     def test_without_keep_alive_only_reads(self, port: DirectPort) -> None:
         session = port.group.open(7)
-        port.request([Pulse(False)], session=session)
-        assert not port.proposals and not port.answers
+        port.request([KeepAliveRequest(False)], session=session)
+        assert not port.proposals and not port.responses
         port.confirm_reads()
-        (pulsed,) = port.answered()
-        assert pulsed.alive and not pulsed.kept_alive
+        (response,) = port.responded()
+        assert response.alive and not response.kept_alive
 
     def test_reports_an_ended_session(self, port: DirectPort) -> None:
         session = port.group.open(7)
         port.group.one("session", EndSession(session), client=7)
-        port.request([Pulse(True, (("lock", 5),))], session=session)
+        port.request([KeepAliveRequest(True, (("lock", 5),))], session=session)
         port.commit()
-        (pulsed,) = port.answered()
-        assert not pulsed.alive and not pulsed.kept_alive and pulsed.news == ((GONE, 0),)
+        (response,) = port.responded()
+        assert (
+            not response.alive and not response.kept_alive and response.wait_states == ((GONE, 0),)
+        )
 
     def test_of_another_client_renews_nothing(self, port: DirectPort) -> None:
         session = port.group.open(8)
         before = port.group.sessions.sessions[session]
         port.group.time_us += 1
-        port.request([Pulse(True)], client=7, session=session)
+        port.request([KeepAliveRequest(True)], client=7, session=session)
         port.commit()
-        assert code(port.answered()[0]) is Code.PERMISSION_DENIED
-        grant = port.group.ask(session, Acquire("a")).grant
-        port.request([Pulse(False, (("lock", grant),))], client=7, session=session)
+        assert code(port.responded()[0]) is Code.PERMISSION_DENIED
+        grant = port.group.request(session, Acquire("a")).grant
+        port.request([KeepAliveRequest(False, (("lock", grant),))], client=7, session=session)
         port.confirm_reads()
-        (pulsed,) = port.answered()
-        assert not pulsed.alive and pulsed.news == ((GONE, 0),)
+        (response,) = port.responded()
+        assert not response.alive and response.wait_states == ((GONE, 0),)
         assert port.group.sessions.sessions[session] == before
 
     def test_reports_the_status_of_waits(self, port: DirectPort) -> None:
         group = port.group
         one, two = group.open(1), group.open(7)
-        grant = group.ask(one, Acquire("a")).grant
-        other = group.ask(one, Acquire("b")).grant
-        first, second = (group.ask(two, Acquire(name)).wait for name in "ab")
-        gone = group.ask(two, Acquire("b")).wait
-        group.ask(two, Cancel(group.sequences[two]))
+        grant = group.request(one, Acquire("a")).grant
+        other = group.request(one, Acquire("b")).grant
+        first, second = (group.request(two, Acquire(name)).wait for name in "ab")
+        gone = group.request(two, Acquire("b")).wait
+        group.request(two, Cancel(group.sequences[two]))
         waits = tuple(("lock", number) for number in (first, second, gone, other))
-        group.ask(one, Release("a", grant))
+        group.request(one, Release("a", grant))
         for keep_alive in (False, True):
-            port.request([Pulse(keep_alive, waits)], session=two)
+            port.request([KeepAliveRequest(keep_alive, waits)], session=two)
             port.commit() if keep_alive else port.confirm_reads()
-            (pulsed,) = port.answered()
+            (response,) = port.responded()
             token = group.locks.index.claims[two][first].token
-            assert pulsed.news == ((GRANTED, token), (WAITING, 0), (GONE, 0), (GONE, 0))
+            assert response.wait_states == ((GRANTED, token), (WAITING, 0), (GONE, 0), (GONE, 0))
 
     def test_reports_failures_and_multiple_grants(
         self, port: DirectPort, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         group = port.group
         one, two = group.open(1), group.open(7)
-        grant = group.ask(one, Acquire("s", shared=True)).grant
-        group.ask(one, Upgrade("s", grant))
-        waits = [group.ask(two, AcquireAll(("s", "t"))).wait]
-        group.ask(one, Release("s", grant))
-        older = group.ask(one, BeginTransaction()).transaction
-        group.ask(one, Acquire("a", owner=older))
+        grant = group.request(one, Acquire("s", shared=True)).grant
+        group.request(one, Upgrade("s", grant))
+        waits = [group.request(two, AcquireAll(("s", "t"))).wait]
+        group.request(one, Release("s", grant))
+        older = group.request(one, BeginTransaction()).transaction
+        group.request(one, Acquire("a", owner=older))
         for name in "bc":
-            owner = group.ask(two, BeginTransaction()).transaction
-            group.ask(two, Acquire(name, owner=owner))
-            waits.append(group.ask(two, Acquire("a", owner=owner)).wait)
-            group.ask(one, Acquire(name, owner=older))
+            owner = group.request(two, BeginTransaction()).transaction
+            group.request(two, Acquire(name, owner=owner))
+            waits.append(group.request(two, Acquire("a", owner=owner)).wait)
+            group.request(one, Acquire(name, owner=older))
         monkeypatch.setattr(plugin_module, "FAILURES_MAX", 1)
-        port.request([Pulse(False, tuple(("lock", wait) for wait in waits))], session=two)
+        port.request(
+            [KeepAliveRequest(False, tuple(("lock", wait) for wait in waits))], session=two
+        )
         port.confirm_reads()
-        (pulsed,) = port.answered()
+        (response,) = port.responded()
         tokens = tuple(group.locks.index.claims[two][waits[0] + place].token for place in (0, 1))
-        assert pulsed.news[0] == (GRANTED, tokens[0]) and pulsed.tokens == ((0, tokens),)
-        assert [kind for kind, _ in pulsed.news[1:]] == [FAILED, WAITING], "the rest comes later"
-        ((place, failure),) = pulsed.failures
+        assert response.wait_states[0] == (GRANTED, tokens[0]) and response.tokens == ((0, tokens),)
+        assert [kind for kind, _ in response.wait_states[1:]] == [FAILED, WAITING], (
+            "the rest comes later"
+        )
+        ((place, failure),) = response.failures
         assert place == 1 and failure.code is Code.DEADLOCK
 
-    def test_asks_about_plugins_that_are_here_and_not_too_much(self, port: DirectPort) -> None:
+    def test_polls_plugins_that_are_here_and_not_too_much(self, port: DirectPort) -> None:
         session = port.group.open(7)
-        port.request([Pulse(False, (("nonsense", 1),))], session=session)
+        port.request([KeepAliveRequest(False, (("nonsense", 1),))], session=session)
         port.confirm_reads()
-        assert code(port.answered()[0]) is Code.UNKNOWN_PLUGIN
-        port.request([Pulse(False, (("lock", 1),) * 1_001)], session=session)
-        assert code(port.answered()[0]) is Code.MALFORMED
+        assert code(port.responded()[0]) is Code.UNKNOWN_PLUGIN
+        port.request([KeepAliveRequest(False, (("lock", 1),) * 1_001)], session=session)
+        assert code(port.responded()[0]) is Code.MALFORMED
 
 
 class TestDeadlines:
@@ -430,7 +436,7 @@ class TestDeadlines:
         monkeypatch.setattr(machine, "EXPIRY_STEP", 1)
         session = port.group.open(7)
         for name in "abc":
-            port.group.ask(session, Acquire(name))
+            port.group.request(session, Acquire(name))
         port.group.time_us += TTL_US
         rounds = 0
         while port.plugin.deadline() is not None:

@@ -21,7 +21,7 @@ from coterie.protocols.records import Entry
 from coterie.protocols.replica import Replica
 from coterie.protocols.restoring import restore
 from coterie.protocols.session import machine as session_machine
-from coterie.protocols.session.messages import EmptySession, EndSession
+from coterie.protocols.session.messages import CleanUpSession, EndSession
 
 from support.control_group import ControlGroup
 
@@ -45,7 +45,7 @@ class Twins(ControlGroup):
     def feed(self, entry: Entry) -> Any:
         replies = super().feed(entry)
         assert self.twin.apply(entry) == replies
-        assert self.twin.take_hints() == self.replica.take_hints()
+        assert self.twin.take_notifications() == self.replica.take_notifications()
         return replies
 
     def compare(self) -> None:
@@ -65,13 +65,13 @@ class Twins(ControlGroup):
     def end_something(self) -> None:
         """A session, or a part of what one had that has ended."""
         for ending in list(self.sessions.ending)[:2]:
-            self.one("session", EmptySession(ending))
+            self.one("session", CleanUpSession(ending))
         if self.random.random() < 0.4:
             session = self.any_session()
             client = self.sessions.sessions[session].client
             self.one("session", EndSession(session, self.random.random() < 0.5), client=client)
 
-    def live(self, plugin: str, any_operation: Any, go_on: Any) -> None:
+    def live(self, plugin: str, any_operation: Any, proceed: Any) -> None:
         for step in range(STEPS):
             chance = self.random.random()
             if chance < 0.05:
@@ -79,7 +79,7 @@ class Twins(ControlGroup):
             elif chance < 0.12:
                 self.end_something()
             elif chance < 0.18:
-                go_on(self)
+                proceed(self)
             else:
                 session = self.any_session()
                 operation = any_operation(self)
@@ -87,7 +87,7 @@ class Twins(ControlGroup):
                     operation = Cancel(
                         max(1, self.sequences.get(session, 0) - int(chance * 1e4) % 9)
                     )
-                self.ask(session, operation, plugin)
+                self.request(session, operation, plugin)
             if step % 10 == 9:
                 self.compare()
 
@@ -127,8 +127,8 @@ def any_coordination(world: Twins) -> Any:
     name, wait = pick.choice("ab"), pick.random() < 0.9
     named = pick.choice([None, (number(), number())])
     kinds = {
-        things.TakePermit(name, 3, name == "a", wait): 25,
-        things.GivePermits(name, 3, name == "a", pick.randint(1, 6), named): 11,
+        things.AcquirePermit(name, 3, name == "a", wait): 25,
+        things.ReleasePermits(name, 3, name == "a", pick.randint(1, 6), named): 11,
         things.WaitEvent(name): 8,
         things.SetEvent(name, name == "a"): 3,
         things.ClearEvent(name): 3,
@@ -148,7 +148,7 @@ def serve_on(world: Twins) -> None:
     """As the leader would, be it the one or the other."""
     leader = world.random.choice([world.replica, world.twin])
     for kind, name in list(leader.machines["coordination"].store.pending)[:3]:  # type: ignore[attr-defined]
-        world.one("coordination", things.GoOn(kind, name))
+        world.one("coordination", things.ResumeWaking(kind, name))
 
 
 @pytest.mark.parametrize("seed", range(10))

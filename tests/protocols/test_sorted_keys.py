@@ -23,10 +23,12 @@ def test_sorted_keys_match_a_sorted_list(monkeypatch: pytest.MonkeyPatch) -> Non
         else:
             keys.add(key)
             model.add(key)
-        asked = f"{source.randrange(60):x}"
-        behind = sorted(one for one in model if one > asked)
-        assert list(keys.after(asked)) == behind
-        assert keys.first_from(asked) == min((one for one in model if one >= asked), default=None)
+        requested = f"{source.randrange(60):x}"
+        behind = sorted(one for one in model if one > requested)
+        assert list(keys.after(requested)) == behind
+        assert keys.first_from(requested) == min(
+            (one for one in model if one >= requested), default=None
+        )
         assert list(keys) == sorted(model) == list(keys.after("")) and len(keys) == len(model)
         assert not model or keys.first == min(model)
     while keys.clear_step():

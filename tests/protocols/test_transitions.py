@@ -18,7 +18,7 @@ from coterie.protocols.mesi.home import states as home_states
 from coterie.protocols.mesi.home.home import Home
 from coterie.protocols.mesi.home.invalidation import InvalidationTracker
 from coterie.protocols.mesi.home.writes import WriteScheduler
-from coterie.protocols.mesi.messages import INVALID, MODIFIED, Set, Wants
+from coterie.protocols.mesi.messages import INVALID, MODIFIED, LineRequests, Set
 from coterie.protocols.plugin import Failure
 from coterie.protocols.queue import queue
 from coterie.protocols.queue import states as message_states
@@ -121,7 +121,7 @@ def test_follower_progress_follows_its_table():
 
 def test_snapshot_transfer_follows_its_table():
     rng, recorder = random.Random(1), Recorder()
-    sending = progress.Sending(Snapshot(index=1, term=1, size=100, digest=b""))
+    sending = progress.SnapshotTransfer(Snapshot(index=1, term=1, size=100, digest=b""))
     recorder.follow(lambda: {"transfer": sending.state})
     events = {
         "request sent": lambda: sending.state is progress.QUERY and sending.queried(),
@@ -305,7 +305,9 @@ def walk_home(rng, recorder):
 
     def leave(name):
         reader = harness.readers.pop(name)
-        harness.home.want(name, name, Wants(reader.cacher.number + 1, capacity=0))
+        harness.home.on_line_requests(
+            name, name, LineRequests(reader.cacher.number + 1, capacity=0)
+        )
 
     faults = [lambda reader: harness.evict(), lambda reader: harness.refuse_proposals()]
     walk.run([*walk.common_actions(), *faults, read_bounded])

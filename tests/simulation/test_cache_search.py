@@ -12,7 +12,7 @@ import pytest
 
 from coterie.protocols.commands import Window
 from coterie.protocols.mesi.cacher.dirty import DirtyLines
-from coterie.protocols.mesi.cacher.fetches import Flight
+from coterie.protocols.mesi.cacher.fetches import InFlightFetch
 from coterie.protocols.mesi.cacher.invalidation import Invalidator
 from coterie.protocols.mesi.eviction import LruCache
 from coterie.protocols.mesi.home.directory import Directory
@@ -41,8 +41,10 @@ def test_the_bounded_space_is_covered(name: str) -> None:
 
 def no_seal(patch: pytest.MonkeyPatch) -> None:
     """Any fill answers all waiting readers."""
-    part = Flight.take_answered
-    patch.setattr(Flight, "take_answered", lambda self, number, good: part(self, number, True))
+    part = InFlightFetch.take_completed
+    patch.setattr(
+        InFlightFetch, "take_completed", lambda self, number, good: part(self, number, True)
+    )
 
 
 def no_floor(patch: pytest.MonkeyPatch) -> None:
@@ -98,7 +100,7 @@ def early_clearing(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Home, "_grant_to_writer", clear_first)
 
 
-def last_answer(patch: pytest.MonkeyPatch) -> None:
+def last_response(patch: pytest.MonkeyPatch) -> None:
     """Of a line that was asked for more than once, the number answered last counts."""
     record = Directory.record
 
@@ -114,7 +116,7 @@ def read_during_write(patch: pytest.MonkeyPatch) -> None:
     """A home serves a value that is applied but not yet invalidated."""
 
     def read_now(self: Home, cache: str, key: str, clock: float) -> Entry:
-        row = self.machine.look((cache, key))
+        row = self.machine.lookup((cache, key))
         return Entry(row.version if row else 0)
 
     patch.setattr(Home, "read_now", read_now)
@@ -149,7 +151,7 @@ def any_term(patch: pytest.MonkeyPatch) -> None:
 
 
 def no_deduplication(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(VolatileBackend, "_window", lambda *_: Window(answers={}))
+    patch.setattr(VolatileBackend, "_window", lambda *_: Window(responses={}))
 
 
 def reused_versions(patch: pytest.MonkeyPatch) -> None:
@@ -178,7 +180,7 @@ def floors_from_the_log(patch: pytest.MonkeyPatch) -> None:
         (no_withholding, "renewals"),
         (any_acknowledgement, "copies"),
         (early_clearing, "clears"),
-        (last_answer, "writers"),
+        (last_response, "writers"),
         (read_owned_line, "recalls"),
         (without(DirtyLines, "withhold"), "recalls"),
         (without(WriteScheduler, "_recall"), "recalls"),

@@ -15,7 +15,7 @@ from coterie.bench.verification.simulation.network import Conditions, Frame
 from coterie.bench.verification.simulation.node import SimulatedNode
 from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Simulation
-from coterie.bus.codec import Ask
+from coterie.bus.codec import RequestFrame
 from coterie.nodes.storage.disk import disk_error
 from coterie.protocols.plugin import CONTROL
 from coterie.protocols.raft.settings import Settings
@@ -60,8 +60,10 @@ class QuietSimulation(Simulation):
         """Open a session at the leader; the time at which it was granted."""
         leader = self.until_led()
         assert leader.engine is not None
-        ask = Ask(77, 0, CONTROL, 0, 0, [-1], [OpenSession(1, int(ttl_s * 1e6), "quiet")])
-        leader.receive("nobody", Frame("session", leader.engine.identity.cluster, ask))
+        request = RequestFrame(
+            77, 0, CONTROL, 0, 0, [-1], [OpenSession(1, int(ttl_s * 1e6), "quiet")]
+        )
+        leader.receive("nobody", Frame("session", leader.engine.identity.cluster, request))
         while not self.sessions(leader):
             self.scheduler.run_until(self.scheduler.now + 0.01)
         return self.scheduler.now

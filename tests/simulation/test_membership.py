@@ -16,12 +16,12 @@ from coterie.protocols.placement.machine import PlacementTable
 from coterie.protocols.placement.messages import (
     Changed,
     DescribeRing,
-    HandingOver,
-    HandOver,
     ListMembers,
     MemberList,
     RemoveMember,
     Ring,
+    TransferLeadership,
+    TransferStarted,
 )
 from coterie.protocols.plugin import Failure, Message, Request, Result
 
@@ -157,8 +157,8 @@ def unknown_voters(sim: ScriptedSimulation) -> list[tuple[int, str]]:
     for table in tables[:1]:
         assert isinstance(table, PlacementTable)
         for engine, group in leading:
-            standing = engine.log.hosted.stable_configuration(group) if group else None
-            for member in standing[1].members if standing is not None else ():
+            configuration = engine.log.hosted.stable_configuration(group) if group else None
+            for member in configuration[1].members if configuration is not None else ():
                 if member.voter and not table.groups[group].concerns(member.node):
                     found.append((group, member.node))
     return found
@@ -198,12 +198,12 @@ def test_a_dead_node_can_be_removed(seed: int) -> None:
     sim.end()
 
 
-def ask(sim: ScriptedSimulation, group: int, operation: Message) -> Result:
+def send_request(sim: ScriptedSimulation, group: int, operation: Message) -> Result:
     """Send a request as the operator and return the response."""
-    answers: list[Result] = []
-    sim.membership.operator.request("placement", group, operation, answers.append)
-    sim.until(lambda: bool(answers), f"{operation}")
-    return answers[0]
+    responses: list[Result] = []
+    sim.membership.operator.request("placement", group, operation, responses.append)
+    sim.until(lambda: bool(responses), f"{operation}")
+    return responses[0]
 
 
 def calm_run(seed: int = 4, nodes: int = 3) -> ScriptedSimulation:
@@ -215,42 +215,42 @@ def calm_run(seed: int = 4, nodes: int = 3) -> ScriptedSimulation:
 
 def test_members_and_ring_are_reported() -> None:
     sim = calm_run()
-    listed = ask(sim, 0, ListMembers())
+    listed = send_request(sim, 0, ListMembers())
     assert isinstance(listed, MemberList)
     assert [row.node for row in listed.members] == ["node1", "node2", "node3"]
     for row in listed.members:
         assert row.incarnation == sim.nodes[row.node].storage.disk.incarnation
         assert (row.voter, row.state, row.groups, row.holds) == (True, "member", (1, 2), (1, 2))
-    ring = ask(sim, 0, DescribeRing())
+    ring = send_request(sim, 0, DescribeRing())
     assert isinstance(ring, Ring)
     assert (ring.partitions, ring.replication, ring.remaining) == (2, 3, 0)
     for group in ring.groups:
         assert not group.moving and sorted(group.nodes) == [node for node, _ in group.members]
-    refused = ask(sim, 1, ListMembers())
+    refused = send_request(sim, 1, ListMembers())
     assert isinstance(refused, Failure) and refused.code is Code.MALFORMED
 
 
 def test_a_leadership_is_handed_over_and_comes_back_to_the_preferred_node() -> None:
     sim = calm_run()
-    ring = ask(sim, 0, DescribeRing())
+    ring = send_request(sim, 0, DescribeRing())
     assert isinstance(ring, Ring)
     preferred, other, _ = ring.groups[0].nodes
     assert sim.nodes[preferred].leads(1)
-    assert ask(sim, 1, HandOver(other)) == HandingOver()
+    assert send_request(sim, 1, TransferLeadership(other)) == TransferStarted()
     sim.until(lambda: sim.nodes[other].leads(1), "the other one leads")
-    assert ask(sim, 1, HandOver(other)) == HandingOver(), "it leads already"
+    assert send_request(sim, 1, TransferLeadership(other)) == TransferStarted(), "it leads already"
     sim.until(lambda: sim.nodes[preferred].leads(1), "the preferred one leads again")
     for name in ("node9", ""):
-        refused = ask(sim, 1, HandOver(name))
+        refused = send_request(sim, 1, TransferLeadership(name))
         assert isinstance(refused, Failure) and refused.code is Code.MALFORMED
     sim.end()
 
 
 def test_the_last_node_stays() -> None:
     sim = calm_run(nodes=1)
-    refused = ask(sim, 0, RemoveMember("node1"))
+    refused = send_request(sim, 0, RemoveMember("node1"))
     assert isinstance(refused, Failure) and refused.code is Code.MALFORMED
-    assert ask(sim, 0, RemoveMember("node7")) == Changed()
+    assert send_request(sim, 0, RemoveMember("node7")) == Changed()
     sim.end()
 
 
@@ -258,11 +258,11 @@ def test_a_late_copy_does_not_remove_a_namesake() -> None:
     sim = calm_run()
     sim.grow()
     sim.settle(4)
-    listed = ask(sim, 0, ListMembers())
+    listed = send_request(sim, 0, ListMembers())
     assert isinstance(listed, MemberList)
     (newcomer,) = [row for row in listed.members if row.node == "node4"]
     assert newcomer.added > 0 == listed.members[0].added
-    assert ask(sim, 0, RemoveMember("node4", newcomer.added - 1)) == Changed()
+    assert send_request(sim, 0, RemoveMember("node4", newcomer.added - 1)) == Changed()
     assert not sim.membership.unplaced()
     sim.end()
 
@@ -270,21 +270,21 @@ def test_a_late_copy_does_not_remove_a_namesake() -> None:
 def test_a_node_without_a_copy_names_one_that_has() -> None:
     sim = ScriptedSimulation(3, Options(nodes=5, groups=4))
     sim.begin()
-    asked = 0
+    requested = 0
     for name, node in sim.nodes.items():
         engine = node.engine
         assert engine is not None
         for group in (1, 2, 3):
             if group not in engine.replicas:
                 engine.begin(engine.now)
-                engine.ask(Request("tally", 7, 0, group, 0, 1, [1], [AddHere(1)]))
-                ((_, (failure,)),) = engine.end().answers
+                engine.on_request(Request("tally", 7, 0, group, 0, 1, [1], [AddHere(1)]))
+                ((_, (failure,)),) = engine.end().responses
                 assert isinstance(failure, Failure) and failure.code is Code.UNKNOWN_GROUP
                 (named,) = failure.detail
                 holder = sim.nodes[named].engine
                 assert named != name and holder is not None and group in holder.replicas
-                asked += 1
-    assert asked == 6, "five nodes, three groups, three copies of each"
+                requested += 1
+    assert requested == 6, "five nodes, three groups, three copies of each"
 
 
 def replicated_run(seed):
@@ -347,6 +347,6 @@ def test_a_removal_that_would_lose_the_quorum_is_refused(monkeypatch):
     dead.crash()
     sim.scheduler.run_until(sim.scheduler.now + 1.5)
     monkeypatch.setattr(raw_client, "RETRYABLE", (Code.NOT_LEADER,))
-    refusal = ask(sim, 0, RemoveMember(live.name))
+    refusal = send_request(sim, 0, RemoveMember(live.name))
     assert (refusal.code, refusal.detail) == (Code.BUSY, ("quorum", dead.name))
-    assert ask(sim, 0, RemoveMember(dead.name)) == Changed()
+    assert send_request(sim, 0, RemoveMember(dead.name)) == Changed()

@@ -17,7 +17,7 @@ from coterie.protocols.queue import plugin, snapshot
 from coterie.protocols.queue.messages import DONE
 from coterie.protocols.queue.queue import Queue
 from coterie.protocols.queue.table import QueueTable
-from coterie.protocols.replica import MEMORYLESS
+from coterie.protocols.replica import NO_DEDUP
 
 pytestmark = pytest.mark.slow
 
@@ -94,7 +94,7 @@ def a_put_is_done_once(patch: Patch) -> None:
 
     def forgetful(self: Any, request: Request) -> Command:
         found = command(self, request)
-        found.sequences = [MEMORYLESS] * len(found.sequences)
+        found.sequences = [NO_DEDUP] * len(found.sequences)
         return found
 
     patch.setattr(plugin.QueuePlugin, "command", forgetful)
@@ -122,20 +122,20 @@ def a_snapshot_holds_what_is_leased(patch: Patch) -> None:
 @safeguard
 def a_refused_put_is_not_done(patch: Patch) -> None:
     """A put that the leader refuses for lack of memory is proposed anyway."""
-    fault = plugin.QueuePlugin._fault
+    fault = plugin.QueuePlugin._validate
     turn = iter(range(1 << 30))
 
     def lying(self: Any, request: Request, operation: Any) -> Failure | None:
         found = fault(self, request, operation)
         if found is None and type(operation) is plugin.Put and next(turn) % 7 == 0:
             number = len(request.sequences)
-            command = Command("queue", 0, 0, 0, 0, [MEMORYLESS], [operation])
+            command = Command("queue", 0, 0, 0, 0, [NO_DEDUP], [operation])
             self.port.propose(request.group, command, None)
             assert number
             return plugin._FULL
         return found
 
-    patch.setattr(plugin.QueuePlugin, "_fault", lying)
+    patch.setattr(plugin.QueuePlugin, "_validate", lying)
 
 
 @pytest.mark.parametrize("remove", SAFEGUARDS, ids=lambda remove: remove.__name__)

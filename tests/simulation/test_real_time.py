@@ -56,7 +56,7 @@ class OnePartition(Simulation):
         at_s = self.leader().clock.when(group.clock_us / 1e6)
         return at_s - (group.time_us + group.replica.moment.outage_us) / 1e6
 
-    def ask(self, plugin, operation, group=1):
+    def request(self, plugin, operation, group=1):
         """The response to a request that is the first event of the leader's next turn."""
         for _ in range(20):
             node, self.sequence = self.leader(), self.sequence + 1
@@ -67,13 +67,13 @@ class OnePartition(Simulation):
 
             def end(engine=engine, found=found):
                 effects = type(engine).end(engine)
-                found += [results[0] for _, results in effects.answers]
-                effects.answers.clear()
+                found += [results[0] for _, results in effects.responses]
+                effects.responses.clear()
                 return effects
 
             engine.end = end
             engine.begin(node.clock.at(self.scheduler.now))
-            engine.ask(request)
+            engine.on_request(request)
             for _ in range(500):
                 if not found:
                     self.wait(0.01)
@@ -82,10 +82,10 @@ class OnePartition(Simulation):
         raise AssertionError(found)
 
     def put(self, **row):
-        self.ask("queue", queue.Put("q", (queue.Row(b"m", **row),)))
+        self.request("queue", queue.Put("q", (queue.Row(b"m", **row),)))
 
     def counts(self):
-        (stats,) = self.ask("queue", queue.Look()).queues
+        (stats,) = self.request("queue", queue.GetStats()).queues
         return stats.ready, stats.delayed, stats.expired
 
 
@@ -94,7 +94,7 @@ def sim(monkeypatch, request):
     monkeypatch.setattr(scenario, "draw_settings", lambda *_: Settings(partitions=1))
     monkeypatch.setattr(scenario, "draw_conditions", lambda _: Conditions())
     sim = OnePartition(getattr(request, "param", 3))
-    sim.ask("queue", queue.Declare("q", queue.QueueSettings()))
+    sim.request("queue", queue.Declare("q", queue.QueueSettings()))
     return sim
 
 
@@ -104,13 +104,13 @@ outages = pytest.mark.parametrize("kind", ["restart", "pause"])
 @outages
 @pytest.mark.parametrize("sim", [1, 3], indirect=True)
 def test_ttls_and_delays_count_an_outage(sim, kind):
-    sim.ask("mesi", mesi.Set("c", "short", b"v", 8 * SECOND))
-    sim.ask("mesi", mesi.Set("c", "long", b"v", 900 * SECOND))
+    sim.request("mesi", mesi.Set("c", "short", b"v", 8 * SECOND))
+    sim.request("mesi", mesi.Set("c", "long", b"v", 900 * SECOND))
     sim.put(ttl_us=8 * SECOND)
     sim.put(delay_us=605 * SECOND)
     due_s = sim.scheduler.now + 605
     sim.outage(kind, 600)
-    assert sim.ask("mesi", mesi.ListKeys("c")).keys == ("long",)
+    assert sim.request("mesi", mesi.ListKeys("c")).keys == ("long",)
     sim.scheduler.run_until(due_s - 0.3)
     assert sim.counts() == (0, 1, 1)
     sim.scheduler.run_until(due_s + 0.1)
@@ -119,10 +119,10 @@ def test_ttls_and_delays_count_an_outage(sim, kind):
 
 @outages
 def test_the_first_read_after_an_outage_misses(sim, kind):
-    sim.ask("mesi", mesi.Set("c", "k", b"v", 8 * SECOND))
-    assert sim.ask("mesi", mesi.Get("c", "k", 1), group=0).version
+    sim.request("mesi", mesi.Set("c", "k", b"v", 8 * SECOND))
+    assert sim.request("mesi", mesi.Get("c", "k", 1), group=0).version
     sim.outage(kind, 60)
-    assert not sim.ask("mesi", mesi.Get("c", "k", 1), group=0).version
+    assert not sim.request("mesi", mesi.Get("c", "k", 1), group=0).version
 
 
 @outages
@@ -194,13 +194,13 @@ def test_a_reading_from_before_the_outage_is_ignored(sim):
     before_s, leader = sim.lag_s(), sim.leader()
     raft, wall_us = leader.engine.log, int(leader.engine.wall_clock() * 1e6)
     group = raft.groups[1]
-    asked_us = group.clock_us
+    requested_us = group.clock_us
     sim.outage("pause", 60)
     leader.engine.begin(leader.clock.at(sim.scheduler.now))
     group.clock()
     raft.clocks.catch_up(group)
     for name, peer in group.peers.items():
-        raft.on_message(name, ClockReading(1, group.term, asked_us, wall_us, peer.incarnation))
+        raft.on_message(name, ClockReading(1, group.term, requested_us, wall_us, peer.incarnation))
     sim.wait(2)
     assert -1e-6 <= sim.lag_s() - before_s < 0.1
 

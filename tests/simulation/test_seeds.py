@@ -52,7 +52,7 @@ import zlib
 from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import simulate
 lines = []
-summary = simulate(SEED, Options(seconds=5.0), tell=lines.append)
+summary = simulate(SEED, Options(seconds=5.0), echo=lines.append)
 print(len(lines), zlib.crc32("\\n".join(lines).encode()), summary)
 """
 
@@ -87,7 +87,7 @@ def test_two_seeds_give_two_traces() -> None:
 
 
 def test_tracing_changes_nothing() -> None:
-    def run(told: bool) -> Summary:
-        return simulate(3, Options(seconds=3.0), (lambda line: None) if told else None)
+    def run(reported: bool) -> Summary:
+        return simulate(3, Options(seconds=3.0), (lambda line: None) if reported else None)
 
     assert run(True).events == run(False).events

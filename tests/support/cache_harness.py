@@ -21,21 +21,21 @@ from coterie.protocols.mesi.home.external import ExternalBackend
 from coterie.protocols.mesi.home.home import Home
 from coterie.protocols.mesi.machine import CacheMachine
 from coterie.protocols.mesi.messages import (
-    Attend,
-    Attended,
     Clear,
     Cleared,
     Configure,
     Delete,
     Entry,
-    Given,
-    Grants,
     Invalidate,
+    LineGrants,
+    LineRequests,
     Name,
+    NearNotification,
+    NearRequest,
+    NearResponse,
     Owned,
     Resolve,
     Set,
-    Wants,
     WriteBack,
     Written,
 )
@@ -62,7 +62,7 @@ class Log:
         self.gone: dict[Name, int] = {}
         self.machine = CacheMachine()
         self.moment = Moment(hints=[])
-        self.answers: dict[tuple[int, int], Result] = {}
+        self.responses: dict[tuple[int, int], Result] = {}
 
     def apply(self, command: Command, time_us: int) -> list[Result]:
         results = []
@@ -70,14 +70,14 @@ class Log:
         moment.time_us = max(moment.time_us, time_us)
         for sequence, operation in zip(command.sequences, command.operations, strict=True):
             key = (command.client, sequence)
-            if not command.client or key not in self.answers:
+            if not command.client or key not in self.responses:
                 moment.number += 1
-                self.answers[key] = self.machine.apply(moment, operation)
+                self.responses[key] = self.machine.apply(moment, operation)
                 resolved = isinstance(operation, Resolve) and operation.keep
                 if isinstance(operation, Clear | Delete) or (resolved and operation.value is None):
                     name = (operation.cache, getattr(operation, "key", ""))
                     self.gone[name] = moment.number
-            results.append(self.answers[key])
+            results.append(self.responses[key])
         return results
 
 
@@ -124,11 +124,11 @@ class HomePort(FakePort):
         for sequence, operation, result in zip(
             request.sequences, request.operations, results, strict=True
         ):
-            if isinstance(operation, Attend):
-                assert isinstance(result, Attended)
+            if isinstance(operation, NearRequest):
+                assert isinstance(result, NearResponse)
                 self.harness.send(str(request.client), ("grants", result.grants))
             else:
-                self.harness.answered(request.client, sequence, result)
+                self.harness.responded(request.client, sequence, result)
 
 
 class Reader:
@@ -300,22 +300,22 @@ class CacheHarness:
         gone = self.log.gone
         return max(gone.get(name, 0), gone.get((name[0], ""), 0))
 
-    def ask(self, operation: Operation, sequence: int, client: int = 99) -> None:
+    def request(self, operation: Operation, sequence: int, client: int = 99) -> None:
         """A client sends an operation to the home of the present term."""
         self.pending[client, sequence] = operation
         if self.volatile:
             self.first_terms[client, sequence] = self.term
         name = (CACHE, getattr(operation, "key", ""))
         self.known_before[client, sequence] = self.known.get(name, 0)
-        self.send(f"home{self.term}", ("ask", client, sequence, operation))
+        self.send(f"home{self.term}", ("request", client, sequence, operation))
 
     def set(self, value: bytes, sequence: int, key: str = "k", client: int = 99) -> None:
-        self.ask(Set(CACHE, key, value), sequence, client)
+        self.request(Set(CACHE, key, value), sequence, client)
 
     def write_near(self, reader: str, operation: Any, sequence: int) -> None:
         """The client of a near cache writes; the cacher's name is its number."""
         number = self.readers[reader].cacher.begin_write((CACHE, operation.key), self.now)
-        self.ask(msgspec.structs.replace(operation, number=number), sequence, int(reader))
+        self.request(msgspec.structs.replace(operation, number=number), sequence, int(reader))
 
     def set_owned(self, reader: str, value: bytes) -> bool:
         """A write-back client sets "k". True if that was local."""
@@ -329,7 +329,7 @@ class CacheHarness:
         one.cacher.dirty.release(name)
         if name not in one.cacher.dirty.pending:
             number = one.cacher.begin_write(name, self.now)
-            self.ask(WriteBack(*name, value, 0, number, 100), 100 + number, int(reader))
+            self.request(WriteBack(*name, value, 0, number, 100), 100 + number, int(reader))
         self.turn_of(one)
         return False
 
@@ -345,7 +345,7 @@ class CacheHarness:
         self.settle(home)
 
     def clear(self, sequence: int) -> None:
-        self.ask(Clear(CACHE), sequence)
+        self.request(Clear(CACHE), sequence)
 
     def evict(self) -> None:
         """The home runs out of memory for volatile values."""
@@ -356,7 +356,7 @@ class CacheHarness:
 
     def retry(self, sequence: int, client: int = 99) -> None:
         operation = self.pending[client, sequence]
-        self.send(f"home{self.term}", ("ask", client, sequence, operation))
+        self.send(f"home{self.term}", ("request", client, sequence, operation))
 
     def confirm(self, term: int | None = None) -> None:
         """The rounds this home has asked for are confirmed."""
@@ -379,21 +379,21 @@ class CacheHarness:
             token.done(results)
         self.settle(home)
 
-    def carry_out(self, *, unsure: bool = False) -> None:
+    def execute(self, *, unsure: bool = False) -> None:
         """The store does the home's next task; `unsure`: it times out, and may be done later."""
         assert self.store is not None
         home, port = self.home, self.ports[self.term]
         task, token = port.tasks.pop(0)
         if unsure:
             self.late += [task] if not isinstance(task, Load) else []
-        token.done(UNSURE if unsure else self.store.carry_out(GROUP, task))
+        token.done(UNSURE if unsure else self.store.execute(GROUP, task))
         home.flush()
         self.settle(home)
 
     def land(self, place: int = 0) -> None:
         """A task that nobody waits for is carried out."""
         assert self.store is not None
-        self.store.carry_out(GROUP, self.late.pop(place))
+        self.store.execute(GROUP, self.late.pop(place))
         for one in self.readers.values():
             self._check_stored(one)
 
@@ -418,14 +418,14 @@ class CacheHarness:
         """A message arrives; `keep`: and will come once more."""
         to, message = self.wire[place] if keep else self.wire.pop(place)
         kind = message[0]
-        if kind in ("want", "ask"):
+        if kind in ("line_requests", "request"):
             home = self.homes.get(int(to[4:]))
             if home is None:
                 return
-            if kind == "want":
-                home.want(message[1], message[1], message[2])
+            if kind == "line_requests":
+                home.on_line_requests(message[1], message[1], message[2])
             else:
-                self._asked(home, *message[1:])
+                self._requested(home, *message[1:])
             home.flush()
             self.settle(home)
         else:
@@ -458,7 +458,7 @@ class CacheHarness:
             elif port.reads:
                 self.confirm()
             elif port.tasks:
-                self.carry_out()
+                self.execute()
             else:
                 return
         raise AssertionError("it goes round in circles")
@@ -474,11 +474,11 @@ class CacheHarness:
         if to not in self.cut_off and not (self.single and (to, message) in self.wire):
             self.wire.append((to, message))
 
-    def grant(self, group: int, route: Any, cacher: str, grants: Grants) -> None:
+    def grant(self, group: int, route: Any, cacher: str, grants: LineGrants) -> None:
         self.send(cacher, ("grants", grants))
 
-    def tell(self, client: int, hint: Given) -> None:
-        self.send(str(client), ("grants", hint.grants))
+    def notify(self, client: int, notification: NearNotification) -> None:
+        self.send(str(client), ("grants", notification.grants))
 
     def announce(self, message: Invalidate) -> None:
         """Broadcast only to affected readers; for the others this equals message loss."""
@@ -491,19 +491,21 @@ class CacheHarness:
 
     def turn_of(self, one: Reader) -> None:
         for write in one.cacher.begin_write_backs(self.now):
-            self.ask(write, 100 + write.number, int(one.name))
-        for group, wants in one.cacher.flush(self.now):
+            self.request(write, 100 + write.number, int(one.name))
+        for group, line_requests in one.cacher.flush(self.now):
             assert group == GROUP
-            self.send(f"home{self.believes[one.name]}", ("want", one.name, wants))
-        answered, one.cacher.answered = one.cacher.answered, []
-        for waiter, entry in answered:
+            self.send(f"home{self.believes[one.name]}", ("line_requests", one.name, line_requests))
+        responded, one.cacher.completed = one.cacher.completed, []
+        for waiter, entry in responded:
             self.ended(waiter, entry)
 
     def settle(self, home: Home) -> None:
         home.settle()
         self.replies.flush(self.ports[home.term])  # type: ignore[arg-type]
 
-    def _asked(self, home: Home, client: int, sequence: int, operation: Operation | Query) -> None:
+    def _requested(
+        self, home: Home, client: int, sequence: int, operation: Operation | Query
+    ) -> None:
         not_after = stamped(60_000_000, self.first_terms.get((client, sequence), 0))
         request = Request("mesi", client, 0, GROUP, 0, not_after, [sequence], [operation], "writer")
         if (
@@ -511,11 +513,11 @@ class CacheHarness:
             and type(operation) is Set
             and (done := home.write_now(request, operation))
         ):
-            self.answered(client, sequence, done)
+            self.responded(client, sequence, done)
             return
         home.write(request, 0)
 
-    def answered(self, client: int, sequence: int, result: Result) -> None:
+    def responded(self, client: int, sequence: int, result: Result) -> None:
         """Count the write as returned at once, which is the strictest case."""
         if isinstance(result, Failure):
             return
@@ -597,4 +599,4 @@ class CacheHarness:
                 raise Stale(f"{one.name} may read {name}, and its home does not know")
 
 
-__all__ = ["CACHE", "GROUP", "Reader", "Stale", "Wants", "CacheHarness"]
+__all__ = ["CACHE", "GROUP", "Reader", "Stale", "LineRequests", "CacheHarness"]

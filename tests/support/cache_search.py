@@ -137,7 +137,7 @@ LARGE = (
 """Hours, and gigabytes."""
 
 
-class Found(Exception):
+class CreatePartitions(Exception):
     """A violation, and the events that lead to it."""
 
     def __init__(self, events: list[str], cause: str) -> None:
@@ -276,7 +276,7 @@ def happen(harness: Any, event: Event) -> None:
         harness.write_back("1")
     elif kind == "store":
         left[SILENCES] -= event[1]
-        harness.carry_out(unsure=event[1])
+        harness.execute(unsure=event[1])
     elif kind == "land":
         harness.land(event[1])
     elif kind == "read":
@@ -457,7 +457,7 @@ class Space:
             harness.readers.frozen(self._freeze_reader),
             self._part(
                 {},
-                (log.moment.number, log.answers, log.gone, vars_of(log.machine)),
+                (log.moment.number, log.responses, log.gone, vars_of(log.machine)),
             ),
             pickle.dumps(rest, -1),
         )
@@ -491,8 +491,8 @@ class Space:
         digest = self._digests.get((blob, now))
         if digest is None:
             memo: dict[int, int] = {}
-            told = repr([_attributes(state, memo, now), _freeze(more, memo, now)]).encode()
-            digest = blake2b(told, digest_size=12).digest()
+            reported = repr([_attributes(state, memo, now), _freeze(more, memo, now)]).encode()
+            digest = blake2b(reported, digest_size=12).digest()
             if len(self._digests) > DIGESTS_MAX:
                 self._digests.clear()
             self._digests[blob, now] = digest
@@ -505,7 +505,7 @@ class Space:
         harness.readers = Lazy(frozen.readers, self._thaw_reader)
         log = harness.log = cache_harness.Log()
         _, state = pickle.loads(frozen.log[0])  # noqa: S301
-        log.moment.number, log.answers, log.gone, machine = state
+        log.moment.number, log.responses, log.gone, machine = state
         vars(log.machine).update(machine)
         harness.ports = Lazy(frozen.homes, lambda term, _: harness.homes[term].port)
 
@@ -522,7 +522,7 @@ class Space:
 
 
 def search(scenario: Scenario, states_max: int, seconds: float) -> Outcome:
-    """Breadth first, so that what is found is short. Raises `Found`."""
+    """Breadth first, so that what is found is short. Raises `CreatePartitions`."""
     began = time.process_time()
     space = Space(begin(scenario))
     harness = space.harness
@@ -539,20 +539,20 @@ def search(scenario: Scenario, states_max: int, seconds: float) -> Outcome:
         for event in list(events(harness)):
             space.thaw(frozen)
             steps += 1
-            told = (_told(harness, event), path)
+            reported = (_describe(harness, event), path)
             try:
                 happen(harness, event)
             except (Stale, AssertionError) as broken:
-                raise Found(_events(told), str(broken) or repr(broken)) from broken
+                raise CreatePartitions(_events(reported), str(broken) or repr(broken)) from broken
             reached, key = space.freeze()
             if key not in met:
                 met[key] = None
-                deepest = max(deepest, len(_events(told)))
-                queue.append((reached, told))
+                deepest = max(deepest, len(_events(reported)))
+                queue.append((reached, reported))
     return Outcome(len(met), steps, deepest, True, time.process_time() - began)
 
 
-def _told(harness: Any, event: Event) -> str:
+def _describe(harness: Any, event: Event) -> str:
     if event[0] in ("deliver", "copy"):
         to, message = harness.wire[event[1]]
         return f"{event[0]} to {to}: {message}"

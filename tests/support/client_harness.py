@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from coterie.bus.codec import Ask, Codec, Vocabulary
+from coterie.bus.codec import Codec, MessageTypes, RequestFrame
 from coterie.bus.frame import Kind
 from coterie.clients.core.core import Call, Core
 from coterie.clients.runtime.driver import Driver
@@ -25,19 +25,19 @@ from coterie.protocols.lock.messages import Acquire, Release
 from coterie.protocols.plugin import CONTROL, Command, Failure, Query
 from coterie.protocols.records import COMMANDS, Entry, Member
 from coterie.protocols.registry import Registry, builtin
-from coterie.protocols.replica import MEMORYLESS, Replica
+from coterie.protocols.replica import NO_DEDUP, Replica
 from coterie.protocols.session.messages import (
     GONE,
     GRANTED,
     WAITING,
-    KeepAlive,
+    KeepAliveRequest,
+    KeepAliveResponse,
     Locate,
     Located,
-    Pulse,
-    Pulsed,
+    RenewSession,
 )
 
-SPOKEN = {
+PLUGIN_OF = {
     **dict.fromkeys(lock.MESSAGES, "lock"),
     **dict.fromkeys(coordination.MESSAGES, "coordination"),
 }
@@ -53,19 +53,19 @@ class Cluster:
 
     def __init__(self) -> None:
         registry = Registry(builtin())
-        roles = registry.vocabularies()
-        self.codec = Codec({name: Vocabulary(**spoken) for name, spoken in roles.items()})
+        roles = registry.types_by_plugin()
+        self.codec = Codec({name: MessageTypes(**types) for name, types in roles.items()})
         log_codec = CommandCodec(registry.messages())
         self.replica = Replica(CONTROL, registry.machines(CONTROL), log_codec)
         self.leader: str | None = ENDPOINTS[0]
         self.term = 1
         self.time_us = 0
-        self.asks: list[tuple[str, str, Ask[Any]]] = []
+        self.requests: list[tuple[str, str, RequestFrame[Any]]] = []
         self.refuse: Callable[[str, Any], Failure | None] = lambda plugin, operation: None
         self.dead: list[str] = []
         self.keeps_alive = True
-        self.hints: dict[int, list[bytes]] = {}
-        """Notifications by client, delivered by `CoreClient.hear`."""
+        self.notifications: dict[int, list[bytes]] = {}
+        """Notifications by client, delivered by `CoreClient.receive`."""
 
     def elect(self, endpoint: str | None) -> None:
         self.leader = endpoint
@@ -75,17 +75,19 @@ class Cluster:
         """What the node at `endpoint` answers."""
         if endpoint in self.dead:
             return []
-        plugin, _, ask = self.codec.decode(frame, CLUSTER, (Kind.ASK,), first_contact=True)
-        assert isinstance(ask, Ask)
-        self.asks.append((endpoint, plugin, ask))
-        results = self._results(endpoint, plugin, ask)
-        frames = self.codec.encode_answer(plugin, CLUSTER, 0, ask.sequences, results)
-        for client, hint in self.replica.take_hints():
-            told = self.codec.encode_tell(SPOKEN[type(hint)], CLUSTER, [hint])
-            if client == ask.client:
-                frames += told
+        plugin, _, request = self.codec.decode(frame, CLUSTER, (Kind.REQUEST,), first_contact=True)
+        assert isinstance(request, RequestFrame)
+        self.requests.append((endpoint, plugin, request))
+        results = self._results(endpoint, plugin, request)
+        frames = self.codec.encode_response(plugin, CLUSTER, 0, request.sequences, results)
+        for client, notification in self.replica.take_notifications():
+            reported = self.codec.encode_notification(
+                PLUGIN_OF[type(notification)], CLUSTER, [notification]
+            )
+            if client == request.client:
+                frames += reported
             else:
-                self.hints.setdefault(client, []).extend(told)
+                self.notifications.setdefault(client, []).extend(reported)
         return frames
 
     def locks(self) -> dict[str, int]:
@@ -102,32 +104,38 @@ class Cluster:
         sessions: Any = self.replica.machines["session"]
         self.time_us += 3_700_000_000
         due = sessions.due(self.time_us, 100)
-        self._apply(Command("session", 0, 0, 0, 0, [MEMORYLESS] * len(due), due))
+        self._apply(Command("session", 0, 0, 0, 0, [NO_DEDUP] * len(due), due))
 
-    def _results(self, endpoint: str, plugin: str, ask: Ask[Any]) -> list[Any]:
-        if type(ask.operations[0]) is Locate:
+    def _results(self, endpoint: str, plugin: str, request: RequestFrame[Any]) -> list[Any]:
+        if type(request.operations[0]) is Locate:
             return [self._located(endpoint)]
         if endpoint != self.leader:
             named = (f"n{self.leader[-1]}",) if self.leader else ()
-            return [Failure(Code.NOT_LEADER, "", named)] * len(ask.operations)
-        refusals = [self.refuse(plugin, operation) for operation in ask.operations]
+            return [Failure(Code.NOT_LEADER, "", named)] * len(request.operations)
+        refusals = [self.refuse(plugin, operation) for operation in request.operations]
         if any(refusals):
             return [refusal or Failure(Code.BUSY) for refusal in refusals]
-        if isinstance(ask.operations[0], Pulse):
-            return [self._pulsed(ask, ask.operations[0])]
-        if isinstance(ask.operations[0], Query):
+        if isinstance(request.operations[0], KeepAliveRequest):
+            return [self._keepalive_response(request, request.operations[0])]
+        if isinstance(request.operations[0], Query):
             machine = self.replica.machines[plugin]
-            return [machine.query(self.replica.moment, query) for query in ask.operations]
-        command = self._command(plugin, ask, ask.sequences, ask.operations)
-        command.principals = ask.principals
+            return [machine.query(self.replica.moment, query) for query in request.operations]
+        command = self._command(plugin, request, request.sequences, request.operations)
+        command.principals = request.principals
         return self._apply(command)
 
     def _command(
-        self, plugin: str, ask: Ask[Any], sequences: list[int], operations: list[Any]
+        self, plugin: str, request: RequestFrame[Any], sequences: list[int], operations: list[Any]
     ) -> Command:
-        bound = ask.not_after_us
+        bound = request.not_after_us
         return Command(
-            plugin, ask.client, ask.session, ask.done_below, bound, sequences, operations
+            plugin,
+            request.client,
+            request.session,
+            request.done_below,
+            bound,
+            sequences,
+            operations,
         )
 
     def _apply(self, command: Command) -> list[Any]:
@@ -140,23 +148,25 @@ class Cluster:
         members = tuple(Member(f"n{e[-1]}", 1, True, e) for e in ENDPOINTS)
         return Located(CLUSTER, node, leader, self.term, self.time_us, members)
 
-    def _pulsed(self, ask: Ask[Any], pulse: Pulse) -> Any:
+    def _keepalive_response(self, request: RequestFrame[Any], keepalive: KeepAliveRequest) -> Any:
         kept = False
-        if pulse.keep_alive and self.keeps_alive:
-            command = self._command("session", ask, [MEMORYLESS], [KeepAlive()])
+        if keepalive.keep_alive and self.keeps_alive:
+            command = self._command("session", request, [NO_DEDUP], [RenewSession()])
             kept = not isinstance(self._apply(command)[0], Failure)
         sessions: Any = self.replica.machines["session"]
-        alive = sessions.alive(ask.session, ask.client)
-        news = []
-        principals = pulse.principals or (0,) * len(pulse.waits)
-        for (plugin, number), principal in zip(pulse.waits, principals, strict=True):
+        alive = sessions.alive(request.session, request.client)
+        wait_states = []
+        principals = keepalive.principals or (0,) * len(keepalive.waits)
+        for (plugin, number), principal in zip(keepalive.waits, principals, strict=True):
             machine = self.replica.machines[plugin]
-            session = self.replica.session_of(principal) if principal else ask.session
-            found = machine.news(self.replica.moment, session, number) if alive else None
+            session = self.replica.session_of(principal) if principal else request.session
+            found = machine.wait_state(self.replica.moment, session, number) if alive else None
             token = getattr(found, "token", 0)
-            news.append((GONE if found is None else GRANTED if token else WAITING, token))
+            wait_states.append((GONE if found is None else GRANTED if token else WAITING, token))
         leader = f"n{self.leader[-1]}" if self.leader else ""
-        return Pulsed(alive, kept and alive, leader, self.term, self.time_us, tuple(news))
+        return KeepAliveResponse(
+            alive, kept and alive, leader, self.term, self.time_us, tuple(wait_states)
+        )
 
 
 class CoreClient:
@@ -185,13 +195,13 @@ class CoreClient:
         self.done.extend(self.core.take_completed())
 
     def arrive(self, endpoint: str, frame: bytes) -> None:
-        for answer in self.cluster.handle(endpoint, frame):
-            if not self.lose_response(endpoint, answer):
-                self.core.receive(endpoint, answer, self.now)
+        for response in self.cluster.handle(endpoint, frame):
+            if not self.lose_response(endpoint, response):
+                self.core.receive(endpoint, response, self.now)
 
-    def hear(self) -> None:
+    def receive(self) -> None:
         """Deliver this client's notifications."""
-        for frame in self.cluster.hints.pop(self.core.client, []):
+        for frame in self.cluster.notifications.pop(self.core.client, []):
             self.core.receive(self.cluster.leader or ENDPOINTS[0], frame, self.now)
         self.exchange()
 

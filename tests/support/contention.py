@@ -11,7 +11,7 @@ from coterie.nodes.demo.command import LockRun, contenders
 from support.processes import DEADLINE_S
 
 
-async def go_on(act: LockRun) -> None:
+async def make_progress(act: LockRun) -> None:
     """Wait until every lock was granted a few more times."""
     goals = {name: lock.grants + 3 for name, lock in act.locks.items()}
     loop = asyncio.get_running_loop()
@@ -30,9 +30,9 @@ def under_load(
 
     async def run() -> None:
         async with contenders(act, cluster, DEADLINE_S):
-            await go_on(act)
+            await make_progress(act)
             await trouble(act)
-            await go_on(act)
+            await make_progress(act)
 
     asyncio.run(run())
     assert act.overlaps == 0

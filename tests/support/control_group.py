@@ -13,9 +13,9 @@ from coterie.protocols.plugin import (
     CONTROL,
     Command,
     Failure,
-    Hint,
     Internal,
     Moment,
+    Notification,
     Operation,
     Plugin,
     Request,
@@ -24,7 +24,7 @@ from coterie.protocols.plugin import (
 )
 from coterie.protocols.records import COMMANDS, NOOP, Entry, Member
 from coterie.protocols.registry import Registry, builtin
-from coterie.protocols.replica import MEMORYLESS, Replica
+from coterie.protocols.replica import NO_DEDUP, Replica
 from coterie.protocols.session.messages import OpenSession, SessionOpened
 
 from support.fake_port import FakePort
@@ -76,7 +76,7 @@ class ControlGroup:
         *,
         client: int = 0,
         session: int = 0,
-        sequence: int = MEMORYLESS,
+        sequence: int = NO_DEDUP,
         done_below: int = 0,
         not_after_us: int = 0,
     ) -> Result:
@@ -90,7 +90,7 @@ class ControlGroup:
         assert isinstance(result, SessionOpened), result
         return result.session
 
-    def ask(self, session: int, operation: Operation, plugin: str = "lock") -> Any:
+    def request(self, session: int, operation: Operation, plugin: str = "lock") -> Any:
         """An operation under the next sequence of a session."""
         sequence = self.sequences[session] = self.sequences.get(session, 0) + 1
         client = self.sessions.sessions[session].client
@@ -107,24 +107,24 @@ class DirectPort(FakePort):
         self.plugin = plugin
         self.leading = True
         self.clock = 100.0
-        self.answers: list[tuple[Request, Sequence[Result]]] = []
+        self.responses: list[tuple[Request, Sequence[Result]]] = []
         self.proposals: list[tuple[Command, Any]] = []
         self.reads: list[Any] = []
         self.notes: list[str] = []
-        self.told: list[tuple[int, Hint]] = []
+        self.notified: list[tuple[int, Notification]] = []
         self.number = group.replica.group
         plugin.start(self)
 
     def now(self) -> float:
         return self.clock
 
-    def tell(self, client: int, hint: Hint) -> None:
+    def notify(self, client: int, notification: Notification) -> None:
         assert self.number != CONTROL, "hints come from the machines there"
-        self.told.append((client, hint))
+        self.notified.append((client, notification))
 
     def reply(self, request: Request, results: Sequence[Result]) -> None:
         assert len(results) == len(request.operations)
-        self.answers.append((request, results))
+        self.responses.append((request, results))
 
     def propose(self, group: int, command: Command, token: Any) -> None:
         assert group == self.number
@@ -192,10 +192,10 @@ class DirectPort(FakePort):
         self.plugin.on_request(request)
         return request
 
-    def answered(self) -> list[Any]:
+    def responded(self) -> list[Any]:
         """The results of the only answer since this was last asked."""
-        ((_, results),) = self.answers
-        self.answers = []
+        ((_, results),) = self.responses
+        self.responses = []
         return list(results)
 
 

@@ -17,12 +17,12 @@ def locate(endpoints: Sequence[str]) -> list[Located]:
     """The `Locate` responses of the nodes; waits for at least one."""
     found: list[Located] = []
 
-    def answered() -> bool:
-        with NodeProbe() as asker:
-            found.extend(located(asker.ask(endpoints, Locate())).values())
+    def responded() -> bool:
+        with NodeProbe() as requester:
+            found.extend(located(requester.request(endpoints, Locate())).values())
         return bool(found)
 
-    until(answered, "a node answers")
+    until(responded, "a node answers")
     return found
 
 
@@ -31,7 +31,9 @@ def recorded(endpoints: Sequence[str]) -> Located:
     found: list[Located] = []
 
     def complete() -> bool:
-        found[:] = [answer for answer in locate(endpoints) if answer.leader and answer.members][:1]
+        found[:] = [
+            response for response in locate(endpoints) if response.leader and response.members
+        ][:1]
         return bool(found) and all(member.incarnation for member in found[0].members)
 
     until(complete, "all members are recorded")
@@ -40,9 +42,9 @@ def recorded(endpoints: Sequence[str]) -> Located:
 
 def agreed(cluster: coterie.LocalCluster) -> bool:
     """All nodes answer, and follow one leader."""
-    answers = locate(cluster.endpoints)
-    leaders = {answer.leader for answer in answers}
-    return len(answers) == len(cluster.endpoints) and len(leaders) == 1 and "" not in leaders
+    responses = locate(cluster.endpoints)
+    leaders = {response.leader for response in responses}
+    return len(responses) == len(cluster.endpoints) and len(leaders) == 1 and "" not in leaders
 
 
 def heal(cluster: coterie.LocalCluster) -> None:

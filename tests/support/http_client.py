@@ -1,4 +1,4 @@
-"""HTTP test client: `ask` sends a well-formed request, `raw` sends arbitrary bytes."""
+"""HTTP test client: `http_request` sends a well-formed request, `raw` sends arbitrary bytes."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Reply(NamedTuple):
         return str(self.json["error"])
 
 
-def ask(
+def http_request(
     url: str,
     method: str,
     path: str,
@@ -53,9 +53,9 @@ def ask(
         sent.setdefault("Content-Type", "application/json")
     try:
         connection.request(method, path, body, sent)
-        answer = connection.getresponse()
-        told = {name.lower(): value for name, value in answer.getheaders()}
-        return Reply(answer.status, told, answer.read())
+        response = connection.getresponse()
+        received = {name.lower(): value for name, value in response.getheaders()}
+        return Reply(response.status, received, response.read())
     finally:
         connection.close()
 
@@ -65,37 +65,37 @@ def connect(url: str) -> socket.socket:
     return socket.create_connection((parts.hostname, parts.port), timeout=DEADLINE_S)
 
 
-def answer(connection: socket.socket) -> Reply:
+def read_response(connection: socket.socket) -> Reply:
     """The next answer on a connection."""
     parsed = http.client.HTTPResponse(connection)
     parsed.begin()
-    told = {name.lower(): value for name, value in parsed.getheaders()}
-    return Reply(parsed.status, told, parsed.read())
+    headers = {name.lower(): value for name, value in parsed.getheaders()}
+    return Reply(parsed.status, headers, parsed.read())
 
 
 def raw(url: str, sent: bytes) -> Reply:
     """The answer to these bytes."""
     with connect(url) as connection:
         connection.sendall(sent)
-        return answer(connection)
+        return read_response(connection)
 
 
 def open_session(url: str, ttl: float = 30.0) -> str:
-    reply = ask(url, "POST", "/session", {"ttl": ttl})
+    reply = http_request(url, "POST", "/session", {"ttl": ttl})
     assert reply.status == 200, reply
     return str(reply.json["session"])
 
 
 def take(url: str, name: str, **body: object) -> Reply:
-    return ask(url, "POST", f"/lock/{quote(name)}", body)
+    return http_request(url, "POST", f"/lock/{quote(name)}", body)
 
 
 def release(url: str, name: str, session: str, token: int) -> Reply:
-    return ask(url, "DELETE", f"/lock/{quote(name)}?session={session}&token={token}")
+    return http_request(url, "DELETE", f"/lock/{quote(name)}?session={session}&token={token}")
 
 
-def look(url: str, name: str) -> Any:
-    reply = ask(url, "GET", f"/lock/{quote(name)}")
+def get_lock(url: str, name: str) -> Any:
+    reply = http_request(url, "GET", f"/lock/{quote(name)}")
     assert reply.status == 200, reply
     return reply.json
 
@@ -117,4 +117,4 @@ def at_own_gateway(endpoints: Sequence[str], test: Callable[[str], None]) -> Non
 
 
 def wait_for_waiters(url: str, name: str, number: int = 1) -> None:
-    until(lambda: len(look(url, name)["waiters"]) == number, f"{number} waiters for {name}")
+    until(lambda: len(get_lock(url, name)["waiters"]) == number, f"{number} waiters for {name}")

@@ -8,54 +8,54 @@ from collections.abc import Iterable
 from typing import Any
 
 from coterie.bench.verification.simulation.counter import AddHere, GetHere, Tally
-from coterie.bus.codec import Ask, Codec, Vocabulary
+from coterie.bus.codec import Codec, MessageTypes, RequestFrame
 from coterie.bus.frame import Kind
 from coterie.clients.core.core import Call
 from coterie.protocols.commands import CommandCodec
 from coterie.protocols.errors import Code
-from coterie.protocols.plugin import Failure, Hint, Query, Result
-from coterie.protocols.registry import Registry, builtin, vocabulary
+from coterie.protocols.plugin import Failure, Notification, Query, Result
+from coterie.protocols.registry import Registry, builtin, message_types
 from coterie.protocols.replica import Replica
-from coterie.protocols.session.messages import Located, Pulsed
+from coterie.protocols.session.messages import KeepAliveResponse, Located
 
 from support.client_harness import CLUSTER, ENDPOINTS, Cluster, CoreClient
 
 PARTITIONS = 6
 
 
-class Attend(Query, frozen=True, tag=3):
+class Ping(Query, frozen=True, tag=3):
     """The test plugin's keepalive."""
 
     number: int
 
 
-class Attended(Result, frozen=True, tag=4):
+class Pong(Result, frozen=True, tag=4):
     number: int
 
 
-class Told(Hint, frozen=True, tag=5):
+class Notice(Notification, frozen=True, tag=5):
     number: int
 
 
-class Attending(Tally):
+class ConsumerCredit(Tally):
     """The counter plugin, extended with keepalives."""
 
-    messages = (*Tally.messages, Attend, Attended, Told)
+    messages = (*Tally.messages, Ping, Pong, Notice)
 
 
 def codec() -> Codec:
-    plugins = [*builtin(), Attending()]
-    spoken = {plugin.name: vocabulary(plugin.messages) for plugin in plugins}
-    return Codec({name: Vocabulary(**roles) for name, roles in spoken.items()})
+    plugins = [*builtin(), ConsumerCredit()]
+    types = {plugin.name: message_types(plugin.messages) for plugin in plugins}
+    return Codec({name: MessageTypes(**roles) for name, roles in types.items()})
 
 
 class PartitionedCluster(Cluster):
     """Three nodes that replicate every partition. `leaders[g]` leads partition g in `terms[g]`.
-    `told` records the keepalives that leaders received."""
+    `notified` records the keepalives that leaders received."""
 
     def __init__(self, partitions: int = PARTITIONS) -> None:
         super().__init__()
-        registry = Registry([*builtin(), Attending()])
+        registry = Registry([*builtin(), ConsumerCredit()])
         log_codec = CommandCodec(registry.messages())
         self.codec = codec()
         self.partitions = partitions
@@ -66,7 +66,7 @@ class PartitionedCluster(Cluster):
         self.times_us = {g: 1_000_000 * g for g in groups}
         self.homeless: list[str] = []
         """Nodes that hold no copy of any partition, and do not know where one is."""
-        self.told: list[tuple[str, int, Attend]] = []
+        self.notified: list[tuple[str, int, Ping]] = []
         self.stuck: list[int] = []
         """Partitions whose leader takes requests in and answers nothing."""
 
@@ -90,38 +90,40 @@ class PartitionedCluster(Cluster):
         return int(machine.total)
 
     def handle(self, endpoint: str, frame: bytes) -> list[bytes]:
-        plugin, _, ask = self.codec.decode(frame, CLUSTER, (Kind.ASK,), first_contact=True)
-        assert isinstance(ask, Ask)
-        if not ask.group:
+        plugin, _, request = self.codec.decode(frame, CLUSTER, (Kind.REQUEST,), first_contact=True)
+        assert isinstance(request, RequestFrame)
+        if not request.group:
             return super().handle(endpoint, frame)
         if endpoint in self.dead:
             return []
-        self.asks.append((endpoint, plugin, ask))
-        if ask.group in self.stuck:
+        self.requests.append((endpoint, plugin, request))
+        if request.group in self.stuck:
             return []
-        results = self._at_partition(endpoint, plugin, ask)
-        return self.codec.encode_answer(plugin, CLUSTER, ask.group, ask.sequences, results)
+        results = self._at_partition(endpoint, plugin, request)
+        return self.codec.encode_response(
+            plugin, CLUSTER, request.group, request.sequences, results
+        )
 
-    def _at_partition(self, endpoint: str, plugin: str, ask: Ask[Any]) -> list[Any]:
-        leader, replica = self.leaders[ask.group], self.replicas[ask.group]
-        count = len(ask.operations)
+    def _at_partition(self, endpoint: str, plugin: str, request: RequestFrame[Any]) -> list[Any]:
+        leader, replica = self.leaders[request.group], self.replicas[request.group]
+        count = len(request.operations)
         if endpoint in self.homeless:
-            return [Failure(Code.UNKNOWN_GROUP, f"no group {ask.group} here")] * count
+            return [Failure(Code.UNKNOWN_GROUP, f"no group {request.group} here")] * count
         if endpoint != leader:
             named = (f"n{leader[-1]}",) if leader else ()
             return [Failure(Code.NOT_LEADER, "", named)] * count
-        refusals = [self.refuse(plugin, operation) for operation in ask.operations]
+        refusals = [self.refuse(plugin, operation) for operation in request.operations]
         if any(refusals):
             return [refusal or Failure(Code.BUSY) for refusal in refusals]
-        if isinstance(ask.operations[0], Attend):
-            self.told.append((endpoint, ask.group, ask.operations[0]))
-            return [Attended(attend.number) for attend in ask.operations]
-        if isinstance(ask.operations[0], Query):
+        if isinstance(request.operations[0], Ping):
+            self.notified.append((endpoint, request.group, request.operations[0]))
+            return [Pong(keepalive.number) for keepalive in request.operations]
+        if isinstance(request.operations[0], Query):
             machine = replica.machines[plugin]
-            return [machine.query(replica.moment, query) for query in ask.operations]
-        command = self._command(plugin, ask, ask.sequences, ask.operations)
+            return [machine.query(replica.moment, query) for query in request.operations]
+        command = self._command(plugin, request, request.sequences, request.operations)
         control, self.replica = self.replica, replica
-        time_us, self.time_us = self.time_us, self.times_us[ask.group]
+        time_us, self.time_us = self.time_us, self.times_us[request.group]
         try:
             return self._apply(command)
         finally:
@@ -139,12 +141,13 @@ class PartitionedCluster(Cluster):
             led=led, partitions=partitions,
         )  # fmt: skip
 
-    def _pulsed(self, ask: Ask[Any], pulse: Any) -> Any:
-        found = super()._pulsed(ask, pulse)
-        assert isinstance(found, Pulsed)
+    def _keepalive_response(self, request: RequestFrame[Any], keepalive: Any) -> Any:
+        found = super()._keepalive_response(request, keepalive)
+        assert isinstance(found, KeepAliveResponse)
         led, partitions = self._led(self.leader or ""), self.partitions
-        return Pulsed(
-            found.alive, found.kept_alive, found.leader, found.term, found.log_time_us, found.news,
+        return KeepAliveResponse(
+            found.alive, found.kept_alive, found.leader, found.term, found.log_time_us,
+            found.wait_states,
             led=led, partitions=partitions,
         )  # fmt: skip
 
@@ -194,8 +197,8 @@ class RecordingPlugin:
         self.flushed = 0
         self.gathered: list[Call] = []
         self.last_words: list[Call] = []
-        self.heard: list[tuple[int, int, float, Any]] = []
-        self.hints: list[Any] = []
+        self.received: list[tuple[int, int, float, Any]] = []
+        self.notifications: list[Any] = []
         self.leaders: list[tuple[int, int]] = []
         self.due_at: float | None = None
         self.rang: list[float] = []
@@ -209,15 +212,15 @@ class RecordingPlugin:
         return self.wanted
 
     def keepalive(self, group: int, now: float) -> Query | None:
-        return Attend(self.number) if group in self.wanted else None
+        return Ping(self.number) if group in self.wanted else None
 
     def on_keepalive(
         self, group: int, term: int, sent_at: float, result: Result, now: float
     ) -> None:
-        self.heard.append((group, term, sent_at, result))
+        self.received.append((group, term, sent_at, result))
 
-    def on_notification(self, hint: Hint, now: float) -> None:
-        self.hints.append(hint)
+    def on_notification(self, notification: Notification, now: float) -> None:
+        self.notifications.append(notification)
 
     def on_leader(self, group: int, term: int, now: float) -> None:
         self.leaders.append((group, term))

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from coterie.bus.codec import Ask, Codec, Vocabulary
+from coterie.bus.codec import Codec, MessageTypes, RequestFrame
 from coterie.clients.core.core import Call
 from coterie.clients.core.queues.plugin import QueueClientPlugin
 from coterie.clients.core.queues.records import (
@@ -30,7 +30,7 @@ from coterie.protocols.queue import messages as queue
 from coterie.protocols.queue.table import QueueTable
 from coterie.protocols.records import COMMANDS, Entry
 from coterie.protocols.registry import Registry, builtin
-from coterie.protocols.replica import MEMORYLESS, Replica
+from coterie.protocols.replica import NO_DEDUP, Replica
 
 from support.client_harness import CLUSTER, ENDPOINTS, CoreClient
 from support.partition_harness import PartitionedCluster
@@ -53,9 +53,9 @@ class Plain(Replicated):
 class Consumer(msgspec.Struct):
     """A leader's state for one stream."""
 
-    row: queue.Attending
-    told: int
-    heard_at_us: int
+    row: queue.ConsumerCredit
+    last_sent: int
+    last_contact_us: int
     given: list[int] = []
     """Tokens leased beyond what it knows."""
 
@@ -68,15 +68,15 @@ class QueueCluster(PartitionedCluster):
         plugins = [plugin for plugin in builtin() if plugin.name != "queue"]
         registry = Registry([*plugins, Plain()])
         log_codec = CommandCodec(registry.messages())
-        spoken = registry.vocabularies()
-        self.codec = Codec({name: Vocabulary(**roles) for name, roles in spoken.items()})
+        types = registry.types_by_plugin()
+        self.codec = Codec({name: MessageTypes(**roles) for name, roles in types.items()})
         groups = range(1, partitions + 1)
         self.replicas = {g: Replica(g, registry.machines(g), log_codec) for g in groups}
         self.consumers: dict[int, dict[tuple[int, str, int], Consumer]] = {g: {} for g in groups}
         self.waits: dict[int, dict[tuple[int, str, int], int]] = {g: {} for g in groups}
         self.holds_back = False
         """True: leases are proposed, and not applied yet."""
-        self.lose_notification: Callable[[Any], bool] = lambda hint: False
+        self.lose_notification: Callable[[Any], bool] = lambda notification: False
 
     def lead(self, group: int, endpoint: str | None) -> None:
         super().lead(group, endpoint)
@@ -88,73 +88,78 @@ class QueueCluster(PartitionedCluster):
         assert isinstance(machine, QueueTable)
         return machine
 
-    def standing(self, name: str) -> queue.Standing:
-        (standing,) = self.table(name).look(queue.Look(name, exact=True), 0)
-        return standing
+    def stats(self, name: str) -> queue.QueueStats:
+        (stats,) = self.table(name).stats(queue.GetStats(name, exact=True), 0)
+        return stats
 
     def counts(self, name: str) -> tuple[int, int, int, int]:
         """Ready, delayed, leased, dead."""
-        standing = self.standing(name)
-        return standing.ready, standing.delayed, standing.leased, standing.dead
+        stats = self.stats(name)
+        return stats.ready, stats.delayed, stats.leased, stats.dead
 
     def deliveries(self, name: str) -> list[int]:
         """Of the ready messages."""
         return [seen.deliveries for seen in self.peek(name)]
 
-    def peek(self, name: str, dead: bool = False) -> tuple[queue.Seen, ...]:
+    def peek(self, name: str, dead: bool = False) -> tuple[queue.PeekedRow, ...]:
         table = self.table(name)
         result: Any = table.query(self.replicas[1].moment, queue.Peek(name, 1_000, dead))
-        seen: tuple[queue.Seen, ...] = result.messages
+        seen: tuple[queue.PeekedRow, ...] = result.messages
         return seen
 
-    def _at_partition(self, endpoint: str, plugin: str, ask: Ask[Any]) -> list[Any]:
-        first = ask.operations[0]
-        leads = endpoint == self.leaders[ask.group] and endpoint not in self.homeless
-        if leads and type(first) is queue.Attend:
-            if any(self.refuse(plugin, operation) for operation in ask.operations):
-                return super()._at_partition(endpoint, plugin, ask)
-            return [self._attended(ask.group, ask.client, attend) for attend in ask.operations]
+    def _at_partition(self, endpoint: str, plugin: str, request: RequestFrame[Any]) -> list[Any]:
+        first = request.operations[0]
+        leads = endpoint == self.leaders[request.group] and endpoint not in self.homeless
+        if leads and type(first) is queue.UpdateCredit:
+            if any(self.refuse(plugin, operation) for operation in request.operations):
+                return super()._at_partition(endpoint, plugin, request)
+            return [
+                self._credit_updated(request.group, request.client, update_credit)
+                for update_credit in request.operations
+            ]
         if leads and isinstance(first, Query):
-            for query in ask.operations:
-                if type(query) is queue.Await:
-                    key = (ask.client, query.queue, query.what)
-                    self.waits[ask.group][key] = query.size
-        results = super()._at_partition(endpoint, plugin, ask)
+            for query in request.operations:
+                if type(query) is queue.WatchCondition:
+                    key = (request.client, query.queue, query.condition)
+                    self.waits[request.group][key] = query.size
+        results = super()._at_partition(endpoint, plugin, request)
         if leads and not isinstance(first, Query):
-            self.come(ask.group)
-            self.work(ask.group)
+            self.come(request.group)
+            self.work(request.group)
         return results
 
-    def _attended(self, group: int, client: int, attend: queue.Attend) -> queue.Attended:
+    def _credit_updated(
+        self, group: int, client: int, update_credit: queue.UpdateCredit
+    ) -> queue.CreditUpdated:
         table: Any = self.replicas[group].machines["queue"]
         consumers = self.consumers[group]
-        told_gone: dict[tuple[int, str, int], int] = {}
-        for row in attend.rows:
+        notified_gone: dict[tuple[int, str, int], int] = {}
+        for row in update_credit.rows:
             key = (client, row.queue, row.consumer)
             if row.queue not in table.queues:
                 consumers.pop(key, None)
             elif not row.credit:
                 places = table.queues[row.queue]
                 lease = self._leased_beyond(places, client, row.consumer, row.known)
-                so_far = getattr(consumers.pop(key, None), "told", row.known)
-                told_gone[key] = max(so_far, *(one.token for one in lease), 0)
-                if row.again and lease:
-                    self._tell(client, self._delivered(group, row, row.known, lease))
+                so_far = getattr(consumers.pop(key, None), "notified", row.known)
+                notified_gone[key] = max(so_far, *(one.token for one in lease), 0)
+                if row.resend and lease:
+                    self._notify(client, self._delivered(group, row, row.known, lease))
             else:
                 old = consumers.get(key)
-                so_far, given = (old.told, old.given) if old is not None else (0, [])
+                so_far, given = (old.last_sent, old.given) if old is not None else (0, [])
                 given = [token for token in given if token > row.known]
                 now_us = self.times_us[group]
                 consumers[key] = Consumer(row, max(row.known, so_far), now_us, given)
-                if row.again or old is None:
-                    self._tell_again(group, client, row)
-        told: list[int] = []
-        for row in attend.rows:
+                if row.resend or old is None:
+                    self._resend(group, client, row)
+        last_sent: list[int] = []
+        for row in update_credit.rows:
             key = (client, row.queue, row.consumer)
             found = consumers.get(key)
-            told.append(found.told if found is not None else told_gone.get(key, -1))
+            last_sent.append(found.last_sent if found is not None else notified_gone.get(key, -1))
         self.work(group)
-        return queue.Attended(tuple(told))
+        return queue.CreditUpdated(tuple(last_sent))
 
     def work(self, group: int) -> None:
         """Lease messages, to waiting receivers first, and notify waiters."""
@@ -164,22 +169,22 @@ class QueueCluster(PartitionedCluster):
         gone = [
             key
             for key, found in self.consumers[group].items()
-            if now_us - found.heard_at_us > LEADER_KEEPS_S * 1e6
+            if now_us - found.last_contact_us > LEADER_KEEPS_S * 1e6
         ]
         for key in gone:
             del self.consumers[group][key]
         table: Any = self.replicas[group].machines["queue"]
-        for wanted in ("hungry", "credit"):
+        for wanted in ("waiting", "credit"):
             for (client, name, _), found in list(self.consumers[group].items()):
                 count = getattr(found.row, wanted) - len(found.given)
                 if count > 0 and name in table.queues:
-                    self._lease(group, client, found, count, wanted == "hungry")
+                    self._lease(group, client, found, count, wanted == "waiting")
 
     def come(self, group: int) -> None:
         """Notify waiters of a change."""
         waits, self.waits[group] = self.waits[group], {}
-        for client, name, what in waits:
-            self._tell(client, queue.Came(name, what))
+        for client, name, condition in waits:
+            self._notify(client, queue.ConditionMet(name, condition))
 
     @staticmethod
     def _leased_beyond(places: Any, client: int, number: int, token: int) -> list[Any]:
@@ -191,25 +196,27 @@ class QueueCluster(PartitionedCluster):
     def _lease(self, group: int, client: int, found: Consumer, count: int, at_once: bool) -> None:
         row = found.row
         lease = queue.Lease(row.queue, client, row.consumer, count, at_once or row.begun)
-        (leased,) = self._apply_at(group, Command("queue", 0, 0, 0, 0, [MEMORYLESS], [lease]))
+        (leased,) = self._apply_at(group, Command("queue", 0, 0, 0, 0, [NO_DEDUP], [lease]))
         if not leased.count:
             return
         places = self.replicas[group].machines["queue"].queues[row.queue]  # type: ignore[attr-defined]
-        after, found.told = found.told, leased.first + leased.count - 1
+        after, found.last_sent = found.last_sent, leased.first + leased.count - 1
         found.given += range(leased.first, leased.first + leased.count)
         lease = self._leased_beyond(places, client, row.consumer, leased.first - 1)
-        self._tell(client, self._delivered(group, row, after, lease))
+        self._notify(client, self._delivered(group, row, after, lease))
 
-    def _tell_again(self, group: int, client: int, row: queue.Attending) -> None:
+    def _resend(self, group: int, client: int, row: queue.ConsumerCredit) -> None:
         places = self.replicas[group].machines["queue"].queues[row.queue]  # type: ignore[attr-defined]
         lease = self._leased_beyond(places, client, row.consumer, row.known)
         if lease:
             found = self.consumers[group][client, row.queue, row.consumer]
-            found.told = max(found.told, lease[-1].token)
+            found.last_sent = max(found.last_sent, lease[-1].token)
             found.given = [h.token for h in lease]
-            self._tell(client, self._delivered(group, row, row.known, lease))
+            self._notify(client, self._delivered(group, row, row.known, lease))
 
-    def _delivered(self, group: int, row: queue.Attending, after: int, lease: list[Any]) -> Any:
+    def _delivered(
+        self, group: int, row: queue.ConsumerCredit, after: int, lease: list[Any]
+    ) -> Any:
         now_us = self.times_us[group]
         deliveries = [
             queue.Delivery(
@@ -221,10 +228,10 @@ class QueueCluster(PartitionedCluster):
         ]  # fmt: skip
         return queue.Delivered(row.queue, row.consumer, after, tuple(deliveries))
 
-    def _tell(self, client: int, hint: Any) -> None:
-        if not self.lose_notification(hint):
-            frames = self.codec.encode_tell("queue", CLUSTER, [hint])
-            self.hints.setdefault(client, []).extend(frames)
+    def _notify(self, client: int, notification: Any) -> None:
+        if not self.lose_notification(notification):
+            frames = self.codec.encode_notification("queue", CLUSTER, [notification])
+            self.notifications.setdefault(client, []).extend(frames)
 
     def _apply_at(self, group: int, command: Command) -> list[Any]:
         replica = self.replicas[group]
@@ -235,7 +242,7 @@ class QueueCluster(PartitionedCluster):
         """Somebody else was quicker."""
         lease = queue.Lease(name, 99, 1, 1, True)
         group = partition_of(name, self.partitions)
-        self._apply_at(group, Command("queue", 0, 0, 0, 0, [MEMORYLESS], [lease]))
+        self._apply_at(group, Command("queue", 0, 0, 0, 0, [NO_DEDUP], [lease]))
 
     def expire(self) -> None:
         """What has passed is expired, where there is a leader."""
@@ -243,7 +250,7 @@ class QueueCluster(PartitionedCluster):
             table: Any = replica.machines["queue"]
             while self.leaders[group] and (rows := table.passed(self.times_us[group], 256)):
                 expire = queue.Expire(rows)
-                self._apply_at(group, Command("queue", 0, 0, 0, 0, [MEMORYLESS], [expire]))
+                self._apply_at(group, Command("queue", 0, 0, 0, 0, [NO_DEDUP], [expire]))
             self.work(group)
 
     def check(self) -> None:
@@ -263,12 +270,12 @@ class QueueClient(CoreClient):
 
     def exchange(self) -> None:
         super().exchange()
-        while self.cluster.hints.get(self.core.client):
-            self._hear()
+        while self.cluster.notifications.get(self.core.client):
+            self._receive()
             super().exchange()
 
-    def _hear(self) -> None:
-        for frame in self.cluster.hints.pop(self.core.client, []):
+    def _receive(self) -> None:
+        for frame in self.cluster.notifications.pop(self.core.client, []):
             self.core.receive(self.cluster.leader or ENDPOINTS[0], frame, self.now)
 
     def _move_to(self, now: float) -> None:
@@ -278,7 +285,7 @@ class QueueClient(CoreClient):
                 self.cluster.times_us[group] += passed_us
         super()._move_to(now)
         self.cluster.expire()
-        self._hear()
+        self._receive()
 
     def pass_time(self, seconds: float, step: float = 0.05) -> None:
         """Time passes for client and cluster alike."""
@@ -304,7 +311,7 @@ class QueueClient(CoreClient):
 
     def put_request(self, name: str, *bodies: bytes, **more: Any) -> PutRequest:
         rows = tuple(queue.Row(body) for body in bodies)
-        more = {"defaults": PLAIN, "whole": len(rows) > 1, **more}
+        more = {"defaults": PLAIN, "atomic": len(rows) > 1, **more}
         return PutRequest(key=name, rows=rows, future=object(), **more)
 
     def put(self, name: str, *bodies: bytes, **more: Any) -> PutRequest:

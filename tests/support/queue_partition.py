@@ -28,7 +28,7 @@ from coterie.protocols.queue.messages import (
 from coterie.protocols.queue.queue import Queue
 from coterie.protocols.queue.records import Record
 from coterie.protocols.queue.table import QueueTable
-from coterie.protocols.replica import MEMORYLESS
+from coterie.protocols.replica import NO_DEDUP
 
 SECOND = 1_000_000
 VERBS = {
@@ -50,7 +50,7 @@ class Partition:
         self.codec = CommandCodec({"queue": MESSAGES})
 
     def apply(self, operation: Operation | Internal) -> Any:
-        command = Command("queue", 0, 0, 0, 0, [MEMORYLESS], [operation])
+        command = Command("queue", 0, 0, 0, 0, [NO_DEDUP], [operation])
         (decoded,) = self.codec.decode(self.codec.encode([command]))
         self.moment.number += 1
         return self.table.apply(self.moment, decoded.operations[0])
@@ -83,8 +83,8 @@ class Partition:
     def declare(self, name: str = "q", **settings: Any) -> Any:
         return self.apply(Declare(name, QueueSettings(**settings)))
 
-    def put(self, *bodies: bytes, name: str = "q", whole: bool = False, **row: Any) -> Any:
-        return self.apply(Put(name, tuple(Row(body, **row) for body in bodies), whole))
+    def put(self, *bodies: bytes, name: str = "q", atomic: bool = False, **row: Any) -> Any:
+        return self.apply(Put(name, tuple(Row(body, **row) for body in bodies), atomic))
 
     def lease(
         self, count: int = 1, *, client: int = 7, consumer: int = 1, begun: bool = True,

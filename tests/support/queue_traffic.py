@@ -66,7 +66,7 @@ class Traffic:
         finally:
             self._in_hand -= 1
 
-    async def go_on(self, count: int = 300) -> None:
+    async def make_progress(self, count: int = 300) -> None:
         """Wait for so many more to be delivered."""
         goal = len(self.acked) + count
         async with asyncio.timeout(DRAIN_S):
@@ -100,9 +100,9 @@ async def under_traffic(
         theirs = taking.queue(name, visibility=visibility)
         consumers = [theirs.consume(traffic.consume, concurrency=HANDS) for _ in range(CONSUMERS)]
         try:
-            await traffic.go_on()
+            await traffic.make_progress()
             await trouble(traffic)
-            await traffic.go_on()
+            await traffic.make_progress()
         finally:
             traffic.stopping = True
             await asyncio.gather(*producers)

@@ -18,9 +18,9 @@ from coterie.protocols.commands import CommandCodec, Window
 from coterie.protocols.plugin import (
     Command,
     Failure,
-    Hint,
     Message,
     Moment,
+    Notification,
     Operation,
     Request,
     Result,
@@ -74,7 +74,7 @@ class Notes:
 
     def apply(self, moment: Moment, operation: Note) -> Result:
         self.texts.append(operation.text)
-        moment.tell(7, Hint())
+        moment.notify(7, Notification())
         return Noted(len(self.texts))
 
     def query(self, moment: Moment, query: Any) -> Result:
@@ -83,9 +83,9 @@ class Notes:
     def end_session(self, moment: Moment, session: int, limit: int) -> int:
         return 0
 
-    def cancel(self, moment: Moment, answered: Result) -> None: ...
+    def cancel(self, moment: Moment, result: Result) -> None: ...
 
-    def news(self, moment: Moment, session: int, number: int) -> Result | None:
+    def wait_state(self, moment: Moment, session: int, number: int) -> Result | None:
         return None
 
     def snapshot(self) -> Iterable[bytes]:
@@ -169,7 +169,7 @@ class Port(FakePort):
         self.read_tokens: list[Any] = []
         self.failures: dict[Any, Failure] = {}
         self.leaders: list[tuple[int, str | None, int]] = []
-        self.told: list[tuple[int, Hint]] = []
+        self.notified: list[tuple[int, Notification]] = []
         self.stopped: Failure | None = None
         self.warnings: list[tuple[str, str]] = []
         self.reached: list[Member] = []
@@ -188,8 +188,8 @@ class Port(FakePort):
     def reply(self, request: Request, results: Sequence[Result]) -> None:
         self.applied_results["reply"] = results
 
-    def tell(self, client: int, hint: Hint) -> None:
-        self.told.append((client, hint))
+    def notify(self, client: int, notification: Notification) -> None:
+        self.notified.append((client, notification))
 
     def leader(self, group: int) -> tuple[str | None, int]:
         return self.cluster.nodes[self.node].leader(group)
@@ -318,7 +318,7 @@ def describe(message: Message) -> str:
             continue  # it is what the state is; the tests of states look at it
         elif name == "member":
             words.append(f"{value.node}#{value.incarnation}")
-        elif name in ("cluster", "founding"):
+        elif name in ("cluster", "bootstrap_entry"):
             words += [name] * bool(value)
         elif value and name not in ("time_us", "plugins", "supported"):
             words.append(name if value is True else f"{name}={value}")
@@ -434,7 +434,7 @@ class RaftCluster:
         return self.nodes[name].groups[group]
 
     def write_log(self, name: str, terms: Sequence[int], term: int | None = None) -> None:
-        """Give a node a log of no-ops with these terms (the first is its founding entry)."""
+        """Give a node a log of no-ops with these terms (the first is its bootstrap entry)."""
         disk = self.disks[name]
         batch: list[Record] = [StateRecord(0, term or terms[-1], "", 0)]
         for index, number in enumerate(terms[1:], start=2):
@@ -530,7 +530,7 @@ class RaftCluster:
 
     def compact(self, name: str, group: int = 0) -> Snapshot:
         """Have a node snapshot a group, and forget all its entries up to there."""
-        self.nodes[name].snapshots.want(self.group(name, group))
+        self.nodes[name].snapshots.schedule(self.group(name, group))
         self.flush(name)
         snapshot = self.group(name, group).snapshot
         assert snapshot is not None
@@ -644,8 +644,8 @@ class RaftCluster:
         """Make a node leader by its own election timeout; its term."""
         if self.group(name, group).role is Role.LEADER:
             return self.group(name, group).term
-        heard = max(self.group(other, group).heard_at for other in self.nodes)
-        self.time = max(self.time, heard + self.settings.election_timeout_min_s)
+        received = max(self.group(other, group).last_contact_at for other in self.nodes)
+        self.time = max(self.time, received + self.settings.election_timeout_min_s)
         self.fire(name, group)
         self.settle()
         assert self.group(name, group).role is Role.LEADER, self.group(name, group).role
@@ -687,7 +687,7 @@ class RaftCluster:
 
     def remember_client(self, name: str, group: int = 0) -> None:
         """Something at this node waits for log time to pass."""
-        self.group(name, group).replica.windows[1] = Window(answers={})
+        self.group(name, group).replica.windows[1] = Window(responses={})
 
     def terms(self, name: str, group: int = 0) -> list[int]:
         return [entry.term for entry in self.group(name, group).log.entries]

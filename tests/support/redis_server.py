@@ -43,7 +43,7 @@ class RedisServer:
         self.directory = Path(tempfile.mkdtemp(prefix="coterie-redis-"))
         secret = f":{password}@" if password else ""
         self.url = f"redis://{secret}127.0.0.1:{self.port}/0"
-        self.ask = redis.Redis.from_url(self.url, socket_timeout=10)
+        self.client = redis.Redis.from_url(self.url, socket_timeout=10)
         self._process: subprocess.Popen[bytes] | None = None
         self._options = ["--appendonly", "yes", "--appendfsync", "always"] if append else []
         self._options += ["--repl-diskless-sync-delay", "0"]
@@ -69,7 +69,7 @@ class RedisServer:
             [*death, *command, "--dir", str(self.directory), *self._options],
             stdout=subprocess.DEVNULL,
         )
-        until(self._answers, f"an answer of redis-server at {self.port}")
+        until(self._responses, f"an answer of redis-server at {self.port}")
 
     def kill(self) -> None:
         """SIGKILL. What it did not append is gone."""
@@ -91,16 +91,16 @@ class RedisServer:
         self._process.send_signal(signal.SIGCONT)
 
     def flush(self) -> None:
-        self.ask.flushall()
+        self.client.flushall()
 
     def close(self) -> None:
         self.kill()
-        self.ask.close()
+        self.client.close()
         shutil.rmtree(self.directory, ignore_errors=True)
 
-    def _answers(self) -> bool:
+    def _responses(self) -> bool:
         try:
-            return bool(self.ask.ping())
+            return bool(self.client.ping())
         except redis.ConnectionError:
             return False
 
@@ -123,11 +123,11 @@ def redis_cluster() -> Iterator[list[RedisServer]]:
         for server in servers:
             server.start()
             # Distinct epochs, as redis-cli sets them: a failover can lose to a pending collision.
-            server.ask.execute_command("CLUSTER", "SET-CONFIG-EPOCH", servers.index(server) + 1)
+            server.client.execute_command("CLUSTER", "SET-CONFIG-EPOCH", servers.index(server) + 1)
         bounds = (0, 5461, 10923, 16384)
         for server, low, high in zip(servers, bounds, bounds[1:], strict=False):
-            server.ask.execute_command("CLUSTER ADDSLOTSRANGE", low, high - 1)
-            servers[0].ask.execute_command("CLUSTER MEET", "127.0.0.1", server.port)
+            server.client.execute_command("CLUSTER ADDSLOTSRANGE", low, high - 1)
+            servers[0].client.execute_command("CLUSTER MEET", "127.0.0.1", server.port)
         for server in servers:
             until(lambda server=server: whole(server), "a whole cluster")  # type: ignore[misc]
         yield servers
@@ -153,12 +153,12 @@ def redis_sentinel(primary: RedisServer, epoch: int = 0) -> Iterator[RedisServer
 @contextlib.contextmanager
 def redis_replica(primary: RedisServer) -> Iterator[RedisServer]:
     with redis_server() as server:
-        server.ask.replicaof("127.0.0.1", primary.port)
-        until(lambda: server.ask.info()["master_link_status"] == "up", "replication")
+        server.client.replicaof("127.0.0.1", primary.port)
+        until(lambda: server.client.info()["master_link_status"] == "up", "replication")
         yield server
 
 
 def whole(server: RedisServer) -> bool:
-    about = server.ask.execute_command("CLUSTER INFO")
+    about = server.client.execute_command("CLUSTER INFO")
     text = about if isinstance(about, dict) else {}
     return text.get("cluster_state") == "ok" and text.get("cluster_known_nodes") == "3"

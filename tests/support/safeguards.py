@@ -32,7 +32,7 @@ from coterie.protocols.raft import (
     turn,
 )
 from coterie.protocols.raft.log import Log
-from coterie.protocols.raft.messages import Appended, RequestVote, Voted
+from coterie.protocols.raft.messages import AppendAccepted, RequestVote, VoteResponse
 from coterie.protocols.records import Entry, Snapshot
 
 from support import safeguards_cache, safeguards_disk, safeguards_raft
@@ -46,23 +46,25 @@ def _hold_back_nothing(patch: Patch, *kinds: type) -> None:
     write = turn.Turn.write
 
     def hasty(self: turn.Turn) -> list[Any]:
-        early = [answer for answer in self.responses if isinstance(answer[1], kinds)]
-        self.responses = [answer for answer in self.responses if not isinstance(answer[1], kinds)]
+        early = [response for response in self.responses if isinstance(response[1], kinds)]
+        self.responses = [
+            response for response in self.responses if not isinstance(response[1], kinds)
+        ]
         return early + write(self)
 
     patch.setattr(turn.Turn, "write", hasty)
 
 
 @safeguard("crash_in_turn,power_cut")
-def vote_is_durable_before_it_is_told(patch: Patch) -> None:
+def vote_is_durable_before_it_is_sent(patch: Patch) -> None:
     """Votes, and requests for them, leave before they are on disk."""
-    _hold_back_nothing(patch, Voted, RequestVote)
+    _hold_back_nothing(patch, VoteResponse, RequestVote)
 
 
 @safeguard()
 def entries_are_durable_before_they_are_acknowledged(patch: Patch) -> None:
     """A follower acknowledges what is not on its disk."""
-    _hold_back_nothing(patch, Appended)
+    _hold_back_nothing(patch, AppendAccepted)
 
 
 @safeguard()
@@ -220,7 +222,7 @@ def operations_are_remembered(patch: Patch) -> None:
         found = window(self, command)
         if isinstance(found, replica.Window):
             for sequence in command.sequences:
-                found.answers.pop(sequence, None)
+                found.responses.pop(sequence, None)
         return found
 
     window = replica.Replica._window
@@ -249,11 +251,11 @@ def a_cancelled_operation_stays_cancelled(patch: Patch) -> None:
 
     def cancel(self: Any, machine: Any, window: Any, operation: Any) -> Any:
         sequence = operation.cancelled
-        answered = window.answers.pop(sequence, None)
-        if answered is not None and not isinstance(answered, Failure):
+        result = window.responses.pop(sequence, None)
+        if result is not None and not isinstance(result, Failure):
             self.moment.number += 1
             self.moment.sequence = sequence
-            machine.cancel(self.moment, answered)
+            machine.cancel(self.moment, result)
         return Cancelled()
 
     patch.setattr(replica.Replica, "_cancel", cancel)
@@ -292,7 +294,7 @@ def a_call_at_a_partition_keeps_its_number(patch: Patch) -> None:
 def a_partition_is_led_by_the_highest_term(patch: Patch) -> None:
     """A client believes the latest leadership claim, whatever its term."""
 
-    def heard(self: Any, endpoint: str, led: Any, *rest: Any) -> Any:
+    def received(self: Any, endpoint: str, led: Any, *rest: Any) -> Any:
         for number, term, _ in led:
             known = self.groups.get(number)
             if known is not None and term < known.term:
@@ -300,7 +302,7 @@ def a_partition_is_led_by_the_highest_term(patch: Patch) -> None:
         return original(self, endpoint, led, *rest)
 
     original = PartitionMap.update
-    patch.setattr(PartitionMap, "update", heard)
+    patch.setattr(PartitionMap, "update", received)
 
 
 @safeguard(
@@ -355,10 +357,10 @@ def a_snapshot_is_on_disk_before_the_log_names_it(patch: Patch) -> None:
     """The log names a snapshot whose file is still being written."""
 
     def complete(self: Any, stream: Any) -> None:
-        told = self._receiver.on_saved
+        reported = self._receiver.on_saved
         if isinstance(stream, snapshot_tasks._Save):
             digest = stream.digest.digest()
-            told(stream.group, Snapshot(stream.index, stream.term, stream.size, digest))
+            reported(stream.group, Snapshot(stream.index, stream.term, stream.size, digest))
         original(self, stream)
 
     def finished(self: Any, save: Any, snapshot: Any) -> None:
@@ -405,7 +407,7 @@ def what_follows_a_snapshot_stays_only_if_it_fits(patch: Patch) -> None:
 
 
 @safeguard()
-def answers_are_in_the_snapshot(patch: Patch) -> None:
+def responses_are_in_the_snapshot(patch: Patch) -> None:
     """A snapshot omits the deduplication records."""
 
     def encode_windows(self: Any, windows: Any) -> Any:

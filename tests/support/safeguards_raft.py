@@ -105,11 +105,11 @@ def log_time_goes_on_from_the_log(patch: Patch) -> None:
     def take_over(self: Any) -> None:
         self.time_term = self.term
 
-    def hear(self: Any, term: int, time_us: int) -> None:
+    def receive(self: Any, term: int, time_us: int) -> None:
         self.time_us = max(self.time_us, time_us)
 
     patch.setattr(group.Group, "_take_over_time", take_over)
-    patch.setattr(group.Group, "hear_time", hear)
+    patch.setattr(group.Group, "observe_time", receive)
 
 
 @safeguard(

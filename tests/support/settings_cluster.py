@@ -69,7 +69,7 @@ class Port(FakePort):
 
     def store(self, group, task, token):
         def run():
-            outcome = self.cluster.store.carry_out(group, task)
+            outcome = self.cluster.store.execute(group, task)
             self.cluster.plugins[self.node].on_stored(group, token, outcome)
 
         self.cluster.pending.append((group, run))

@@ -269,11 +269,11 @@ class ChaosCluster(LocalCluster):
         super()._await_start(launch, deadline + (START_WAITS - 1) * START_WAIT_S)
 
     @staticmethod
-    def _await_answer(launch: Launcher, index: int) -> None:
+    def _await_response(launch: Launcher, index: int) -> None:
         for _ in range(START_WAITS - 1):
             with contextlib.suppress(Unavailable):
-                return LocalCluster._await_answer(launch, index)
-        LocalCluster._await_answer(launch, index)
+                return LocalCluster._await_response(launch, index)
+        LocalCluster._await_response(launch, index)
 
     def _new_launch(self) -> Launcher:
         directory = Path(tempfile.mkdtemp(prefix="coterie-chaos-", dir=self.sandbox.directory))

@@ -64,7 +64,7 @@ class Network:
             address = f"{FIRST_BYTES}.{number >> 8}.{number & 255}"
             namespace, device = new_network(lambda: _set_up(address))
             try:
-                self._tell({"host": number}, [device])
+                self._command({"host": number}, [device])
             finally:
                 os.close(device)
             host = self.hosts[name] = Host(number, address, namespace)
@@ -78,7 +78,7 @@ class Network:
                 self._links = {
                     ends: link for ends, link in self._links.items() if host.number not in ends
                 }
-                self._tell({"gone": host.number})
+                self._command({"gone": host.number})
                 os.close(host.namespace)
 
     def set(self, senders: Iterable[str], receivers: Iterable[str], link: Link) -> None:
@@ -89,24 +89,24 @@ class Network:
                 if name in self.hosts:
                     number = self.hosts[name].number
                     self._links.update({(number, other): link for other in to if other != number})
-            self._tell_links()
+            self._send_links()
 
     def delay_all(self, delay_s: float, but: Iterable[str]) -> None:
         """Add a lasting delay to all links, also of later hosts, except those of some hosts."""
         with self._mutex:
             nearby = [self.hosts[name].number for name in but if name in self.hosts]
-            self._tell({"delay_s": delay_s, "nearby": nearby})
+            self._command({"delay_s": delay_s, "nearby": nearby})
 
     def heal(self) -> None:
         """Undo `set` on all links."""
         with self._mutex:
             self._links.clear()
-            self._tell_links()
+            self._send_links()
 
     def counts(self) -> dict[str, int]:
         """Packets that passed, were cut, lost or delayed."""
         with self._mutex:
-            return self._tell({})
+            return self._command({})
 
     def close(self) -> None:
         """Stop the switch and release the namespaces. Idempotent."""
@@ -115,15 +115,15 @@ class Network:
         while self.hosts:
             os.close(self.hosts.popitem()[1].namespace)
 
-    def _tell_links(self) -> None:
-        self._tell({"links": [[a, b, link] for (a, b), link in self._links.items()]})
+    def _send_links(self) -> None:
+        self._command({"links": [[a, b, link] for (a, b), link in self._links.items()]})
 
-    def _tell(self, message: object, descriptors: list[int] | None = None) -> dict[str, int]:
+    def _command(self, message: object, descriptors: list[int] | None = None) -> dict[str, int]:
         socket.send_fds(self._control, [json.dumps(message).encode()], descriptors or [])
-        answer = self._control.recv(switch.MESSAGE_BYTES)
-        if not answer:
+        response = self._control.recv(switch.MESSAGE_BYTES)
+        if not response:
             raise ConnectionError(f"the switch has ended with {self._switch.wait()}")
-        counts: dict[str, int] = json.loads(answer)
+        counts: dict[str, int] = json.loads(response)
         return counts
 
 

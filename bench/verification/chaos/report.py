@@ -83,8 +83,8 @@ class Report(msgspec.Struct):
 
     def text(self) -> str:
         def row(head: str, counts: dict[str, int]) -> list[str]:
-            told = ", ".join(f"{count} {name}" for name, count in counts.items())
-            return [f"{head:<12}{told}"] if told else []
+            summary = ", ".join(f"{count} {name}" for name, count in counts.items())
+            return [f"{head:<12}{summary}"] if summary else []
 
         lines = [
             f"{self.result}: {self.nodes} nodes, {self.seconds / 60:.1f} minutes, "

@@ -66,9 +66,9 @@ class Options(msgspec.Struct, frozen=True):
 
 
 class Run:
-    def __init__(self, options: Options, tell: Callable[[str], None]) -> None:
+    def __init__(self, options: Options, echo: Callable[[str], None]) -> None:
         self._options = options
-        self._tell = tell
+        self._echo = echo
         mix = options.mix
         self._sandbox = Sandbox(options.directory, [options.failures, Path(mix.release)])
         self._kinds, lacking = available(self._sandbox, options.faults, options.nodes)
@@ -79,10 +79,10 @@ class Run:
         self._decks = decks(self._kinds, options.seed)
         where = "in memory" if self._sandbox.disks else str(self._sandbox.directory)
         self.report = Report(options.nodes, options.seed, mix, lacking=lacking, on_disk=where)
-        tell(f"mix: {mix}")
+        echo(f"mix: {mix}")
         self._workloads = {name: workloads.WORKLOADS[name]() for name in options.workloads}
         for kind, why in lacking.items():
-            tell(f"left out: {kind}: {why}")
+            echo(f"left out: {kind}: {why}")
 
     def go(self) -> Report:
         """Run rounds until the time is up or one fails."""
@@ -90,7 +90,7 @@ class Run:
         try:
             with contextlib.ExitStack() as stack:
                 testbed = self._set_up(stack)
-                began = told = time.monotonic()
+                began = last_report_at = time.monotonic()
                 left_s = 60 * options.minutes
                 while self.report.good and (left_s > 0 or self._incomplete(testbed)):
                     seconds = max(left_s, 1.0) if left_s > 0 else OVERTIME_S
@@ -101,9 +101,9 @@ class Run:
                     now = time.monotonic()
                     self.report.seconds = now - began
                     left_s = 60 * options.minutes - self.report.seconds
-                    if now - told > PROGRESS_S or not self.report.good:
-                        told = now
-                        self._tell(self.report.progress())
+                    if now - last_report_at > PROGRESS_S or not self.report.good:
+                        last_report_at = now
+                        self._echo(self.report.progress())
         except (Broken, Unavailable) as error:
             self.report.result, self.report.reason = "broken", str(error)
         finally:
@@ -221,12 +221,12 @@ class Run:
                     (where / f"{name}-{number}.txt").write_text(text, encoding="utf-8")
                     if svg:
                         (where / f"{name}-{number}.svg").write_text(svg, encoding="utf-8")
-                self._tell(checked.failures[0][1])
-                self._tell(f"histories and pictures are in {where}")
+                self._echo(checked.failures[0][1])
+                self._echo(f"histories and pictures are in {where}")
 
     def _broken(self, testbed: Testbed, reason: str) -> None:
         self.report.result, self.report.reason = "broken", reason
-        self._tell(f"node logs are in {self._keep(testbed)}")
+        self._echo(f"node logs are in {self._keep(testbed)}")
 
     def _keep(self, testbed: Testbed) -> Path:
         """Save the node logs and the fault timeline, and return the directory."""

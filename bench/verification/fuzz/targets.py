@@ -14,7 +14,7 @@ from typing import Any
 
 import msgpack  # type: ignore[import-untyped]
 
-from ....bus.codec import Ask
+from ....bus.codec import RequestFrame
 from ....bus.frame import HEADER_BYTES, Kind, Malformed
 from ....nodes.engine.assembly import assemble, bus_codec
 from ....nodes.storage import wal
@@ -40,7 +40,7 @@ from ....protocols.records import (
     StateRecord,
 )
 from ....protocols.registry import Registry, builtin
-from ....protocols.replica import MEMORYLESS, Replica
+from ....protocols.replica import NO_DEDUP, Replica
 from ....protocols.restoring import restore
 from ....protocols.session.messages import OpenSession
 from ....protocols.snapshot import DamagedSnapshot
@@ -71,8 +71,8 @@ class Frames:
         plugins = builtin()
         self.codec = bus_codec(plugins)
         self.corpus: list[bytes] = []
-        vocabularies = Registry(plugins).vocabularies()
-        for name, roles in {**vocabularies, Raft.name: {"peer": RAFT_MESSAGES}}.items():
+        types_by_plugin = Registry(plugins).types_by_plugin()
+        for name, roles in {**types_by_plugin, Raft.name: {"peer": RAFT_MESSAGES}}.items():
             for role, types in roles.items():
                 for message in types:
                     self.corpus += self._frames(name, role, message, source)
@@ -83,11 +83,11 @@ class Frames:
         if role == "peer":
             publish = codec.encode_publish(name, CLUSTER, "node1", 1, 1, some)
             return [*codec.encode_peer(name, CLUSTER, "node1", 1, 2, some), publish]
-        if role == "asked":
-            return codec.encode_ask(name, CLUSTER, 7, 1, 0, 1, 0, numbers, some)
-        if role == "answered":
-            return codec.encode_answer(name, CLUSTER, 0, numbers, some)
-        return codec.encode_tell(name, CLUSTER, some)
+        if role == "requests":
+            return codec.encode_request(name, CLUSTER, 7, 1, 0, 1, 0, numbers, some)
+        if role == "responses":
+            return codec.encode_response(name, CLUSTER, 0, numbers, some)
+        return codec.encode_notification(name, CLUSTER, some)
 
     def __call__(self, data: bytes, source: random.Random) -> str:
         first = source.random() < 0.5
@@ -110,9 +110,11 @@ class Requests:
     def __init__(self, source: random.Random) -> None:
         plugins = builtin()
         self._codec = bus_codec(plugins)
-        vocabularies = Registry(plugins).vocabularies()
-        self._asked = [
-            (name, message) for name, roles in vocabularies.items() for message in roles["asked"]
+        types_by_plugin = Registry(plugins).types_by_plugin()
+        self._request_types = [
+            (name, message)
+            for name, roles in types_by_plugin.items()
+            for message in roles["requests"]
         ]
         self._partitioned = {p.name for p in plugins if p.placement == "partitioned"}
         self._inputs = 0
@@ -136,11 +138,11 @@ class Requests:
         self._client += 1
         self._next = 1
         request = Request(
-            "session", self._client, 0, CONTROL, 0, 0, [MEMORYLESS], [OpenSession(1, 10**9)]
+            "session", self._client, 0, CONTROL, 0, 0, [NO_DEDUP], [OpenSession(1, 10**9)]
         )
-        self.engine.ask(request)
-        for asked, results in [answer for _ in range(4) for answer in self.turn(0.01)]:
-            if asked is request:
+        self.engine.on_request(request)
+        for pending, results in [response for _ in range(4) for response in self.turn(0.01)]:
+            if pending is request:
                 self._session = getattr(results[0], "session", 0)
 
     def turn(self, seconds: float) -> list[Any]:
@@ -154,10 +156,10 @@ class Requests:
         self._written = effects.write_number or self._written
         if effects.stop is not None:
             raise Served(f"the engine stops: {effects.stop.text}")
-        return effects.answers
+        return effects.responses
 
     def make(self, source: random.Random) -> bytes:
-        name, message = source.choice(self._asked)
+        name, message = source.choice(self._request_types)
         operations = [sample(message, source) for _ in range(source.choice((1, 1, 2, 5)))]
         numbers = [self._next + place for place in range(len(operations))]
         self._next += len(operations)
@@ -179,7 +181,7 @@ class Requests:
             group = source.choice((1, 5, 2**40))
         elif strange == 5:
             client = source.randint(0, self._client)
-        return self._codec.encode_ask(
+        return self._codec.encode_request(
             name, CLUSTER, client, session, group, done_below, not_after, numbers, operations,
             principals,
         )[0]  # fmt: skip
@@ -191,14 +193,17 @@ class Requests:
         if self._inputs % SESSION_INPUTS == 0:
             self._open()
         try:
-            plugin, _, ask = self._codec.decode(data, CLUSTER, (Kind.ASK,), first_contact=True)
+            plugin, _, request = self._codec.decode(
+                data, CLUSTER, (Kind.REQUEST,), first_contact=True
+            )
         except Malformed:
             return REFUSED
-        assert isinstance(ask, Ask)
-        self.engine.ask(
+        assert isinstance(request, RequestFrame)
+        self.engine.on_request(
             Request(
-                plugin, ask.client, ask.session, ask.group, ask.done_below, ask.not_after_us,
-                ask.sequences, ask.operations, b"route", ask.principals, self.now,
+                plugin, request.client, request.session, request.group, request.done_below,
+                request.not_after_us, request.sequences, request.operations, b"route",
+                request.principals, self.now,
             )
         )  # fmt: skip
         if self._inputs % TURN_INPUTS == 0:
@@ -309,7 +314,7 @@ class Snapshots:
         self._codec = CommandCodec(registry.messages())
         replica = self._fresh()
         entries = [
-            Command("session", client, 0, 0, 0, [MEMORYLESS], [OpenSession(1, 10**9, f"c{client}")])
+            Command("session", client, 0, 0, 0, [NO_DEDUP], [OpenSession(1, 10**9, f"c{client}")])
             for client in range(1, 5)
         ]
         for index, command in enumerate([*entries, *self._locks()], 1):

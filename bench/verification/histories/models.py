@@ -77,10 +77,12 @@ class Register:
             return (ABSENT, version) if value is ABSENT or value is UNREAD else None
         if value is ABSENT or not (value is UNREAD or value == seen["value"]):
             return None
-        told = seen.get("version")
-        if told is None:
+        reported_version = seen.get("version")
+        if reported_version is None:
             return seen["value"], version
-        return (seen["value"], (told, True)) if may_be(version, told) else None
+        return (
+            (seen["value"], (reported_version, True)) if may_be(version, reported_version) else None
+        )
 
     def _set(self, value: object, version: Rising, record: Record) -> Key | None:
         return self._written(record.arguments["value"], version, record.result)
@@ -119,15 +121,15 @@ class Register:
             return (ABSENT, version) if value is ABSENT or value is UNREAD else None
         return None if value is ABSENT else (ABSENT, risen(version))
 
-    def _written(self, value: object, version: Rising, told: Value) -> Key | None:
-        if told is None:
+    def _written(self, value: object, version: Rising, reported_version: Value) -> Key | None:
+        if reported_version is None:
             return value, risen(version)
-        version_now = cast(int, told)
+        version_now = cast(int, reported_version)
         return (value, (version_now, True)) if version_now > version[0] else None
 
     def describe(self, record: Record) -> str:
-        asked = " ".join(f"{name} {words(value)}" for name, value in record.arguments.items())
-        return f"{record.action} {asked}".rstrip() + ended(record)
+        arguments = " ".join(f"{name} {words(value)}" for name, value in record.arguments.items())
+        return f"{record.action} {arguments}".rstrip() + ended(record)
 
 
 class VolatileRegister(Register):

@@ -97,9 +97,11 @@ def _deliveries(history: Sequence[Record]) -> list[Delivery]:
     found = []
     for record in history:
         if record.action == "get" and record.outcome == "done" and record.result is not None:
-            told = cast("dict[str, Any]", record.result)
+            result = cast("dict[str, Any]", record.result)
             found.append(
-                Delivery(record, told["body"], told.get("id"), told["token"], told["deliveries"])
+                Delivery(
+                    record, result["body"], result.get("id"), result["token"], result["deliveries"]
+                )
             )
     return found
 
@@ -214,8 +216,8 @@ def _orders(
             if strict:
                 bodies = before.arguments["body"], after.arguments["body"]
                 text = f"{producer} put {bodies[0]!r} before {bodies[1]!r}, which came first"
-                came = [first[cast(str, body)].record for body in bodies]
-                verdict.add("order", text, before, after, *came)
+                arrived = [first[cast(str, body)].record for body in bodies]
+                verdict.add("order", text, before, after, *arrived)
 
 
 def _reversed(

@@ -33,16 +33,16 @@ class Window(msgspec.Struct, frozen=True):
 def explain(records: Sequence[Record], model: Model, initial: State | None = None) -> Window:
     """The window of a history that is not linearizable (`NotLinearizable.records`)."""
     begin = model.initial() if initial is None else initial
-    answered = sorted((r for r in records if r.until is not None), key=lambda r: r.until or 0)
+    completed = sorted((r for r in records if r.until is not None), key=lambda r: r.until or 0)
 
     def explained(start: int | None, end: int, state: State) -> bool:
         search = Search(within(records, start, end), model, state, CONFIGURATIONS_MAX)
         return search.run() is not False
 
-    ends = [record.until or 0 for record in answered]
+    ends = [record.until or 0 for record in completed]
     last = _first(len(ends), lambda place: not explained(None, ends[place], begin))
     last = min(last, len(ends) - 1)
-    culprit, end = answered[last], ends[last]
+    culprit, end = completed[last], ends[last]
     starts = sorted({record.invoked for record in records if record.invoked <= culprit.invoked})
     anything = model.anything()
     good = _first(len(starts), lambda place: explained(starts[place], end, anything))

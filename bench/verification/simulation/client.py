@@ -165,16 +165,16 @@ class SimulatedClient:
         self.after(self.random.expovariate(1 / pace_s), step, *arguments)
 
     def after(self, seconds: float, step: Any, *arguments: Any) -> None:
-        def go_on() -> None:
+        def resume() -> None:
             if self.crashed:
                 return
             if self.scheduler.now < self.paused_until_s:
-                self.scheduler.at(self.paused_until_s, go_on)
+                self.scheduler.at(self.paused_until_s, resume)
                 return
             step(*arguments)
             self.turn()
 
-        self.scheduler.at(self.scheduler.now + seconds, go_on)
+        self.scheduler.at(self.scheduler.now + seconds, resume)
 
     def submit(self, plugin: str, operation: Any, future: Any, **settings: Any) -> Call:
         call = Call(plugin, operation, future=future, **settings)

@@ -13,7 +13,7 @@ from typing import Any
 from ....nodes.engine.engine import Engine
 from ....protocols.errors import Code
 from ....protocols.placement.machine import PlacementTable
-from ....protocols.placement.messages import AddMember, HandOver, RemoveMember
+from ....protocols.placement.messages import AddMember, RemoveMember, TransferLeadership
 from ....protocols.plugin import CONTROL, Failure, Result
 from ....protocols.records import VOTERS_MAX
 from .cluster import Cluster
@@ -50,9 +50,9 @@ class Operator(RawClient):
 
         self.request("placement", CONTROL, RemoveMember(node, added), done)
 
-    def hand_over(self, group: int, node: str) -> None:
+    def transfer_leadership(self, group: int, node: str) -> None:
         """Request a leadership transfer. A refusal is ignored."""
-        self.request("placement", group, HandOver(node), lambda result: None)
+        self.request("placement", group, TransferLeadership(node), lambda result: None)
 
 
 class Membership:
@@ -124,7 +124,7 @@ class Membership:
             return ""
         group = self.random.randrange(self.cluster.scenario.drawn.groups)
         name = self.random.choice(list(self.wanted))
-        self.operator.hand_over(group, name)
+        self.operator.transfer_leadership(group, name)
         return f"group {group} to {name}"
 
     # Convergence
@@ -200,15 +200,15 @@ class Membership:
             text = self._group_unsettled(row, up)
             if text:
                 return f"group {row.group}: {text}"
-        return self._left_over(control.configuration.removed)
+        return self._leftovers(control.configuration.removed)
 
     def _group_unsettled(self, row: Any, engines: dict[str, Engine]) -> str:
         holders = [name for name, engine in engines.items() if row.group in engine.replicas]
         if sorted(holders) != sorted(row.nodes):
             return f"{holders} hold it, not {row.nodes}"
-        beliefs = {engines[name].log.leader(row.group) for name in holders}
-        if len(beliefs) > 1 or next(iter(beliefs))[0] != row.nodes[0]:
-            return f"not all follow {row.nodes[0]}: {sorted(map(str, beliefs))}"
+        leaders = {engines[name].log.leader(row.group) for name in holders}
+        if len(leaders) > 1 or next(iter(leaders))[0] != row.nodes[0]:
+            return f"not all follow {row.nodes[0]}: {sorted(map(str, leaders))}"
         expected = tuple(
             (name, self.cluster.nodes[name].storage.disk.incarnation, True)
             for name in sorted(row.nodes)
@@ -220,7 +220,7 @@ class Membership:
             return f"has {found}, reported {row.members}, not {expected}"
         return ""
 
-    def _left_over(self, removed: Sequence[tuple[str, int]]) -> str:
+    def _leftovers(self, removed: Sequence[tuple[str, int]]) -> str:
         """A removed node must stop by itself if its incarnation was ever recorded."""
         for name, node in list(self.cluster.nodes.items()):
             if name not in self.wanted:

@@ -54,7 +54,7 @@ class Observer(Protocol):
 
     def recovered(self, node: SimulatedNode, groups: Mapping[GroupId, GroupState]) -> None: ...
     def durable(self, node: SimulatedNode, records: Sequence[Record]) -> None: ...
-    def turned(self, node: SimulatedNode, effects: Effects) -> None: ...
+    def on_turn_end(self, node: SimulatedNode, effects: Effects) -> None: ...
     def stopping(self, engine: Engine) -> None: ...
     def wiped(self, node: SimulatedNode) -> None: ...
 
@@ -79,8 +79,8 @@ class Host(Protocol):
 class SimulatedNode:
     """`life` changes at every start and stop, which invalidates events scheduled earlier.
 
-    `ran_s` is the process's running time. On that scale, `heard` has the last frame from each peer
-    and `led_since_s` the start of each leadership.
+    `ran_s` is the process's running time. On that scale, `last_contact` has the last frame from
+    each peer and `led_since_s` the start of each leadership.
     """
 
     def __init__(
@@ -110,7 +110,7 @@ class SimulatedNode:
         self.paused_until_s = 0.0
         self.fail_in = ""
         self.ran_s = 0.0
-        self.heard: dict[str, float] = {}
+        self.last_contact: dict[str, float] = {}
         self.led_since_s: dict[GroupId, float] = {}
         self.engine: Engine | None = None
         self.storage = Storage(self, self.random, scenario, scheduler)
@@ -188,7 +188,7 @@ class SimulatedNode:
             )
         self._build_process(engine)
         self.trace.note("start", self.name, f"incarnation {storage.disk.incarnation}")
-        self.heard, self.led_since_s = {}, {}
+        self.last_contact, self.led_since_s = {}, {}
         with contextlib.suppress(ProcessEnded):
             self._turns.start(self.now())
         self._schedule(self.scheduler.now + TURN_S)
@@ -304,7 +304,7 @@ class SimulatedNode:
         ours = self.engine.identity.cluster
         if cluster and ours and cluster != ours:
             return frame  # it is reported, not delivered
-        self.heard[frame.sender] = self.ran_s
+        self.last_contact[frame.sender] = self.ran_s
         if self.rolled_back and self._screen is not None:
             messages = self._screen(frame.sender, frame.messages)
             return msgspec.structs.replace(frame, messages=messages)
@@ -382,7 +382,7 @@ class SimulatedNode:
 
     def _before_effects(self, effects: Effects) -> None:
         self._effects = effects
-        self.observer.turned(self, effects)
+        self.observer.on_turn_end(self, effects)
         if effects.cluster is not None:
             self.storage.disk.cluster = effects.cluster
         for event, reason in effects.warnings:

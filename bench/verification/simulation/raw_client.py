@@ -31,7 +31,7 @@ class RawClient:
         self.client = source.getrandbits(62) + 1
         self._sequence = 0
         self._pending: tuple[str, int, Message, Callable[[Result], None]] | None = None
-        self._hint = ""
+        self._leader_hint = ""
         self._not_after_us = 0
 
     @property
@@ -65,8 +65,11 @@ class RawClient:
             return
         plugin, group, operation, _ = self._pending
         names = list(self.cluster.nodes)
-        to, self._hint = self._hint if self._hint in names else self.random.choice(names), ""
-        for frame in self.cluster.scenario.codec.encode_ask(
+        to, self._leader_hint = (
+            self._leader_hint if self._leader_hint in names else self.random.choice(names),
+            "",
+        )
+        for frame in self.cluster.scenario.codec.encode_request(
             plugin, 0, self.client, 0, group, sequence, self._not_after_us, [sequence],
             [operation],
         ):  # fmt: skip
@@ -74,15 +77,15 @@ class RawClient:
         self.scheduler.at(self.scheduler.now + RETRY_S, self._send, sequence)
 
     def receive(self, frame: bytes) -> None:
-        _, _, answer = self.cluster.scenario.codec.decode(
-            frame, 0, (Kind.ANSWER,), first_contact=True
+        _, _, reply = self.cluster.scenario.codec.decode(
+            frame, 0, (Kind.RESPONSE,), first_contact=True
         )
-        response: Any = answer
+        response: Any = reply
         if self._pending is None or response.sequences != [self._sequence]:
             return
         result = response.results[0]
         if isinstance(result, Failure) and result.code in RETRYABLE:
-            self._hint = result.detail[0] if result.detail else ""
+            self._leader_hint = result.detail[0] if result.detail else ""
             return  # the retry timer resends it
         done, self._pending = self._pending[3], None
         done(result)

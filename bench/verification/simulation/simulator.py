@@ -78,18 +78,18 @@ class Failed(Exception):
 
 
 class Simulation:
-    """One run. `tell`, if given, receives a line for every event (`--trace`)."""
+    """One run. `echo`, if given, receives a line for every event (`--trace`)."""
 
     def __init__(
         self,
         seed: int,
         options: Options | None = None,
-        tell: Callable[[str], None] | None = None,
+        echo: Callable[[str], None] | None = None,
         extra_plugins: Callable[[], list[Plugin]] = list,
     ) -> None:
         scenario = self.scenario = Scenario(seed, options or Options(), extra_plugins)
         scheduler = self.scheduler = Scheduler()
-        self.trace = Trace(scheduler, scenario.codec, tell)
+        self.trace = Trace(scheduler, scenario.codec, echo)
         self.network = Network(
             scenario.stream("network"),
             scenario.conditions,
@@ -208,9 +208,9 @@ class Simulation:
         engines = [node.engine for node in nodes if node.engine is not None]
         if len(engines) < len(nodes):
             return "a node is down"
-        beliefs = [engine.log.leader(CONTROL) for engine in engines]
-        if beliefs[0][0] is None or any(belief != beliefs[0] for belief in beliefs):
-            return f"group 0 has no leader on whom all agree: {beliefs}"
+        leaders = [engine.log.leader(CONTROL) for engine in engines]
+        if leaders[0][0] is None or any(leader != leaders[0] for leader in leaders):
+            return f"group 0 has no leader on whom all agree: {leaders}"
         applied = [engine.replicas[CONTROL].applied for engine in engines]
         if min(applied) != max(applied):
             return f"group 0: applied {applied}"
@@ -238,7 +238,7 @@ class Simulation:
 
 
 def simulate(
-    seed: int, options: Options | None = None, tell: Callable[[str], None] | None = None
+    seed: int, options: Options | None = None, echo: Callable[[str], None] | None = None
 ) -> Summary:
     """Run one simulation. Raises `Failed`."""
-    return Simulation(seed, options, tell).run()
+    return Simulation(seed, options, echo).run()

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Collection
 from typing import Any
 
-from ....bus.codec import Ask, Codec, Envelope, PeerFrame, Publish, TooLarge
+from ....bus.codec import Codec, Envelope, PeerFrame, PublishFrame, RequestFrame, TooLarge
 from ....bus.frame import Kind, Malformed
 from ....nodes.engine.engine import Effects, Engine
 from ....nodes.monitoring.counters import Counters
@@ -20,7 +20,7 @@ from .network import Frame
 from .violation import Violation
 
 PEER, PUBLISH = Kind.PEER, Kind.PUBLISH
-KINDS: dict[type, Kind] = {PeerFrame: PEER, Publish: PUBLISH, Ask: Kind.ASK}
+KINDS: dict[type, Kind] = {PeerFrame: PEER, PublishFrame: PUBLISH, RequestFrame: Kind.REQUEST}
 
 
 class SimulatedCodec(Codec):
@@ -84,7 +84,7 @@ class SimulatedCodec(Codec):
 class NoCounters(Counters):
     """Skips the metrics of responses, which cost time and which no check reads."""
 
-    def answered(self, answers: object, now: float) -> None:
+    def record_responses(self, responses: object, now: float) -> None:
         pass
 
 
@@ -127,9 +127,9 @@ class SimulatedSockets:
         sender = self._sender
         for key, messages in effects.messages.items():
             sender.send_peers(engine, {key: messages})
-        for response in effects.answers:
+        for response in effects.responses:
             sender.send_clients(engine, (response,), {})
-        for route, notifications in effects.hints.items():
+        for route, notifications in effects.notifications.items():
             sender.send_clients(engine, (), {route: notifications})
         if effects.published:
             sender.publish(engine, effects.published)

@@ -63,24 +63,24 @@ class SimulatedStore:
             self.scheduler.at(arrives, reply, AWAY)
             return
         arrives = max(arrives, self._stopped_until_s)
-        unanswered = UNSURE if isinstance(task, Save | Wipe) else AWAY
+        no_response = UNSURE if isinstance(task, Save | Wipe) else AWAY
         if self._lose and draw() < self._lose:
             if draw() < 0.7:
                 self.scheduler.at(now + draw() * LATE_S, self._run_late, group, task)
-            self.scheduler.at(now + TIMEOUT_S, reply, unanswered)
+            self.scheduler.at(now + TIMEOUT_S, reply, no_response)
         elif arrives > now + TIMEOUT_S:
             self.scheduler.at(arrives, self._run_late, group, task)
-            self.scheduler.at(now + TIMEOUT_S, reply, unanswered)
+            self.scheduler.at(now + TIMEOUT_S, reply, no_response)
         else:
-            self.scheduler.at(arrives, self._answer, node, group, task, reply)
+            self.scheduler.at(arrives, self._respond, node, group, task, reply)
 
     def _run_late(self, group: int, task: Any) -> None:
         """Run a task whose caller has timed out."""
         self.trace.note("store", "late", task)
-        self.memory.carry_out(group, task)
+        self.memory.execute(group, task)
 
-    def _answer(self, node: str, group: int, task: Any, reply: Callable[[Any], None]) -> None:
-        outcome = self.memory.carry_out(group, task)
+    def _respond(self, node: str, group: int, task: Any, reply: Callable[[Any], None]) -> None:
+        outcome = self.memory.execute(group, task)
         self.trace.note("store", node, (group, task, outcome))
         later = self.scheduler.now + 0.0002 + self._random.random() * 0.002
         self.scheduler.at(later, reply, outcome)
@@ -120,7 +120,7 @@ class StoreConnection:
         self._schedule = schedule
         self._ended: deque[tuple[str, int, Any, Any]] = deque()
 
-    def carry_out(self, tasks: Sequence[Submission]) -> None:
+    def execute(self, tasks: Sequence[Submission]) -> None:
         assert self._store is not None, "this run has no external store"
         for plugin, group, task, token in tasks:
             self._store.submit(self._node, group, task, partial(self._end, plugin, group, token))

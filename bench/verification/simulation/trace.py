@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from ....bus.codec import Codec, PeerFrame, Publish
+from ....bus.codec import Codec, PeerFrame, PublishFrame
 from ....bus.frame import Kind, Malformed
 from ....protocols.records import Entry
 from .network import Frame
@@ -17,7 +17,7 @@ from .scheduler import Scheduler
 ITEMS_SHOWN = 3
 """How many items of a sequence are printed."""
 
-KINDS = (Kind.PEER, Kind.ASK, Kind.ANSWER, Kind.TELL, Kind.PUBLISH)
+KINDS = (Kind.PEER, Kind.REQUEST, Kind.RESPONSE, Kind.NOTIFICATION, Kind.PUBLISH)
 
 
 EVENTS_SHOWN = 60
@@ -61,7 +61,7 @@ def _frame(codec: Codec, frame: Any) -> str:
             plugin, _, envelope = codec.decode(frame, 0, KINDS, first_contact=True)
         except Malformed as malformed:
             return f"{len(frame)} bytes: {malformed.reason}"
-    if isinstance(envelope, PeerFrame | Publish):
+    if isinstance(envelope, PeerFrame | PublishFrame):
         return f"{plugin} {_items(envelope.messages)}"
     return f"{plugin} {_value(envelope)}"
 

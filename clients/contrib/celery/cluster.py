@@ -6,7 +6,7 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
-from ....protocols.checking import name_is_good
+from ....protocols.checking import is_valid_name
 from ...cache.cache import Cache
 from ...queues.queue import Queue
 from ...sync import Client
@@ -23,12 +23,12 @@ DIGEST_CHARACTERS = 64
 def stored_name(name: str, prefix: str = "") -> str:
     """Return `prefix + name` if that is a valid name, and otherwise a hashed form of it."""
     whole = prefix + name
-    if name_is_good(whole):
+    if is_valid_name(whole):
         return whole
     # Permissions go by prefix, so keep it unescaped if it fits.
     hashed = valid_name(whole)
     kept = prefix + hashed[-DIGEST_CHARACTERS:]
-    return kept if not hashed.startswith(prefix) and name_is_good(kept) else hashed
+    return kept if not hashed.startswith(prefix) and is_valid_name(kept) else hashed
 
 
 class Cluster:

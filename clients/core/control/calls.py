@@ -227,7 +227,7 @@ class ControlCalls:
             session.waits.pop(call.wait, None)
             undo: Message = Cancel(call.sequence)
             if parked:
-                undo = withdrawal(call.plugin, call.wait, unheard=True)
+                undo = withdrawal(call.plugin, call.wait, outcome_unseen=True)
             self._send_undo(call, undo, now)
         elif call.state == DONE:  # the result raced with the cancellation
             self.undo(call, now)

@@ -6,18 +6,18 @@ import random
 from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
-from ....bus.codec import Answer
-from ....protocols.coordination.messages import FailedLater, Waiting, WokenLater
+from ....bus.codec import ResponseFrame
+from ....protocols.coordination.messages import FailureNotification, Waiting, WakeNotification
 from ....protocols.errors import Code
 from ....protocols.lock.messages import (
-    AbortedLater,
-    GrantedAllLater,
-    GrantedLater,
-    LostLater,
+    AbortNotification,
+    GrantAllNotification,
+    GrantNotification,
     Queued,
+    RevokeNotification,
 )
 from ....protocols.plugin import Cancelled, Failure, Message
-from ....protocols.session.messages import Located, Pulsed, SessionOpened
+from ....protocols.session.messages import KeepAliveResponse, Located, SessionOpened
 from ..calls import AbandonedCalls, Completions
 from ..discovery import Discovery
 from ..nodes import Nodes
@@ -59,7 +59,7 @@ class ControlChannel:
         self._random = source
         self._on_leaders = on_leaders
         self._tick_at = NEVER
-        self._heard_at = LONG_AGO
+        self._last_contact_at = LONG_AGO
         self._suspected = False
 
     def flush(self, now: float) -> None:
@@ -76,10 +76,10 @@ class ControlChannel:
 
     # Responses and notifications
 
-    def on_response(self, endpoint: str, response: Answer[Message], now: float) -> None:
+    def on_response(self, endpoint: str, response: ResponseFrame[Message], now: float) -> None:
         calls, results = self._calls, response.results
         if results and type(results[0]) is not Failure and type(results[0]) is not Located:
-            self._heard_at = now
+            self._last_contact_at = now
             self._suspected = False
         table = calls.session.open if calls.session is not None else {}
         ready = self._completions.ready
@@ -141,7 +141,7 @@ class ControlChannel:
             self._calls.finish(call, failure)
 
     def _on_keepalive(self, endpoint: str, sent: Keepalive, result: Message, now: float) -> None:
-        if isinstance(result, Pulsed):
+        if isinstance(result, KeepAliveResponse):
             nodes = self._nodes
             nodes.learn(result.members)
             nodes.observe_log_time(result.log_time_us, now)
@@ -163,17 +163,17 @@ class ControlChannel:
         session = self._calls.session
         if session is None:
             return
-        if type(message) is GrantedLater or type(message) is WokenLater:
+        if type(message) is GrantNotification or type(message) is WakeNotification:
             self._end_wait(session, message.wait, message.token, now)
-        elif type(message) is GrantedAllLater:
+        elif type(message) is GrantAllNotification:
             self._end_wait(session, message.wait, message.tokens, now)
-        elif type(message) is FailedLater:
+        elif type(message) is FailureNotification:
             self._end_wait(session, message.wait, message.failure, now)
-        elif type(message) is AbortedLater:
+        elif type(message) is AbortNotification:
             # Match by wait, not by owner: the victim may have restarted under the same id.
             for wait in message.waits:
                 self._end_wait(session, wait, message.failure, now)
-        elif type(message) is LostLater:
+        elif type(message) is RevokeNotification:
             self._calls.revoke(session, message.grant)
 
     def _end_wait(self, session: Session, wait: int, outcome: WaitOutcome, now: float) -> None:
@@ -200,8 +200,8 @@ class ControlChannel:
             self._resynchronize(now)
 
     def _redirect(self, endpoint: str, failure: Failure, now: float) -> None:
-        hint = failure.detail[0] if failure.detail else None
-        if endpoint == self._nodes.leader and not self._nodes.redirect(hint):
+        notification = failure.detail[0] if failure.detail else None
+        if endpoint == self._nodes.leader and not self._nodes.redirect(notification):
             self._discovery.start(now)
 
     def _resynchronize(self, now: float) -> None:
@@ -222,7 +222,7 @@ class ControlChannel:
 
     def _tick(self, now: float) -> None:
         """Time out calls, check on the leader, send a keepalive and resend stalled calls."""
-        self._retries.fail_timed_out(self._heard_at, now)
+        self._retries.fail_timed_out(self._last_contact_at, now)
         self._abandoned.sweep()
         if not self._calls.needs_leader():
             self._tick_at = NEVER
@@ -230,8 +230,14 @@ class ControlChannel:
             return
         self._tick_at = now + KEEPALIVE_S
         in_flight, limit = self._calls.in_flight(), now - SUSPECT_S
-        stalled = self._heard_at <= limit and any(call.sent_at <= limit for call in in_flight)
-        if self._nodes.leader is None or stalled or self._sessions.keepalive_at > self._heard_at:
+        stalled = self._last_contact_at <= limit and any(
+            call.sent_at <= limit for call in in_flight
+        )
+        if (
+            self._nodes.leader is None
+            or stalled
+            or self._sessions.keepalive_at > self._last_contact_at
+        ):
             self._suspected = True
             self._discovery.start(now)
         self._calls.park_old_waits()

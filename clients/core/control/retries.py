@@ -75,16 +75,16 @@ class ControlRetries:
         self._scheduled.clear()
         self.timer.reset()
 
-    def fail_timed_out(self, heard_at: float, now: float) -> None:
+    def fail_timed_out(self, last_contact_at: float, now: float) -> None:
         """Fail non-blocking calls after the timeout, or twice that if the leader answers others."""
         nodes = self._outbox.nodes
         limit = now - self._timeout_s
-        oldest = limit if heard_at <= limit else limit - self._timeout_s
+        oldest = limit if last_contact_at <= limit else limit - self._timeout_s
         for call in self._calls.pending():
             if call.waits or call.completed or call.submitted_at > oldest:
                 continue
-            if heard_at <= limit:
-                text = nodes.silence(now - max(call.submitted_at, heard_at), limit)
+            if last_contact_at <= limit:
+                text = nodes.silence(now - max(call.submitted_at, last_contact_at), limit)
             else:
                 text = nodes.ignored(call, f"leader ({nodes.leader})", now)
             if type(call.operation) in RELEASING:

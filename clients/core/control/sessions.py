@@ -14,8 +14,8 @@ from ....protocols.session.messages import (
     GONE,
     GRANTED,
     EndSession,
+    KeepAliveResponse,
     OpenSession,
-    Pulsed,
     SessionOpened,
 )
 from ..discovery import Discovery
@@ -118,7 +118,7 @@ class SessionManager:
     def pop_keepalive(self, sequence: int) -> Keepalive | None:
         return self._keepalives.pop(sequence, None)
 
-    def on_keepalive(self, keepalive: Keepalive, response: Pulsed, now: float) -> bool:
+    def on_keepalive(self, keepalive: Keepalive, response: KeepAliveResponse, now: float) -> bool:
         """Apply a keepalive response. Return whether its session is still the current one."""
         session, calls = keepalive.session, self._calls
         if session is not calls.session:
@@ -130,7 +130,7 @@ class SessionManager:
         if response.kept_alive and keepalive.renews:
             session.renew(keepalive.sent_at, LOST_AFTER)
         failures, tokens = dict(response.failures), dict(response.tokens)
-        polled = zip(keepalive.calls, keepalive.waits, response.news, strict=False)
+        polled = zip(keepalive.calls, keepalive.waits, response.wait_states, strict=False)
         for position, (call, wait, (kind, token)) in enumerate(polled):
             if call.state != WAITING or call.wait != wait or call.session is not session:
                 continue
@@ -140,8 +140,8 @@ class SessionManager:
                 calls.resubmit(call)
             elif kind == FAILED and position in failures:
                 calls.end_wait(call, failures[position], now)
-        grant_news = response.news[len(keepalive.calls) :]
-        for grant, (kind, _) in zip(keepalive.grants, grant_news, strict=False):
+        grant_states = response.wait_states[len(keepalive.calls) :]
+        for grant, (kind, _) in zip(keepalive.grants, grant_states, strict=False):
             if kind != GRANTED and (grant.plugin, grant.number) in session.watched:
                 calls.revoke(session, grant.number)
         return True

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ....bus.codec import Answer
+from ....bus.codec import ResponseFrame
 from ....protocols.plugin import Failure, Message
 from ..calls import AbandonedCalls, Completions
 from ..discovery import PARTITION_COUNT, Discovery
@@ -69,13 +69,13 @@ class PartitionChannel:
         ):
             self._tick_at = now + KEEPALIVE_S
 
-    def on_response(self, endpoint: str, response: Answer[Message], now: float) -> None:
+    def on_response(self, endpoint: str, response: ResponseFrame[Message], now: float) -> None:
         group = self._routes.groups.get(response.group)
         if group is None:
             return
         results = response.results
         if results and type(results[0]) is not Failure:
-            group.heard_at = now
+            group.last_contact_at = now
             group.retry_timer.attempts = 0
         operations, ready = group.open, self._completions.ready
         for sequence, result in zip(response.sequences, results, strict=True):

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Protocol
 
 from ....protocols.errors import Code
-from ....protocols.plugin import Failure, GroupId, Hint, Message, Query, Result
+from ....protocols.plugin import Failure, GroupId, Message, Notification, Query, Result
 from ..discovery import PARTITION_COUNT, Discovery
 from ..outbox import Outbox
 from ..policy import KEEPALIVES_MAX, RETRYABLE
@@ -38,7 +38,7 @@ class ClientPlugin(Protocol):
     ) -> None:
         """Handle the response of the leader of `term`. The core handles retryable failures."""
 
-    def on_notification(self, hint: Hint, now: float) -> None:
+    def on_notification(self, notification: Notification, now: float) -> None:
         """Handle a message pushed by a leader. Notifications can be lost or duplicated."""
 
     def on_leader(self, group: GroupId, term: int, now: float) -> None:
@@ -108,7 +108,7 @@ class PluginHost:
         if query is not None:
             sequence = self._outbox.query_partition(group, plugin.plugin, query)
             remember(self._in_flight, sequence, (plugin, group.term, now), KEEPALIVES_MAX)
-            if group.keepalive_at <= group.heard_at:
+            if group.keepalive_at <= group.last_contact_at:
                 group.keepalive_at = now
 
     def on_response(
@@ -121,7 +121,7 @@ class PluginHost:
         if type(result) is not Failure or result.code not in RETRYABLE:
             plugin.on_keepalive(group.number, term, sent_at, result, now)  # type: ignore[arg-type]
         elif result.code is Code.BUSY:
-            group.heard_at = now
+            group.last_contact_at = now
         else:
             self._routes.redirect(endpoint, group, result, now)
 

@@ -62,7 +62,7 @@ class PartitionRetries:
                 self._schedule(group, call, REDIRECT, now)
             self._routes.redirect(endpoint, group, failure, now)
         else:
-            group.heard_at = now
+            group.last_contact_at = now
             if STORE_FAULT in failure.detail and self._is_timed_out(call, now):
                 failure = Failure(Code.NO_STORE, failure.text)
                 if call.copies > 0 and not call.completed:
@@ -134,7 +134,9 @@ class PartitionRetries:
         """Fail non-blocking calls after the timeout, or twice that if the leader answers others.
         `calls` must be ordered oldest first."""
         limit = now - self._timeout_s
-        oldest = limit if group is None or group.heard_at <= limit else limit - self._timeout_s
+        oldest = (
+            limit if group is None or group.last_contact_at <= limit else limit - self._timeout_s
+        )
         overdue: list[Call] = []
         for call in calls:
             if call.submitted_at > oldest:
@@ -150,8 +152,8 @@ class PartitionRetries:
         nodes = self._outbox.nodes
         if group is None:
             return nodes.silence(now - call.submitted_at, limit, "node sent the partition map")
-        responsive = group.leader and nodes.answered_at.get(group.leader, limit) > limit
-        if group.heard_at <= limit and not responsive:
-            waited = now - max(call.submitted_at, group.heard_at)
+        responsive = group.leader and nodes.responded_at.get(group.leader, limit) > limit
+        if group.last_contact_at <= limit and not responsive:
+            waited = now - max(call.submitted_at, group.last_contact_at)
             return nodes.silence(waited, limit, f"leader of partition {group.number}")
         return nodes.ignored(call, f"leader of partition {group.number} ({group.leader})", now)

@@ -82,7 +82,8 @@ class PartitionMap:
                 group.log_time_at = LONG_AGO
 
     def redirect(self, endpoint: str, group: Partition, failure: Failure, now: float) -> None:
-        """Follow the leader hint of a node that no longer leads, and verify it by discovery."""
+        """Follow the leader notification of a node that no longer leads, and verify it by
+        discovery."""
         if endpoint == group.leader:
             named = self._nodes.endpoint_of(failure.detail[0]) if failure.detail else None
             group.leader = named if named != endpoint else None
@@ -92,6 +93,6 @@ class PartitionMap:
 def is_unresponsive(group: Partition, oldest: Call | None, now: float) -> bool:
     """Return whether the leader has been silent for `SUSPECT_S` while it owes a response."""
     limit = now - SUSPECT_S
-    if group.heard_at < group.keepalive_at <= limit:
+    if group.last_contact_at < group.keepalive_at <= limit:
         return True
-    return oldest is not None and oldest.sent_at <= limit and group.heard_at <= limit
+    return oldest is not None and oldest.sent_at <= limit and group.last_contact_at <= limit

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from ....protocols.plugin import GroupId
-from ....protocols.queue.messages import Attend, Attended, Attending, Delivered
+from ....protocols.queue.messages import ConsumerCredit, CreditUpdated, Delivered, UpdateCredit
 from ..policy import NEVER
 from ..records import remember
 from .automatic import AutomaticSettlements
@@ -79,10 +79,10 @@ class FlowControl:
         groups.pop(0, None)
         return groups
 
-    def keepalive(self, group: GroupId, now: float) -> Attend | None:
+    def keepalive(self, group: GroupId, now: float) -> UpdateCredit | None:
         """Build the credit update for a partition's streams."""
         group_of = self._registry.group_of
-        rows: list[Attending] = []
+        rows: list[ConsumerCredit] = []
         streams: list[Stream] = []
         for stream in self._streams.active():
             if group_of(stream.queue) != group or not self._needs_keepalive(stream, now):
@@ -90,7 +90,7 @@ class FlowControl:
             wanted = credit(stream)
             streams.append(stream)
             rows.append(
-                Attending(
+                ConsumerCredit(
                     stream.queue.name,
                     stream.number,
                     stream.known_token,
@@ -112,7 +112,7 @@ class FlowControl:
             for stream in streams:
                 self._streams.move_to_end(stream)
         remember(self._keepalives, (group, now), streams, KEEPALIVES_MAX)
-        return Attend(tuple(rows))
+        return UpdateCredit(tuple(rows))
 
     def _needs_keepalive(self, stream: Stream, now: float) -> bool:
         queue = stream.queue
@@ -125,10 +125,12 @@ class FlowControl:
             resize_prefetch(stream, now)
         return bool(stream.receivers or stream.prefetch or stream.lingers or stream.allowance)
 
-    def on_keepalive(self, group: GroupId, sent_at: float, result: Attended, now: float) -> None:
+    def on_keepalive(
+        self, group: GroupId, sent_at: float, result: CreditUpdated, now: float
+    ) -> None:
         """Compare the last token that the leader sent on each stream with the last received."""
         streams = self._keepalives.pop((group, sent_at), [])
-        for stream, last_sent in zip(streams, result.told, strict=False):
+        for stream, last_sent in zip(streams, result.last_sent, strict=False):
             if last_sent < 0:
                 self._receivers.discard_prefetched(stream.queue)
                 stream.queue.declared = False
@@ -176,27 +178,27 @@ class FlowControl:
                 stream.allowance = 0
                 self._streams.mark_changed(stream)
 
-    def on_notification(self, hint: Delivered, now: float) -> None:
+    def on_notification(self, notification: Delivered, now: float) -> None:
         """Add delivered messages to their stream's buffer, or release them if it is closed."""
-        stream = self._streams.get(hint.consumer)
-        if hint.deleted:
+        stream = self._streams.get(notification.consumer)
+        if notification.deleted:
             if stream is not None:
                 self._receivers.discard_prefetched(stream.queue)
             return
-        if stream is None or stream.queue.name != hint.queue or not stream.open:
-            queue = self._registry.queue(hint.queue)
-            known_token = self._streams.known_token(hint.consumer)
-            for delivery in hint.deliveries:
+        if stream is None or stream.queue.name != notification.queue or not stream.open:
+            queue = self._registry.queue(notification.queue)
+            known_token = self._streams.known_token(notification.consumer)
+            for delivery in notification.deliveries:
                 if delivery.token > known_token:  # a duplicate's message may still be in use
                     self._automatic.release(Receipt(queue, delivery.id, delivery.token))
             return
-        if hint.after > stream.known_token:
+        if notification.after > stream.known_token:
             stream.resend = True  # an earlier delivery was lost
             self._streams.mark_changed(stream)
             return
         size = 0
         count = 0
-        for delivery in hint.deliveries:
+        for delivery in notification.deliveries:
             if delivery.token > stream.known_token:
                 stream.known_token = delivery.token
                 expires_at = now + delivery.left_us / 1e6

@@ -10,7 +10,7 @@ import heapq
 from collections import deque
 from typing import Any, TypeAlias
 
-from ....protocols.queue.messages import EXTEND, Look, Looked
+from ....protocols.queue.messages import EXTEND, GetStats, QueueStatsList
 from ..policy import LONG_AGO
 from ..records import Call
 from .automatic import AutomaticSettlements
@@ -106,13 +106,13 @@ class LeaseExtender:
     def _read_settings(self, queue: QueueState, renewals: list[Renewal], now: float) -> None:
         def on_response(call: Call) -> None:
             result: Any = call.result
-            if type(result) is Looked and result.queues:
+            if type(result) is QueueStatsList and result.queues:
                 queue.settings = result.queues[0].settings
             del self._reading[queue]
             self._ready.extend(renewals)
 
         self._reading[queue] = None
-        self._registry.send(queue, Look(queue.name, exact=True), on_response, now, waits=True)
+        self._registry.send(queue, GetStats(queue.name, exact=True), on_response, now, waits=True)
 
     def _extend(self, receipt: Receipt, now: float) -> None:
         visibility = _visibility(receipt.queue)

@@ -8,20 +8,20 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ....protocols.plugin import GroupId, Hint, Query, Result
+from ....protocols.plugin import GroupId, Notification, Query, Result
 from ....protocols.queue.messages import (
     ACK,
     DRAINED,
     EXTEND,
-    Attend,
-    Attended,
-    Attending,
-    Came,
+    ConditionMet,
+    ConsumerCredit,
+    CreditUpdated,
     Delivered,
     Put,
     QueueSettings,
     Settle,
     Settlement,
+    UpdateCredit,
 )
 from ...errors import CLOSED, Busy, CoterieError
 from ..core import Core
@@ -94,7 +94,7 @@ class QueueClientPlugin:
         if queue.unsent_puts or queue.blocked or queue.settlements or queue.automatic:
             return None
         if type(request) is PutRequest and request.rows:
-            return Put(queue.name, request.rows, request.whole)
+            return Put(queue.name, request.rows, request.atomic)
         if type(request) is SettleRequest and request.lease and request.lease.queue is queue:
             # The extension schedule must learn of an extend.
             return None if request.row.verb == EXTEND else Settle(queue.name, (request.row,))
@@ -190,18 +190,18 @@ class QueueClientPlugin:
     def on_keepalive(
         self, group: GroupId, term: int, sent_at: float, result: Result, now: float
     ) -> None:
-        if type(result) is Attended:
+        if type(result) is CreditUpdated:
             self._flow.on_keepalive(group, sent_at, result, now)
         elif is_denied(result):
             self._flow.on_denied(group, sent_at)
 
-    def on_notification(self, hint: Hint, now: float) -> None:
-        if type(hint) is Delivered:
-            self._flow.on_notification(hint, now)
+    def on_notification(self, notification: Notification, now: float) -> None:
+        if type(notification) is Delivered:
+            self._flow.on_notification(notification, now)
             if self._closing:
                 self._automatic.close(now)
-        elif type(hint) is Came:
-            self._waits.on_notification(hint)
+        elif type(notification) is ConditionMet:
+            self._waits.on_notification(notification)
 
     def on_leader(self, group: GroupId, term: int, now: float) -> None:
         self._flow.on_leader(group)
@@ -251,11 +251,13 @@ class QueueClientPlugin:
         before the response to the query that follows it.
         """
         name, number, queue = stream.queue.name, stream.number, stream.known_token
-        attend = Attend((Attending(name, number, queue, 0, 0, stream.begun),))
+        update_credit = UpdateCredit((ConsumerCredit(name, number, queue, 0, 0, stream.begun),))
         settle = Settle(name, (Settlement(0, 0, ACK),))
         send = self._registry.send
-        send(stream.queue, attend, lambda call: None, now)
-        send(stream.queue, settle, lambda call: self._after_barrier(stream, attend, now), now)
+        send(stream.queue, update_credit, lambda call: None, now)
+        send(
+            stream.queue, settle, lambda call: self._after_barrier(stream, update_credit, now), now
+        )
 
-    def _after_barrier(self, stream: Stream, attend: Attend, now: float) -> None:
-        self._registry.send(stream.queue, attend, lambda call: None, now)
+    def _after_barrier(self, stream: Stream, update_credit: UpdateCredit, now: float) -> None:
+        self._registry.send(stream.queue, update_credit, lambda call: None, now)

@@ -16,9 +16,9 @@ from ....protocols.queue.messages import (
     BLOCK,
     DROPPING,
     ROOM,
-    Look,
-    Looked,
+    GetStats,
     Put,
+    QueueStatsList,
     Row,
     Stored,
 )
@@ -160,7 +160,7 @@ class Puts:
 
     def _should_linger(self, queue: QueueState, now: float) -> bool:
         unsent_puts = queue.unsent_puts
-        if not unsent_puts or unsent_puts[-1].whole or len(unsent_puts) >= BATCH_ROWS:
+        if not unsent_puts or unsent_puts[-1].atomic or len(unsent_puts) >= BATCH_ROWS:
             return False
         if queue.lingering_since is None:
             queue.lingering_since = now
@@ -211,10 +211,10 @@ class Puts:
                 queue.unsent_puts = unsent_puts[index:]
                 break  # resumed by the next response
             full = size + put.size > BATCH_BYTES or len(batch) >= BATCH_ROWS
-            if batch and (full or put.whole):
+            if batch and (full or put.atomic):
                 self._send(queue, batch, now)
                 batch, size = [], 0
-            if put.whole:
+            if put.atomic:
                 self._send(queue, [put], now)
                 continue
             batch.append(put)
@@ -227,13 +227,13 @@ class Puts:
         for put in batch:
             put.sent = True
             queue.put_bytes += put.size
-        self._in_flight += not batch[0].whole
-        operation = Put(queue.name, rows, batch[0].whole)
+        self._in_flight += not batch[0].atomic
+        operation = Put(queue.name, rows, batch[0].atomic)
         self._registry.send(queue, operation, lambda call: self._on_response(batch, call), now)
 
     def _on_response(self, batch: list[PutRequest], call: Call) -> None:
         queue = batch[0].queue
-        self._in_flight -= not batch[0].whole
+        self._in_flight -= not batch[0].atomic
         queue.put_bytes -= sum([put.size for put in batch])
         if queue.unsent_puts:  # held back by the window
             self._pending[queue.name] = queue
@@ -251,7 +251,7 @@ class Puts:
             self._on_failure(batch, result)
             return
         ids = result.ids
-        if batch[0].whole:
+        if batch[0].atomic:
             self._finish(batch[0], ids)
             return
         for put, number in zip(batch, ids, strict=False):
@@ -317,7 +317,7 @@ class Puts:
                     self._finish(put, failure)
 
         queue.settings_stale, queue.refreshed_at = False, now
-        self._registry.send(queue, Look(queue.name, exact=True), on_response, now)
+        self._registry.send(queue, GetStats(queue.name, exact=True), on_response, now)
 
     def _block(self, queue: QueueState, batch: list[PutRequest], failure: Failure) -> None:
         waiting: list[PutRequest] = []
@@ -343,8 +343,8 @@ class Puts:
         if now - queue.refreshed_at >= SETTINGS_AGE_S:
             queue.settings_stale = False
             queue.refreshed_at = now
-            look = Look(queue.name, exact=True)
-            self._registry.send(queue, look, lambda call: self._on_settings(queue, call), now)
+            query = GetStats(queue.name, exact=True)
+            self._registry.send(queue, query, lambda call: self._on_settings(queue, call), now)
         if queue.blocked and not queue.unblocking:
             first = queue.blocked[0]
             count = len(first.rows)
@@ -353,7 +353,7 @@ class Puts:
 
     def _on_settings(self, queue: QueueState, call: Call) -> None:
         result: Any = call.result
-        if type(result) is Looked and result.queues:
+        if type(result) is QueueStatsList and result.queues:
             queue.settings = result.queues[0].settings
             if queue.settings.on_full != BLOCK:
                 blocked = list(queue.blocked)

@@ -11,7 +11,7 @@ from typing import Any
 
 from ....protocols.errors import Code
 from ....protocols.plugin import Failure
-from ....protocols.queue.messages import BEGIN, Look, Looked
+from ....protocols.queue.messages import BEGIN, GetStats, QueueStatsList
 from ...errors import Busy, CoterieError
 from ..records import Call
 from .automatic import AutomaticSettlements
@@ -217,8 +217,8 @@ class Receivers:
             if self._closed is not None:  # `flush` no longer runs
                 self._finish(receiver, self._closed)
 
-        look = Look(receiver.stream.queue.name, exact=True)
-        self._registry.send(receiver.stream.queue, look, on_response, now)
+        query = GetStats(receiver.stream.queue.name, exact=True)
+        self._registry.send(receiver.stream.queue, query, on_response, now)
 
     def _on_probe(self, receiver: Receiver, result: Any, now: float) -> None:
         """Act on a probe. Even if the queue is empty, a delivery may already be in transit."""
@@ -229,7 +229,7 @@ class Receivers:
         if receiver.completed:
             return
         waits = receiver in receiver.stream.receivers
-        if type(result) is not Looked:
+        if type(result) is not QueueStatsList:
             self._resolve(receiver, result)
         elif any(queue.ready and not queue.paused for queue in result.queues):
             if not waits:

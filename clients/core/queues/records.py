@@ -75,7 +75,7 @@ class QueueRequest(Call, eq=False, kw_only=True):
 
 
 class PutRequest(QueueRequest, eq=False, kw_only=True):
-    """One message to put, or with `whole` an atomic batch.
+    """One message to put, or with `atomic` a batch that is stored whole or not at all.
 
     - `waits`: block while the queue is full, if its policy allows.
     - `sent`: it may have been stored.
@@ -86,7 +86,7 @@ class PutRequest(QueueRequest, eq=False, kw_only=True):
 
     rows: tuple[Row, ...]
     size: int = 0
-    whole: bool = False
+    atomic: bool = False
     sent: bool = False
     blocked: bool = False
     unblocked: bool = False

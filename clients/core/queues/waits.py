@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from ....protocols.plugin import GroupId
-from ....protocols.queue.messages import Await, Awaited, Came
+from ....protocols.queue.messages import ConditionMet, ConditionStatus, WatchCondition
 from ..policy import KEEPALIVE_S, LONG_AGO
 from ..records import Call
 from .records import QueueState, is_denied, is_missing
@@ -20,10 +20,10 @@ from .registry import QueueRegistry
 
 
 class QueueWait(msgspec.Struct, eq=False):
-    """A wait for the condition `what`, next polled `at` that time."""
+    """A wait for a `condition`, next polled `at` that time."""
 
     queue: QueueState
-    what: int
+    condition: int
     size: int
     bytes: int
     callback: Callable[[object], None]
@@ -41,21 +41,23 @@ class QueueWaits:
     def wait(
         self,
         queue: QueueState,
-        what: int,
+        condition: int,
         size: int,
         total: int,
         callback: Callable[[object], None],
     ) -> None:
         """Run `callback` in mid-turn once the condition holds or access is denied. For space,
         `size` and `total` are the number of messages and bytes needed."""
-        found = self._waiting.get((queue.name, what))
+        found = self._waiting.get((queue.name, condition))
         if found is None:
-            self._waiting[queue.name, what] = QueueWait(queue, what, size, total, callback)
+            self._waiting[queue.name, condition] = QueueWait(
+                queue, condition, size, total, callback
+            )
         else:
             found.size, found.bytes = size, total
 
-    def drop(self, queue: QueueState, what: int) -> None:
-        self._waiting.pop((queue.name, what), None)
+    def drop(self, queue: QueueState, condition: int) -> None:
+        self._waiting.pop((queue.name, condition), None)
 
     def flush(self, now: float) -> None:
         for waiting in list(self._waiting.values()):
@@ -64,8 +66,8 @@ class QueueWaits:
                 waiting.at = now + KEEPALIVE_S
                 self._poll(waiting, now)
 
-    def on_notification(self, hint: Came) -> None:
-        waiting = self._waiting.get((hint.queue, hint.what))
+    def on_notification(self, notification: ConditionMet) -> None:
+        waiting = self._waiting.get((notification.queue, notification.condition))
         if waiting is not None:
             waiting.at = LONG_AGO
 
@@ -83,16 +85,16 @@ class QueueWaits:
         self._waiting.clear()
 
     def _poll(self, waiting: QueueWait, now: float) -> None:
-        query = Await(waiting.queue.name, waiting.what, waiting.size, waiting.bytes)
+        query = WatchCondition(waiting.queue.name, waiting.condition, waiting.size, waiting.bytes)
         self._registry.send(
             waiting.queue, query, lambda call: self._on_response(waiting, call), now, waits=True
         )
 
     def _on_response(self, waiting: QueueWait, call: Call) -> None:
         waiting.polling = False
-        key = (waiting.queue.name, waiting.what)
+        key = (waiting.queue.name, waiting.condition)
         result: Any = call.result
-        met = is_missing(result) or (type(result) is Awaited and result.there)
+        met = is_missing(result) or (type(result) is ConditionStatus and result.met)
         if (met or is_denied(result)) and self._waiting.get(key) is waiting:
             del self._waiting[key]
             waiting.callback(result)

@@ -91,7 +91,7 @@ class Overview:
     def __init__(self, cluster: Cluster, node: str, endpoints: Sequence[str], keys: str) -> None:
         self._node, self._endpoints, self._keys = node, endpoints, keys
         self._cluster = cluster
-        self._answering = 0
+        self._responding = 0
         self._thread = ThreadPoolExecutor(1, "dashboard")
         self._observer: Observer | None = None
         self._silent: set[str] = set()
@@ -103,8 +103,8 @@ class Overview:
     async def get(self, query: NoQuery, rights: Rights) -> ClusterOverview:
         """Health, nodes, partitions and recent load."""
         # A failed node must show at once, even while a large cluster's reading is reused.
-        if (answering := await self._cluster.answering()) != self._answering:
-            self._answering = answering
+        if (responding := await self._cluster.responding()) != self._responding:
+            self._responding = responding
             self._shared.expire()
         return await self._shared.get()
 

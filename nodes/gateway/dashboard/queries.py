@@ -38,8 +38,8 @@ def view(target: str) -> Callable[[H], H]:
 
 
 def _declare(target: str, handler: Any) -> Any:
-    hints = get_type_hints(handler)
-    kind = hints["query"]
+    type_hints = get_type_hints(handler)
+    kind = type_hints["query"]
     schema = msgspec.json.schema(kind)["$defs"][kind.__name__]
     parameters = [
         {"name": name, "in": "query", "required": name in schema["required"], "schema": field}
@@ -57,6 +57,6 @@ def _declare(target: str, handler: Any) -> Any:
             check_name(query.name, target.split("/")[2])
         return Response(await handler(resource, query, request.rights))
 
-    route(target, hints["return"], *parameters, errors=[404, 408, 409, 413, 415])(handler)
+    route(target, type_hints["return"], *parameters, errors=[404, 408, 409, 413, 415])(handler)
     handler.route = handler.route._replace(handler=handle)
     return handler

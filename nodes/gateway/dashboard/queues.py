@@ -16,12 +16,12 @@ from ....clients.core.core import Call
 from ....clients.errors import CoterieError, expect
 from ....clients.queues.queue import AsyncQueue
 from ....clients.queues.views import LISTED_MAX, PeekedMessage
-from ....protocols.queue.messages import Look, Looked, Standing
+from ....protocols.queue.messages import GetStats, QueueStats, QueueStatsList
 from ....protocols.users.rules import QUEUE, Rights
 from ..cluster import Cluster
 from ..errors import HttpError
 from ..locks import operation_number
-from ..queues import QueueStats
+from ..queues import QueueStats as QueueStatsBody
 from .listing import Listing, Shared, select
 from .queries import Affected, Limit, Named, view
 
@@ -92,8 +92,8 @@ class MessagePage(msgspec.Struct):
 
 
 class Reading(NamedTuple):
-    queues: dict[str, Standing]
-    before: dict[str, Standing]
+    queues: dict[str, QueueStats]
+    before: dict[str, QueueStats]
     elapsed_s: float
     unavailable: list[int]
 
@@ -122,11 +122,11 @@ class QueueReader:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._last: dict[str, Standing] = {}
+        self._last: dict[str, QueueStats] = {}
         self._at = 0.0
 
     async def read(self) -> tuple[Reading, int]:
-        queues: dict[str, Standing] = {}
+        queues: dict[str, QueueStats] = {}
         tasks = {}
         groups, now = await partitions(self._cluster.driver), monotonic()
         for group in groups:
@@ -139,12 +139,14 @@ class QueueReader:
         self._last, self._at = queues, now
         return reading, len(queues)
 
-    async def _read(self, group: int, into: dict[str, Standing]) -> bool:
+    async def _read(self, group: int, into: dict[str, QueueStats]) -> bool:
         after = ""
         while True:
-            request = self._cluster.driver.request(Call(QUEUE, Look("", after), group=group), True)
+            request = self._cluster.driver.request(
+                Call(QUEUE, GetStats("", after), group=group), True
+            )
             try:
-                found = expect(await asyncio.wait_for(request, PARTITION_S), Looked).queues
+                found = expect(await asyncio.wait_for(request, PARTITION_S), QueueStatsList).queues
             except (CoterieError, TimeoutError):
                 return False
             into.update({queue.queue: queue for queue in found})
@@ -168,10 +170,10 @@ class QueueViews:
         return QueuePage([found.row(name) for name in page], total, found.unavailable)
 
     @view("GET /api/queue")
-    async def one(self, query: Named, rights: Rights) -> QueueStats:
+    async def one(self, query: Named, rights: Rights) -> QueueStatsBody:
         """A queue's statistics and settings."""
         queue = await self._existing(query)
-        return msgspec.convert(await queue.stats(), QueueStats)
+        return msgspec.convert(await queue.stats(), QueueStatsBody)
 
     @view("GET /api/queue/messages")
     async def messages(self, query: MessageQuery, rights: Rights) -> MessagePage:
@@ -181,14 +183,14 @@ class QueueViews:
         return MessagePage([_message(one) for one in found[query.offset : end]], len(found) > end)
 
     @view("POST /api/queue/pause")
-    async def pause(self, query: Named, rights: Rights) -> QueueStats:
+    async def pause(self, query: Named, rights: Rights) -> QueueStatsBody:
         """Stop deliveries."""
         await (await self._existing(query)).pause()
         self._readings.expire()
         return await self.one(query, rights)
 
     @view("POST /api/queue/resume")
-    async def resume(self, query: Named, rights: Rights) -> QueueStats:
+    async def resume(self, query: Named, rights: Rights) -> QueueStatsBody:
         """Resume deliveries."""
         await (await self._existing(query)).resume()
         self._readings.expire()
@@ -211,7 +213,7 @@ class QueueViews:
 
     async def _existing(self, query: Named) -> AsyncQueue:
         queue = self._cluster.queue(query.name)
-        if await queue._standing() is None:
+        if await queue._get_stats() is None:
             raise HttpError(404, "NotFound", f"there is no queue {query.name!r}; check the name")
         return queue
 

@@ -4,7 +4,7 @@ A line is used only while the lease of the term and session that granted it is v
 from when the request was sent. Lost messages are retried under a new number.
 
 There is no I/O here. The driver reports events (`read`, `granted`, `invalidated`), then collects
-messages from `flush` and results from `answered`. Hits bypass the cacher: see `LruCache.hit`.
+messages from `flush` and results from `completed`. Hits bypass the cacher: see `LruCache.hit`.
 """
 
 from __future__ import annotations
@@ -17,25 +17,25 @@ from ...errors import Code
 from ...plugin import Failure, Result
 from ..eviction import CAUSES, FOREVER, Eviction, Lease, Line, LruCache
 from ..messages import (
+    BOUNDED,
     EXCLUSIVE,
-    GLANCE,
     INVALID,
-    LINEAR,
+    LINEARIZABLE,
     SAMPLE,
     SHARED,
     Entry,
     Fill,
-    Grants,
     Invalidate,
+    LineGrants,
+    LineRequests,
     Name,
     Owned,
-    Wants,
     WriteBack,
     Written,
 )
 from ..timing import BOUNDED_S, LEASE_S, TTL_SHARE
 from .dirty import DirtyLines, OwnedLine
-from .fetches import FLIGHTS_MAX, WAITERS_MAX, FetchTable, Flight, Sample, Waiter
+from .fetches import FLIGHTS_MAX, WAITERS_MAX, FetchTable, InFlightFetch, Sample, Waiter
 from .invalidation import Invalidator
 from .lines import LineTable
 
@@ -51,7 +51,7 @@ SCAN_FREELY_MAX, SCAN_PAUSE_S = 500, 20e-6
 scans, so that scanning cannot take all the time."""
 
 ROWS_MAX = 1_000
-"""Fetches and acknowledgements in one `Wants`."""
+"""Fetches and acknowledgements in one `LineRequests`."""
 
 BUSY = Failure(
     Code.BUSY,
@@ -76,7 +76,7 @@ class Cacher:
         self.name = name
         self.number = 0
         """Of the last message sent."""
-        self.answered: list[tuple[Any, Result]] = []
+        self.completed: list[tuple[Any, Result]] = []
         """(reader, `Entry` or `Failure`), for the driver to take."""
         self.leases: dict[int, Lease] = {}
         self.lines = LineTable(clock)
@@ -118,27 +118,27 @@ class Cacher:
     # Reads
 
     def read(self, name: Name, waiter: Any, now: float, *, bounded: bool = False) -> None:
-        """Start or join a fetch for a missed line. The result appears in `answered`."""
+        """Start or join a fetch for a missed line. The result appears in `completed`."""
         self.counts[self.lines.of(name).missed(name)] += 1
-        flight = self.flights.get((name, LINEAR))
+        flight = self.flights.get((name, LINEARIZABLE))
         if flight is None and bounded:
-            flight = self.flights.get((name, GLANCE))
+            flight = self.flights.get((name, BOUNDED))
         if flight is None:
-            flight = self.fetches.start(name, GLANCE if bounded else LINEAR)
+            flight = self.fetches.start(name, BOUNDED if bounded else LINEARIZABLE)
         else:
             self.counts["coalesced"] += 1
         if flight is None or len(flight.waiters) >= WAITERS_MAX:
-            self.answered.append((waiter, BUSY))
+            self.completed.append((waiter, BUSY))
         else:
             flight.waiters.append(Waiter(waiter, self.number + 1, now))
             self._scan_at = min(self._scan_at, now + self._timeout_s)
 
     def cancel(self, name: Name, waiter: Any) -> None:
         """Remove a reader. A fetch that was already sent continues."""
-        for how in (LINEAR, GLANCE):
-            flight = self.flights.get((name, how))
+        for mode in (LINEARIZABLE, BOUNDED):
+            flight = self.flights.get((name, mode))
             if flight is not None:
-                flight.waiters = [one for one in flight.waiters if one.who is not waiter]
+                flight.waiters = [one for one in flight.waiters if one.requester is not waiter]
                 if not flight.first:
                     self.fetches.finish(flight)
 
@@ -188,7 +188,7 @@ class Cacher:
 
     # Messages from homes
 
-    def granted(self, group: int, grants: Grants) -> None:
+    def granted(self, group: int, grants: LineGrants) -> None:
         lease = self._lease(group, grants.term, grants.session)
         sent = self._sent.get(grants.leased) if grants.leased else None
         if lease is not None and sent is not None:
@@ -198,7 +198,7 @@ class Cacher:
             self.invalidator.invalidate(group, (cache, key), floor, acknowledge=True)
         valid = lease is not None and self._clock() < lease.until
         for fill in grants.fills:
-            flight = self.flights.get(((fill.cache, fill.key), fill.how))
+            flight = self.flights.get(((fill.cache, fill.key), fill.mode))
             # A response to a message from before this fetch may be stale.
             if flight is not None and 0 < flight.first <= fill.number:
                 self.counts["fills"] += 1
@@ -208,15 +208,15 @@ class Cacher:
         if lease is not None:
             self._share(grants.shared, lease)
 
-    def _fill(self, flight: Flight, fill: Fill, lease: Lease | None) -> None:
+    def _fill(self, flight: InFlightFetch, fill: Fill, lease: Lease | None) -> None:
         name, sent = flight.name, self._sent.get(fill.number)
         if fill.failure is not None:
-            self._fail(flight, flight.take_answered(fill.number, good=False), fill.failure)
+            self._fail(flight, flight.take_completed(fill.number, good=False), fill.failure)
             return
-        if flight.how == SAMPLE:
+        if flight.mode == SAMPLE:
             self._compare(flight, fill, lease)
             return
-        if flight.how == GLANCE:
+        if flight.mode == BOUNDED:
             good = kept = sent is not None and self._clock() < sent + BOUNDED_S
             lease, state = self._unleased, INVALID
         else:
@@ -229,13 +229,13 @@ class Cacher:
             if self._clock() < until:
                 self.lines.of(name).put(name, line)
         entry = Entry(fill.version, fill.value or b"", state if kept else INVALID)
-        for waiter in flight.take_answered(fill.number, good):
-            self.answered.append((waiter.who, entry))
+        for waiter in flight.take_completed(fill.number, good):
+            self.completed.append((waiter.requester, entry))
         self.fetches.finish(flight)
 
-    def _fail(self, flight: Flight, waiters: list[Waiter], failure: Failure) -> None:
-        if flight.how != SAMPLE:  # Samples have no reader.
-            self.answered += [(waiter.who, failure) for waiter in waiters]
+    def _fail(self, flight: InFlightFetch, waiters: list[Waiter], failure: Failure) -> None:
+        if flight.mode != SAMPLE:  # Samples have no reader.
+            self.completed += [(waiter.requester, failure) for waiter in waiters]
         self.fetches.finish(flight)
 
     def invalidated(self, message: Invalidate) -> None:
@@ -251,7 +251,7 @@ class Cacher:
             if denied and flight.name[0] not in denied:
                 self.fetches.resend(flight)  # It only shared a message with a forbidden cache.
             elif 0 < flight.first <= number:
-                self._fail(flight, flight.take_answered(number, good=False), failure)
+                self._fail(flight, flight.take_completed(number, good=False), failure)
 
     def led(self, group: int) -> None:
         """The group has a new leader: resend its fetches and renew its lease at once."""
@@ -310,11 +310,11 @@ class Cacher:
                             waiter = Waiter(Sample(line), self.number + 1, self._clock())
                             flight.waiters.append(waiter)
 
-    def _compare(self, flight: Flight, fill: Fill, lease: Lease | None) -> None:
+    def _compare(self, flight: InFlightFetch, fill: Fill, lease: Lease | None) -> None:
         """Verify a hit: a line that stayed valid throughout must match the home's version."""
         now = self._clock()
-        for waiter in flight.take_answered(fill.number, good=True):
-            sample = waiter.who
+        for waiter in flight.take_completed(fill.number, good=True):
+            sample = waiter.requester
             line = sample.line
             if sample.void or line.lease is not lease or now >= line.until:
                 continue
@@ -325,22 +325,24 @@ class Cacher:
 
     # The end of a turn
 
-    def flush(self, now: float) -> list[tuple[int, Wants]]:
+    def flush(self, now: float) -> list[tuple[int, LineRequests]]:
         """Return the messages to send now, as (group, message)."""
         if now >= self._sample_at:
             self._take_samples(now)
-        groups: dict[int, list[Flight]] = {group: [] for group in self.invalidator.acks}
+        groups: dict[int, list[InFlightFetch]] = {group: [] for group in self.invalidator.acks}
         if self.fetches.unsent:
             self.fetches.take_unsent(groups)
         for group, lease in self.leases.items():
             if now >= lease.sent_at + RENEW_S and lease.lines > 0 and group not in groups:
                 groups[group] = []
-        wanted: list[tuple[int, Wants]] = []
+        wanted: list[tuple[int, LineRequests]] = []
         for group, flights in groups.items():
-            wanted += self._wants(group, flights, now)
+            wanted += self._line_requests(group, flights, now)
         return wanted
 
-    def _wants(self, group: int, flights: list[Flight], now: float) -> list[tuple[int, Wants]]:
+    def _line_requests(
+        self, group: int, flights: list[InFlightFetch], now: float
+    ) -> list[tuple[int, LineRequests]]:
         acks = self.invalidator.take_acks(group)
         self.counts["acked"] += len(acks)
         capacity = self.lines.capacity()
@@ -359,8 +361,8 @@ class Cacher:
             renew = lease is not None and lease.lines > 0 and now >= lease.sent_at + RENEW_S
             if lease is not None and (renew or part):
                 lease.sent_at = now
-            fetches = tuple((*flight.name, flight.how) for flight in part)
-            wanted.append((group, Wants(number, capacity, renew, fetches, tuple(acked))))
+            fetches = tuple((*flight.name, flight.mode) for flight in part)
+            wanted.append((group, LineRequests(number, capacity, renew, fetches, tuple(acked))))
             if not flights and not acks:
                 return wanted
 
@@ -388,7 +390,7 @@ class Cacher:
                 if not flight.waiters:
                     self._fail(flight, late, flight.cause or SILENT)
                     continue
-                self.answered += [(waiter.who, flight.cause or SILENT) for waiter in late]
+                self.completed += [(waiter.requester, flight.cause or SILENT) for waiter in late]
             retry_at = flight.sent_at + _backoff(flight.tries)
             if flight.first and now >= retry_at:
                 self.fetches.resend(flight)

@@ -11,7 +11,7 @@ from typing import Any
 
 from ...plugin import Failure
 from ..eviction import FOREVER, Line
-from ..messages import LINEAR, SAMPLE, Name
+from ..messages import LINEARIZABLE, SAMPLE, Name
 
 FLIGHTS_MAX = 10_000
 WAITERS_MAX = 10_000
@@ -21,10 +21,10 @@ WAITERS_MAX = 10_000
 class Waiter:
     """A waiting reader. `joined` is the first message number sent after it arrived."""
 
-    __slots__ = ("arrived_at", "joined", "who")
+    __slots__ = ("arrived_at", "joined", "requester")
 
-    def __init__(self, who: Any, joined: int, arrived_at: float) -> None:
-        self.who = who
+    def __init__(self, requester: Any, joined: int, arrived_at: float) -> None:
+        self.requester = requester
         self.joined = joined
         self.arrived_at = arrived_at
 
@@ -39,7 +39,7 @@ class Sample:
         self.void = False
 
 
-class Flight:
+class InFlightFetch:
     """One fetch. `first` is the number of the first message that carried it, 0 while unsent.
 
     A fill must not be cached if it is older than `floor` or answers a number up to `barrier`.
@@ -52,16 +52,16 @@ class Flight:
         "first",
         "floor",
         "group",
-        "how",
+        "mode",
         "name",
         "sent_at",
         "tries",
         "waiters",
     )
 
-    def __init__(self, name: Name, how: int, group: int) -> None:
+    def __init__(self, name: Name, mode: int, group: int) -> None:
         self.name = name
-        self.how = how
+        self.mode = mode
         self.group = group
         self.waiters: list[Waiter] = []
         self.first = 0
@@ -71,15 +71,15 @@ class Flight:
         self.tries = 0
         self.cause: Failure | None = None
 
-    def take_answered(self, number: int, good: bool) -> list[Waiter]:
+    def take_completed(self, number: int, good: bool) -> list[Waiter]:
         """Remove the readers that arrived before message `number`, or all if the fill is `good`."""
         waiters = self.waiters
         if good:
             self.waiters = []
             return waiters
-        answered = [waiter for waiter in waiters if waiter.joined <= number]
+        completed = [waiter for waiter in waiters if waiter.joined <= number]
         self.waiters = [waiter for waiter in waiters if waiter.joined > number]
-        return answered
+        return completed
 
     def take_timed_out(self, now: float, timeout_s: float) -> list[Waiter]:
         waiters = self.waiters  # In arrival order.
@@ -91,24 +91,24 @@ class FetchTable:
     """All fetches by (name, fetch mode), and those among them that are due to be sent."""
 
     def __init__(self, group_of: Callable[[Name], int]) -> None:
-        self.flights: dict[tuple[Name, int], Flight] = {}
-        self.unsent: dict[tuple[Name, int], Flight] = {}
+        self.flights: dict[tuple[Name, int], InFlightFetch] = {}
+        self.unsent: dict[tuple[Name, int], InFlightFetch] = {}
         self._group_of = group_of
 
-    def start(self, name: Name, how: int) -> Flight | None:
+    def start(self, name: Name, mode: int) -> InFlightFetch | None:
         """Add a fetch; None if there are too many."""
         if len(self.flights) >= FLIGHTS_MAX:
             return None
-        flight = Flight(name, how, self._group_of(name))
-        self.flights[name, how] = self.unsent[name, how] = flight
+        flight = InFlightFetch(name, mode, self._group_of(name))
+        self.flights[name, mode] = self.unsent[name, mode] = flight
         return flight
 
-    def resend(self, flight: Flight) -> None:
-        self.unsent[flight.name, flight.how] = flight
+    def resend(self, flight: InFlightFetch) -> None:
+        self.unsent[flight.name, flight.mode] = flight
 
-    def finish(self, flight: Flight) -> None:
+    def finish(self, flight: InFlightFetch) -> None:
         """Remove a fetch, or start it afresh for the readers it could not answer."""
-        key = (flight.name, flight.how)
+        key = (flight.name, flight.mode)
         if flight.waiters:
             flight.first = flight.floor = flight.barrier = flight.tries = 0
             flight.sent_at, flight.cause = -FOREVER, None
@@ -119,16 +119,16 @@ class FetchTable:
 
     def overtake(self, name: Name, floor: int = 0, barrier: int = 0) -> None:
         """Mark fetches already sent as overtaken by an invalidation or an own write."""
-        flight = self.flights.get((name, LINEAR))
+        flight = self.flights.get((name, LINEARIZABLE))
         if flight is not None and flight.first:
             flight.floor = max(flight.floor, floor)
             flight.barrier = barrier or flight.barrier
         sampled = self.flights.get((name, SAMPLE))
         if sampled is not None:
             for waiter in sampled.waiters:
-                waiter.who.void = True
+                waiter.requester.void = True
 
-    def take_unsent(self, groups: dict[int, list[Flight]]) -> None:
+    def take_unsent(self, groups: dict[int, list[InFlightFetch]]) -> None:
         """Move unsent fetches into `groups`, except those whose group is still unknown."""
         unsent, self.unsent = self.unsent, {}
         for key, flight in unsent.items():
@@ -143,6 +143,6 @@ class FetchTable:
         self.unsent.clear()
 
     def check(self) -> None:
-        for (name, how), flight in self.flights.items():
-            assert (flight.name, flight.how) == (name, how)
+        for (name, mode), flight in self.flights.items():
+            assert (flight.name, flight.mode) == (name, mode)
             assert flight.waiters or flight.first, "an unsent fetch has no reader"

@@ -9,7 +9,7 @@ from __future__ import annotations
 from enum import Enum
 
 from ...transitions import Transition
-from ..messages import LINEAR, Name
+from ..messages import LINEARIZABLE, Name
 from .cacher import Cacher
 
 
@@ -66,7 +66,7 @@ def state_of(cacher: Cacher, name: Name) -> HolderState:
         return MI_A
     if name in cacher.writes:
         return IM_A
-    flight = cacher.flights.get((name, LINEAR))
+    flight = cacher.flights.get((name, LINEARIZABLE))
     if flight is not None:
         return IS_DI if flight.floor else IS_D
     lru = cacher.lines.find(name[0])

@@ -29,7 +29,7 @@ class Fetch(msgspec.Struct, frozen=True, gc=False):
     route: Route
     capacity: int
     name: Name
-    how: int
+    mode: int
     number: int
     reply_to: tuple[Request, int] | None = None
     """The request and position of a `GetTtl`."""
@@ -37,7 +37,7 @@ class Fetch(msgspec.Struct, frozen=True, gc=False):
     @property
     def key(self) -> FetchKey:
         """Equal for a fetch and its retries."""
-        return self.cacher, self.name, self.how
+        return self.cacher, self.name, self.mode
 
 
 class Write:

@@ -131,8 +131,8 @@ class Directory:
             held = self.held[name] = {}
         held[holder] = None
         # Any of its requests may have filled it, so only an ack after the latest one counts.
-        asked = holder.rows.get(name, _NOTHING)[0]
-        holder.rows[name] = (max(asked, number), as_of)
+        requested_in = holder.rows.get(name, _NOTHING)[0]
+        holder.rows[name] = (max(requested_in, number), as_of)
         if name not in holder.owes:
             holder.free[name] = None
             holder.free.move_to_end(name)
@@ -174,8 +174,8 @@ class Directory:
 
         It covers neither lines requested later nor lines at or above `floor`.
         """
-        asked, as_of = holder.rows.get(name, _NOTHING)
-        if asked >= number:
+        requested_in, as_of = holder.rows.get(name, _NOTHING)
+        if requested_in >= number:
             return False
         owed = holder.owes.get(name)
         if owed is not None and floor < owed[0]:

@@ -38,7 +38,7 @@ class EmbeddedBackend(Backend):
         self._expire_at = 0.0
 
     def read(self, fetch: Fetch) -> None:
-        row = self._machine.look(fetch.name)
+        row = self._machine.lookup(fetch.name)
         if row is None:
             self._home.fill(fetch)
             return
@@ -55,7 +55,7 @@ class EmbeddedBackend(Backend):
         return len(queries)
 
     def peek(self, name: Name) -> Row | None:
-        return self._machine.look(name)
+        return self._machine.lookup(name)
 
     def write(self, write: Write) -> None:
         self._unproposed.setdefault(write.request, []).append(write)

@@ -32,17 +32,17 @@ from ..messages import (
 )
 from ..store import (
     SAME_END,
-    Keep,
-    Kept,
+    CountKeys,
+    KeyCount,
     Load,
     Loaded,
     Prune,
     Pruned,
+    RowToSave,
     Scan,
     Scanned,
     Stored,
-    Tallied,
-    Tally,
+    StoredValue,
     Wiped,
 )
 from ..table import Row
@@ -113,7 +113,7 @@ class ExternalBackend(Backend):
         self._pruning = False
         self._loading: dict[Name, PendingLoad] = {}
         self._to_load: list[PendingLoad] = []
-        self._to_save: dict[Name, tuple[Write, Result, Keep]] = {}
+        self._to_save: dict[Name, tuple[Write, Result, RowToSave]] = {}
         self._to_wipe: list[PendingClear] = []
 
     @property
@@ -142,7 +142,9 @@ class ExternalBackend(Backend):
 
     def _on_loaded(self, loads: list[PendingLoad], outcome: Any) -> None:
         failure = None if type(outcome) is Loaded else outcome
-        rows: Sequence[Kept | None] = outcome.rows if failure is None else [None] * len(loads)
+        rows: Sequence[StoredValue | None] = (
+            outcome.rows if failure is None else [None] * len(loads)
+        )
         self._to_load[:0] = loads[len(rows) :]  # These did not fit the response.
         for load, row in zip(loads, rows, strict=False):
             if load.write is not None:
@@ -166,13 +168,13 @@ class ExternalBackend(Backend):
         if not self._store.ready:  # It lost data during the read round.
             done(self._store.fault or RESET)
         elif type(query) is Size:
-            self._store.call(Tally(query.cache), done)
+            self._store.call(CountKeys(query.cache), done)
         else:
             count = max(1, min(query.count, READS_MAX))
             self._store.call(Scan(query.cache, after or query.after, count), done)
 
     def _on_queried(self, request: Request, position: int, outcome: Any) -> None:
-        if type(outcome) is Tallied:
+        if type(outcome) is KeyCount:
             self._home.reply(request, position, Sized(outcome.count, outcome.bytes))
         elif type(outcome) is not Scanned:
             self._home.reply(request, position, retry_later(outcome))
@@ -197,7 +199,7 @@ class ExternalBackend(Backend):
         else:
             self._to_load.append(PendingLoad(write.name, write))
 
-    def _resolve(self, write: Write, row: Kept | None, failure: Failure | None) -> None:
+    def _resolve(self, write: Write, row: StoredValue | None, failure: Failure | None) -> None:
         resolved = resolve(write.operation, row)
         if failure is not None and failure.code is not Code.FULL:
             resolved = retry_later(failure)
@@ -227,7 +229,7 @@ class ExternalBackend(Backend):
         else:
             self._to_save[write.name] = (write, result, keep)
 
-    def _on_saved(self, saves: dict[Name, tuple[Write, Result, Keep]], outcome: Any) -> None:
+    def _on_saved(self, saves: dict[Name, tuple[Write, Result, RowToSave]], outcome: Any) -> None:
         if type(outcome) is Stored:
             for name, (write, result, keep) in saves.items():
                 self._store.saved[name] = keep.version

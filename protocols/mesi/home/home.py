@@ -18,22 +18,22 @@ from ...plugin import Failure, GroupId, Port, Request, Result
 from ..machine import CacheMachine
 from ..memory import Memory
 from ..messages import (
-    LINEAR,
+    LINEARIZABLE,
     SAMPLE,
     Add,
-    Attended,
     Cas,
     DecideSettings,
     Entry,
     Fill,
     GetTtl,
-    Grants,
     Increment,
+    LineGrants,
+    LineRequests,
     Name,
+    NearResponse,
     Owned,
     Set,
     Ttl,
-    Wants,
     Written,
 )
 from ..replies import Replies
@@ -58,8 +58,9 @@ TOO_MANY_READS = Failure(
 )
 
 
-class PendingWants:
-    """One cacher's `Wants` since the last read round, merged, and the `requests` they came in."""
+class PendingLineRequests:
+    """One cacher's `LineRequests` since the last read round, merged, and the `requests` they came
+    in."""
 
     __slots__ = ("capacity", "fetches", "number", "requests", "route")
 
@@ -76,7 +77,7 @@ class ReadRound(NamedTuple):
 
     home: Home
     began_at: float
-    wants: dict[str, PendingWants]
+    line_requests: dict[str, PendingLineRequests]
     queries: list[tuple[Request, int]]
     done: Callable[[bool], None] | None = None
 
@@ -108,7 +109,7 @@ class Home:
         self.closed = False
         self.counts = {"fetches": 0}
         self._replies = replies
-        self._wants: dict[str, PendingWants] = {}
+        self._line_requests: dict[str, PendingLineRequests] = {}
         self._queries: list[tuple[Request, int]] = []
         self._unconfirmed_fetches = 0
         self._sweep_at = 0.0
@@ -163,9 +164,9 @@ class Home:
         if self.directory.owners and (cache, key) in self.directory.owners:
             return None
         if self.machine.settings and self.machine.is_volatile(cache):
-            row = self.backend.volatile.look((cache, key), clock)
+            row = self.backend.volatile.lookup((cache, key), clock)
         else:
-            row = self.machine.look((cache, key))
+            row = self.machine.lookup((cache, key))
         if row is not None and row.deadline_us and not self.port.real_time_known(self.group):
             return None
         return ABSENT if row is None else Entry(row.version, row.value)
@@ -174,29 +175,33 @@ class Home:
         """Accept a query. It is answered after a read round."""
         self._queries.append((request, position))
 
-    def want(
-        self, cacher: str, route: Route, wants: Wants, reply_to: tuple[Request, int] | None = None
+    def on_line_requests(
+        self,
+        cacher: str,
+        route: Route,
+        line_requests: LineRequests,
+        reply_to: tuple[Request, int] | None = None,
     ) -> None:
         """Accept a cacher's acknowledgements, fetches and lease renewal."""
-        if wants.acks or not wants.capacity:
-            self.writes.invalidated(self.invalidations.acknowledge(cacher, wants))
-        if not wants.fetches and not wants.renew:
-            if reply_to is not None and not wants.capacity:
-                self._replies.add(*reply_to, Attended(Grants(self.term)))
+        if line_requests.acks or not line_requests.capacity:
+            self.writes.invalidated(self.invalidations.acknowledge(cacher, line_requests))
+        if not line_requests.fetches and not line_requests.renew:
+            if reply_to is not None and not line_requests.capacity:
+                self._replies.add(*reply_to, NearResponse(LineGrants(self.term)))
             return
-        pending = self._wants.get(cacher)
+        pending = self._line_requests.get(cacher)
         if pending is None:
-            pending = self._wants[cacher] = PendingWants(route)
+            pending = self._line_requests[cacher] = PendingLineRequests(route)
         pending.route = route
-        pending.number = max(pending.number, wants.number)
-        pending.capacity = wants.capacity
+        pending.number = max(pending.number, line_requests.number)
+        pending.capacity = line_requests.capacity
         waiting = self._unconfirmed_fetches + self.writes.blocked_fetches
-        if waiting + len(wants.fetches) <= FETCHES_MAX:
-            for cache, key, how in wants.fetches:
-                fetch = ((cache, key), how)
+        if waiting + len(line_requests.fetches) <= FETCHES_MAX:
+            for cache, key, mode in line_requests.fetches:
+                fetch = ((cache, key), mode)
                 if fetch not in pending.fetches:
                     self._unconfirmed_fetches += 1
-                pending.fetches[fetch] = max(pending.fetches.get(fetch, 0), wants.number)
+                pending.fetches[fetch] = max(pending.fetches.get(fetch, 0), line_requests.number)
         if reply_to is not None:
             pending.requests.append(reply_to)
 
@@ -208,12 +213,12 @@ class Home:
         if read.done is not None:
             read.done(True)
         else:
-            self._answer(read)
+            self._serve_round(read)
 
     def refused(self, read: ReadRound, failure: Failure) -> None:
         """Fail everything that waited for the round."""
         requests = list(read.queries)
-        for pending in read.wants.values():
+        for pending in read.line_requests.values():
             self._unconfirmed_fetches -= len(pending.fetches)
             requests += pending.requests
         for request, position in requests:
@@ -222,19 +227,19 @@ class Home:
             read.done(False)
 
     def _take_waiting(self, now: float) -> ReadRound:
-        read = ReadRound(self, now, self._wants, self._queries)
-        self._wants, self._queries = {}, []
+        read = ReadRound(self, now, self._line_requests, self._queries)
+        self._line_requests, self._queries = {}, []
         return read
 
-    def _answer(self, read: ReadRound) -> None:
+    def _serve_round(self, read: ReadRound) -> None:
         now = self.port.clock()
-        for cacher, pending in read.wants.items():
+        for cacher, pending in read.line_requests.items():
             route, capacity = pending.route, pending.capacity
             self._unconfirmed_fetches -= len(pending.fetches)
             self._renew(cacher, route, capacity, pending.number, now)
             self.outbox.to_cacher(cacher, route).requests += pending.requests
-            for (name, how), number in pending.fetches.items():
-                self._start_fetch(Fetch(cacher, route, capacity, name, how, number))
+            for (name, mode), number in pending.fetches.items():
+                self._start_fetch(Fetch(cacher, route, capacity, name, mode, number))
         queries = []
         for request, position in read.queries:
             if type(query := request.operations[position]) is GetTtl:
@@ -261,7 +266,7 @@ class Home:
         reader = f"{request.client}/{request.sequences[position]}"  # A retry replaces its original.
         reply_to = (request, position)
         fetch = Fetch(
-            reader, request.client, capacity=0, name=name, how=SAMPLE, number=0, reply_to=reply_to
+            reader, request.client, capacity=0, name=name, mode=SAMPLE, number=0, reply_to=reply_to
         )
         self._start_fetch(fetch)
 
@@ -363,15 +368,15 @@ class Home:
             self._replies.add(*fetch.reply_to, result)
             return
         self.counts["fetches"] += 1
-        as_of, how = self.backend.latest_version(fetch.name[0]), fetch.how
+        as_of, mode = self.backend.latest_version(fetch.name[0]), fetch.mode
         number = fetch.number
         if failure is not None and isinstance(fetch.route, int):
             number, failure = 0, Failure(Code.NO_STORE, failure.text)  # The near cache retries.
         elif failure is not None:
             failure = retry_later(failure)  # The node's client retries.
-        exclusive = failure is None and how == LINEAR and self._record_reader(fetch, as_of)
+        exclusive = failure is None and mode == LINEARIZABLE and self._record_reader(fetch, as_of)
         self.outbox.to_cacher(fetch.cacher, fetch.route).fills.append(
-            Fill(*fetch.name, how, number, as_of, version, value, ttl_us, exclusive, failure)
+            Fill(*fetch.name, mode, number, as_of, version, value, ttl_us, exclusive, failure)
         )
 
     def written(self, writes: Sequence[Write], results: Sequence[Result]) -> None:
@@ -397,11 +402,11 @@ class Home:
     def refuse_waiting(self, fault: Failure) -> None:
         """Have the reads that wait for the home to serve retried, and tell them the cause."""
         read = self._take_waiting(self.port.now())
-        for cacher, pending in read.wants.items():
+        for cacher, pending in read.line_requests.items():
             self._unconfirmed_fetches -= len(pending.fetches)
             self.outbox.to_cacher(cacher, pending.route).requests += pending.requests
-            for (name, how), number in pending.fetches.items():
-                fetch = Fetch(cacher, pending.route, pending.capacity, name, how, number)
+            for (name, mode), number in pending.fetches.items():
+                fetch = Fetch(cacher, pending.route, pending.capacity, name, mode, number)
                 self.fill(fetch, failure=fault)
         for request, position in read.queries:
             self._replies.add(request, position, retry_later(fault))
@@ -445,9 +450,9 @@ class Home:
                 self._sweep_at = now + SWEEP_S
                 self.directory.end_expired(now)
             self.directory.sweep()
-            if self._wants or self._queries:
+            if self._line_requests or self._queries:
                 if self.port.clock() < self.until:
-                    self._answer(self._take_waiting(now))
+                    self._serve_round(self._take_waiting(now))
                 else:
                     self.port.read(self.group, self._take_waiting(now))
             self.settle()
@@ -472,10 +477,10 @@ class Home:
         self.machine.on_evicted = None
         self.backend.close()
         self.writes.fail_all(LOST)
-        requests = [one for pending in self._wants.values() for one in pending.requests]
+        requests = [one for pending in self._line_requests.values() for one in pending.requests]
         for request, position in [*requests, *self._queries]:
             self._replies.add(request, position, LOST)
-        self._wants.clear()
+        self._line_requests.clear()
         self._queries.clear()
 
     def status(self) -> dict[str, Any]:

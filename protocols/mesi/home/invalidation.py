@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import heapq
 
-from ..messages import Name, Wants
+from ..messages import LineRequests, Name
 from .directory import Directory, Holder
 from .outbox import Outbox
 
@@ -84,7 +84,7 @@ class InvalidationTracker:
             self._directory.owe(holder, name, floor, now)
             self._outbox.to_holder(holder).owed[name] = floor
 
-    def acknowledge(self, cacher: str, wants: Wants) -> list[Name]:
+    def acknowledge(self, cacher: str, line_requests: LineRequests) -> list[Name]:
         """Process a cacher's acknowledgements. Capacity 0 gives up all its lines for good."""
         directory = self._directory
         holder = directory.holders.get(cacher)
@@ -92,16 +92,16 @@ class InvalidationTracker:
             return []
         names = [
             (cache, key)
-            for cache, key, floor in wants.acks
-            if directory.acknowledged(holder, (cache, key), floor, wants.number)
+            for cache, key, floor in line_requests.acks
+            if directory.acknowledged(holder, (cache, key), floor, line_requests.number)
         ]
         self.counts["acknowledged"] += len(names)
-        if not wants.capacity and holder.newest < wants.number:
+        if not line_requests.capacity and holder.newest < line_requests.number:
             directory.end(holder)
             names += holder.owes
         return [n for n in names if self._release(holder, n) and not self._active[n].owing]
 
-    def excuse_writer(self, cacher: str, name: Name, floor: int, number: int) -> bool:
+    def count_write_as_ack(self, cacher: str, name: Name, floor: int, number: int) -> bool:
         """Count a near cache's own write as its acknowledgement. True if one was awaited."""
         holder = self._directory.holders.get(cacher)
         if holder is None:

@@ -8,7 +8,7 @@ from typing import TypeAlias
 import msgspec
 
 from ...plugin import GroupId, Request
-from ..messages import Attended, Fill, Grants, Invalidate, Name
+from ..messages import Fill, Invalidate, LineGrants, Name, NearResponse
 from ..replies import Replies
 from .directory import Directory, Holder, Route
 
@@ -18,7 +18,7 @@ FILLS_BYTES = 512 * 1024
 OWED_MAX = 1_000
 """Invalidations per message."""
 
-Send: TypeAlias = Callable[[GroupId, Route, str, Grants], None]
+Send: TypeAlias = Callable[[GroupId, Route, str, LineGrants], None]
 """Sends to one cacher: (group, route, cacher name, grants)."""
 
 Publish: TypeAlias = Callable[[Invalidate], None]
@@ -26,7 +26,7 @@ Publish: TypeAlias = Callable[[Invalidate], None]
 
 
 class PendingGrants:
-    """The `Grants` being built for one cacher, and the `requests` that they answer."""
+    """The `LineGrants` being built for one cacher, and the `requests` that they answer."""
 
     __slots__ = ("fills", "leased", "owed", "requests", "route", "session", "shared")
 
@@ -39,24 +39,24 @@ class PendingGrants:
         self.shared: list[Name] = []
         self.requests: list[tuple[Request, int]] = []
 
-    def grants(self, term: int) -> list[Grants]:
+    def grants(self, term: int) -> list[LineGrants]:
         """Split into one or more messages that each fit a frame."""
         owed = [(*name, floor) for name, floor in self.owed.items()]
-        first = Grants(term, self.session, self.leased, owed=tuple(owed[:OWED_MAX]))
-        pieces: list[Grants] = []
+        first = LineGrants(term, self.session, self.leased, owed=tuple(owed[:OWED_MAX]))
+        pieces: list[LineGrants] = []
         fills: list[Fill] = []
         size = 0
         for fill in self.fills:
             fills.append(fill)
             size += len(fill.value or b"") + len(fill.key) + len(fill.cache)
             if size > FILLS_BYTES:
-                pieces.append(Grants(term, self.session, fills=tuple(fills)))
+                pieces.append(LineGrants(term, self.session, fills=tuple(fills)))
                 fills, size = [], 0
         shared = tuple(self.shared)
         pieces.insert(0, msgspec.structs.replace(first, fills=tuple(fills), shared=shared))
         for start in range(OWED_MAX, len(owed), OWED_MAX):
             more = tuple(owed[start : start + OWED_MAX])
-            pieces.append(Grants(term, self.session, owed=more))
+            pieces.append(LineGrants(term, self.session, owed=more))
         return pieces
 
 
@@ -119,7 +119,7 @@ class Outbox:
     def _deliver(self, cacher: str, pending: PendingGrants) -> None:
         pieces = pending.grants(self._term)
         for index, (request, position) in enumerate(pending.requests):
-            grants = pieces.pop(0) if not index else Grants(self._term, pending.session)
-            self._replies.add(request, position, Attended(grants))
+            grants = pieces.pop(0) if not index else LineGrants(self._term, pending.session)
+            self._replies.add(request, position, NearResponse(grants))
         for piece in pieces:
             self._send(self._group, pending.route, cacher, piece)

@@ -24,26 +24,26 @@ from ..messages import (
     Take,
     Touch,
 )
-from ..store import SAME_END, Kept
+from ..store import SAME_END, StoredValue
 
 
 def cleared(cache: str) -> Resolve:
     return Resolve(cache, key="", keep=True, value=None, ttl_us=0, kind=CLEARED, done=True)
 
 
-def resolve(operation: Any, row: Kept | None) -> Resolve | Failure:
+def resolve(operation: Any, row: StoredValue | None) -> Resolve | Failure:
     """`row` is the stored value; a `Set` ignores it."""
     kind, cache, key = type(operation), operation.cache, operation.key
     version = row.version if row is not None else 0
 
-    def keeps(
+    def saved(
         value: bytes | None, ttl_us: int = 0, kind: int = WRITTEN, done: bool = True, **more: Any
     ) -> Resolve:
         return Resolve(
             cache, key, keep=True, value=value, ttl_us=ttl_us, kind=kind, done=done, **more
         )
 
-    def refuses(kind: int = WRITTEN, done: bool = False, told: bytes = b"") -> Resolve:
+    def unchanged(kind: int = WRITTEN, done: bool = False, returned: bytes = b"") -> Resolve:
         return Resolve(
             cache,
             key,
@@ -53,30 +53,34 @@ def resolve(operation: Any, row: Kept | None) -> Resolve | Failure:
             kind=kind,
             done=done,
             version=version,
-            told=told,
+            returned=returned,
         )
 
     if kind is Set:
-        return keeps(operation.value, operation.ttl_us)
+        return saved(operation.value, operation.ttl_us)
     if kind is Add:
-        if row is None and operation.tell:
+        if row is None and operation.return_value:
             # In a `Taken`, `done` says whether the key was found.
-            return keeps(operation.value, operation.ttl_us, TAKEN, done=False, told=operation.value)
+            return saved(
+                operation.value, operation.ttl_us, TAKEN, done=False, returned=operation.value
+            )
         if row is None:
-            return keeps(operation.value, operation.ttl_us)
-        if operation.tell:
-            return refuses(TAKEN, done=True, told=row.value)
-        return refuses()
+            return saved(operation.value, operation.ttl_us)
+        if operation.return_value:
+            return unchanged(TAKEN, done=True, returned=row.value)
+        return unchanged()
     if kind is Cas:
-        return keeps(operation.value, operation.ttl_us) if operation.matches(version) else refuses()
+        return (
+            saved(operation.value, operation.ttl_us) if operation.matches(version) else unchanged()
+        )
     if kind is Delete:
-        return keeps(None) if row is not None else refuses()
+        return saved(None) if row is not None else unchanged()
     if kind is Take:
         if row is None:
-            return refuses(TAKEN)
-        return keeps(None, kind=TAKEN, version=version, told=row.value)
+            return unchanged(TAKEN)
+        return saved(None, kind=TAKEN, version=version, returned=row.value)
     if kind is Touch:
-        return keeps(row.value, operation.ttl_us) if row is not None else refuses()
+        return saved(row.value, operation.ttl_us) if row is not None else unchanged()
     assert kind is Increment
     if row is None and operation.must_exist:
         return NO_KEY
@@ -85,6 +89,6 @@ def resolve(operation: Any, row: Kept | None) -> Resolve | Failure:
         return NO_NUMBER
     number += operation.by
     if row is None or row.ttl_us < 0:
-        return keeps(b"%d" % number, operation.ttl_us, INCREMENTED, amount=number)
+        return saved(b"%d" % number, operation.ttl_us, INCREMENTED, amount=number)
     left_us = max(1, row.ttl_us)
-    return keeps(b"%d" % number, SAME_END, INCREMENTED, amount=number, left_us=left_us)
+    return saved(b"%d" % number, SAME_END, INCREMENTED, amount=number, left_us=left_us)

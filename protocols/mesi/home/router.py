@@ -159,7 +159,7 @@ class Router(Backend):
         if type(write.operation) not in (Set, Add, Cas, Increment):
             return True
         (cache, key), value = write.name, getattr(write.operation, "value", b"")
-        row = self._machine.look(write.name)
+        row = self._machine.lookup(write.name)
         more = memory_needed(key, value) if row is None else len(value) - len(row.value)
         share, table = self._machine.share_of(cache), self._machine.tables.get(cache)
         if more <= 0 or (table is not None and 0 < share < table.memory + more):

@@ -13,7 +13,7 @@ from typing import Any, TypeAlias
 from ...plugin import Failure, Request, Result
 from ..messages import DecideSettings, PrepareSettings, Set, Settings
 from ..settings import HAS_KEYS
-from ..store import Tallied, Tally
+from ..store import CountKeys, KeyCount
 from ..table import unpack
 from .backend import Backend, Callback, Host, Write, client_command, internal_command
 from .volatile import VolatileBackend
@@ -85,11 +85,11 @@ class SettingsParticipant:
         elif any(k.cache == step.cache and k.value is not None for k in machine.unsaved.values()):
             self.finished(step, HAS_KEYS)
         else:  # The state machine does not see the keys in an external store.
-            token = Callback(home, partial(self._on_tallied, step, results[0]))
-            self._port.store(home.group, Tally(step.cache), token)
+            token = Callback(home, partial(self._on_key_count, step, results[0]))
+            self._port.store(home.group, CountKeys(step.cache), token)
 
-    def _on_tallied(self, step: Step, vote: Result, outcome: object) -> None:
-        if isinstance(outcome, Tallied):
+    def _on_key_count(self, step: Step, vote: Result, outcome: object) -> None:
+        if isinstance(outcome, KeyCount):
             self.finished(step, HAS_KEYS if outcome.count else vote)
         else:
             self.finished(step, None)

@@ -24,7 +24,19 @@ import msgspec
 from ...errors import Code
 from ...plugin import Failure, Result
 from ..messages import Name, RecordFailover
-from ..store import NEWER, Fenced, Keep, Loaded, Pruned, RaiseFence, Save, Stored, Task, Wipe, Wiped
+from ..store import (
+    NEWER,
+    Fenced,
+    Loaded,
+    Pruned,
+    RaiseFence,
+    RowToSave,
+    Save,
+    Stored,
+    Task,
+    Wipe,
+    Wiped,
+)
 from .backend import RETRY_S, Callback, Host, internal_command
 
 EPOCH_BITS = 32
@@ -76,7 +88,7 @@ class StoreConnection:
         token = Callback(home, partial(self._on_outcome, self._epoch, done))
         home.port.store(home.group, task, token)
 
-    def save(self, rows: list[Keep], done: Callable[[Any], None]) -> None:
+    def save(self, rows: list[RowToSave], done: Callable[[Any], None]) -> None:
         self.call(Save(self.token, tuple(rows), self._assigned), done)
 
     def wipe(self, cache: str, version: int, after: str, done: Callable[[Any], None]) -> None:
@@ -211,10 +223,10 @@ class StoreConnection:
         else:
             self._fail()
 
-    def _replay_clear(self, clear: Keep, after: str) -> None:
+    def _replay_clear(self, clear: RowToSave, after: str) -> None:
         self.wipe(clear.cache, clear.version, after, partial(self._on_wiped, clear))
 
-    def _on_wiped(self, clear: Keep, outcome: Any) -> None:
+    def _on_wiped(self, clear: RowToSave, outcome: Any) -> None:
         if type(outcome) is not Wiped or outcome.run != self.run:
             self._fail()
         elif outcome.after:
@@ -237,7 +249,7 @@ def _needs_new_fence(outcome: Any) -> bool:
     return outcome.code in (Code.STORE_UNSURE, Code.NOT_LEADER) or outcome == NEWER
 
 
-def with_remaining_ttl(keep: Keep, now_us: int) -> Keep:
+def with_remaining_ttl(keep: RowToSave, now_us: int) -> RowToSave:
     """Shorten the TTL to what is left of it. An expired value becomes a deletion."""
     if not keep.deadline_us:
         return keep
@@ -246,10 +258,10 @@ def with_remaining_ttl(keep: Keep, now_us: int) -> Keep:
     return msgspec.structs.replace(keep, ttl_us=keep.deadline_us - now_us)
 
 
-def first_batch(keeps: list[Keep]) -> list[Keep]:
+def first_batch(keeps: list[RowToSave]) -> list[RowToSave]:
     """Return the longest prefix that fits one `Save`."""
     size = 0
-    part: list[Keep] = []
+    part: list[RowToSave] = []
     for keep in keeps[:ROWS_MAX]:
         size += len(keep.value or b"")
         if part and size > SAVE_BYTES:

@@ -80,13 +80,13 @@ class VolatileBackend(Backend):
         window = self._windows.get(client)
         if window is None:
             return None
-        return LATE if sequence < window.done_below else window.answers.get(sequence)
+        return LATE if sequence < window.done_below else window.responses.get(sequence)
 
     # Reads
 
-    def look(self, name: Name, clock: float) -> Row | None:
+    def lookup(self, name: Name, clock: float) -> Row | None:
         """Deadlines are on this node's monotonic clock, since the rows never leave it."""
-        row = self.machine.look(name)
+        row = self.machine.lookup(name)
         if row is None or 0 < row.deadline_us <= clock * 1e6:
             return None
         self.machine.tables[name[0]].mark_used(name[1])
@@ -94,7 +94,7 @@ class VolatileBackend(Backend):
 
     def read(self, fetch: Fetch) -> None:
         clock = self._port.clock()
-        row = self.look(fetch.name, clock)
+        row = self.lookup(fetch.name, clock)
         if row is None:
             self._home.fill(fetch)
         else:
@@ -109,7 +109,7 @@ class VolatileBackend(Backend):
 
     def peek(self, name: Name) -> Row | None:
         clock = self._port.clock()
-        row = self.look(name, clock)
+        row = self.lookup(name, clock)
         if row is None or not row.deadline_us:
             return row
         left_us = row.deadline_us - int(clock * 1e6)
@@ -133,13 +133,13 @@ class VolatileBackend(Backend):
         sequence = request.sequences[position]
         if sequence < window.done_below:
             return LATE
-        result = window.answers.get(sequence)
+        result = window.responses.get(sequence)
         if result is not None:
             return result
         kind = type(operation)
         if not has_stamp(request.not_after_us, self._home.term) and kind not in (Delete, Clear):
             return OTHER_TERM
-        if len(window.answers) >= WINDOW_MAX:
+        if len(window.responses) >= WINDOW_MAX:
             return CROWDED
         self.offset += 1
         self._moment.number = self._port.moment(self._group).number + self.offset
@@ -147,7 +147,7 @@ class VolatileBackend(Backend):
         result = self._change(operation)
         if kind is Delete and type(result) is Written:
             result = Written(result.done, self._moment.number)  # even if the key was absent
-        window.answers[sequence] = result
+        window.responses[sequence] = result
         self._memory.evict()
         return result
 
@@ -201,7 +201,7 @@ class VolatileBackend(Backend):
                 windows.popitem(last=False)
             if len(windows) >= CLIENTS_MAX:
                 return CROWDED
-            window = windows[request.client] = Window(request.client, answers={})
+            window = windows[request.client] = Window(request.client, responses={})
         if request.not_after_us > window.last_not_after_us:
             window.last_not_after_us = request.not_after_us
             windows.move_to_end(request.client)

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from ...errors import Code
 from ...plugin import Failure, GroupId, Port, Request, Result
-from ..messages import GLANCE, Cas, Name
+from ..messages import BOUNDED, Cas, Name
 from .backend import Fetch, FetchKey, Write
 from .directory import Directory, Owner
 from .invalidation import Invalidation, InvalidationTracker
@@ -136,7 +136,7 @@ class WriteScheduler:
         if self._directory.owners:
             self._recall(fetch.name)
         batch = self.batches.get(fetch.name) or self.batches.get((fetch.name[0], ""))
-        if batch is None or (fetch.how == GLANCE and not batch.dirty):
+        if batch is None or (fetch.mode == BOUNDED and not batch.dirty):
             self._backend.read(fetch)
         else:
             key = fetch.key
@@ -263,7 +263,9 @@ class WriteScheduler:
         number = getattr(write.operation, "number", 0)
         if number:
             writer = str(write.request.client)
-            if self._invalidations.excuse_writer(writer, batch.name, self._floor(batch), number):
+            if self._invalidations.count_write_as_ack(
+                writer, batch.name, self._floor(batch), number
+            ):
                 self._changed.append(batch)
         if batch.invalidation is not None:
             self._backend.write(write)

@@ -27,7 +27,7 @@ def parse(monkeypatch):
     seen = []
 
     class Run:
-        def __init__(self, options, tell):
+        def __init__(self, options, notify):
             seen.append(options)
 
         def go(self):

@@ -85,10 +85,10 @@ def test_the_fuzzer_detects_data_that_was_never_written(targets: dict[str, Targe
 def test_a_request_from_client_0_is_malformed() -> None:
     """Found by fuzzing: as the leader's own command it passed every check of sessions."""
     requests: Any = TARGETS["request"](random.Random(1))
-    asked = Request("coordination", 0, requests._session, 0, 0, 0, [1], [SetEvent("e")])
-    requests.engine.ask(asked)
-    (answer,) = [results for request, results in requests.turn(0.01) if request is asked]
-    assert answer[0].code is Code.MALFORMED
+    requested = Request("coordination", 0, requests._session, 0, 0, 0, [1], [SetEvent("e")])
+    requests.engine.on_request(requested)
+    (response,) = [results for request, results in requests.turn(0.01) if request is requested]
+    assert response[0].code is Code.MALFORMED
     requests.engine.check()
 
 

@@ -37,13 +37,13 @@ def passes(verdict: Verdict) -> bool:
 
 
 def test_a_later_line_takes_the_place_of_an_earlier_one() -> None:
-    asked = op("a", 1, NEVER, "set", value=1)
-    done = msgspec.structs.replace(asked, returned=5, outcome="done", result=7)
+    requested = op("a", 1, NEVER, "set", value=1)
+    done = msgspec.structs.replace(requested, returned=5, outcome="done", result=7)
     other = op("b", 0, 9, "get", seen("x"))
-    lines = [encode(asked), encode(other), encode(done)]
+    lines = [encode(requested), encode(other), encode(done)]
     assert decode(lines) == [other, done]
-    assert decode(lines[:2]) == [other, asked]
-    assert decode([*lines[:2], lines[2][:-5]]) == [other, asked]  # killed while it wrote
+    assert decode(lines[:2]) == [other, requested]
+    assert decode([*lines[:2], lines[2][:-5]]) == [other, requested]  # killed while it wrote
 
 
 @pytest.mark.parametrize(
@@ -196,9 +196,9 @@ def test_an_altered_result_is_caught_when_no_order_gives_it(
 ) -> None:
     """The oracle tries every order by hand, on another object than the model."""
     records = without_versions([r for r in records if r.action != "cas"])
-    answered = [place for place, record in enumerate(records) if record.outcome == "done"]
-    if answered:
-        place = data.draw(st.sampled_from(answered))
+    responded = [place for place, record in enumerate(records) if record.outcome == "done"]
+    if responded:
+        place = data.draw(st.sampled_from(responded))
         record = records[place]
         other: Any = {
             "get": st.one_of(st.none(), st.integers(1, 6).map(seen)),

@@ -26,8 +26,8 @@ def refused(body: str, invoked: int, returned: int) -> Record:
 def got(
     body: str, invoked: int, returned: int, token: int, deliveries: int = 1, id: Any = None
 ) -> Record:
-    told = {"body": body, "token": token, "deliveries": deliveries}
-    return op("c", invoked, returned, "get", told if id is None else {**told, "id": id})
+    reported = {"body": body, "token": token, "deliveries": deliveries}
+    return op("c", invoked, returned, "get", reported if id is None else {**reported, "id": id})
 
 
 def ack(body: str, token: int, invoked: int, returned: int | None, **more: Any) -> Record:

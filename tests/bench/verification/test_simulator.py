@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from coterie.__main__ import cli
 from coterie.bench.verification.simulation import command
 from coterie.bench.verification.simulation.checkers.counter import CounterChecker
-from coterie.bench.verification.simulation.checkers.locks import Belief, LockChecker
+from coterie.bench.verification.simulation.checkers.locks import Hold, LockChecker
 from coterie.bench.verification.simulation.disk import SECTOR, SimulatedDisk
 from coterie.bench.verification.simulation.mix import Deployment
 from coterie.bench.verification.simulation.network import LATE_S, Conditions, Network
@@ -117,36 +117,38 @@ def deliveries(
     conditions: Conditions, cut: tuple[str, str] | None = None
 ) -> list[tuple[float, Any]]:
     """When 200 frames from "a" to "b", one each millisecond, come."""
-    came: list[tuple[float, Any]] = []
+    arrived: list[tuple[float, Any]] = []
 
     def at(time: float, action: Any, *arguments: Any) -> None:
-        came.append((time, arguments[-1]))
+        arrived.append((time, arguments[-1]))
 
     network = Network(random.Random(1), conditions, at, lambda *_: None, 10.0, ("a", "b"))
     if cut is not None:
         network.cut(*cut, until=0.1)
     for number in range(200):
         network.send(number / 1000, "a", "b", number)
-    return came
+    return arrived
 
 
 def test_a_good_network_loses_nothing_and_keeps_the_order() -> None:
-    came = sorted(deliveries(Conditions(jitter_s=0.01)), key=lambda each: each[0])
-    assert [frame for _, frame in came] == list(range(200))
+    arrived = sorted(deliveries(Conditions(jitter_s=0.01)), key=lambda each: each[0])
+    assert [frame for _, frame in arrived] == list(range(200))
 
 
 def test_a_bad_network_loses_doubles_and_reorders() -> None:
-    came = [frame for _, frame in sorted(deliveries(Conditions(lose=0.1, double=0.1, reorder=0.1)))]
-    assert set(came) < set(range(200))
-    assert len(came) > len(set(came))
-    assert came != sorted(came)
+    arrived = [
+        frame for _, frame in sorted(deliveries(Conditions(lose=0.1, double=0.1, reorder=0.1)))
+    ]
+    assert set(arrived) < set(range(200))
+    assert len(arrived) > len(set(arrived))
+    assert arrived != sorted(arrived)
 
 
 def test_a_late_copy_comes_long_after() -> None:
-    came = deliveries(Conditions(late=0.5))
-    late = [(time, frame) for time, frame in came if time > frame / 1000 + LATE_S]
+    arrived = deliveries(Conditions(late=0.5))
+    late = [(time, frame) for time, frame in arrived if time > frame / 1000 + LATE_S]
     assert len(late) > 50
-    assert len(came) == 200 + len(late)
+    assert len(arrived) == 200 + len(late)
 
 
 def test_a_cut_is_one_way_and_ends() -> None:
@@ -155,25 +157,32 @@ def test_a_cut_is_one_way_and_ends() -> None:
 
 
 def test_a_stall_delays_a_clients_frames_and_keeps_their_order() -> None:
-    came = []
+    arrived = []
     network = Network(
-        random.Random(1), Conditions(stall=0.1), lambda *event: came.append(event), None, 10.0, "a"
+        random.Random(1),
+        Conditions(stall=0.1),
+        lambda *event: arrived.append(event),
+        None,
+        10.0,
+        "a",
     )
     for number in range(200):
         network.send(number / 100, "client", "a", number)
-    assert [event[-1] for event in sorted(came, key=lambda event: event[0])] == list(range(200))
-    assert max(event[0] - event[-1] / 100 for event in came) > 0.1
+    assert [event[-1] for event in sorted(arrived, key=lambda event: event[0])] == list(range(200))
+    assert max(event[0] - event[-1] / 100 for event in arrived) > 0.1
     assert not network.disturbed_s
 
 
 def test_link_delay_outlasts_the_repair_of_faults() -> None:
-    came = []
-    network = Network(random.Random(1), Conditions(), lambda *e: came.append(e[0]), None, 9.0, "ab")
+    arrived = []
+    network = Network(
+        random.Random(1), Conditions(), lambda *e: arrived.append(e[0]), None, 9.0, "ab"
+    )
     network.node_delay_s, network.client_delay_s = 0.075, 0.03
     network.heal()
     network.send(0.0, "a", "b", 0)
     network.send(0.0, "a", "client", 0)
-    assert came == pytest.approx([0.075, 0.03], abs=0.001)
+    assert arrived == pytest.approx([0.075, 0.03], abs=0.001)
 
 
 def test_seeds_combine_the_features() -> None:
@@ -194,8 +203,8 @@ def test_choosing_the_groups_fixes_the_deployment() -> None:
         assert Scenario(seed, Options(users=True)).deployment.users
 
 
-def belief(client: Any, token: int, shared: bool = False) -> Belief:
-    return Belief(client, "lock", shared, token, None)
+def belief(client: Any, token: int, shared: bool = False) -> Hold:
+    return Hold(client, "lock", shared, token, None)
 
 
 def test_two_holders_are_detected() -> None:

@@ -146,20 +146,20 @@ def foreign() -> Iterator[zmq.Context[Any]]:
     yield new_context()
 
 
-async def answers(caller: Caller, endpoint: str, frame: bytes = b"are you there?") -> None:
+async def responds(caller: Caller, endpoint: str, frame: bytes = b"are you there?") -> None:
     """Wait until an endpoint echoes a frame sent now (repeated, as clients do)."""
     before = len(caller.received)
     loop = asyncio.get_running_loop()
     sent_at = -1.0
 
-    def answered() -> bool:
+    def responded() -> bool:
         nonlocal sent_at
         if loop.time() > sent_at + 0.5:
             sent_at = loop.time()
             caller.sockets.send(endpoint, frame)
         return (endpoint, frame) in caller.received[before:]
 
-    await eventually(answered, f"an answer from {endpoint}")
+    await eventually(responded, f"an answer from {endpoint}")
 
 
 def test_first_frame_needs_no_retry() -> None:
@@ -190,11 +190,11 @@ def test_peers_send_and_publish() -> None:
             await eventually(lambda: one.sockets.send_peer("two", b"hello"), "a connection")
             await eventually(lambda: b"hello" in two.from_peers, "the frame")
 
-            def heard() -> bool:
+            def received() -> bool:
                 two.sockets.publish(b"topic", b"news")
                 return (b"topic", b"news") in one.published
 
-            await eventually(heard, "a subscription")
+            await eventually(received, "a subscription")
             assert not one.sockets.send_peer("three", b"x")
             one.sockets.disconnect_peer("two")
             one.sockets.disconnect_peer("two")
@@ -204,7 +204,7 @@ def test_peers_send_and_publish() -> None:
     run(test)
 
 
-def test_a_peer_whose_endpoints_are_none_is_one_that_does_not_answer() -> None:
+def test_a_peer_whose_endpoints_are_none_is_one_that_does_not_respond() -> None:
     """They stand in the configuration of the cluster: to fail would end every node."""
 
     async def test() -> None:
@@ -248,7 +248,7 @@ def test_nothing_hangs_in_ten_thousand_frames_both_ways() -> None:
         async with closing(caller, one, two):
             endpoint = one.sockets.clients_endpoint
             caller.sockets.connect(endpoint)
-            await answers(caller, endpoint)
+            await responds(caller, endpoint)
             caller.received.clear()
             for a, b, name in ((one, two, "two"), (two, one, "one")):
                 a.sockets.connect_peer(name, b.sockets.peers_endpoint, b.sockets.publish_endpoint)
@@ -269,7 +269,7 @@ def test_nothing_hangs_in_ten_thousand_frames_both_ways() -> None:
     run(test)
 
 
-def test_a_callers_own_sends_do_not_hide_an_answer() -> None:
+def test_a_callers_own_sends_do_not_hide_a_response() -> None:
     """The answer comes while the client only sends: the send eats the edge of the descriptor."""
 
     async def test() -> None:
@@ -277,13 +277,13 @@ def test_a_callers_own_sends_do_not_hide_an_answer() -> None:
         async with closing(caller, node):
             endpoint = node.sockets.clients_endpoint
             caller.sockets.connect(endpoint)
-            await answers(caller, endpoint)
+            await responds(caller, endpoint)
             for number in range(200):
                 before = len(caller.received)
                 caller.sockets.send(endpoint, b"ask")
                 link = caller.sockets._links[endpoint]
-                while not link.look():  # by this look the edge is gone
-                    if node.sockets._client_router.look():
+                while not link.poll():  # by this look the edge is gone
+                    if node.sockets._client_router.poll():
                         node.turn()
                 caller.sockets.send(endpoint, b"more")
                 await eventually(lambda n=before: len(caller.received) >= n + 2, f"answer {number}")  # type: ignore[misc]
@@ -292,14 +292,15 @@ def test_a_callers_own_sends_do_not_hide_an_answer() -> None:
 
 
 def test_a_nodes_own_sends_do_not_hide_a_request() -> None:
-    """The request is there, its edge not yet seen by the loop, and a hint to the client eats it."""
+    """The request is there, its edge not yet seen by the loop, and a notification to the client
+    eats it."""
 
     async def test() -> None:
         node, caller = Node(), Caller()
         async with closing(caller, node):
             endpoint = node.sockets.clients_endpoint
             caller.sockets.connect(endpoint)
-            await answers(caller, endpoint)
+            await responds(caller, endpoint)
             (route,) = node.routes
             await settled(node)
             descriptor = int(node.sockets._client_router.raw.get(zmq.FD))
@@ -333,7 +334,7 @@ def test_oversize_frame_closes_only_its_sender(foreign: zmq.Context[Any]) -> Non
         async with closing(caller, node):
             endpoint = node.sockets.clients_endpoint
             caller.sockets.connect(endpoint)
-            await answers(caller, endpoint)
+            await responds(caller, endpoint)
             big = foreign.socket(zmq.DEALER)
             big.linger = 0
             monitor = big.get_monitor_socket(zmq.EVENT_DISCONNECTED)
@@ -341,7 +342,7 @@ def test_oversize_frame_closes_only_its_sender(foreign: zmq.Context[Any]) -> Non
             big.send(b"x" * (CLIENT_FRAME_BYTES + 1))
             await eventually(lambda: bool(monitor.poll(0)), "the sender disconnected")
             big.disable_monitor()
-            await answers(caller, endpoint, b"x" * CLIENT_FRAME_BYTES)
+            await responds(caller, endpoint, b"x" * CLIENT_FRAME_BYTES)
             assert not any(len(frame) > CLIENT_FRAME_BYTES for _, frame in caller.received)
 
     run(test)
@@ -377,14 +378,14 @@ def test_raw_garbage_disturbs_nobody() -> None:
         async with closing(caller, node):
             endpoint = node.sockets.clients_endpoint
             caller.sockets.connect(endpoint)
-            await answers(caller, endpoint)
+            await responds(caller, endpoint)
             bound = (endpoint, node.sockets.peers_endpoint, node.sockets.publish_endpoint)
             for junk in (b"GET / HTTP/1.1\r\n\r\n", os.urandom(1 << 16), b"\xff" + b"\0" * 8):
                 for target in bound:
                     with socket.create_connection(("127.0.0.1", port(target))) as raw:
                         with suppress(OSError):  # it may hang up at once
                             raw.sendall(junk)
-                        await answers(caller, endpoint)
+                        await responds(caller, endpoint)
             # random bytes may pass for the first ZMTP, which had no greeting: the header drops them
             assert {frame for _, frame in caller.received} == {b"are you there?"}
 
@@ -407,24 +408,24 @@ def test_a_hundred_thousand_parts_disturb_nobody(foreign: zmq.Context[Any]) -> N
         async with closing(caller, node):
             endpoint = node.sockets.clients_endpoint
             caller.sockets.connect(endpoint)
-            await answers(caller, endpoint)
+            await responds(caller, endpoint)
             junk = foreign.socket(zmq.DEALER)
             junk.linger = 0
             junk.connect(endpoint)
             for _ in range(100_000):
                 junk.send(b"part", zmq.SNDMORE)
             junk.send(b"end")
-            await answers(caller, endpoint)
+            await responds(caller, endpoint)
             counters = node.sockets.counters
             dropped = 100_001 - MESSAGE_FRAMES_MAX
             await eventually(lambda: counters["too_many_frames"] == dropped, "the rest is dropped")
             junk.send(b"")
             await eventually(lambda: counters["empty"] == 1, "the count")
             junk.send(b"reformed")
-            heard = MESSAGE_FRAMES_MAX + 1
-            await eventually(lambda: max(node.routes.values()) == heard, "in step again")
+            received = MESSAGE_FRAMES_MAX + 1
+            await eventually(lambda: max(node.routes.values()) == received, "in step again")
             assert len(node.routes) == 2
-            await answers(caller, endpoint)
+            await responds(caller, endpoint)
 
     run(test)
 
@@ -448,17 +449,17 @@ def test_endless_parts_disturb_nobody() -> None:
         async with closing(caller, node):
             endpoint = node.sockets.clients_endpoint
             caller.sockets.connect(endpoint)
-            await answers(caller, endpoint)
+            await responds(caller, endpoint)
             with zmtp_connection(endpoint) as raw:
                 raw.sendall(b"\x00\x05hello")
                 await eventually(lambda: len(node.routes) == 2, "the handwritten peer heard")
                 raw.sendall(b"\x01\x04part" * 100_000)
-                await answers(caller, endpoint)
+                await responds(caller, endpoint)
                 raw.sendall(b"\x00\x03end")
                 counters, dropped = node.sockets.counters, 100_001 - MESSAGE_FRAMES_MAX
                 await eventually(lambda: counters["too_many_frames"] == dropped, "all taken")
                 raw.sendall(b"\x01\x04part" * 1000)
-            await answers(caller, endpoint)  # it left in the middle of a message
+            await responds(caller, endpoint)  # it left in the middle of a message
             assert len(node.routes) == 2
 
     run(test)
@@ -481,12 +482,12 @@ def test_junk_for_peers_and_subscribers_is_dropped(foreign: zmq.Context[Any]) ->
                 lambda: node.sockets.counters["unsolicited"] == 1000, "the junk dropped"
             )
 
-            def heard() -> bool:
+            def received() -> bool:
                 for parts in ([b"alone"], [b"t", b"x", b"y"], [b"t", b""], [b"t", b"good"]):
                     publisher.send_multipart(parts)
                 return len(node.published) > 3
 
-            await eventually(heard, "the good one")
+            await eventually(received, "the good one")
             assert set(node.published) == {(b"t", b"x"), (b"t", b"y"), (b"t", b"good")}
             assert node.sockets.counters["empty"]
 
@@ -504,7 +505,7 @@ def test_both_sides_find_a_restarted_node_again() -> None:
             )
             caller.sockets.connect(endpoints[0])
             other.sockets.connect_peer("node", endpoints[1], endpoints[2])
-            await answers(caller, endpoints[0])
+            await responds(caller, endpoints[0])
             await eventually(lambda: other.sockets.send_peer("node", b"before"), "a connection")
             await eventually(lambda: b"before" in node.from_peers, "the frame before")
             node.close()
@@ -572,7 +573,7 @@ def test_a_peer_that_was_down_for_long_is_reached_within_its_restart_grace(monke
     assert max(delays) + 2 * settings.election_timeout_max_s < settings.restart_grace_s
 
 
-def test_a_node_may_go_while_its_answers_are_half_read() -> None:
+def test_a_node_may_go_while_its_responses_are_half_read() -> None:
     async def test() -> None:
         node, caller = Node(), SlowCaller()
         async with closing(caller, node):
@@ -625,12 +626,12 @@ def test_subscriptions_made_while_a_node_was_down_take_effect() -> None:
                 caller.sockets.listen({endpoint: None}, topics)
             node = Node(publish=endpoint)
 
-            def heard() -> bool:
+            def received() -> bool:
                 node.sockets.publish(b"new 999", b"news")
                 return (b"new 999", b"news") in caller.sockets.receive_published(TURN)
 
             async with closing(node):
-                await eventually(heard, "the last topic")
+                await eventually(received, "the last topic")
 
     run(test)
 
@@ -651,7 +652,7 @@ def test_a_client_may_go_while_the_node_has_no_room_for_its_frames() -> None:
                 await asyncio.wait_for(reader.read(), DEADLINE_S)
             node.turn()
             caller.sockets.connect(endpoint)
-            await answers(caller, endpoint)
+            await responds(caller, endpoint)
 
     run(test)
 
@@ -683,7 +684,7 @@ def test_client_that_has_gone_is_counted() -> None:
         node, caller = Node(), Caller()
         async with closing(node):
             caller.sockets.connect(node.sockets.clients_endpoint)
-            await answers(caller, node.sockets.clients_endpoint)
+            await responds(caller, node.sockets.clients_endpoint)
             (route,) = node.routes
             caller.close()
             await eventually(lambda: not node.sockets.send_client(route, b"x"), "the client gone")
@@ -715,7 +716,7 @@ def test_client_that_does_not_read_loses_frames_and_harms_nobody(
             await eventually(full, "its queue full")
             assert node.sockets.counters["send_full"] == 1
             caller.sockets.connect(endpoint)
-            await answers(caller, endpoint)
+            await responds(caller, endpoint)
 
     run(test)
 
@@ -725,7 +726,7 @@ def test_close_sends_the_last_frames() -> None:
         node, caller = Node(), Caller()
         async with closing(node):
             caller.sockets.connect(node.sockets.clients_endpoint)
-            await answers(caller, node.sockets.clients_endpoint)
+            await responds(caller, node.sockets.clients_endpoint)
             before = sum(node.routes.values())
             node.echo = False
             for _ in range(20):
@@ -764,7 +765,7 @@ def test_a_client_reaches_a_node_over_ipv6() -> None:
         node, caller = Node(clients="tcp://[::1]:*"), Caller()
         async with closing(caller, node):
             caller.sockets.connect(node.sockets.clients_endpoint)
-            await answers(caller, node.sockets.clients_endpoint)
+            await responds(caller, node.sockets.clients_endpoint)
 
     run(test)
 
@@ -781,7 +782,7 @@ def test_context_ended_too_early_is_no_exception_in_the_loop() -> None:
         node, caller = Node(), Caller()
         async with closing(node):
             caller.sockets.connect(node.sockets.clients_endpoint)
-            await answers(caller, node.sockets.clients_endpoint)
+            await responds(caller, node.sockets.clients_endpoint)
             caller.sockets._links[node.sockets.clients_endpoint].raw.close(0)
             assert not caller.sockets.send(node.sockets.clients_endpoint, b"x")
             assert caller.sockets.receive(1) == []

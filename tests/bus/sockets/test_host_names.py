@@ -81,7 +81,7 @@ def test_a_command_waits_for_its_first_address(hosts):
     hosts["late.test"] = ["127.0.0.1"]
     with NodeProbe() as probe, socket.create_server(("127.0.0.1", 0)) as server:
         late = f"tcp://late.test:{server.getsockname()[1]}"
-        probe.ask(["tcp://slow.test:1", late], Locate(), timeout_s=0.01)
+        probe.request(["tcp://slow.test:1", late], Locate(), timeout_s=0.01)
         assert resolver.addresses(late)
 
 

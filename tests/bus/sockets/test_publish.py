@@ -45,17 +45,17 @@ class Crier(Replicated):
     messages = (Cry,)
 
     def __init__(self) -> None:
-        self.heard: list[tuple[str, str]] = []
+        self.received: list[tuple[str, str]] = []
 
     def machine(self, group: int) -> None:
         return None
 
     def on_message(self, sender: str, message: Message) -> None:
         assert isinstance(message, Cry)
-        self.heard.append((sender, message.text))
+        self.received.append((sender, message.text))
 
     def but_hellos(self) -> list[str]:
-        return [text for _, text in self.heard if "hello" not in text]
+        return [text for _, text in self.received if "hello" not in text]
 
 
 class Node:
@@ -154,15 +154,15 @@ class Listener:
     def __init__(self, node: Node, topics: list[bytes]) -> None:
         self.context = new_context()
         self.sockets = ClientSockets(self.context, asyncio.get_running_loop(), self.receive)
-        self.heard: list[tuple[str, str]] = []
+        self.received: list[tuple[str, str]] = []
         self.reads = True
         self.core = Core([], codec_for([Crier()]), random.Random(1))
         self.core.nodes.cluster = node.cluster
-        self.core.subscriptions.listen("crier", self.hear)
-        self.want(topics)
+        self.core.subscriptions.listen("crier", self.on_published)
+        self.subscribe(topics)
         self.follow(node.sockets.publish_endpoint)
 
-    def want(self, topics: list[bytes]) -> None:
+    def subscribe(self, topics: list[bytes]) -> None:
         self.core.subscriptions.topics = dict.fromkeys(topics)
         self.sockets.listen(self.core.nodes.publishers, self.core.subscriptions.topics)
 
@@ -170,9 +170,9 @@ class Listener:
         self.core.nodes.learn([Member("n", 1, True, "", "", where) for where in publishers])
         self.sockets.listen(self.core.nodes.publishers, self.core.subscriptions.topics)
 
-    def hear(self, sender: str, message: Message, now: float) -> None:
+    def on_published(self, sender: str, message: Message, now: float) -> None:
         assert isinstance(message, Cry)
-        self.heard.append((sender, message.text))
+        self.received.append((sender, message.text))
 
     def receive(self) -> None:
         if self.reads:
@@ -185,7 +185,7 @@ class Listener:
 
 
 @asynccontextmanager
-async def founded(count: int) -> AsyncIterator[list[Node]]:
+async def bootstrapped(count: int) -> AsyncIterator[list[Node]]:
     """Nodes that have founded a cluster and hear each other."""
     nodes = [Node(f"n{number + 1}") for number in range(count)]
     try:
@@ -221,30 +221,30 @@ async def listening(node: Node, topics: list[bytes]) -> AsyncIterator[Listener]:
         listener.close()
 
 
-def heard(listener: Listener, node: Node, topic: bytes, text: str) -> bool:
+def received(listener: Listener, node: Node, topic: bytes, text: str) -> bool:
     """Let the node publish it (again); true once the listener has heard it."""
     node.cry(topic, text)
-    return ("n1", text) in listener.heard
+    return ("n1", text) in listener.received
 
 
 def hears(node: Node, nodes: list[Node]) -> bool:
     node.cry(b"hello", f"hello from {node.name}")
-    said = (node.name, f"hello from {node.name}")
-    return all(said in other.crier.heard for other in nodes if other is not node)
+    reported = (node.name, f"hello from {node.name}")
+    return all(reported in other.crier.received for other in nodes if other is not node)
 
 
 def test_what_a_turn_publishes_comes_to_all_others_in_order() -> None:
     async def test() -> None:
-        async with founded(3) as (one, two, three):
+        async with bootstrapped(3) as (one, two, three):
             await eventually(lambda: not one.cries, "an end of its hellos")
             sent = one.sockets.traffic()["publish"]["frames_out"]
             one.cry(b"a", "1", "2", "3")
             one.cry(b"b", "4")
             for node in (two, three):
-                await eventually(lambda node=node: ("n1", "4") in node.crier.heard, "the cry")  # type: ignore[misc]
+                await eventually(lambda node=node: ("n1", "4") in node.crier.received, "the cry")  # type: ignore[misc]
             assert two.crier.but_hellos() == ["1", "2", "3", "4"]
             assert one.sockets.traffic()["publish"]["frames_out"] == sent + 2
-            assert not any(sender == "n1" for sender, _ in one.crier.heard)
+            assert not any(sender == "n1" for sender, _ in one.crier.received)
             assert two.dropped("published_lost") == 0
 
     run(test)
@@ -252,7 +252,7 @@ def test_what_a_turn_publishes_comes_to_all_others_in_order() -> None:
 
 def test_strangers_are_not_heard_and_losses_are_counted() -> None:
     async def test() -> None:
-        async with founded(3) as nodes:
+        async with bootstrapped(3) as nodes:
             leader = next(n for n in nodes if n.engine.log.leader(0)[0] == n.name)
             speaker, hearer = (node for node in nodes if node is not leader)
             recorded = lambda: hearer.engine.log.recorded_incarnation(speaker.name)  # noqa: E731
@@ -265,7 +265,7 @@ def test_strangers_are_not_heard_and_losses_are_counted() -> None:
             speaker.forge(cluster, name, ours, 5, "fifth")
             speaker.forge(cluster, name, ours, 1, "begun again")
             speaker.forge(cluster, name, ours, 2, "last")
-            await eventually(lambda: (name, "last") in hearer.crier.heard, "the last")
+            await eventually(lambda: (name, "last") in hearer.crier.received, "the last")
             assert hearer.crier.but_hellos() == ["first", "fifth", "begun again", "last"]
             assert hearer.dropped("cluster") == 2
             assert hearer.dropped("stranger") == 1
@@ -276,24 +276,28 @@ def test_strangers_are_not_heard_and_losses_are_counted() -> None:
 
 def test_a_client_hears_the_topics_it_wants() -> None:
     async def test() -> None:
-        async with founded(1) as (node,), listening(node, []) as listener:
+        async with bootstrapped(1) as (node,), listening(node, []) as listener:
             node.cry(b"a/1", "lost: nobody has subscribed yet")
             await eventually(lambda: not node.cries, "the first publication")
-            listener.want([b"a/"])
-            await eventually(lambda: heard(listener, node, b"a/1", "joined"), "its subscription")
+            listener.subscribe([b"a/"])
+            await eventually(lambda: received(listener, node, b"a/1", "joined"), "its subscription")
             node.cry(b"b/1", "not wanted")
             await eventually(
-                lambda: heard(listener, node, b"a/2", "likewise"), "the same beginning"
+                lambda: received(listener, node, b"a/2", "likewise"), "the same beginning"
             )
-            assert {text for _, text in listener.heard} == {"joined", "likewise"}
+            assert {text for _, text in listener.received} == {"joined", "likewise"}
             assert listener.core.subscriptions.lost == 0
-            listener.want([b"b/"])
-            await eventually(lambda: heard(listener, node, b"b/1", "wanted now"), "the other topic")
-            listener.heard.clear()
+            listener.subscribe([b"b/"])
+            await eventually(
+                lambda: received(listener, node, b"b/1", "wanted now"), "the other topic"
+            )
+            listener.received.clear()
             node.cry(b"a/1", "wanted no more")
-            await eventually(lambda: heard(listener, node, b"b/1", "after that"), "the other topic")
-            assert ("n1", "wanted no more") not in listener.heard
-            listener.want([])
+            await eventually(
+                lambda: received(listener, node, b"b/1", "after that"), "the other topic"
+            )
+            assert ("n1", "wanted no more") not in listener.received
+            listener.subscribe([])
             assert listener.sockets.receive_published(1) == []
 
     run(test)
@@ -301,8 +305,8 @@ def test_a_client_hears_the_topics_it_wants() -> None:
 
 def test_a_client_finds_a_publisher_that_came_back() -> None:
     async def test() -> None:
-        async with founded(1) as (node,), listening(node, [b""]) as listener:
-            await eventually(lambda: heard(listener, node, b"t", "here"), "its subscription")
+        async with bootstrapped(1) as (node,), listening(node, [b""]) as listener:
+            await eventually(lambda: received(listener, node, b"t", "here"), "its subscription")
             node.close()
             again = Node("n1", node.sockets.publish_endpoint)
             try:
@@ -310,7 +314,7 @@ def test_a_client_finds_a_publisher_that_came_back() -> None:
                 await eventually(lambda: again.cluster != 0, "a cluster")
                 listener.core.nodes.cluster = again.cluster
                 await eventually(
-                    lambda: heard(listener, again, b"t", "back"), "the one that came back"
+                    lambda: received(listener, again, b"t", "back"), "the one that came back"
                 )
             finally:
                 again.close()
@@ -321,36 +325,40 @@ def test_a_client_finds_a_publisher_that_came_back() -> None:
 def test_a_slow_subscriber_does_not_block_others() -> None:
     async def test() -> None:
         async with (
-            founded(1) as (node,),
+            bootstrapped(1) as (node,),
             listening(node, [b"t"]) as slow,
             listening(node, [b"t"]) as quick,
         ):
             for listener in (slow, quick):
                 await eventually(
-                    lambda at=listener: heard(at, node, b"t", "join"), "a subscription"
+                    lambda at=listener: received(at, node, b"t", "join"), "a subscription"
                 )  # type: ignore[misc]
             slow.reads = False
             for number in range(200):
                 for _ in range(200):  # in all more than ZeroMQ's queues and the kernel's hold
                     node.forge(node.cluster, "n1", 1, next(node.numbers), "x" * 1024)
                 text = f"{number}"
-                await eventually(lambda text=text: heard(quick, node, b"t", text), "the quick one")  # type: ignore[misc]
+                await eventually(
+                    lambda text=text: received(quick, node, b"t", text), "the quick one"
+                )  # type: ignore[misc]
             assert quick.core.subscriptions.lost == 0
             slow.reads = True
             slow.receive()
-            await eventually(lambda: heard(slow, node, b"t", "at last"), "the slow one goes on")
+            await eventually(lambda: received(slow, node, b"t", "at last"), "the slow one goes on")
             assert slow.core.subscriptions.lost > 0
 
     run(test)
 
 
 def test_an_oversized_notification_is_dropped_and_counted() -> None:
-    """As many a hint is; the node goes on, and the next ones leave."""
+    """As many a notification is; the node goes on, and the next ones leave."""
 
     async def test() -> None:
-        async with founded(1) as (node,):
+        async with bootstrapped(1) as (node,):
             sent = node.sockets.traffic()["clients"]
-            node.leave(Effects(hints={(b"gone", "crier"): [Cry("x" * (9 << 20)), Cry("y")]}))
+            node.leave(
+                Effects(notifications={(b"gone", "crier"): [Cry("x" * (9 << 20)), Cry("y")]})
+            )
             assert node.dropped("too_large_to_tell") == 1
             assert node.sockets.traffic()["clients"] == sent
 

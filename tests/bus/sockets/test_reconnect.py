@@ -110,7 +110,7 @@ class Rig:
             deliver(connection, b"\0\x01\x01")
 
             def published():
-                self.link.look()
+                self.link.poll()
                 assert self.sockets.publish(b"t", b"works")
                 return select.select([connection], [], [], 0)[0]
 
@@ -217,11 +217,11 @@ def test_reconnects_once_descriptors_are_free_again(monkeypatch):
 def test_probe_hangs_up_on_a_multipart_response():
     server, endpoint = listen()
     with server, probes.NodeProbe() as probe, ThreadPoolExecutor() as pool:
-        asked = pool.submit(probe.ask, [endpoint], Locate(), timeout_s=2 * DEADLINE_S)
+        requested = pool.submit(probe.request, [endpoint], Locate(), timeout_s=2 * DEADLINE_S)
         with server.accept()[0] as connection:
             handshake(connection, b"ROUTER")
             connection.sendall(PART * 300 + MESSAGE)
-            assert asked.result(DEADLINE_S) == {}
+            assert requested.result(DEADLINE_S) == {}
 
 
 def test_probe_recreates_a_socket_after_a_protocol_error():

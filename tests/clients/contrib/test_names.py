@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from coterie.clients.contrib.names import key_start, name_prefix, valid_name
 from coterie.clients.contrib.patterns import Pattern, escape
-from coterie.protocols.checking import name_is_good
+from coterie.protocols.checking import is_valid_name
 
 from support.redis_server import NEEDED, redis_server
 
@@ -17,7 +17,7 @@ keys = st.builds(lambda a, n, b: a + "x" * n + b, texts, st.sampled_from([0, 170
 @given(keys, st.integers(0, 320))
 def test_a_name_is_valid_and_shows_the_start_of_its_key(key, length):
     name = valid_name(key)
-    assert name_is_good(name) and name.startswith(name_prefix(key[:length]))
+    assert is_valid_name(name) and name.startswith(name_prefix(key[:length]))
     assert key.startswith(key_start(name))
     assert key_start(name) == key or len(ascii(key)) > 182
 
@@ -47,11 +47,11 @@ def test_patterns_match_as_in_redis():
         ),
     ]
     with redis_server() as server:
-        server.ask.mset(dict.fromkeys(names, 1))
+        server.client.mset(dict.fromkeys(names, 1))
         for text in patterns:
             pattern = Pattern(text)
             matches = sorted(filter(pattern.matches, names))
-            assert matches == sorted(key.decode() for key in server.ask.keys(text)), text
+            assert matches == sorted(key.decode() for key in server.client.keys(text)), text
             assert all(name.startswith(pattern.prefix) for name in matches)
 
 

@@ -10,11 +10,11 @@ from coterie.clients.core.control.calls import SPAN_MAX
 from coterie.clients.core.core import Call
 from coterie.clients.errors import CoterieError, Indeterminate, Timeout, Unavailable
 from coterie.protocols.coordination.messages import (
+    AcquirePermit,
     Campaign,
-    GivePermits,
     NotifyCondition,
+    ReleasePermits,
     Resign,
-    TakePermit,
     WaitCondition,
 )
 from coterie.protocols.errors import Code
@@ -79,18 +79,18 @@ def test_only_the_victim_of_a_large_cycle_loses_its_locks(cluster: Cluster) -> N
     """The client derives the victim from a partial list of edges."""
     client = CoreClient(cluster)
 
-    def ask(operation: Any) -> Any:
+    def request(operation: Any) -> Any:
         call = Call("lock", operation, waits=True)
         client.core.submit(call, client.now)
         client.exchange()
         return call.result
 
     size = CYCLE_EDGES_MAX + 10
-    ring = [ask(BeginTransaction()).transaction for _ in range(size)]
+    ring = [request(BeginTransaction()).transaction for _ in range(size)]
     for place, owner in enumerate(ring):
-        assert isinstance(ask(Acquire(f"a{place}", owner=owner)), Granted)
+        assert isinstance(request(Acquire(f"a{place}", owner=owner)), Granted)
     for place in reversed(range(size)):
-        ask(Acquire(f"a{(place + 1) % size}", owner=ring[place]))
+        request(Acquire(f"a{(place + 1) % size}", owner=ring[place]))
     session = client.core.session
     assert session is not None and list(session.aborted) == [max(ring)]
 
@@ -184,9 +184,9 @@ def test_a_deferred_call_times_out_after_the_cancel(cluster: Cluster) -> None:
     assert cluster.locks() == {"a": 1, "b": 1, "c": 1}
 
 
-@pytest.mark.parametrize("asked_first", [False, True])
+@pytest.mark.parametrize("requested_first", [False, True])
 def test_a_victim_that_gave_up_its_wait_does_not_just_run_out_of_time(
-    cluster: Cluster, asked_first: bool
+    cluster: Cluster, requested_first: bool
 ) -> None:
     """The notification concerns a cancelled wait whose `Cancel` was lost. A caller that got a
     timeout would keep using locks that it has lost."""
@@ -197,7 +197,7 @@ def test_a_victim_that_gave_up_its_wait_does_not_just_run_out_of_time(
     waiting = within(younger, second, "a")
     younger.lose = lambda endpoint, frame: True
     younger.core.nodes.leader = None
-    if asked_first:
+    if requested_first:
         next_one = within(younger, second, "c")
         younger.cancel(waiting)
     else:
@@ -205,7 +205,7 @@ def test_a_victim_that_gave_up_its_wait_does_not_just_run_out_of_time(
         next_one = within(younger, second, "c")
     within(older, first, "b")
     assert cluster.locks() == {"a": 1, "b": 1}, "the younger one is the victim"
-    younger.hear()
+    younger.receive()
     younger.core.set_deadline(next_one, younger.now + 0.2)
     younger.pass_time(0.5)
     assert not next_one.completed
@@ -234,8 +234,8 @@ def test_a_victim_restarts_after_its_abort(cluster: Cluster) -> None:
     client = CoreClient(cluster)
     first = begun(client).result.transaction
     assert client.core.session is not None
-    cluster.refuse = lambda plugin, asked: (
-        Failure(Code.BUSY, "the log is full") if type(asked) is Abort else None
+    cluster.refuse = lambda plugin, requested: (
+        Failure(Code.BUSY, "the log is full") if type(requested) is Abort else None
     )
     client.core._control_calls._abort(client.core.session, first)
     client.exchange()
@@ -244,7 +244,7 @@ def test_a_victim_restarts_after_its_abort(cluster: Cluster) -> None:
     client.exchange()
     client.pass_time(0.5)
     assert not again.completed
-    cluster.refuse = lambda plugin, asked: None
+    cluster.refuse = lambda plugin, requested: None
     client.pass_time(0.5)
     assert again.result == Begun(first)
 
@@ -279,14 +279,14 @@ def test_a_parked_wait_of_a_transaction_that_ran_out_ends_with_its_session(
 
 
 @pytest.mark.parametrize("refusal", [None, Code.BUSY, Code.DISK_FULL])
-@pytest.mark.parametrize("kind", [Release, Commit, Abort, GivePermits, Resign])
+@pytest.mark.parametrize("kind", [Release, Commit, Abort, ReleasePermits, Resign])
 def test_a_release_is_retried_until_confirmed(
     cluster: Cluster, kind: type[Any], refusal: Code | None
 ) -> None:
     """The caller no longer has the grant and cannot repeat the release."""
     client = CoreClient(cluster, timeout=2.0)
 
-    def ask(operation: Any, **settings: Any) -> Call:
+    def request(operation: Any, **settings: Any) -> Call:
         plugin = "lock" if kind in (Release, Commit, Abort) else "coordination"
         call = Call(plugin, operation, **settings)
         client.core.submit(call, client.now)
@@ -297,15 +297,15 @@ def test_a_release_is_retried_until_confirmed(
         Release: (Acquire("a"), lambda held: Release("a", held.grant)),
         Commit: (BeginTransaction(), lambda held: Commit(held.transaction)),
         Abort: (BeginTransaction(), lambda held: Abort(held.transaction)),
-        GivePermits: (TakePermit("a"), lambda held: GivePermits("a", count=1)),
+        ReleasePermits: (AcquirePermit("a"), lambda held: ReleasePermits("a", count=1)),
         Resign: (Campaign("a"), lambda held: Resign("a", held.leadership)),
     }[kind]
-    held = ask(taking, waits=True)
+    held = request(taking, waits=True)
     if refusal is None:
         cluster.elect(None)
     else:
-        cluster.refuse = lambda _, asked: Failure(refusal) if type(asked) is kind else None
-    call = ask(letting_go(held.result), session=held.session)
+        cluster.refuse = lambda _, requested: Failure(refusal) if type(requested) is kind else None
+    call = request(letting_go(held.result), session=held.session)
     client.pass_time(3.0)
     assert isinstance(call.result, Indeterminate)
     cluster.refuse = lambda plugin, operation: None
@@ -320,7 +320,7 @@ def test_a_release_is_retried_until_confirmed(
 # Shared grants and reused ids
 
 
-def asked_by(client: CoreClient, operation: Any, session: Any, *, send: bool = True) -> Call:
+def requested_by(client: CoreClient, operation: Any, session: Any, *, send: bool = True) -> Call:
     call = Call("lock", operation, waits=True, session=session)
     client.core.submit(call, client.now)
     if send:
@@ -328,42 +328,42 @@ def asked_by(client: CoreClient, operation: Any, session: Any, *, send: bool = T
     return call
 
 
-def test_a_lock_that_two_tasks_of_a_transaction_asked_for_outlives_the_one_that_gave_up(
+def test_a_lock_that_two_tasks_of_a_transaction_requested_outlives_the_one_that_gave_up(
     cluster: Cluster,
 ) -> None:
     client, other = CoreClient(cluster), CoreClient(cluster, 2)
-    begun = asked_by(client, BeginTransaction(), None)
+    begun = requested_by(client, BeginTransaction(), None)
     number, session = begun.result.transaction, begun.session
     client.lose_response = lambda endpoint, frame: True
-    first = asked_by(client, Acquire("x", owner=number), session, send=False)
-    second = asked_by(client, Acquire("x", owner=number), session)
+    first = requested_by(client, Acquire("x", owner=number), session, send=False)
+    second = requested_by(client, Acquire("x", owner=number), session)
     client.lose_response = lambda endpoint, frame: False
     client.cancel(first)  # a task that was cancelled before its answer came
     client.pass_time(3.0)
     assert isinstance(second.result, Converted)
     waiting = other.acquire("x")
     assert not waiting.completed, "the second one counts on it"
-    asked_by(client, Commit(number), session)
-    other.hear()
+    requested_by(client, Commit(number), session)
+    other.receive()
     assert isinstance(waiting.result, Granted)
 
 
 def test_a_late_notification_does_not_abort_a_restarted_victim(cluster: Cluster) -> None:
     older, younger = CoreClient(cluster), CoreClient(cluster, 2)
-    first, second = (asked_by(one, BeginTransaction(), None) for one in (older, younger))
+    first, second = (requested_by(one, BeginTransaction(), None) for one in (older, younger))
     victim, session = second.result.transaction, second.session
-    asked_by(older, Acquire("a", owner=first.result.transaction), first.session)
-    asked_by(younger, Acquire("b", owner=victim), session)
-    waiting = asked_by(younger, Acquire("a", owner=victim), session)
+    requested_by(older, Acquire("a", owner=first.result.transaction), first.session)
+    requested_by(younger, Acquire("b", owner=victim), session)
+    waiting = requested_by(younger, Acquire("a", owner=victim), session)
     younger.core.set_deadline(waiting, younger.now + 0.5)
-    asked_by(older, Acquire("b", owner=first.result.transaction), first.session)
-    late = cluster.hints.pop(younger.core.client)  # in a socket of a leader that is paused
+    requested_by(older, Acquire("b", owner=first.result.transaction), first.session)
+    late = cluster.notifications.pop(younger.core.client)  # in a socket of a leader that is paused
     cluster.elect(ENDPOINTS[1])
     younger.pass_time(4.0)
     assert waiting.result.code is Code.DEADLOCK
-    assert asked_by(younger, BeginTransaction(victim), session).result == Begun(victim)
+    assert requested_by(younger, BeginTransaction(victim), session).result == Begun(victim)
     session.aborted.pop(victim, None)
-    grant = asked_by(younger, Acquire("z", owner=victim), session)
+    grant = requested_by(younger, Acquire("z", owner=victim), session)
     session.restarts[victim] = grant.sequence
     younger.core._control_calls._check_deadlock(
         waiting, waiting.result
@@ -385,7 +385,7 @@ def test_a_notification_that_came_to_a_long_wait_just_given_up_goes_to_another(
         client.core.submit(call, client.now)
         client.exchange()
     for _ in range(30):
-        asked_by(clients[0], Acquire("other"), None)
+        requested_by(clients[0], Acquire("other"), None)
     clients[0].pass_time(1.0)
     assert calls[0].sequence not in calls[0].session.open, "it is parked"
     notify = Call("coordination", NotifyCondition("c"), waits=True)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from coterie.bus.codec import Ask
+from coterie.bus.codec import RequestFrame
 from coterie.clients.core.control.calls import SPAN_MAX
 from coterie.clients.core.core import CALLS_MAX, Call, Core
 from coterie.clients.core.nodes import Nodes
@@ -23,6 +23,7 @@ from coterie.clients.errors import (
 )
 from coterie.clients.runtime.wire_codec import codec_for
 from coterie.protocols.coordination.messages import (
+    AcquirePermit,
     Campaign,
     CheckFence,
     EventState,
@@ -31,7 +32,6 @@ from coterie.protocols.coordination.messages import (
     Notified,
     NotifyCondition,
     SetEvent,
-    TakePermit,
     WaitCondition,
 )
 from coterie.protocols.errors import Code
@@ -49,11 +49,11 @@ from coterie.protocols.plugin import Cancel, Failure
 from coterie.protocols.records import Member
 from coterie.protocols.session.messages import (
     EndSession,
-    KeepAlive,
+    KeepAliveRequest,
     Locate,
     Located,
     OpenSession,
-    Pulse,
+    RenewSession,
 )
 
 from support.client_harness import CLUSTER, ENDPOINTS, Cluster, CoreClient
@@ -64,8 +64,12 @@ def cluster() -> Cluster:
     return Cluster()
 
 
-def asked(cluster: Cluster, kind: type[Any]) -> list[tuple[str, Ask[Any]]]:
-    return [(e, ask) for e, _, ask in cluster.asks if isinstance(ask.operations[0], kind)]
+def requests_of(cluster: Cluster, kind: type[Any]) -> list[tuple[str, RequestFrame[Any]]]:
+    return [
+        (e, request)
+        for e, _, request in cluster.requests
+        if isinstance(request.operations[0], kind)
+    ]
 
 
 def test_the_first_acquire_finds_the_leader_and_opens_a_session(cluster: Cluster) -> None:
@@ -73,24 +77,24 @@ def test_the_first_acquire_finds_the_leader_and_opens_a_session(cluster: Cluster
     client = CoreClient(cluster)
     call = client.acquire("a")
     assert isinstance(call.result, Granted)
-    assert [e for e, _ in asked(cluster, Locate)] == ENDPOINTS
-    assert [e for e, _ in asked(cluster, Acquire)] == [ENDPOINTS[2]]
+    assert [e for e, _ in requests_of(cluster, Locate)] == ENDPOINTS
+    assert [e for e, _ in requests_of(cluster, Acquire)] == [ENDPOINTS[2]]
     assert client.core.session is not None
     assert client.core.nodes.cluster == CLUSTER
-    opening = asked(cluster, OpenSession)[0][1]
+    opening = requests_of(cluster, OpenSession)[0][1]
     assert 0 < opening.not_after_us - cluster.time_us <= 300_000_000
 
 
 def test_one_turns_calls_share_a_frame(cluster: Cluster) -> None:
     client = CoreClient(cluster)
     client.acquire("first")
-    del cluster.asks[:]
+    del cluster.requests[:]
     calls = [Call("lock", Acquire(f"n{i}")) for i in range(5_000)]
     for call in calls:
         client.core.submit(call, client.now)
     client.exchange()
-    frames = [ask for _, ask in asked(cluster, Acquire)]
-    assert [len(ask.operations) for ask in frames] == [4_096, 904]
+    frames = [request for _, request in requests_of(cluster, Acquire)]
+    assert [len(request.operations) for request in frames] == [4_096, 904]
     assert all(isinstance(call.result, Granted) for call in calls)
     assert client.done[-5_000:] == calls
 
@@ -100,20 +104,23 @@ def test_a_long_poll_is_sent_alone(cluster: Cluster) -> None:
     client = CoreClient(cluster)
     client.acquire("first")
     for name in "ab":
-        asking = InspectElection(name, 0, 700_000)
-        client.core.submit(Call("coordination", asking, None, True), client.now)
+        requesting = InspectElection(name, 0, 700_000)
+        client.core.submit(Call("coordination", requesting, None, True), client.now)
     client.exchange()
-    assert [len(ask.operations) for _, ask in asked(cluster, InspectElection)] == [1, 1]
+    assert [len(request.operations) for _, request in requests_of(cluster, InspectElection)] == [
+        1,
+        1,
+    ]
 
 
 def test_sequences_rise_from_one_and_done_below_is_the_lowest_unfinished(cluster: Cluster) -> None:
     holder, client = CoreClient(cluster), CoreClient(cluster, seed=2)
     holder.acquire("held")
     free, waiting = client.acquire("free"), client.acquire("held")
-    lowest = [ask.done_below for _, ask in asked(cluster, Acquire)][-1]
+    lowest = [request.done_below for _, request in requests_of(cluster, Acquire)][-1]
     assert lowest == waiting.sequence > free.sequence >= 1
     client.release(free)
-    assert asked(cluster, Release)[-1][1].done_below == waiting.sequence
+    assert requests_of(cluster, Release)[-1][1].done_below == waiting.sequence
 
 
 def test_a_wait_ends_with_the_notification(cluster: Cluster) -> None:
@@ -121,7 +128,7 @@ def test_a_wait_ends_with_the_notification(cluster: Cluster) -> None:
     held, waiting = holder.acquire("a"), client.acquire("a")
     assert not waiting.completed
     holder.release(held)
-    client.hear()
+    client.receive()
     assert isinstance(waiting.result, Granted)
     assert waiting.result.token > held.result.token
 
@@ -130,7 +137,7 @@ def test_a_lost_notification_costs_a_keepalive_and_no_more(cluster: Cluster) -> 
     holder, client = CoreClient(cluster), CoreClient(cluster, seed=2)
     held, waiting = holder.acquire("a"), client.acquire("a")
     holder.release(held)
-    cluster.hints.clear()
+    cluster.notifications.clear()
     client.pass_time(0.4)
     assert isinstance(waiting.result, Granted)
 
@@ -157,7 +164,7 @@ def test_a_late_update_for_a_wait_does_not_complete_its_successor(cluster: Clust
     assert not waiting.completed
 
 
-def test_a_notification_may_come_before_the_answer_that_names_its_wait(cluster: Cluster) -> None:
+def test_a_notification_may_come_before_the_response_that_names_its_wait(cluster: Cluster) -> None:
     holder, client = CoreClient(cluster), CoreClient(cluster, seed=2)
     held = holder.acquire("a")
     client.acquire("b")
@@ -165,7 +172,7 @@ def test_a_notification_may_come_before_the_answer_that_names_its_wait(cluster: 
     client.lose_response = lambda endpoint, frame: late.append((endpoint, frame)) is None
     waiting = client.acquire("a")
     holder.release(held)
-    client.hear()
+    client.receive()
     assert not waiting.completed
     for endpoint, frame in late:
         client.core.receive(endpoint, frame, client.now)
@@ -185,7 +192,7 @@ def test_a_lost_request_is_sent_again_with_its_sequence(cluster: Cluster) -> Non
     assert cluster.locks()["a"] == 1
 
 
-def test_a_lost_answer_does_not_apply_the_request_twice(cluster: Cluster) -> None:
+def test_a_lost_response_does_not_apply_the_request_twice(cluster: Cluster) -> None:
     client = CoreClient(cluster)
     client.acquire("first")
     client.lose_response = lambda endpoint, frame: True
@@ -199,14 +206,14 @@ def test_a_lost_answer_does_not_apply_the_request_twice(cluster: Cluster) -> Non
     assert cluster.locks()["a"] == 1
 
 
-def test_answers_that_come_twice_or_to_nothing_are_ignored(cluster: Cluster) -> None:
+def test_responses_that_come_twice_or_to_nothing_are_ignored(cluster: Cluster) -> None:
     client, other = CoreClient(cluster), CoreClient(cluster, seed=2)
-    answers: list[bytes] = []
-    client.lose_response = lambda endpoint, frame: bool(answers.append(frame))
+    responses: list[bytes] = []
+    client.lose_response = lambda endpoint, frame: bool(responses.append(frame))
     call = client.acquire("a")
     first = call.result
     done = len(client.done)
-    for frame in answers:
+    for frame in responses:
         client.core.receive(ENDPOINTS[0], frame, client.now)
         other.core.receive(ENDPOINTS[0], frame, other.now)
     client.exchange()
@@ -278,7 +285,7 @@ def test_a_refusal_that_may_pass_is_retried_after_a_short_pause(
     client.pass_time(0.5)
     assert isinstance(call.result, Granted)
     assert len(refused) == 3
-    sequences = [ask.sequences for _, ask in asked(cluster, Acquire)][-4:]
+    sequences = [request.sequences for _, request in requests_of(cluster, Acquire)][-4:]
     assert sequences == [[call.sequence]] * 4
 
 
@@ -349,7 +356,7 @@ def test_a_copy_that_is_refused_leaves_a_wait_alone(cluster: Cluster) -> None:
     assert isinstance(waiting.result, Granted)
 
 
-def test_a_try_is_answered_at_once(cluster: Cluster) -> None:
+def test_a_try_gets_a_response_at_once(cluster: Cluster) -> None:
     holder, client = CoreClient(cluster), CoreClient(cluster, seed=2)
     holder.acquire("a")
     tried = client.acquire("a", wait=False)
@@ -368,7 +375,7 @@ def test_an_acquire_that_runs_out_of_time_leaves_the_queue(cluster: Cluster) -> 
     assert client.core.session is not None and not client.core.session.open
 
 
-def test_a_time_out_is_punctual_though_nobody_answers(cluster: Cluster) -> None:
+def test_a_time_out_is_punctual_though_nobody_responds(cluster: Cluster) -> None:
     client = CoreClient(cluster)
     client.acquire("first")
     cluster.dead = list(ENDPOINTS)
@@ -398,15 +405,15 @@ def test_a_late_cancel_spares_other_callers_of_the_same_wait(cluster: Cluster) -
     first, second = (Call("lock", Acquire("a", once=True), waits=True) for _ in range(2))
     client.core.submit(first, client.now)
     client.exchange()
-    cluster.refuse = lambda _, asked: Failure(Code.BUSY) if type(asked) is Cancel else None
+    cluster.refuse = lambda _, requested: Failure(Code.BUSY) if type(requested) is Cancel else None
     client.cancel(first)
     client.core.submit(second, client.now)
     client.exchange()
-    cluster.refuse = lambda _, asked: None
+    cluster.refuse = lambda _, requested: None
     client.pass_time(1.0)
     assert first.completed and second.wait == first.wait
     holder.release(held)
-    client.hear()
+    client.receive()
     assert isinstance(second.result, Granted)
 
 
@@ -416,7 +423,7 @@ def test_an_acquire_cancelled_before_it_left_never_leaves(cluster: Cluster) -> N
     client.core.submit(call, client.now)
     client.core.cancel(call, client.now)
     client.exchange()
-    assert asked(cluster, Acquire) == asked(cluster, OpenSession) == []
+    assert requests_of(cluster, Acquire) == requests_of(cluster, OpenSession) == []
     assert client.done == []
 
 
@@ -461,7 +468,9 @@ def test_a_cancel_is_repeated_until_confirmed(cluster: Cluster) -> None:
     call = client.acquire("a")
     client.cancel(call)
     client.pass_time(3.0)
-    cancels = [operation for _, ask in asked(cluster, Cancel) for operation in ask.operations]
+    cancels = [
+        operation for _, request in requests_of(cluster, Cancel) for operation in request.operations
+    ]
     assert len(cancels) >= 2
     assert set(cancels) == {Cancel(call.sequence)}
     assert client.core.session is not None and call.sequence in client.core.session.open
@@ -475,9 +484,13 @@ def test_the_session_lives_as_long_as_the_keepalive(cluster: Cluster) -> None:
     client.pass_time(60.0)
     assert client.core.session is session
     assert not session.is_lost(client.now)
-    renewing = [ask for _, ask in asked(cluster, Pulse) if ask.operations[0].keep_alive]
+    renewing = [
+        request
+        for _, request in requests_of(cluster, KeepAliveRequest)
+        if request.operations[0].keep_alive
+    ]
     assert len(renewing) <= 60 / (3.0 / 6) + 1
-    assert len(renewing) < len(asked(cluster, Pulse))
+    assert len(renewing) < len(requests_of(cluster, KeepAliveRequest))
 
 
 def test_lost_counts_from_the_sending_of_the_confirmed_keep_alive(cluster: Cluster) -> None:
@@ -521,7 +534,7 @@ def test_a_keep_alive_that_was_not_committed_renews_nothing(cluster: Cluster) ->
     cluster.keeps_alive = False
     client.pass_time(1.95)
     assert session is not None and session.lost
-    assert len(asked(cluster, Pulse)) >= 4
+    assert len(requests_of(cluster, KeepAliveRequest)) >= 4
 
 
 def test_a_confirmation_read_after_the_deadline_is_too_late(cluster: Cluster) -> None:
@@ -564,16 +577,16 @@ def test_the_end_of_the_deadline_is_final(cluster: Cluster) -> None:
     client.lose_response = lambda endpoint, frame: late.append((endpoint, frame)) is None
     client.pass_time(1.95)
     assert session.lost
-    del cluster.asks[:]
+    del cluster.requests[:]
     client.lose_response = lambda endpoint, frame: False
     for endpoint, frame in late:  # every renewal is confirmed now, too late
         client.core.receive(endpoint, frame, client.now)
     client.exchange()
     client.pass_time(2.0)
     assert session.is_lost(client.now) and client.core.take_losses() == [session]
-    for _, _, ask in cluster.asks:
-        assert ask.session != session.number
-        assert ask.operations[0] in (EndSession(session.number, lost=True), Locate())
+    for _, _, request in cluster.requests:
+        assert request.session != session.number
+        assert request.operations[0] in (EndSession(session.number, lost=True), Locate())
     assert cluster.locks() == {}
     again = client.acquire("a")
     assert again.result.token > held.result.token
@@ -605,7 +618,7 @@ def test_a_wait_goes_on_in_the_next_session(cluster: Cluster) -> None:
     client.pass_time(0.5)
     assert cluster.locks() == {"a": 2}
     holder.release(held)
-    client.hear()
+    client.receive()
     assert isinstance(waiting.result, Granted)
     assert waiting.session is client.core.session
 
@@ -618,10 +631,10 @@ def test_a_notification_that_nobody_waited_for_any_more_goes_to_another(cluster:
         client.exchange()
     notifier.core.submit(Call("coordination", NotifyCondition("a")), notifier.now)
     notifier.exchange()
-    gone.hear()
+    gone.receive()
     assert waits[0].result == Notified(1)
     gone.cancel(waits[0])
-    other.hear()
+    other.receive()
     assert waits[1].result == Notified(1)
 
 
@@ -664,7 +677,7 @@ def test_a_release_in_a_lost_session_fails_with_session_expired(cluster: Cluster
     assert released.result.code is Code.SESSION_EXPIRED
     later = client.release(call)  # for the session that is gone: nothing is sent
     assert isinstance(later.result, Failure)
-    assert len(asked(cluster, Release)) == 1
+    assert len(requests_of(cluster, Release)) == 1
 
 
 def test_an_opening_nobody_answers_is_begun_again(cluster: Cluster) -> None:
@@ -692,7 +705,7 @@ def test_silence_is_unavailable_if_it_never_left(cluster: Cluster) -> None:
     assert "coterie status" in str(call.result)
     cluster.dead = []
     client.pass_time(2.0)
-    assert asked(cluster, Acquire) == []
+    assert requests_of(cluster, Acquire) == []
 
 
 def test_silence_after_sending_is_indeterminate_and_goes_on(cluster: Cluster) -> None:
@@ -713,16 +726,16 @@ def test_silence_after_definite_refusals_is_unavailable(cluster: Cluster) -> Non
     client = CoreClient(cluster, timeout=2.0, plugins=("lock", "session"))
     client.acquire("a")
     cluster.elect(None)
-    call = Call("session", KeepAlive())
+    call = Call("session", RenewSession())
     client.core.submit(call, client.now)
     client.exchange()
     assert call.copies == 0
     client.pass_time(2.6)
     assert isinstance(call.result, Unavailable)
-    del cluster.asks[:]
+    del cluster.requests[:]
     cluster.elect(ENDPOINTS[0])
     client.pass_time(2.0)
-    assert asked(cluster, KeepAlive) == []
+    assert requests_of(cluster, RenewSession) == []
 
 
 def test_a_release_is_retried_after_its_caller_got_an_error(cluster: Cluster) -> None:
@@ -758,7 +771,7 @@ def test_a_query_needs_no_session(cluster: Cluster) -> None:
     client.core.submit(call, client.now)
     client.exchange()
     assert call.result == LockStates(())
-    assert asked(cluster, OpenSession) == []
+    assert requests_of(cluster, OpenSession) == []
     client.pass_time(1.0)
     assert client.core.deadline() is None
 
@@ -857,10 +870,10 @@ def test_a_long_wait_does_not_fill_the_memory_of_the_cluster(cluster: Cluster) -
     client.acquire("c")
     windows = cluster.replica.windows
     assert client.core.session is not None
-    assert len(windows[client.core.session.number].answers) < 10
+    assert len(windows[client.core.session.number].responses) < 10
     client.cancel(waiting)
     holder.release(held)
-    client.hear()
+    client.receive()
     assert isinstance(second.result, Granted) and isinstance(waiting.result, Timeout)
     client.release(second)
     assert cluster.locks() == {"b": 1, "c": 1}
@@ -894,7 +907,7 @@ def test_a_release_succeeds_once_and_then_fails_with_not_held(cluster: Cluster) 
     assert isinstance(gone.result, Failure) and gone.result.code is Code.NOT_HELD
 
 
-def test_a_node_that_answers_at_two_endpoints_is_one_node() -> None:
+def test_a_node_that_responds_at_two_endpoints_is_one_node() -> None:
     """As behind a forwarded port: the given address and the advertised one both lead there."""
     nodes = Nodes(["tcp://10.0.0.1:7001", "tcp://10.0.0.2:7001", "tcp://localhost:7001"])
     members = tuple(
@@ -918,7 +931,7 @@ def test_a_node_that_answers_at_two_endpoints_is_one_node() -> None:
     [
         (CheckFence("f", 2**70), CoterieError),
         (CheckFence("f", 1.5), CoterieError),
-        (TakePermit("s", True, wait=False), CoterieError),
+        (AcquirePermit("s", True, wait=False), CoterieError),
         (CheckFence("\ud800", 1), BadName),
         (Campaign("e", b"x" * (9 << 20)), TooLarge),
     ],

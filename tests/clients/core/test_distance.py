@@ -49,7 +49,7 @@ class QuickLocateClient(DistantClient):
     """`Locate` needs no commit, so it takes only the round trip."""
 
     def delay(self, frame):
-        *_, request = self.cluster.codec.decode(frame, CLUSTER, (Kind.ASK,), first_contact=True)
+        *_, request = self.cluster.codec.decode(frame, CLUSTER, (Kind.REQUEST,), first_contact=True)
         return ROUND_TRIP_S if type(request.operations[0]) is Locate else self.response_s
 
 
@@ -91,7 +91,7 @@ def test_waits_grow_when_a_distant_leader_commits_more_slowly():
     client.run(2)
     for _ in range(30):
         client.run(0.1)
-        assert client.core.nodes.allowing_for_distance(RESPONSE_GRACE_S) > 0.7
+        assert client.core.nodes.allow_for_latency(RESPONSE_GRACE_S) > 0.7
     assert type(client.wait(client.acquire("b", timeout=0.01)).result) is Granted
 
 
@@ -99,4 +99,4 @@ def test_waits_are_short_again_soon_after_an_outage():
     nodes = Nodes(ENDPOINTS)
     nodes.observe_response(10.0, 70.0)
     nodes.observe_response(75.0, 75.001)
-    assert nodes.allowing_for_distance(0) < 0.05
+    assert nodes.allow_for_latency(0) < 0.05

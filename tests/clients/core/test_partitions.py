@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from coterie.bench.verification.simulation.counter import AddHere, GetHere, ValueHere
-from coterie.bus.codec import Ask
+from coterie.bus.codec import RequestFrame
 from coterie.bus.frame import plugin_code
 from coterie.clients.core.core import CALLS_MAX, Call
 from coterie.clients.errors import Busy, CoterieError, Indeterminate, Timeout, Unavailable
@@ -20,13 +20,13 @@ from coterie.protocols.session.messages import Locate, OpenSession
 from support.client_harness import ENDPOINTS, CoreClient
 from support.partition_harness import (
     PARTITIONS,
-    Attend,
-    Attended,
-    Attending,
+    ConsumerCredit,
+    Notice,
     PartitionedCluster,
+    Ping,
+    Pong,
     RecordingPlugin,
     TallyClient,
-    Told,
 )
 
 
@@ -35,8 +35,14 @@ def cluster() -> PartitionedCluster:
     return PartitionedCluster()
 
 
-def asked(cluster: PartitionedCluster, kind: type[Any]) -> list[tuple[str, Ask[Any]]]:
-    return [(e, ask) for e, _, ask in cluster.asks if isinstance(ask.operations[0], kind)]
+def requests_of(
+    cluster: PartitionedCluster, kind: type[Any]
+) -> list[tuple[str, RequestFrame[Any]]]:
+    return [
+        (e, request)
+        for e, _, request in cluster.requests
+        if isinstance(request.operations[0], kind)
+    ]
 
 
 def held(client: CoreClient) -> int:
@@ -56,8 +62,8 @@ def test_a_call_finds_its_partition_without_a_session(cluster: PartitionedCluste
     group = partition_of("orders", PARTITIONS)
     assert call.group == group == client.core.group_of("orders")
     assert cluster.total(group) == 3
-    assert [e for e, _ in asked(cluster, AddHere)] == [cluster.leaders[group]]
-    assert asked(cluster, OpenSession) == []
+    assert [e for e, _ in requests_of(cluster, AddHere)] == [cluster.leaders[group]]
+    assert requests_of(cluster, OpenSession) == []
     assert client.core.partitions == PARTITIONS
 
 
@@ -71,7 +77,7 @@ def test_the_count_of_partitions_is_unknown_at_first(cluster: PartitionedCluster
     client.exchange()
     client.pass_time(8.0)
     assert not call.completed
-    assert len(asked(cluster, Locate)) <= 3 * 60, "the search goes on, but no storm"
+    assert len(requests_of(cluster, Locate)) <= 3 * 60, "the search goes on, but no storm"
     cluster.partitions = PARTITIONS
     client.pass_time(2.0)
     assert call.result == ValueHere(1)
@@ -101,14 +107,16 @@ def test_one_turns_calls_share_a_frame_per_partition(
 ) -> None:
     client = TallyClient(cluster)
     client.get(1)
-    del cluster.asks[:]
+    del cluster.requests[:]
     calls = [Call("tally", AddHere(1), group=1 + i % 2) for i in range(1_000)]
     queries = [Call("tally", GetHere(), group=1) for _ in range(10)]
     client.submit(*calls, *queries)
     client.exchange()
-    frames = [(ask.group, len(ask.operations)) for _, ask in asked(cluster, AddHere)]
+    frames = [
+        (request.group, len(request.operations)) for _, request in requests_of(cluster, AddHere)
+    ]
     assert frames == [(1, 500), (2, 500)]
-    assert len(asked(cluster, GetHere)) == 1
+    assert len(requests_of(cluster, GetHere)) == 1
     assert cluster.total(1) == cluster.total(2) == 500
     assert held(client) == 0
 
@@ -122,12 +130,12 @@ def test_sequences_are_of_one_counter_and_done_below_of_each_partition(
     waiting = client.add(2, waits=True)
     third = client.add(1)
     assert first.sequence < waiting.sequence < third.sequence
-    (_, one), (_, other), (_, last) = asked(cluster, AddHere)
+    (_, one), (_, other), (_, last) = requests_of(cluster, AddHere)
     assert (one.done_below, other.done_below) == (first.sequence, waiting.sequence)
     assert last.done_below == third.sequence
     also = client.add(2)
-    assert asked(cluster, AddHere)[-1][1].done_below == waiting.sequence < also.sequence
-    assert list(cluster.replicas[1].windows[client.core.client].answers) == [third.sequence]
+    assert requests_of(cluster, AddHere)[-1][1].done_below == waiting.sequence < also.sequence
+    assert list(cluster.replicas[1].windows[client.core.client].responses) == [third.sequence]
 
 
 def test_a_time_bound_is_kept_by_a_retry(cluster: PartitionedCluster) -> None:
@@ -139,9 +147,9 @@ def test_a_time_bound_is_kept_by_a_retry(cluster: PartitionedCluster) -> None:
     assert 50_000_000 < bound - cluster.times_us[3] <= 60_000_000
     client.lose = lambda endpoint, frame: False
     client.pass_time(2.0)
-    ((_, ask),) = asked(cluster, AddHere)
+    ((_, request),) = requests_of(cluster, AddHere)
     assert call.result == ValueHere(1)
-    assert (ask.sequences, ask.not_after_us) == ([call.sequence], bound)
+    assert (request.sequences, request.not_after_us) == ([call.sequence], bound)
 
 
 def test_log_time_too_old_is_asked_for_first(cluster: PartitionedCluster) -> None:
@@ -228,12 +236,12 @@ def test_many_partitions_move_at_once_and_one_search_finds_all(cluster: Partitio
     assert not any(call.completed for call in calls)
     cluster.lead(gone[0], ENDPOINTS[0])
     cluster.lead(gone[1], ENDPOINTS[2])
-    del cluster.asks[:]
+    del cluster.requests[:]
     client.pass_time(0.5)
     assert all(type(call.result) is ValueHere for call in calls)
     assert [cluster.total(group) for group in gone] == [1_001, 1_001]
-    assert len(asked(cluster, AddHere)) == 2, "everything open of a partition in one frame"
-    assert len(asked(cluster, Locate)) <= 9
+    assert len(requests_of(cluster, AddHere)) == 2, "everything open of a partition in one frame"
+    assert len(requests_of(cluster, Locate)) <= 9
 
 
 def test_a_late_rejection_causes_no_third_copy(cluster: PartitionedCluster) -> None:
@@ -249,12 +257,12 @@ def test_a_late_rejection_causes_no_third_copy(cluster: PartitionedCluster) -> N
     client.lose_response = lambda endpoint, frame: False
     client.core._on_leaders(ENDPOINTS[2], ((1, cluster.terms[1], 0),), 0, client.now)
     client.exchange()
-    assert [e for e, _ in asked(cluster, AddHere)][-2:] == [ENDPOINTS[1], ENDPOINTS[2]]
+    assert [e for e, _ in requests_of(cluster, AddHere)][-2:] == [ENDPOINTS[1], ENDPOINTS[2]]
     for endpoint, frame in late:
         client.core.receive(endpoint, frame, client.now)
-    frames = len(asked(cluster, AddHere))
+    frames = len(requests_of(cluster, AddHere))
     client.pass_time(0.15)
-    assert len(asked(cluster, AddHere)) == frames
+    assert len(requests_of(cluster, AddHere)) == frames
     cluster.stuck = []
     client.pass_time(2.0)
     assert all(type(call.result) is ValueHere for call in calls) and cluster.total(1) == 11
@@ -279,15 +287,15 @@ def test_the_search_for_a_partition_slows_down(cluster: PartitionedCluster) -> N
     cluster.lead(1, None)
     call = client.add(1, waits=True)
     client.pass_time(60.0)
-    del cluster.asks[:]
+    del cluster.requests[:]
     client.pass_time(10.0)
-    assert 3 <= len(asked(cluster, Locate)) / 3 <= 20
+    assert 3 <= len(requests_of(cluster, Locate)) / 3 <= 20
     cluster.lead(1, ENDPOINTS[2])
     client.pass_time(2.0)
     assert call.result == ValueHere(2)
-    del cluster.asks[:]
+    del cluster.requests[:]
     client.pass_time(60.0)
-    assert cluster.asks == [] and client.core.deadline() is None
+    assert cluster.requests == [] and client.core.deadline() is None
 
 
 def test_a_lower_term_does_not_win(cluster: PartitionedCluster) -> None:
@@ -316,7 +324,7 @@ def test_a_leader_met_at_two_endpoints_is_one(cluster: PartitionedCluster) -> No
 # --- exactly once ---------------------------------------------------------------------------------
 
 
-def test_a_lost_answer_does_not_apply_the_request_twice(cluster: PartitionedCluster) -> None:
+def test_a_lost_response_does_not_apply_the_request_twice(cluster: PartitionedCluster) -> None:
     client = TallyClient(cluster)
     client.get(1)
     client.lose_response = lambda endpoint, frame: True
@@ -327,17 +335,17 @@ def test_a_lost_answer_does_not_apply_the_request_twice(cluster: PartitionedClus
     assert call.result == ValueHere(5) and cluster.total(1) == 5
 
 
-def test_answers_and_requests_that_come_twice_or_late_do_nothing(
+def test_responses_and_requests_that_come_twice_or_late_do_nothing(
     cluster: PartitionedCluster,
 ) -> None:
     client = TallyClient(cluster)
-    answers: list[tuple[str, bytes]] = []
-    client.lose_response = lambda endpoint, frame: bool(answers.append((endpoint, frame)))
+    responses: list[tuple[str, bytes]] = []
+    client.lose_response = lambda endpoint, frame: bool(responses.append((endpoint, frame)))
     call = client.add(1)
     copy = client.sent[-1]
     done = len(client.done)
-    for answer in answers:
-        client.core.receive(*answer, client.now)
+    for response in responses:
+        client.core.receive(*response, client.now)
     client.exchange()
     client.add(1)
     client.arrive(*copy)
@@ -365,7 +373,9 @@ def test_a_refusal_that_may_pass_is_retried(cluster: PartitionedCluster, code: C
     assert not call.completed
     client.pass_time(0.8)
     assert call.result == ValueHere(2)
-    assert [ask.sequences for _, ask in asked(cluster, AddHere)][-4:] == [[call.sequence]] * 4
+    assert [request.sequences for _, request in requests_of(cluster, AddHere)][-4:] == [
+        [call.sequence]
+    ] * 4
 
 
 def test_prolonged_busy_fails_a_nonblocking_call(cluster: PartitionedCluster) -> None:
@@ -395,11 +405,11 @@ def test_repeated_rejections_back_off(cluster: PartitionedCluster) -> None:
     client.submit(*calls)
     client.exchange()
     client.pass_time(5.0)
-    del cluster.asks[:]
+    del cluster.requests[:]
     client.pass_time(10.0)
-    frames = asked(cluster, AddHere)
-    assert 10 <= len(frames) <= 60 and all(len(ask.operations) == 500 for _, ask in frames)
-    assert len(asked(cluster, Locate)) <= 6, "a leader that refuses is not silent"
+    frames = requests_of(cluster, AddHere)
+    assert 10 <= len(frames) <= 60 and all(len(request.operations) == 500 for _, request in frames)
+    assert len(requests_of(cluster, Locate)) <= 6, "a leader that refuses is not silent"
     cluster.refuse = lambda plugin, operation: None
     client.pass_time(1.0)
     assert cluster.total(1) == 501
@@ -424,7 +434,7 @@ def test_retries_keep_their_order(cluster: PartitionedCluster) -> None:
     client.lose_response = lambda endpoint, frame: False
     cluster.refuse = lambda plugin, operation: None
     client.pass_time(0.2)
-    assert asked(cluster, AddHere)[-1][1].sequences == [call.sequence for call in calls]
+    assert requests_of(cluster, AddHere)[-1][1].sequences == [call.sequence for call in calls]
 
 
 def test_a_single_lost_request_is_resent_after_a_second(cluster: PartitionedCluster) -> None:
@@ -450,7 +460,7 @@ def test_an_expired_unapplied_call_is_resubmitted(cluster: PartitionedCluster) -
     call = client.add(1)
     client.pass_time(0.1)
     assert call.result == ValueHere(2) and cluster.total(1) == 2
-    late, done = asked(cluster, AddHere)[-2:]
+    late, done = requests_of(cluster, AddHere)[-2:]
     assert late[1].sequences < done[1].sequences == [call.sequence]
     assert late[1].not_after_us < done[1].not_after_us
 
@@ -481,7 +491,7 @@ def test_silence_is_unavailable_if_it_never_left(cluster: PartitionedCluster) ->
     assert "3 of 3 nodes answer" in str(call.result)
     cluster.lead(1, ENDPOINTS[0])
     client.pass_time(2.0)
-    assert asked(cluster, AddHere) == []
+    assert requests_of(cluster, AddHere) == []
 
 
 def test_silence_after_sending_is_indeterminate_and_goes_on(cluster: PartitionedCluster) -> None:
@@ -550,14 +560,14 @@ def test_a_deadline_gives_indeterminate_only_for_a_sent_operation(
     cluster.leaders[2] = None
     sent = Call("tally", AddHere(1), waits=True, group=1, deadline=client.now + 1.0)
     unsent = Call("tally", AddHere(1), waits=True, group=2, deadline=client.now + 1.0)
-    asking = Call("tally", GetHere(), waits=True, group=1, deadline=client.now + 1.0)
-    client.submit(sent, unsent, asking)
+    requesting = Call("tally", GetHere(), waits=True, group=1, deadline=client.now + 1.0)
+    client.submit(sent, unsent, requesting)
     client.exchange()
     client.pass_time(0.95)
     assert not sent.completed and not unsent.completed
     client.pass_time(0.1)
     assert isinstance(sent.result, Indeterminate)
-    assert isinstance(unsent.result, Timeout) and isinstance(asking.result, Timeout)
+    assert isinstance(unsent.result, Timeout) and isinstance(requesting.result, Timeout)
 
 
 def test_a_caller_who_goes_leaves_the_call_to_finish(cluster: PartitionedCluster) -> None:
@@ -619,7 +629,9 @@ def test_a_session_and_partitions_live_side_by_side(cluster: PartitionedCluster)
 # --- client plugins -------------------------------------------------------------------------------
 
 
-def attended(cluster: PartitionedCluster, *groups: int) -> tuple[TallyClient, RecordingPlugin]:
+def with_keepalives(
+    cluster: PartitionedCluster, *groups: int
+) -> tuple[TallyClient, RecordingPlugin]:
     client = TallyClient(cluster)
     watching = RecordingPlugin(client, groups)
     client.core.add_plugin(watching)
@@ -628,60 +640,60 @@ def attended(cluster: PartitionedCluster, *groups: int) -> tuple[TallyClient, Re
 
 
 def test_a_plugin_sends_keepalives_to_its_partitions(cluster: PartitionedCluster) -> None:
-    client, watching = attended(cluster, 1, 2)
+    client, watching = with_keepalives(cluster, 1, 2)
     client.pass_time(3.0)
-    beats = [(endpoint, group) for endpoint, group, _ in cluster.told]
+    beats = [(endpoint, group) for endpoint, group, _ in cluster.notified]
     for group in (1, 2):
         assert 7 <= beats.count((cluster.leaders[group], group)) <= 11
     assert {group for _, group in beats} == {1, 2}
     assert watching.leaders.count((1, 1)) == 1
-    group, term, sent_at, result = watching.heard[-1]
-    assert term == 1 and result == Attended(0) and client.now - 0.4 <= sent_at <= client.now
+    group, term, sent_at, result = watching.received[-1]
+    assert term == 1 and result == Pong(0) and client.now - 0.4 <= sent_at <= client.now
     watching.wanted = []
     client.pass_time(1.0)
-    del cluster.asks[:]
+    del cluster.requests[:]
     client.pass_time(60.0)
-    assert cluster.asks == [] and client.core.deadline() is None
+    assert cluster.requests == [] and client.core.deadline() is None
     with pytest.raises(ValueError, match="client plugin"):
         client.core.add_plugin(watching)
 
 
 def test_a_keepalive_wanted_soon_leaves_with_the_turn(cluster: PartitionedCluster) -> None:
-    client, watching = attended(cluster, 1)
+    client, watching = with_keepalives(cluster, 1)
     client.pass_time(1.0)
     watching.number = 5
-    del cluster.told[:]
+    del cluster.notified[:]
     client.core.keepalive_soon(1)
     client.exchange()
-    assert cluster.told == [(cluster.leaders[1], 1, Attend(5))]
+    assert cluster.notified == [(cluster.leaders[1], 1, Ping(5))]
 
 
 def test_a_new_leader_gets_a_keepalive_at_once(cluster: PartitionedCluster) -> None:
-    client, watching = attended(cluster, 1)
+    client, watching = with_keepalives(cluster, 1)
     client.pass_time(1.0)
     cluster.kill(ENDPOINTS[1])
     client.pass_time(1.0)
     cluster.lead(1, ENDPOINTS[2])
-    del cluster.told[:]
+    del cluster.notified[:]
     client.pass_time(0.4)
-    assert cluster.told[0][:2] == (ENDPOINTS[2], 1)
+    assert cluster.notified[0][:2] == (ENDPOINTS[2], 1)
     assert watching.leaders[-1] == (1, cluster.terms[1])
-    assert watching.heard[-1][1] == cluster.terms[1]
+    assert watching.received[-1][1] == cluster.terms[1]
 
 
 def test_a_discovered_leader_gets_a_keepalive_in_that_turn(cluster: PartitionedCluster) -> None:
-    client, _ = attended(cluster, 1)
+    client, _ = with_keepalives(cluster, 1)
     client.pass_time(1.0)
     cluster.lead(1, ENDPOINTS[2])
-    del cluster.told[:]
+    del cluster.notified[:]
     client.core._on_leaders(ENDPOINTS[2], ((1, cluster.terms[1], 0),), 0, client.now)
     client.exchange()
-    assert cluster.told == [(ENDPOINTS[2], 1, Attend(0))]
+    assert cluster.notified == [(ENDPOINTS[2], 1, Ping(0))]
 
 
 def test_a_reelected_leader_gets_a_keepalive_at_once(cluster: PartitionedCluster) -> None:
     """A leader's soft state ends with its term."""
-    client, watching = attended(cluster, 1)
+    client, watching = with_keepalives(cluster, 1)
     client.pass_time(1.0)
     cluster.lead(1, None)
     client.pass_time(0.4)
@@ -691,7 +703,7 @@ def test_a_reelected_leader_gets_a_keepalive_at_once(cluster: PartitionedCluster
 
 
 def test_a_plugins_batch_is_sent_in_that_turn(cluster: PartitionedCluster) -> None:
-    client, watching = attended(cluster)
+    client, watching = with_keepalives(cluster)
     client.get(1)
     call = Call("tally", AddHere(1), group=1)
     watching.gathered.append(call)
@@ -704,10 +716,10 @@ def test_a_plugins_batch_is_sent_in_that_turn(cluster: PartitionedCluster) -> No
 
 
 def test_notifications_and_deadlines_reach_the_plugin(cluster: PartitionedCluster) -> None:
-    client, watching = attended(cluster)
-    for frame in cluster.codec.encode_tell("tally", 77, [Told(3)]):
+    client, watching = with_keepalives(cluster)
+    for frame in cluster.codec.encode_notification("tally", 77, [Notice(3)]):
         client.core.receive(ENDPOINTS[0], frame, client.now)
-    assert watching.hints == [Told(3)]
+    assert watching.notifications == [Notice(3)]
     watching.due_at = client.now + 1.0
     client.exchange()
     client.pass_time(2.0)
@@ -718,7 +730,7 @@ def test_notifications_and_deadlines_reach_the_plugin(cluster: PartitionedCluste
 
 
 def test_close_without_anything_open_is_over_at_once(cluster: PartitionedCluster) -> None:
-    client, _ = attended(cluster, 1)
+    client, _ = with_keepalives(cluster, 1)
     client.pass_time(1.0)
     client.core.close(client.now, 2.0)
     client.exchange()
@@ -728,20 +740,20 @@ def test_close_without_anything_open_is_over_at_once(cluster: PartitionedCluster
 
 
 def test_a_final_request_may_be_followed_by_another(cluster: PartitionedCluster) -> None:
-    client, watching = attended(cluster)
+    client, watching = with_keepalives(cluster)
     client.add(1)
 
-    def said(call: Call) -> None:
+    def reported(call: Call) -> None:
         client.submit(Call("tally", AddHere(10), group=2, done=lambda call: None))
 
-    watching.last_words = [Call("tally", AddHere(1), group=1, done=said)]
+    watching.last_words = [Call("tally", AddHere(1), group=1, done=reported)]
     client.core.close(client.now, 5.0)
     client.exchange()
     assert client.core.closed and (cluster.total(1), cluster.total(2)) == (2, 10)
 
 
 def test_close_waits_for_final_requests(cluster: PartitionedCluster) -> None:
-    client, watching = attended(cluster)
+    client, watching = with_keepalives(cluster)
     client.add(1)
     cluster.stuck = [2]
     caller = client.add(2, waits=True)
@@ -765,7 +777,7 @@ def test_close_waits_for_final_requests(cluster: PartitionedCluster) -> None:
 
 
 def test_a_client_whose_cluster_is_gone_closes_in_time(cluster: PartitionedCluster) -> None:
-    client, watching = attended(cluster, 1)
+    client, watching = with_keepalives(cluster, 1)
     client.add(1)
     ended: list[Any] = []
     cluster.dead = list(ENDPOINTS)
@@ -784,4 +796,4 @@ def test_a_client_whose_cluster_is_gone_closes_in_time(cluster: PartitionedClust
     client.pass_time(0.2)
     assert client.core.closed and client.core.deadline() is None
     assert [type(result) for result in ended] == [CoterieError]
-    assert Attending.name == "tally"
+    assert ConsumerCredit.name == "tally"

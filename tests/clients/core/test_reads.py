@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import coterie
-from coterie.bus.codec import Ask
+from coterie.bus.codec import RequestFrame
 from coterie.bus.frame import Kind
 from coterie.clients.cache.requests import AT_ONCE, BYTES_AT_ONCE, parts
 from coterie.clients.core import cache as core_cache
@@ -46,7 +46,7 @@ class Reader:
             self.core, lambda: self.now, given, random.Random(3), timeout
         )
         self.core.add_plugin(self.caches)
-        self.asked: list[tuple[str, list[int], list[str]]] = []
+        self.requested: list[tuple[str, list[int], list[str]]] = []
         self.done: list[Call] = []
 
     def read(self, *keys: str) -> list[Call]:
@@ -59,21 +59,29 @@ class Reader:
         """(node, sequences, keys) of the frames of reads that leave now."""
         leaving = []
         for endpoint, frame in self.core.flush(self.now):
-            plugin, _, ask = self.core._codec.decode(
-                frame, CLUSTER, (Kind.ASK,), first_contact=True
+            plugin, _, request = self.core._codec.decode(
+                frame, CLUSTER, (Kind.REQUEST,), first_contact=True
             )
             if plugin == "mesi":
-                assert isinstance(ask, Ask) and ask.group == 0 and ask.client == self.core.client
-                leaving.append(
-                    (endpoint, ask.sequences, [getattr(read, "key", "") for read in ask.operations])
+                assert (
+                    isinstance(request, RequestFrame)
+                    and request.group == 0
+                    and request.client == self.core.client
                 )
-        self.asked += leaving
+                leaving.append(
+                    (
+                        endpoint,
+                        request.sequences,
+                        [getattr(read, "key", "") for read in request.operations],
+                    )
+                )
+        self.requested += leaving
         self.done += self.core.take_completed()
         return leaving
 
-    def answer(self, endpoint: str, sequences: Sequence[int], *results: Result) -> None:
+    def respond(self, endpoint: str, sequences: Sequence[int], *results: Result) -> None:
         codec = self.core._codec
-        for frame in codec.encode_answer("mesi", CLUSTER, 0, sequences, results):
+        for frame in codec.encode_response("mesi", CLUSTER, 0, sequences, results):
             self.core.receive(endpoint, frame, self.now)
         self.done += self.core.take_completed()
 
@@ -95,13 +103,13 @@ def test_the_reads_of_a_turn_leave_in_one_frame_to_one_node() -> None:
     first = reader.read("a", "b")
     [(node, sequences, keys)] = reader.flush()
     assert keys == ["a", "b"]
-    reader.answer(node, sequences, Entry(5, b"x", "S"), Entry(0))
+    reader.respond(node, sequences, Entry(5, b"x", "S"), Entry(0))
     assert results(first) == [Entry(5, b"x", "S"), Entry(0)] and reader.done == first
     for _ in range(20):
         reader.read("c")
         [(again, sequences, _)] = reader.flush()
         assert again == node, "it is sticky"
-        reader.answer(again, sequences, Entry(0))
+        reader.respond(again, sequences, Entry(0))
     assert reader.core.deadline() is None or reader.caches.deadline() is not None
 
 
@@ -120,20 +128,20 @@ def test_a_read_response_is_no_sign_of_the_leader() -> None:
     reader = Reader()
     reader.read("a")
     [(node, sequences, _)] = reader.flush()
-    heard_at = reader.core._control._heard_at
-    reader.answer(node, sequences, Entry(0))
-    assert reader.core._control._heard_at == heard_at
+    last_contact_at = reader.core._control._last_contact_at
+    reader.respond(node, sequences, Entry(0))
+    assert reader.core._control._last_contact_at == last_contact_at
 
 
 def test_a_busy_node_is_asked_again_after_a_pause() -> None:
     reader = Reader()
     [call] = reader.read("a")
     [(node, sequences, _)] = reader.flush()
-    reader.answer(node, sequences, Failure(Code.BUSY))
+    reader.respond(node, sequences, Failure(Code.BUSY))
     assert reader.done == []
     reader.pass_time(0.06)
-    assert reader.asked[-1] == (node, sequences, ["a"])
-    reader.answer(node, sequences, Entry(3, b"v"))
+    assert reader.requested[-1] == (node, sequences, ["a"])
+    reader.respond(node, sequences, Entry(3, b"v"))
     assert call.result == Entry(3, b"v")
 
 
@@ -141,7 +149,7 @@ def test_other_failures_are_reported() -> None:
     reader = Reader()
     [call] = reader.read("a")
     [(node, sequences, _)] = reader.flush()
-    reader.answer(node, sequences, Failure(Code.UNKNOWN_PLUGIN))
+    reader.respond(node, sequences, Failure(Code.UNKNOWN_PLUGIN))
     assert call.result == Failure(Code.UNKNOWN_PLUGIN)
 
 
@@ -150,10 +158,10 @@ def test_a_silent_node_is_left_for_another() -> None:
     calls = reader.read("a", "b")
     [(node, sequences, _)] = reader.flush()
     reader.pass_time(0.7)
-    other, again, keys = reader.asked[-1]
+    other, again, keys = reader.requested[-1]
     assert other != node and again == sequences and keys == ["a", "b"]
-    reader.answer(other, again, Entry(1, b"1"), Entry(2, b"2"))
-    reader.answer(node, sequences, Entry(9, b"late"), Entry(9, b"late"))
+    reader.respond(other, again, Entry(1, b"1"), Entry(2, b"2"))
+    reader.respond(node, sequences, Entry(9, b"late"), Entry(9, b"late"))
     assert results(calls) == [Entry(1, b"1"), Entry(2, b"2")] and reader.done == calls
     reader.read("c")
     assert reader.flush()[0][0] == other
@@ -166,12 +174,12 @@ def test_a_slow_read_is_hedged() -> None:
     for _ in range(8):
         reader.pass_time(0.1)
         reader.read("quick")
-        [(asked, sequences, _)] = [one for one in reader.flush() if one[2] == ["quick"]]
-        assert asked == node, "it answers, so it stays"
-        reader.answer(node, sequences, Entry(0))
-    elsewhere = [one for one in reader.asked if one[1] == owing and one[0] != node]
+        [(requested, sequences, _)] = [one for one in reader.flush() if one[2] == ["quick"]]
+        assert requested == node, "it answers, so it stays"
+        reader.respond(node, sequences, Entry(0))
+    elsewhere = [one for one in reader.requested if one[1] == owing and one[0] != node]
     assert elsewhere
-    reader.answer(elsewhere[-1][0], owing, Entry(4, b"v"))
+    reader.respond(elsewhere[-1][0], owing, Entry(4, b"v"))
     assert owed.result == Entry(4, b"v")
 
 
@@ -194,10 +202,10 @@ def test_a_cancelled_read_is_not_retried() -> None:
     [(node, sequences, keys)] = reader.flush()
     assert keys == ["b"]
     reader.caches.cancel(second, reader.now)
-    reader.answer(node, sequences, Entry(0))
+    reader.respond(node, sequences, Entry(0))
     assert reader.done == []
     reader.pass_time(3.0)
-    assert len(reader.asked) == 1
+    assert len(reader.requested) == 1
 
 
 def test_reads_in_flight_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -222,7 +230,7 @@ def test_closing_ends_every_read() -> None:
         reader.read("c")
 
 
-def test_a_write_near_that_is_answered_after_the_client_closed_reaches_its_caller(
+def test_a_write_near_that_gets_a_response_after_the_client_closed_reaches_its_caller(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Even when the call limit prevents releasing the leases."""
@@ -234,14 +242,18 @@ def test_a_write_near_that_is_answered_after_the_client_closed_reaches_its_calle
     client.caches.submit(write, client.now)
     client.caches.submit(near_read(("c", "other"), False), client.now)
     codec = client.core._codec
-    asks = [
-        codec.decode(frame, CLUSTER, (Kind.ASK,), first_contact=True)[2]
+    requests = [
+        codec.decode(frame, CLUSTER, (Kind.REQUEST,), first_contact=True)[2]
         for _, frame in client.core.flush(100.0)
     ]
-    [ask] = [ask for ask in asks if isinstance(ask, Ask) and type(ask.operations[0]) is Set]
+    [request] = [
+        request
+        for request in requests
+        if isinstance(request, RequestFrame) and type(request.operations[0]) is Set
+    ]
     monkeypatch.setattr("coterie.clients.core.core.CALLS_MAX", 1)
     client.core.close(client.now, 2.0)
-    for frame in codec.encode_answer("mesi", CLUSTER, 1, ask.sequences, [Written(True, 7)]):
+    for frame in codec.encode_response("mesi", CLUSTER, 1, request.sequences, [Written(True, 7)]):
         client.core.receive(NODES[0], frame, client.now)
     assert write.completed and write.result == Written(True, 7)
 
@@ -275,10 +287,10 @@ def test_keys_that_did_not_fit_are_requested_in_smaller_batches(
 ) -> None:
     """A node fetches every requested key but returns only those that fit. Requesting all remaining
     keys each time would take quadratic time."""
-    asked: list[int] = []
+    requested: list[int] = []
 
     async def of_node(channel: object, calls: Sequence[Any], *at_once: int) -> list[Result]:
-        asked.append(len(calls))
+        requested.append(len(calls))
         if type(calls[0].operation) is Read:
             return [Entry(1, call.operation.key.encode()) for call in calls]
         [call] = calls
@@ -289,7 +301,7 @@ def test_keys_that_did_not_fit_are_requested_in_smaller_batches(
     cache = coterie.AsyncClient("tcp://127.0.0.1:1").cache("c")
     keys = [f"k{number}" for number in range(22)]
     assert asyncio.run(cache.get_many(keys)) == {key: key.encode() for key in keys}
-    assert asked == [1, 4, 4, 4, 4, 2]
+    assert requested == [1, 4, 4, 4, 4, 2]
 
 
 def test_large_values_are_written_in_small_batches() -> None:
@@ -344,9 +356,9 @@ def test_a_home_that_refuses_or_is_silent_is_avoided_until_it_is_found_again(cod
         reader.caches.submit(call, reader.now)
     [(home, sequences, _)] = reader.flush()
     if code is not None:
-        reader.answer(home, sequences, Failure(code), Failure(code))
+        reader.respond(home, sequences, Failure(code), Failure(code))
     reader.pass_time(0.7 if code is None else 0.06)
-    [_, (other, again, _)] = reader.asked
+    [_, (other, again, _)] = reader.requested
     assert again == sequences and (code is not None or other != home)
     assert [call.operation for call in calls] == [Read("c", "k", True), ReadMany("c", ("k",), True)]
 

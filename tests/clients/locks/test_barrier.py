@@ -10,7 +10,7 @@ import pytest
 from coterie.clients.core.core import Call
 from coterie.clients.errors import Busy, Unavailable
 from coterie.clients.locks import barrier as barriers
-from coterie.protocols.coordination.messages import BarrierState, Passed, WaitBarrier
+from coterie.protocols.coordination.messages import BarrierPassed, BarrierState, WaitBarrier
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Failure
 
@@ -43,7 +43,7 @@ def test_a_wait_whose_time_is_up_late_breaks_no_round_but_its_own(
         await asyncio.sleep(0)
         late.lose_response = lambda endpoint, frame: False
         if first is None:
-            assert arrive().result == Passed(1)
+            assert arrive().result == BarrierPassed(1)
         arrive()
         while not waiting.done():
             await asyncio.sleep(0)
@@ -65,7 +65,7 @@ def test_a_wait_that_the_cluster_never_took_on_ends_all_the_same(
     driver = FakeDriver(client)
     if refused:
         busy = Failure(Code.BUSY)
-        cluster.refuse = lambda plugin, asked: busy if plugin == "coordination" else None
+        cluster.refuse = lambda plugin, requested: busy if plugin == "coordination" else None
     else:
         cluster.dead = list(ENDPOINTS)
     began = client.now
@@ -81,7 +81,7 @@ def test_a_wait_that_the_cluster_never_took_on_ends_all_the_same(
 
     with pytest.raises(Busy if refused else Unavailable):
         asyncio.run(run())
-    cluster.dead, cluster.refuse = [], lambda plugin, asked: None
+    cluster.dead, cluster.refuse = [], lambda plugin, requested: None
     client.pass_time(5.0)
     table: Any = cluster.replica.machines["coordination"]
     assert not table.store.rows

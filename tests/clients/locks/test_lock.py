@@ -20,17 +20,17 @@ from coterie.protocols.lock.messages import Abort, Acquire, BeginTransaction
 from support.client_harness import ENDPOINTS, Cluster, CoreClient, FakeDriver
 
 
-def asker(client: CoreClient) -> Callable[[Any], Any]:
+def requester(client: CoreClient) -> Callable[[Any], Any]:
     """Asks the cluster by this client, and gives the answer."""
 
-    def ask(operation: Any) -> Any:
+    def request(operation: Any) -> Any:
         plugin = "coordination" if type(operation) is NotifyCondition else "lock"
         call = Call(plugin, operation, waits=True)
         client.core.submit(call, client.now)
         client.exchange()
         return call.result
 
-    return ask
+    return request
 
 
 def test_a_deadlock_at_the_end_of_a_wait_is_raised_though_the_lock_is_gone() -> None:
@@ -38,8 +38,8 @@ def test_a_deadlock_at_the_end_of_a_wait_is_raised_though_the_lock_is_gone() -> 
     client, other = CoreClient(cluster), CoreClient(cluster, 2)
     client.now = other.now = now()
     driver: Any = FakeDriver(client)
-    ask = asker(other)
-    older = ask(Acquire("x")).grant
+    request = requester(other)
+    older = request(Acquire("x")).grant
     things: Any = cluster.replica.machines["coordination"]
 
     async def wait() -> None:
@@ -51,11 +51,11 @@ def test_a_deadlock_at_the_end_of_a_wait_is_raised_though_the_lock_is_gone() -> 
         waiting = asyncio.create_task(wait())
         while not things.store.queues or "b" in cluster.locks():
             await asyncio.sleep(0)
-        ask(Acquire("b", owner=older))
-        ask(Acquire("a", owner=older))
-        ask(NotifyCondition("b"))
+        request(Acquire("b", owner=older))
+        request(Acquire("a", owner=older))
+        request(NotifyCondition("b"))
         while not waiting.done():
-            client.hear()
+            client.receive()
             driver.turn()
             await asyncio.sleep(0)
         await waiting
@@ -71,25 +71,25 @@ def test_a_deadlock_victim_that_holds_nothing_retries(timeout: float) -> None:
     client, other = CoreClient(cluster), CoreClient(cluster, 2)
     client.now = other.now = now()
     driver: Any = FakeDriver(client)
-    ask = asker(other)
+    request = requester(other)
 
     async def run() -> bool:
-        one, two = (ask(BeginTransaction()).transaction for _ in range(2))
-        ask(Acquire("a", shared=True, owner=one))
-        ask(Acquire("b", owner=two))
+        one, two = (request(BeginTransaction()).transaction for _ in range(2))
+        request(Acquire("a", shared=True, owner=one))
+        request(Acquire("b", owner=two))
         waiting = asyncio.create_task(
             AsyncLock(driver, "a", False, None, 0.0).acquire(True, timeout)
         )
         await asyncio.sleep(0)
-        ask(Acquire("a", shared=True, owner=two))
-        ask(Acquire("b", owner=one))
-        client.hear()
+        request(Acquire("a", shared=True, owner=two))
+        request(Acquire("b", owner=one))
+        client.receive()
         driver.turn()
         await asyncio.sleep(0)
         for number in (two, one):
-            ask(Abort(number))
+            request(Abort(number))
         while not waiting.done():
-            client.hear()
+            client.receive()
             driver.turn()
             await asyncio.sleep(0)
         return await waiting
@@ -108,11 +108,11 @@ def test_a_nested_lock_times_out_though_the_cluster_was_silent() -> None:
     async def run() -> None:
         async with AsyncLock(driver, "a", False, None, 0.0):
             cluster.dead = list(ENDPOINTS)
-            asking = asyncio.create_task(AsyncLock(driver, "b", False, 0.5, 0.0).__aenter__())
+            requesting = asyncio.create_task(AsyncLock(driver, "b", False, 0.5, 0.0).__aenter__())
             for _ in range(400):
                 driver.turn(0.05)
                 await asyncio.sleep(0)
-            await asking
+            await requesting
 
     with pytest.raises(Timeout):
         asyncio.run(run())
@@ -126,15 +126,15 @@ def test_a_known_victim_gets_deadlock_though_its_next_request_times_out(
         older, client = CoreClient(cluster, 2), CoreClient(cluster)
         monkeypatch.setattr(transaction, "now", lambda: client.now)
         driver: Any = FakeDriver(client)
-        first = asker(older)(BeginTransaction()).transaction
-        asker(older)(Acquire("a", owner=first))
+        first = requester(older)(BeginTransaction()).transaction
+        requester(older)(Acquire("a", owner=first))
         younger = transaction.AsyncTransaction(driver)
         held = await younger.lock("b")
         waiting = asyncio.ensure_future(younger.lock("a"))
         await asyncio.sleep(0)
         await asyncio.sleep(0)  # it is under way
-        asker(older)(Acquire("b", owner=first))
-        cluster.hints.clear()
+        requester(older)(Acquire("b", owner=first))
+        cluster.notifications.clear()
         waiting.cancel()
         await asyncio.wait([waiting])
         assert younger._number in held._session.aborted

@@ -11,14 +11,14 @@ from coterie.clients.core.core import Call
 from coterie.clients.errors import LockLost
 from coterie.clients.locks import semaphore as semaphores
 from coterie.clients.locks.holdings import Holdings
-from coterie.protocols.coordination.messages import SemaphoreState, TakePermit
+from coterie.protocols.coordination.messages import AcquirePermit, SemaphoreState
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Cancel, Failure
 
 from support.client_harness import Cluster, CoreClient, FakeDriver
 
 
-def standing(cluster: Cluster) -> SemaphoreState:
+def semaphore_state(cluster: Cluster) -> SemaphoreState:
     """Of the semaphore "s", in the table."""
     table: Any = cluster.replica.machines["coordination"]
     found: SemaphoreState = table.semaphores.state("s")
@@ -37,18 +37,20 @@ def test_a_release_spares_a_permit_in_flight_to_another_caller(
     assert asyncio.run(semaphore.acquire())
     asyncio.run(semaphore.release())
     client.lose_response = lambda endpoint, frame: True
-    given_up = Call("coordination", TakePermit("s", 2, bounded), waits=True)
+    given_up = Call("coordination", AcquirePermit("s", 2, bounded), waits=True)
     client.core.submit(given_up, client.now)
     client.exchange()
     client.lose_response = lambda endpoint, frame: False
-    cluster.refuse = lambda plugin, asked: Failure(Code.BUSY) if type(asked) is Cancel else None
+    cluster.refuse = lambda plugin, requested: (
+        Failure(Code.BUSY) if type(requested) is Cancel else None
+    )
     client.core.cancel(given_up, client.now)
     client.exchange()
     assert asyncio.run(semaphore.acquire())
     asyncio.run(semaphore.release())
-    cluster.refuse = lambda plugin, asked: None
+    cluster.refuse = lambda plugin, requested: None
     client.pass_time(5.0)
-    assert standing(cluster) == SemaphoreState(True, 2, bounded, free=2)
+    assert semaphore_state(cluster) == SemaphoreState(True, 2, bounded, free=2)
 
 
 def test_more_is_released_than_was_taken_though_the_session_ends(
@@ -66,13 +68,13 @@ def test_more_is_released_than_was_taken_though_the_session_ends(
 
     async def run() -> None:
         busy = Failure(Code.BUSY)
-        cluster.refuse = lambda plugin, asked: busy if plugin == "coordination" else None
+        cluster.refuse = lambda plugin, requested: busy if plugin == "coordination" else None
         cluster.keeps_alive = False
         releasing = asyncio.gather(semaphore.release(), semaphore.release())
         await asyncio.sleep(0)
         while client.core.session is session:
             driver.turn(0.1)
-        cluster.refuse = lambda plugin, asked: None
+        cluster.refuse = lambda plugin, requested: None
         cluster.keeps_alive = True
         while not releasing.done():
             await asyncio.sleep(0)
@@ -80,7 +82,7 @@ def test_more_is_released_than_was_taken_though_the_session_ends(
         await releasing
 
     asyncio.run(run())
-    assert standing(cluster).free == 4
+    assert semaphore_state(cluster).free == 4
 
 
 def test_a_bounded_semaphore_gives_back_all_or_none(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -96,7 +98,7 @@ def test_a_bounded_semaphore_gives_back_all_or_none(monkeypatch: pytest.MonkeyPa
 
     with pytest.raises(ValueError, match="too many times"):
         asyncio.run(run())
-    assert standing(cluster) == SemaphoreState(True, 5, True, free=3, held=2)
+    assert semaphore_state(cluster) == SemaphoreState(True, 5, True, free=3, held=2)
 
 
 def test_a_lost_permit_raises_in_its_holder(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -126,7 +128,7 @@ def test_a_lost_permit_raises_in_its_holder(monkeypatch: pytest.MonkeyPatch) -> 
         await holding
 
     asyncio.run(run())
-    assert standing(cluster).held == 0
+    assert semaphore_state(cluster).held == 0
 
 
 def test_a_refused_release_leaves_the_permit_held(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -139,4 +141,4 @@ def test_a_refused_release_leaves_the_permit_held(monkeypatch: pytest.MonkeyPatc
     with pytest.raises(ValueError, match="made with value 2"):
         asyncio.run(semaphores.AsyncSemaphore(driver, "s", 5, False).release())
     asyncio.run(semaphore.release())
-    assert standing(cluster) == SemaphoreState(True, 2, False, free=2)
+    assert semaphore_state(cluster) == SemaphoreState(True, 2, False, free=2)

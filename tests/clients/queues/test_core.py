@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from coterie.bus.codec import Ask
+from coterie.bus.codec import RequestFrame
 from coterie.clients.core.core import Call
 from coterie.clients.core.queues.puts import BATCHES_IN_FLIGHT, LINGER_S, WINDOW_BYTES
 from coterie.clients.core.queues.records import Lease
@@ -27,15 +27,15 @@ from coterie.protocols.queue.messages import (
     NACK,
     REJECTED,
     RELEASE,
-    Await,
-    Came,
+    ConditionMet,
     Configure,
     Declare,
     DeleteQueue,
-    Look,
+    GetStats,
     Put,
     QueueSettings,
     Settle,
+    WatchCondition,
 )
 
 from support.client_harness import ENDPOINTS
@@ -50,12 +50,21 @@ def cluster() -> QueueCluster:
     return QueueCluster()
 
 
-def asked(cluster: QueueCluster, kind: type[Any]) -> list[Any]:
-    return [op for _, _, ask in cluster.asks for op in ask.operations if isinstance(op, kind)]
+def requests_of(cluster: QueueCluster, kind: type[Any]) -> list[Any]:
+    return [
+        op
+        for _, _, request in cluster.requests
+        for op in request.operations
+        if isinstance(op, kind)
+    ]
 
 
-def frames(cluster: QueueCluster, kind: type[Any]) -> list[Ask[Any]]:
-    return [ask for _, _, ask in cluster.asks if any(isinstance(op, kind) for op in ask.operations)]
+def frames(cluster: QueueCluster, kind: type[Any]) -> list[RequestFrame[Any]]:
+    return [
+        request
+        for _, _, request in cluster.requests
+        if any(isinstance(op, kind) for op in request.operations)
+    ]
 
 
 def code(request: Any) -> Code | None:
@@ -85,18 +94,18 @@ def test_one_turns_puts_are_batched_and_each_gets_its_id(
 ) -> None:
     user = QueueClient(cluster)
     user.put("jobs", b"first")
-    del cluster.asks[:]
+    del cluster.requests[:]
     puts = [user.put_request("jobs", b"%d" % number) for number in range(2_500)]
     for put in puts:
         user.queues.submit(put, user.now)
     user.exchange()
-    assert [len(put.rows) for put in asked(cluster, Put)] == [1_000, 1_000, 500]
+    assert [len(put.rows) for put in requests_of(cluster, Put)] == [1_000, 1_000, 500]
     assert len(frames(cluster, Put)) == 1
     ids = [put.result[0] for put in puts]
     assert ids == sorted(set(ids))
     seen = {message.id: message.body for message in cluster.peek("jobs")}
     assert seen[ids[7]] == b"7"
-    assert asked(cluster, Declare) == []
+    assert requests_of(cluster, Declare) == []
 
 
 def test_puts_are_cut_by_bytes_too(cluster: QueueCluster) -> None:
@@ -105,7 +114,7 @@ def test_puts_are_cut_by_bytes_too(cluster: QueueCluster) -> None:
     for put in puts:
         user.queues.submit(put, user.now)
     user.exchange()
-    assert [len(put.rows) for put in asked(cluster, Put)] == [1, 1, 1, 1]
+    assert [len(put.rows) for put in requests_of(cluster, Put)] == [1, 1, 1, 1]
     assert all(type(put.result) is tuple for put in puts)
 
 
@@ -113,9 +122,9 @@ def test_a_queue_is_declared_once_before_the_first_put(cluster: QueueCluster) ->
     user = QueueClient(cluster)
     user.put("jobs", b"a", defaults=SMALL)
     user.put("jobs", b"b", defaults=PLAIN)
-    (declare,) = asked(cluster, Declare)
+    (declare,) = requests_of(cluster, Declare)
     assert declare.settings == SMALL
-    operations = [op for ask in frames(cluster, Declare) for op in ask.operations]
+    operations = [op for request in frames(cluster, Declare) for op in request.operations]
     assert [type(op) for op in operations] == [Declare, Put]
 
 
@@ -126,10 +135,10 @@ def test_a_queue_is_created_with_the_requesters_settings(cluster: QueueCluster) 
     moment = cluster.replicas[1].moment
     cluster.table("jobs").apply(moment, DeleteQueue("jobs"))
     user.put("jobs", b"b", defaults=BLOCKING)
-    assert cluster.standing("jobs").settings == BLOCKING
+    assert cluster.stats("jobs").settings == BLOCKING
     user.get("others", timeout=0, defaults=PLAIN)
     user.get("others", defaults=SMALL)
-    assert cluster.standing("others").settings == SMALL
+    assert cluster.stats("others").settings == SMALL
 
 
 def test_puts_stay_in_order_whole_or_not(cluster: QueueCluster) -> None:
@@ -187,7 +196,7 @@ def test_a_queue_that_is_deleted_again_and_again_is_reported(cluster: QueueClust
     )
     put = user.put("jobs", b"a")
     assert code(put) is Code.NO_QUEUE
-    assert len(asked(cluster, Put)) <= 5
+    assert len(requests_of(cluster, Put)) <= 5
 
 
 def test_an_outage_fails_each_caller_and_duplicates_nothing(cluster: QueueCluster) -> None:
@@ -235,9 +244,9 @@ def test_a_node_short_of_memory_for_long_keeps_no_puts_in_the_client(cluster: Qu
     cluster.refuse = short_of_memory
     user.pass_time(90.0, step=0.5)
     assert type(put.result) is Indeterminate
-    del cluster.asks[:]
+    del cluster.requests[:]
     user.pass_time(5.0)
-    assert asked(cluster, Put) == [], "no copy can be applied any more"
+    assert requests_of(cluster, Put) == [], "no copy can be applied any more"
 
 
 def test_an_unapplied_put_is_unavailable(cluster: QueueCluster) -> None:
@@ -272,21 +281,21 @@ def test_puts_are_batched_while_others_are_in_flight(cluster: QueueCluster, queu
     user = QueueClient(cluster)
     user.put("jobs", b"first")
     user.put("mail", b"first")
-    del cluster.asks[:]
+    del cluster.requests[:]
     late: list[tuple[str, bytes]] = []
     user.lose_response = lambda endpoint, frame: late.append((endpoint, frame)) is None
     for number in range(BATCHES_IN_FLIGHT):
         user.put("jobs", b"%d" % number)
     lease = [user.put(queue, b"held"), user.put(queue, b"back")]
-    assert [len(put.rows) for put in asked(cluster, Put)] == [1] * BATCHES_IN_FLIGHT
+    assert [len(put.rows) for put in requests_of(cluster, Put)] == [1] * BATCHES_IN_FLIGHT
     user.lose_response = lambda endpoint, frame: False
     user.core.receive(*late[0], user.now)
     user.exchange()
-    assert [row.body for row in asked(cluster, Put)[-1].rows] == [b"held", b"back"]
+    assert [row.body for row in requests_of(cluster, Put)[-1].rows] == [b"held", b"back"]
     assert all(type(put.result) is tuple for put in lease)
 
 
-def unanswered(cluster: QueueCluster) -> QueueClient:
+def awaiting_response(cluster: QueueCluster) -> QueueClient:
     """Somebody who has used both queues, and gets no answer from now on."""
     user = QueueClient(cluster)
     user.put("jobs", b"first")
@@ -298,7 +307,7 @@ def unanswered(cluster: QueueCluster) -> QueueClient:
 @pytest.mark.parametrize("queue", ["jobs", "mail"])
 def test_silence_holds_no_put_back_for_long(cluster: QueueCluster, queue: str) -> None:
     """Also where one partition is silent, and the put is for another."""
-    user = unanswered(cluster)
+    user = awaiting_response(cluster)
     for number in range(BATCHES_IN_FLIGHT):
         user.put("jobs", b"%d" % number)
     lease = user.put(queue, b"held", deadline=user.now + LINGER_S / 2, waits=True)
@@ -312,7 +321,7 @@ def test_silence_holds_no_put_back_for_long(cluster: QueueCluster, queue: str) -
 
 def test_atomic_puts_delay_no_others(cluster: QueueCluster) -> None:
     """However many they are, and however long they go on."""
-    user = unanswered(cluster)
+    user = awaiting_response(cluster)
     for _ in range(2 * BATCHES_IN_FLIGHT):
         user.put("jobs", b"a", b"b")
     count = cluster.counts("mail")[0]
@@ -322,7 +331,7 @@ def test_atomic_puts_delay_no_others(cluster: QueueCluster) -> None:
 
 def test_a_put_is_held_back_for_a_moment_only(cluster: QueueCluster) -> None:
     """Though others leave all the time, and are answered late."""
-    user = unanswered(cluster)
+    user = awaiting_response(cluster)
     for _ in range(BATCHES_IN_FLIGHT):
         user.put("jobs", b"a")
     count = cluster.counts("mail")[0]
@@ -335,7 +344,7 @@ def test_a_put_is_held_back_for_a_moment_only(cluster: QueueCluster) -> None:
 
 
 def test_bytes_in_flight_are_bounded_per_queue(cluster: QueueCluster) -> None:
-    """The rest leaves when there is an answer, in its order; other queues are not concerned."""
+    """The rest leaves when there is a response, in its order; other queues are not concerned."""
     user = QueueClient(cluster)
     user.put("jobs", b"first")
     user.put("mail", b"first")
@@ -377,7 +386,7 @@ def test_puts_behind_a_silent_partition_are_not_sent(cluster: QueueCluster) -> N
 
 def test_an_old_silence_wakes_nobody(cluster: QueueCluster) -> None:
     """Puts are held back on account of one queue, while another has been silent for long."""
-    user = unanswered(cluster)
+    user = awaiting_response(cluster)
     user.put("jobs", b"silent")
     user.pass_time(2 * LINGER_S)
     for number in range(BATCHES_IN_FLIGHT):
@@ -475,7 +484,7 @@ def test_a_lost_notification_of_space_costs_a_keepalive(cluster: QueueCluster) -
     user.put("jobs", b"a", defaults=BLOCKING)
     user.put("jobs", b"b")
     waiting = user.put("jobs", b"c", waits=True)
-    cluster.lose_notification = lambda hint: type(hint) is Came
+    cluster.lose_notification = lambda notification: type(notification) is ConditionMet
     (lease,) = other.get("jobs").result
     other.settle(lease, ACK)
     assert not waiting.completed
@@ -546,9 +555,9 @@ def test_a_put_that_stops_waiting_is_not_retained(cluster: QueueCluster) -> None
     assert list(user.queues._registry.queues["jobs"].blocked) == [first]
     user.cancel(first)
     user.pass_time(1.5)
-    del cluster.asks[:]
+    del cluster.requests[:]
     user.pass_time(2.0)
-    assert asked(cluster, Await) == []
+    assert requests_of(cluster, WatchCondition) == []
 
 
 def test_a_put_that_can_never_fit_fails_at_once(cluster: QueueCluster) -> None:
@@ -592,7 +601,7 @@ def test_settings_changed_elsewhere_are_noticed(cluster: QueueCluster) -> None:
     user.put("jobs", b"e", waits=True)
     user.pass_time(0.1)
     assert not user.put("jobs", b"f", waits=True).completed
-    assert len(asked(cluster, Look)) <= 6
+    assert len(requests_of(cluster, GetStats)) <= 6
 
 
 def test_drop_oldest_retries_until_the_put_fits(cluster: QueueCluster) -> None:
@@ -636,7 +645,7 @@ def test_the_settlements_of_a_turn_leave_as_one_operation(cluster: QueueCluster)
         user.queues.submit(settle_request, user.now)
         settlings.append(settle_request)
     user.exchange()
-    assert [len(settle.rows) for settle in asked(cluster, Settle)] == [1_000, 500]
+    assert [len(settle.rows) for settle in requests_of(cluster, Settle)] == [1_000, 500]
     assert all(s.completed and s.result is None for s in settlings)
     assert cluster.counts("jobs") == (0, 0, 0, 0)
 
@@ -757,9 +766,9 @@ def test_a_join_can_be_cancelled(cluster: QueueCluster) -> None:
     assert joined.completed and not other.completed
     user.cancel(other)
     user.pass_time(1.0)
-    del cluster.asks[:]
+    del cluster.requests[:]
     user.pass_time(2.0)
-    assert asked(cluster, Await) == []
+    assert requests_of(cluster, WatchCondition) == []
 
 
 # --- the client closes ----------------------------------------------------------------------------

@@ -56,7 +56,7 @@ def elsewhere(cluster, *operations):
     for operation in operations:
         moment.number += 1
         cluster.table("jobs").apply(moment, operation)
-    return cluster.replicas[1].take_hints()
+    return cluster.replicas[1].take_notifications()
 
 
 def fill(cluster, count, settings=LONG, **row):
@@ -89,7 +89,7 @@ def outage(user, seconds=12.0):
 
 
 def sent_rows(cluster):
-    operations = [one for _, _, ask in cluster.asks for one in ask.operations]
+    operations = [one for _, _, request in cluster.requests for one in request.operations]
     return [row for one in operations if type(one) is Settle for row in one.rows]
 
 
@@ -242,10 +242,10 @@ def test_a_lost_prefetch_is_released_when_the_consumer_stops_taking(cluster, use
     stream = subscription.stream
     stream.prefetch, stream.taken_since = 50, user.now + 60  # keep this size
     user.pass_time(0.5)
-    cluster.lose_notification = lambda hint: True
+    cluster.lose_notification = lambda notification: True
     fill(cluster, 2)
     user.pass_time(1.0)
-    cluster.lose_notification = lambda hint: False
+    cluster.lose_notification = lambda notification: False
     user.pass_time(3.0)
     assert cluster.counts("jobs") == (5, 0, 0, 0)
 
@@ -256,7 +256,7 @@ def test_a_late_duplicate_does_not_release_a_running_job(cluster, user):
     (job,) = user.take(subscription).result
     user.end(subscription)
     user.pass_time(1.0)
-    cluster._tell(
+    cluster._notify(
         user.core.client, Delivered("jobs", subscription.stream.number, 0, (job.delivery,))
     )
     user.exchange()
@@ -320,24 +320,24 @@ def test_a_prefetched_message_is_not_handed_over_after_its_ttl(cluster, user):
     assert subscription.stream.buffer
     user.put("jobs", b"live")
     assert bodies(user.take(subscription)) == [b"live"]
-    assert cluster.standing("jobs").expired == 4
+    assert cluster.stats("jobs").expired == 4
 
 
-@pytest.mark.parametrize("news", ["notification", "own call", "keepalive", "stale begin"])
-def test_prefetched_messages_go_with_their_queue(cluster, user, news):
+@pytest.mark.parametrize("wait_states", ["notification", "own call", "keepalive", "stale begin"])
+def test_prefetched_messages_go_with_their_queue(cluster, user, wait_states):
     fill(cluster, 10)
     subscription = prefetching(user)
     subscription.stream.taken_since = user.now + 60
     notifications = elsewhere(cluster, DeleteQueue("jobs"))
-    if news == "keepalive":
+    if wait_states == "keepalive":
         user.pass_time(0.4)
     elsewhere(cluster, Declare("jobs", LONG))
-    if news == "notification":
+    if wait_states == "notification":
         for client, notification in notifications:
-            cluster._tell(client, notification)
-    elif news == "own call":
+            cluster._notify(client, notification)
+    elif wait_states == "own call":
         user.queues.deleted("jobs")
-    elif news == "stale begin":
+    elif wait_states == "stale begin":
         user.take(subscription)
     user.exchange()
     assert not user.take(subscription).completed
@@ -375,7 +375,12 @@ def test_many_held_messages_are_extended_in_steps(cluster, user, monkeypatch):
     fill(cluster, 200, SHORT)
     user.get("jobs", 200, subscription=Subscription("jobs", SHORT, auto_extend=True))
     user.pass_time(3.0)
-    batches = [one for _, _, ask in cluster.asks for one in ask.operations if type(one) is Settle]
+    batches = [
+        one
+        for _, _, request in cluster.requests
+        for one in request.operations
+        if type(one) is Settle
+    ]
     assert max(len(one.rows) for one in batches) == 10
     assert cluster.counts("jobs") == (0, 0, 200, 0)
 

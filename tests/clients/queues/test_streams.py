@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from coterie.bus.codec import Ask
+from coterie.bus.codec import RequestFrame
 from coterie.clients.core.core import Call
 from coterie.clients.core.queues.flow_control import HOLD_S
 from coterie.clients.core.queues.prefetch import PREFETCH_MAX
@@ -24,13 +24,13 @@ from coterie.protocols.queue.messages import (
     EXTEND,
     NACK,
     RELEASE,
-    Attend,
     Configure,
     Declare,
     DeleteQueue,
     Delivered,
     QueueSettings,
     Settle,
+    UpdateCredit,
 )
 
 from support.client_harness import ENDPOINTS
@@ -46,22 +46,22 @@ def cluster() -> QueueCluster:
 
 def verbs(cluster: QueueCluster, *of: int) -> list[int]:
     """Return the settlements that were sent."""
-    said = [
+    reported = [
         row.verb
-        for _, _, ask in cluster.asks
-        for operation in ask.operations
+        for _, _, request in cluster.requests
+        for operation in request.operations
         if type(operation) is Settle
         for row in operation.rows
     ]
-    return [verb for verb in said if not of or verb in of]
+    return [verb for verb in reported if not of or verb in of]
 
 
-def attended(cluster: QueueCluster) -> list[Any]:
+def credit_updates(cluster: QueueCluster) -> list[Any]:
     return [
         row
-        for _, _, ask in cluster.asks
-        for operation in ask.operations
-        if type(operation) is Attend
+        for _, _, request in cluster.requests
+        for operation in request.operations
+        if type(operation) is UpdateCredit
         for row in operation.rows
     ]
 
@@ -117,7 +117,7 @@ def test_the_first_get_makes_the_queue(cluster: QueueCluster) -> None:
     user = QueueClient(cluster)
     receiver = user.get("jobs", defaults=SHORT)
     user.pass_time(0.1)
-    assert cluster.standing("jobs").settings == SHORT
+    assert cluster.stats("jobs").settings == SHORT
     assert not receiver.completed
 
 
@@ -145,9 +145,9 @@ def test_a_nonblocking_get_probes_the_queue(cluster: QueueCluster) -> None:
     assert is_empty(user.get("jobs", timeout=0))
     fill(user, "jobs", 1)
     assert bodies(user.get("jobs", timeout=0)) == [b"0"]
-    del cluster.asks[:]
+    del cluster.requests[:]
     assert is_empty(user.get("jobs", timeout=0))
-    assert attended(cluster) == [], "an empty queue is asked once, and gives nothing away"
+    assert credit_updates(cluster) == [], "an empty queue is asked once, and gives nothing away"
 
 
 def test_a_receiver_survives_a_long_outage(cluster: QueueCluster) -> None:
@@ -168,7 +168,7 @@ def test_a_nonblocking_get_is_not_delayed_by_earlier_receivers(cluster: QueueClu
     user, other = QueueClient(cluster), QueueClient(cluster, seed=2)
     before = user.get("jobs")
     other.put("jobs", b"a")
-    user._hear()
+    user._receive()
     receiver = user.receiver("jobs", timeout=0)
     user.submit(receiver)
     assert bodies(before) == [b"a"]
@@ -274,9 +274,9 @@ def test_a_lost_delivery_for_a_cancelled_receiver_is_released(
     user, other = QueueClient(cluster), QueueClient(cluster, seed=2)
     receiver = user.get("jobs", timeout=1.0)
     user.pass_time(0.9)
-    cluster.lose_notification = lambda hint: type(hint) is Delivered
+    cluster.lose_notification = lambda notification: type(notification) is Delivered
     other.put("jobs", b"a")
-    cluster.lose_notification = lambda hint: False
+    cluster.lose_notification = lambda notification: False
     if elected:
         group = partition_of("jobs", cluster.partitions)
         old = cluster.leaders[group]
@@ -295,9 +295,9 @@ def test_a_lost_delivery_is_released_after_a_cancel_during_failover(
     user, other = QueueClient(cluster), QueueClient(cluster, seed=2)
     receiver = user.get("jobs")
     user.pass_time(0.5)
-    cluster.lose_notification = lambda hint: type(hint) is Delivered
+    cluster.lose_notification = lambda notification: type(notification) is Delivered
     other.put("jobs", b"a")
-    cluster.lose_notification = lambda hint: False
+    cluster.lose_notification = lambda notification: False
     group = partition_of("jobs", cluster.partitions)
     cluster.lead(group, cluster.leaders[group])  # it knows nothing of what the last one told
     user.queues.on_leader(group, 9, user.now)
@@ -309,11 +309,11 @@ def test_a_lost_delivery_is_released_after_a_cancel_during_failover(
 def test_a_lost_delivery_is_resent(cluster: QueueCluster) -> None:
     user = QueueClient(cluster)
     receiver = user.get("jobs")
-    cluster.lose_notification = lambda hint: type(hint) is Delivered
+    cluster.lose_notification = lambda notification: type(notification) is Delivered
     fill(user, "jobs", 1)
     user.pass_time(0.1)
     assert not receiver.completed
-    cluster.lose_notification = lambda hint: False
+    cluster.lose_notification = lambda notification: False
     user.pass_time(1.2)
     assert bodies(receiver) == [b"0"]
     assert cluster.counts("jobs") == (0, 0, 1, 0)
@@ -323,7 +323,7 @@ def test_a_gap_is_noticed_at_once(cluster: QueueCluster) -> None:
     user = QueueClient(cluster)
     first, second = user.get("jobs"), user.get("jobs")
     lost: list[Any] = []
-    cluster.lose_notification = lambda hint: not lost and lost.append(hint) is None
+    cluster.lose_notification = lambda notification: not lost and lost.append(notification) is None
     fill(user, "jobs", 1)
     user.put("jobs", b"1")
     assert len(lost) == 1
@@ -332,11 +332,11 @@ def test_a_gap_is_noticed_at_once(cluster: QueueCluster) -> None:
 
 def test_a_notification_that_comes_twice_or_late_is_dropped(cluster: QueueCluster) -> None:
     user = QueueClient(cluster)
-    hints: list[bytes] = []
+    notifications: list[bytes] = []
     receive = user.core.receive
 
     def keep(endpoint: str, frame: bytes, now: float) -> None:
-        hints.append(frame)
+        notifications.append(frame)
         receive(endpoint, frame, now)
 
     user.core.receive = keep  # type: ignore[method-assign]
@@ -344,7 +344,7 @@ def test_a_notification_that_comes_twice_or_late_is_dropped(cluster: QueueCluste
     first = user.get("jobs", max_messages=3)
     user.settle(first.result[0], ACK)
     waiting = user.get("jobs")
-    for frame in list(hints):
+    for frame in list(notifications):
         receive(ENDPOINTS[0], frame, user.now)
     user.exchange()
     user.pass_time(1.0)
@@ -356,11 +356,11 @@ def test_a_notification_that_comes_twice_or_late_is_dropped(cluster: QueueCluste
 def test_a_new_leader_resends_existing_leases(cluster: QueueCluster) -> None:
     user = QueueClient(cluster)
     receiver = user.get("jobs")
-    cluster.lose_notification = lambda hint: True
+    cluster.lose_notification = lambda notification: True
     fill(user, "jobs", 2)
     assert cluster.counts("jobs") == (1, 0, 1, 0)
     move(cluster, "jobs")
-    cluster.lose_notification = lambda hint: False
+    cluster.lose_notification = lambda notification: False
     user.pass_time(1.0)
     assert bodies(receiver) == [b"0"]
     assert bodies(user.get("jobs")) == [b"1"]
@@ -385,24 +385,24 @@ def test_a_waiting_receiver_is_kept_up_and_nothing_is_when_nobody_waits(
     user = QueueClient(cluster)
     receiver = user.get("jobs")
     user.pass_time(3.0)
-    assert 7 <= len(attended(cluster)) <= 14
+    assert 7 <= len(credit_updates(cluster)) <= 14
     fill(user, "jobs", 1)
     user.settle(receiver.result[0], ACK)
     user.pass_time(2.0)
-    del cluster.asks[:]
+    del cluster.requests[:]
     user.pass_time(60.0)
-    assert cluster.asks == [] and user.core.deadline() is None
+    assert cluster.requests == [] and user.core.deadline() is None
 
 
 def test_idle_receivers_do_not_send_a_credit_update_per_message(cluster: QueueCluster) -> None:
     user = QueueClient(cluster)
     receivers = [user.get("jobs") for _ in range(64)]
-    told = len(attended(cluster))
+    reported = len(credit_updates(cluster))
     for number in range(8):
         fill(user, "jobs", 1)
         user.settle(receivers[number].result[0], ACK)
         user.get("jobs")
-    assert len(attended(cluster)) <= told + 1
+    assert len(credit_updates(cluster)) <= reported + 1
     fill(user, "jobs", 64)
     assert cluster.counts("jobs")[0] == 0
 
@@ -417,7 +417,7 @@ class Steps:
         self.user = user
         self.on_the_way: list[Callable[[], None]] = []
         user.lose = self._send
-        user.lose_response = self._answer
+        user.lose_response = self._respond
         self._arriving = False
 
     def _send(self, endpoint: str, frame: bytes) -> bool:
@@ -427,16 +427,16 @@ class Steps:
 
     def _arrive(self, endpoint: str, frame: bytes) -> None:
         user = self.user
-        for answer in user.cluster.handle(endpoint, frame):
-            self._back(endpoint, answer)
-        for hint in user.cluster.hints.pop(user.core.client, []):
-            self._back(endpoint, hint)
+        for response in user.cluster.handle(endpoint, frame):
+            self._back(endpoint, response)
+        for notification in user.cluster.notifications.pop(user.core.client, []):
+            self._back(endpoint, notification)
 
     def _back(self, endpoint: str, frame: bytes) -> None:
         user = self.user
         self.on_the_way.append(lambda: user.core.receive(endpoint, frame, user.now))
 
-    def _answer(self, endpoint: str, frame: bytes) -> bool:
+    def _respond(self, endpoint: str, frame: bytes) -> bool:
         return False
 
     def step(self) -> bool:
@@ -538,12 +538,12 @@ def test_a_lease_in_flight_is_released_when_the_client_closes(cluster: QueueClus
     receiver = user.get("jobs")
     cluster.holds_back = True
     fill(other, "jobs", 1)
-    asked: list[Any] = []
+    requested: list[Any] = []
 
     def refuse(plugin: str, operation: Any) -> Failure | None:
         # The lease was proposed before the credit was taken back, and is applied with the barrier.
-        if type(operation) is Settle and not asked:
-            asked.append(operation)
+        if type(operation) is Settle and not requested:
+            requested.append(operation)
             cluster.holds_back = False
             user_row = cluster.consumers[partition_of("jobs", 4)]
             user_row.update(kept)
@@ -555,7 +555,7 @@ def test_a_lease_in_flight_is_released_when_the_client_closes(cluster: QueueClus
     cluster.refuse = refuse
     user.close()
     assert type(receiver.result) is CoterieError and user.core.closed
-    assert asked and cluster.counts("jobs") == (1, 0, 0, 0)
+    assert requested and cluster.counts("jobs") == (1, 0, 0, 0)
 
 
 def test_receivers_that_go_one_after_the_other_take_their_credit_with_them(
@@ -608,9 +608,9 @@ def test_a_fast_consumer_prefetches(cluster: QueueCluster) -> None:
     subscription = iteration("jobs")
     assert drive(user, subscription, 300, 0.002) == [b"%d" % n for n in range(300)]
     assert subscription.stream is not None and 20 <= subscription.stream.prefetch <= 60
-    del cluster.asks[:]
+    del cluster.requests[:]
     drive(user, subscription, 20, 0.002)
-    assert len(attended(cluster)) < 6, "credit is renewed by the handful"
+    assert len(credit_updates(cluster)) < 6, "credit is renewed by the handful"
 
 
 def test_the_prefetch_buffer_is_bounded_by_count_and_bytes(cluster: QueueCluster) -> None:
@@ -646,9 +646,9 @@ def test_a_message_is_begun_before_the_program_sees_it(cluster: QueueCluster) ->
     lose = user.lose
 
     def watch(endpoint: str, frame: bytes) -> bool:
-        _, _, ask = cluster.codec.decode(frame, 77, (2,), first_contact=True)  # type: ignore[arg-type]
-        assert isinstance(ask, Ask)
-        for operation in ask.operations:
+        _, _, request = cluster.codec.decode(frame, 77, (2,), first_contact=True)  # type: ignore[arg-type]
+        assert isinstance(request, RequestFrame)
+        for operation in request.operations:
             if type(operation) is Settle and operation.rows[0].verb == BEGIN:
                 begun_first.append(receiver not in user.done)
         return lose(endpoint, frame)
@@ -699,7 +699,7 @@ def test_visibility_begins_when_a_message_is_handed_over(cluster: QueueCluster) 
     (lease,) = user.take(subscription).result
     user.pass_time(1.5)
     assert user.settle(lease, ACK).result is None
-    assert cluster.standing("jobs").redelivered == 0
+    assert cluster.stats("jobs").redelivered == 0
 
 
 def test_a_message_whose_lease_ran_out_is_not_handed_over(
@@ -719,7 +719,7 @@ def test_a_message_whose_lease_ran_out_is_not_handed_over(
     user.pass_time(0.2)
     assert receiver.completed
     assert bodies(receiver)[0] not in elsewhere
-    assert cluster.standing("jobs").redelivered == 0, "nothing of it counts"
+    assert cluster.stats("jobs").redelivered == 0, "nothing of it counts"
     cluster.check()
 
 
@@ -741,7 +741,7 @@ def test_unconsumed_prefetched_messages_are_released(cluster: QueueCluster) -> N
     ]
     assert sorted(taken) == sorted(b"%d" % n for n in range(50, 60))
     assert cluster.deliveries("jobs") == []
-    assert cluster.standing("jobs").redelivered == 0
+    assert cluster.stats("jobs").redelivered == 0
 
 
 def test_waiting_receivers_are_served_before_prefetching(cluster: QueueCluster) -> None:
@@ -843,10 +843,10 @@ def test_auto_extend_keeps_a_message_leased(cluster: QueueCluster) -> None:
     assert cluster.counts("jobs") == (0, 0, 1, 0)
     assert user.settle(lease, ACK).result is None
     lease.receipt.auto_extend = False
-    del cluster.asks[:]
+    del cluster.requests[:]
     user.pass_time(5.0)
     assert verbs(cluster, EXTEND) == []
-    assert cluster.standing("jobs").redelivered == 0
+    assert cluster.stats("jobs").redelivered == 0
 
 
 def test_auto_extend_copes_with_a_shortened_visibility(
@@ -880,7 +880,7 @@ def test_a_lease_lost_in_an_outage_is_not_extended_for_ever(cluster: QueueCluste
     user.lose = lambda endpoint, frame: False
     user.pass_time(3.0)
     assert not lease.receipt.auto_extend
-    del cluster.asks[:]
+    del cluster.requests[:]
     user.pass_time(3.0)
     assert verbs(cluster, EXTEND) == []
 
@@ -911,7 +911,7 @@ def test_a_program_that_extends_further_itself_is_not_cut_short(cluster: QueueCl
     subscription = iteration("jobs", auto_extend=True)
     lease: Lease = user.take(subscription).result[0]
     user.settle(lease, EXTEND, argument_us=60_000_000)
-    del cluster.asks[:]
+    del cluster.requests[:]
     user.pass_time(30.0)
     assert verbs(cluster, EXTEND) == []
     user.pass_time(60.0)

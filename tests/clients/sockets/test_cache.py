@@ -351,8 +351,8 @@ def test_a_write_does_not_wait_for_a_cache_that_was_closed(
 
 def holders(client: coterie.Client, cache: str, key: str) -> tuple[str, ...]:
     """The cachers that hold a line, as its home knows them."""
-    asked = Call("mesi", Inspect(cache, key), key=f"{cache}/{key}")
-    inspected = asyncio.run(client._channel.request(asked))
+    requested = Call("mesi", Inspect(cache, key), key=f"{cache}/{key}")
+    inspected = asyncio.run(client._channel.request(requested))
     assert isinstance(inspected, Inspected) and inspected.term
     return inspected.holders
 
@@ -382,13 +382,13 @@ def test_a_memoized_function_is_computed_once(
 
 def test_exceptions_are_shared_but_not_cached(client: coterie.Client, name: str) -> None:
     calls: list[int] = []
-    begun, go_on = threading.Event(), threading.Event()
+    begun, proceed = threading.Event(), threading.Event()
 
     @client.cache(name, codec="json").memoize(ttl=60)
     def fails() -> int:
         calls.append(1)
         begun.set()
-        go_on.wait(DEADLINE_S)
+        proceed.wait(DEADLINE_S)
         if len(calls) == 1:
             raise LookupError("not there")
         return len(calls)
@@ -406,7 +406,7 @@ def test_exceptions_are_shared_but_not_cached(client: coterie.Client, name: str)
     assert begun.wait(DEADLINE_S)
     for thread in threads[1:]:
         thread.start()
-    go_on.set()
+    proceed.set()
     for thread in threads:
         thread.join(DEADLINE_S)
     # Those who came in time shared the failure; who came after it computed anew.

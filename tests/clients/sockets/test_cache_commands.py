@@ -24,8 +24,12 @@ def test_values_are_set_read_counted_and_deleted(
     assert missing.returncode == 1 and "no 'k'" in missing.stderr
     first = cache("set", name, "k", "größer").stdout.strip()
     assert cache("get", name, "k").stdout == "größer"
-    told = json.loads(cache("get", "--json", name, "k").stdout)
-    assert told["value"] == "größer" and str(told["version"]) == first and told["state"] in "MESI"
+    reported = json.loads(cache("get", "--json", name, "k").stdout)
+    assert (
+        reported["value"] == "größer"
+        and str(reported["version"]) == first
+        and reported["state"] in "MESI"
+    )
     refused = cache("set", name, "k", "x", "--if-version", int(first) + 1)
     assert refused.returncode == 1 and "does not have version" in refused.stderr
     assert cache("set", name, "k", "x", "--if-version", first).returncode == 0

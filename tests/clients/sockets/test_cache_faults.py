@@ -16,7 +16,7 @@ import pytest
 import coterie
 from coterie.protocols.placement.ring import partition_of
 
-from support.http_client import ask
+from support.http_client import http_request
 from support.processes import clean_environment, until
 from support.register import registers
 
@@ -35,7 +35,7 @@ def own() -> Iterator[coterie.LocalCluster]:
 @pytest.fixture
 def clients(own: coterie.LocalCluster) -> Iterator[list[coterie.Client]]:
     for index, endpoint in enumerate(own.endpoints):
-        if not _answers(own, index):
+        if not _responses(own, index):
             own.restart(index)
         assert endpoint
     made = [own.client(name=f"client{number}") for number in range(4)]
@@ -46,7 +46,7 @@ def clients(own: coterie.LocalCluster) -> Iterator[list[coterie.Client]]:
             client.close()
 
 
-def _answers(cluster: coterie.LocalCluster, index: int) -> bool:
+def _responses(cluster: coterie.LocalCluster, index: int) -> bool:
     try:
         cluster.pid(index)
     except coterie.CoterieError:
@@ -74,7 +74,7 @@ def test_losing_all_published_frames_causes_no_stale_read(
     near.update({f"k{number}": b"1" for number in range(60)})  # at the homes of all partitions
     near.clear()  # which is published, however few hold something
     assert near.get("k0") is None
-    dropped = ask(own.http[0], "GET", "/metrics").json["dropped"]
+    dropped = http_request(own.http[0], "GET", "/metrics").json["dropped"]
     assert dropped.get("deaf", 0) > 0, "there was something to be lost"
 
 
@@ -130,7 +130,7 @@ def test_a_node_that_slept_through_a_write_serves_the_new_value(
     sleeper = (home(own, "slept", "k") + 1) % 3
     cache["k"] = b"1"
     where = "/cache/slept/k"
-    assert ask(own.http[sleeper], "GET", where).body == b"1"
+    assert http_request(own.http[sleeper], "GET", where).body == b"1"
     clients[2]._driver.caches()._reads._node = own.endpoints[(sleeper + 1) % 3]
     own.pause(sleeper)
     try:
@@ -138,7 +138,7 @@ def test_a_node_that_slept_through_a_write_serves_the_new_value(
         assert cache["k"] == b"2"
     finally:
         own.resume(sleeper)
-    assert ask(own.http[sleeper], "GET", where).body == b"2"
+    assert http_request(own.http[sleeper], "GET", where).body == b"2"
 
 
 SLEEPER = """

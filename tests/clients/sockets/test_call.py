@@ -43,7 +43,7 @@ def test_a_third_party_protocol_can_be_called(
     with limited.client() as client:
         take = ratelimit.Take("door", 1, 0.001, 2)
         taken = [client.call("ratelimit", take) for _ in range(3)]
-        assert [answer.allowed for answer in taken] == [True, True, False]  # type: ignore[attr-defined]
+        assert [response.allowed for response in taken] == [True, True, False]  # type: ignore[attr-defined]
         with client.lock("a"):
             assert client.session_id is not None
         with pytest.raises(coterie.CoterieError, match="amount"):
@@ -70,15 +70,15 @@ def test_a_cluster_without_the_protocol_keeps_silent(
     """A node drops a frame of a protocol it does not know."""
     with cluster.client(timeout=0.5) as client:
 
-        def told() -> bool:
+        def reported() -> bool:
             with pytest.raises(coterie.Indeterminate) as raised:
                 client.call("ratelimit", ratelimit.Take("door", 1, 1.0, 1))
             return "check that it runs plugin 'ratelimit'" in str(raised.value)
 
-        until(told, "it says so as soon as it knows who leads")
+        until(reported, "it says so as soon as it knows who leads")
 
 
 def test_the_protocols_of_coterie_are_called_too(cluster: coterie.LocalCluster) -> None:
     with cluster.client() as client:
-        answer: Message = client.call("lock", Inspect("nobody's"))
-        assert isinstance(answer, LockStates) and answer.locks == ()
+        response: Message = client.call("lock", Inspect("nobody's"))
+        assert isinstance(response, LockStates) and response.locks == ()

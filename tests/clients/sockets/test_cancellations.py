@@ -48,10 +48,10 @@ def test_a_transaction_goes_on_after_a_cancelled_wait(run: Callable[..., None], 
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(0.001 * attempt):
                         await t.lock(name)
-            asking = asyncio.create_task(t.lock(name))
+            requesting = asyncio.create_task(t.lock(name))
             await queued(client, name, 1)
             await held.release()
-            grant = await asking
+            grant = await requesting
             [lock] = await client.locks(name)
             assert (lock.token, lock.waiters) == (grant.token, [])
         assert await client.locks(name) == []
@@ -59,9 +59,9 @@ def test_a_transaction_goes_on_after_a_cancelled_wait(run: Callable[..., None], 
     run(body)
 
 
-@pytest.mark.parametrize("asks", [False, True])
+@pytest.mark.parametrize("polls", [False, True])
 def test_a_victim_that_stopped_waiting_fails_at_its_next_call(
-    run: Callable[..., None], name: str, asks: bool
+    run: Callable[..., None], name: str, polls: bool
 ) -> None:
     """It had no part in how the cycle was closed, and was not waiting any more when it was told:
     what it asks next tells it, be it only to commit."""
@@ -82,7 +82,7 @@ def test_a_victim_that_stopped_waiting_fails_at_its_next_call(
                     async with asyncio.timeout(DEADLINE_S):
                         while not grant.lost:
                             await asyncio.sleep(0.01)
-                    if asks:
+                    if polls:
                         await younger.lock(f"{name}/c")
         assert await client.locks(name) == []
 
@@ -98,11 +98,11 @@ def test_a_cancelled_downgrade_shares_from_then_on(run: Callable[..., None], nam
             lock = client.lock(name)
             await lock.acquire()
             assert lock.token > token
-            asking = asyncio.create_task(lock.downgrade())
+            requesting = asyncio.create_task(lock.downgrade())
             for _ in range(turns):
                 await asyncio.sleep(0)
-            asking.cancel()
-            await asyncio.wait([asking])
+            requesting.cancel()
+            await asyncio.wait([requesting])
             grant = await lock.upgrade()
             assert grant.mode == "exclusive" and not grant.lost
             assert not await other.lock(name, shared=True).acquire(blocking=False)

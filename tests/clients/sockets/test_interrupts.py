@@ -194,10 +194,10 @@ def test_a_finalizer_may_ask_while_its_thread_is_waking_the_loop(
         return wake(*arguments, **named)
 
     monkeypatch.setattr(loop, "call_soon_threadsafe", interrupted)
-    asking = threading.Thread(target=event.set, daemon=True)
-    asking.start()
-    asking.join(DEADLINE_S)
-    assert not asking.is_alive() and nested == [None, False] and event.is_set()
+    requesting = threading.Thread(target=event.set, daemon=True)
+    requesting.start()
+    requesting.join(DEADLINE_S)
+    assert not requesting.is_alive() and nested == [None, False] and event.is_set()
 
 
 def test_a_signals_handler_may_be_the_first_to_use_a_client(

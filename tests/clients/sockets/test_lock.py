@@ -231,10 +231,10 @@ def test_cancel_just_when_granted_leaves_nothing(cluster: coterie.LocalCluster, 
             await client.locks()
             driver = client._driver
             task = asyncio.create_task(client.lock(name).acquire())
-            told = driver._complete
+            reported = driver._complete
 
             def complete(core: object) -> None:
-                told(core)  # type: ignore[arg-type]
+                reported(core)  # type: ignore[arg-type]
                 if core.session is not None and not core.session.open:  # type: ignore[attr-defined]
                     task.cancel()
 
@@ -308,9 +308,9 @@ def test_a_condition_ends_for_a_task_cancelled_again_and_again(
     cluster: coterie.LocalCluster, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As anyio does, in each turn until the task has ended."""
-    asked: list[object] = []
+    requested: list[object] = []
     call = AsyncLock._call
-    monkeypatch.setattr(AsyncLock, "_call", lambda *of: asked.append(of) or call(*of))
+    monkeypatch.setattr(AsyncLock, "_call", lambda *of: requested.append(of) or call(*of))
 
     async def test() -> None:
         async with cluster.async_client() as client:
@@ -330,7 +330,7 @@ def test_a_condition_ends_for_a_task_cancelled_again_and_again(
                 task.cancel()
                 await asyncio.sleep(0)
             assert task.cancelled()
-            assert len(asked) <= 3
+            assert len(requested) <= 3
 
     async def free(client: coterie.AsyncClient) -> bool:
         return not await client.lock(name).locked()

@@ -58,8 +58,8 @@ def test_the_younger_of_two_transactions_is_the_victim(
     client: coterie.Client, other: coterie.Client, name: str
 ) -> None:
     meet = threading.Barrier(2)
-    told: list[tuple[int, coterie.Deadlock]] = []
-    went_on: list[int] = []
+    reported: list[tuple[int, coterie.Deadlock]] = []
+    resumed: list[int] = []
 
     def take(by: coterie.Client, first: str, second: str) -> None:
         try:
@@ -67,18 +67,18 @@ def test_the_younger_of_two_transactions_is_the_victim(
                 grant = t.lock(first)
                 meet.wait(DEADLINE_S)
                 t.lock(second)
-                went_on.append(t.id)
+                resumed.append(t.id)
         except coterie.Deadlock as deadlock:
             assert grant.lost
-            told.append((t.id, deadlock))
+            reported.append((t.id, deadlock))
 
     a, b = f"{name}/a", f"{name}/b"
     side_by_side(lambda: take(client, a, b), lambda: take(other, b, a))
-    [(victim, deadlock)] = told
-    assert victim > went_on[0]
+    [(victim, deadlock)] = reported
+    assert victim > resumed[0]
     assert sorted((waiter, holder) for waiter, holder, _ in deadlock.cycle) == [
-        (went_on[0], victim),
-        (victim, went_on[0]),
+        (resumed[0], victim),
+        (victim, resumed[0]),
     ]
     assert client.locks(name) == client.wait_graph() == []
 
@@ -111,20 +111,20 @@ def test_threads_that_nest_locks_are_in_the_graph(
     client: coterie.Client, other: coterie.Client, name: str
 ) -> None:
     meet = threading.Barrier(2)
-    told: list[coterie.Deadlock] = []
+    reported: list[coterie.Deadlock] = []
 
-    def nest(by: coterie.Client, first: str, second: str) -> None:
+    def lock_both(by: coterie.Client, first: str, second: str) -> None:
         try:
             with by.lock(first):
                 meet.wait(DEADLINE_S)
                 with by.rlock(second):
                     pass
         except coterie.Deadlock as deadlock:
-            told.append(deadlock)
+            reported.append(deadlock)
 
     a, b = f"{name}/a", f"{name}/b"
-    side_by_side(lambda: nest(client, a, b), lambda: nest(other, b, a))
-    assert len(told) == 1 and "LockLost" in told[0].__notes__[0]
+    side_by_side(lambda: lock_both(client, a, b), lambda: lock_both(other, b, a))
+    assert len(reported) == 1 and "LockLost" in reported[0].__notes__[0]
     assert client.locks(name) == []
     with client.lock(a), other.lock(b):
         pass  # who was a victim begins anew
@@ -135,7 +135,7 @@ def test_tasks_that_nest_locks_are_in_the_graph(cluster: coterie.LocalCluster, n
         async with cluster.async_client() as client:
             meet = asyncio.Barrier(2)
 
-            async def nest(first: str, second: str) -> None:
+            async def lock_both(first: str, second: str) -> None:
                 async with client.lock(first):
                     await meet.wait()
                     async with client.lock(second):
@@ -143,7 +143,9 @@ def test_tasks_that_nest_locks_are_in_the_graph(cluster: coterie.LocalCluster, n
 
             a, b = f"{name}/a", f"{name}/b"
             async with asyncio.timeout(DEADLINE_S):
-                ended = await asyncio.gather(nest(a, b), nest(b, a), return_exceptions=True)
+                ended = await asyncio.gather(
+                    lock_both(a, b), lock_both(b, a), return_exceptions=True
+                )
             assert sum(isinstance(one, coterie.Deadlock) for one in ended) == 1
             assert await client.locks(name) == []
 
@@ -188,8 +190,8 @@ def test_a_deadlock_between_two_programs_has_one_victim(
             assert program.stdin is not None
             program.stdin.write("\n")
             program.stdin.flush()
-        said = [program.communicate(timeout=DEADLINE_S)[0] for program in programs]
-        assert sorted(said) == ["both\n", "deadlock\n"]
+        reported = [program.communicate(timeout=DEADLINE_S)[0] for program in programs]
+        assert sorted(reported) == ["both\n", "deadlock\n"]
     finally:
         for program in programs:
             program.kill()
@@ -231,8 +233,8 @@ def test_a_holder_stopped_past_its_ttl_writes_no_more(
             assert grant.token > token
             client.fence(name).check(grant.token)
             holder.send_signal(signal.SIGCONT)
-            said, _ = holder.communicate("\n", timeout=DEADLINE_S)
-        assert said == "refused True\n"
+            reported, _ = holder.communicate("\n", timeout=DEADLINE_S)
+        assert reported == "refused True\n"
     finally:
         holder.kill()
         holder.wait()
@@ -283,12 +285,12 @@ def test_a_shared_lock_can_be_upgraded_and_downgraded(
 def test_a_lock_taken_away_is_lost(
     client: coterie.Client, other: coterie.Client, name: str
 ) -> None:
-    told = threading.Event()
+    reported = threading.Event()
     lock = client.lock(name)
     with pytest.raises(coterie.LockLost, match="revoked"), lock as grant:
-        grant.on_lost(told.set)
+        grant.on_lost(reported.set)
         assert other.force_release(name) is True
-        assert told.wait(DEADLINE_S) and grant.lost
+        assert reported.wait(DEADLINE_S) and grant.lost
     assert other.force_release(name) is False
     lock.acquire()
     other.force_release(name)
@@ -336,20 +338,20 @@ def test_a_commit_raises_after_a_forced_release(
 
 def test_a_grant_that_was_given_back_is_not_lost(client: coterie.Client, name: str) -> None:
     """Not either if it was upgraded meanwhile, and another grant stands for it."""
-    told: list[str] = []
+    reported: list[str] = []
     lock = client.lock(name, shared=True)
     with lock as shared:
         lock.upgrade()
-        shared.on_lost(lambda: told.append("lock"))
+        shared.on_lost(lambda: reported.append("lock"))
     with client.transaction() as t:
         grant = t.lock(name, shared=True)
-        grant.on_lost(lambda: told.append("transaction"))
+        grant.on_lost(lambda: reported.append("transaction"))
         t.lock(name)
     with pytest.raises(coterie.LockLost), lock as watched:
-        watched.on_lost(lambda: told.append("by force"))
+        watched.on_lost(lambda: reported.append("by force"))
         client.force_release(name)
-        until(lambda: told, "what is lost")
-    assert told == ["by force"]
+        until(lambda: reported, "what is lost")
+    assert reported == ["by force"]
 
 
 def test_a_grant_that_was_given_back_is_not_counted_on(client: coterie.Client, name: str) -> None:
@@ -397,21 +399,21 @@ def test_a_transactions_second_task_honours_its_own_timeout() -> None:
 
 
 def test_coroutines_are_run_or_refused(cluster: coterie.LocalCluster, name: str) -> None:
-    async def told() -> None:
-        heard.set()
+    async def reported() -> None:
+        received.set()
 
     async def run() -> None:
         async with cluster.async_client() as client, asyncio.timeout(DEADLINE_S):
             lock = client.lock(name)
             await lock.acquire()
-            lock.on_lost(told)
+            lock.on_lost(reported)
             await client.force_release(name)
-            await heard.wait()
+            await received.wait()
 
-    heard = asyncio.Event()
+    received = asyncio.Event()
     asyncio.run(run())
     with cluster.client() as client, pytest.raises(TypeError, match="plain function"):
-        client.run(lambda t: told())
+        client.run(lambda t: reported())
 
 
 def test_a_client_begun_while_no_descriptor_was_left_recovers(
@@ -777,12 +779,12 @@ def test_a_late_barrier_notification_still_passes(
             while core.session is None or not core.session.waits:
                 await asyncio.sleep(0)
             monkeypatch.setattr(core, "receive", lambda *lost: None)
-            monkeypatch.setattr(barrier, "_state", partial(hear, barrier._state))
+            monkeypatch.setattr(barrier, "_state", partial(receive, barrier._state))
             assert await other.barrier(name, 2).wait() == 1
             assert await task == 0
             assert not await other.barrier(name, 2).broken
 
-    async def hear(method: Callable[[Any], Awaitable[object]], *args: Any) -> object:
+    async def receive(method: Callable[[Any], Awaitable[object]], *args: Any) -> object:
         monkeypatch.undo()
         return await method(*args)
 
@@ -828,11 +830,11 @@ def test_the_terminal_draws_the_graph_and_takes_a_lock_away(
         code, graph = coterie_locks(cluster, "graph", "--dot")
         edge = f'"transaction second#{waiting.id}" -> "transaction first#{t.id}"'
         assert code == 0 and f'  {edge} [label="{name}"];' in graph
-        code, said = coterie_locks(cluster, "release", name)
-        assert code == 0 and name in said
+        code, reported = coterie_locks(cluster, "release", name)
+        assert code == 0 and name in reported
         thread.join(DEADLINE_S)
         assert not thread.is_alive()
         with pytest.raises(coterie.LockLost):
             t.commit()
-    code, said = coterie_locks(cluster, "release", name)
-    assert code == 1 and "nobody holds" in said
+    code, reported = coterie_locks(cluster, "release", name)
+    assert code == 1 and "nobody holds" in reported

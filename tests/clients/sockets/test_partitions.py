@@ -105,7 +105,7 @@ def test_every_count_is_there_once_when_a_leader_is_killed(
             else:
                 confirmed[name] += 1
 
-    async def go_on(seconds_max: float = 20.0) -> None:
+    async def proceed(seconds_max: float = 20.0) -> None:
         """Wait until each name was counted again."""
         before, end = dict(confirmed), time.monotonic() + seconds_max
         while any(confirmed[name] == before[name] for name in names):
@@ -120,11 +120,11 @@ def test_every_count_is_there_once_when_a_leader_is_killed(
             }
             ended = asyncio.Event()
             tasks = [asyncio.create_task(count(client, name, ended)) for name in names]
-            await go_on()
+            await proceed()
             await asyncio.to_thread(counting.kill, victim)
-            await go_on()
+            await proceed()
             await asyncio.to_thread(counting.restart, victim)
-            await go_on()
+            await proceed()
             ended.set()
             await asyncio.gather(*tasks)
             return {

@@ -250,20 +250,20 @@ def test_a_blocked_program_thread_loses_nothing(
 def test_a_loss_is_reported_and_raised(
     whole: coterie.LocalCluster, watcher: coterie.Client, name: str
 ) -> None:
-    told = threading.Event()
+    reported = threading.Event()
     threads: list[str] = []
     with whole.client(session_ttl=1.0, timeout=1.0) as client:
         lock = client.lock(name)
 
-        def hear() -> None:
+        def receive() -> None:
             threads.append(threading.current_thread().name)
-            told.set()
+            reported.set()
 
         with pytest.raises(coterie.LockLost), lock as grant:
-            grant.on_lost(hear)
+            grant.on_lost(receive)
             for node in range(3):
                 whole.pause(node)
-            until(told.is_set, "the loss is told")
+            until(reported.is_set, "the loss is told")
             assert grant.lost and lock.lost
             with pytest.raises(coterie.LockLost, match=name):
                 grant.ensure_held()
@@ -486,13 +486,13 @@ def test_an_ignored_sighup_stays_ignored(
 
 def test_ctrl_c_is_the_terminals_whatever_standard_input_is(tmp_path: Path) -> None:
     """It went to the program, too, and is not passed on."""
-    asked = (
+    requested = (
         "import os; os.dup2(os.open(os.devnull, os.O_RDONLY), 0); "
         "from coterie.clients.cli.child_process import _in_foreground; print(_in_foreground())"
     )
     spawn = "import pty, sys; pty.spawn(sys.argv[1:])"
-    said = subprocess.run(
-        [sys.executable, "-P", "-c", spawn, sys.executable, "-P", "-c", asked],
+    reported = subprocess.run(
+        [sys.executable, "-P", "-c", spawn, sys.executable, "-P", "-c", requested],
         cwd=tmp_path,
         env=clean_environment(),
         stdin=subprocess.DEVNULL,
@@ -500,7 +500,7 @@ def test_ctrl_c_is_the_terminals_whatever_standard_input_is(tmp_path: Path) -> N
         text=True,
         timeout=DEADLINE_S,
     )
-    assert said.stdout.split() == ["True"], said
+    assert reported.stdout.split() == ["True"], reported
 
 
 def test_a_release_that_is_not_confirmed_leaves_the_commands_code(

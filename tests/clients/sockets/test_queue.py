@@ -340,9 +340,9 @@ def test_a_handler_that_exits_ends_no_worker(
     q: coterie.Queue, monkeypatch: pytest.MonkeyPatch, error: BaseException
 ) -> None:
     """A job of `argparse` does so on bad input. It has failed, and the next is worked at."""
-    told: list[Any] = []
+    reported: list[Any] = []
     done: list[bytes] = []
-    monkeypatch.setattr(threading, "excepthook", told.append)
+    monkeypatch.setattr(threading, "excepthook", reported.append)
 
     def handle(message: coterie.Message) -> None:
         if message.body == b"bad":
@@ -352,7 +352,7 @@ def test_a_handler_that_exits_ends_no_worker(
     q.put_many([b"bad", b"good"])
     with q.consume(handle):
         until(lambda: done, "the next message")
-    assert [failure.exc_type for failure in told] == [RuntimeError]
+    assert [failure.exc_type for failure in reported] == [RuntimeError]
     assert q.stats()["delayed"] == 1, "it counts, and comes again later"
 
 
@@ -360,16 +360,16 @@ def test_a_coroutine_function_handles_nothing_for_threads(
     q: coterie.Queue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its message is not taken for handled."""
-    told: list[Any] = []
-    monkeypatch.setattr(threading, "excepthook", told.append)
+    reported: list[Any] = []
+    monkeypatch.setattr(threading, "excepthook", reported.append)
 
     async def handle(message: coterie.Message) -> None:
         raise AssertionError("nobody runs it")
 
     q.put(b"x")
     with q.consume(handle):
-        until(lambda: told, "it is told")
-    assert told[0].exc_type is TypeError and q.stats()["delayed"] == 1
+        until(lambda: reported, "it is told")
+    assert reported[0].exc_type is TypeError and q.stats()["delayed"] == 1
 
 
 def test_a_switch_to_block_applies_to_the_next_put(client: coterie.Client, name: str) -> None:
@@ -602,10 +602,12 @@ def test_a_task_that_waited_for_a_cancelled_one_has_failed(
     cluster: coterie.LocalCluster, name: str
 ) -> None:
     """It was not cancelled itself: its message comes again after a while, and counts."""
-    told: list[Any] = []
+    reported: list[Any] = []
 
     async def test() -> None:
-        asyncio.get_running_loop().set_exception_handler(lambda loop, context: told.append(context))
+        asyncio.get_running_loop().set_exception_handler(
+            lambda loop, context: reported.append(context)
+        )
 
         async def handle(message: coterie.AsyncMessage) -> None:
             other = asyncio.ensure_future(asyncio.Event().wait())
@@ -616,11 +618,11 @@ def test_a_task_that_waited_for_a_cancelled_one_has_failed(
             q = client.queue(name)
             await q.put(b"x")
             async with q.consume(handle):
-                await eventually(lambda: told, "it is told")
+                await eventually(lambda: reported, "it is told")
             assert (await q.stats())["delayed"] == 1
 
     asyncio.run(test())
-    assert isinstance(told[0]["exception"], asyncio.CancelledError)
+    assert isinstance(reported[0]["exception"], asyncio.CancelledError)
 
 
 def test_a_refused_configure_does_not_create_the_queue(q: coterie.Queue) -> None:

@@ -47,7 +47,7 @@ def test_nothing_is_lost_when_the_primary_is_killed(whole: coterie.LocalCluster)
         for _ in range(3):
             index = await asyncio.to_thread(primary, whole, "orders")
             await asyncio.to_thread(whole.kill, index)
-            await traffic.go_on()
+            await traffic.make_progress()
             await asyncio.to_thread(whole.restart, index)
 
     check_traffic(asyncio.run(under_traffic(whole, "orders", trouble)))
@@ -60,9 +60,9 @@ def test_a_paused_primary_acks_nothing_when_it_wakes(whole: coterie.LocalCluster
         for _ in range(2):
             index = await asyncio.to_thread(primary, whole, "paused")
             await asyncio.to_thread(whole.pause, index)
-            await traffic.go_on()
+            await traffic.make_progress()
             await asyncio.to_thread(whole.resume, index)
-            await traffic.go_on()
+            await traffic.make_progress()
 
     check_traffic(asyncio.run(under_traffic(whole, "paused", trouble)))
 

@@ -63,9 +63,9 @@ def test_a_worker_killed_in_a_message_hands_it_on(
         # Whoever has it says so; the other one waits.
         workers = [one, two]
         q.put(b"more")
-        said = [line(worker) for worker in workers]
-        first = said.index("work 1")
-        assert said[1 - first] == "more 1"
+        reported = [line(worker) for worker in workers]
+        first = reported.index("work 1")
+        assert reported[1 - first] == "more 1"
         workers[first].kill()
         other = workers[1 - first]
         assert other.stdin is not None
@@ -169,8 +169,8 @@ sys.stdin.readline()
             while time.monotonic() < end:
                 pass
             process.send_signal(signal.SIGINT)
-            said = line(process)
-            assert said == str(number), process.communicate()
+            reported = line(process)
+            assert reported == str(number), process.communicate()
         unguarded = int(line(process).removeprefix("unguarded "))
         assert unguarded < 10
         until(lambda: q.stats()["leased"] == unguarded, "nothing else stays leased")

@@ -202,13 +202,13 @@ def test_a_key_leads_to_one_id_per_path_and_secret() -> None:
 
 
 def test_an_invalid_idempotency_key_is_rejected() -> None:
-    def asked(key: str) -> Request:
+    def requested(key: str) -> Request:
         return Request("POST", paths.split("/session"), {"Idempotency-Key": key}, b"")
 
-    assert asked("0b54-1").idempotency_key() == "0b54-1"
+    assert requested("0b54-1").idempotency_key() == "0b54-1"
     assert Request("POST", paths.split("/session"), {}, b"").idempotency_key() == ""
     for wrong in ("", " ", "a b", "é", "x" * 256, "a\n"):
-        assert refused(asked(wrong).idempotency_key) == 400
+        assert refused(requested(wrong).idempotency_key) == 400
 
 
 @pytest.mark.parametrize(
@@ -251,14 +251,16 @@ def test_errors_have_a_fitting_status(error: CoterieError, status: int) -> None:
 def test_the_openapi_document_lists_every_route() -> None:
     sessions: Any = SessionRoutes(None, "node1", "")  # type: ignore[arg-type]
     routes = routes_of(sessions, LockRoutes(None, sessions))  # type: ignore[arg-type]
-    told = document(routes, "1", token=True)
-    assert set(told["paths"]) == {"/session", "/session/{id}", "/lock", "/lock/{name}"}
-    assert set(told["paths"]["/lock/{name}"]) == {"get", "post", "delete"}
-    for methods in told["paths"].values():
+    reported = document(routes, "1", token=True)
+    assert set(reported["paths"]) == {"/session", "/session/{id}", "/lock", "/lock/{name}"}
+    assert set(reported["paths"]["/lock/{name}"]) == {"get", "post", "delete"}
+    for methods in reported["paths"].values():
         for operation in methods.values():
             assert operation["security"] == [{"token": []}]
             assert {"200", "401", "403", "429", "503"} <= set(operation["responses"])
-    assert {"LockBody", "LockTaken", "SessionOpened", "Error"} <= set(told["components"]["schemas"])
+    assert {"LockBody", "LockTaken", "SessionOpened", "Error"} <= set(
+        reported["components"]["schemas"]
+    )
 
 
 def test_the_dashboard_loads_nothing_from_outside(root) -> None:
@@ -271,7 +273,7 @@ def test_the_dashboard_loads_nothing_from_outside(root) -> None:
 
 def test_a_path_that_is_no_text_is_refused_under_a_key_too() -> None:
     nobody: Any = None
-    asked = Request("POST", paths.split("/queue/\udcff"), {"Idempotency-Key": "k"}, b"")
+    requested = Request("POST", paths.split("/queue/\udcff"), {"Idempotency-Key": "k"}, b"")
     with pytest.raises(HttpError) as caught:
-        asyncio.run(QueueRoutes(nobody, IdempotencyCache()).receive(asked))
+        asyncio.run(QueueRoutes(nobody, IdempotencyCache()).receive(requested))
     assert caught.value.status == 400

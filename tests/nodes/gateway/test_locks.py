@@ -30,32 +30,32 @@ def test_a_plain_acquire_is_retried_after_a_deadlock() -> None:
     proxy = gateway.Cluster(["tcp://n1:7001"], "http@n1")
     proxy._driver = driver
 
-    def ask(operation: Any) -> Any:
+    def request(operation: Any) -> Any:
         call = Call("lock", operation, waits=True)
         other.core.submit(call, other.now)
         other.exchange()
         return call.result
 
     async def turn() -> None:
-        client.hear()
+        client.receive()
         driver.turn()
         for _ in range(5):
             await asyncio.sleep(0)
 
     async def run() -> int:
         await proxy.open_session(ALICE, 30.0, "web")
-        one, two = (ask(BeginTransaction()).transaction for _ in range(2))
-        ask(Acquire("a", shared=True, owner=one))
-        ask(Acquire("b", owner=two))
+        one, two = (request(BeginTransaction()).transaction for _ in range(2))
+        request(Acquire("a", shared=True, owner=one))
+        request(Acquire("b", owner=two))
         acquisition = proxy.acquire(ALICE, "a", False, 0)
         waiting = asyncio.create_task(acquisition.granted(60.0))
         await asyncio.sleep(0)
-        ask(Acquire("a", shared=True, owner=two))
-        ask(Acquire("b", owner=one))
+        request(Acquire("a", shared=True, owner=two))
+        request(Acquire("b", owner=one))
         assert cluster.locks()["a"] == 2, "it was the victim"
         await turn()
         for transaction in (two, one):
-            ask(Abort(transaction))
+            request(Abort(transaction))
         await turn()
         return await waiting
 
@@ -77,15 +77,15 @@ def test_a_disconnect_leaves_no_wait_after_the_gateways_session_ended(
         CoreClient(cluster, 2),
     )
 
-    def ask(plugin: str, operation: Any) -> Call:
+    def request(plugin: str, operation: Any) -> Call:
         call = Call(plugin, operation, waits=True, principal=ALICE)
         client.core.submit(call, client.now)
         client.exchange()
         return call
 
-    ask("session", OpenSession(1, 600_000_000, "web"))
+    request("session", OpenSession(1, 600_000_000, "web"))
     holder.acquire("a")
-    waiting = ask("lock", Acquire("a", once=True))
+    waiting = request("lock", Acquire("a", once=True))
     session, place = client.core.session, waiting.wait
     leader = cluster.leader
     cluster.elect(None)
@@ -102,9 +102,9 @@ def test_a_disconnect_leaves_no_wait_after_the_gateways_session_ended(
     assert cluster.locks() == {"a": 1}
 
 
-@pytest.mark.parametrize(("silence_s", "told"), [(2.0, Timeout), (12.0, SessionExpired)])
+@pytest.mark.parametrize(("silence_s", "reported"), [(2.0, Timeout), (12.0, SessionExpired)])
 def test_a_transaction_times_out_after_its_cancel_is_confirmed(
-    monkeypatch: pytest.MonkeyPatch, silence_s: float, told: type[CoterieError]
+    monkeypatch: pytest.MonkeyPatch, silence_s: float, reported: type[CoterieError]
 ) -> None:
     """The caller could continue at another node with a grant that the cancel removes. If the
     gateway's session ends first, the result is `Indeterminate`."""
@@ -131,9 +131,9 @@ def test_a_transaction_times_out_after_its_cancel_is_confirmed(
         driver.turn(silence_s)
         client.lose = lambda endpoint, frame: False
         driver.turn(2.0)
-        with pytest.raises(told):
+        with pytest.raises(reported):
             await waiting
-        assert cluster.locks() == {"a": 1 if told is Timeout else 2}
+        assert cluster.locks() == {"a": 1 if reported is Timeout else 2}
 
     asyncio.run(run())
 
@@ -167,15 +167,15 @@ def test_background_cleanup_outlasts_the_gateways_session(what: str) -> None:
     proxy = gateway.Cluster(["tcp://n1:7001"], "http@n1")
     proxy._driver = driver
 
-    def ask(plugin: str, operation: Any) -> Any:
+    def request(plugin: str, operation: Any) -> Any:
         call = Call(plugin, operation, principal=ALICE)
         client.core.submit(call, client.now)
         client.exchange()
         return call.result
 
-    ask("session", OpenSession(1, 600_000_000, "web"))
-    transaction = ask("lock", BeginTransaction()).transaction
-    ask("lock", Acquire("a", owner=transaction))
+    request("session", OpenSession(1, 600_000_000, "web"))
+    transaction = request("lock", BeginTransaction()).transaction
+    request("lock", Acquire("a", owner=transaction))
     leader = cluster.leader
     cluster.elect(None)
     if what == "session":

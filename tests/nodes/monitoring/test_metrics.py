@@ -12,7 +12,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from coterie.nodes.monitoring.counters import BOUNDS_S, Counters, Histogram, quantile_s
 from coterie.nodes.monitoring.metrics import document, prometheus
 from coterie.protocols.errors import Code
-from coterie.protocols.lock.messages import Granted, GrantedLater, Queued, Released
+from coterie.protocols.lock.messages import Granted, GrantNotification, Queued, Released
 from coterie.protocols.plugin import Failure, Request, Result
 
 
@@ -25,10 +25,10 @@ def counted() -> Counters:
     counters.turn(0.0004, 3)
     counters.turn(0.0100, 0)
     results: list[Result] = [Granted(1, 1), Queued(2), Failure(Code.BUSY, "later")]
-    counters.answered([(request("lock", 1.0, 3), results)], 1.004)
-    counters.answered([(request("lock", 1.0), [Released()])], 1.001)
-    counters.answered([(request("session", 1.0), [Failure(Code.NOT_LEADER, "")])], 1.001)
-    counters.hinted("lock", [GrantedLater(8, 2, 2)])
+    counters.record_responses([(request("lock", 1.0, 3), results)], 1.004)
+    counters.record_responses([(request("lock", 1.0), [Released()])], 1.001)
+    counters.record_responses([(request("session", 1.0), [Failure(Code.NOT_LEADER, "")])], 1.001)
+    counters.record_notifications("lock", [GrantNotification(8, 2, 2)])
     counters.dropped["empty"] += 2
     return counters
 
@@ -172,9 +172,9 @@ def test_a_quantile_lies_within_its_bucket() -> None:
     assert 0.030 < quantile_s(histogram.buckets, 0.995) <= 0.050
     histogram.observe(60.0)
     assert quantile_s(histogram.buckets, 1.0) == BOUNDS_S[-1]
-    said = histogram.status()
-    assert said["ms_max"] == 60_000
-    assert said["count"] == 101
+    reported = histogram.status()
+    assert reported["ms_max"] == 60_000
+    assert reported["count"] == 101
 
 
 def test_a_quantile_is_never_above_the_longest() -> None:

@@ -74,7 +74,7 @@ def test_the_cache_api_works_on_redis(redis: RedisServer, clients: list[coterie.
     assert near["short"] == b"v" and cache.touch("m001", 60)
     until(lambda: near.get("short") is None and cache.get("short") is None, "its end")
     assert near.clear() == 302 and not list(cache) and near.get("m007") is None
-    assert redis.ask.dbsize() > 0, "it was there all the time"
+    assert redis.client.dbsize() > 0, "it was there all the time"
 
 
 def test_a_home_that_slept_is_fenced(
@@ -138,7 +138,7 @@ def test_a_flushed_redis_makes_everybody_forget(
         """What is not known to be saved would be saved once more."""
         with contextlib.suppress(*OUTAGES):
             nodes = far.stats()["nodes"].values()
-            return all(said["homes"]["keys"] == 0 for said in nodes)
+            return all(reported["homes"]["keys"] == 0 for reported in nodes)
         return False
 
     def forgotten() -> bool:
@@ -162,7 +162,7 @@ def test_a_cache_on_a_redis_cluster_survives_the_loss_of_its_home() -> None:
             victim = home(cluster, "clustered", "k0")
             cluster.kill(victim)
             until(running.progress(), "reads and writes without the home", 60)
-        assert all(server.ask.dbsize() for server in servers), "each has a part"
+        assert all(server.client.dbsize() for server in servers), "each has a part"
 
 
 def test_a_cluster_keeps_its_values_in_one_place(redis: RedisServer, tmp_path: Path) -> None:
@@ -199,7 +199,7 @@ def test_store_faults_reach_users_with_their_cause():
 
         cache = client.cache("c")
         cache.set_many({f"k{n}": b"v" for n in range(60)})
-        server.ask.config_set("maxmemory", 1)
+        server.client.config_set("maxmemory", 1)
         until(lambda: store()["full"], "a full store")
         assert cache.get("new") is None
         for write in (cache.set, cache.add):
@@ -207,11 +207,11 @@ def test_store_faults_reach_users_with_their_cause():
                 write("new", b"v")
         assert cache["k1"] == b"v" and cache.touch("k1", 60) and cache.delete("k2")
         assert cache.clear() == 59
-        server.ask.config_set("maxmemory", 0)
+        server.client.config_set("maxmemory", 0)
         cache["new"] = b"1"
 
-        server.ask.config_set("requirepass", "changed")
-        server.ask.client_kill_filter(_type="normal")
+        server.client.config_set("requirepass", "changed")
+        server.client.client_kill_filter(_type="normal")
         until(lambda: "login" in store()["failure"], "a refused login")
         far, near = hasty.cache("c"), hasty.cache("d", near=5)
         for call in (far.__len__, lambda: far["x"], lambda: near["x"], lambda: far.incr("new")):
@@ -227,7 +227,7 @@ def test_store_faults_reach_users_with_their_cause():
             far.get("new")
         with pytest.raises(coterie.Unavailable, match="refuses the login"):
             far.set("new", b"9")
-        server.ask.config_set("requirepass", "secret")
+        server.client.config_set("requirepass", "secret")
         assert cache.incr("new") == 2
         until(lambda: store()["up"], "the end of the fault")
 

@@ -29,8 +29,8 @@ def endpoints(port: int) -> str:
 
 
 def locate(port: int) -> list[Located]:
-    with NodeProbe() as asker:
-        return list(located(asker.ask(endpoints(port).split(","), Locate())).values())
+    with NodeProbe() as requester:
+        return list(located(requester.request(endpoints(port).split(","), Locate())).values())
 
 
 def output(directory: Path) -> str:
@@ -60,19 +60,19 @@ class UpCluster:
         found: dict[str, Any] = json.loads(self.run("status", "--json").stdout)
         return found
 
-    def table(self, *options: object, answering: int = 3) -> str:
+    def table(self, *options: object, responding: int = 3) -> str:
         """What `status` shows once so many answer: a busy node may miss the half second it has."""
-        told: list[subprocess.CompletedProcess[str]] = []
+        reported: list[subprocess.CompletedProcess[str]] = []
 
-        def all_answer() -> bool:
-            told.append(self.run("status", *options))
-            return f"leads; {answering} of 3 nodes answer" in told[-1].stdout
+        def all_respond() -> bool:
+            reported.append(self.run("status", *options))
+            return f"leads; {responding} of 3 nodes answer" in reported[-1].stdout
 
-        until(all_answer, f"{answering} of 3 nodes answer")
-        assert told[-1].returncode == 0
-        return told[-1].stdout
+        until(all_respond, f"{responding} of 3 nodes answer")
+        assert reported[-1].returncode == 0
+        return reported[-1].stdout
 
-    def answering(self) -> int:
+    def responding(self) -> int:
         return len(locate(self.port))
 
 
@@ -89,15 +89,15 @@ def ups(tmp_path_factory: pytest.TempPathFactory) -> Iterator[UpCluster]:
 
 
 def test_up_says_what_it_serves_and_what_to_type(ups: UpCluster) -> None:
-    said = output(ups.directory)
-    assert "3 nodes serve from coterie-data; node" in said
+    reported = output(ups.directory)
+    assert "3 nodes serve from coterie-data; node" in reported
     for node in range(3):
         tcp, http = f"tcp://127.0.0.1:{ups.port + node}", f"http://127.0.0.1:{ups.http + node}"
-        assert f"node{node + 1}  {tcp}  {http}  " in said
-    assert f"export COTERIE_ENDPOINTS={endpoints(ups.port)}" in said
-    assert f'with coterie.Client("{endpoints(ups.port)}") as c:' in said
-    assert "coterie lock demo -- " in said
-    assert f"curl http://127.0.0.1:{ups.http}/health" in said
+        assert f"node{node + 1}  {tcp}  {http}  " in reported
+    assert f"export COTERIE_ENDPOINTS={endpoints(ups.port)}" in reported
+    assert f'with coterie.Client("{endpoints(ups.port)}") as c:' in reported
+    assert "coterie lock demo -- " in reported
+    assert f"curl http://127.0.0.1:{ups.http}/health" in reported
 
 
 def test_status_is_a_table_or_json(ups: UpCluster) -> None:
@@ -142,9 +142,9 @@ def test_kill_is_reported_and_restart_heals(ups: UpCluster) -> None:
 
     until(lambda: ups.status()["quorum"], "another leads")
     assert ups.status()["leader"] != leader
-    assert "silent" in ups.table(answering=2)
+    assert "silent" in ups.table(responding=2)
     assert ups.run("restart", leader).stdout == f"{leader} started\n"
-    until(lambda: ups.answering() == 3, "the node is back")
+    until(lambda: ups.responding() == 3, "the node is back")
 
 
 def test_pausing_a_majority_loses_the_quorum_until_it_resumes(ups: UpCluster) -> None:
@@ -258,8 +258,8 @@ def test_nodes_beside_one_that_was_alone_are_told_to_join(tmp_path: Path) -> Non
     (tmp_path / "output").unlink()
     with running("up", "--port", port, cwd=tmp_path) as process:
         serves(tmp_path, process)
-        told = f"coterie member add node2 127.0.0.1:{port + 1}"
-        until(lambda: told in output(tmp_path), "it is told")
+        reported = f"coterie member add node2 127.0.0.1:{port + 1}"
+        until(lambda: reported in output(tmp_path), "it is told")
         status = coterie("status", cwd=tmp_path, COTERIE_ENDPOINTS=endpoints(port))
         assert "1 copy each" in status.stdout
         assert "node2, node3 answer but are not members" in status.stdout
@@ -338,7 +338,7 @@ def test_status_exits_1_when_no_node_responds(tmp_path: Path) -> None:
 def test_single_node_runs_until_sigterm(tmp_path: Path) -> None:
     port = free_base()  # `locate` probes three ports
     with running("node", "--peers", f"node1=127.0.0.1:{port}", cwd=tmp_path) as process:
-        until(lambda: any(answer.leader for answer in locate(port)), "it leads itself")
+        until(lambda: any(response.leader for response in locate(port)), "it leads itself")
         process.send_signal(signal.SIGTERM)
         assert process.wait(20) == 0
     assert (tmp_path / "coterie-data" / "node1" / "node.json").exists()

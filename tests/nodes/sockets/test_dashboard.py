@@ -10,7 +10,7 @@ from coterie.__main__ import cli
 
 from support.browser import Browser
 from support.fixtures import secure_cluster  # noqa: F401
-from support.http_client import ask
+from support.http_client import http_request
 from support.processes import until
 
 pytestmark = pytest.mark.slow
@@ -65,7 +65,9 @@ def visit(page, cluster, tokens):
 def http(cluster, tokens):
     def http(method, path, body=None, user="ops", node=0, **query):
         headers = {"Authorization": f"Bearer {tokens[user]}"}
-        return ask(cluster.http[node], method, f"{path}?{urlencode(query)}", body, headers=headers)
+        return http_request(
+            cluster.http[node], method, f"{path}?{urlencode(query)}", body, headers=headers
+        )
 
     return http
 

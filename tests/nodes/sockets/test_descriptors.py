@@ -18,7 +18,7 @@ from coterie.nodes import descriptors
 from coterie.nodes.files import replace_file
 from coterie.nodes.storage.disk import FileDisk, NoDescriptor, disk_error
 
-from support.http_client import ask
+from support.http_client import http_request
 from support.processes import clean_environment, until
 
 LIMIT = 192
@@ -71,7 +71,7 @@ def ports(node):
 @pytest.mark.parametrize("port", ["clients", "publish", "http"])
 def test_a_burst_of_connections_leaves_storage_and_health_working(node, port):
     url, pid, target = node.http[0], node.pid(0), ports(node)[port]
-    until(lambda: ask(url, "GET", "/health").status == 200, "the gateway is loaded")
+    until(lambda: http_request(url, "GET", "/health").status == 200, "the gateway is loaded")
     with node.client(timeout=20) as client, client.lock("held") as grant:
         with contextlib.ExitStack() as stack:
             node.pause(0)  # so that all are accepted before the node can react
@@ -81,8 +81,8 @@ def test_a_burst_of_connections_leaves_storage_and_health_working(node, port):
                 client.queue("jobs").put(bytes(256 * 1024))
             assert not grant.lost
             until(lambda: open_files(pid) < LIMIT - 16, "a reserve is free")
-            assert ask(url, "GET", "/health").status == 200
-            metrics = ask(url, "GET", "/metrics").json
+            assert http_request(url, "GET", "/health").status == 200
+            metrics = http_request(url, "GET", "/metrics").json
             if port == "http":
                 assert metrics["http"]["connections_evicted"]
             else:
@@ -91,7 +91,9 @@ def test_a_burst_of_connections_leaves_storage_and_health_working(node, port):
                 assert "refusing connections" in (node.data_dir / "node1.log").read_text()
         with node.client(timeout=20) as fresh:
             assert fresh.queue("jobs").qsize() == 80
-    until(lambda: not ask(url, "GET", "/metrics").json["connections"]["refusing"], "recovery")
+    until(
+        lambda: not http_request(url, "GET", "/metrics").json["connections"]["refusing"], "recovery"
+    )
     assert node.pid(0) == pid
 
 

@@ -6,13 +6,15 @@ import pytest
 
 import coterie
 
-from support.http_client import ask
+from support.http_client import http_request
 from support.processes import until
 
 
 def await_health(cluster, status):
     def reached():
-        return all(ask(url, "GET", "/health").json["status"] == status for url in cluster.http)
+        return all(
+            http_request(url, "GET", "/health").json["status"] == status for url in cluster.http
+        )
 
     until(reached, f"every node reports {status}")
 
@@ -37,7 +39,7 @@ def test_callers_get_disk_full_and_the_nodes_resume():
             lock = late.lock("a", timeout=1)
             with pytest.raises(coterie.CoterieError, match="disk full on node"), lock:
                 pass
-            reply = ask(cluster.http[0], "POST", "/lock/a", {"timeout": 1})
+            reply = http_request(cluster.http[0], "POST", "/lock/a", {"timeout": 1})
             assert "disk full on node" in reply.json["message"]
             limit_files(cluster, resource.RLIM_INFINITY)
             await_health(cluster, "healthy")

@@ -9,7 +9,7 @@ import pytest
 
 import coterie
 
-from support.http_client import Reply, ask
+from support.http_client import Reply, http_request
 from support.processes import until
 
 
@@ -18,27 +18,27 @@ def path(name: str, key: str) -> str:
 
 
 def put(url: str, where: str, value: bytes, **headers: str) -> Reply:
-    return ask(url, "PUT", where, value, headers=headers)
+    return http_request(url, "PUT", where, value, headers=headers)
 
 
 def test_a_value_is_written_read_and_removed_at_any_node(
     cluster: coterie.LocalCluster, name: str
 ) -> None:
     where = path(name, "orders/42")
-    missing = ask(cluster.http[0], "GET", where)
+    missing = http_request(cluster.http[0], "GET", where)
     assert missing.status == 404 and missing.error == "NotFound"
     value = bytes(range(256))
     written = put(cluster.http[0], where, value)
     assert written.status == 201 and written.headers["etag"] == f'"{written.json["version"]}"'
     for url in cluster.http:
-        found = ask(url, "GET", where)
+        found = http_request(url, "GET", where)
         assert found.status == 200 and found.body == value
         assert found.headers["etag"] == written.headers["etag"]
         assert found.headers["content-type"] == "application/octet-stream"
         assert found.headers["x-coterie-state"] in ("M", "E", "S", "I")
-    assert ask(cluster.http[1], "DELETE", where).json == {"deleted": True}
-    assert ask(cluster.http[2], "DELETE", where).json == {"deleted": False}
-    assert [ask(url, "GET", where).status for url in cluster.http] == [404] * 3
+    assert http_request(cluster.http[1], "DELETE", where).json == {"deleted": True}
+    assert http_request(cluster.http[2], "DELETE", where).json == {"deleted": False}
+    assert [http_request(url, "GET", where).status for url in cluster.http] == [404] * 3
 
 
 def test_a_node_keeps_what_is_read_there(cluster: coterie.LocalCluster, name: str) -> None:
@@ -46,11 +46,11 @@ def test_a_node_keeps_what_is_read_there(cluster: coterie.LocalCluster, name: st
     put(cluster.http[0], where, b"1")
 
     def states() -> list[str]:
-        return [ask(url, "GET", where).headers["x-coterie-state"] for url in cluster.http]
+        return [http_request(url, "GET", where).headers["x-coterie-state"] for url in cluster.http]
 
     until(lambda: states() == ["S", "S", "S"], "a line at each node, shared")
     put(cluster.http[2], where, b"2")
-    assert [ask(url, "GET", where).body for url in cluster.http] == [b"2"] * 3
+    assert [http_request(url, "GET", where).body for url in cluster.http] == [b"2"] * 3
 
 
 def test_programs_and_http_see_one_cache(cluster: coterie.LocalCluster, name: str) -> None:
@@ -58,9 +58,9 @@ def test_programs_and_http_see_one_cache(cluster: coterie.LocalCluster, name: st
         near = client.cache(f"{name}/x", near=10)
         where = path(f"{name}/x", "ä b/c%d")
         near["ä b/c%d"] = b"by a program"
-        assert ask(cluster.http[0], "GET", where).body == b"by a program"
+        assert http_request(cluster.http[0], "GET", where).body == b"by a program"
         put(cluster.http[1], where, b"")
-        assert near["ä b/c%d"] == b"" and ask(cluster.http[2], "GET", where).body == b""
+        assert near["ä b/c%d"] == b"" and http_request(cluster.http[2], "GET", where).body == b""
 
 
 def test_a_write_under_if_match_is_done_once(cluster: coterie.LocalCluster, name: str) -> None:
@@ -71,7 +71,7 @@ def test_a_write_under_if_match_is_done_once(cluster: coterie.LocalCluster, name
     for stale in (first, '"999999"'):
         refused = put(url, where, b"3", **{"If-Match": stale})
         assert refused.status == 412 and refused.error == "PreconditionFailed"
-    assert ask(url, "GET", where).body == b"2"
+    assert http_request(url, "GET", where).body == b"2"
     assert put(url, where, b"x", **{"If-None-Match": "*"}).status == 412
     assert put(url, path(name, "new"), b"x", **{"If-None-Match": "*"}).status == 201
     assert put(url, path(name, "none"), b"x", **{"If-Match": first}).status == 412
@@ -107,10 +107,10 @@ def test_conditional_requests_follow_their_preconditions(
     tag = put(url, where, b"old").headers["etag"]
     headers = {key: value.replace("TAG", tag) for key, value in headers.items()}
     body = b"new" if method == "PUT" else None
-    assert ask(url, method, where, body, headers=headers).status == if_present
-    assert ask(url, method, where + "2", body, headers=headers).status == if_absent
+    assert http_request(url, method, where, body, headers=headers).status == if_present
+    assert http_request(url, method, where + "2", body, headers=headers).status == if_absent
     changed = method in ("PUT", "DELETE") and if_present == 200
-    assert (ask(url, "GET", where).body != b"old") == changed
+    assert (http_request(url, "GET", where).body != b"old") == changed
 
 
 def test_concurrent_writers_have_one_winner(cluster, name):
@@ -121,7 +121,7 @@ def test_concurrent_writers_have_one_winner(cluster, name):
 
     where = path(name, "k")
     assert race() == [200] * 5 + [201]
-    tag = ask(cluster.http[0], "GET", where).headers["etag"]
+    tag = http_request(cluster.http[0], "GET", where).headers["etag"]
     assert race(**{"If-Match": tag}) == [200] + [412] * 5
 
 
@@ -160,12 +160,12 @@ def test_invalid_cache_requests_are_rejected(
     cluster: coterie.LocalCluster, method: str, where: str, headers: dict[str, str], status: int
 ) -> None:
     body = b"v" if method == "PUT" else None
-    refused = ask(cluster.http[0], method, where, body, headers=headers)
+    refused = http_request(cluster.http[0], method, where, body, headers=headers)
     assert refused.status == status and refused.error
 
 
 def test_a_value_has_at_most_a_mebibyte(cluster: coterie.LocalCluster, name: str) -> None:
     url, where = cluster.http[1], path(name, "k")
     assert put(url, where, b"x" * 1024 * 1024).status == 201
-    assert len(ask(url, "GET", where).body) == 1024 * 1024
+    assert len(http_request(url, "GET", where).body) == 1024 * 1024
     assert put(url, where, b"x" * (1024 * 1024 + 1)).status == 413

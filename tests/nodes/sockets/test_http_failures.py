@@ -10,7 +10,15 @@ import coterie
 from coterie.clients.settings import Settings, settings
 from coterie.nodes.gateway import cluster as gateway_cluster
 
-from support.http_client import Reply, ask, at_own_gateway, look, open_session, release, take
+from support.http_client import (
+    Reply,
+    at_own_gateway,
+    get_lock,
+    http_request,
+    open_session,
+    release,
+    take,
+)
 from support.processes import until
 from support.releases import Installation
 
@@ -18,14 +26,14 @@ pytestmark = pytest.mark.slow
 
 
 def health(url: str) -> Reply:
-    return ask(url, "GET", "/health")
+    return http_request(url, "GET", "/health")
 
 
 def healthy(cluster: coterie.LocalCluster) -> None:
     def all_are() -> bool:
-        told = [health(url) for url in cluster.http]
-        leaders = {reply.json["leader"] for reply in told}
-        return {reply.status for reply in told} == {200} and len(leaders) == 1
+        reported = [health(url) for url in cluster.http]
+        leaders = {reply.json["leader"] for reply in reported}
+        return {reply.status for reply in reported} == {200} and len(leaders) == 1
 
     until(all_are, "all nodes are healthy")
 
@@ -37,39 +45,43 @@ def test_a_lock_survives_the_node_it_was_taken_at(whole: coterie.LocalCluster) -
     session = open_session(whole.http[leader])
     taken = take(whole.http[leader], "kept", session=session).json
     with ThreadPoolExecutor(2) as threads:
-        asked = threads.submit(take, second, "kept", timeout=60)
-        until(lambda: look(third, "kept")["waiters"], "somebody waits")
+        requested = threads.submit(take, second, "kept", timeout=60)
+        until(lambda: get_lock(third, "kept")["waiters"], "somebody waits")
         whole.kill(leader)
         until(lambda: health(second).status == 200, "there is a leader again")
-        assert ask(second, "PUT", f"/session/{session}").status == 200
-        assert look(third, "kept")["token"] == taken["token"]
+        assert http_request(second, "PUT", f"/session/{session}").status == 200
+        assert get_lock(third, "kept")["token"] == taken["token"]
         assert take(third, "kept", session=session).json == taken, "still its own"
         assert release(third, "kept", session, taken["token"]).status == 200
-        assert asked.result().json["token"] > taken["token"]
+        assert requested.result().json["token"] > taken["token"]
     whole.restart(leader)
     healthy(whole)
-    until(lambda: look(whole.http[leader], "kept")["token"] > taken["token"], "it has caught up")
+    until(
+        lambda: get_lock(whole.http[leader], "kept")["token"] > taken["token"], "it has caught up"
+    )
 
 
 def test_health_needs_a_quorum_and_liveness_does_not(whole: coterie.LocalCluster) -> None:
     healthy(whole)
     first = whole.http[0]
     until(lambda: health(first).json["answering"] == 3, "all answer within its 100 ms")
-    told = health(first).json
-    assert told["status"] == "healthy" and told["quorum"] and told["leader"]
-    assert told["members"] == 3 and told["node_id"] == "node1"
-    assert told["role"] in ("leader", "follower") and told["term"] > 0
-    assert told["durability"] == "fsync" and told["insecure"] is False and told["version"]
+    reported = health(first).json
+    assert reported["status"] == "healthy" and reported["quorum"] and reported["leader"]
+    assert reported["members"] == 3 and reported["node_id"] == "node1"
+    assert reported["role"] in ("leader", "follower") and reported["term"] > 0
+    assert (
+        reported["durability"] == "fsync" and reported["insecure"] is False and reported["version"]
+    )
     for index in (1, 2):
         whole.pause(index)
     until(lambda: health(first).status == 503, "the lost quorum is told")
-    told = health(first).json
-    assert told["status"] == "no quorum" and not told["quorum"]
-    assert told["reasons"][0]["code"] == "no_leader" and told["reasons"][0]["next_step"]
+    reported = health(first).json
+    assert reported["status"] == "no quorum" and not reported["quorum"]
+    assert reported["reasons"][0]["code"] == "no_leader" and reported["reasons"][0]["next_step"]
     until(lambda: health(first).json["answering"] == 1, "it answers itself")
-    assert ask(first, "GET", "/live").status == 200
-    assert ask(first, "GET", "/metrics").status == 200
-    refused = ask(first, "GET", "/lock")
+    assert http_request(first, "GET", "/live").status == 200
+    assert http_request(first, "GET", "/metrics").status == 200
+    refused = http_request(first, "GET", "/lock")
     assert refused.status == 503 and refused.headers["retry-after"] and refused.error
     for index in (1, 2):
         whole.resume(index)
@@ -91,7 +103,7 @@ def test_a_session_opened_without_a_quorum_is_not_there(
         for index in (1, 2):
             whole.resume(index)
         healthy(whole)
-        assert look(url, "nobody")["holders"] == look(url, "nobody")["waiters"] == []
+        assert get_lock(url, "nobody")["holders"] == get_lock(url, "nobody")["waiters"] == []
 
     healthy(whole)
     monkeypatch.setattr(gateway_cluster, "settings", impatient)
@@ -127,5 +139,5 @@ def test_the_first_request_builds_no_codec_on_the_nodes_loop(tmp_path) -> None:
         "wire_codec._build = build"
     )
     with coterie.LocalCluster(1, env=node.env) as cluster:
-        assert ask(cluster.http[0], "GET", "/cache/a/k").status == 404
+        assert http_request(cluster.http[0], "GET", "/cache/a/k").status == 404
     assert threads.read_text().split() == ["False"]

@@ -19,13 +19,13 @@ from coterie.nodes.gateway.routing import BODY_BYTES_MAX
 
 from support.http_client import (
     Reply,
-    answer,
-    ask,
     at_own_gateway,
     connect,
-    look,
+    get_lock,
+    http_request,
     open_session,
     raw,
+    read_response,
     take,
 )
 from support.processes import until
@@ -63,20 +63,20 @@ def test_foreign_pages_are_refused_whatever_they_ask(
 ) -> None:
     session = open_session(node)
     for method in METHODS:
-        reply = ask(node, method, path.replace("0" * 32, session), headers=headers)
+        reply = http_request(node, method, path.replace("0" * 32, session), headers=headers)
         assert reply.status == 403, (method, reply)
-    assert ask(node, "PUT", f"/session/{session}").status == 200
+    assert http_request(node, "PUT", f"/session/{session}").status == 200
 
 
 def test_health_is_public(node: str) -> None:
     for path in ("/health", "/live"):
         for headers in FOREIGN:
-            assert ask(node, "GET", path, headers=headers).status == 200
-        assert ask(node, "DELETE", path, headers=FOREIGN[0]).status == 403
+            assert http_request(node, "GET", path, headers=headers).status == 200
+        assert http_request(node, "DELETE", path, headers=FOREIGN[0]).status == 403
 
 
 def test_our_own_page_may_ask(node: str) -> None:
-    assert ask(node, "GET", "/lock", headers={"Origin": node}).status == 200
+    assert http_request(node, "GET", "/lock", headers={"Origin": node}).status == 200
 
 
 @pytest.mark.parametrize(
@@ -97,22 +97,24 @@ def test_a_token_is_required(guarded: coterie.LocalCluster) -> None:
             if path == "/" and method in ("GET", "HEAD"):
                 continue
             for headers in ({}, {"Authorization": "Bearer wrong"}, {"Authorization": TOKEN}):
-                reply = ask(url, method, path, headers=headers)
+                reply = http_request(url, method, path, headers=headers)
                 assert reply.status == 401, (method, path, reply)
                 assert reply.headers["www-authenticate"] == "Bearer"
-    assert ask(url, "GET", "/").status == ask(url, "GET", "/health").status == 200
-    assert ask(url, "GET", "/lock", headers=bearing).status == 200
-    assert ask(url, "POST", "/lock/a", headers=bearing).status == 200
-    assert ask(url, "GET", "/lock", headers={**bearing, "Host": "evil.example"}).status == 403
+    assert http_request(url, "GET", "/").status == http_request(url, "GET", "/health").status == 200
+    assert http_request(url, "GET", "/lock", headers=bearing).status == 200
+    assert http_request(url, "POST", "/lock/a", headers=bearing).status == 200
+    assert (
+        http_request(url, "GET", "/lock", headers={**bearing, "Host": "evil.example"}).status == 403
+    )
 
 
 def test_the_token_is_never_revealed(guarded: coterie.LocalCluster) -> None:
     (url,) = guarded.http
     bearing = {"Authorization": f"Bearer {TOKEN}"}
-    session = ask(url, "POST", "/session", headers=bearing).json["session"]
+    session = http_request(url, "POST", "/session", headers=bearing).json["session"]
     for path in ("/health", "/metrics", "/openapi.json", "/lock", "/"):
-        told = ask(url, "GET", path, headers=bearing).body.decode()
-        assert TOKEN not in told and session not in told
+        reported = http_request(url, "GET", path, headers=bearing).body.decode()
+        assert TOKEN not in reported and session not in reported
     for path in Path(guarded.data_dir).rglob("*"):
         if path.is_file():
             content = path.read_bytes()
@@ -128,11 +130,11 @@ BAD_NAMES = (
 @pytest.mark.parametrize("name", BAD_NAMES)
 def test_bad_names_are_refused(node: str, name: str) -> None:
     for method in ("GET", "POST"):
-        reply = ask(node, method, f"/lock/{name}")
+        reply = http_request(node, method, f"/lock/{name}")
         assert (reply.status, reply.error) == (400, "BadName"), (method, reply)
     query = "?session=" + "0" * 32 + "&token=1"
-    assert ask(node, "DELETE", f"/lock/{name}{query}").status == 400
-    assert "x-injected" not in ask(node, "GET", f"/lock/{name}").headers
+    assert http_request(node, "DELETE", f"/lock/{name}{query}").status == 400
+    assert "x-injected" not in http_request(node, "GET", f"/lock/{name}").headers
 
 
 @pytest.mark.parametrize(
@@ -168,7 +170,7 @@ def test_raw_targets_do_no_harm(node: str, target: bytes) -> None:
 def test_malformed_http_is_rejected(node: str, sent: bytes) -> None:
     reply = raw(node, sent)
     assert 400 <= reply.status < 500 and reply.error
-    assert ask(node, "GET", "/live").status == 200
+    assert http_request(node, "GET", "/live").status == 200
 
 
 @pytest.mark.parametrize(
@@ -179,30 +181,30 @@ def test_malformed_http_is_rejected(node: str, sent: bytes) -> None:
 def test_only_json_is_taken(node: str, kind: str) -> None:
     headers = {"Content-Type": kind}
     for path in ("/session", "/lock/json-only"):
-        reply = ask(node, "POST", path, b'{"ttl": 5}', headers=headers)
+        reply = http_request(node, "POST", path, b'{"ttl": 5}', headers=headers)
         assert (reply.status, reply.error) == (415, "UnsupportedMediaType")
-    assert not look(node, "json-only")["holders"]
+    assert not get_lock(node, "json-only")["holders"]
     good = {"Content-Type": "application/json; charset=utf-8"}
-    assert ask(node, "POST", "/session", b'{"ttl": 5}', headers=good).json["ttl"] == 5
+    assert http_request(node, "POST", "/session", b'{"ttl": 5}', headers=good).json["ttl"] == 5
 
 
 def test_a_compressed_body_is_refused(node: str) -> None:
     headers = {"Content-Type": "application/json", "Content-Encoding": "gzip"}
-    assert ask(node, "POST", "/session", b"\x1f\x8b", headers=headers).status == 415
+    assert http_request(node, "POST", "/session", b"\x1f\x8b", headers=headers).status == 415
 
 
 def test_a_large_body_is_refused(node: str) -> None:
     fits = b'{"ttl":5}'.ljust(BODY_BYTES_MAX)
     json = {"Content-Type": "application/json"}
-    assert ask(node, "POST", "/session", fits, headers=json).status == 200
+    assert http_request(node, "POST", "/session", fits, headers=json).status == 200
     head = "POST /session HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
-    told = raw(node, f"{head}Content-Length: {BODY_BYTES_MAX + 1}\r\n\r\n".encode())
-    assert (told.status, told.error) == (413, "TooLarge")
+    reported = raw(node, f"{head}Content-Length: {BODY_BYTES_MAX + 1}\r\n\r\n".encode())
+    assert (reported.status, reported.error) == (413, "TooLarge")
     chunk = b"1000\r\n" + bytes(0x1000) + b"\r\n"
     with connect(node) as connection:
         connection.sendall(f"{head}Transfer-Encoding: chunked\r\n\r\n".encode())
         connection.sendall(chunk * (BODY_BYTES_MAX // 0x1000 + 1))
-        assert answer(connection).status == 413
+        assert read_response(connection).status == 413
 
 
 def test_expect_continue_is_honoured(node: str) -> None:
@@ -212,7 +214,7 @@ def test_expect_continue_is_honoured(node: str) -> None:
         until(lambda: connection.recv(64, socket.MSG_PEEK).endswith(b"\r\n\r\n"), "100 Continue")
         assert connection.recv(64).startswith(b"HTTP/1.1 100 ")
         connection.sendall(b'{"ttl":5}')
-        assert answer(connection).json["ttl"] == 5
+        assert read_response(connection).json["ttl"] == 5
     assert raw(node, f"{head}Content-Length: 2\r\nExpect: tea\r\n\r\n{{}}".encode()).status == 417
 
 
@@ -223,7 +225,7 @@ def test_a_body_may_come_in_drips(node: str) -> None:
         connection.sendall(f"{head}Content-Length: 9\r\n\r\n".encode())
         for byte in b'{"ttl":5}':
             connection.send(bytes([byte]))
-        assert answer(connection).json["ttl"] == 5
+        assert read_response(connection).json["ttl"] == 5
 
 
 def test_a_body_that_does_not_come_times_out(
@@ -247,27 +249,30 @@ def test_other_methods_are_refused(node: str) -> None:
     }  # fmt: skip
     for path, methods in allowed.items():
         for method in set(METHODS) - set(methods.split(", ")):
-            reply = ask(node, method, path)
+            reply = http_request(node, method, path)
             assert (reply.status, reply.headers["allow"]) == (405, methods), (method, path)
-    assert ask(node, "GET", "/nothing").error == ask(node, "PUT", "/lock/a/").error or True
+    assert (
+        http_request(node, "GET", "/nothing").error == http_request(node, "PUT", "/lock/a/").error
+        or True
+    )
     for path in ("/nothing", "/health/", "/Lock", "/lock%2Fa", "/session//"):
-        assert ask(node, "GET", path).status in (404, 405)
+        assert http_request(node, "GET", path).status in (404, 405)
 
 
 def test_head_responds_like_get_without_a_body(node: str) -> None:
     for path in ("/health", "/live", "/lock", "/openapi.json"):
-        head, get = ask(node, "HEAD", path), ask(node, "GET", path)
+        head, get = http_request(node, "HEAD", path), http_request(node, "GET", path)
         assert head.status == get.status == 200 and not head.body
         assert head.headers["content-type"] == get.headers["content-type"]
 
 
-def test_answers_carry_no_more_than_they_should(node: str) -> None:
-    reply = ask(node, "GET", "/lock")
+def test_responses_carry_no_more_than_they_should(node: str) -> None:
+    reply = http_request(node, "GET", "/lock")
     assert reply.headers["server"] == "coterie"
     assert reply.headers["x-content-type-options"] == "nosniff"
     assert reply.headers["cache-control"] == "no-store"
     assert "access-control-allow-origin" not in reply.headers
-    page = ask(node, "GET", "/")
+    page = http_request(node, "GET", "/")
     assert page.headers["content-type"] == "text/html; charset=utf-8"
     assert "default-src 'none'" in page.headers["content-security-policy"]
 
@@ -275,12 +280,12 @@ def test_answers_carry_no_more_than_they_should(node: str) -> None:
 def test_requests_may_follow_each_other_on_one_connection(node: str) -> None:
     with connect(node) as connection:
         connection.sendall(b"GET /live HTTP/1.1\r\nHost: localhost\r\n\r\n" * 50)
-        replies = [answer_within(connection) for _ in range(50)]
+        replies = [response_within(connection) for _ in range(50)]
     assert {reply.status for reply in replies} == {200}
 
 
-def answer_within(connection: socket.socket) -> Reply:
-    """An answer of which not one byte more is read than it has."""
+def response_within(connection: socket.socket) -> Reply:
+    """A response of which not one byte more is read than it has."""
     head = b""
     while not head.endswith(b"\r\n\r\n"):
         head += connection.recv(1)
@@ -304,15 +309,15 @@ def test_idle_connections_do_no_harm(node: str) -> None:
             if number % 1_000 == 0:
                 assert take(node, f"idle/{time.monotonic_ns()}").status == 200
         assert take(node, f"idle/{time.monotonic_ns()}").status == 200
-        told = ask(node, "GET", "/metrics").json["http"]
-        assert told["connections"] <= CONNECTIONS_MAX
-        assert told["connections_evicted"] >= wanted - 2 * CONNECTIONS_MAX
-        assert told["connections_refused"] == 0
+        reported = http_request(node, "GET", "/metrics").json["http"]
+        assert reported["connections"] <= CONNECTIONS_MAX
+        assert reported["connections_evicted"] >= wanted - 2 * CONNECTIONS_MAX
+        assert reported["connections_refused"] == 0
     finally:
         for connection in idle:
             connection.close()
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    assert ask(node, "GET", "/health").status == 200
+    assert http_request(node, "GET", "/health").status == 200
 
 
 def test_a_client_that_does_not_read_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -320,11 +325,11 @@ def test_a_client_that_does_not_read_is_dropped(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(server, "DELIVERY_S", 0.05)
 
     async def test() -> None:
-        told: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        reported: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
 
         async def handle(request: web.BaseRequest) -> web.StreamResponse:
             response = web.Response(body=b"x" * (64 << 20))
-            await server._deliver(request, response, told.set_result)
+            await server._deliver(request, response, reported.set_result)
             return response
 
         listener = web.Server(handle)
@@ -332,7 +337,7 @@ def test_a_client_that_does_not_read_is_dropped(monkeypatch: pytest.MonkeyPatch)
         with socket.create_connection(listening.sockets[0].getsockname()) as caller:
             caller.sendall(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
             async with asyncio.timeout(20):
-                assert await told is False
+                assert await reported is False
                 while listener.connections:
                     await asyncio.sleep(0.01)
         listening.close()
@@ -348,7 +353,7 @@ def test_a_node_connects_to_no_address_that_a_request_names(node):
         for line in (f"GET {url}live", f"CONNECT {address}"):
             raw(node, f"{line} HTTP/1.1\r\nHost: {address}\r\n\r\n".encode())
         headers = {"Host": address, "Referer": url, "Content-Location": url}
-        assert ask(node, "POST", "/queue/urls", [url], headers=headers).status == 200
+        assert http_request(node, "POST", "/queue/urls", [url], headers=headers).status == 200
         listener.setblocking(False)
         with pytest.raises(BlockingIOError):
             listener.accept()

@@ -14,9 +14,9 @@ import coterie
 
 from support.http_client import (
     Reply,
-    ask,
     connect,
-    look,
+    get_lock,
+    http_request,
     open_session,
     release,
     take,
@@ -30,7 +30,7 @@ SHORT_TTL_S = 3
 
 
 def free(url: str, name: str) -> None:
-    until(lambda: not look(url, name)["holders"], f"{name} is free")
+    until(lambda: not get_lock(url, name)["holders"], f"{name} is free")
 
 
 def test_a_lock_is_acquired_read_and_released_at_different_nodes(
@@ -40,28 +40,33 @@ def test_a_lock_is_acquired_read_and_released_at_different_nodes(
     taken = take(nodes[0], name, session=session)
     assert taken.status == 200 and taken.json["session"] == session
     token = taken.json["token"]
-    seen = look(nodes[1], name)
+    seen = get_lock(nodes[1], name)
     assert seen["token"] == token and seen["mode"] == "exclusive" and not seen["waiters"]
     assert session not in json.dumps(seen), "the id of a session is a secret"
     assert name in [
-        lock["name"] for lock in ask(nodes[1], "GET", "/lock?prefix=test/").json["locks"]
+        lock["name"] for lock in http_request(nodes[1], "GET", "/lock?prefix=test/").json["locks"]
     ]
     assert release(nodes[2], name, session, token).json == {"released": True}
-    assert look(nodes[0], name)["holders"] == []
+    assert get_lock(nodes[0], name)["holders"] == []
     assert release(nodes[1], name, session, token).error == "LockLost"
 
 
 def test_a_session_is_kept_and_ended_at_any_node(nodes: list[str], name: str) -> None:
     session = open_session(nodes[0], ttl=20)
     for url in nodes:
-        assert ask(url, "PUT", f"/session/{session}").json == {"session": session, "ttl": 20}
+        assert http_request(url, "PUT", f"/session/{session}").json == {
+            "session": session,
+            "ttl": 20,
+        }
     assert take(nodes[1], name, session=session).status == 200
-    assert ask(nodes[2], "DELETE", f"/session/{session}").status == 200
-    assert look(nodes[0], name)["holders"] == []
+    assert http_request(nodes[2], "DELETE", f"/session/{session}").status == 200
+    assert get_lock(nodes[0], name)["holders"] == []
     for url in nodes:
-        assert ask(url, "PUT", f"/session/{session}").error == "SessionExpired"
+        assert http_request(url, "PUT", f"/session/{session}").error == "SessionExpired"
         assert take(url, name, session=session).status == 404
-    assert ask(nodes[0], "DELETE", f"/session/{session}").status == 200, "it is ended already"
+    assert http_request(nodes[0], "DELETE", f"/session/{session}").status == 200, (
+        "it is ended already"
+    )
 
 
 def test_a_session_expires_unless_it_is_renewed_at_some_node(nodes: list[str], name: str) -> None:
@@ -71,12 +76,12 @@ def test_a_session_expires_unless_it_is_renewed_at_some_node(nodes: list[str], n
     turns = iter(range(10_000))
 
     def expired() -> bool:
-        assert ask(nodes[next(turns) % 3], "PUT", f"/session/{kept}").status == 200
-        return not look(nodes[2], f"{name}/left")["holders"]
+        assert http_request(nodes[next(turns) % 3], "PUT", f"/session/{kept}").status == 200
+        return not get_lock(nodes[2], f"{name}/left")["holders"]
 
     until(expired, "the session nobody kept alive has expired")
-    assert len(look(nodes[1], name)["holders"]) == 1
-    assert ask(nodes[1], "PUT", f"/session/{left}").status == 404
+    assert len(get_lock(nodes[1], name)["holders"]) == 1
+    assert http_request(nodes[1], "PUT", f"/session/{left}").status == 404
 
 
 def test_acquire_is_idempotent(nodes: list[str], name: str) -> None:
@@ -85,9 +90,9 @@ def test_acquire_is_idempotent(nodes: list[str], name: str) -> None:
     for url in nodes:
         assert take(url, name, session=session).json == first
     assert take(nodes[1], name, session=session, shared=True).error == "SettingsDiffer"
-    assert len(look(nodes[2], name)["holders"]) == 1
+    assert len(get_lock(nodes[2], name)["holders"]) == 1
     release(nodes[1], name, session, first["token"])
-    assert look(nodes[2], name)["holders"] == []
+    assert get_lock(nodes[2], name)["holders"] == []
 
 
 def test_a_wait_is_joined_from_other_nodes(
@@ -95,26 +100,26 @@ def test_a_wait_is_joined_from_other_nodes(
 ) -> None:
     holder, session = open_session(nodes[0]), open_session(nodes[0])
     held = take(nodes[0], name, session=holder).json
-    asked = [threads.submit(take, url, name, session=session) for url in (*nodes, *nodes)]
+    requested = [threads.submit(take, url, name, session=session) for url in (*nodes, *nodes)]
     wait_for_waiters(nodes[0], name)
     release(nodes[2], name, holder, held["token"])
-    replies = [future.result() for future in asked]
+    replies = [future.result() for future in requested]
     assert {reply.status for reply in replies} == {200}
     assert len({reply.json["token"] for reply in replies}) == 1
     assert release(nodes[0], name, session, replies[0].json["token"]).status == 200
-    assert look(nodes[1], name)["holders"] == []
+    assert get_lock(nodes[1], name)["holders"] == []
 
 
 def test_without_a_session_one_is_opened(nodes: list[str], name: str) -> None:
     taken = take(nodes[0], name, ttl=5).json
-    assert ask(nodes[1], "PUT", f"/session/{taken['session']}").json["ttl"] == 5
+    assert http_request(nodes[1], "PUT", f"/session/{taken['session']}").json["ttl"] == 5
     assert release(nodes[2], name, taken["session"], taken["token"]).status == 200
 
 
 def test_shared_locks_are_shared(nodes: list[str], name: str) -> None:
     taken = [take(url, name, shared=True).json for url in nodes]
     assert len({one["token"] for one in taken}) == 1
-    seen = look(nodes[0], name)
+    seen = get_lock(nodes[0], name)
     assert seen["mode"] == "shared" and len(seen["holders"]) == 3
     assert take(nodes[1], name, timeout=0).error == "Timeout"
 
@@ -124,7 +129,7 @@ def test_a_timeout_leaves_no_waiter(nodes: list[str], name: str, timeout: float)
     held = take(nodes[0], name).json
     refused = take(nodes[1], name, timeout=timeout)
     assert refused.status == 408 and refused.error == "Timeout"
-    assert look(nodes[2], name)["waiters"] == []
+    assert get_lock(nodes[2], name)["waiters"] == []
     assert release(nodes[0], name, held["session"], held["token"]).status == 200
 
 
@@ -154,7 +159,7 @@ def test_an_undelivered_result_is_undone(nodes: list[str], name: str) -> None:
 
 
 def held(url: str, prefix: str) -> list[str]:
-    reply = ask(url, "GET", f"/lock?prefix={prefix}")
+    reply = http_request(url, "GET", f"/lock?prefix={prefix}")
     return [lock["name"] for lock in reply.json["locks"]]
 
 
@@ -175,20 +180,22 @@ def test_a_disconnect_spares_a_concurrent_request(nodes: list[str], name: str) -
         connection.sendall(request)
         until(lambda url=url: under_way(url) == 2, "it is asked")
         wait_for_waiters(nodes[0], name)
-    number = look(nodes[0], name)["waiters"][0]["number"]
+    number = get_lock(nodes[0], name)["waiters"][0]["number"]
     hung_up(connections[1], nodes[1])
     hung_up(connections[0], nodes[0])
-    assert [one["number"] for one in look(nodes[0], name)["waiters"]] == [number], "in its place"
+    assert [one["number"] for one in get_lock(nodes[0], name)["waiters"]] == [number], (
+        "in its place"
+    )
     hung_up(connections[2], nodes[2])
-    assert look(nodes[0], name)["waiters"] == [], "nobody is there who asks"
-    assert ask(nodes[0], "PUT", f"/session/{session}").status == 200
+    assert get_lock(nodes[0], name)["waiters"] == [], "nobody is there who asks"
+    assert http_request(nodes[0], "PUT", f"/session/{session}").status == 200
     release(nodes[0], name, held["session"], held["token"])
     free(nodes[1], name)
 
 
 def under_way(url: str) -> int:
     """Requests at a node, this one included."""
-    return int(ask(url, "GET", "/metrics").json["http"]["under_way"])
+    return int(http_request(url, "GET", "/metrics").json["http"]["under_way"])
 
 
 def test_waiting_renews_the_session(
@@ -196,29 +203,29 @@ def test_waiting_renews_the_session(
 ) -> None:
     held, session = take(nodes[0], name).json, open_session(nodes[0], ttl=SHORT_TTL_S)
     other = open_session(nodes[0], ttl=SHORT_TTL_S)
-    asked = threads.submit(take, nodes[1], name, session=session, timeout=60)
+    requested = threads.submit(take, nodes[1], name, session=session, timeout=60)
     wait_for_waiters(nodes[0], name)
 
     def expired() -> bool:
         return take(nodes[2], f"{name}/other", session=other).status == 404
 
     until(expired, "the session nobody keeps alive has expired")
-    assert len(look(nodes[0], name)["waiters"]) == 1
+    assert len(get_lock(nodes[0], name)["waiters"]) == 1
     release(nodes[0], name, held["session"], held["token"])
-    assert asked.result().status == 200
+    assert requested.result().status == 200
 
 
 def test_an_idempotency_key_gives_one_session_at_all_nodes(nodes: list[str], name: str) -> None:
     def keyed(url: str, path: str, body: object = None) -> Reply:
-        return ask(url, "POST", path, body, headers={"Idempotency-Key": f"key-of-{name}"})
+        return http_request(url, "POST", path, body, headers={"Idempotency-Key": f"key-of-{name}"})
 
     opened = [keyed(url, "/session", {"ttl": 9}).json for url in nodes]
     assert len({one["session"] for one in opened}) == 1
     taken = [keyed(url, f"/lock/{name}", {"ttl": 9}).json for url in (*nodes, *nodes)]
     assert len({(one["session"], one["token"]) for one in taken}) == 1
     assert taken[0]["session"] != opened[0]["session"]
-    assert len(look(nodes[1], name)["holders"]) == 1
-    other = ask(nodes[0], "POST", "/session", headers={"Idempotency-Key": "another"})
+    assert len(get_lock(nodes[1], name)["holders"]) == 1
+    other = http_request(nodes[0], "POST", "/session", headers={"Idempotency-Key": "another"})
     assert other.json["session"] != opened[0]["session"]
 
 
@@ -232,14 +239,14 @@ def test_only_the_owner_with_the_token_releases(nodes: list[str], name: str) -> 
                   f"?session={session}&token=0", f"?session={session}&token=-1",
                   f"?session={session}&token={10**30}", f"?session={session}&token={'9' * 5_000}",
                   f"?session={session}&token={'0' * 19}1{'9' * 20}"):  # fmt: skip
-        assert ask(nodes[1], "DELETE", f"/lock/{name}{query}").status == 400
-    assert look(nodes[2], name)["token"] == token
+        assert http_request(nodes[1], "DELETE", f"/lock/{name}{query}").status == 400
+    assert get_lock(nodes[2], name)["token"] == token
 
 
 def test_names_are_decoded_once(nodes: list[str], name: str) -> None:
-    taken = ask(nodes[0], "POST", f"/lock/{name}%2Fa%252Fb%20c").json
-    assert look(nodes[1], f"{name}/a%2Fb c")["token"] == taken["token"]
-    assert look(nodes[1], f"{name}/a/b c")["token"] == 0
+    taken = http_request(nodes[0], "POST", f"/lock/{name}%2Fa%252Fb%20c").json
+    assert get_lock(nodes[1], f"{name}/a%2Fb c")["token"] == taken["token"]
+    assert get_lock(nodes[1], f"{name}/a/b c")["token"] == 0
 
 
 def test_python_and_http_meet_in_one_table(
@@ -249,10 +256,10 @@ def test_python_and_http_meet_in_one_table(
         lock = client.lock(name)
         assert lock.acquire()
         first = lock.token
-        asked = threads.submit(take, nodes[2], name)
+        requested = threads.submit(take, nodes[2], name)
         wait_for_waiters(nodes[0], name)
         lock.release()
-        taken = asked.result().json
+        taken = requested.result().json
         assert taken["token"] > first
         assert not lock.acquire(timeout=0.1)
         release(nodes[1], name, taken["session"], taken["token"])
@@ -263,12 +270,12 @@ def test_waiters_are_served_in_order(
     nodes: list[str], name: str, threads: ThreadPoolExecutor
 ) -> None:
     held = take(nodes[0], name).json
-    asked = []
+    requested = []
     for number, url in enumerate((*nodes, *nodes), 1):
-        asked.append(threads.submit(take, url, name))
+        requested.append(threads.submit(take, url, name))
         wait_for_waiters(nodes[0], name, number)
     tokens = []
-    for future in asked:
+    for future in requested:
         assert release(nodes[1], name, held["session"], held["token"]).status == 200
         held = future.result().json
         tokens.append(held["token"])
@@ -279,6 +286,6 @@ def test_lists_come_in_pages_and_by_prefix(nodes: list[str], name: str) -> None:
     session = open_session(nodes[0])
     for one in "abc":
         take(nodes[0], f"{name}/{one}", session=session)
-    listed = ask(nodes[1], "GET", f"/lock?prefix={name}/&after={name}/a").json
+    listed = http_request(nodes[1], "GET", f"/lock?prefix={name}/&after={name}/a").json
     assert [lock["name"][-1] for lock in listed["locks"]] == ["b", "c"] and not listed["more"]
-    assert ask(nodes[1], "GET", "/lock?x=1").status == 400
+    assert http_request(nodes[1], "GET", "/lock?x=1").status == 400

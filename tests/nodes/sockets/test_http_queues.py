@@ -20,7 +20,7 @@ from coterie.nodes.gateway.queues import QueueRoutes
 from coterie.nodes.gateway.routing import Request
 
 from support.fixtures import module_client  # noqa: F401
-from support.http_client import Reply, ask, connect
+from support.http_client import Reply, connect, http_request
 from support.processes import until
 
 JSON = {"Content-Type": "application/json"}
@@ -28,11 +28,11 @@ JSON = {"Content-Type": "application/json"}
 
 def put(url: str, name: str, body: Any, query: str = "", **headers: str) -> Reply:
     named = {key.replace("_", "-"): value for key, value in headers.items()}
-    return ask(url, "POST", f"/queue/{name}{query}", body, headers=named)
+    return http_request(url, "POST", f"/queue/{name}{query}", body, headers=named)
 
 
 def receive(url: str, name: str, **body: Any) -> list[dict[str, Any]]:
-    reply = ask(url, "POST", f"/queue/{name}/receive", body)
+    reply = http_request(url, "POST", f"/queue/{name}/receive", body)
     assert reply.status == 200, reply
     messages: list[dict[str, Any]] = reply.json["messages"]
     return messages
@@ -40,7 +40,7 @@ def receive(url: str, name: str, **body: Any) -> list[dict[str, Any]]:
 
 def say(url: str, name: str, message: dict[str, Any], verb: str, **more: Any) -> Reply:
     path = f"/queue/{name}/{message['id']}/{verb}"
-    return ask(url, "POST", path, {"token": message["token"], **more})
+    return http_request(url, "POST", path, {"token": message["token"], **more})
 
 
 def test_put_at_one_node_received_at_another_acked_at_a_third(
@@ -51,7 +51,7 @@ def test_put_at_one_node_received_at_another_acked_at_a_third(
     (message,) = receive(nodes[1], name)
     assert message["body"] == "hello" and message["deliveries"] == 1
     assert message["id"] == reply.json["ids"][0]
-    stats = ask(nodes[2], "GET", f"/queue/{name}").json
+    stats = http_request(nodes[2], "GET", f"/queue/{name}").json
     assert (stats["ready"], stats["leased"], stats["name"]) == (0, 1, name)
     assert say(nodes[2], name, message, "ack").json == {"settled": True}
     assert say(nodes[0], name, message, "ack").error == "StaleLease"
@@ -104,7 +104,7 @@ def test_put_honours_priority_delay_and_ttl(
 )
 def test_invalid_requests_are_rejected(nodes: list[str], name: str, query: str) -> None:
     assert put(nodes[0], name, b"a", query).status == 400
-    assert ask(nodes[0], "GET", f"/queue/{name}").status == 404
+    assert http_request(nodes[0], "GET", f"/queue/{name}").status == 404
 
 
 def test_a_lease_can_be_extended_nacked_and_rejected(
@@ -122,14 +122,16 @@ def test_a_lease_can_be_extended_nacked_and_rejected(
     assert dead.reason == "unreadable"
     for body in ({}, {"token": 0}, {"token": "x"}, {"token": 1, "speed": 2}):
         path = f"/queue/{name}/{again['id']}/ack"
-        assert ask(nodes[0], "POST", path, body).status == 400
-    assert ask(nodes[0], "POST", f"/queue/{name}/abc/ack", {"token": 1}).status == 400
+        assert http_request(nodes[0], "POST", path, body).status == 400
+    assert http_request(nodes[0], "POST", f"/queue/{name}/abc/ack", {"token": 1}).status == 400
 
 
 def test_a_long_poll_waits_for_what_comes(nodes: list[str], name: str) -> None:
     with ThreadPoolExecutor(2) as threads:
         waiting = threads.submit(receive, nodes[0], name, timeout=20)
-        until(lambda: ask(nodes[1], "GET", f"/queue/{name}").status == 200, "somebody waits")
+        until(
+            lambda: http_request(nodes[1], "GET", f"/queue/{name}").status == 200, "somebody waits"
+        )
         put(nodes[2], name, b"a")
         assert [message["body"] for message in waiting.result()] == ["a"]
     assert receive(nodes[1], name) == []
@@ -171,16 +173,16 @@ def test_a_put_with_an_idempotency_key_is_stored_once(
     assert put(nodes[0], name, b"a", Idempotency_Key="x" * 256).status == 400
 
 
-def test_a_repeated_receive_and_ack_are_answered_again(nodes: list[str], name: str) -> None:
+def test_a_repeated_receive_and_ack_are_served_again(nodes: list[str], name: str) -> None:
     put(nodes[0], name, ["a", "b"])
     path, key = f"/queue/{name}/receive", {"Idempotency-Key": "r1"}
-    first = ask(nodes[0], "POST", path, {}, headers=key)
-    assert ask(nodes[0], "POST", path, {}, headers=key).json == first.json
+    first = http_request(nodes[0], "POST", path, {}, headers=key)
+    assert http_request(nodes[0], "POST", path, {}, headers=key).json == first.json
     assert receive(nodes[0], name)[0]["body"] == "b"
     (message,) = first.json["messages"]
     path = f"/queue/{name}/{message['id']}/ack"
     for _ in range(2):
-        acked = ask(nodes[0], "POST", path, {"token": message["token"]}, headers=key)
+        acked = http_request(nodes[0], "POST", path, {"token": message["token"]}, headers=key)
         assert acked.json == {"settled": True}
 
 
@@ -191,18 +193,18 @@ def test_an_ack_is_remembered_though_its_caller_hung_up(
     (message,) = receive(nodes[0], name)
     target = paths.split(f"/queue/{name}")._replace(rest=name)
     body = json.dumps({"token": message["token"]}).encode()
-    asked = Request("POST", target, {"Idempotency-Key": "a1"}, body, message["id"])
+    requested = Request("POST", target, {"Idempotency-Key": "a1"}, body, message["id"])
 
     async def test() -> None:
         gateway = Cluster(cluster.endpoints, "test")
         queues = QueueRoutes(gateway, IdempotencyCache())
         await gateway.queue(name).stats()  # so that it knows whom to ask
-        before = asyncio.ensure_future(queues.ack(asked))
+        before = asyncio.ensure_future(queues.ack(requested))
         for _ in range(100):  # it has left, and is hardly answered yet
             await asyncio.sleep(0)
         before.cancel()
         await asyncio.wait([before])
-        assert (await queues.ack(asked)).status == 200
+        assert (await queues.ack(requested)).status == 200
         await gateway.close()
 
     asyncio.run(test())
@@ -220,11 +222,11 @@ def test_queue_names_may_contain_slashes_and_route_keywords(
     ):
         assert put(nodes[0], path, b"x").status == 200
         assert client.queue(name).get(timeout=10).body == b"x"
-        assert ask(nodes[0], "GET", f"/queue/{path}").json["name"] == name
+        assert http_request(nodes[0], "GET", f"/queue/{path}").json["name"] == name
     for bad in ("..", "a/../b", "a%0Ab"):
         assert put(nodes[0], bad, b"x").status == 400
     for method in ("DELETE", "PUT"):
-        reply = ask(nodes[0], method, "/queue/a")
+        reply = http_request(nodes[0], method, "/queue/a")
         assert reply.status == 405 and reply.headers["allow"] == "GET, HEAD, POST"
 
 
@@ -242,4 +244,4 @@ def test_size_length_and_batch_limits_are_enforced(
     small.put(b"a")
     full = put(nodes[0], small.name, b"b")
     assert full.status == 429 and full.error == "Full" and full.headers["retry-after"]
-    assert ask(nodes[0], "POST", f"/queue/{name}/receive", {"max": 101}).status == 400
+    assert http_request(nodes[0], "POST", f"/queue/{name}/receive", {"max": 101}).status == 400

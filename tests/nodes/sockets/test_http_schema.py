@@ -13,7 +13,7 @@ from schemathesis.specs.openapi import checks
 
 import coterie
 
-from support.http_client import ask
+from support.http_client import http_request
 
 pytestmark = pytest.mark.slow
 
@@ -27,9 +27,9 @@ CHECKS = (
 
 
 @pytest.fixture(scope="module")
-def told(cluster: coterie.LocalCluster) -> Any:
+def document(cluster: coterie.LocalCluster) -> Any:
     """The document, with waits cut short: what is sent for one test holds locks of another."""
-    document: dict[str, Any] = ask(cluster.http[1], "GET", "/openapi.json").json
+    document: dict[str, Any] = http_request(cluster.http[1], "GET", "/openapi.json").json
     document["paths"]["/lock/{name}"]["post"]["requestBody"]["required"] = True
     body = document["components"]["schemas"]["LockBody"]
     body["required"] = ["timeout"]
@@ -44,17 +44,17 @@ def told(cluster: coterie.LocalCluster) -> Any:
 
 
 @pytest.mark.parametrize("mode", list(GenerationMode))
-def test_responses_match_the_schema(told: Any, mode: GenerationMode) -> None:
+def test_responses_match_the_schema(document: Any, mode: GenerationMode) -> None:
     tried = 0
-    for found in told.get_all_operations():
+    for found in document.get_all_operations():
         operation = found.ok()
 
         @given(case=operation.as_strategy(generation_mode=mode))
         @settings(max_examples=10, deadline=None, suppress_health_check=list(HealthCheck))
         def serves(case: Any) -> None:
-            answer = case.call()
-            assert answer.status_code < 500, answer.content
-            case.validate_response(answer, checks=CHECKS)
+            response = case.call()
+            assert response.status_code < 500, response.content
+            case.validate_response(response, checks=CHECKS)
 
         try:
             serves()

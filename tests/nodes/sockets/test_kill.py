@@ -12,7 +12,7 @@ import pytest
 import coterie
 from coterie.nodes.demo.command import PYTHON, LockRun
 
-from support.contention import go_on, under_load
+from support.contention import make_progress, under_load
 from support.healing import agreed, heal, locate, recorded
 from support.processes import DEADLINE_S, script, until
 from support.processes import coterie as coterie_command
@@ -47,7 +47,7 @@ def test_clients_go_on_when_the_leader_is_killed(whole: coterie.LocalCluster) ->
         for _ in range(2):
             leader = await asyncio.to_thread(whole.leader)
             await asyncio.to_thread(whole.kill, leader)
-            await go_on(act)
+            await make_progress(act)
             await asyncio.to_thread(whole.restart, leader)
 
     under_load(whole, trouble)
@@ -57,7 +57,7 @@ def test_clients_go_on_when_the_leader_is_stopped(whole: coterie.LocalCluster) -
     async def trouble(act: LockRun) -> None:
         leader = await asyncio.to_thread(whole.leader)
         await asyncio.to_thread(whole.stop, leader)
-        await go_on(act)
+        await make_progress(act)
 
     under_load(whole, trouble)
 
@@ -66,7 +66,7 @@ def test_a_paused_leader_is_replaced_and_steps_down(whole: coterie.LocalCluster)
     async def trouble(act: LockRun) -> None:
         leader = await asyncio.to_thread(whole.leader)
         await asyncio.to_thread(whole.pause, leader)
-        await go_on(act)
+        await make_progress(act)
         loop = asyncio.get_running_loop()
         until_s = loop.time() + 2.0  # the others' grants go on while it sleeps
         while loop.time() < until_s:
@@ -74,11 +74,13 @@ def test_a_paused_leader_is_replaced_and_steps_down(whole: coterie.LocalCluster)
         await asyncio.to_thread(whole.resume, leader)
         # From its first answer on it may say that it leads only if it does: in the last term.
         for _ in range(20):
-            answers = await asyncio.to_thread(locate, whole.endpoints)
-            term = max((answer.term for answer in answers), default=0)  # a busy machine is silent
-            claims = [a for a in answers if a.leader == a.node and a.term == term]
+            responses = await asyncio.to_thread(locate, whole.endpoints)
+            term = max(
+                (response.term for response in responses), default=0
+            )  # a busy machine is silent
+            claims = [a for a in responses if a.leader == a.node and a.term == term]
             assert len(claims) <= 1
-            await go_on(act)
+            await make_progress(act)
 
     under_load(whole, trouble)
     until(lambda: agreed(whole), "it follows the new leader")
@@ -116,7 +118,7 @@ def test_clients_go_on_after_all_were_killed(whole: coterie.LocalCluster) -> Non
         for _ in range(2):
             await asyncio.to_thread(kill_all, whole)
             await asyncio.to_thread(heal, whole)
-            await go_on(act)
+            await make_progress(act)
 
     under_load(whole, trouble)
 
@@ -134,17 +136,17 @@ def test_a_wiped_node_comes_back_and_counts_again() -> None:
             await asyncio.to_thread(cluster.restart, wiped)
 
             def votes_again() -> bool:
-                answers = locate(cluster.endpoints)
-                return len(answers) == 3 and all(
+                responses = locate(cluster.endpoints)
+                return len(responses) == 3 and all(
                     member.voter and member.incarnation not in (0, before[name])
-                    for answer in answers
-                    for member in answer.members
+                    for response in responses
+                    for member in response.members
                     if member.node == name
                 )
 
             await asyncio.to_thread(until, votes_again, "the wiped node votes again")
             await asyncio.to_thread(cluster.kill, (wiped + 1) % 3)
-            await go_on(act)
+            await make_progress(act)
 
         under_load(cluster, trouble)
 
@@ -152,9 +154,9 @@ def test_a_wiped_node_comes_back_and_counts_again() -> None:
 def test_the_ten_lines_of_the_demo_run(tmp_path: Path) -> None:
     assert len(PYTHON.splitlines()) == 10
     with script(PYTHON, tmp_path) as program:
-        said, _ = program.communicate(timeout=DEADLINE_S)
+        reported, _ = program.communicate(timeout=DEADLINE_S)
         assert program.returncode == 0
-    first, second = said.splitlines()
+    first, second = reported.splitlines()
     assert int(second.split()[1]) > int(first.split()[1])
 
 

@@ -39,7 +39,7 @@ def test_a_cluster_exposes_its_endpoints_processes_and_directory(
     for index in range(3):
         os.kill(cluster.pid(index), 0)
     assert str(cluster.data_dir) in repr(cluster)
-    assert len({answer.cluster for answer in locate(cluster.endpoints)}) == 1
+    assert len({response.cluster for response in locate(cluster.endpoints)}) == 1
 
 
 def test_another_leads_when_the_leader_is_killed(whole: coterie.LocalCluster) -> None:

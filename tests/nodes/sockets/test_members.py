@@ -20,7 +20,7 @@ from coterie.nodes.admin.administration import Administration
 from coterie.nodes.demo.command import LockRun
 from coterie.protocols.placement.messages import MemberRow
 
-from support.contention import Holder, go_on, under_load
+from support.contention import Holder, make_progress, under_load
 from support.ports import free_base
 from support.processes import coterie as command
 from support.processes import processes_of, running, until
@@ -124,12 +124,12 @@ def test_from_one_to_three_to_five_and_back_under_load() -> None:
         async def trouble(act: LockRun) -> None:
             for _ in range(4):
                 await asyncio.to_thread(cluster.add_node)
-                await go_on(act)
+                await make_progress(act)
             # The last one has caught up; it votes a round later.
             await asyncio.to_thread(until, five_vote, "five nodes vote")
             for index in (0, 1):
                 await asyncio.to_thread(cluster.remove_node, index)
-                await go_on(act)
+                await make_progress(act)
 
         try:
             under_load(cluster, trouble)
@@ -163,7 +163,7 @@ def test_a_join_survives_a_kill(role: str) -> None:
                 assert await asyncio.to_thread(cluster.add_node) == 4
             else:  # it had joined before the kill
                 await asyncio.to_thread(cluster.restart, 3)
-            await go_on(act)
+            await make_progress(act)
 
         try:
             under_load(cluster, trouble)
@@ -206,29 +206,34 @@ def typed(cluster: coterie.LocalCluster, directory: Path, *arguments: object) ->
 
 
 def test_status_shows_the_ring(three: coterie.LocalCluster, tmp_path: Path) -> None:
-    code, said = typed(three, tmp_path, "status")
+    code, reported = typed(three, tmp_path, "status")
     assert code == 0
-    assert "12 partitions, 3 copies each, are in place" in said
-    lines = said.splitlines()
+    assert "12 partitions, 3 copies each, are in place" in reported
+    lines = reported.splitlines()
     start = next(n for n, line in enumerate(lines) if line.startswith("GROUP  SHOULD HOLD"))
     groups = [line.split() for line in lines[start + 1 : start + 13]]
     assert [int(cells[0]) for cells in groups] == list(range(1, 13))
     for cells in groups:
         assert sorted(cells[1:4]) == sorted(cells[4:7]) == ["node1", "node2", "node3"]
         assert cells[7] in cells[1:4]
-    code, said = typed(three, tmp_path, "status", "--json")
-    ring = json.loads(said)["ring"]
+    code, reported = typed(three, tmp_path, "status", "--json")
+    ring = json.loads(reported)["ring"]
     assert ring["remaining"] == 0
     assert [row["group"] for row in ring["groups"]] == list(range(1, 13))
     assert all(row["leader"] in row["should_hold"] for row in ring["groups"])
 
 
 def test_members_are_listed(three: coterie.LocalCluster, tmp_path: Path) -> None:
-    code, said = typed(three, tmp_path, "member", "ls")
+    code, reported = typed(three, tmp_path, "member", "ls")
     assert code == 0
-    assert [line.split()[0] for line in said.splitlines()] == ["NODE", "node1", "node2", "node3"]
-    code, said = typed(three, tmp_path, "member", "ls", "--json")
-    found: dict[str, Any] = json.loads(said)
+    assert [line.split()[0] for line in reported.splitlines()] == [
+        "NODE",
+        "node1",
+        "node2",
+        "node3",
+    ]
+    code, reported = typed(three, tmp_path, "member", "ls", "--json")
+    found: dict[str, Any] = json.loads(reported)
     assert [row["node"] for row in found["members"]] == ["node1", "node2", "node3"]
     assert all(row["state"] == "member" and row["voter"] for row in found["members"])
 
@@ -239,12 +244,12 @@ def test_a_leadership_is_handed_over(three: coterie.LocalCluster, tmp_path: Path
             assert typed(three, tmp_path, "leader", "transfer", group, name)[0] == 0
             assert f"node{three.leader(int(group)) + 1}" == name
     assert typed(three, tmp_path, "leader", "transfer", "node1") == (0, "node1 leads group 0\n")
-    code, said = typed(three, tmp_path, "leader", "transfer", "node1", "--json")
-    assert (code, json.loads(said)["leader"]) == (0, "node1")
+    code, reported = typed(three, tmp_path, "leader", "transfer", "node1", "--json")
+    assert (code, json.loads(reported)["leader"]) == (0, "node1")
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "reported"),
     [
         (("leader", "transfer", "node9"), "node9"),
         (("leader", "transfer", "zero", "node1"), "a group's number"),
@@ -258,11 +263,11 @@ def test_a_leadership_is_handed_over(three: coterie.LocalCluster, tmp_path: Path
     ],
 )
 def test_invalid_requests_exit_64(
-    three: coterie.LocalCluster, tmp_path: Path, arguments: tuple[str, ...], said: str
+    three: coterie.LocalCluster, tmp_path: Path, arguments: tuple[str, ...], reported: str
 ) -> None:
-    code, told = typed(three, tmp_path, *arguments)
-    assert code == 64, told
-    assert said in told
+    code, notified = typed(three, tmp_path, *arguments)
+    assert code == 64, notified
+    assert reported in notified
 
 
 def test_waiting_for_an_absent_node_times_out(tmp_path: Path) -> None:
@@ -270,16 +275,17 @@ def test_waiting_for_an_absent_node_times_out(tmp_path: Path) -> None:
     address = f"127.0.0.1:{port}"
     with coterie.LocalCluster(1) as cluster:
         await_settled(cluster)
-        code, said = typed(cluster, tmp_path, "member", "add", "node2", address)
+        code, reported = typed(cluster, tmp_path, "member", "add", "node2", address)
         assert code == 0
         assert (
-            f"coterie node --name node2 --join {cluster.endpoints[0][6:]} --bind {address}" in said
+            f"coterie node --name node2 --join {cluster.endpoints[0][6:]} --bind {address}"
+            in reported
         )
-        code, said = typed(
+        code, reported = typed(
             cluster, tmp_path, "member", "add", "node2", address, "--wait", "--timeout", "0.5"
         )
         assert code == 75
-        assert "not connected yet" in said
+        assert "not connected yet" in reported
         # Nobody waits for it either: the one node goes on alone, and lets it go again.
         assert cluster.leader() == 0
         assert typed(cluster, tmp_path, "member", "remove", "node2", "--wait")[0] == 0
@@ -328,9 +334,9 @@ def test_a_manually_started_node_joins_and_leaves_a_cluster_of_up(tmp_path: Path
     try:
         with running(*join, cwd=fourth) as node:
             until(lambda: members().get("node4", {}).get("voter"), "it votes")
-            said = typed("member", "add", "node4", f"127.0.0.1:{port + 3}", "--wait")
+            reported = typed("member", "add", "node4", f"127.0.0.1:{port + 3}", "--wait")
             share = len(members()["node4"]["holds"])
-            assert f"node4 has joined and holds its share: {share} partitions" in said
+            assert f"node4 has joined and holds its share: {share} partitions" in reported
             assert share >= 6
             node.send_signal(signal.SIGTERM)
             assert node.wait(30) == 0

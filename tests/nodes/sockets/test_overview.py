@@ -50,24 +50,24 @@ def test_only_a_lasting_lack_of_a_leader_is_an_outage(cluster, monkeypatch, samp
 
 
 def test_a_leader_that_only_the_dashboard_cannot_reach_is_no_outage(cluster, monkeypatch):
-    leader, ask = cluster.endpoints[cluster.leader()], NodeProbe.ask
+    leader, request = cluster.endpoints[cluster.leader()], NodeProbe.request
 
     def without_leader(probe, endpoints, query, **options):
-        return ask(probe, [each for each in endpoints if each != leader], query, **options)
+        return request(probe, [each for each in endpoints if each != leader], query, **options)
 
-    monkeypatch.setattr(NodeProbe, "ask", without_leader)
+    monkeypatch.setattr(NodeProbe, "request", without_leader)
     found = overview(cluster)
     assert found.verdict == "degraded" and Cause.UNREACHABLE in [r.code for r in found.reasons]
 
 
 @pytest.mark.parametrize("round_trip_s", [0.3, 0.7])
 def test_slow_responses_are_no_outage(cluster, monkeypatch, round_trip_s):
-    ask = NodeProbe.ask
+    request = NodeProbe.request
 
     def slowly(probe, endpoints, query, timeout_s=0.25, **options):
         in_time = timeout_s > round_trip_s
-        return ask(probe, endpoints, query, timeout_s=timeout_s, **options) if in_time else {}
+        return request(probe, endpoints, query, timeout_s=timeout_s, **options) if in_time else {}
 
-    monkeypatch.setattr(NodeProbe, "ask", slowly)
+    monkeypatch.setattr(NodeProbe, "request", slowly)
     assert overview(cluster).verdict != "unavailable"
     assert status.collect(cluster.endpoints).ok

@@ -27,20 +27,20 @@ from coterie.protocols.mesi.store import (
     NEWER,
     SAME_END,
     STEP_KEYS,
+    CountKeys,
     Fenced,
-    Keep,
-    Kept,
+    KeyCount,
     Load,
     Loaded,
     Outcome,
     Prune,
     RaiseFence,
+    RowToSave,
     Save,
     Scan,
     Scanned,
     Stored,
-    Tallied,
-    Tally,
+    StoredValue,
     Task,
     Wipe,
     Wiped,
@@ -75,23 +75,23 @@ async def store_at(*urls: str) -> AsyncIterator[RedisStore]:
         await store.close()
 
 
-def keep(key: str, version: int, value: bytes | None, ttl_us: int = 0) -> Keep:
-    return Keep("c", key, version, value, ttl_us)
+def keep(key: str, version: int, value: bytes | None, ttl_us: int = 0) -> RowToSave:
+    return RowToSave("c", key, version, value, ttl_us)
 
 
-async def save(store: RedisStore, *rows: Keep, token: int = 1) -> Outcome | Failure:
-    return await store.carry_out(PARTITION, Save(token, rows))
+async def save(store: RedisStore, *rows: RowToSave, token: int = 1) -> Outcome | Failure:
+    return await store.execute(PARTITION, Save(token, rows))
 
 
 async def load(store: RedisStore, *keys: str, token: int = 1) -> list[tuple[int, bytes] | None]:
     """(version, value) of each key."""
-    loaded = await store.carry_out(PARTITION, Load(token, tuple(("c", key) for key in keys)))
+    loaded = await store.execute(PARTITION, Load(token, tuple(("c", key) for key in keys)))
     assert isinstance(loaded, Loaded), loaded
     return [None if row is None else (row.version, row.value) for row in loaded.rows]
 
 
 async def raised(store: RedisStore, token: int = 1) -> Fenced:
-    fenced = await store.carry_out(PARTITION, RaiseFence(token))
+    fenced = await store.execute(PARTITION, RaiseFence(token))
     assert isinstance(fenced, Fenced), fenced
     return fenced
 
@@ -115,7 +115,7 @@ def drawn_task(source: random.Random, version: int) -> Task:
     if kind == 0:
         return RaiseFence(source.choice((1, 3, 3, 4)), assigned)
     if kind == 1:
-        return Tally(cache)
+        return CountKeys(cache)
     if kind == 2:
         return Scan(cache, source.choice(("", drawn_key(source))), source.randint(1, 4))
     if kind == 3:
@@ -124,7 +124,7 @@ def drawn_task(source: random.Random, version: int) -> Task:
     if kind < 6:
         return Load(token, names)
     rows = [
-        Keep(
+        RowToSave(
             cache,
             key,
             max(1, version - source.choice((0, 0, 0, 1, 30))),
@@ -160,8 +160,8 @@ async def compare(urls: Sequence[str], flush: Callable[[], object], seed: int) -
                 flush()
                 model.flush()
             task = drawn_task(source, version)
-            expected = model.carry_out(PARTITION, task)
-            outcome = await store.carry_out(PARTITION, task)
+            expected = model.execute(PARTITION, task)
+            outcome = await store.execute(PARTITION, task)
             assert comparable(outcome) == comparable(expected), (seed, version, task)
 
 
@@ -193,10 +193,10 @@ def test_tokens_below_the_fence_are_refused() -> None:
             await save(new, keep("k", 10, b"new"), token=5)
             wipe = Wipe(4, "c", 99)
             for task in (RaiseFence(4), Load(4, (("c", "k"),)), wipe):
-                assert code(await old.carry_out(PARTITION, task)) is Code.NOT_LEADER
+                assert code(await old.execute(PARTITION, task)) is Code.NOT_LEADER
             assert code(await save(old, keep("k", 11, b"old"), token=4)) is Code.NOT_LEADER
             assert await load(new, "k", token=5) == [(10, b"new")]
-            assert type(await old.carry_out(PARTITION + 1, RaiseFence(1))) is Fenced
+            assert type(await old.execute(PARTITION + 1, RaiseFence(1))) is Fenced
 
     on_server(test)
 
@@ -208,7 +208,7 @@ def test_what_comes_late_replaces_nothing_newer() -> None:
             await save(store, keep("k", 2**53 + 1, b"later"), keep("gone", 8, None))
             assert type(await save(store, keep("k", 2**53, b"x"), keep("gone", 7, b"x"))) is Stored
             assert await load(store, "k", "gone") == [(2**53 + 1, b"later"), None]
-            await store.carry_out(PARTITION, Wipe(1, "c", 2**53 + 2))
+            await store.execute(PARTITION, Wipe(1, "c", 2**53 + 2))
             await save(store, keep("k", 2**53 + 2, b"late too"))
             assert await load(store, "k") == [None]
 
@@ -221,7 +221,7 @@ def test_expired_values_are_absent() -> None:
             await raised(store)
             rows = [keep(f"k{n}", 5, b"v", 20_000 if n % 2 else 0) for n in range(300)]
             await save(store, *rows, keep("hour", 5, b"v", 3_600_000_000))
-            loaded = await store.carry_out(PARTITION, Load(1, (("c", "hour"), ("c", "k0"))))
+            loaded = await store.execute(PARTITION, Load(1, (("c", "hour"), ("c", "k0"))))
             assert isinstance(loaded, Loaded)
             assert [row.ttl_us for row in loaded.rows if row] == [
                 pytest.approx(3.6e9, rel=1e-2),
@@ -232,9 +232,9 @@ def test_expired_values_are_absent() -> None:
                 return await load(store, "k299") == [None]
 
             await eventually(ended, "an end of what lives 20 ms")
-            tally = await store.carry_out(PARTITION, Tally("c"))
-            assert isinstance(tally, Tallied) and tally.count == 151
-            scan = await store.carry_out(PARTITION, Scan("c", "k10", 3))
+            tally = await store.execute(PARTITION, CountKeys("c"))
+            assert isinstance(tally, KeyCount) and tally.count == 151
+            scan = await store.execute(PARTITION, Scan("c", "k10", 3))
             assert isinstance(scan, Scanned) and scan.keys == ("k100", "k102", "k104")
 
     on_server(test)
@@ -251,16 +251,16 @@ def test_a_large_cache_is_scanned_and_wiped_in_steps() -> None:
             found: list[str] = []
             scan = Scanned("", (), "a")
             while scan.after:
-                outcome = await store.carry_out(PARTITION, Scan("c", scan.after, 500))
+                outcome = await store.execute(PARTITION, Scan("c", scan.after, 500))
                 assert isinstance(outcome, Scanned)
                 scan = outcome
                 found += scan.keys
             assert found == [*keys, "k9999"]
-            wiped = await store.carry_out(PARTITION, Wipe(1, "c", 10))
+            wiped = await store.execute(PARTITION, Wipe(1, "c", 10))
             assert isinstance(wiped, Wiped) and wiped.count == STEP_KEYS
-            rest = await store.carry_out(PARTITION, Wipe(1, "c", 10, wiped.after))
+            rest = await store.execute(PARTITION, Wipe(1, "c", 10, wiped.after))
             assert isinstance(rest, Wiped) and (rest.count, rest.after) == (203, "")
-            scan = await store.carry_out(PARTITION, Scan("c", "", 10))  # type: ignore[assignment]
+            scan = await store.execute(PARTITION, Scan("c", "", 10))  # type: ignore[assignment]
             assert scan.keys == ("k9999",) and not scan.after
 
     on_server(test)
@@ -280,7 +280,7 @@ def test_a_save_can_retain_the_expiry() -> None:
 
             await eventually(ended, "an end of what lives a millisecond")
             await save(store, keep("k", 2, b"2", SAME_END), keep("gone", 2, b"2", SAME_END))
-            loaded = await store.carry_out(PARTITION, Load(1, (("c", "k"), ("c", "gone"))))
+            loaded = await store.execute(PARTITION, Load(1, (("c", "k"), ("c", "gone"))))
             assert isinstance(loaded, Loaded)
             row, gone = loaded.rows
             assert row is not None and row.value == b"2" and 0 < row.ttl_us < 60_000_000
@@ -294,9 +294,9 @@ def test_a_flushed_redis_says_so() -> None:
         async with store_at(server.url) as store:
             before = await raised(store)
             server.flush()
-            tasks = (Load(1, (("c", "k"),)), Save(1, (keep("k", 5, b"v"),)), Tally("c"))
+            tasks = (Load(1, (("c", "k"),)), Save(1, (keep("k", 5, b"v"),)), CountKeys("c"))
             for task in (*tasks, Scan("c", "", 1), Wipe(1, "c", 9)):
-                assert await store.carry_out(PARTITION, task) == Fenced("", True)
+                assert await store.execute(PARTITION, task) == Fenced("", True)
             after = await raised(store)
             assert after.empty and after.run != before.run
             assert await load(store, "k") == [None], "the save did nothing"
@@ -311,13 +311,13 @@ def test_a_restarted_redis_has_a_new_identity(append: bool) -> None:
             before = await raised(store)
             await save(store, keep("k", 5, b"v"))
             server.kill()
-            assert code(await store.carry_out(PARTITION, Load(1, ()))) is Code.NO_STORE
+            assert code(await store.execute(PARTITION, Load(1, ()))) is Code.NO_STORE
             assert code(await save(store, keep("k", 6, b"w"))) is Code.STORE_UNSURE
             server.start()
             if append:
                 assert await load(store, "k") == [(5, b"v")]
             else:
-                assert await store.carry_out(PARTITION, Load(1, ())) == Fenced("", True)
+                assert await store.execute(PARTITION, Load(1, ())) == Fenced("", True)
             after = await raised(store, 2)
             assert after.empty is not append and after.run != before.run
 
@@ -332,7 +332,7 @@ def test_responses_are_not_mixed_up_after_a_pause() -> None:
             server.pause()
             try:
                 saves = [save(store, keep(f"k{n}", 6, b"late")) for n in range(10)]
-                loads = [store.carry_out(PARTITION, Load(1, (("c", "k1"),))) for _ in range(10)]
+                loads = [store.execute(PARTITION, Load(1, (("c", "k1"),))) for _ in range(10)]
                 codes = [code(outcome) for outcome in await asyncio.gather(*saves, *loads)]
                 assert codes == [Code.STORE_UNSURE] * 10 + [Code.NO_STORE] * 10
             finally:
@@ -353,7 +353,7 @@ def test_a_redis_that_is_not_there_yet_is_found_later() -> None:
 
     async def test() -> None:
         async with store_at(server.url) as store:
-            assert code(await store.carry_out(PARTITION, RaiseFence(1))) is Code.NO_STORE
+            assert code(await store.execute(PARTITION, RaiseFence(1))) is Code.NO_STORE
             assert code(await save(store, keep("k", 1, b"v"))) is Code.NO_STORE, "never sent"
             assert store.status()["kind"] == ""
             server.start()
@@ -369,16 +369,16 @@ def test_a_redis_that_is_not_there_yet_is_found_later() -> None:
 def test_large_values_come_in_parts() -> None:
     async def test(server: RedisServer) -> None:
         model = MemoryStore(lambda: 0.0, lambda: "word")
-        model.carry_out(PARTITION, RaiseFence(1))
+        model.execute(PARTITION, RaiseFence(1))
         rows = tuple(keep(f"k{number}", 1, bytes(400_000)) for number in range(5))
         names = tuple((row.cache, row.key) for row in rows)
         async with store_at(server.url) as store:
             await raised(store)
             for row in rows:
                 assert isinstance(await save(store, row), Stored)
-            model.carry_out(PARTITION, Save(1, rows))
-            found = await store.carry_out(PARTITION, Load(1, names))
-            expected = model.carry_out(PARTITION, Load(1, names))
+            model.execute(PARTITION, Save(1, rows))
+            found = await store.execute(PARTITION, Load(1, names))
+            expected = model.execute(PARTITION, Load(1, names))
             assert isinstance(found, Loaded) and isinstance(expected, Loaded)
             assert found.rows == expected.rows and len(found.rows) == 3
 
@@ -397,7 +397,7 @@ def test_a_redis_behind_some_that_hang_is_found(monkeypatch: pytest.MonkeyPatch)
         for _ in range(20):
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(0.2):
-                    await store.carry_out(PARTITION, RaiseFence(1))
+                    await store.execute(PARTITION, RaiseFence(1))
                     break
         assert store.status()["kind"] == "cluster"
         await store.close()
@@ -412,7 +412,7 @@ def test_scripts_are_reloaded_after_a_script_flush() -> None:
     async def test(server: RedisServer) -> None:
         async with store_at(server.url) as store:
             await raised(store)
-            server.ask.script_flush()
+            server.client.script_flush()
             assert type(await save(store, keep("k", 5, b"v"))) is Stored
             assert await load(store, "k") == [(5, b"v")]
 
@@ -423,11 +423,11 @@ def test_a_full_redis_saves_committed_writes_and_refuses_new_ones() -> None:
     async def test(server: RedisServer) -> None:
         async with store_at(server.url) as store:
             await raised(store)
-            server.ask.config_set("maxmemory", 1)
+            server.client.config_set("maxmemory", 1)
             assert (await save(store, keep("k", 5, b"v"))).refusal.code is Code.FULL
             assert await load(store, "k") == [(5, b"v")] and store.status()["full"]
-            server.ask.config_set("maxmemory", 0)
-            assert (await store.carry_out(PARTITION, Load(1, ()))).refusal is None
+            server.client.config_set("maxmemory", 0)
+            assert (await store.execute(PARTITION, Load(1, ()))).refusal is None
 
     on_server(test)
 
@@ -435,18 +435,18 @@ def test_a_full_redis_saves_committed_writes_and_refuses_new_ones() -> None:
 def test_a_full_redis_can_be_emptied_and_has_a_next_home() -> None:
     async def test(server: RedisServer) -> None:
         async with store_at(server.url) as store:
-            server.ask.config_set("maxmemory", 1)
+            server.client.config_set("maxmemory", 1)
             await raised(store)
-            server.ask.config_set("maxmemory", 0)
+            server.client.config_set("maxmemory", 0)
             await save(store, *(keep(key, 5, b"v") for key in "abc"))
-            server.ask.config_set("maxmemory", 1)
+            server.client.config_set("maxmemory", 1)
             await raised(store, 2)
             assert await load(store, "a", token=2) == [(5, b"v")]
             assert type(await save(store, keep("a", 6, None), token=2)) is Stored
             # Writes that wait beside a deletion must not keep it from making room.
             both = keep("b", 7, b"w"), keep("c", 7, None)
             assert type(await save(store, *both, token=2)) is Stored
-            wiped = await store.carry_out(PARTITION, Wipe(2, "c", 8))
+            wiped = await store.execute(PARTITION, Wipe(2, "c", 8))
             assert isinstance(wiped, Wiped) and wiped.count == 1
             assert await load(store, *"abc", token=2) == [None, None, None]
 
@@ -455,8 +455,8 @@ def test_a_full_redis_can_be_emptied_and_has_a_next_home() -> None:
 
 def test_a_redis_that_evicts_is_warned_of(caplog: pytest.LogCaptureFixture) -> None:
     async def test(server: RedisServer) -> None:
-        server.ask.config_set("maxmemory-policy", "allkeys-lru")
-        server.ask.config_set("maxmemory", 100_000_000)
+        server.client.config_set("maxmemory-policy", "allkeys-lru")
+        server.client.config_set("maxmemory", 100_000_000)
         async with store_at(server.url) as store:
             await store.check()
         assert "maxmemory-policy is allkeys-lru" in str([r.__dict__ for r in caplog.records])
@@ -468,7 +468,7 @@ def test_a_fault_is_reported_until_checks_succeed_however_late_they_run(monkeypa
     async def test(server):
         async with store_at(server.url) as store:
             await raised(store, 2)
-            await store.carry_out(PARTITION, RaiseFence(1, still_leader=True))
+            await store.execute(PARTITION, RaiseFence(1, still_leader=True))
             later = time.monotonic() + 60  # as on a stalled node
             monkeypatch.setattr(redis_store, "time", SimpleNamespace(monotonic=lambda: later))
             assert store.status()["failure"] == NEWER.text
@@ -507,7 +507,7 @@ def test_passwords_are_used_and_never_shown() -> None:
             assert "secret" not in str(store.status())
             assert str(server.port) in store.status()["url"]
         async with store_at(server.url.replace("secret", "wrong")) as store:
-            refused = await store.carry_out(PARTITION, RaiseFence(1))
+            refused = await store.execute(PARTITION, RaiseFence(1))
             assert code(refused) is Code.NO_STORE and "secret" not in str(refused)
 
     with redis_server(password="secret") as server:
@@ -521,17 +521,19 @@ def test_partitions_go_to_the_master_of_their_slot() -> None:
     async def test(servers: list[RedisServer]) -> None:
         async with store_at("redis://127.0.0.1:1/0", servers[0].url) as store:
             for group in range(1, 13):
-                row = Keep("c", "k", 5, b"%d" % group)
-                assert type(await store.carry_out(group, RaiseFence(2))) is Fenced
-                assert type(await store.carry_out(group, Save(2, (row,)))) is Stored
+                row = RowToSave("c", "k", 5, b"%d" % group)
+                assert type(await store.execute(group, RaiseFence(2))) is Fenced
+                assert type(await store.execute(group, Save(2, (row,)))) is Stored
             assert store.status()["kind"] == "cluster"
-            assert all(server.ask.dbsize() > 0 for server in servers), "each has a part"
+            assert all(server.client.dbsize() > 0 for server in servers), "each has a part"
             for group in range(1, 13):
-                loaded = await store.carry_out(group, Load(2, (("c", "k"),)))
-                assert isinstance(loaded, Loaded) and loaded.rows == (Kept(5, b"%d" % group),)
-                assert code(await store.carry_out(group, Load(1, ()))) is Code.NOT_LEADER
+                loaded = await store.execute(group, Load(2, (("c", "k"),)))
+                assert isinstance(loaded, Loaded) and loaded.rows == (
+                    StoredValue(5, b"%d" % group),
+                )
+                assert code(await store.execute(group, Load(1, ()))) is Code.NOT_LEADER
             servers[2].kill()
-            outcomes = [await store.carry_out(group, Load(2, ())) for group in range(1, 13)]
+            outcomes = [await store.execute(group, Load(2, ())) for group in range(1, 13)]
             failed = [outcome for outcome in outcomes if isinstance(outcome, Failure)]
             assert 0 < len(failed) < 12 and {f.code for f in failed} == {Code.NO_STORE}
 
@@ -548,30 +550,30 @@ def test_the_layout_has_a_version_and_a_newer_one_is_left_untouched():
     async def run(server):
         async with store_at(server.url) as store:
             await raised(store)
-            (layout,), (fence,) = server.ask.keys("*:layout"), server.ask.keys("*:fence")
-            assert server.ask.getset(layout, 9) == b"1"
-            before = server.ask.get(fence)
-            failure = await store.carry_out(PARTITION, RaiseFence(2))
+            (layout,), (fence,) = server.client.keys("*:layout"), server.client.keys("*:fence")
+            assert server.client.getset(layout, 9) == b"1"
+            before = server.client.get(fence)
+            failure = await store.execute(PARTITION, RaiseFence(2))
             assert "layout version 9, but this node reads version 1" in failure.text
-            assert (server.ask.get(layout), server.ask.get(fence)) == (b"9", before)
+            assert (server.client.get(layout), server.client.get(fence)) == (b"9", before)
 
     with redis_server() as server:
         asyncio.run(run(server))
 
 
 def without_info(server):
-    server.ask.execute_command("ACL SETUSER app on >pw ~coterie:* +@all -@dangerous")
+    server.client.execute_command("ACL SETUSER app on >pw ~coterie:* +@all -@dangerous")
     return server.url.replace("//", "//app:pw@")
 
 
 async def refusal_of(*urls):
     async with store_at(*urls) as store:
-        return (await store.carry_out(PARTITION, RaiseFence(1))).text
+        return (await store.execute(PARTITION, RaiseFence(1))).text
 
 
 async def fence_when_possible(store):
     async def fenced():
-        return type(await store.carry_out(PARTITION, RaiseFence(2))) is Fenced
+        return type(await store.execute(PARTITION, RaiseFence(2))) is Fenced
 
     await eventually(fenced, "a primary")
     return await raised(store, 2)
@@ -584,13 +586,13 @@ def test_a_rollback_is_detected_without_info():
         async with store_at(without_info(server)) as store:
             before = await raised(store)
             await save(store, keep("k", 5, b"old"))
-            server.ask.save()
+            server.client.save()
             await save(store, keep("k", 6, b"new"))
             server.restart()
             without_info(server)
-            await store.carry_out(PARTITION, Load(1, ()))  # may find the closed connection
+            await store.execute(PARTITION, Load(1, ()))  # may find the closed connection
             assert await save(store, keep("other", 7, b"v")) == Fenced("", True)
-            assert await store.carry_out(PARTITION, Load(1, ())) == Fenced("", True)
+            assert await store.execute(PARTITION, Load(1, ())) == Fenced("", True)
             assert (await raised(store, 2)).run != before.run
             assert await load(store, "k", token=2) == [(5, b"old")]
 
@@ -602,7 +604,7 @@ def test_servers_that_could_be_stale_are_refused():
         with redis_replica(primary) as other:
             for url in (other.url, without_info(other)):
                 assert "is a replica" in await refusal_of(url)
-            other.ask.replicaof("NO", "ONE")
+            other.client.replicaof("NO", "ONE")
             assert "independent" in await refusal_of(primary.url, other.url)
             other.pause()
             assert "independent" in await refusal_of(primary.url, other.url)
@@ -615,9 +617,9 @@ def test_a_demoted_primary_serves_no_read_and_is_left():
         with redis_replica(old) as new:
             async with store_at(new.url, old.url) as store:
                 before = await raised(store)
-                new.ask.replicaof("NO", "ONE")
-                old.ask.replicaof("127.0.0.1", new.port)
-                assert "replica" in (await store.carry_out(PARTITION, Load(1, ()))).text
+                new.client.replicaof("NO", "ONE")
+                old.client.replicaof("127.0.0.1", new.port)
+                assert "replica" in (await store.execute(PARTITION, Load(1, ()))).text
                 assert (await raised(store, 2)).run != before.run
 
     on_server(test)
@@ -638,17 +640,17 @@ def test_a_sentinel_failover_is_followed():
             async with store_at(url) as store:
                 await raised(store)
                 await save(store, keep("k", 5, b"v"))
-                until(lambda: new.ask.keys("*:v:*"), "the replicated value")
+                until(lambda: new.client.keys("*:v:*"), "the replicated value")
                 # Now, because the sentinel closes all connections of a server that it promotes.
-                new_run = new.ask.info()["run_id"]
+                new_run = new.client.info()["run_id"]
 
                 def fail_over():
                     with contextlib.suppress(redis.ResponseError):  # no replica is known yet
-                        return sentinel.ask.execute_command("SENTINEL", "FAILOVER", "main")
+                        return sentinel.client.execute_command("SENTINEL", "FAILOVER", "main")
 
                 async def moved():
                     await store.check()
-                    fenced = await store.carry_out(PARTITION, RaiseFence(1))
+                    fenced = await store.execute(PARTITION, RaiseFence(1))
                     return type(fenced) is Fenced and fenced.run.startswith(new_run)
 
                 until(fail_over, "a failover")
@@ -668,7 +670,7 @@ def test_the_sentinel_with_the_highest_epoch_is_believed():
             with redis_sentinel(old) as stale, redis_sentinel(new, 1) as current:
                 async with store_at(sentinel_url(stale, current)) as store:
                     await raised(store)
-                assert new.ask.dbsize() and not old.ask.dbsize()
+                assert new.client.dbsize() and not old.client.dbsize()
 
     on_server(test)
 
@@ -676,39 +678,40 @@ def test_the_sentinel_with_the_highest_epoch_is_believed():
 @pytest.mark.slow
 def test_a_redis_cluster_gets_the_same_checks():
     async def test(servers, spare):
-        spare.ask.execute_command("CLUSTER ADDSLOTS", 0)
+        spare.client.execute_command("CLUSTER ADDSLOTS", 0)
         assert "different Redis Clusters" in await refusal_of(servers[0].url, spare.url)
-        spare.ask.execute_command("CLUSTER DELSLOTS", 0)
+        spare.client.execute_command("CLUSTER DELSLOTS", 0)
         async with store_at(*map(without_info, servers)) as store:
             await raised(store)
             assert (await save(store, keep("k", 5, b"v"))).refusal is None
-        owner, other, _ = sorted(servers, key=lambda server: -server.ask.dbsize())
+        owner, other, _ = sorted(servers, key=lambda server: -server.client.dbsize())
         async with store_at(other.url) as store:
-            owner.ask.config_set("maxmemory-policy", "volatile-lru")
-            owner.ask.config_set("maxmemory", 1)
+            owner.client.config_set("maxmemory-policy", "volatile-lru")
+            owner.client.config_set("maxmemory", 1)
             assert (await raised(store)).refusal.code is Code.FULL
             await store.check()
             assert "volatile-lru" in store.status()["warning"]
-            owner.ask.config_set("maxmemory", 0)
+            owner.client.config_set("maxmemory", 0)
 
             def replicate():
                 with contextlib.suppress(redis.ResponseError):  # the owner is not known yet
-                    name = owner.ask.execute_command("CLUSTER", "MYID")
-                    return spare.ask.execute_command("CLUSTER", "REPLICATE", name)
+                    name = owner.client.execute_command("CLUSTER", "MYID")
+                    return spare.client.execute_command("CLUSTER", "REPLICATE", name)
 
             for server in servers:
-                spare.ask.execute_command("CLUSTER MEET", "127.0.0.1", server.port)
+                spare.client.execute_command("CLUSTER MEET", "127.0.0.1", server.port)
             until(replicate, "a replica")
-            until(lambda: spare.ask.info().get("master_link_status") == "up", "replication")
+            until(lambda: spare.client.info().get("master_link_status") == "up", "replication")
             for server in servers:
                 until(
-                    lambda s=server: b"slave" in s.ask.execute_command("CLUSTER", "NODES"), "gossip"
+                    lambda s=server: b"slave" in s.client.execute_command("CLUSTER", "NODES"),
+                    "gossip",
                 )
             # Without an election, which Redis may abandon on a busy machine.
-            spare.ask.execute_command("CLUSTER", "FAILOVER", "TAKEOVER")
-            until(lambda: owner.ask.info()["role"] == "slave", "the failover")
+            spare.client.execute_command("CLUSTER", "FAILOVER", "TAKEOVER")
+            until(lambda: owner.client.info()["role"] == "slave", "the failover")
             owner.kill()
-            assert (await fence_when_possible(store)).run.startswith(spare.ask.info()["run_id"])
+            assert (await fence_when_possible(store)).run.startswith(spare.client.info()["run_id"])
             assert await load(store, "k", token=2) == [(5, b"v")]
 
     with redis_cluster() as servers, contextlib.closing(RedisServer(clustered=True)) as spare:
@@ -722,7 +725,7 @@ def test_a_certificate_must_name_the_host(tmp_path):
 
     async def test(server):
         port = free_port()
-        server.ask.config_set(
+        server.client.config_set(
             "tls-cert-file", f"{tmp_path}/c", "tls-key-file", f"{tmp_path}/k",
             "tls-auth-clients", "no", "tls-port", port,
         )  # fmt: skip
@@ -746,10 +749,10 @@ def test_a_replaced_primary_is_never_used_again():
                 current.kill()
                 await store.check()
                 await raised(store, 2)
-                refused = await restarted.carry_out(PARTITION, RaiseFence(3, failover_epoch=1))
+                refused = await restarted.execute(PARTITION, RaiseFence(3, failover_epoch=1))
                 assert "missed failover 1" in refused.text
-                assert code(await restarted.carry_out(1, RaiseFence(1))) is Code.NO_STORE
-                assert not old.ask.dbsize()
+                assert code(await restarted.execute(1, RaiseFence(1))) is Code.NO_STORE
+                assert not old.client.dbsize()
                 current.start()
                 assert not (await raised(restarted, 3)).empty
 
@@ -760,7 +763,7 @@ def test_sentinels_that_all_lost_their_epoch_are_believed():
     async def test(server):
         with redis_sentinel(server) as sentinel:
             async with store_at(sentinel_url(sentinel)) as store:
-                fenced = await store.carry_out(PARTITION, RaiseFence(1, failover_epoch=9))
+                fenced = await store.execute(PARTITION, RaiseFence(1, failover_epoch=9))
                 assert fenced.failover_epoch == 0
 
     on_server(test)
@@ -774,10 +777,10 @@ def test_a_newer_store_is_refused_and_keeps_its_fence():
         async with store_at(server.url) as store:
             await raised(store, 2)
             await save(store, keep("k", 9, b"v"), token=2)
-            assert await store.carry_out(PARTITION, RaiseFence(3, assigned=8)) == NEWER
-            assert await store.carry_out(PARTITION, RaiseFence(1, still_leader=True)) == NEWER
+            assert await store.execute(PARTITION, RaiseFence(3, assigned=8)) == NEWER
+            assert await store.execute(PARTITION, RaiseFence(1, still_leader=True)) == NEWER
             assert store.status()["failure"] == NEWER.text
-            assert type(await store.carry_out(PARTITION, RaiseFence(2, assigned=9))) is Fenced
+            assert type(await store.execute(PARTITION, RaiseFence(2, assigned=9))) is Fenced
 
     on_server(test)
 
@@ -789,12 +792,12 @@ def test_newer_values_from_released_nodes_swallow_no_write():
             async with store_at(server.url) as store:
                 await raised(store)
                 for key, version in (("k", 9), ("tie", 3)):
-                    server.ask.set(f"{PREFIX}:v:c\0{key}", b"%020d=old" % version)
-                    server.ask.zadd(f"{PREFIX}:k:c", {key: 0})
+                    server.client.set(f"{PREFIX}:v:c\0{key}", b"%020d=old" % version)
+                    server.client.zadd(f"{PREFIX}:k:c", {key: 0})
                 await save(store, keep("tie", 3, b"new"))
                 assert await load(store, "tie") == [(3, b"new")]
-                assert await store.carry_out(PARTITION, task) == NEWER
-                assert await store.carry_out(PARTITION, RaiseFence(2, assigned=5)) == NEWER
+                assert await store.execute(PARTITION, task) == NEWER
+                assert await store.execute(PARTITION, RaiseFence(2, assigned=5)) == NEWER
 
     on_server(test)
 
@@ -805,12 +808,12 @@ def test_newer_values_from_released_nodes_swallow_no_write():
 def add_expired(server, cache, count):
     """Fill a cache's indexes as a mass expiry leaves them."""
     keys = [f"k{number:05d}" for number in range(count)]
-    server.ask.zadd(f"{PREFIX}:k:{cache}", dict.fromkeys(keys, 0))
-    server.ask.zadd(f"{PREFIX}:x:{cache}", dict.fromkeys(keys, 1))
+    server.client.zadd(f"{PREFIX}:k:{cache}", dict.fromkeys(keys, 0))
+    server.client.zadd(f"{PREFIX}:x:{cache}", dict.fromkeys(keys, 1))
 
 
 async def prune_all(store, token=1):
-    while (await store.carry_out(PARTITION, Prune(token))).prune_in_us >= 0:
+    while (await store.execute(PARTITION, Prune(token))).prune_in_us >= 0:
         await asyncio.sleep(0.01)
 
 
@@ -821,13 +824,13 @@ def test_each_step_examines_a_bounded_number_of_expired_keys(kind):
             await raised(store)
             await save(store, keep("z", 1, b"v"))
             add_expired(server, "c", 2 * STEP_KEYS + 10)
-            server.ask.zadd(f"{PREFIX}:prune", {"c": 0})
+            server.client.zadd(f"{PREFIX}:prune", {"c": 0})
             task = {Scan: Scan("c", "", 5), Wipe: Wipe(1, "c", 2), Prune: Prune(1)}[kind]
             for left in (STEP_KEYS + 10, 10, 0):
-                outcome = await store.carry_out(PARTITION, task)
-                assert server.ask.zcard(f"{PREFIX}:x:c") == left
+                outcome = await store.execute(PARTITION, task)
+                assert server.client.zcard(f"{PREFIX}:x:c") == left
                 assert kind is Prune or bool(outcome.after) == bool(left)
-            assert server.ask.zcard(f"{PREFIX}:k:c") == (kind is not Wipe)
+            assert server.client.zcard(f"{PREFIX}:k:c") == (kind is not Wipe)
 
     on_server(test)
 
@@ -837,8 +840,8 @@ def test_a_cache_with_only_expired_keys_is_cleared_in_one_step():
         async with store_at(server.url) as store:
             await raised(store)
             add_expired(server, "c", 3 * STEP_KEYS)
-            wiped = await store.carry_out(PARTITION, Wipe(1, "c", 2))
-            assert (wiped.count, wiped.after) == (0, "") and not server.ask.keys("*:c")
+            wiped = await store.execute(PARTITION, Wipe(1, "c", 2))
+            assert (wiped.count, wiped.after) == (0, "") and not server.client.keys("*:c")
 
     on_server(test)
 
@@ -852,10 +855,10 @@ def test_pruning_is_due_only_when_a_key_expires():
             assert (await raised(store, 2)).prune_in_us > 3e9
             stored = await save(store, keep("k", 3, b"v", 1_000), token=2)
             assert 0 <= stored.prune_in_us <= 1_001_000
-            server.ask.config_set("maxmemory", 1)
+            server.client.config_set("maxmemory", 1)
             await prune_all(store, 2)
-            assert server.ask.zrange(f"{PREFIX}:k:c", 0, -1) == [b"kept"]
-            assert not server.ask.exists(f"{PREFIX}:x:c")
+            assert server.client.zrange(f"{PREFIX}:k:c", 0, -1) == [b"kept"]
+            assert not server.client.exists(f"{PREFIX}:x:c")
 
     on_server(test)
 
@@ -864,13 +867,13 @@ def test_indexes_that_a_released_node_wrote_are_found_and_pruned():
     async def test(server):
         async with store_at(without_info(server)) as store:
             await raised(store)
-            server.ask.mset({f"foreign{number}": 1 for number in range(3 * STEP_KEYS)})
-            server.ask.set(f"{PREFIX}:fence", b"%020d:word" % 2)
+            server.client.mset({f"foreign{number}": 1 for number in range(3 * STEP_KEYS)})
+            server.client.set(f"{PREFIX}:fence", b"%020d:word" % 2)
             for number in range(scripts.PRUNED_CACHES + 5):
                 add_expired(server, f"c{number}*", 2)
             assert (await raised(store, 3)).prune_in_us == 0
             await prune_all(store, 3)
-            assert not server.ask.keys(f"{PREFIX}:[kx]:*")
+            assert not server.client.keys(f"{PREFIX}:[kx]:*")
             assert (await raised(store, 4)).prune_in_us == -1
 
     on_server(test)
@@ -897,14 +900,14 @@ def test_scripts_pass_only_text_to_commands(monkeypatch):
     async def test(server):
         await compare([server.url], server.flush, 8)
         server.flush()
-        server.ask.set(f"{PREFIX}:fence", b"%020d:word" % 1)
+        server.client.set(f"{PREFIX}:fence", b"%020d:word" % 1)
         async with store_at(server.url) as store:
             await raised(store)
             await save(store, keep("z", 1, b"v", 100_000_000_000))
-            assert 9e7 < server.ask.pttl(f"{PREFIX}:v:c\0z") <= 1e8
+            assert 9e7 < server.client.pttl(f"{PREFIX}:v:c\0z") <= 1e8
             add_expired(server, "c", 5)
-            await store.carry_out(PARTITION, Prune(1))
-            assert server.ask.zcard(f"{PREFIX}:k:c") == 1
+            await store.execute(PARTITION, Prune(1))
+            assert server.client.zcard(f"{PREFIX}:k:c") == 1
 
     on_server(test)
 
@@ -921,25 +924,27 @@ def cluster_node(*arguments):
 
 
 def wait_for_cluster(server):
-    until(lambda: b"state:ok" in server.ask.execute_command("CLUSTER", "INFO"), "a cluster")
+    until(lambda: b"state:ok" in server.client.execute_command("CLUSTER", "INFO"), "a cluster")
 
 
 @pytest.mark.slow
 def test_a_redis_cluster_is_found_again_at_new_addresses():
     async def test(server):
-        server.ask.execute_command("CLUSTER ADDSLOTSRANGE", 0, 16383)
+        server.client.execute_command("CLUSTER ADDSLOTSRANGE", 0, 16383)
         wait_for_cluster(server)
         async with store_at(server.url) as store:
             await raised(store)
             await save(store, keep("k", 5, b"v"))
-            server.ask.config_set("cluster-announce-ip", "127.0.0.3", "bind", "127.0.0.1 127.0.0.3")
-            server.ask.client_kill_filter(_type="normal")
+            server.client.config_set(
+                "cluster-announce-ip", "127.0.0.3", "bind", "127.0.0.1 127.0.0.3"
+            )
+            server.client.client_kill_filter(_type="normal")
             with pytest.raises((redis.RedisError, redis.exceptions.RedisClusterException)):
                 await store.check()
             assert await load(store, "k") == [(5, b"v")]
 
     with cluster_node("--cluster-announce-ip", "127.0.0.2") as server:
-        server.ask.config_set("bind", "127.0.0.1 127.0.0.2")
+        server.client.config_set("bind", "127.0.0.1 127.0.0.2")
         asyncio.run(test(server))
 
 
@@ -947,16 +952,16 @@ def test_a_redis_cluster_is_found_again_at_new_addresses():
 def test_a_slot_moves_key_by_key_to_a_new_server():
     async def test(source, target):
         async def attempt(task):
-            outcome = await store.carry_out(PARTITION, task)
+            outcome = await store.execute(PARTITION, task)
             if isinstance(outcome, Failure):
                 assert outcome.code is Code.NO_STORE and "moving" in outcome.text
             elif isinstance(outcome, Loaded):
-                assert outcome.rows == (Kept(5, b"v"),)[: len(task.names)]
+                assert outcome.rows == (StoredValue(5, b"v"),)[: len(task.names)]
             else:
                 assert type(outcome) is Stored
 
         def command(server, *words):
-            return server.ask.execute_command("CLUSTER", *words)
+            return server.client.execute_command("CLUSTER", *words)
 
         async with store_at(source.url) as store:
             await raised(store)
@@ -966,8 +971,8 @@ def test_a_slot_moves_key_by_key_to_a_new_server():
             command(source, "SETSLOT", slot, "MIGRATING", command(target, "MYID"))
             await raised(store)
             assert await load(store, "k") == [(5, b"v")]
-            for key in sorted(source.ask.keys()):
-                source.ask.migrate("127.0.0.1", target.port, key, 0, 5000)
+            for key in sorted(source.client.keys()):
+                source.client.migrate("127.0.0.1", target.port, key, 0, 5000)
                 tasks = Load(1, ()), Load(1, (("c", "k"),)), Save(1, (keep("new", 6, b"w"),))
                 await asyncio.gather(*map(attempt, tasks))
             for server in (target, source):
@@ -976,10 +981,12 @@ def test_a_slot_moves_key_by_key_to_a_new_server():
             assert await load(store, "k", "new", token=2) == [(5, b"v"), None]
 
     with cluster_node() as source, cluster_node() as target:
-        source.ask.execute_command("CLUSTER ADDSLOTSRANGE", 0, 16383)
-        target.ask.execute_command("CLUSTER MEET", "127.0.0.1", source.port)
+        source.client.execute_command("CLUSTER ADDSLOTSRANGE", 0, 16383)
+        target.client.execute_command("CLUSTER MEET", "127.0.0.1", source.port)
         wait_for_cluster(source)
         wait_for_cluster(target)
-        until(lambda: len(source.ask.execute_command("CLUSTER NODES")) == 2, "both nodes")
-        until(lambda: b"handshake" not in source.ask.execute_command("CLUSTER", "NODES"), "its id")
+        until(lambda: len(source.client.execute_command("CLUSTER NODES")) == 2, "both nodes")
+        until(
+            lambda: b"handshake" not in source.client.execute_command("CLUSTER", "NODES"), "its id"
+        )
         asyncio.run(test(source, target))

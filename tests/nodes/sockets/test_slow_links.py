@@ -9,7 +9,7 @@ import pytest
 
 import coterie
 
-from support.http_client import ask
+from support.http_client import http_request
 from support.processes import until
 from support.slow_links import TOKEN, SlowCluster
 
@@ -175,7 +175,7 @@ def test_queues_and_caches_work_over_slow_links(cluster):
 
 def test_http_and_commands_work_over_slow_links(cluster):
     def call(node, method, path, body=None):
-        reply = ask(cluster.http[node], method, path, body, headers=HEADERS)
+        reply = http_request(cluster.http[node], method, path, body, headers=HEADERS)
         assert reply.status < 300, (path, reply)
         return reply
 

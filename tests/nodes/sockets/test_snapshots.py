@@ -24,7 +24,7 @@ from coterie.nodes.storage.verify import verify_log, verify_snapshot
 from coterie.protocols.coordination.plugin import VALUE_BYTES_MAX
 from coterie.protocols.session.messages import ListSessions, SessionList
 
-from support.contention import Holder, go_on, under_load
+from support.contention import Holder, make_progress, under_load
 from support.processes import DEADLINE_S, script, until
 
 pytestmark = pytest.mark.slow
@@ -85,8 +85,8 @@ def terms(cluster: coterie.LocalCluster) -> dict[str, dict[str, int]]:
     """The term of every group on every node."""
     with Administration(cluster.endpoints) as administration:
         return {
-            node: {group: state["term"] for group, state in said["raft"]["groups"].items()}
-            for node, said in administration.described().items()
+            node: {group: state["term"] for group, state in reported["raft"]["groups"].items()}
+            for node, reported in administration.described().items()
         }
 
 
@@ -156,7 +156,7 @@ def test_a_follower_is_filled_by_a_snapshot_under_load(lost: str) -> None:
             assert sizes(directory(cluster, follower) / "snapshots", ".snapshot")
             await asyncio.to_thread(until, lambda: votes(cluster, follower), "it votes")
             await asyncio.to_thread(cluster.kill, others[0])
-            await go_on(act)
+            await make_progress(act)
 
         try:
             under_load(cluster, trouble)
@@ -182,7 +182,7 @@ def test_kills_during_log_compaction_lose_nothing() -> None:
                 await asyncio.to_thread(until, lambda: busy(cluster), "a snapshot is written")
                 await asyncio.to_thread(on_all, cluster, "kill")
                 await asyncio.to_thread(on_all, cluster, "restart")
-                await go_on(act)
+                await make_progress(act)
             writing.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await writing
@@ -211,20 +211,22 @@ sys.stdin.read()
 
 def left_ms(cluster: coterie.LocalCluster) -> int:
     """How long the session of the program above still has, by log time."""
-    told: list[SessionList] = []
+    reported: list[SessionList] = []
 
-    def answered() -> bool:
-        with NodeProbe() as asker:
-            found = find_leader(asker, cluster.endpoints)
+    def responded() -> bool:
+        with NodeProbe() as requester:
+            found = find_leader(requester, cluster.endpoints)
             if found is not None:
                 where, leader = found
-                answer = asker.ask([where], ListSessions(), cluster=leader.cluster).get(where)
-                if isinstance(answer, SessionList):
-                    told.append(answer)
-        return bool(told)
+                response = requester.request([where], ListSessions(), cluster=leader.cluster).get(
+                    where
+                )
+                if isinstance(response, SessionList):
+                    reported.append(response)
+        return bool(reported)
 
-    until(answered, "a leader tells of its sessions")
-    return next((left for _, name, left in told[0].sessions if name == "left behind"), 0)
+    until(responded, "a leader tells of its sessions")
+    return next((left for _, name, left in reported[0].sessions if name == "left behind"), 0)
 
 
 def test_a_restart_of_all_keeps_what_is_left_of_a_session(tmp_path: Path) -> None:

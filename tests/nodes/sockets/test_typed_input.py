@@ -12,7 +12,7 @@ import pytest
 from coterie.__main__ import cli, main
 from coterie.clients.cli import common
 
-from support.http_client import ask
+from support.http_client import http_request
 
 
 @pytest.fixture
@@ -113,16 +113,16 @@ def test_a_terminal_gets_no_control_characters(monkeypatch):
 )  # fmt: skip
 def test_a_near_miss_creates_no_queue(cluster, queue, rest):
     url, path = cluster.http[0], f"/queue/{queue.name}{rest}"
-    assert ask(url, "POST", path, {"token": 1}).status == 404
-    assert ask(url, "GET", path).status == 404
+    assert http_request(url, "POST", path, {"token": 1}).status == 404
+    assert http_request(url, "GET", path).status == 404
 
 
 def test_queues_with_such_names_stay_reachable(cluster, queue):
     url, path = cluster.http[0], f"/queue/{queue.name}"
-    assert ask(url, "POST", path + "//receive", {}).status == 404
+    assert http_request(url, "POST", path + "//receive", {}).status == 404
     for rest in ("%2Fack", "/ack", "/rejected"):
-        assert ask(url, "POST", path + rest, ["m"]).status == 200
-    assert ask(url, "GET", path + "/ack").json["ready"] == 2
+        assert http_request(url, "POST", path + rest, ["m"]).status == 200
+    assert http_request(url, "GET", path + "/ack").json["ready"] == 2
 
 
 @pytest.mark.parametrize(
@@ -138,11 +138,14 @@ def test_queues_with_such_names_stay_reachable(cluster, queue):
     ],
 )
 def test_the_metrics_format_follows_accept_weights(cluster, accept, kind):
-    reply = ask(cluster.http[0], "GET", "/metrics", headers={"Accept": accept})
+    reply = http_request(cluster.http[0], "GET", "/metrics", headers={"Accept": accept})
     assert reply.headers["content-type"].startswith(kind)
 
 
 def test_a_session_name_must_be_printable_ascii(cluster):
-    assert ask(cluster.http[0], "POST", "/session", {"name": "worker one", "ttl": 1}).status == 200
-    refused = ask(cluster.http[0], "POST", "/session", {"name": "a\nb"})
+    assert (
+        http_request(cluster.http[0], "POST", "/session", {"name": "worker one", "ttl": 1}).status
+        == 200
+    )
+    refused = http_request(cluster.http[0], "POST", "/session", {"name": "a\nb"})
     assert "printable ASCII" in refused.json["message"]

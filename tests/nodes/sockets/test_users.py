@@ -23,7 +23,7 @@ from coterie.nodes.gateway.server import Gateway, GatewayOptions
 from coterie.protocols.users.rules import KINDS
 
 from support.fixtures import secure_cluster  # noqa: F401
-from support.http_client import ask
+from support.http_client import http_request
 from support.ports import free_base
 from support.processes import until
 
@@ -50,7 +50,9 @@ class User:
         return self.cluster.client(keys=self.key, timeout=30)
 
     def http(self, method, path, body=None, node=0, **headers):
-        return ask(self.cluster.http[node], method, path, body, headers=self.headers | headers)
+        return http_request(
+            self.cluster.http[node], method, path, body, headers=self.headers | headers
+        )
 
 
 def increment(number):
@@ -174,7 +176,7 @@ def test_every_route_checks_the_token_the_origin_and_the_rules(cluster):
         needed, path = permissions.PERMISSIONS[route.path], re.sub(r"{\w+}", "1", route.path)
         if needed == permissions.PUBLIC:
             continue
-        assert ask(cluster.http[0], route.method, path).status == 401
+        assert http_request(cluster.http[0], route.method, path).status == 401
         assert user.http(route.method, path, Authorization="Bearer wrong").status == 401
         assert user.http(route.method, path, Origin="http://other.example").status == 403
         assert user.http(route.method, path, Host="other.example").status == 403
@@ -276,7 +278,7 @@ def test_a_restored_cluster_knows_the_token_and_serves_https(cluster, tmp_path, 
     with LocalCluster(1, data_dir=data, keys=True, env=tls) as restored:
         address = restored.http[0].partition("//")[2]
         with pytest.raises((OSError, HTTPException)):
-            ask(f"http://{address}", "GET", "/live")
+            http_request(f"http://{address}", "GET", "/live")
         context = ssl.create_default_context(cafile=tls["COTERIE_HTTP_TLS_CERT"])
         connection = HTTPSConnection(address, context=context, timeout=30)
         connection.request("GET", "/whoami", headers=user.headers)

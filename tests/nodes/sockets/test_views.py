@@ -162,12 +162,12 @@ def test_lifecycle_events_are_logged_as_json(tmp_path: Path) -> None:
     port = free_base(1)
     environ = {"COTERIE_LOG_FORMAT": "json", "COTERIE_LOG_LEVEL": "info"}
     arguments = ["node", "--peers", f"node1=127.0.0.1:{port}"]
-    with open(tmp_path / "told", "wb") as told:
+    with open(tmp_path / "told", "wb") as reported:
         process = subprocess.Popen(
             [sys.executable, "-P", "-m", "coterie", *arguments],
             cwd=tmp_path,
             env=clean_environment(**environ),
-            stderr=told,
+            stderr=reported,
         )
     try:
         until(lambda: b'"leader": "node1"' in (tmp_path / "told").read_bytes(), "it leads")

@@ -22,7 +22,7 @@ from coterie.nodes.storage.verify import verify_backup
 from coterie.protocols.errors import Code
 from coterie.protocols.lock.messages import Acquire, Granted
 from coterie.protocols.placement.copies import IDLE_S, PIECE_BYTES, Copies
-from coterie.protocols.placement.messages import Found, StatePiece
+from coterie.protocols.placement.messages import CreatePartitions, StatePiece
 from coterie.protocols.placement.ring import place
 from coterie.protocols.plugin import CONTROL, Failure, Result
 from coterie.protocols.raft.membership import encode
@@ -78,31 +78,31 @@ def test_every_changed_byte_and_every_cut_is_noticed(tmp_path: Path) -> None:
 
 
 def test_an_interrupted_group_is_copied_from_its_beginning(tmp_path: Path) -> None:
-    asked: list[int] = []
+    requested: list[int] = []
 
     def state(group: int) -> Iterator[bytes]:
-        asked.append(group)
-        if asked == [0, 1]:
+        requested.append(group)
+        if requested == [0, 1]:
             yield b"of the first attempt"
             raise ConnectionError
         yield from PIECES[group]
 
     path = write(tmp_path / "backup", state)
-    assert asked == [0, 1, 1, 2]
+    assert requested == [0, 1, 1, 2]
     assert path.read_bytes() == small(tmp_path / "other").read_bytes()
 
 
 def test_a_group_that_cannot_begin_ends_the_backup(tmp_path: Path) -> None:
-    asked: list[int] = []
+    requested: list[int] = []
 
     def state(group: int) -> Iterator[bytes]:
-        asked.append(group)
+        requested.append(group)
         raise ConnectionError
         yield b""
 
     with pytest.raises(ConnectionError):
         write(tmp_path / "backup", state)
-    assert asked == [0]
+    assert requested == [0]
 
 
 # Copies at a leader
@@ -152,9 +152,9 @@ def test_copies_are_few_and_do_not_stay() -> None:
 def saved(path: Path, partitions: int = 2, groups: int = 3) -> list[ControlGroup]:
     """A backup of a cluster with a lock held, and what it was made of."""
     control = ControlGroup()
-    control.one("placement", Found(2, OLD, place(("a", "b"), partitions, 2)))
+    control.one("placement", CreatePartitions(2, OLD, place(("a", "b"), partitions, 2)))
     session = control.open(1234, name="holder")
-    assert isinstance(control.ask(session, Acquire("held")), Granted)
+    assert isinstance(control.request(session, Acquire("held")), Granted)
     made = [control, *(ControlGroup(group=group) for group in range(1, groups))]
     for partition in made[1:]:
         partition.tick()
@@ -253,7 +253,7 @@ def test_a_backup_that_lacks_a_partition_is_refused(tmp_path: Path) -> None:
 def test_a_plugin_that_the_saved_cluster_did_not_have_begins_empty(tmp_path: Path) -> None:
     control = ControlGroup()
     session = control.open(1)
-    control.ask(session, Acquire("held"))
+    control.request(session, Acquire("held"))
     plugins = [(name, version) for name, version in versions_of(installed()) if name != "queue"]
     payload = encode(Configuration(77, OLD, tuple(plugins)))
     write(tmp_path / "backup", lambda _: control.replica.snapshot(1, 1, payload), 1)

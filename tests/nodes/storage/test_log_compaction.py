@@ -543,7 +543,7 @@ class Writing:
         self.log.open()
         self.heeds = heeds
         self.index = self.number = self.durable = 0
-        self.asked: list[list[int]] = []
+        self.requested: list[list[int]] = []
         self.errors: list[Exception] = []
         self.changed = asyncio.Event()
         self.writer = LogWriter(
@@ -563,7 +563,7 @@ class Writing:
         self.changed.set()
 
     def _on_long(self, groups: list[int]) -> None:
-        self.asked.append(groups)
+        self.requested.append(groups)
         if self.heeds:
             self._submit(snapshot(self.index))
 
@@ -591,8 +591,8 @@ def test_the_writer_requests_compaction_and_deletes_obsolete_segments() -> None:
                 await writing.write()
         writing.writer.close()
         assert writing.errors == []
-        assert writing.asked
-        assert all(groups == [1] for groups in writing.asked)
+        assert writing.requested
+        assert all(groups == [1] for groups in writing.requested)
         kept = indexes(make(disk))
         assert kept[-1] == writing.index
 
@@ -606,7 +606,7 @@ def test_compaction_requests_are_rate_limited(monkeypatch: pytest.MonkeyPatch) -
         while writing.index < 100:
             await writing.write()
         writing.writer.close()
-        return len(writing.asked)
+        return len(writing.requested)
 
     assert asyncio.run(run(1e9)) == 1
     assert asyncio.run(run(0.0)) > 10

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from coterie.nodes.storage.maintenance import HAND_OVER_S, DiskMaintenance
+from coterie.nodes.storage.maintenance import TRANSFER_INTERVAL_S, DiskMaintenance
 
 
 def test_leaderships_are_given_away_now_and_then() -> None:
@@ -19,6 +19,6 @@ def test_leaderships_are_given_away_now_and_then() -> None:
     engine: Any = SimpleNamespace(now=100.0)
     engine.log = SimpleNamespace(transfer=lambda: given.append(engine.now))
     for _ in range(30):
-        maintenance.hand_over(engine)
-        engine.now += HAND_OVER_S / 10
-    assert given == [100.0, 100.0 + HAND_OVER_S, 100.0 + 2 * HAND_OVER_S]
+        maintenance.transfer_leaderships(engine)
+        engine.now += TRANSFER_INTERVAL_S / 10
+    assert given == [100.0, 100.0 + TRANSFER_INTERVAL_S, 100.0 + 2 * TRANSFER_INTERVAL_S]

@@ -174,7 +174,7 @@ def test_every_changed_byte_is_noticed() -> None:
     assert b"".join(store.open(1, snapshot)) == data
 
 
-class Told:
+class Events:
     """Who hears of it."""
 
     def __init__(self) -> None:
@@ -236,12 +236,12 @@ class Bench:
     """Tasks over a disk; a clock that moves by 1 each time it is read."""
 
     def __init__(self, disk: Disk, execute: Execute = at_once) -> None:
-        self.told = Told()
+        self.events = Events()
         self.log = Log(MemoryDisk(), node="n", incarnation=1, segment_bytes=4096)
         self.log.open()
         self.store = SnapshotStore(disk)
         clock = itertools.count().__next__
-        self.tasks = SnapshotTasks(self.store, self.log, self.told, execute, clock)
+        self.tasks = SnapshotTasks(self.store, self.log, self.events, execute, clock)
 
     def work(self) -> None:
         while self.tasks.work(0):
@@ -266,10 +266,10 @@ def test_a_save_runs_in_slices_and_completes_after_the_rename() -> None:
     assert pulled == 1, "the time was over: one chunk"
     assert bench.tasks.work(3)
     assert 1 < pulled < 9
-    assert not bench.told.saved
+    assert not bench.events.saved
     bench.work()
     snapshot = snapshot_of(b"".join(chunks))
-    assert bench.told.saved == [(1, snapshot)]
+    assert bench.events.saved == [(1, snapshot)]
     assert disk.names() == [file_name(1, snapshot)]
     assert not disk.unsynced()
     assert list(bench.store.open(1, snapshot)) != []
@@ -282,7 +282,7 @@ def test_a_digest_is_that_of_the_snapshot_and_needs_no_file() -> None:
     bench.tasks.digest(1, 7, iter([b"some ", b"state"]))
     bench.tasks.digest(1, 8, iter([b"other"]))
     bench.work()
-    assert bench.told.digests == [
+    assert bench.events.digests == [
         (1, 7, snapshot_of(b"some state").digest),
         (1, 8, snapshot_of(b"other").digest),
     ]
@@ -305,13 +305,13 @@ def test_a_slow_disk_stops_the_pulling_and_not_the_others() -> None:
     assert pulled * BLOCK_BYTES == WAITING_BYTES_MAX
     bench.tasks.digest(2, 1, iter([b"x"]))
     bench.work()
-    assert bench.told.digests
-    assert bench.told.ready == 0
-    while not bench.told.saved:
+    assert bench.events.digests
+    assert bench.events.ready == 0
+    while not bench.events.saved:
         assert queue.jobs, "the disk is done, and nobody pulls"
         queue.run(1)
-        if bench.told.ready:
-            bench.told.ready = 0
+        if bench.events.ready:
+            bench.events.ready = 0
             bench.work()
         assert len(queue.jobs) * BLOCK_BYTES <= WAITING_BYTES_MAX + BLOCK_BYTES
     assert pulled == 40
@@ -326,12 +326,12 @@ def test_a_later_save_replaces_an_unfinished_one(steps: int) -> None:
     for _ in range(steps):
         bench.tasks.work(0)
         queue.run(1)
-    first = list(bench.told.saved)
+    first = list(bench.events.saved)
     bench.tasks.save(1, 8, 2, iter([b"second"]))
     bench.work()
     queue.run()
     second = snapshot_of(b"second", 8)
-    assert bench.told.saved == [*first, (1, second)]
+    assert bench.events.saved == [*first, (1, second)]
     assert file_name(1, second) in disk.names()
     assert all(parse_name(name) for name in disk.names()), "nothing unfinished is left"
 
@@ -346,13 +346,13 @@ def test_a_dropped_group_leaves_nothing() -> None:
             bench.tasks.work(0)
             queue.run(1)
         bench.tasks.digest(1, 7, iter([b"x"]))
-        saved = len(bench.told.saved)
+        saved = len(bench.events.saved)
         bench.tasks.drop(1)
         bench.work()
         queue.run()
         assert disk.names() == []
-        assert len(bench.told.saved) == saved
-        assert bench.told.digests == []
+        assert len(bench.events.saved) == saved
+        assert bench.events.digests == []
 
 
 @pytest.mark.parametrize("late", [False, True])
@@ -364,26 +364,26 @@ def test_any_operation_may_fail(code: int, late: bool) -> None:
         bench = Bench(failing)
         bench.tasks.save(1, 7, 2, iter([bytes(BLOCK_BYTES)] * 3))
         bench.work()
-        if bench.told.saved:
+        if bench.events.saved:
             assert at > 6
             return
         if code == errno.EIO:
-            assert [type(error) for error in bench.told.failed] == [DiskFailed]
+            assert [type(error) for error in bench.events.failed] == [DiskFailed]
         else:
-            assert [type(error) for error in bench.told.full] == [DiskFull]
-            assert bench.told.failed == []
-            assert bench.told.save_failed == [1]
+            assert [type(error) for error in bench.events.full] == [DiskFull]
+            assert bench.events.failed == []
+            assert bench.events.save_failed == [1]
             assert not any(name.endswith("unfinished") for name in disk.names())
             bench.tasks.save(1, 8, 2, iter([b"the next one works"]))
             bench.work()
-            assert [group for group, _ in bench.told.saved] == [1]
+            assert [group for group, _ in bench.events.saved] == [1]
 
 
 def test_an_exception_in_a_job_is_reported() -> None:
     bench = Bench(MemoryDisk())
     bench.store.read = lambda *arguments: 1 // 0  # type: ignore[method-assign,assignment]
     bench.tasks.fetch_snapshot(1, snapshot_of(b""), 0, 10)
-    assert [type(error) for error in bench.told.failed] == [ZeroDivisionError]
+    assert [type(error) for error in bench.events.failed] == [ZeroDivisionError]
 
 
 def test_entries_and_pieces_are_fetched() -> None:
@@ -393,10 +393,10 @@ def test_entries_and_pieces_are_fetched() -> None:
     snapshot = put(bench.store, b"0123456789")
     bench.tasks.fetch(1, 3, 1 << 20)
     bench.tasks.fetch(1, 9, 1 << 20)
-    assert bench.told.fetched == [(1, 3, entries[2:]), (1, 9, [])]
+    assert bench.events.fetched == [(1, 3, entries[2:]), (1, 9, [])]
     bench.tasks.fetch_snapshot(1, snapshot, 4, 3)
     bench.tasks.fetch_snapshot(2, snapshot, 4, 3)
-    assert bench.told.pieces == [(1, snapshot, 4, b"456"), (2, snapshot, 4, b"")]
+    assert bench.events.pieces == [(1, snapshot, 4, b"456"), (2, snapshot, 4, b"")]
 
 
 @settings(max_examples=300, deadline=None)
@@ -410,7 +410,7 @@ def test_a_crash_leaves_what_the_log_names(seed: int, steps: int) -> None:
     bench.log = bench.tasks._log = Log(log_disk, node="n", incarnation=1, segment_bytes=4096)
     bench.log.open()
     log_disk.settle()
-    index, contents, told = 0, dict[int, bytes](), 0
+    index, contents, reported = 0, dict[int, bytes](), 0
     for _ in range(steps):
         if choose.random() < 0.2:
             index += 1
@@ -425,11 +425,11 @@ def test_a_crash_leaves_what_the_log_names(seed: int, steps: int) -> None:
                 break
             disk.settle()
             done(result)
-        for _, snapshot in bench.told.saved[told:]:
+        for _, snapshot in bench.events.saved[reported:]:
             bench.log.write(bench.log.encode([SnapshotRecord(1, snapshot)]))
-        if len(bench.told.saved) > told and choose.random() < 0.1:
+        if len(bench.events.saved) > reported and choose.random() < 0.1:
             break
-        told = len(bench.told.saved)
+        reported = len(bench.events.saved)
         log_disk.settle()
     disk.crash()
     log_disk.crash()
@@ -442,8 +442,8 @@ def test_a_crash_leaves_what_the_log_names(seed: int, steps: int) -> None:
         kept = parse_name(name)
         assert kept is not None
         assert b"".join(store.open(*kept)) == contents[kept.snapshot.index]
-    if told:
-        assert named[1].index >= bench.told.saved[told - 1][1].index
+    if reported:
+        assert named[1].index >= bench.events.saved[reported - 1][1].index
 
 
 def test_a_thread_saves_a_snapshot_to_a_real_disk(tmp_path: Path) -> None:
@@ -461,18 +461,18 @@ def test_a_thread_saves_a_snapshot_to_a_real_disk(tmp_path: Path) -> None:
             chunks = [data[at : at + 100_000] for at in range(0, len(data), 100_000)]
             bench.tasks.save(1, 7, 2, iter(chunks * 12))
             async with asyncio.timeout(DEADLINE_S):
-                while not bench.told.saved:
+                while not bench.events.saved:
                     changed.clear()
                     bench.work()
                     await changed.wait()
-            ((_, snapshot),) = bench.told.saved
+            ((_, snapshot),) = bench.events.saved
             assert b"".join(bench.store.open(1, snapshot)) == data * 12
             bench.tasks.fetch_snapshot(1, snapshot, 1 << 20, 1000)
             thread.close()
             thread.close()
-            while not bench.told.pieces:
+            while not bench.events.pieces:
                 await asyncio.sleep(0)
-            assert bench.told.pieces[0][3] == data[:1000]
+            assert bench.events.pieces[0][3] == data[:1000]
             bench.tasks.close()
             assert [path.name for path in (tmp_path / "snapshots").iterdir()] == [
                 file_name(1, snapshot)

@@ -16,14 +16,23 @@ from coterie.nodes.engine.engine import Engine
 from coterie.nodes.stores import dispatcher as storing
 from coterie.nodes.stores.dispatcher import StoreDispatcher
 from coterie.protocols.errors import Code
-from coterie.protocols.mesi.store import Fenced, Keep, Kept, Load, Loaded, RaiseFence, Save, Stored
+from coterie.protocols.mesi.store import (
+    Fenced,
+    Load,
+    Loaded,
+    RaiseFence,
+    RowToSave,
+    Save,
+    Stored,
+    StoredValue,
+)
 from coterie.protocols.plugin import Failure, Plugin, Replicated
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import Identity
 from coterie.protocols.registry import builtin
 
 
-class Asker(Replicated):
+class Requester(Replicated):
     """A plugin that asks the store what it is told to, and keeps the outcomes."""
 
     name = "asker"
@@ -46,7 +55,7 @@ class Gate:
         self.open = asyncio.Event()
         self.closed = False
 
-    async def carry_out(self, group: int, task: Any) -> Any:
+    async def execute(self, group: int, task: Any) -> Any:
         self.begun.append(task)
         if task == "defect":
             raise KeyError(task)
@@ -64,10 +73,10 @@ class Driver:
     """An engine and its storing; a turn is taken when one is asked for."""
 
     def __init__(self, store: storing.Store | None) -> None:
-        self.asker = Asker()
+        self.requester = Requester()
         self.loop = asyncio.get_running_loop()
         self.storing = StoreDispatcher(store, self.loop, self.schedule)
-        self.engine = engine_of(self.asker)
+        self.engine = engine_of(self.requester)
         self.turns = 0
 
     def schedule(self) -> None:
@@ -77,22 +86,22 @@ class Driver:
         self.turns += 1
         self.engine.begin(self.loop.time())
         self.storing.deliver(self.engine)
-        self.storing.carry_out(self.engine.end().store_tasks)
+        self.storing.execute(self.engine.end().store_tasks)
 
-    def ask(self, *tasks: Any) -> None:
+    def request(self, *tasks: Any) -> None:
         for token, task in enumerate(tasks):
-            self.asker.port.store(3, task, token)
+            self.requester.port.store(3, task, token)
         self.turn()
 
     async def ended(self, count: int) -> list[Any]:
         async with asyncio.timeout(10):
-            while len(self.asker.ended) < count:
+            while len(self.requester.ended) < count:
                 await asyncio.sleep(0.001)
-        return [outcome for _, _, outcome in self.asker.ended]
+        return [outcome for _, _, outcome in self.requester.ended]
 
 
-def engine_of(asker: Asker) -> Engine:
-    plugins: list[Plugin] = [*builtin(), asker]
+def engine_of(requester: Requester) -> Engine:
+    plugins: list[Plugin] = [*builtin(), requester]
     engine = assemble(Identity(1, "n1", 1), plugins, Settings(partitions=1), (), {}, 1)
     engine.start(0.0)
     return engine
@@ -106,11 +115,11 @@ def test_each_task_is_answered_once_in_a_later_turn() -> None:
     async def test() -> None:
         gate = Gate()
         driver = Driver(gate)
-        driver.ask("a", "b")
-        assert driver.asker.ended == []
+        driver.request("a", "b")
+        assert driver.requester.ended == []
         gate.open.set()
         assert await driver.ended(2) == [(3, "a"), (3, "b")]
-        assert [token for _, token, _ in driver.asker.ended] == [0, 1]
+        assert [token for _, token, _ in driver.requester.ended] == [0, 1]
         status = driver.storing.status()
         assert status.pop("duration")["count"] == 2
         assert status == {"url": "gate", "running": 0, "waiting": 0, "outcomes": {"done": 2}}
@@ -123,8 +132,8 @@ def test_each_task_is_answered_once_in_a_later_turn() -> None:
 def test_without_a_store_a_task_is_refused() -> None:
     async def test() -> None:
         driver = Driver(None)
-        driver.ask("a")
-        assert driver.asker.ended == [], "not within the turn that asked"
+        driver.request("a")
+        assert driver.requester.ended == [], "not within the turn that asked"
         [failure] = await driver.ended(1)
         assert failure.code is Code.NO_STORE and "--store" in failure.text
         assert driver.storing.status() is None
@@ -136,7 +145,7 @@ def test_a_silent_store_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test() -> None:
         monkeypatch.setattr(storing, "TASK_S", 0.05)
         driver = Driver(Gate())
-        driver.ask("silence")
+        driver.request("silence")
         [failure] = await driver.ended(1)
         assert failure.code is Code.STORE_UNSURE
 
@@ -149,7 +158,7 @@ def test_an_overdue_task_never_starts(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(storing, "RUNNING_MAX", 1)
         gate = Gate()
         driver = Driver(gate)
-        driver.ask("a", "b")
+        driver.request("a", "b")
         unsure, refused = await driver.ended(2)
         assert unsure.code is Code.STORE_UNSURE and refused.code is Code.NO_STORE
         assert gate.begun == ["a"]
@@ -163,7 +172,7 @@ def test_running_and_waiting_tasks_are_bounded(monkeypatch: pytest.MonkeyPatch) 
         monkeypatch.setattr(storing, "WAITING_MAX", 3)
         gate = Gate()
         driver = Driver(gate)
-        driver.ask("a", "b", "c", "d", "e")
+        driver.request("a", "b", "c", "d", "e")
         outcomes = await driver.ended(2)
         assert outcomes == [storing.TOO_MANY] * 2
         assert gate.begun == ["a", "b"]
@@ -176,7 +185,7 @@ def test_running_and_waiting_tasks_are_bounded(monkeypatch: pytest.MonkeyPatch) 
 def test_a_store_exception_becomes_a_typed_failure(caplog: pytest.LogCaptureFixture) -> None:
     async def test() -> None:
         driver = Driver(Gate())
-        driver.ask("defect")
+        driver.request("defect")
         [failure] = await driver.ended(1)
         assert failure.code is Code.STORE_UNSURE
         assert "unexpected error in the store client" in caplog.text
@@ -188,11 +197,11 @@ def test_close_cancels_running_tasks() -> None:
     async def test() -> None:
         gate = Gate()
         driver = Driver(gate)
-        driver.ask("a", "b")
+        driver.request("a", "b")
         while not gate.begun:
             await asyncio.sleep(0.001)
         await driver.storing.close()
-        assert gate.closed and driver.asker.ended == []
+        assert gate.closed and driver.requester.ended == []
 
     run(test)
 
@@ -215,12 +224,12 @@ class StoreSimulation(Simulation):
         return [self.askers[-1]]
 
 
-class Saver(Asker):
+class Saver(Requester):
     name = "saver"
 
     def __init__(self) -> None:
         super().__init__()
-        self.asked = 0
+        self.requested = 0
         self.at = 0.0
 
     def deadline(self) -> float:
@@ -228,13 +237,13 @@ class Saver(Asker):
 
     def on_deadline(self) -> None:
         self.at = self.port.now() + 0.05
-        self.asked += 1
-        task = RaiseFence(1) if self.asked % 8 == 1 else Save(1, (keep(self.asked),))
-        self.port.store(ALONE, task, self.asked)
+        self.requested += 1
+        task = RaiseFence(1) if self.requested % 8 == 1 else Save(1, (keep(self.requested),))
+        self.port.store(ALONE, task, self.requested)
 
 
-def keep(version: int) -> Keep:
-    return Keep("c", "k", version, b"%d" % version)
+def keep(version: int) -> RowToSave:
+    return RowToSave("c", "k", version, b"%d" % version)
 
 
 def test_in_a_simulation_a_store_fails_in_every_way() -> None:
@@ -246,7 +255,7 @@ def test_in_a_simulation_a_store_fails_in_every_way() -> None:
         for saver in sim.askers:
             tokens = [token for _, token, _ in saver.ended]
             assert len(tokens) == len(set(tokens)), "a task was answered twice"
-            assert len(tokens) >= saver.asked - 40
+            assert len(tokens) >= saver.requested - 40
             for _, _, outcome in saver.ended:
                 failed = type(outcome) is Failure
                 kinds.add(outcome.code.name if failed else type(outcome).__name__)
@@ -268,13 +277,13 @@ def test_a_late_write_replaces_nothing_newer() -> None:
     sim = StoreSimulation(1)
     assert sim.store is not None
     memory = sim.store.memory
-    assert type(memory.carry_out(1, RaiseFence(5))) is Fenced
+    assert type(memory.execute(1, RaiseFence(5))) is Fenced
     run = memory.run
-    assert type(memory.carry_out(1, Save(5, (keep(9),)))) is Stored
-    assert type(memory.carry_out(1, Save(5, (keep(8),)))) is Stored
-    loaded = memory.carry_out(1, Load(5, (("c", "k"), ("c", "x"))))
+    assert type(memory.execute(1, Save(5, (keep(9),)))) is Stored
+    assert type(memory.execute(1, Save(5, (keep(8),)))) is Stored
+    loaded = memory.execute(1, Load(5, (("c", "k"), ("c", "x"))))
     assert isinstance(loaded, Loaded)
     assert loaded.run.startswith(run)
-    assert loaded.rows == (Kept(9, b"9"), None)
-    refused = memory.carry_out(1, Save(4, (keep(10),)))
+    assert loaded.rows == (StoredValue(9, b"9"), None)
+    refused = memory.execute(1, Save(4, (keep(10),)))
     assert isinstance(refused, Failure) and refused.code is Code.NOT_LEADER

@@ -15,7 +15,7 @@ from coterie.protocols.lock import table as lock_table
 from coterie.protocols.lock.deadlock import STRIDE, Search
 from coterie.protocols.lock.messages import (
     Abort,
-    AbortedLater,
+    AbortNotification,
     Acquire,
     AcquireAll,
     BeginTransaction,
@@ -24,7 +24,7 @@ from coterie.protocols.lock.messages import (
     Converted,
     Ended,
     Granted,
-    GrantedLater,
+    GrantNotification,
     Queued,
     Release,
     SetDetection,
@@ -51,29 +51,29 @@ class Harness:
         self.port.commit()
         assert DETECTIONS[self.table.resolver.detection] == mode
         self.session_of: dict[int, int] = {}
-        self.aborted: dict[int, AbortedLater] = {}
+        self.aborted: dict[int, AbortNotification] = {}
         self.granted: dict[int, int] = {}
 
     def begin(self, first: int = 0) -> int:
         session = self.group.open(len(self.session_of) + 1)
-        owner: int = self.group.ask(session, BeginTransaction(first)).transaction
+        owner: int = self.group.request(session, BeginTransaction(first)).transaction
         self.session_of[owner] = session
         return owner
 
-    def ask(self, owner: int, operation: Any) -> Any:
-        result = self.group.ask(self.session_of[owner], operation)
+    def request(self, owner: int, operation: Any) -> Any:
+        result = self.group.request(self.session_of[owner], operation)
         self.listen()
         return result
 
     def lock(self, owner: int, name: str, *, shared: bool = False) -> Any:
-        return self.ask(owner, Acquire(name, shared, owner=owner))
+        return self.request(owner, Acquire(name, shared, owner=owner))
 
     def listen(self) -> None:
-        for _, hint in self.group.replica.take_hints():
-            if isinstance(hint, AbortedLater):
-                self.aborted[hint.owner] = hint
-            elif isinstance(hint, GrantedLater):
-                self.granted[hint.wait] = hint.token
+        for _, notification in self.group.replica.take_notifications():
+            if isinstance(notification, AbortNotification):
+                self.aborted[notification.owner] = notification
+            elif isinstance(notification, GrantNotification):
+                self.granted[notification.wait] = notification.token
 
     def sweep(self) -> None:
         """5.5 seconds of the leader's life."""
@@ -132,23 +132,23 @@ def test_a_cycle_costs_its_youngest_owner(env: Harness, size: int, seed: int) ->
         env.lock(owner, f"lock{place}")
     steps = list(range(size))
     random.Random(seed + 1).shuffle(steps)
-    answers = {}
+    responses = {}
     for place in steps:
         assert not env.victims(), "before the last step there is no cycle"
         owner = ring[place]
-        answers[owner] = env.lock(owner, f"lock{(place + 1) % size}")
+        responses[owner] = env.lock(owner, f"lock{(place + 1) % size}")
     env.settle()
     victim = max(members)
     assert env.victims() == [victim]
     assert not env.has(victim), "its locks are gone at once"
     last = ring[steps[-1]]
     if last == victim and env.table.resolver.detection != resolver.SWEEP:
-        told = answers[victim]
+        reported = responses[victim]
     else:
-        told = env.aborted[victim].failure
-        assert env.aborted[victim].waits == (answers[victim].wait,)
-    assert code(told) is Code.DEADLOCK
-    assert sorted(closes(told.detail)) == sorted(members)
+        reported = env.aborted[victim].failure
+        assert env.aborted[victim].waits == (responses[victim].wait,)
+    assert code(reported) is Code.DEADLOCK
+    assert sorted(closes(reported.detail)) == sorted(members)
     place = ring.index(victim)
     follower = ring[place - 1]
     assert env.has(follower) == {f"lock{(place - 1) % size}": True, f"lock{place}": True}
@@ -173,8 +173,8 @@ def entangle(env: Harness, kind: str, place: int, follower: int) -> Callable[[in
 
     def upgrade(owner: int) -> Any:
         grant = env.lock(owner, name, shared=True).grant
-        env.ask(bystander, Abort(bystander))
-        return env.ask(owner, Upgrade(name, grant))
+        env.request(bystander, Abort(bystander))
+        return env.request(owner, Upgrade(name, grant))
 
     return upgrade
 
@@ -249,8 +249,8 @@ def test_a_cycle_through_a_waiter_that_holds_nothing_is_found(env: Harness) -> N
 def test_two_upgrades_of_one_lock_deadlock(env: Harness) -> None:
     one, two = env.begin(), env.begin()
     grants = {owner: env.lock(owner, "a", shared=True).grant for owner in (one, two)}
-    assert isinstance(env.ask(one, Upgrade("a", grants[one])), Queued)
-    env.ask(two, Upgrade("a", grants[two]))
+    assert isinstance(env.request(one, Upgrade("a", grants[one])), Queued)
+    env.request(two, Upgrade("a", grants[two]))
     env.settle()
     assert env.victims() == [two]
     (claim,) = env.table.index.holders["a"].values()
@@ -260,16 +260,16 @@ def test_two_upgrades_of_one_lock_deadlock(env: Harness) -> None:
 def test_two_upgrades_outside_transactions_deadlock(env: Harness) -> None:
     group = env.group
     sessions = [group.open(client) for client in (1, 2)]
-    grants = [group.ask(session, Acquire("a", shared=True)).grant for session in sessions]
-    first = group.ask(sessions[0], Upgrade("a", grants[0]))
-    group.ask(sessions[1], Upgrade("a", grants[1]))
+    grants = [group.request(session, Acquire("a", shared=True)).grant for session in sessions]
+    first = group.request(sessions[0], Upgrade("a", grants[0]))
+    group.request(sessions[1], Upgrade("a", grants[1]))
     env.listen()
     env.settle()
     assert env.victims() == [grants[1]]
     assert env.granted == {first.wait: env.table.index.holders["a"][grants[0]].token}
     moment = group.replica.moment
-    assert group.locks.news(moment, sessions[0], first.wait).token > 0
-    assert group.ask(sessions[1], Abort(grants[1])) == Ended() and not env.victims()
+    assert group.locks.wait_state(moment, sessions[0], first.wait).token > 0
+    assert group.request(sessions[1], Abort(grants[1])) == Ended() and not env.victims()
 
 
 def test_a_cycle_through_an_upgrade_is_found(env: Harness) -> None:
@@ -277,7 +277,7 @@ def test_a_cycle_through_an_upgrade_is_found(env: Harness) -> None:
     grant = env.lock(one, "a", shared=True).grant
     env.lock(two, "a", shared=True)
     env.lock(one, "b")
-    env.ask(one, Upgrade("a", grant))
+    env.request(one, Upgrade("a", grant))
     env.lock(two, "b")
     env.settle()
     assert env.victims() == [two]
@@ -290,7 +290,7 @@ def test_an_upgrade_that_is_granted_at_once_may_close_a_cycle(env: Harness) -> N
     env.lock(one, "a", shared=True)
     env.lock(two, "c")
     env.lock(three, "b")
-    env.ask(two, AcquireAll(("a", "b"), shared=True, owner=two))
+    env.request(two, AcquireAll(("a", "b"), shared=True, owner=two))
     env.lock(one, "c")
     env.lock(one, "a")
     env.settle()
@@ -302,7 +302,7 @@ def test_a_reader_behind_a_pending_upgrade_waits_for_it(env: Harness) -> None:
     grant = env.lock(one, "a", shared=True).grant
     env.lock(other, "a", shared=True)
     env.lock(late, "b")
-    env.ask(one, Upgrade("a", grant))
+    env.request(one, Upgrade("a", grant))
     assert isinstance(env.lock(late, "a", shared=True), Queued), "nobody joins any more"
     env.lock(other, "b")
     env.settle()
@@ -354,28 +354,30 @@ def test_overlapping_cycles_lose_only_their_youngest_owners(env: Harness) -> Non
 def test_two_threads_that_nest_locks_in_opposite_order_deadlock(env: Harness) -> None:
     group = env.group
     one, two = group.open(1), group.open(2)
-    a = group.ask(one, Acquire("a")).grant
-    b = group.ask(two, Acquire("b")).grant
-    wait = group.ask(one, Acquire("b", owner=a)).wait
-    group.ask(two, Acquire("a", owner=b))
+    a = group.request(one, Acquire("a")).grant
+    b = group.request(two, Acquire("b")).grant
+    wait = group.request(one, Acquire("b", owner=a)).wait
+    group.request(two, Acquire("a", owner=b))
     env.listen()
     env.settle()
     assert env.victims() == [b]
     assert list(env.granted) == [wait] and list(group.locks.index.holders["b"]) == [wait]
-    assert code(group.ask(two, Acquire("c", owner=b))) is Code.DEADLOCK, "until it says it knows"
-    assert group.ask(two, Abort(b)) == Ended()
-    assert code(group.ask(two, Acquire("c", owner=b))) is Code.NOT_HELD, "that nest is over"
+    assert code(group.request(two, Acquire("c", owner=b))) is Code.DEADLOCK, (
+        "until it says it knows"
+    )
+    assert group.request(two, Abort(b)) == Ended()
+    assert code(group.request(two, Acquire("c", owner=b))) is Code.NOT_HELD, "that nest is over"
 
 
 def test_a_thread_that_requests_its_own_lock_deadlocks(env: Harness) -> None:
     group = env.group
     one = group.open(1)
-    grant = group.ask(one, Acquire("a")).grant
-    group.ask(one, Acquire("a", owner=grant))
+    grant = group.request(one, Acquire("a")).grant
+    group.request(one, Acquire("a", owner=grant))
     env.settle()
     assert env.victims() == [grant] and not group.locks.index.holders
-    other = group.ask(one, Acquire("b")).grant
-    group.ask(one, Acquire("b"))
+    other = group.request(one, Acquire("b")).grant
+    group.request(one, Acquire("b"))
     env.settle()
     assert env.victims() == [grant] and other in group.locks.index.holders["b"], "two owners"
 
@@ -387,64 +389,66 @@ def test_victims_whose_client_never_says_that_it_knows_are_bounded(
     group = ControlGroup()
     session = group.open(1)
     for _ in range(4):
-        grant = group.ask(session, Acquire("a")).grant
-        assert code(group.ask(session, Acquire("a", owner=grant))) is Code.DEADLOCK
-    assert isinstance(group.ask(session, Acquire("a")), Granted)
+        grant = group.request(session, Acquire("a")).grant
+        assert code(group.request(session, Acquire("a", owner=grant))) is Code.DEADLOCK
+    assert isinstance(group.request(session, Acquire("a")), Granted)
     for operation in (Acquire("b"), AcquireAll(("b",))):
-        assert code(group.ask(session, operation)) is Code.NO_ROOM
-    group.ask(session, Abort(grant))
-    assert isinstance(group.ask(session, Acquire("b")), Granted)
+        assert code(group.request(session, operation)) is Code.NO_ROOM
+    group.request(session, Abort(grant))
+    assert isinstance(group.request(session, Acquire("b")), Granted)
 
 
-def test_an_owner_that_asks_again_for_what_it_waits_for_is_no_victim(env: Harness) -> None:
+def test_an_owner_that_requests_again_what_it_waits_for_is_no_victim(env: Harness) -> None:
     """Its first wait was given up; the withdrawal is only late."""
     group = env.group
     one, two = group.open(1), group.open(2)
-    group.ask(two, Acquire("a"))
-    nest = group.ask(one, Acquire("b")).grant
-    waits = [group.ask(one, Acquire("a", owner=nest)).wait for _ in range(2)]
+    group.request(two, Acquire("a"))
+    lock_both = group.request(one, Acquire("b")).grant
+    waits = [group.request(one, Acquire("a", owner=lock_both)).wait for _ in range(2)]
     env.settle()
     assert not env.victims() and list(group.locks.index.waits["a"]) == waits
 
 
-def test_an_owner_that_asks_again_waits_for_those_who_came_in_between(env: Harness) -> None:
+def test_an_owner_that_requests_again_waits_for_those_who_came_in_between(env: Harness) -> None:
     """And they wait for its first wait."""
     group = env.group
     one, two, three = (group.open(client) for client in (1, 2, 3))
-    group.ask(two, Acquire("a"))
-    nest = group.ask(one, Acquire("b")).grant
-    group.ask(one, Acquire("a", owner=nest))
-    group.ask(two, AcquireAll(("a", "c"), shared=True))
-    writer = group.ask(three, Acquire("a")).wait
+    group.request(two, Acquire("a"))
+    lock_both = group.request(one, Acquire("b")).grant
+    group.request(one, Acquire("a", owner=lock_both))
+    group.request(two, AcquireAll(("a", "c"), shared=True))
+    writer = group.request(three, Acquire("a")).wait
     env.settle()
     assert not env.victims()
-    group.ask(one, Acquire("a", shared=True, owner=nest))
+    group.request(one, Acquire("a", shared=True, owner=lock_both))
     env.settle()
     assert env.victims() == [writer]
 
 
-def test_an_owner_that_asked_again_and_is_granted_its_first_wait_is_found_by_the_sweep() -> None:
+def test_an_owner_that_requested_again_and_is_granted_its_first_wait_is_found_by_the_sweep() -> (
+    None
+):
     env = Harness("both")
     group = env.group
     one, two = group.open(1), group.open(2)
-    held = group.ask(two, Acquire("a")).grant
-    nest = group.ask(one, Acquire("b")).grant
+    held = group.request(two, Acquire("a")).grant
+    lock_both = group.request(one, Acquire("b")).grant
     for _ in range(2):
-        group.ask(one, Acquire("a", owner=nest))
-    group.ask(two, Release("a", held))
-    other = group.ask(two, Acquire("a")).wait
+        group.request(one, Acquire("a", owner=lock_both))
+    group.request(two, Release("a", held))
+    other = group.request(two, Acquire("a")).wait
     assert not env.victims() and other not in group.locks.index.holders["a"]
     env.sweep()
-    assert env.victims() == [nest] and other in group.locks.index.holders["a"]
+    assert env.victims() == [lock_both] and other in group.locks.index.holders["a"]
 
 
 def test_a_cycle_through_acquire_all_is_found(env: Harness) -> None:
     one, two = env.begin(), env.begin()
     env.lock(one, "a")
     env.lock(two, "b")
-    assert isinstance(env.ask(one, AcquireAll(("x", "b"), owner=one)), Queued)
+    assert isinstance(env.request(one, AcquireAll(("x", "b"), owner=one)), Queued)
     assert "x" not in env.table.index.holders, "all or none"
-    env.ask(two, AcquireAll(("y", "a"), owner=two))
+    env.request(two, AcquireAll(("y", "a"), owner=two))
     env.settle()
     assert env.victims() == [two]
     assert env.has(one) == {"a": True, "x": True, "b": True}
@@ -452,9 +456,9 @@ def test_a_cycle_through_acquire_all_is_found(env: Harness) -> None:
 
 def test_a_cycle_through_a_waiter_behind_acquire_all_is_found(env: Harness) -> None:
     """Who waits only behind one that waits for another lock too."""
-    holder, asker, late = (env.begin() for _ in range(3))
+    holder, requester, late = (env.begin() for _ in range(3))
     env.lock(holder, "b")
-    env.ask(asker, AcquireAll(("a", "b"), owner=asker))
+    env.request(requester, AcquireAll(("a", "b"), owner=requester))
     env.lock(late, "c")
     assert isinstance(env.lock(late, "a"), Queued), "the lock is free, but not its turn"
     env.lock(holder, "c")
@@ -478,7 +482,7 @@ def test_no_victim_for_an_edge_that_is_gone(env: Harness) -> None:
     env.lock(one, "a")
     env.lock(two, "b")
     wait = env.lock(one, "b").wait
-    env.ask(one, Release("b", wait))
+    env.request(one, Release("b", wait))
     env.lock(two, "a")
     env.settle()
     assert not env.victims()
@@ -495,7 +499,7 @@ def test_an_old_proposal_of_the_sweep_harms_nobody() -> None:
     ((command, _),) = env.port.proposals
     (broken,) = command.operations
     assert isinstance(broken, BreakDeadlock) and len(broken.edges) == 2
-    env.ask(one, Release("b", wait))
+    env.request(one, Release("b", wait))
     env.port.commit()
     assert not env.victims()
     env.lock(one, "b")
@@ -542,13 +546,13 @@ def test_a_proposed_cycle_applies_only_if_it_is_closed_and_every_edge_exists() -
 
 def test_a_session_cannot_act_as_another_sessions_owner(env: Harness) -> None:
     one, other = env.begin(), env.begin()
-    grant = env.group.ask(env.session_of[one], Acquire("a")).grant
-    env.group.ask(env.session_of[one], Acquire("b", owner=grant))
+    grant = env.group.request(env.session_of[one], Acquire("a")).grant
+    env.group.request(env.session_of[one], Acquire("b", owner=grant))
     for owner in (one, grant):
         for operation in (Acquire("c", owner=owner), AcquireAll(("c",), owner=owner)):
-            assert code(env.ask(other, operation)) is Code.NOT_HELD
-        assert env.ask(other, Abort(owner)) == Ended()
-    assert code(env.ask(other, Commit(one))) is Code.NOT_HELD
+            assert code(env.request(other, operation)) is Code.NOT_HELD
+        assert env.request(other, Abort(owner)) == Ended()
+    assert code(env.request(other, Commit(one))) is Code.NOT_HELD
     assert sorted(env.table.index.holders) == ["a", "b"] and one in env.table.index.owners
 
 
@@ -589,18 +593,18 @@ def test_the_victim_learns_it_whatever_is_lost(env: Harness) -> None:
     env.lock(one, "b")
     env.settle()
     session, moment = env.session_of[two], env.group.replica.moment
-    found = env.table.news(moment, session, wait)
+    found = env.table.wait_state(moment, session, wait)
     assert code(found) is Code.DEADLOCK and closes(found.detail) == [two, one]
-    assert env.table.news(moment, env.session_of[one], wait) is None
+    assert env.table.wait_state(moment, env.session_of[one], wait) is None
     for operation in (
         Acquire("c", owner=two),
         AcquireAll(("d",), owner=two),
         Commit(two),
     ):
-        assert code(env.ask(two, operation)) is Code.DEADLOCK
+        assert code(env.request(two, operation)) is Code.DEADLOCK
     assert not env.victims(), "to commit is to end it"
-    assert env.table.news(moment, session, wait) is None
-    assert code(env.ask(two, Commit(two))) is Code.NOT_HELD
+    assert env.table.wait_state(moment, session, wait) is None
+    assert code(env.request(two, Commit(two))) is Code.NOT_HELD
 
 
 @pytest.mark.parametrize("by_number", [False, True])
@@ -617,8 +621,8 @@ def test_a_victim_that_gave_up_waiting_learns_it_all_the_same(
     env.lock(one, "b")
     env.settle()
     for _ in range(2):
-        answer = env.ask(two, Withdraw(wait) if by_number else Cancel(sequence))
-        failure = answer if by_number else answer.failure
+        response = env.request(two, Withdraw(wait) if by_number else Cancel(sequence))
+        failure = response if by_number else response.failure
         assert code(failure) is Code.DEADLOCK and closes(failure.detail) == [two, one]
 
 
@@ -631,16 +635,16 @@ def test_a_victim_at_once_that_gave_up_asking_learns_it(env: Harness) -> None:
     env.lock(one, "b")
     assert code(env.lock(two, "a")) is Code.DEADLOCK
     sequence = env.group.sequences[env.session_of[two]]
-    assert code(env.ask(two, Cancel(sequence)).failure) is Code.DEADLOCK
+    assert code(env.request(two, Cancel(sequence)).failure) is Code.DEADLOCK
 
 
 def test_a_victim_repeats_with_its_first_id_and_ages(env: Harness) -> None:
     one, two = env.begin(), env.begin()
     session = env.session_of[two]
-    env.ask(two, Abort(two))
-    again = env.group.ask(session, BeginTransaction(two)).transaction
+    env.request(two, Abort(two))
+    again = env.group.request(session, BeginTransaction(two)).transaction
     assert again == two
-    other = env.group.ask(session, BeginTransaction(two)).transaction
+    other = env.group.request(session, BeginTransaction(two)).transaction
     assert other > two, "it is in use"
     young = env.begin()
     env.lock(two, "a")
@@ -654,13 +658,13 @@ def test_a_victim_repeats_with_its_first_id_and_ages(env: Harness) -> None:
 def test_a_transaction_never_gets_the_id_of_another_sessions_grant(env: Harness) -> None:
     holder, reader, other = (env.begin() for _ in range(3))
     session = env.session_of[holder]
-    grant = env.group.ask(session, Acquire("a", shared=True)).grant
-    read = env.group.ask(env.session_of[reader], Acquire("a", shared=True)).grant
-    begun = env.group.ask(env.session_of[other], BeginTransaction(grant)).transaction
+    grant = env.group.request(session, Acquire("a", shared=True)).grant
+    read = env.group.request(env.session_of[reader], Acquire("a", shared=True)).grant
+    begun = env.group.request(env.session_of[other], BeginTransaction(grant)).transaction
     assert begun > read
-    env.group.ask(session, Upgrade("a", grant))  # by this the grant becomes an owner
-    env.group.ask(session, Release("a", grant))
-    assert env.group.ask(env.session_of[other], Commit(begun)) == Ended()
+    env.group.request(session, Upgrade("a", grant))  # by this the grant becomes an owner
+    env.group.request(session, Release("a", grant))
+    assert env.group.request(env.session_of[other], Commit(begun)) == Ended()
 
 
 def test_the_same_victims_on_every_replica(env: Harness) -> None:
@@ -679,9 +683,9 @@ def test_a_replica_made_from_a_snapshot_finds_the_same(env: Harness) -> None:
     env.lock(two, "s", shared=True)
     for owner, name in zip(members, "abcd", strict=True):
         env.lock(owner, name)
-    env.ask(four, AcquireAll(("e", "c"), owner=four))
+    env.request(four, AcquireAll(("e", "c"), owner=four))
     env.lock(three, "s")
-    env.ask(one, Upgrade("s", grant))
+    env.request(one, Upgrade("s", grant))
     table = LockTable()
     table.attach(env.group.replica)
     restore(table, env.table.snapshot())
@@ -713,15 +717,15 @@ def test_a_replica_made_from_a_snapshot_gives_up_a_search_at_the_same_point(
     for waits in range(4, 14):
         group = ControlGroup()
         one, many, another = (group.open(client) for client in (1, 2, 3))
-        second = group.ask(another, BeginTransaction()).transaction
-        first = group.ask(one, BeginTransaction()).transaction
-        group.ask(one, Acquire("h", owner=first))
+        second = group.request(another, BeginTransaction()).transaction
+        first = group.request(one, BeginTransaction()).transaction
+        group.request(one, Acquire("h", owner=first))
         for _ in range(waits):
-            group.ask(many, Acquire("x", shared=True))
-        group.ask(another, Acquire("x", shared=True, owner=second))
+            group.request(many, Acquire("x", shared=True))
+        group.request(another, Acquire("x", shared=True, owner=second))
         for _ in range(waits):
-            group.ask(many, AcquireAll(("h",)))
-        group.ask(another, Acquire("h", owner=second))
+            group.request(many, AcquireAll(("h",)))
+        group.request(another, Acquire("h", owner=second))
         twin = LockTable()
         twin.attach(group.replica)
         restore(twin, group.locks.snapshot())
@@ -846,8 +850,8 @@ def test_a_sweep_of_a_large_graph_goes_in_slices() -> None:
     assert search.visited == SLICE
 
 
-@pytest.mark.parametrize("looks", range(1, 10))
-def test_a_sweep_goes_on_when_what_it_looks_at_goes_between_two_slices(looks: int) -> None:
+@pytest.mark.parametrize("polls", range(1, 10))
+def test_a_sweep_goes_on_when_what_it_looks_at_goes_between_two_slices(polls: int) -> None:
     env = Harness("sweep")
     one, two, three = (env.begin() for _ in range(3))
     env.lock(one, "a")
@@ -855,22 +859,22 @@ def test_a_sweep_goes_on_when_what_it_looks_at_goes_between_two_slices(looks: in
     env.lock(one, "b")
     env.lock(two, "a", shared=True)
     search = Search(env.table.index, env.table.alive, [two, one])
-    search.advance(looks)
-    env.ask(two, Abort(two))
+    search.advance(polls)
+    env.request(two, Abort(two))
     assert search.advance(100) is None and search.finished
 
 
 def test_a_search_step_over_many_shared_holders_is_bounded() -> None:
     """2,000 share it and wait for nothing; the search looks at each of them."""
     env = Harness("both")
-    asker = env.begin()
-    table, moment = env.table, _moment(env, asker)
+    requester = env.begin()
+    table, moment = env.table, _moment(env, requester)
     for _ in range(2_000):
         moment.number += 1
         table.apply(moment, Acquire("crowded", shared=True))
     moment.number += 1
-    table.apply(moment, Acquire("crowded", owner=asker))
-    search = Search(table.index, table.alive, [asker])
+    table.apply(moment, Acquire("crowded", owner=requester))
+    search = Search(table.index, table.alive, [requester])
     assert search.advance(100) is None
     assert not search.finished and 100 <= search.visited <= 100 + STRIDE
     assert search.advance(10_000) is None
@@ -903,7 +907,7 @@ def test_ten_random_owners_always_come_to_an_end(env: Harness) -> None:
             ready = [o for o in members if all(env.has(o).values()) and o in env.table.index.owners]
             assert ready, "somebody can always go on"
             for owner in ready:
-                env.ask(owner, Commit(owner))
+                env.request(owner, Commit(owner))
             members = [owner for owner in members if owner in env.table.index.owners]
             if not members:
                 break

@@ -17,7 +17,7 @@ from coterie.protocols.errors import Code
 from coterie.protocols.lock import resolver
 from coterie.protocols.lock.messages import (
     Abort,
-    AbortedLater,
+    AbortNotification,
     Acquire,
     AcquireAll,
     BeginTransaction,
@@ -28,14 +28,14 @@ from coterie.protocols.lock.messages import (
     Ended,
     ForceRelease,
     ForceReleased,
+    GrantAllNotification,
     Granted,
     GrantedAll,
-    GrantedAllLater,
-    GrantedLater,
-    LostLater,
+    GrantNotification,
     Queued,
     Release,
     Released,
+    RevokeNotification,
     Upgrade,
     Withdraw,
 )
@@ -108,11 +108,11 @@ class Model:
 
     def grant(self, number: int) -> dict[int, int]:
         """Grant all that can be; by the number it was asked with, the token."""
-        told: dict[int, int] = {}
+        reported: dict[int, int] = {}
         while True:
             ready = [claim for claim in self.claims if claim.waits and self.is_ready(claim)]
             if not ready:
-                return told
+                return reported
             claim = ready[0]
             members = self.members(claim) if claim.group and not claim.token else [claim]
             for member in members:
@@ -121,7 +121,7 @@ class Model:
                     member.before, member.shared, member.token = member.token, False, number
                 else:
                     member.token = holders[0].token if holders else number
-            told[claim.upgrade or claim.group or claim.number] = members[0].token
+            reported[claim.upgrade or claim.group or claim.number] = members[0].token
 
     def is_ready(self, claim: Held) -> bool:
         members = self.members(claim) if claim.group and not claim.token else [claim]
@@ -130,7 +130,7 @@ class Model:
     def members(self, claim: Held) -> list[Held]:
         return [c for c in self.claims if c.group == claim.group and c.session == claim.session]
 
-    def asks_again(self, wait: Held) -> bool:
+    def requests_again(self, wait: Held) -> bool:
         """Its owner had asked for the same lock already, and waited for it: it is not said what
         that means."""
         return not wait.token and any(
@@ -143,7 +143,7 @@ class Model:
         what they asked for before."""
         found: dict[int, set[int]] = {}
         for wait in self.claims:
-            if not again and self.asks_again(wait):
+            if not again and self.requests_again(wait):
                 continue
             for other in self.blockers(wait) if wait.waits else ():
                 itself = wait.owner == other.owner and not other.token
@@ -185,7 +185,7 @@ class LockFamilyMatchesTheModel(RuleBasedStateMachine):
         self.sessions: dict[int, int] = {}
         self.attempts = 0
         self.begun: list[int] = []
-        self.answers: dict[tuple[int, int], Any] = {}
+        self.responses: dict[tuple[int, int], Any] = {}
         self.granted: dict[int, int] = {}
         self.aborted: list[tuple[int, tuple[int, ...]]] = []
         self.failed: dict[int, int] = {}
@@ -214,7 +214,7 @@ class LockFamilyMatchesTheModel(RuleBasedStateMachine):
         session = self.any_session(data)
         claims = [claim.number for claim in self.model.claims]
         first = data.draw(st.sampled_from([0, *self.begun, *claims]))
-        result = self.ask(session, BeginTransaction(first))
+        result = self.request(session, BeginTransaction(first))
         assert isinstance(result, Begun)
         taken = [c.owner for c in self.model.claims] + [*self.model.transactions]
         taken += [*self.model.victims, *claims]
@@ -228,7 +228,7 @@ class LockFamilyMatchesTheModel(RuleBasedStateMachine):
     def acquire(self, data: Any, name: str, shared: bool, wait: bool) -> None:
         session = self.any_session(data)
         owner = self.any_owner(data, session)
-        result = self.ask(session, Acquire(name, shared, wait, owner))
+        result = self.request(session, Acquire(name, shared, wait, owner))
         number = self.group.replica.number
         refused = self.refused(session, owner)
         if refused is not None:
@@ -250,7 +250,7 @@ class LockFamilyMatchesTheModel(RuleBasedStateMachine):
         owner = self.any_owner(data, session)
         names = data.draw(st.lists(NAMES, min_size=1, max_size=3, unique=True))
         first = self.group.replica.number + 1
-        result = self.ask(session, AcquireAll(tuple(names), shared, wait, owner))
+        result = self.request(session, AcquireAll(tuple(names), shared, wait, owner))
         refused = self.refused(session, owner)
         if refused is None and any(c.owner == owner and c.name in names for c in self.model.claims):
             refused = Code.MALFORMED
@@ -269,7 +269,7 @@ class LockFamilyMatchesTheModel(RuleBasedStateMachine):
     @rule(data=st.data(), wait=st.booleans())
     def upgrade(self, data: Any, wait: bool) -> None:
         claim = data.draw(st.sampled_from(self.model.claims))
-        result = self.ask(claim.session, Upgrade(claim.name, claim.number, wait))
+        result = self.request(claim.session, Upgrade(claim.name, claim.number, wait))
         if not claim.token:
             assert code(result) is Code.NOT_HELD
         else:
@@ -279,7 +279,7 @@ class LockFamilyMatchesTheModel(RuleBasedStateMachine):
     @rule(data=st.data())
     def downgrade(self, data: Any) -> None:
         claim = data.draw(st.sampled_from(self.model.claims))
-        result = self.ask(claim.session, Downgrade(claim.name, claim.number))
+        result = self.request(claim.session, Downgrade(claim.name, claim.number))
         if not claim.token:
             assert code(result) is Code.NOT_HELD
             return
@@ -298,7 +298,7 @@ class LockFamilyMatchesTheModel(RuleBasedStateMachine):
         if claim.upgrade and data.draw(st.booleans()):
             number = claim.upgrade
         operation = Withdraw(number) if withdrawn else Release(claim.name, number)
-        result = self.ask(session, operation)
+        result = self.request(session, operation)
         if session != claim.session:
             assert result == Released() if withdrawn else code(result) is Code.NOT_HELD
             return
@@ -309,25 +309,25 @@ class LockFamilyMatchesTheModel(RuleBasedStateMachine):
             self.undo(claim, number)
         self.settle()
 
-    @precondition(lambda self: self.answers)
+    @precondition(lambda self: self.responses)
     @rule(data=st.data())
     def cancel(self, data: Any) -> None:
-        session, sequence = data.draw(st.sampled_from(sorted(self.answers)))
-        answered = self.answers.pop((session, sequence))
+        session, sequence = data.draw(st.sampled_from(sorted(self.responses)))
+        result = self.responses.pop((session, sequence))
         if session not in self.sessions.values():
             return
-        failure = self.ask(session, Cancel(sequence)).failure
-        victim = self.failed.get(answered.wait, 0) if isinstance(answered, Queued) else 0
+        failure = self.request(session, Cancel(sequence)).failure
+        victim = self.failed.get(result.wait, 0) if isinstance(result, Queued) else 0
         if victim in self.model.victims:
             assert code(failure) is Code.DEADLOCK, "it had ended that way"
         else:
             assert failure is None
-        number = getattr(answered, "upgrade", 0)
-        if isinstance(answered, Granted | GrantedAll):
-            number = answered.grant
-        elif isinstance(answered, Queued):
-            number = answered.wait
-        begun = answered.transaction if isinstance(answered, Begun) else 0
+        number = getattr(result, "upgrade", 0)
+        if isinstance(result, Granted | GrantedAll):
+            number = result.grant
+        elif isinstance(result, Queued):
+            number = result.wait
+        begun = result.transaction if isinstance(result, Begun) else 0
         if begun and self.model.transactions.get(begun) == session:
             self.end_owner(begun)
         upgraded = [c for c in self.model.claims if c.upgrade == number > 0]
@@ -343,7 +343,7 @@ class LockFamilyMatchesTheModel(RuleBasedStateMachine):
         owners_ = [*self.model.transactions, *self.model.victims]
         owners_ += [claim.owner for claim in self.model.claims]
         owner = data.draw(st.sampled_from(sorted(owners_) or [1]))
-        result = self.ask(session, Commit(owner) if commit else Abort(owner))
+        result = self.request(session, Commit(owner) if commit else Abort(owner))
         mine = self.model.transactions.get(owner) == session
         victim = self.model.victims.get(owner) == session
         if commit and not mine:
@@ -365,7 +365,7 @@ class LockFamilyMatchesTheModel(RuleBasedStateMachine):
     def force(self, data: Any, name: str) -> None:
         session = self.any_session(data)
         holders = [claim for claim in self.model.of(name) if claim.token]
-        result = self.ask(session, ForceRelease(name))
+        result = self.request(session, ForceRelease(name))
         assert isinstance(result, ForceReleased)
         assert [row[1:] for row in result.holders] == [(c.session, c.number) for c in holders]
         self.model.claims = [c for c in self.model.claims if c not in holders]
@@ -459,15 +459,15 @@ class LockFamilyMatchesTheModel(RuleBasedStateMachine):
             model.grant(self.group.replica.number)
             return True
         tokens = [claim.token for claim in claims]
-        self.settle(answered=result, owner=claims[0].owner)
+        self.settle(responded=result, owner=claims[0].owner)
         if isinstance(result, Failure):
             assert result.code is Code.DEADLOCK and claims[0].owner in model.victims
             return False
         for claim, token in zip(claims, tokens, strict=True):
             if claim in model.claims and claim.token:
                 claim.token, token = token, claim.token
-        answer = result == Queued(claims[0].number)
-        assert answer
+        response = result == Queued(claims[0].number)
+        assert response
         self.put_back(claims)
         return False
 
@@ -495,7 +495,7 @@ class LockFamilyMatchesTheModel(RuleBasedStateMachine):
                 claim.upgrade = 0
                 assert code(result) is Code.WOULD_BLOCK
             else:
-                self.settle(answered=result, owner=claim.owner)
+                self.settle(responded=result, owner=claim.owner)
                 if isinstance(result, Failure):
                     assert result.code is Code.DEADLOCK and claim.owner in self.model.victims
                 else:
@@ -521,7 +521,7 @@ class LockFamilyMatchesTheModel(RuleBasedStateMachine):
         self.model.transactions.pop(owner, None)
         self.model.victims.pop(owner, None)
 
-    def settle(self, answered: Any = None, owner: int = 0) -> None:
+    def settle(self, responded: Any = None, owner: int = 0) -> None:
         """Follow the victims of the last command, then grant."""
         model = self.model
         victims = list(self.aborted)
@@ -531,11 +531,11 @@ class LockFamilyMatchesTheModel(RuleBasedStateMachine):
             (session,) = {c.session for c in model.claims if c.owner == victim}
             model.drop_owner(victim)
             model.victims[victim] = session
-        if isinstance(answered, Failure) and answered.code is Code.DEADLOCK:
+        if isinstance(responded, Failure) and responded.code is Code.DEADLOCK:
             assert victims[-1][0] == owner, "who asks is told at once"
         self.aborted = []
-        told = model.grant(self.group.replica.number)
-        assert told == self.granted, "granted as in the model"
+        reported = model.grant(self.group.replica.number)
+        assert reported == self.granted, "granted as in the model"
         self.granted = {}
 
     def refused(self, session: int, owner: int) -> Code | None:
@@ -559,23 +559,23 @@ class LockFamilyMatchesTheModel(RuleBasedStateMachine):
         mine += [claim.owner for claim in model.claims if claim.session == session]
         return int(data.draw(st.sampled_from([0, *sorted(set(mine))])))
 
-    def ask(self, session: int, operation: Operation) -> Any:
-        result = self.group.ask(session, operation)
+    def request(self, session: int, operation: Operation) -> Any:
+        result = self.group.request(session, operation)
         if not isinstance(operation, Cancel) and not isinstance(result, Failure):
-            self.answers[session, self.group.sequences[session]] = result
+            self.responses[session, self.group.sequences[session]] = result
         self.listen()
         return result
 
     def listen(self) -> None:
-        for _, hint in self.group.replica.take_hints():
-            if isinstance(hint, GrantedLater):
-                self.granted[hint.wait] = hint.token
-            elif isinstance(hint, GrantedAllLater):
-                self.granted[hint.wait] = hint.tokens[0]
-            elif isinstance(hint, AbortedLater):
-                self.aborted.append((hint.owner, hint.waits))
+        for _, notification in self.group.replica.take_notifications():
+            if isinstance(notification, GrantNotification):
+                self.granted[notification.wait] = notification.token
+            elif isinstance(notification, GrantAllNotification):
+                self.granted[notification.wait] = notification.tokens[0]
+            elif isinstance(notification, AbortNotification):
+                self.aborted.append((notification.owner, notification.waits))
             else:
-                assert isinstance(hint, LostLater)
+                assert isinstance(notification, RevokeNotification)
 
 
 assert resolver.BOTH == 0

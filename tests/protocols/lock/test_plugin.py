@@ -10,12 +10,12 @@ from coterie.protocols.lock.messages import (
     Granted,
     Inspect,
     ListLocks,
-    OpenLock,
     Queued,
     Release,
     Released,
+    ResumeGranting,
 )
-from coterie.protocols.lock.plugin import LockPlugin, name_is_good
+from coterie.protocols.lock.plugin import LockPlugin, is_valid_name
 from coterie.protocols.plugin import CONTROL, Cancel, Cancelled, Failure
 from coterie.protocols.session.messages import ExpireSession
 
@@ -31,27 +31,27 @@ def port() -> DirectPort:
     "name", ["a", "orders/42", "...", " ", "x" * 255, "ä" * 127, "日本", "a\u00a0b", "~"]
 )
 def test_valid_names_are_accepted(name: str) -> None:
-    assert name_is_good(name)
+    assert is_valid_name(name)
 
 
 @pytest.mark.parametrize(
     "name", ["", ".", "..", "a\nb", "\x00", "\x7f", "a\x85b", "x" * 256, "ä" * 128, "\ud800"]
 )
 def test_invalid_names_are_refused(name: str) -> None:
-    assert not name_is_good(name)
+    assert not is_valid_name(name)
 
 
-def test_a_frame_is_answered_when_it_is_applied(port: DirectPort) -> None:
+def test_a_frame_gets_a_response_when_it_is_applied(port: DirectPort) -> None:
     session = port.group.open(7)
     port.request([Acquire("a"), Acquire("a"), Cancel(2)], session=session)
-    assert not port.answers
+    assert not port.responses
     port.commit()
-    granted, queued, cancelled = port.answered()
+    granted, queued, cancelled = port.responded()
     assert isinstance(granted, Granted) and isinstance(queued, Queued)
     assert cancelled == Cancelled()
     port.request([Release("a", granted.grant)], session=session, first=4)
     port.commit()
-    assert port.answered() == [Released()]
+    assert port.responded() == [Released()]
 
 
 def test_bad_operations_are_refused_and_the_others_go_on(port: DirectPort) -> None:
@@ -68,7 +68,7 @@ def test_bad_operations_are_refused_and_the_others_go_on(port: DirectPort) -> No
     ((command, _),) = port.proposals
     assert list(command.sequences) == [12, 15]
     port.commit()
-    results = port.answered()
+    results = port.responded()
     assert [code(results[place]) for place in (0, 2, 3, 5)] == [
         Code.BAD_NAME,
         Code.MALFORMED,
@@ -79,14 +79,14 @@ def test_bad_operations_are_refused_and_the_others_go_on(port: DirectPort) -> No
     assert list(port.group.locks.index.holders) == ["a", "c"]
 
 
-def test_an_empty_frame_is_answered_empty(port: DirectPort) -> None:
+def test_an_empty_frame_gets_an_empty_response(port: DirectPort) -> None:
     port.request([])
-    assert port.answered() == [] and not port.proposals
+    assert port.responded() == [] and not port.proposals
 
 
 def test_a_frame_of_bad_operations_is_never_proposed(port: DirectPort) -> None:
     port.request([Acquire(""), Acquire("..")], session=port.group.open(7))
-    assert [code(result) for result in port.answered()] == [Code.BAD_NAME] * 2
+    assert [code(result) for result in port.responded()] == [Code.BAD_NAME] * 2
     assert not port.proposals
 
 
@@ -96,17 +96,17 @@ def test_refusals_of_the_log_are_passed_on(port: DirectPort) -> None:
     port.request([Acquire("a")], session=session)
     port.request([Acquire("."), Acquire("a")], session=session)
     port.fail(failure)
-    first, second = (list(results) for _, results in port.answers)
+    first, second = (list(results) for _, results in port.responses)
     assert first == [failure] and second[1] == failure and code(second[0]) is Code.BAD_NAME
 
 
-def test_queries_are_answered_after_a_round(port: DirectPort) -> None:
+def test_queries_are_served_after_a_round(port: DirectPort) -> None:
     session = port.group.open(7)
-    port.group.ask(session, Acquire("a"))
+    port.group.request(session, Acquire("a"))
     port.request([Inspect("a"), ListLocks()])
-    assert not port.answers and not port.proposals
+    assert not port.responses and not port.proposals
     port.confirm_reads()
-    inspected, listed = port.answered()
+    inspected, listed = port.responded()
     assert inspected == listed and inspected.locks[0].name == "a"
 
 
@@ -114,16 +114,16 @@ def test_mixed_and_misdirected_frames_are_refused(port: DirectPort) -> None:
     session = port.group.open(7)
     for operations in ([Acquire("a"), Inspect("a")], [Acquire("."), Inspect("a")]):
         port.request(operations, session=session)
-        assert [code(result) for result in port.answered()] == [Code.MALFORMED] * 2
+        assert [code(result) for result in port.responded()] == [Code.MALFORMED] * 2
     port.request([Acquire("a")], session=session, group=1)
-    assert code(port.answered()[0]) is Code.MALFORMED
+    assert code(port.responded()[0]) is Code.MALFORMED
     assert not port.proposals and not port.reads
 
 
 def test_the_leader_opens_a_lock_after_its_delay(port: DirectPort) -> None:
     group, plugin = port.group, port.plugin
     session = group.open(7)
-    group.ask(session, Acquire("a", lock_delay_us=3_000_000))
+    group.request(session, Acquire("a", lock_delay_us=3_000_000))
     assert plugin.deadline() is None
     group.time_us += TTL_US
     deadline_us = group.sessions.sessions[session].deadline_us
@@ -139,7 +139,7 @@ def test_the_leader_opens_a_lock_after_its_delay(port: DirectPort) -> None:
     port.leading = True
     plugin.on_deadline()
     assert [list(command.operations) for command, _ in port.proposals] == [
-        [OpenLock("a", group.time_us)]
+        [ResumeGranting("a", group.time_us)]
     ]
     assert plugin.deadline() is None
     plugin.on_deadline()

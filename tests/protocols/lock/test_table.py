@@ -24,14 +24,14 @@ from coterie.protocols.lock.messages import (
     ForceRelease,
     Granted,
     GrantedAll,
-    GrantedLater,
+    GrantNotification,
     Graph,
     Inspect,
     ListLocks,
-    OpenLock,
     Queued,
     Release,
     Released,
+    ResumeGranting,
     Upgrade,
 )
 from coterie.protocols.lock.table import LockTable
@@ -41,10 +41,10 @@ from coterie.protocols.replica import Replica
 from coterie.protocols.restoring import restore
 from coterie.protocols.session import machine
 from coterie.protocols.session.messages import (
-    EmptySession,
+    CleanUpSession,
     EndSession,
     ExpireSession,
-    KeepAlive,
+    RenewSession,
 )
 
 from support.control_group import TTL_US, ControlGroup, code
@@ -55,13 +55,13 @@ def group() -> ControlGroup:
     return ControlGroup()
 
 
-def hints(group: ControlGroup) -> list[tuple[int, int, int]]:
+def notifications(group: ControlGroup) -> list[tuple[int, int, int]]:
     """(client, wait, token) of the notifications since this was last asked."""
-    told = []
-    for client, hint in group.replica.take_hints():
-        assert isinstance(hint, GrantedLater)
-        told.append((client, hint.wait, hint.token))
-    return told
+    reported = []
+    for client, notification in group.replica.take_notifications():
+        assert isinstance(notification, GrantNotification)
+        reported.append((client, notification.wait, notification.token))
+    return reported
 
 
 def expire(group: ControlGroup, session: int) -> None:
@@ -78,54 +78,54 @@ def assert_nothing_left(group: ControlGroup) -> None:
 
 def test_exclusive_waits_in_order_and_tokens_rise(group: ControlGroup) -> None:
     sessions = [group.open(client) for client in (1, 2, 3)]
-    first = group.ask(sessions[0], Acquire("a"))
-    second, third = (group.ask(session, Acquire("a")) for session in sessions[1:])
+    first = group.request(sessions[0], Acquire("a"))
+    second, third = (group.request(session, Acquire("a")) for session in sessions[1:])
     assert isinstance(second, Queued) and isinstance(third, Queued)
-    assert group.ask(sessions[0], Release("a", first.grant)) == Released()
-    ((client, wait, token),) = hints(group)
+    assert group.request(sessions[0], Release("a", first.grant)) == Released()
+    ((client, wait, token),) = notifications(group)
     assert (client, wait) == (2, second.wait) and token > first.token
-    group.ask(sessions[1], Release("a", second.wait))
-    ((client, wait, later),) = hints(group)
+    group.request(sessions[1], Release("a", second.wait))
+    ((client, wait, later),) = notifications(group)
     assert (client, wait) == (3, third.wait) and later > token
-    group.ask(sessions[2], Release("a", third.wait))
+    group.request(sessions[2], Release("a", third.wait))
     assert_nothing_left(group)
-    again = group.ask(sessions[0], Acquire("a"))
+    again = group.request(sessions[0], Acquire("a"))
     assert again.token > later, "also after the lock was free and forgotten"
 
 
 def test_a_run_of_shared_grants_has_one_token(group: ControlGroup) -> None:
     sessions = [group.open(client) for client in (1, 2, 3)]
-    one = group.ask(sessions[0], Acquire("a", shared=True))
-    two = group.ask(sessions[1], Acquire("a", shared=True))
+    one = group.request(sessions[0], Acquire("a", shared=True))
+    two = group.request(sessions[1], Acquire("a", shared=True))
     assert two.token == one.token != two.grant
-    group.ask(sessions[0], Release("a", one.grant))
-    three = group.ask(sessions[2], Acquire("a", shared=True))
+    group.request(sessions[0], Release("a", one.grant))
+    three = group.request(sessions[2], Acquire("a", shared=True))
     assert three.token == one.token, "the run had no gap"
-    group.ask(sessions[1], Release("a", two.grant))
-    group.ask(sessions[2], Release("a", three.grant))
-    new = group.ask(sessions[0], Acquire("a", shared=True))
+    group.request(sessions[1], Release("a", two.grant))
+    group.request(sessions[2], Release("a", three.grant))
+    new = group.request(sessions[0], Acquire("a", shared=True))
     assert new.token == new.grant > one.token
 
 
 def test_an_upgrade_has_a_token_of_its_own(group: ControlGroup) -> None:
     """Others may have shared the one before, and may write by it still."""
     session = group.open(1)
-    shared = group.ask(session, Acquire("a", shared=True))
-    upgraded = group.ask(session, Upgrade("a", shared.grant))
+    shared = group.request(session, Acquire("a", shared=True))
+    upgraded = group.request(session, Upgrade("a", shared.grant))
     assert isinstance(upgraded, Converted) and upgraded.token > shared.token
-    again = group.ask(session, Upgrade("a", shared.grant))
+    again = group.request(session, Upgrade("a", shared.grant))
     assert again.token == upgraded.token, "the table knows what was told"
 
 
 def test_an_upgrade_reported_to_two_callers_stays_when_one_gives_up(group: ControlGroup) -> None:
     session, other = group.open(1), group.open(2)
-    transaction = group.ask(session, BeginTransaction()).transaction
-    group.ask(session, Acquire("x", shared=True, owner=transaction))
-    upgraded = group.ask(session, Acquire("x", owner=transaction))
+    transaction = group.request(session, BeginTransaction()).transaction
+    group.request(session, Acquire("x", shared=True, owner=transaction))
+    upgraded = group.request(session, Acquire("x", owner=transaction))
     sequence = group.sequences[session]
-    assert group.ask(session, Acquire("x", owner=transaction)).token == upgraded.token
-    group.ask(session, Cancel(sequence))
-    assert type(group.ask(other, Acquire("x", shared=True))) is Queued
+    assert group.request(session, Acquire("x", owner=transaction)).token == upgraded.token
+    group.request(session, Cancel(sequence))
+    assert type(group.request(other, Acquire("x", shared=True))) is Queued
 
 
 @pytest.mark.parametrize("forced", ["a", "b", "c"])
@@ -133,98 +133,102 @@ def test_cancelling_acquire_all_releases_the_rest_after_a_forced_release(
     group: ControlGroup, forced: str
 ) -> None:
     session, other = group.open(1), group.open(2)
-    held = group.ask(other, Acquire("a"))
-    transaction = group.ask(session, BeginTransaction()).transaction
-    waiting = group.ask(session, AcquireAll(("a", "b", "c"), owner=transaction))
+    held = group.request(other, Acquire("a"))
+    transaction = group.request(session, BeginTransaction()).transaction
+    waiting = group.request(session, AcquireAll(("a", "b", "c"), owner=transaction))
     sequence = group.sequences[session]
-    group.ask(other, Release("a", held.grant))
-    group.ask(other, ForceRelease(forced))
-    news = group.locks.news(group.replica.moment, session, waiting.wait)
-    assert type(news) is GrantedAll and len(news.tokens) == 2, "its client sees that one is missing"
-    group.ask(session, Cancel(sequence))
+    group.request(other, Release("a", held.grant))
+    group.request(other, ForceRelease(forced))
+    wait_states = group.locks.wait_state(group.replica.moment, session, waiting.wait)
+    assert type(wait_states) is GrantedAll and len(wait_states.tokens) == 2, (
+        "its client sees that one is missing"
+    )
+    group.request(session, Cancel(sequence))
     assert not group.locks.index.holders
 
 
 def test_the_status_of_a_watched_grant_ignores_the_others_of_its_batch(group: ControlGroup) -> None:
     """The first of several has the number by which all of them were asked for."""
     session, other = group.open(1), group.open(2)
-    transaction = group.ask(session, BeginTransaction()).transaction
-    granted = group.ask(session, AcquireAll(("a", "b"), owner=transaction))
+    transaction = group.request(session, BeginTransaction()).transaction
+    granted = group.request(session, AcquireAll(("a", "b"), owner=transaction))
     moment = group.replica.moment
-    assert group.locks.news(moment, session, -granted.grant) is not None
-    group.ask(other, ForceRelease("a"))
-    assert group.locks.news(moment, session, -granted.grant) is None
-    assert group.locks.news(moment, session, -granted.grant - 1) is not None
+    assert group.locks.wait_state(moment, session, -granted.grant) is not None
+    group.request(other, ForceRelease("a"))
+    assert group.locks.wait_state(moment, session, -granted.grant) is None
+    assert group.locks.wait_state(moment, session, -granted.grant - 1) is not None
 
 
 def test_a_transaction_learns_what_was_taken_from_it(group: ControlGroup) -> None:
     session, other = group.open(1), group.open(2)
-    transaction = group.ask(session, BeginTransaction()).transaction
+    transaction = group.request(session, BeginTransaction()).transaction
     for name in "xy":
-        group.ask(session, Acquire(name, owner=transaction))
-    group.ask(other, ForceRelease("x"))
+        group.request(session, Acquire(name, owner=transaction))
+    group.request(other, ForceRelease("x"))
     twin = LockTable()
     twin.attach(group.replica)
     for chunk in group.locks.snapshot():
         twin.restore(chunk)
     twin.restored()
     assert list(twin.snapshot()) == list(group.locks.snapshot())
-    assert group.ask(session, Commit(transaction)) == Ended("x")
+    assert group.request(session, Commit(transaction)) == Ended("x")
     assert not group.locks.index.holders
 
 
 def test_nobody_barges_and_no_writer_starves(group: ControlGroup) -> None:
     sessions = [group.open(client) for client in (1, 2, 3, 4)]
-    reader = group.ask(sessions[0], Acquire("a", shared=True))
-    writer = group.ask(sessions[1], Acquire("a"))
-    late = group.ask(sessions[2], Acquire("a", shared=True))
+    reader = group.request(sessions[0], Acquire("a", shared=True))
+    writer = group.request(sessions[1], Acquire("a"))
+    late = group.request(sessions[2], Acquire("a", shared=True))
     assert isinstance(late, Queued), "a reader waits behind the writer"
-    assert code(group.ask(sessions[3], Acquire("a", shared=True, wait=False))) is Code.WOULD_BLOCK
-    group.ask(sessions[0], Release("a", reader.grant))
-    assert [wait for _, wait, _ in hints(group)] == [writer.wait]
-    group.ask(sessions[1], Release("a", writer.wait))
-    assert [wait for _, wait, _ in hints(group)] == [late.wait]
+    assert (
+        code(group.request(sessions[3], Acquire("a", shared=True, wait=False))) is Code.WOULD_BLOCK
+    )
+    group.request(sessions[0], Release("a", reader.grant))
+    assert [wait for _, wait, _ in notifications(group)] == [writer.wait]
+    group.request(sessions[1], Release("a", writer.wait))
+    assert [wait for _, wait, _ in notifications(group)] == [late.wait]
 
 
 def test_a_cancelled_writer_lets_the_readers_in(group: ControlGroup) -> None:
     sessions = [group.open(client) for client in (1, 2, 3)]
-    reader = group.ask(sessions[0], Acquire("a", shared=True))
-    group.ask(sessions[1], Acquire("a"))
-    late = group.ask(sessions[2], Acquire("a", shared=True))
-    group.ask(sessions[1], Cancel(group.sequences[sessions[1]]))
-    assert hints(group) == [(3, late.wait, reader.token)], "it joins the run"
+    reader = group.request(sessions[0], Acquire("a", shared=True))
+    group.request(sessions[1], Acquire("a"))
+    late = group.request(sessions[2], Acquire("a", shared=True))
+    group.request(sessions[1], Cancel(group.sequences[sessions[1]]))
+    assert notifications(group) == [(3, late.wait, reader.token)], "it joins the run"
 
 
 def test_a_try_leaves_no_trace(group: ControlGroup) -> None:
     one, two = group.open(1), group.open(2)
-    grant = group.ask(one, Acquire("a")).grant
-    assert code(group.ask(two, Acquire("a", wait=False))) is Code.WOULD_BLOCK
+    grant = group.request(one, Acquire("a")).grant
+    assert code(group.request(two, Acquire("a", wait=False))) is Code.WOULD_BLOCK
     assert not group.locks.index.waits and not group.locks.index.claims[two]
-    group.ask(one, Release("a", grant))
+    group.request(one, Release("a", grant))
     assert_nothing_left(group)
 
 
 def test_only_the_holder_releases_and_only_once(group: ControlGroup) -> None:
     one, two = group.open(1), group.open(2)
-    grant = group.ask(one, Acquire("a")).grant
-    wait = group.ask(two, Acquire("a")).wait
+    grant = group.request(one, Acquire("a")).grant
+    wait = group.request(two, Acquire("a")).wait
     for session, name, number in ((two, "a", grant), (one, "a", wait), (one, "b", grant)):
-        assert code(group.ask(session, Release(name, number))) is Code.NOT_HELD
-    assert group.ask(one, Release("a", grant)) == Released()
-    assert code(group.ask(one, Release("a", grant))) is Code.NOT_HELD
+        assert code(group.request(session, Release(name, number))) is Code.NOT_HELD
+    assert group.request(one, Release("a", grant)) == Released()
+    assert code(group.request(one, Release("a", grant))) is Code.NOT_HELD
     assert list(group.locks.index.holders["a"]) == [wait]
 
 
 def test_releasing_a_wait_withdraws_it(group: ControlGroup) -> None:
     """Of a wait given up so late that its sequence is forgotten only the number is known."""
     one, two, three = (group.open(client) for client in (1, 2, 3))
-    grant = group.ask(one, Acquire("a")).grant
-    wait = group.ask(two, Acquire("a")).wait
-    other = group.ask(three, Acquire("a")).wait
-    assert group.ask(two, Release("a", wait)) == Released()
-    assert code(group.ask(two, Release("a", wait))) is Code.NOT_HELD
-    group.ask(one, Release("a", grant))
-    assert [told for _, told, _ in hints(group)] == [other]
+    grant = group.request(one, Acquire("a")).grant
+    wait = group.request(two, Acquire("a")).wait
+    other = group.request(three, Acquire("a")).wait
+    assert group.request(two, Release("a", wait)) == Released()
+    assert code(group.request(two, Release("a", wait))) is Code.NOT_HELD
+    group.request(one, Release("a", grant))
+    assert [reported for _, reported, _ in notifications(group)] == [other]
 
 
 def test_a_lock_needs_a_session(group: ControlGroup) -> None:
@@ -237,83 +241,85 @@ def test_the_wait_of_a_dead_session_is_never_granted(
 ) -> None:
     monkeypatch.setattr(machine, "EXPIRY_STEP", 1)
     one, two, three = (group.open(client) for client in (1, 2, 3))
-    grant = group.ask(one, Acquire("a")).grant
-    group.ask(two, Acquire("other"))
-    group.ask(two, Acquire("a"))
-    wait = group.ask(three, Acquire("a")).wait
+    grant = group.request(one, Acquire("a")).grant
+    group.request(two, Acquire("other"))
+    group.request(two, Acquire("a"))
+    wait = group.request(three, Acquire("a")).wait
     group.time_us += TTL_US // 2
     for session, client in ((one, 1), (three, 3)):
-        group.one("session", KeepAlive(), client=client, session=session)
+        group.one("session", RenewSession(), client=client, session=session)
     group.time_us += TTL_US // 2
     group.one("session", ExpireSession(two, group.sessions.sessions[two].deadline_us))
     assert group.sessions.ending == {two: True}, "its wait is still to be let go"
-    group.ask(one, Release("a", grant))
-    assert hints(group) == [] and "a" not in group.locks.index.holders
-    assert code(group.ask(one, Acquire("a", wait=False))) is Code.WOULD_BLOCK
-    group.one("session", EmptySession(two))
-    assert [told for _, told, _ in hints(group)] == [wait], "its end lets the queue move"
+    group.request(one, Release("a", grant))
+    assert notifications(group) == [] and "a" not in group.locks.index.holders
+    assert code(group.request(one, Acquire("a", wait=False))) is Code.WOULD_BLOCK
+    group.one("session", CleanUpSession(two))
+    assert [reported for _, reported, _ in notifications(group)] == [wait], (
+        "its end lets the queue move"
+    )
 
 
 def test_a_session_that_holds_and_waits_for_the_same_lock_ends(group: ControlGroup) -> None:
     one, two = group.open(1), group.open(2)
-    first = group.ask(one, Acquire("a"))
-    group.ask(one, Acquire("a"))
-    wait = group.ask(two, Acquire("a")).wait
+    first = group.request(one, Acquire("a"))
+    group.request(one, Acquire("a"))
+    wait = group.request(two, Acquire("a")).wait
     group.one("session", EndSession(one), client=1)
-    ((client, told, token),) = hints(group)
-    assert (client, told) == (2, wait) and token > first.token
+    ((client, reported, token),) = notifications(group)
+    assert (client, reported) == (2, wait) and token > first.token
     assert group.locks.index.holders["a"][wait].token == token
 
 
 def test_one_end_lets_several_locks_go_with_an_epoch_each(group: ControlGroup) -> None:
     one, two = group.open(1), group.open(2)
     for name in "abc":
-        group.ask(one, Acquire(name))
-    waits = [group.ask(two, Acquire(name)).wait for name in "abc"]
+        group.request(one, Acquire(name))
+    waits = [group.request(two, Acquire(name)).wait for name in "abc"]
     group.one("session", EndSession(one), client=1)
-    told = hints(group)
-    assert [wait for _, wait, _ in told] == waits
-    assert len({token for *_, token in told}) == 1, "one operation number, one era per lock"
+    reported = notifications(group)
+    assert [wait for _, wait, _ in reported] == waits
+    assert len({token for *_, token in reported}) == 1, "one operation number, one era per lock"
 
 
 def test_the_status_of_a_wait_follows_its_grant_and_release(group: ControlGroup) -> None:
     one, two = group.open(1), group.open(2)
-    first = group.ask(one, Acquire("a"))
-    wait = group.ask(two, Acquire("a")).wait
+    first = group.request(one, Acquire("a"))
+    wait = group.request(two, Acquire("a")).wait
     moment = group.replica.moment
-    assert group.locks.news(moment, two, wait) == Queued(wait)
-    assert group.locks.news(moment, one, wait) is None, "of its own session only"
-    group.ask(one, Release("a", first.grant))
-    assert group.locks.news(moment, two, wait) == Granted(wait, moment.number)
-    group.ask(two, Release("a", wait))
-    assert group.locks.news(moment, two, wait) is None
+    assert group.locks.wait_state(moment, two, wait) == Queued(wait)
+    assert group.locks.wait_state(moment, one, wait) is None, "of its own session only"
+    group.request(one, Release("a", first.grant))
+    assert group.locks.wait_state(moment, two, wait) == Granted(wait, moment.number)
+    group.request(two, Release("a", wait))
+    assert group.locks.wait_state(moment, two, wait) is None
 
 
 class TestLockDelay:
     def test_after_an_expiry_nobody_gets_the_lock_for_a_while(self, group: ControlGroup) -> None:
         one = group.open(1)
-        group.ask(one, Acquire("a", lock_delay_us=5_000_000))
-        group.ask(one, Acquire("b"))
+        group.request(one, Acquire("a", lock_delay_us=5_000_000))
+        group.request(one, Acquire("b"))
         two = group.open(2, ttl_us=60_000_000)
-        wait = group.ask(two, Acquire("a")).wait
+        wait = group.request(two, Acquire("a")).wait
         expire(group, one)
-        assert hints(group) == [] and "a" not in group.locks.index.holders
-        assert isinstance(group.ask(two, Acquire("b")), Granted), "no delay was asked for"
+        assert notifications(group) == [] and "a" not in group.locks.index.holders
+        assert isinstance(group.request(two, Acquire("b")), Granted), "no delay was asked for"
         deadline_us = group.time_us + 5_000_000
         assert group.locks.deferrals.until == {"a": deadline_us}
         assert group.replica.deadlines_pending()
-        group.one("lock", OpenLock("a", deadline_us))
-        assert hints(group) == [], "too early"
+        group.one("lock", ResumeGranting("a", deadline_us))
+        assert notifications(group) == [], "too early"
         group.time_us = deadline_us
-        group.one("lock", OpenLock("a", deadline_us - 1))
-        assert hints(group) == [], "of another deadline"
-        group.one("lock", OpenLock("a", deadline_us))
-        assert [told for _, told, _ in hints(group)] == [wait]
+        group.one("lock", ResumeGranting("a", deadline_us - 1))
+        assert notifications(group) == [], "of another deadline"
+        group.one("lock", ResumeGranting("a", deadline_us))
+        assert [reported for _, reported, _ in notifications(group)] == [wait]
 
     def test_the_longest_delay_of_those_that_shared_it_counts(self, group: ControlGroup) -> None:
         one, two = group.open(1), group.open(2)
-        group.ask(one, Acquire("a", shared=True, lock_delay_us=9_000_000))
-        group.ask(two, Acquire("a", shared=True, lock_delay_us=1_000_000))
+        group.request(one, Acquire("a", shared=True, lock_delay_us=9_000_000))
+        group.request(two, Acquire("a", shared=True, lock_delay_us=1_000_000))
         expire(group, one)
         deadline_us = group.time_us + 9_000_000
         group.one("session", ExpireSession(two, group.sessions.sessions[two].deadline_us))
@@ -322,21 +328,21 @@ class TestLockDelay:
 
     def test_is_kept_by_a_snapshot(self, group: ControlGroup) -> None:
         one = group.open(1)
-        group.ask(one, Acquire("a", lock_delay_us=5_000_000))
+        group.request(one, Acquire("a", lock_delay_us=5_000_000))
         expire(group, one)
         other = restored(group)
         assert other.deferrals.until == group.locks.deferrals.until
         assert other.deferrals.due(group.time_us + 5_000_000, 9) == [
-            OpenLock("a", group.time_us + 5_000_000)
+            ResumeGranting("a", group.time_us + 5_000_000)
         ]
 
     def test_a_clean_end_grants_at_once(self, group: ControlGroup) -> None:
         one, two = group.open(1), group.open(2)
-        group.ask(one, Acquire("a", lock_delay_us=5_000_000))
-        wait = group.ask(two, Acquire("a")).wait
+        group.request(one, Acquire("a", lock_delay_us=5_000_000))
+        wait = group.request(two, Acquire("a")).wait
         group.one("session", EndSession(one), client=1)
-        assert [told for _, told, _ in hints(group)] == [wait]
-        group.ask(two, Release("a", wait))
+        assert [reported for _, reported, _ in notifications(group)] == [wait]
+        group.request(two, Release("a", wait))
         assert_nothing_left(group)
 
     @pytest.mark.parametrize("superseded", [False, True])
@@ -345,30 +351,30 @@ class TestLockDelay:
     ) -> None:
         """It says so, or opens a newer one, before the cluster saw the deadline pass."""
         one, two = group.open(1), group.open(2)
-        group.ask(one, Acquire("a", lock_delay_us=5_000_000))
-        group.ask(two, Acquire("a"))
+        group.request(one, Acquire("a", lock_delay_us=5_000_000))
+        group.request(two, Acquire("a"))
         if superseded:
             group.open(1, attempt=2)
         else:
             group.one("session", EndSession(one, lost=True), client=1)
-        assert hints(group) == []
+        assert notifications(group) == []
         assert group.locks.deferrals.until == {"a": group.time_us + 5_000_000}
 
     def test_an_acquire_meanwhile_waits(self, group: ControlGroup) -> None:
         one = group.open(1)
-        group.ask(one, Acquire("a", lock_delay_us=5_000_000))
+        group.request(one, Acquire("a", lock_delay_us=5_000_000))
         expire(group, one)
         two = group.open(2)
-        assert code(group.ask(two, Acquire("a", wait=False))) is Code.WOULD_BLOCK
-        assert isinstance(group.ask(two, Acquire("a")), Queued)
+        assert code(group.request(two, Acquire("a", wait=False))) is Code.WOULD_BLOCK
+        assert isinstance(group.request(two, Acquire("a")), Queued)
 
     def test_the_delay_of_a_wait_that_expired_is_none(self, group: ControlGroup) -> None:
         one = group.open(1, ttl_us=60_000_000)
         two = group.open(2)
-        grant = group.ask(one, Acquire("a")).grant
-        group.ask(two, Acquire("a", lock_delay_us=5_000_000))
+        grant = group.request(one, Acquire("a")).grant
+        group.request(two, Acquire("a", lock_delay_us=5_000_000))
         expire(group, two)
-        group.ask(one, Release("a", grant))
+        group.request(one, Release("a", grant))
         assert_nothing_left(group)
 
 
@@ -378,19 +384,19 @@ def test_a_thousand_readers_are_let_in_by_steps(
     monkeypatch.setattr(table, "STEP", 3)
     monkeypatch.setattr(granting, "STEP", 3)
     one, two = group.open(1), group.open(2)
-    grant = group.ask(one, Acquire("a")).grant
-    waits = [group.ask(two, Acquire("a", shared=True)).wait for _ in range(7)]
-    writer = group.ask(one, Acquire("a")).wait
-    group.ask(one, Release("a", grant))
-    told = hints(group)
+    grant = group.request(one, Acquire("a")).grant
+    waits = [group.request(two, Acquire("a", shared=True)).wait for _ in range(7)]
+    writer = group.request(one, Acquire("a")).wait
+    group.request(one, Release("a", grant))
+    reported = notifications(group)
     for _ in range(2):
         ((name, deadline_us),) = group.locks.deferrals.until.items()
         (opening,) = group.locks.deferrals.due(group.time_us, 9)
-        assert opening == OpenLock(name, deadline_us)
+        assert opening == ResumeGranting(name, deadline_us)
         group.one("lock", opening)
-        told += hints(group)
-    assert [wait for _, wait, _ in told] == waits
-    assert len({token for *_, token in told}) == 1
+        reported += notifications(group)
+    assert [wait for _, wait, _ in reported] == waits
+    assert len({token for *_, token in reported}) == 1
     assert not group.locks.deferrals.until and list(group.locks.index.waits["a"]) == [writer]
 
 
@@ -401,15 +407,15 @@ def test_waiters_holders_locks_and_claims_are_bounded(
     monkeypatch.setattr(table, "HOLDERS_PER_LOCK_MAX", 2)
     monkeypatch.setattr(table, "LOCKS_MAX", 2)
     one = group.open(1)
-    group.ask(one, Acquire("a"))
-    assert [type(group.ask(one, Acquire("a"))) for _ in range(3)] == [Queued, Queued, Failure]
-    group.ask(one, Acquire("s", shared=True))
-    group.ask(one, Acquire("s", shared=True))
-    assert code(group.ask(one, Acquire("s", shared=True))) is Code.NO_ROOM
-    assert code(group.ask(one, Acquire("third"))) is Code.NO_ROOM
+    group.request(one, Acquire("a"))
+    assert [type(group.request(one, Acquire("a"))) for _ in range(3)] == [Queued, Queued, Failure]
+    group.request(one, Acquire("s", shared=True))
+    group.request(one, Acquire("s", shared=True))
+    assert code(group.request(one, Acquire("s", shared=True))) is Code.NO_ROOM
+    assert code(group.request(one, Acquire("third"))) is Code.NO_ROOM
     monkeypatch.setattr(table, "CLAIMS_PER_SESSION_MAX", 6)
-    assert isinstance(group.ask(one, Acquire("s")), Queued)
-    assert code(group.ask(one, Acquire("s"))) is Code.NO_ROOM
+    assert isinstance(group.request(one, Acquire("s")), Queued)
+    assert code(group.request(one, Acquire("s"))) is Code.NO_ROOM
 
 
 def restored(group: ControlGroup) -> LockTable:
@@ -434,10 +440,10 @@ def test_a_snapshot_keeps_the_order_of_waits_of_many_sessions(
     monkeypatch.setattr(snapshot, "ROWS_MAX", 2)
     sessions = [group.open(client) for client in (1, 2, 3)]
     for session in (0, 2, 1, 0, 1, 2, 0, 0, 0):
-        group.ask(sessions[session], Acquire("a", shared=session == 1))
+        group.request(sessions[session], Acquire("a", shared=session == 1))
     idle = group.open(4)
-    grant = group.ask(idle, Acquire("b")).grant
-    group.ask(idle, Release("b", grant))
+    grant = group.request(idle, Acquire("b")).grant
+    group.request(idle, Release("b", grant))
     locks: LockTable = group.locks
     other = restored(group)
     assert list(other.index.waits["a"].items()) == list(locks.index.waits["a"].items())
@@ -449,10 +455,10 @@ def test_a_snapshot_keeps_the_order_of_waits_of_many_sessions(
 
 def test_a_snapshot_is_of_the_moment_it_was_taken(group: ControlGroup) -> None:
     session = group.open(1)
-    group.ask(session, Acquire("a"))
+    group.request(session, Acquire("a"))
     chunks = group.locks.snapshot()
-    group.ask(session, Acquire("b"))
-    group.ask(session, Acquire("a"))
+    group.request(session, Acquire("b"))
+    group.request(session, Acquire("a"))
     other = from_chunks(group, chunks)
     assert list(other.index.holders) == ["a"] and not other.index.waits
 
@@ -460,7 +466,7 @@ def test_a_snapshot_is_of_the_moment_it_was_taken(group: ControlGroup) -> None:
 def test_a_snapshot_that_is_given_up_costs_nothing_later(group: ControlGroup) -> None:
     session = group.open(1)
     for name in "abc":
-        group.ask(session, Acquire(name))
+        group.request(session, Acquire(name))
     for steps in (0, 1):
         given_up = group.locks.snapshot()
         for _ in range(steps):
@@ -469,7 +475,7 @@ def test_a_snapshot_that_is_given_up_costs_nothing_later(group: ControlGroup) ->
     for _ in group.locks.snapshot():
         pass
     before = group.locks.index.claims[session]
-    group.ask(session, Acquire("d"))
+    group.request(session, Acquire("d"))
     assert group.locks.index.claims[session] is before, "nobody shares it, so it was not copied"
 
 
@@ -480,8 +486,8 @@ def query(group: ControlGroup, what: Any) -> Any:
 def test_inspect_lists_holders_and_waiters(group: ControlGroup) -> None:
     one, two = group.open(1, name="host:1"), group.open(2, name="host:2")
     assert query(group, Inspect("a")).locks == ()
-    first = group.ask(one, Acquire("a"))
-    wait = group.ask(two, Acquire("a", shared=True)).wait
+    first = group.request(one, Acquire("a"))
+    wait = group.request(two, Acquire("a", shared=True)).wait
     (state,) = query(group, Inspect("a")).locks
     assert (state.name, state.shared, state.token, state.omitted) == ("a", False, first.token, 0)
     assert state.holders == (("host:1", one, first.grant, False),)
@@ -492,8 +498,8 @@ def test_lists_come_in_pages_by_name(group: ControlGroup, monkeypatch: pytest.Mo
     monkeypatch.setattr(inspection, "LOCKS_MAX", 3)
     session = group.open(1)
     for number in (3, 1, 7, 5, 2, 6, 4):
-        group.ask(session, Acquire(f"a{number}"))
-    group.ask(session, Acquire("b"))
+        group.request(session, Acquire(f"a{number}"))
+    group.request(session, Acquire("b"))
     found: list[str] = []
     more, pages = True, 0
     while more:
@@ -512,7 +518,7 @@ def test_a_crowded_lock_is_reported_in_part(
     monkeypatch.setattr(inspection, "CLAIMS_MAX", 2)
     session = group.open(1)
     for _ in range(5):
-        group.ask(session, Acquire("a"))
+        group.request(session, Acquire("a"))
     (state,) = query(group, Inspect("a")).locks
     assert (len(state.holders), len(state.waiters), state.omitted) == (1, 2, 2)
 
@@ -521,12 +527,12 @@ def test_the_graph_has_holders_and_the_nearest_wait_before(
     group: ControlGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     session = group.open(1)
-    r1 = group.ask(session, Acquire("a", shared=True)).grant
-    r2 = group.ask(session, Acquire("a", shared=True)).grant
-    w1 = group.ask(session, Acquire("a")).wait
-    r3 = group.ask(session, Acquire("a", shared=True)).wait
-    r4 = group.ask(session, Acquire("a", shared=True)).wait
-    w2 = group.ask(session, Acquire("a")).wait
+    r1 = group.request(session, Acquire("a", shared=True)).grant
+    r2 = group.request(session, Acquire("a", shared=True)).grant
+    w1 = group.request(session, Acquire("a")).wait
+    r3 = group.request(session, Acquire("a", shared=True)).wait
+    r4 = group.request(session, Acquire("a", shared=True)).wait
+    w2 = group.request(session, Acquire("a")).wait
     expected = [(w1, r1), (w1, r2), (r3, w1), (r4, w1), (w2, r1), (w2, r2), (w2, r4)]
     assert query(group, Graph()).edges == tuple((one, other, "a") for one, other in expected)
     monkeypatch.setattr(inspection, "EDGES_MAX", 2)
@@ -569,7 +575,7 @@ class Model:
         self.requests: list[Request] = []
         self.alive: dict[int, int] = {}
         self.deferred: dict[str, int] = {}
-        self.told: list[tuple[int, int, int]] = []
+        self.notified: list[tuple[int, int, int]] = []
 
     def of(self, name: str) -> list[Request]:
         return [request for request in self.requests if request.name == name]
@@ -601,7 +607,9 @@ class Model:
             if holders and not (waiting[0].shared and all(other.shared for other in holders)):
                 return
             waiting[0].token = holders[0].token if holders else number
-            self.told.append((self.alive[waiting[0].session], waiting[0].number, waiting[0].token))
+            self.notified.append(
+                (self.alive[waiting[0].session], waiting[0].number, waiting[0].token)
+            )
 
     def let_go(self, session: int, limit: int, number: int, expired: bool, time_us: int) -> int:
         doomed = [request for request in self.requests if request.session == session][:limit]
@@ -631,7 +639,7 @@ class LockTableMatchesTheModel(RuleBasedStateMachine):
         self.sessions: dict[int, int] = {}
         self.ending: dict[int, bool] = {}
         self.attempts = 0
-        self.answers: dict[tuple[int, int], tuple[Operation, Any]] = {}
+        self.responses: dict[tuple[int, int], tuple[Operation, Any]] = {}
         self.highest: dict[str, int] = {}
         self.exclusive: dict[str, int] = {}
 
@@ -656,7 +664,7 @@ class LockTableMatchesTheModel(RuleBasedStateMachine):
         session = self.any_session(data)
         delay_us = 1_000_000 if delayed else 0
         operation = Acquire(name, shared, wait, lock_delay_us=delay_us)
-        result = self.ask(session, operation)
+        result = self.request(session, operation)
         number = self.group.replica.number
         request = Request(number, session, name, shared, delay_us)
         expected = self.model.acquire(request, wait)
@@ -668,7 +676,7 @@ class LockTableMatchesTheModel(RuleBasedStateMachine):
         session = self.any_session(data)
         request = data.draw(st.sampled_from(self.model.requests))
         held = request.session == session
-        result = self.ask(session, Release(request.name, request.number))
+        result = self.request(session, Release(request.name, request.number))
         assert result == Released() if held else code(result) is Code.NOT_HELD
         if held:
             self.model.remove(request, self.group.replica.number)
@@ -680,29 +688,29 @@ class LockTableMatchesTheModel(RuleBasedStateMachine):
         session = self.any_session(data)
         last = self.group.sequences.get(session, 0)
         sequence = data.draw(st.integers(1, last)) if last and not ahead else last + 1 + ahead
-        assert self.ask(session, Cancel(sequence)) == Cancelled()
-        _, answered = self.answers.get((session, sequence), (None, None))
-        number = getattr(answered, "grant", getattr(answered, "wait", None))
+        assert self.request(session, Cancel(sequence)) == Cancelled()
+        _, result = self.responses.get((session, sequence), (None, None))
+        number = getattr(result, "grant", getattr(result, "wait", None))
         for request in list(self.model.requests):
             if request.number == number:
                 self.model.remove(request, self.group.replica.number)
         tombstone = Failure(Code.CANCELLED, "the operation was cancelled")
-        self.answers[session, sequence] = (Acquire("a"), tombstone)
+        self.responses[session, sequence] = (Acquire("a"), tombstone)
         # What comes later does not take the number of a tombstone by chance.
         self.group.sequences[session] = max(self.group.sequences[session], sequence)
 
-    @precondition(lambda self: self.answers)
+    @precondition(lambda self: self.responses)
     @rule(data=st.data())
     def copy(self, data: Any) -> None:
-        session, sequence = data.draw(st.sampled_from(sorted(self.answers)))
-        operation, answer = self.answers[session, sequence]
+        session, sequence = data.draw(st.sampled_from(sorted(self.responses)))
+        operation, response = self.responses[session, sequence]
         client = self.model.alive.get(session, 1)
         before = self.group.replica.number
         result = self.group.one(
             "lock", operation, client=client, session=session, sequence=sequence
         )
         if session in self.model.alive:
-            assert result == answer
+            assert result == response
         else:
             assert code(result) is Code.SESSION_EXPIRED
         assert self.group.replica.number == before
@@ -726,7 +734,7 @@ class LockTableMatchesTheModel(RuleBasedStateMachine):
     @rule()
     def empty(self) -> None:
         session = next(iter(self.ending))
-        self.group.one("session", EmptySession(session))
+        self.group.one("session", CleanUpSession(session))
         self.let_go(session)
 
     @precondition(lambda self: self.model.deferred)
@@ -736,7 +744,7 @@ class LockTableMatchesTheModel(RuleBasedStateMachine):
         deadline_us = self.model.deferred[name]
         if not early:
             self.group.time_us = max(self.group.time_us, deadline_us)
-        self.group.one("lock", OpenLock(name, deadline_us))
+        self.group.one("lock", ResumeGranting(name, deadline_us))
         if deadline_us <= self.group.time_us:
             del self.model.deferred[name]
             self.model.settle(name, self.group.replica.number)
@@ -765,8 +773,8 @@ class LockTableMatchesTheModel(RuleBasedStateMachine):
         }
         assert locks.deferrals.until == self.model.deferred
         assert self.group.sessions.ending == self.ending
-        assert hints(self.group) == self.model.told
-        self.model.told = []
+        assert notifications(self.group) == self.model.notified
+        self.model.notified = []
 
     @invariant()
     def tokens_rise(self) -> None:
@@ -784,10 +792,10 @@ class LockTableMatchesTheModel(RuleBasedStateMachine):
             self.open(1)
         return int(data.draw(st.sampled_from(sorted(self.sessions.values()))))
 
-    def ask(self, session: int, operation: Operation) -> Any:
-        result = self.group.ask(session, operation)
+    def request(self, session: int, operation: Operation) -> Any:
+        result = self.group.request(session, operation)
         if not isinstance(operation, Cancel):
-            self.answers[session, self.group.sequences[session]] = (operation, result)
+            self.responses[session, self.group.sequences[session]] = (operation, result)
         return result
 
     def ended(self, session: int, *, expired: bool) -> None:

@@ -19,10 +19,10 @@ from coterie.protocols.lock.messages import (
     Graph,
     ListLocks,
     LockEvents,
-    LostLater,
-    OpenLock,
     Queued,
     Release,
+    ResumeGranting,
+    RevokeNotification,
     Upgrade,
     Watch,
 )
@@ -50,14 +50,14 @@ def test_every_change_is_reported_once_and_in_order(port: DirectPort) -> None:
     group = port.group
     one, two = group.open(1, name="host:1"), group.open(2)
     start = query(group, ListLocks()).revision
-    first = group.ask(one, Acquire("a", shared=True))
-    wait = group.ask(two, Acquire("a")).wait
-    group.ask(one, Upgrade("a", first.grant))
-    group.ask(one, Downgrade("a", first.grant))
-    group.ask(one, Release("a", first.grant))
+    first = group.request(one, Acquire("a", shared=True))
+    wait = group.request(two, Acquire("a")).wait
+    group.request(one, Upgrade("a", first.grant))
+    group.request(one, Downgrade("a", first.grant))
+    group.request(one, Release("a", first.grant))
     group.one("session", EndSession(two), client=2)
     group.time_us += TTL_US
-    group.ask(one, Acquire("b"))
+    group.request(one, Acquire("b"))
     group.one("session", ExpireSession(one, group.sessions.sessions[one].deadline_us))
     found = query(group, Watch("a", start))
     assert found.complete and kinds(found) == [
@@ -81,7 +81,7 @@ def test_events_come_in_pages_and_a_gap_is_reported(
     monkeypatch.setattr(inspection, "EVENTS_MAX", 3)
     group = port.group
     session = group.open(1)
-    grants = [group.ask(session, Acquire(f"a{number}")).grant for number in range(8)]
+    grants = [group.request(session, Acquire(f"a{number}")).grant for number in range(8)]
     found, after = [], 0
     while True:
         page = query(group, Watch("", after))
@@ -100,57 +100,59 @@ def test_events_come_in_pages_and_a_gap_is_reported(
     assert not query(group, Watch("", after + 1)).complete, "of a revision that never was"
 
 
-def test_a_watcher_is_answered_when_there_is_something(port: DirectPort) -> None:
+def test_a_watcher_gets_a_response_when_there_is_something(port: DirectPort) -> None:
     group, plugin = port.group, port.plugin
     session = group.open(1)
     port.request([Watch("a", group.locks.events.revision, 1_000_000)])
     port.confirm_reads()
-    assert not port.answers and plugin.deadline() == port.clock + 1
-    group.ask(session, Acquire("b"))
+    assert not port.responses and plugin.deadline() == port.clock + 1
+    group.request(session, Acquire("b"))
     port.clock = plugin.deadline()
     plugin.on_deadline()
-    assert not port.answers, "not of its prefix"
+    assert not port.responses, "not of its prefix"
     assert plugin.deadline() > port.clock, "it does not look again and again"
-    grant = group.ask(session, Acquire("a")).grant
+    grant = group.request(session, Acquire("a")).grant
     port.clock = plugin.deadline()
     assert port.clock <= 100.0 + 3 * watching.PAUSE_S
     plugin.on_deadline()
-    ((_, (found,)),) = port.answers
+    ((_, (found,)),) = port.responses
     assert kinds(found) == [("granted", "a", grant)]
-    port.answers.clear()
+    port.responses.clear()
     port.request([Watch("a", found.revision, 1_000_000)])
     port.confirm_reads()
     began = port.clock
-    while not port.answers:
+    while not port.responses:
         port.clock = plugin.deadline()
         plugin.on_deadline()
     assert port.clock == began + 1
-    assert port.answered() == [LockEvents((), found.revision, True)]
+    assert port.responded() == [LockEvents((), found.revision, True)]
     assert plugin.deadline() is None
 
 
-def test_too_many_watchers_are_answered_at_once(
+def test_too_many_watchers_are_served_at_once(
     port: DirectPort, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watching, "WATCHERS_MAX", 1)
     for _ in range(2):
         port.request([Watch("", 0, 1_000_000)])
     port.confirm_reads()
-    assert len(port.answers) == 1
+    assert len(port.responses) == 1
 
 
 def test_a_lock_is_taken_by_force_and_that_is_written_down(port: DirectPort) -> None:
     group = port.group
     one, two, three = (group.open(client, name=f"c{client}") for client in (1, 2, 3))
-    grant = group.ask(one, Acquire("a")).grant
-    wait = group.ask(two, Acquire("a")).wait
-    taken = group.ask(three, ForceRelease("a"))
+    grant = group.request(one, Acquire("a")).grant
+    wait = group.request(two, Acquire("a")).wait
+    taken = group.request(three, ForceRelease("a"))
     assert taken.holders == (("c1", one, grant),)
-    told = [hint for client, hint in group.replica.take_hints() if client == 1]
-    assert told == [LostLater(one, grant, "a")]
+    reported = [
+        notification for client, notification in group.replica.take_notifications() if client == 1
+    ]
+    assert reported == [RevokeNotification(one, grant, "a")]
     assert list(group.locks.index.holders["a"]) == [wait]
-    assert code(group.ask(one, Release("a", grant))) is Code.NOT_HELD
-    assert group.ask(three, ForceRelease("free")).holders == ()
+    assert code(group.request(one, Release("a", grant))) is Code.NOT_HELD
+    assert group.request(three, ForceRelease("free")).holders == ()
     port.plugin.flush()
     (note,) = port.notes
     assert "'a'" in note and "'c1'" in note and "'c3'" in note
@@ -161,8 +163,8 @@ def test_a_lock_is_taken_by_force_and_that_is_written_down(port: DirectPort) -> 
 def test_only_the_leader_writes_it_down(port: DirectPort) -> None:
     group = port.group
     session = group.open(1)
-    group.ask(session, Acquire("a"))
-    group.ask(session, ForceRelease("a"))
+    group.request(session, Acquire("a"))
+    group.request(session, ForceRelease("a"))
     port.leading = False
     port.plugin.flush()
     assert not port.notes and not group.locks.notes
@@ -171,11 +173,11 @@ def test_only_the_leader_writes_it_down(port: DirectPort) -> None:
 def test_the_graph_lists_its_owners(port: DirectPort) -> None:
     group = port.group
     one, two = group.open(1, name="c1"), group.open(2, name="c2")
-    owner = group.ask(one, BeginTransaction()).transaction
-    grant = group.ask(one, Acquire("a", shared=True, owner=owner)).grant
-    other = group.ask(two, Acquire("a", shared=True)).grant
-    group.ask(one, Upgrade("a", grant))
-    late = group.ask(two, Acquire("a", shared=True)).wait
+    owner = group.request(one, BeginTransaction()).transaction
+    grant = group.request(one, Acquire("a", shared=True, owner=owner)).grant
+    other = group.request(two, Acquire("a", shared=True)).grant
+    group.request(one, Upgrade("a", grant))
+    late = group.request(two, Acquire("a", shared=True)).wait
     found = query(group, Graph())
     assert found.edges == ((owner, other, "a"), (late, owner, "a"))
     assert found.owners == (
@@ -189,14 +191,14 @@ class TestLimits:
     def test_locks_per_transaction_are_bounded(self, port: DirectPort) -> None:
         group = port.group
         session = group.open(1)
-        owner = group.ask(session, BeginTransaction()).transaction
+        owner = group.request(session, BeginTransaction()).transaction
         names = tuple(f"n{number}" for number in range(999))
-        assert isinstance(group.ask(session, AcquireAll(names, owner=owner)), GrantedAll)
-        assert isinstance(group.ask(session, Acquire("a", owner=owner)), Granted)
-        result = group.ask(session, Acquire("b", owner=owner))
+        assert isinstance(group.request(session, AcquireAll(names, owner=owner)), GrantedAll)
+        assert isinstance(group.request(session, Acquire("a", owner=owner)), Granted)
+        result = group.request(session, Acquire("b", owner=owner))
         assert code(result) is Code.NO_ROOM and "1000" in result.text
-        assert code(group.ask(session, AcquireAll(("b",), owner=owner))) is Code.NO_ROOM
-        assert isinstance(group.ask(session, Acquire("b")), Granted), "of that transaction only"
+        assert code(group.request(session, AcquireAll(("b",), owner=owner))) is Code.NO_ROOM
+        assert isinstance(group.request(session, Acquire("b")), Granted), "of that transaction only"
 
     def test_claims_per_session_are_bounded(
         self, port: DirectPort, monkeypatch: pytest.MonkeyPatch
@@ -204,11 +206,11 @@ class TestLimits:
         monkeypatch.setattr(table, "CLAIMS_PER_SESSION_MAX", 3)
         group = port.group
         session = group.open(1)
-        group.ask(session, Acquire("a"))
-        assert code(group.ask(session, AcquireAll(("b", "c", "d")))) is Code.NO_ROOM
+        group.request(session, Acquire("a"))
+        assert code(group.request(session, AcquireAll(("b", "c", "d")))) is Code.NO_ROOM
         for _ in range(2):
-            group.ask(session, BeginTransaction())
-        assert code(group.ask(session, BeginTransaction())) is Code.NO_ROOM
+            group.request(session, BeginTransaction())
+        assert code(group.request(session, BeginTransaction())) is Code.NO_ROOM
 
     def test_waiters_per_lock_are_bounded(
         self, port: DirectPort, monkeypatch: pytest.MonkeyPatch
@@ -216,10 +218,10 @@ class TestLimits:
         monkeypatch.setattr(table, "WAITS_PER_LOCK_MAX", 1)
         group = port.group
         session = group.open(1)
-        group.ask(session, Acquire("a"))
-        assert isinstance(group.ask(session, AcquireAll(("a", "b"))), Queued)
-        assert code(group.ask(session, AcquireAll(("b", "c")))) is Code.NO_ROOM
-        assert code(group.ask(session, Acquire("a"))) is Code.NO_ROOM
+        group.request(session, Acquire("a"))
+        assert isinstance(group.request(session, AcquireAll(("a", "b"))), Queued)
+        assert code(group.request(session, AcquireAll(("b", "c")))) is Code.NO_ROOM
+        assert code(group.request(session, Acquire("a"))) is Code.NO_ROOM
 
     def test_grants_per_command_are_bounded(
         self, port: DirectPort, monkeypatch: pytest.MonkeyPatch
@@ -229,11 +231,11 @@ class TestLimits:
             monkeypatch.setattr(module, "STEP", 3)
         group = port.group
         one, two = group.open(1), group.open(2)
-        owner = group.ask(one, BeginTransaction()).transaction
-        group.ask(one, AcquireAll(("a", "b", "c"), owner=owner))
+        owner = group.request(one, BeginTransaction()).transaction
+        group.request(one, AcquireAll(("a", "b", "c"), owner=owner))
         for _ in range(2):
             for name in "ab":
-                group.ask(two, Acquire(name, shared=True))
+                group.request(two, Acquire(name, shared=True))
         group.one("session", EndSession(one), client=1)
         assert sum(map(len, group.locks.index.holders.values())) == 3
         self.open_all(port)
@@ -246,10 +248,10 @@ class TestLimits:
             monkeypatch.setattr(module, "STEP", 3)
         group = port.group
         one, two = group.open(1), group.open(2)
-        group.ask(one, AcquireAll(("a", "c")))
+        group.request(one, AcquireAll(("a", "c")))
         for _ in range(2):
-            group.ask(two, Acquire("a", shared=True))
-        group.ask(two, AcquireAll(("c", "d", "e")))
+            group.request(two, Acquire("a", shared=True))
+        group.request(two, AcquireAll(("c", "d", "e")))
         group.one("session", EndSession(one), client=1)
         assert list(group.locks.index.holders) == ["a"]
         self.open_all(port)
@@ -259,7 +261,7 @@ class TestLimits:
         for _ in range(8):
             port.plugin.on_deadline()
             for command, _ in port.proposals:
-                assert all(type(operation) is OpenLock for operation in command.operations)
+                assert all(type(operation) is ResumeGranting for operation in command.operations)
             port.commit()
         assert not port.group.locks.deferrals.until
 
@@ -279,5 +281,5 @@ class TestLimits:
 )
 def test_invalid_operations_are_refused(port: DirectPort, operation: Any, expected: Code) -> None:
     port.request([operation], session=port.group.open(7), group=CONTROL)
-    (result,) = port.answered()
+    (result,) = port.responded()
     assert code(result) is expected and not port.proposals

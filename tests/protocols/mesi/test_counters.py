@@ -5,7 +5,7 @@ import pytest
 from coterie.protocols.mesi.home.resolve import resolve
 from coterie.protocols.mesi.machine import CacheMachine
 from coterie.protocols.mesi.messages import Expire, Increment
-from coterie.protocols.mesi.store import SAME_END, Kept
+from coterie.protocols.mesi.store import SAME_END, StoredValue
 from coterie.protocols.plugin import Moment
 from coterie.protocols.versions import unsupported
 
@@ -23,12 +23,13 @@ def test_increments_keep_the_ttl_of_an_embedded_counter():
     ]:
         machine.apply(Moment(number=time_us, time_us=time_us), operation)
         machine.check()
-        row = machine.look(("c", "k"))
+        row = machine.lookup(("c", "k"))
         assert (row.value, row.deadline_us) == expected
 
 
 @pytest.mark.parametrize(
-    ("row", "ttl_us"), [(None, 100), (Kept(1, b"1"), 100), (Kept(1, b"1", 5), SAME_END)]
+    ("row", "ttl_us"),
+    [(None, 100), (StoredValue(1, b"1"), 100), (StoredValue(1, b"1", 5), SAME_END)],
 )
 def test_increments_keep_the_ttl_of_an_external_counter(row, ttl_us):
     assert resolve(COUNT, row).ttl_us == ttl_us

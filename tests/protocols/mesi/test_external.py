@@ -12,18 +12,27 @@ from coterie.protocols.errors import NOT_REMEMBERED, STORE_FAULT, Code
 from coterie.protocols.mesi.home.external import CHECKPOINT_S
 from coterie.protocols.mesi.machine import CacheMachine
 from coterie.protocols.mesi.messages import (
-    LINEAR,
+    LINEARIZABLE,
     Delete,
     Increment,
     KeyList,
+    LineRequests,
     ListKeys,
     Read,
     Set,
     Size,
-    Wants,
     WriteBack,
 )
-from coterie.protocols.mesi.store import NEWER, Keep, Load, Loaded, Prune, RaiseFence, Save, Wipe
+from coterie.protocols.mesi.store import (
+    NEWER,
+    Load,
+    Loaded,
+    Prune,
+    RaiseFence,
+    RowToSave,
+    Save,
+    Wipe,
+)
 from coterie.protocols.mesi.timing import HOME_LEASE_S, TAKEOVER_S
 from coterie.protocols.plugin import Failure, Request, Result
 
@@ -73,7 +82,7 @@ def test_a_failed_sample_reaches_no_reader(monkeypatch: pytest.MonkeyPatch) -> N
     harness.turn_of(one)
     while not harness.ports[1].tasks:
         harness.confirm() if not harness.wire else harness.deliver()
-    harness.carry_out(unsure=True)
+    harness.execute(unsure=True)
     harness.run()
     assert len(harness.reads) == 2 and not one.cacher.flights
 
@@ -102,11 +111,11 @@ def test_a_late_task_of_a_home_that_was_replaced_does_nothing() -> None:
     assert harness.read("a") is not None
 
 
-def obey(self: MemoryStore, group: int, task: Any, carry_out: Any = MemoryStore.carry_out) -> Any:
+def obey(self: MemoryStore, group: int, task: Any, execute: Any = MemoryStore.execute) -> Any:
     """A store without a fence does what a home asks that was shut out."""
     if type(task) is not RaiseFence:
         task = msgspec.structs.replace(task, token=1 << 60)
-    return carry_out(self, group, task)
+    return execute(self, group, task)
 
 
 @pytest.mark.parametrize("fenced", [True, False])
@@ -115,16 +124,16 @@ def test_a_late_save_does_not_replace_an_expired_value(
 ) -> None:
     """The later value leaves nothing in the store to compare with (seed 3554)."""
     if not fenced:
-        monkeypatch.setattr(MemoryStore, "carry_out", obey)
+        monkeypatch.setattr(MemoryStore, "execute", obey)
     harness = CacheHarness((), external=True)
     harness.set(b"old", 1)
     harness.deliver()
     harness.commit()
-    harness.carry_out(unsure=True)
+    harness.execute(unsure=True)
     assert [type(task) for task in harness.late] == [Save]
     harness.tick(1.0)
     harness.run()  # it was saved again, and answered
-    harness.ask(Set(CACHE, "k", b"new", ttl_us=100_000), 2)
+    harness.request(Set(CACHE, "k", b"new", ttl_us=100_000), 2)
     harness.run()
     harness.tick(0.2)
     harness.land()
@@ -149,8 +158,8 @@ def test_replay_does_not_restore_expired_values() -> None:
     harness.run()
     harness.tick(CHECKPOINT_S)  # the log is told what is saved, and then not for a while
     harness.run()
-    harness.ask(Set(CACHE, "short", b"v", ttl_us=200_000), 1)
-    harness.ask(Set(CACHE, "long", b"v", ttl_us=60_000_000), 2)
+    harness.request(Set(CACHE, "short", b"v", ttl_us=200_000), 1)
+    harness.request(Set(CACHE, "long", b"v", ttl_us=60_000_000), 2)
     harness.run()
     harness.elect()
     harness.depose(1)
@@ -158,7 +167,7 @@ def test_replay_does_not_restore_expired_values() -> None:
     harness.run()
     assert harness.store is not None and len(harness.log.machine.unsaved) == 2
     names = ((CACHE, "short"), (CACHE, "long"))
-    loaded = harness.store.carry_out(GROUP, Load(LAST, names))
+    loaded = harness.store.execute(GROUP, Load(LAST, names))
     assert isinstance(loaded, Loaded)
     short, long = loaded.rows
     assert short is None and long is not None
@@ -172,7 +181,7 @@ def test_replay_does_not_restore_cleared_values() -> None:
     harness.run()
     harness.tick(CHECKPOINT_S)  # the log is told what is saved, and then not for a while
     harness.run()
-    harness.ask(Set(CACHE, "k", b"short", ttl_us=100_000), 1)
+    harness.request(Set(CACHE, "k", b"short", ttl_us=100_000), 1)
     harness.run()
     harness.tick(0.2)
     harness.clear(2)
@@ -191,7 +200,7 @@ def test_replay_does_not_restore_cleared_values() -> None:
 def stored(harness: CacheHarness, *keys: str) -> list[bytes | None]:
     """What the store has."""
     assert harness.store is not None
-    loaded = harness.store.carry_out(GROUP, Load(LAST, tuple((CACHE, key) for key in keys)))
+    loaded = harness.store.execute(GROUP, Load(LAST, tuple((CACHE, key) for key in keys)))
     assert isinstance(loaded, Loaded)
     return [None if row is None else row.value for row in loaded.rows]
 
@@ -206,7 +215,7 @@ def replaced(harness: CacheHarness) -> None:
 
 def test_a_new_home_replays_a_committed_clear_first() -> None:
     harness = CacheHarness((), external=True)
-    harness.ask(Increment(CACHE, "k", 5), 1)
+    harness.request(Increment(CACHE, "k", 5), 1)
     harness.run()
     for _ in range(2):
         harness.tick(CHECKPOINT_S)
@@ -215,7 +224,7 @@ def test_a_new_home_replays_a_committed_clear_first() -> None:
     harness.deliver()
     harness.commit()
     replaced(harness)
-    harness.ask(Increment(CACHE, "k", 1), 1, client=77)
+    harness.request(Increment(CACHE, "k", 1), 1, client=77)
     harness.run()
     assert harness.results[77, 1].value == 1
     harness.retry(2)
@@ -230,23 +239,27 @@ def test_a_failure_before_the_log_is_marked_not_remembered(
 ) -> None:
     """The first copy was done; the home after it cannot read the value, or make anything of it."""
     harness = CacheHarness((), external=True)
-    told: list[Result] = []
-    monkeypatch.setattr(harness, "answered", lambda client, sequence, result: told.append(result))
-    harness.ask(Increment(CACHE, "k", 1), 1)
+    reported: list[Result] = []
+    monkeypatch.setattr(
+        harness, "responded", lambda client, sequence, result: reported.append(result)
+    )
+    harness.request(Increment(CACHE, "k", 1), 1)
     harness.deliver()
-    harness.carry_out()
+    harness.execute()
     harness.commit()
     replaced(harness)
     harness.run()
     if value is not None:
         harness.set(value, 1, client=77)
         harness.run()
-    told.clear()
+    reported.clear()
     harness.retry(1)
     harness.deliver()
-    harness.carry_out(unsure=value is None)
+    harness.execute(unsure=value is None)
     harness.run()
-    assert told and all(type(one) is Failure and NOT_REMEMBERED in one.detail for one in told)
+    assert reported and all(
+        type(one) is Failure and NOT_REMEMBERED in one.detail for one in reported
+    )
 
 
 def test_a_refused_write_does_not_restore_an_expired_value() -> None:
@@ -255,10 +268,10 @@ def test_a_refused_write_does_not_restore_an_expired_value() -> None:
     harness.run()
     harness.tick(CHECKPOINT_S)  # the log is told what is saved, and then not for a while
     harness.run()
-    harness.ask(Set(CACHE, "k", b"old", ttl_us=100_000), 1)
+    harness.request(Set(CACHE, "k", b"old", ttl_us=100_000), 1)
     harness.run()
     harness.tick(0.2)
-    harness.ask(Delete(CACHE, "k"), 2)
+    harness.request(Delete(CACHE, "k"), 2)
     harness.run()
     assert not harness.results[99, 2].done
     assert stored(harness, "k") == [None]
@@ -306,7 +319,7 @@ def test_a_clear_restarts_after_store_data_loss(
     harness.clear(100)
     harness.deliver()
     harness.commit()
-    harness.carry_out()  # a step of it
+    harness.execute()  # a step of it
     fallen(harness, before)
     assert (99, 100) in harness.results
     assert stored(harness, "k0", "k9") == [None, None]
@@ -317,11 +330,11 @@ def test_a_counter_with_a_ttl_survives_store_data_loss() -> None:
     harness.set(b"x", 0, key="other")
     harness.run()
     before = rows_of(harness)
-    harness.ask(Set(CACHE, "k", b"5", ttl_us=60_000_000), 1)
+    harness.request(Set(CACHE, "k", b"5", ttl_us=60_000_000), 1)
     harness.run()
-    harness.ask(Increment(CACHE, "k", 1), 2)
+    harness.request(Increment(CACHE, "k", 1), 2)
     harness.deliver()
-    harness.carry_out()
+    harness.execute()
     harness.commit()
     fallen(harness, before)
     assert harness.results[99, 2].value == 6
@@ -333,14 +346,16 @@ def test_a_counter_with_a_ttl_survives_store_data_loss() -> None:
 def test_unsaved_writes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("coterie.protocols.mesi.home.external.UNSAVED_BYTES_MAX", 10_000)
     harness = CacheHarness((), external=True)
-    told: list[Result] = []
-    monkeypatch.setattr(harness, "answered", lambda client, sequence, result: told.append(result))
+    reported: list[Result] = []
+    monkeypatch.setattr(
+        harness, "responded", lambda client, sequence, result: reported.append(result)
+    )
     for number in range(100):
         harness.set(bytes(1_000), number, key=f"k{number}")
         harness.deliver()
         harness.commit()
     assert 10_000 < harness.log.machine.unsaved_bytes < 12_000
-    assert told and all(type(one) is Failure and one.code is Code.BUSY for one in told)
+    assert reported and all(type(one) is Failure and one.code is Code.BUSY for one in reported)
 
 
 def test_waiting_reads_do_not_pile_up_while_the_store_is_down(
@@ -349,31 +364,33 @@ def test_waiting_reads_do_not_pile_up_while_the_store_is_down(
     harness = CacheHarness(("7",), external=True)
     harness.elect()
     home, port = harness.home, harness.ports[harness.term]
-    told: list[Result] = []
-    monkeypatch.setattr(port, "reply", lambda request, results: told.extend(results))
+    reported: list[Result] = []
+    monkeypatch.setattr(port, "reply", lambda request, results: reported.extend(results))
     for number in range(300):
-        wants = Wants(number + 1, 100, False, ((CACHE, "k", LINEAR),))
+        line_requests = LineRequests(number + 1, 100, False, ((CACHE, "k", LINEARIZABLE),))
         request = Request("mesi", 7, 0, GROUP, 0, 0, [number], [Read(CACHE, "k")], "route")
-        home.want("7", "7", wants, (request, 0))
+        home.on_line_requests("7", "7", line_requests, (request, 0))
         harness.now += 0.02
         home.flush()
         harness.confirm()
         while port.tasks:
             port.tasks.pop(0)[1].done(UNSURE)
         harness.settle(home)
-    assert sum(len(asked.requests) for asked in home._wants.values()) < 100
-    assert {fill.failure.text for one in told for fill in one.grants.fills} == {UNSURE.text}
+    assert sum(len(requested.requests) for requested in home._line_requests.values()) < 100
+    assert {fill.failure.text for one in reported for fill in one.grants.fills} == {UNSURE.text}
 
 
 def test_a_full_store_refuses_writes_before_the_commit(monkeypatch):
     harness = CacheHarness((), external=True)
-    told = []
-    monkeypatch.setattr(harness, "answered", lambda client, sequence, result: told.append(result))
+    reported = []
+    monkeypatch.setattr(
+        harness, "responded", lambda client, sequence, result: reported.append(result)
+    )
     harness.store.refusal = FULL
     for number, value in enumerate((b"admitted", b"refused")):
         harness.set(value, number)
         harness.run()
-    assert told[0].done and told[1].code is Code.FULL
+    assert reported[0].done and reported[1].code is Code.FULL
     replaced(harness)
     harness.run()
     assert stored(harness, "k") == [b"admitted"]
@@ -382,7 +399,7 @@ def test_a_full_store_refuses_writes_before_the_commit(monkeypatch):
 def test_a_read_behind_an_unsaved_write_gets_the_cause(monkeypatch):
     harness = CacheHarness(("a",), external=True)
     fault, failures = Failure(Code.NO_STORE, "the disk of Redis is full"), []
-    monkeypatch.setattr(harness.store, "carry_out", lambda group, task: fault)
+    monkeypatch.setattr(harness.store, "execute", lambda group, task: fault)
     monkeypatch.setattr(harness.home, "fill", lambda fetch, failure: failures.append(failure))
     harness.set(b"v", 1)
     harness.run()
@@ -400,15 +417,15 @@ def pass_time(harness, seconds):
 def record_responses(harness, monkeypatch):
     responses = []
     monkeypatch.setattr(
-        harness, "answered", lambda client, number, result: responses.append(result)
+        harness, "responded", lambda client, number, result: responses.append(result)
     )
     return responses
 
 
 def record_tasks(harness, monkeypatch):
-    tasks, carry_out = [], harness.store.carry_out
+    tasks, execute = [], harness.store.execute
     monkeypatch.setattr(
-        harness.store, "carry_out", lambda group, task: tasks.append(task) or carry_out(group, task)
+        harness.store, "execute", lambda group, task: tasks.append(task) or execute(group, task)
     )
     return tasks
 
@@ -423,7 +440,7 @@ def notice_a_flush(harness):
     harness.store.flush()
     connection = harness.home.backend.durable._store
     connection.call(Load(connection.token, ()), lambda outcome: None)
-    harness.carry_out()
+    harness.execute()
     assert not harness.home.serving
 
 
@@ -452,7 +469,7 @@ def test_a_read_round_that_ends_during_a_suspension_extends_no_lease():
     harness.run()
     harness.tick(0.4)
     while harness.ports[1].tasks:
-        harness.carry_out()
+        harness.execute()
     harness.deliver()  # the renewal
     assert harness.ports[1].reads
     notice_a_flush(harness)
@@ -505,9 +522,9 @@ def test_a_failover_is_recorded_only_once_the_cluster_reaches_version_3():
 def test_a_store_that_is_ahead_of_the_log_is_refused_until_it_is_emptied(ahead, monkeypatch):
     harness = CacheHarness((), external=True)
     if ahead == "fence":
-        harness.store.carry_out(GROUP, RaiseFence(LAST))
+        harness.store.execute(GROUP, RaiseFence(LAST))
     else:
-        harness.store.carry_out(GROUP, Save(LAST, (Keep(CACHE, "k", 50, b"later"),)))
+        harness.store.execute(GROUP, Save(LAST, (RowToSave(CACHE, "k", 50, b"later"),)))
     if ahead == "unrecorded version":  # as a released node leaves it
         harness.store._highest.clear()
     responses = record_responses(harness, monkeypatch)
@@ -556,7 +573,7 @@ def test_a_finished_clear_is_replayed_while_it_waits_for_a_holder(rollback):
         harness.store.restart()
     connection = harness.home.backend.durable._store
     connection.call(Load(connection.token, ()), lambda outcome: None)
-    harness.carry_out(unsure=True)
+    harness.execute(unsure=True)
     harness.run()
     harness.cut_off = ()
     harness.now += HOME_LEASE_S
@@ -571,7 +588,7 @@ def test_a_listing_goes_on_past_steps_with_only_expired_keys(monkeypatch):
     monkeypatch.setattr("coterie.nodes.stores.memory.STEP_KEYS", 2)
     harness = CacheHarness((), external=True)
     for number in range(6):
-        harness.ask(Set(CACHE, f"k{number}", b"v", ttl_us=1000 * (number < 5)), number)
+        harness.request(Set(CACHE, f"k{number}", b"v", ttl_us=1000 * (number < 5)), number)
     harness.run()
     responses = record_responses(harness, monkeypatch)
     harness.now += 0.01
@@ -585,7 +602,7 @@ def test_expired_keys_are_pruned_and_then_the_store_is_left_alone(new_home, monk
     monkeypatch.setattr("coterie.nodes.stores.memory.STEP_KEYS", 2)
     harness = CacheHarness((), external=True)
     for number in range(6):
-        harness.ask(Set(CACHE, f"k{number}", b"v", ttl_us=5_000_000 * (number < 5)), number)
+        harness.request(Set(CACHE, f"k{number}", b"v", ttl_us=5_000_000 * (number < 5)), number)
     pass_time(harness, 1.5)
     if new_home:
         replaced(harness)
@@ -602,7 +619,7 @@ def test_readers_are_told_to_retry_after_a_store_fault(monkeypatch):
     harness = CacheHarness(("7",), external=True)
     responses = record_responses(harness, monkeypatch)
     fault = Failure(Code.NO_STORE, "Redis is loading")
-    monkeypatch.setattr(harness.store, "carry_out", lambda group, task: fault)
+    monkeypatch.setattr(harness.store, "execute", lambda group, task: fault)
     monkeypatch.setattr(harness, "ended", lambda waiter, result: responses.append(result))
     harness.read("7")
     query(harness, Size(CACHE))
@@ -614,10 +631,14 @@ def test_readers_are_told_to_retry_after_a_store_fault(monkeypatch):
 def test_a_near_cache_retries_until_its_timeout(outage_s, read, monkeypatch):
     harness = CacheHarness(("7",), external=True)
     harness.readers["7"].cacher._timeout_s = 3
-    want, fault = harness.home.want, Failure(Code.NO_STORE, "Redis is loading")
-    monkeypatch.setattr(harness.home, "want", lambda name, _, wants: want(name, 7, wants))
+    want, fault = harness.home.on_line_requests, Failure(Code.NO_STORE, "Redis is loading")
+    monkeypatch.setattr(
+        harness.home,
+        "on_line_requests",
+        lambda name, _, line_requests: want(name, 7, line_requests),
+    )
     with monkeypatch.context() as patch:
-        patch.setattr(harness.store, "carry_out", lambda group, task: fault)
+        patch.setattr(harness.store, "execute", lambda group, task: fault)
         harness.read("7")
         pass_time(harness, outage_s)
     pass_time(harness, 1)
@@ -627,11 +648,11 @@ def test_a_near_cache_retries_until_its_timeout(outage_s, read, monkeypatch):
 def test_new_writes_are_refused_while_only_reads_work(monkeypatch):
     harness = CacheHarness((), external=True)
     responses = record_responses(harness, monkeypatch)
-    fault, carry_out = Failure(Code.NO_STORE, "the slot is moving"), harness.store.carry_out
+    fault, execute = Failure(Code.NO_STORE, "the slot is moving"), harness.store.execute
     monkeypatch.setattr(
         harness.store,
-        "carry_out",
-        lambda g, task: fault if type(task) is Save else carry_out(g, task),
+        "execute",
+        lambda g, task: fault if type(task) is Save else execute(g, task),
     )
     harness.set(b"v", 1)
     pass_time(harness, 0.5)

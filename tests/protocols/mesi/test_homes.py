@@ -9,7 +9,7 @@ from coterie.protocols.mesi.cacher.cacher import SAMPLE_S
 from coterie.protocols.mesi.eviction import SAMPLE_EVERY
 from coterie.protocols.mesi.home.home import ReadRound
 from coterie.protocols.mesi.home.invalidation import UNICAST_MAX
-from coterie.protocols.mesi.messages import LINEAR, Attend, Wants
+from coterie.protocols.mesi.messages import LINEARIZABLE, LineRequests, NearRequest
 from coterie.protocols.mesi.timing import ROUND_S
 from coterie.protocols.mesi.validation import validate
 
@@ -81,7 +81,7 @@ def test_a_new_home_waits_for_earlier_leases() -> None:
     harness.set(b"2", 2)
     while (99, 2) not in harness.results:
         harness.tick(0.01, wake=False)
-        harness.run(lose="want")
+        harness.run(lose="line_requests")
     harness.read("a")
 
 
@@ -105,6 +105,8 @@ def test_sampling_is_rate_limited() -> None:
 @pytest.mark.parametrize("name", [("c", ""), ("c", "x" * 256), ("", "k"), ("c", "a\nb")])
 def test_a_near_cache_cannot_fetch_an_invalid_name(name: tuple[str, str]) -> None:
     """It would keep the name, and tell it to others."""
-    good = ("c", "k", LINEAR)
-    assert validate(Attend(Wants(1, 100, True, (good,)))) is None
-    assert validate(Attend(Wants(1, 100, True, (good, (*name, LINEAR))))) is BAD_NAME
+    good = ("c", "k", LINEARIZABLE)
+    assert validate(NearRequest(LineRequests(1, 100, True, (good,)))) is None
+    assert (
+        validate(NearRequest(LineRequests(1, 100, True, (good, (*name, LINEARIZABLE))))) is BAD_NAME
+    )

@@ -3,7 +3,7 @@
 from coterie.protocols.mesi.home.directory import Directory
 from coterie.protocols.mesi.home.invalidation import InvalidationTracker
 from coterie.protocols.mesi.home.outbox import Outbox
-from coterie.protocols.mesi.messages import Wants
+from coterie.protocols.mesi.messages import LineRequests
 from coterie.protocols.mesi.replies import Replies
 from coterie.protocols.mesi.timing import HOME_LEASE_S
 
@@ -22,7 +22,7 @@ def test_it_resends_to_a_silent_holder_until_the_lease_expires():
     tracker.start(NAME, 5, 0.0)
     outbox.flush()
     assert sent == ["a", "b"]
-    assert tracker.acknowledge("a", Wants(2, 10, acks=((*NAME, 5),))) == []
+    assert tracker.acknowledge("a", LineRequests(2, 10, acks=((*NAME, 5),))) == []
 
     while not tracker.on_deadline(now := tracker.deadline()):
         outbox.flush()

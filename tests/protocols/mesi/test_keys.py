@@ -27,9 +27,9 @@ class Queries:
     def __init__(self, **backend):
         self.harness = harness = CacheHarness(("1", "2"), **backend)
         self.responses = []
-        answered = harness.answered
-        harness.answered = lambda client, *response: (
-            self.responses.append(response) if client == READER else answered(client, *response)
+        responded = harness.responded
+        harness.responded = lambda client, *response: (
+            self.responses.append(response) if client == READER else responded(client, *response)
         )
 
     def send(self, query, sequence=1):
@@ -53,7 +53,7 @@ def home(request):
 def test_a_ttl_counts_down_and_grants_no_line(home):
     home.send(GetTtl(CACHE, "k"))
     assert home.result() == Ttl(0, -1)
-    home.harness.ask(Set(CACHE, "k", b"v", 10 * SECOND), 1)
+    home.harness.request(Set(CACHE, "k", b"v", 10 * SECOND), 1)
     home.harness.run()
     home.harness.now += 4
     home.send(GetTtl(CACHE, "k"))
@@ -75,7 +75,7 @@ def block_key(harness):
     harness.read("1")
     harness.run()
     harness.cut_off = ("1",)
-    harness.ask(Set(CACHE, "k", b"v", 10 * SECOND), 1)
+    harness.request(Set(CACHE, "k", b"v", 10 * SECOND), 1)
     harness.run()
 
 
@@ -111,7 +111,7 @@ def test_a_ttl_read_is_retried_while_the_store_fails():
     home = Queries(external=True)
     home.send(GetTtl(CACHE, "k"))
     home.harness.confirm()
-    home.harness.carry_out(unsure=True)
+    home.harness.execute(unsure=True)
     failure = home.result()
     assert (failure.code, failure.detail) == (Code.BUSY, (STORE_FAULT,))
 
@@ -128,7 +128,7 @@ def test_a_listing_passes_expired_keys_one_step_per_turn(volatile, monkeypatch):
     harness = home.harness
     harness.log.machine._moment = harness.log.moment
     for number in range(8):
-        harness.ask(Set(CACHE, f"k{number}", b"", 1000 * (number not in (4, 7))), number)
+        harness.request(Set(CACHE, f"k{number}", b"", 1000 * (number not in (4, 7))), number)
     harness.run()
     harness.now += 0.01
     harness.log.moment.time_us += 10_000

@@ -2,7 +2,7 @@
 
 import pytest
 
-from coterie.protocols.mesi.messages import Configure, Grants, Set
+from coterie.protocols.mesi.messages import Configure, LineGrants, Set
 
 from support.cache_harness import CACHE, GROUP, CacheHarness
 
@@ -15,7 +15,7 @@ def harness(request):
     harness.log.machine.apply(harness.log.moment, Configure("pages", False, 0, 1))
     for sequence in range(100, 150):
         harness.first_terms[99, sequence] = harness.term
-        harness.ask(Set("pages", "p", b"x"), sequence)
+        harness.request(Set("pages", "p", b"x"), sequence)
     harness.run()
     assert harness.home.backend.volatile.offset == 50
     return harness
@@ -49,7 +49,7 @@ def test_a_writer_keeps_no_line_below_a_floor_that_it_acknowledges(harness):
     """Homes of release 0.1 add the volatile offset to the floors of durable caches."""
     harness.read("1")
     harness.run()
-    harness.readers["1"].cacher.granted(GROUP, Grants(1, 1, owed=((*NAME, 1_000),)))
+    harness.readers["1"].cacher.granted(GROUP, LineGrants(1, 1, owed=((*NAME, 1_000),)))
     write_then_acknowledge_late(harness)
     assert harness.read("1") is None
 

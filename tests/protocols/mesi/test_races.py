@@ -47,9 +47,9 @@ def overtaken() -> CacheHarness:
     harness.deliver()
     harness.confirm()  # the fill is on its way
     harness.set(b"1", 1)
-    deliver(harness, "home1", "ask")
+    deliver(harness, "home1", "request")
     deliver(harness, "a", "invalidate")
-    deliver(harness, "home1", "want")  # the acknowledgement
+    deliver(harness, "home1", "line_requests")  # the acknowledgement
     harness.commit()
     assert (99, 1) in harness.results
     return harness
@@ -78,8 +78,8 @@ def test_a_deletion_is_not_undone_by_a_fill_in_flight() -> None:
     harness.read("a")
     harness.deliver()
     harness.confirm()
-    harness.ask(Delete(CACHE, "k"), 1)
-    deliver(harness, "home1", "ask")
+    harness.request(Delete(CACHE, "k"), 1)
+    deliver(harness, "home1", "request")
     deliver(harness, "a", "invalidate")
     harness.run()
     assert harness.read("a") is None
@@ -108,8 +108,8 @@ def test_invalidating_an_uncached_line_leaves_no_state() -> None:
         reader.cacher.invalidated(message)
     after = len(reader.lru.lines), len(reader.cacher.flights), len(reader.cacher.writes)
     assert before == after == (0, 0, 0) and list(reader.cacher.lines.by_cache) == [""]
-    ((_, wants),) = reader.cacher.flush(0.0)
-    assert len(wants.acks) == 2, "it is acknowledged all the same"
+    ((_, line_requests),) = reader.cacher.flush(0.0)
+    assert len(line_requests.acks) == 2, "it is acknowledged all the same"
 
 
 def test_evicted_lines_leave_the_directory() -> None:
@@ -313,12 +313,12 @@ def test_a_writer_keeps_no_line_whose_value_was_given_less_time_meanwhile() -> N
     harness.read("7", "other")
     harness.run()
     harness.write_near("7", Set(CACHE, "k", b"v"), 1)
-    harness.ask(Touch(CACHE, "k", 1_000_000), 2)
+    harness.request(Touch(CACHE, "k", 1_000_000), 2)
     harness.run()
     for _ in range(15):
         harness.tick(0.1)
         harness.run()
-    assert harness.log.machine.look(K) is None, "it has ended"
+    assert harness.log.machine.lookup(K) is None, "it has ended"
     assert harness.read("7") is None, "nothing of it is left here"
 
 
@@ -362,8 +362,8 @@ def test_fills_without_a_session_are_not_cached_under_a_later_one(
         reader.cacher.read((CACHE, key), ((CACHE, key), "a", 0, False), harness.now)
     harness.turn_of(reader)
     harness.deliver()
-    looked = iter([ends - 0.01] * 2)
-    monkeypatch.setattr(port, "clock", lambda: next(looked, ends + 0.01))
+    response = iter([ends - 0.01] * 2)
+    monkeypatch.setattr(port, "clock", lambda: next(response, ends + 0.01))
     harness.confirm()
     harness.now = ends + 0.02
     monkeypatch.undo()
@@ -415,8 +415,8 @@ def test_readers_time_out_individually() -> None:
     cacher.flush(0.0)
     cacher.read(K, "late", 1.9)
     cacher.on_deadline(2.0)
-    told, cacher.answered = cacher.answered, []
-    assert [who for who, _ in told] == ["early"]
+    reported, cacher.completed = cacher.completed, []
+    assert [who for who, _ in reported] == ["early"]
 
 
 def test_misses_are_counted_by_their_cause() -> None:
@@ -440,7 +440,7 @@ def test_misses_are_counted_by_their_cause() -> None:
     assert missed("y") == {"coherence": 1}
     harness.now += LEASE_S
     assert missed("y") == {"lease": 1}
-    harness.ask(Set(CACHE, "y", b"2", 1_000), 2)
+    harness.request(Set(CACHE, "y", b"2", 1_000), 2)
     harness.run()
     assert missed("y") == {"coherence": 1}
     harness.now += 0.001
@@ -458,6 +458,6 @@ def test_shared_fetches_and_writes_that_waited_for_a_lease_are_counted() -> None
     while (99, 1) not in harness.results:
         harness.tick(0.01)
         harness.run()
-    told = harness.home.status()
-    assert (told["invalidated"], told["acknowledged"], told["lease_waits"]) == (2, 1, 1)
+    reported = harness.home.status()
+    assert (reported["invalidated"], reported["acknowledged"], reported["lease_waits"]) == (2, 1, 1)
     assert harness.readers["b"].cacher.status()["coalesced"] == 2

@@ -24,7 +24,7 @@ from coterie.protocols.mesi.messages import (
 from coterie.protocols.mesi.plugin import READ_TIMEOUT_S, MesiPlugin
 from coterie.protocols.mesi.replies import Replies
 from coterie.protocols.mesi.timing import ROUND_S
-from coterie.protocols.plugin import ANSWERS_BYTES, CONTROL, Failure, Query, Request, Result
+from coterie.protocols.plugin import CONTROL, RESPONSES_BYTES, Failure, Query, Request, Result
 
 from support.cache_harness import CacheHarness
 from support.fake_port import FakePort
@@ -40,44 +40,44 @@ class Port(FakePort):
 
     def __init__(self) -> None:
         self.random = random.Random(1)
-        self.answered: dict[int, Result] = {}
+        self.responded: dict[int, Result] = {}
 
     def now(self) -> float:
         return 1.0
 
     def reply(self, request: Request, results: Sequence[Result]) -> None:
-        self.answered.update(zip(request.sequences, results, strict=True))
+        self.responded.update(zip(request.sequences, results, strict=True))
 
 
 def request(*queries: Query) -> Request:
     return Request("mesi", 1, 0, CONTROL, 0, 0, list(range(len(queries))), queries)
 
 
-def check(answered: dict[int, Result]) -> None:
+def check(responded: dict[int, Result]) -> None:
     """As many as fit have their values, and the rest is asked again."""
-    results: list[Any] = [answered[number] for number in range(READS)]
+    results: list[Any] = [responded[number] for number in range(READS)]
     fit = [result for result in results if not isinstance(result, Failure)]
-    assert results[: len(fit)] == fit and len(fit) == ANSWERS_BYTES // MIB
+    assert results[: len(fit)] == fit and len(fit) == RESPONSES_BYTES // MIB
     assert {result.code for result in results[len(fit) :]} == {Code.BUSY}
 
 
 @pytest.mark.parametrize("query", [Read("c", "k"), ReadMany("c", ("k",))])
-def test_hits_of_one_frame_are_answered_as_far_as_they_fit(query: Query) -> None:
+def test_hits_of_one_frame_are_served_as_far_as_they_fit(query: Query) -> None:
     plugin, port = MesiPlugin(), Port()
     plugin.start(port)  # type: ignore[arg-type]
     lease = Lease(1, 1, 1, FOREVER)
     plugin.lru.put(("c", "k"), Line(bytes(MIB), 1, 1, SHARED, lease, FOREVER, FOREVER))
     plugin.on_request(request(*[query] * READS))
-    check(port.answered)
-    assert isinstance(port.answered[0], Entry | Entries)
+    check(port.responded)
+    assert isinstance(port.responded[0], Entry | Entries)
 
 
 def test_delayed_responses_are_bounded_per_frame() -> None:
-    replies, port, asked = Replies(), Port(), request(*[Read("c", "k")] * READS)
+    replies, port, requested = Replies(), Port(), request(*[Read("c", "k")] * READS)
     for position in range(READS):
-        replies.add(asked, position, Entry(1, bytes(MIB)))
+        replies.add(requested, position, Entry(1, bytes(MIB)))
     replies.flush(port)  # type: ignore[arg-type]
-    check(port.answered)
+    check(port.responded)
 
 
 def test_a_read_before_the_partitions_are_known_is_refused_in_time() -> None:
@@ -96,11 +96,11 @@ def test_a_read_before_the_partitions_are_known_is_refused_in_time() -> None:
     plugin.start(port)  # type: ignore[arg-type]
     plugin.on_request(request(Read("c", "k")))
     plugin.flush()
-    assert not port.answered and plugin.deadline() == port.seconds + READ_TIMEOUT_S
+    assert not port.responded and plugin.deadline() == port.seconds + READ_TIMEOUT_S
     port.seconds += READ_TIMEOUT_S
     plugin.on_deadline()
     plugin.flush()
-    [refused] = port.answered.values()
+    [refused] = port.responded.values()
     assert isinstance(refused, Failure) and refused.code is Code.BUSY
     assert plugin.deadline() is None
 
@@ -112,13 +112,13 @@ def test_timeout_scans_slow_down_with_many_fetches() -> None:
         if number % 50 == 0:
             cacher.flush(now)
             now += 0.001
-    looks, end = 0, now + 1.0
+    polls, end = 0, now + 1.0
     while now < end:
         now = max(now + 0.001, cacher.deadline() or 0.0)
         cacher.on_deadline(now)
         cacher.flush(now)
-        looks += 1
-    assert looks < 20
+        polls += 1
+    assert polls < 20
 
 
 class HomeNode(Port):
@@ -142,11 +142,11 @@ class HomeNode(Port):
     def partitions(self):
         return 1
 
-    def ask(self, *queries):
+    def request(self, *queries):
         """Return the first query's result, or None if it waits."""
-        self.answered.clear()
+        self.responded.clear()
         self.plugin.on_request(request(*queries))
-        return self.answered.get(0)
+        return self.responded.get(0)
 
 
 GET, GET_MANY = Get("c", "k", 1), GetMany("c", ("k", "absent"), (1, 1))
@@ -154,8 +154,8 @@ GET, GET_MANY = Get("c", "k", 1), GetMany("c", ("k", "absent"), (1, 1))
 
 def test_reads_at_a_home_cache_nothing_and_count_as_hits():
     node = HomeNode()
-    assert node.ask(GET) == Entry(1, b"v")
-    assert node.ask(GET_MANY) == Entries((Entry(1, b"v"), Entry(0)))
+    assert node.request(GET) == Entry(1, b"v")
+    assert node.request(GET_MANY) == Entries((Entry(1, b"v"), Entry(0)))
     status = node.plugin.status()
     assert status["homes"]["reads"] == status["cacher"]["hits"] == 3
     assert not node.plugin.lru.lines
@@ -174,14 +174,14 @@ def test_a_home_defers_a_read_that_could_be_stale(query, cause):
         "suspended": harness.home.suspend,
     }[cause]()
     harness.run()
-    assert node.ask(query) is None and node.plugin.cacher.flights
+    assert node.request(query) is None and node.plugin.cacher.flights
 
 
 @pytest.mark.parametrize("query", [GET, GET_MANY])
 def test_steady_reads_never_wait_for_a_round(query):
     node, rounds = HomeNode(), 0
     for _ in range(100):
-        assert isinstance(node.ask(query), Entry | Entries)
+        assert isinstance(node.request(query), Entry | Entries)
         rounds += len(node.harness.home.port.reads)
         node.harness.confirm()
         node.harness.now += ROUND_S / 10
@@ -191,29 +191,31 @@ def test_steady_reads_never_wait_for_a_round(query):
 @pytest.mark.parametrize("query", [GET, GET_MANY])
 def test_responses_of_a_home_are_bounded_per_frame(query):
     node = HomeNode(bytes(MIB))
-    node.ask(*[query] * READS)
-    check(node.answered)
+    node.request(*[query] * READS)
+    check(node.responded)
 
 
 def test_a_home_omits_entries_that_do_not_fit():
-    result = HomeNode(bytes(MIB)).ask(GetMany("c", ("k",) * 6, (1,) * 6))
+    result = HomeNode(bytes(MIB)).request(GetMany("c", ("k",) * 6, (1,) * 6))
     assert [entry is None for entry in result.entries] == [False] * 4 + [True] * 2
 
 
 def test_a_node_refuses_bad_reads_and_those_for_other_homes():
     node = HomeNode()
-    assert node.ask(Get("c", "k", 2)).code is Code.NOT_LEADER
-    assert node.ask(GetMany("c", ("k", "l"), (1, 2))).code is Code.NOT_LEADER
-    assert HomeNode(external=True).ask(GET).code is Code.NOT_LEADER
-    assert node.ask(GetMany("c", ("k",), ())).code is Code.MALFORMED
-    bad_name = node.ask(Read("c", ""))
-    assert node.ask(Get("c", "", 1)) == node.ask(GetMany("c", ("k", ""), (1, 1))) == bad_name
+    assert node.request(Get("c", "k", 2)).code is Code.NOT_LEADER
+    assert node.request(GetMany("c", ("k", "l"), (1, 2))).code is Code.NOT_LEADER
+    assert HomeNode(external=True).request(GET).code is Code.NOT_LEADER
+    assert node.request(GetMany("c", ("k",), ())).code is Code.MALFORMED
+    bad_name = node.request(Read("c", ""))
+    assert (
+        node.request(Get("c", "", 1)) == node.request(GetMany("c", ("k", ""), (1, 1))) == bad_name
+    )
 
 
 def test_a_write_is_proposed_in_a_turn_that_also_had_home_reads():
     node = HomeNode()
     node.plugin.flush()
     node.plugin.on_request(Request("mesi", 1, 0, 1, 0, 0, [1], [Set("c", "other", b"")]))
-    assert node.ask(GET) == Entry(1, b"v")
+    assert node.request(GET) == Entry(1, b"v")
     node.plugin.flush()
     assert node.harness.home.port.proposals

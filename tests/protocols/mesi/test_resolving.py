@@ -19,7 +19,7 @@ from coterie.protocols.mesi.messages import (
     Touch,
     Written,
 )
-from coterie.protocols.mesi.store import Kept
+from coterie.protocols.mesi.store import StoredValue
 from coterie.protocols.plugin import Failure, Moment
 
 
@@ -29,7 +29,7 @@ def drawn(source: random.Random, version: int) -> Any:
     if kind == 0:
         return Set("c", "k", value)
     if kind < 3:
-        return Add("c", "k", value, tell=kind == 1)
+        return Add("c", "k", value, return_value=kind == 1)
     if kind == 3:
         expected = source.choice((version, 0, version + 1))
         return Cas("c", "k", value, expected, any_version=source.random() < 0.3)
@@ -41,7 +41,7 @@ def drawn(source: random.Random, version: int) -> Any:
 def test_embedded_and_external_stores_give_the_same_results(seed: int) -> None:
     source = random.Random(seed)
     replicated, outside = CacheMachine(), CacheMachine()
-    row: Kept | None = None
+    row: StoredValue | None = None
     for number in range(1, 400):
         moment = Moment(number=number, time_us=number)
         operation = drawn(source, row.version if row is not None else 0)
@@ -56,6 +56,6 @@ def test_embedded_and_external_stores_give_the_same_results(seed: int) -> None:
             assert result == expected, operation
         keep = outside.unsaved.pop(("c", "k"), None)
         if keep is not None:
-            row = None if keep.value is None else Kept(keep.version, keep.value)
-        kept = replicated.look(("c", "k"))
+            row = None if keep.value is None else StoredValue(keep.version, keep.value)
+        kept = replicated.lookup(("c", "k"))
         assert (row and (row.version, row.value)) == (kept and (kept.version, kept.value))

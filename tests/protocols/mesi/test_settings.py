@@ -208,7 +208,7 @@ def test_a_late_copy_of_a_volatile_write_is_not_applied_after_a_repair():
     cluster.run(REPAIR_DELAY_S + 2)
     cluster.send(2, Set("c", "k", b"old"), old)
     cluster.run(0.1)
-    assert cluster.logs[2].machine.look(("c", "k")).value == b"new"
+    assert cluster.logs[2].machine.lookup(("c", "k")).value == b"new"
 
 
 def test_a_write_is_kept_when_a_late_declaration_races_with_the_repair():
@@ -264,7 +264,7 @@ def test_partitions_agree_despite_races_lost_messages_and_failovers(seed):
             assert decided == NO_SETTINGS
         for n, result in results.items():
             if type(result) is Written and decided.durable:
-                assert cluster.logs[sent[n][0]].machine.look((cache, "k"))
+                assert cluster.logs[sent[n][0]].machine.lookup((cache, "k"))
     for log in cluster.logs.values():
         log.machine.check()
         assert not log.machine.declarations.has_undecided()

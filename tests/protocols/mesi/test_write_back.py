@@ -51,7 +51,7 @@ def test_a_bounded_read_recalls_the_line(harness):
 def test_a_new_home_takes_the_write_back_before_earlier_requests(harness):
     harness.elect()
     harness.depose(1)
-    harness.ask(Increment(CACHE, "k"), 1)
+    harness.request(Increment(CACHE, "k"), 1)
     harness.learn("1")
     harness.learn("2")
     for seconds in (0.1, TAKEOVER_S):

@@ -4,7 +4,7 @@ import pytest
 
 from coterie.protocols.errors import Code
 from coterie.protocols.placement.machine import PlacementTable
-from coterie.protocols.placement.messages import Found
+from coterie.protocols.placement.messages import CreatePartitions
 from coterie.protocols.placement.removal import check_removal
 from coterie.protocols.placement.ring import place
 from coterie.protocols.records import Member
@@ -13,7 +13,7 @@ from coterie.protocols.records import Member
 def check(names, down, leaving, wiped=""):
     members = {name: Member(name, 1, True) for name in names}
     table = PlacementTable()
-    table.apply(None, Found(3, tuple(members.values()), place(tuple(names), 12, 3)))
+    table.apply(None, CreatePartitions(3, tuple(members.values()), place(tuple(names), 12, 3)))
     members |= {name: Member(name, 2, True) for name in wiped}
     return check_removal(table, members, [n for n in names if n not in down], list(leaving))
 

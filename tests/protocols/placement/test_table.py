@@ -12,11 +12,11 @@ from coterie.protocols.placement.messages import (
     NODES_MAX,
     AddMember,
     Changed,
-    Found,
-    HandOver,
+    CreatePartitions,
     Place,
+    RecordMembers,
     RemoveMember,
-    Report,
+    TransferLeadership,
 )
 from coterie.protocols.placement.plugin import PlacementPlugin
 from coterie.protocols.placement.reconciler import (
@@ -43,7 +43,9 @@ def add(node: str) -> AddMember:
     return AddMember(node, f"{node}:1", f"{node}:2", f"{node}:3")
 
 
-FOUND = Found(3, (member("a"), member("b"), member("c", 0)), place(("a", "b", "c"), 12, 3))
+FOUND = CreatePartitions(
+    3, (member("a"), member("b"), member("c", 0)), place(("a", "b", "c"), 12, 3)
+)
 
 
 class Table(PlacementTable):
@@ -76,7 +78,7 @@ def test_bootstrap_places_the_groups_where_their_members_are(table: Table) -> No
 
 def test_bootstrap_a_second_time_changes_nothing(table: Table) -> None:
     before = list(table.snapshot())
-    table.do(Found(1, (member("z"),), (("z",),)))
+    table.do(CreatePartitions(1, (member("z"),), (("z",),)))
     assert list(table.snapshot()) == before
 
 
@@ -89,14 +91,14 @@ def test_membership_changes_are_busy_before_the_bootstrap(operation: Any) -> Non
 def test_a_node_joins_once_it_is_reported_and_leaves_once_it_is_not(table: Table) -> None:
     assert table.do(add("d")) == Changed() == table.do(add("d"))
     assert states(table)["d"] == "joining" and "d" not in table.staying()
-    table.do(Report(0, 2, (("a", 1, True), ("d", 0, False))))
+    table.do(RecordMembers(0, 2, (("a", 1, True), ("d", 0, False))))
     assert states(table)["d"] == "joining"
-    table.do(Report(0, 3, (("a", 1, True), ("d", 4, False))))
+    table.do(RecordMembers(0, 3, (("a", 1, True), ("d", 4, False))))
     assert states(table)["d"] == "member"
     assert table.do(RemoveMember("d")) == Changed() == table.do(RemoveMember("d"))
-    table.do(Report(0, 2, (("a", 1, True),)))
+    table.do(RecordMembers(0, 2, (("a", 1, True),)))
     assert states(table)["d"] == "leaving", "an older report"
-    table.do(Report(0, 5, (("a", 1, True),)))
+    table.do(RecordMembers(0, 5, (("a", 1, True),)))
     assert "d" not in table.nodes
     assert table.do(RemoveMember("d")) == Changed()
 
@@ -109,7 +111,7 @@ def test_a_node_joins_once_it_is_reported_and_leaves_once_it_is_not(table: Table
         (AddMember("d d", "d:1", "d:2", "d:3"), Code.MALFORMED),
         (AddMember("d", "", "d:2", "d:3"), Code.MALFORMED),
         (AddMember("d", "x" * 256, "d:2", "d:3"), Code.MALFORMED),
-        (HandOver("a"), Code.MALFORMED),
+        (TransferLeadership("a"), Code.MALFORMED),
     ],
 )
 def test_invalid_membership_changes_are_refused(table: Table, operation: Any, code: Code) -> None:
@@ -141,9 +143,9 @@ def test_a_cluster_has_a_limit(table: Table) -> None:
 
 
 def test_an_older_report_never_replaces_a_newer_one(table: Table) -> None:
-    table.do(Report(1, 5, (("a", 1, True),)))
-    table.do(Report(1, 4, (("b", 1, True),)))
-    table.do(Report(99, 4, (("b", 1, True),)))
+    table.do(RecordMembers(1, 5, (("a", 1, True),)))
+    table.do(RecordMembers(1, 4, (("b", 1, True),)))
+    table.do(RecordMembers(99, 4, (("b", 1, True),)))
     assert table.groups[1].members == (("a", 1, True),) and table.groups[1].index == 5
 
 
@@ -160,7 +162,7 @@ def test_only_nodes_that_stay_are_placed(table: Table) -> None:
 def test_a_node_that_moved_is_known_by_its_new_address(table: Table) -> None:
     here = (("a", 1, True), ("b", 1, True), ("c", 1, True))
     where = tuple((f"{n}:1", f"{n}:2", f"{n}:3") for n in ("new", "b", "c"))
-    table.do(Report(0, 7, here, where))
+    table.do(RecordMembers(0, 7, here, where))
     assert table.nodes["a"].endpoints == where[0]
     again = AddMember("a", *where[0])
     assert table.do(again) == Changed()
@@ -171,7 +173,7 @@ def test_a_node_that_moved_is_known_by_its_new_address(table: Table) -> None:
 def test_a_snapshot_is_the_state(table: Table) -> None:
     table.do(add("d"))
     table.do(Place(2, ("b", "c")))
-    table.do(Report(2, 9, (("b", 1, True),)))
+    table.do(RecordMembers(2, 9, (("b", 1, True),)))
     other = PlacementTable()
     for chunk in table.snapshot():
         other.restore(chunk)

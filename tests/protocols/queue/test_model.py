@@ -24,15 +24,15 @@ from coterie.protocols.queue import queue as queue_module
 from coterie.protocols.queue.messages import (
     DONE,
     DROP_OLDEST,
-    PLACES,
+    IDS_PER_OPERATION,
     REJECT,
     STALE,
     Configure,
     Counted,
     DeleteQueue,
     Expire,
+    GetStats,
     Lease,
-    Look,
     Peek,
     Purge,
     Put,
@@ -143,7 +143,7 @@ class NaiveQueue:
                 del self.known[0]
         self.drops = STEP + len(put.rows)
         ids: list[int] = []
-        if put.whole:
+        if put.atomic:
             seen: set[str] = set()
             new: list[Row] = []
             for row in put.rows:
@@ -159,9 +159,9 @@ class NaiveQueue:
                 ids.append(found)
                 self.counts["duplicates"] += 1
                 continue
-            if not put.whole and not self.make_room(1, size(row)):
+            if not put.atomic and not self.make_room(1, size(row)):
                 break
-            message = Message(number * PLACES + place, row, time_us)
+            message = Message(number * IDS_PER_OPERATION + place, row, time_us)
             if row.dedup_id:
                 self.known.append((row.dedup_id, message.id, time_us))
                 del self.known[:-DEDUP_MAX]
@@ -185,7 +185,7 @@ class NaiveQueue:
             if not found or len(self.at("leased")) >= LEASED_MAX:
                 break
             message = found[0]
-            message.token = number * PLACES + len(given)
+            message.token = number * IDS_PER_OPERATION + len(given)
             message.holder, message.begun = (lease.client, lease.consumer), lease.begun
             self.move(message, "leased", time_us + self.settings.visibility_us)
             if lease.begun:
@@ -199,12 +199,12 @@ class NaiveQueue:
         message.deliveries += 1
         message.begun = True
 
-    def settle(self, time_us: int, said: Settlement) -> int:
-        message = self.find(said.id)
-        if message is None or not said.token or message.token != said.token:
+    def settle(self, time_us: int, settlement: Settlement) -> int:
+        message = self.find(settlement.id)
+        if message is None or not settlement.token or message.token != settlement.token:
             return STALE
-        verb = next(name for name, code in VERBS.items() if code == said.verb)
-        leased, argument_us = message.place == "leased", said.argument_us
+        verb = next(name for name, code in VERBS.items() if code == settlement.verb)
+        leased, argument_us = message.place == "leased", settlement.argument_us
         if verb in ("extend", "begin"):
             flying = [m for m in self.at("leased") if m.row.group and m is not message]
             barred = message.row.group in [m.row.group for m in flying]
@@ -344,7 +344,7 @@ class Twins(RuleBasedStateMachine):
     @precondition(lambda self: self.leases)
     @rule(data=st.data())
     def settle(self, data: st.DataObject) -> None:
-        said = [
+        settlement = [
             Settlement(
                 *data.draw(st.sampled_from(self.leases[-12:])),
                 data.draw(st.sampled_from([*VERBS.values()])),
@@ -352,9 +352,11 @@ class Twins(RuleBasedStateMachine):
             )
             for _ in range(data.draw(st.integers(1, 4)))
         ]
-        said = [dataclasses_replace(one) if one.verb == VERBS["extend"] else one for one in said]
-        outcomes = self.apply(Settle("q", tuple(said))).outcomes
-        assert outcomes == tuple(self.naive.settle(self.time_us, one) for one in said)
+        settlement = [
+            dataclasses_replace(one) if one.verb == VERBS["extend"] else one for one in settlement
+        ]
+        outcomes = self.apply(Settle("q", tuple(settlement))).outcomes
+        assert outcomes == tuple(self.naive.settle(self.time_us, one) for one in settlement)
 
     @rule(ticks=st.sampled_from([1, 40, 70, 140, 200, 330]))
     def pass_time(self, ticks: int) -> None:
@@ -448,7 +450,7 @@ class Twins(RuleBasedStateMachine):
         self.two.table.check()
         assert list(self.one.table.snapshot()) == list(self.two.table.snapshot())
         assert self.one.table.size() == self.two.table.size()
-        (found,) = self.one.query(Look("q", exact=True)).queues
+        (found,) = self.one.query(GetStats("q", exact=True)).queues
         naive = self.naive
         for place in ("ready", "delayed", "leased", "dead"):
             assert getattr(found, place) == len(naive.at(place)), place
@@ -460,9 +462,9 @@ class Twins(RuleBasedStateMachine):
         assert found.oldest_us == self.time_us - oldest[1]
 
 
-def dataclasses_replace(said: Settlement) -> Settlement:
+def dataclasses_replace(settlement: Settlement) -> Settlement:
     """An extension is for some time."""
-    return Settlement(said.id, said.token, said.verb, SECOND)
+    return Settlement(settlement.id, settlement.token, settlement.verb, SECOND)
 
 
 def test_the_queue_matches_a_naive_model(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,21 +18,19 @@ from coterie.protocols.queue.messages import (
     EXTEND,
     NACK,
     ROOM,
-    Attend,
-    Attended,
-    Attending,
-    Await,
-    Awaited,
-    Came,
+    ConditionMet,
+    ConditionStatus,
     Configure,
+    ConsumerCredit,
+    CreditUpdated,
     Declare,
     Declared,
     DeleteQueue,
     Delivered,
     Delivery,
     Expire,
+    GetStats,
     Lease,
-    Look,
     Peek,
     Peeked,
     Purge,
@@ -44,6 +42,8 @@ from coterie.protocols.queue.messages import (
     Settle,
     Settled,
     Settlement,
+    UpdateCredit,
+    WatchCondition,
 )
 from coterie.protocols.queue.plugin import QueuePlugin
 from coterie.protocols.queue.table import QueueTable
@@ -67,11 +67,11 @@ class Harness:
     def elect(self) -> None:
         self.plugin.on_leader(1, "node1", 7)
 
-    def ask(self, *operations: Message, client: int = 7) -> list[Any]:
+    def request(self, *operations: Message, client: int = 7) -> list[Any]:
         """In a turn of its own; the answers of it."""
         self.send(*operations, client=client)
         self.turn()
-        return self.port.answered()
+        return self.port.responded()
 
     def send(self, *operations: Message, client: int = 7) -> None:
         self.port.request(operations, client=client, first=self.sequence + 1)
@@ -107,14 +107,18 @@ class Harness:
         assert isinstance(table, QueueTable)
         return table
 
-    def told(self) -> list[tuple[int, int, list[bytes]]]:
+    def notified(self) -> list[tuple[int, int, list[bytes]]]:
         """(client, consumer, bodies) of the deliveries since this was last asked."""
-        told = [(client, hint) for client, hint in self.hints() if isinstance(hint, Delivered)]
-        return [(client, h.consumer, [d.body for d in h.deliveries]) for client, h in told]
+        last_sent = [
+            (client, notification)
+            for client, notification in self.notifications()
+            if isinstance(notification, Delivered)
+        ]
+        return [(client, h.consumer, [d.body for d in h.deliveries]) for client, h in last_sent]
 
-    def hints(self) -> list[tuple[int, Any]]:
-        told, self.port.told = self.port.told, []
-        return list(told)
+    def notifications(self) -> list[tuple[int, Any]]:
+        reported, self.port.notified = self.port.notified, []
+        return list(reported)
 
     def kinds(self, entry: int = -1) -> list[str]:
         """What an entry of the log did."""
@@ -127,7 +131,7 @@ class Harness:
 @pytest.fixture
 def env() -> Harness:
     env = Harness()
-    assert env.ask(Declare("q", QueueSettings())) == [Declared(QueueSettings(), created=True)]
+    assert env.request(Declare("q", QueueSettings())) == [Declared(QueueSettings(), created=True)]
     env.rest()
     return env
 
@@ -136,19 +140,19 @@ def put(*bodies: bytes, name: str = "q", **row: Any) -> Put:
     return Put(name, tuple(Row(body, **row) for body in bodies))
 
 
-def attend(
-    consumer: int = 1, *, known: int = 0, credit: int = 1, hungry: int = 1, begun: bool = True,
-    again: bool = False, queue: str = "q",
-) -> Attend:  # fmt: skip
-    return Attend((Attending(queue, consumer, known, credit, hungry, begun, again),))
+def update_credit(
+    consumer: int = 1, *, known: int = 0, credit: int = 1, waiting: int = 1, begun: bool = True,
+    resend: bool = False, queue: str = "q",
+) -> UpdateCredit:  # fmt: skip
+    return UpdateCredit((ConsumerCredit(queue, consumer, known, credit, waiting, begun, resend),))
 
 
 def come(env: Harness, consumer: int = 1, *, client: int = 7, **of: Any) -> int:
     """A consumer attends; what it was told of."""
-    (attended,) = env.ask(attend(consumer, **of), client=client)
-    assert isinstance(attended, Attended), attended
+    (credit_updated,) = env.request(update_credit(consumer, **of), client=client)
+    assert isinstance(credit_updated, CreditUpdated), credit_updated
     env.rest()
-    return attended.told[0]
+    return credit_updated.last_sent[0]
 
 
 # What is refused
@@ -189,7 +193,7 @@ def test_invalid_operations_are_refused_without_an_entry(
     env: Harness, operation: Message, expected: Code
 ) -> None:
     before = len(env.group.log)
-    assert code(env.ask(operation)[0]) is expected
+    assert code(env.request(operation)[0]) is expected
     assert len(env.group.log) == before, "it costs no entry"
 
 
@@ -198,45 +202,47 @@ def test_invalid_operations_are_refused_without_an_entry(
     [
         (Peek(".", 1), Code.BAD_NAME),
         (Peek("q", -1), Code.MALFORMED),
-        (Await("q", 3), Code.MALFORMED),
-        (Await("q", ROOM, 0), Code.MALFORMED),
-        (Look("x" * 256), Code.BAD_NAME),
-        (attend(-1), Code.MALFORMED),
-        (attend(credit=-1), Code.MALFORMED),
-        (Attend((Attending("q", 1, 0, 1, 1, True),) * 1_001), Code.MALFORMED),
+        (WatchCondition("q", 3), Code.MALFORMED),
+        (WatchCondition("q", ROOM, 0), Code.MALFORMED),
+        (GetStats("x" * 256), Code.BAD_NAME),
+        (update_credit(-1), Code.MALFORMED),
+        (update_credit(credit=-1), Code.MALFORMED),
+        (UpdateCredit((ConsumerCredit("q", 1, 0, 1, 1, True),) * 1_001), Code.MALFORMED),
     ],
 )
 def test_invalid_queries_are_refused(env: Harness, query: Message, expected: Code) -> None:
-    assert code(env.ask(query)[0]) is expected
-    assert code(env.ask(query)[0]) is expected, "also when all is settled"
+    assert code(env.request(query)[0]) is expected
+    assert code(env.request(query)[0]) is expected, "also when all is settled"
 
 
 def test_an_invalid_operation_does_not_fail_its_batch(env: Harness) -> None:
-    stored, refused, settled = env.ask(put(b"a"), Put("q", ()), Settle("q", (Settlement(1, 1, 0),)))
+    stored, refused, settled = env.request(
+        put(b"a"), Put("q", ()), Settle("q", (Settlement(1, 1, 0),))
+    )
     assert len(stored.ids) == 1 and code(refused) is Code.MALFORMED
     assert isinstance(settled, Settled)
 
 
-def test_small_questions_with_large_answers_are_answered_in_parts(env: Harness) -> None:
+def test_small_questions_with_large_responses_are_served_in_parts(env: Harness) -> None:
     """A node would have to hold the answers to a whole frame at once."""
-    env.ask(put(b"x" * (1 << 20)))
+    env.request(put(b"x" * (1 << 20)))
     env.rest()
-    answers = env.ask(*[Peek("q")] * 9)
-    assert [type(answer) for answer in answers] == [Peeked] * 4 + [Failure] * 5
-    assert {code(answer) for answer in answers[4:]} == {Code.BUSY}
+    responses = env.request(*[Peek("q")] * 9)
+    assert [type(response) for response in responses] == [Peeked] * 4 + [Failure] * 5
+    assert {code(response) for response in responses[4:]} == {Code.BUSY}
 
 
 def test_queues_do_not_live_in_the_control_group(env: Harness) -> None:
     env.port.request([put(b"a")], group=CONTROL)
-    assert code(env.port.answered()[0]) is Code.MALFORMED
+    assert code(env.port.responded()[0]) is Code.MALFORMED
 
 
 def test_a_follower_returns_not_leader(env: Harness) -> None:
     env.plugin.on_leader(1, "node2", 8)
-    env.send(attend())
+    env.send(update_credit())
     assert len(env.port.reads) == 1, "raft refuses the read"
     env.port.confirm_reads()
-    assert code(env.port.answered()[0]) is Code.NOT_LEADER
+    assert code(env.port.responded()[0]) is Code.NOT_LEADER
 
 
 # Handing out
@@ -244,15 +250,15 @@ def test_a_follower_returns_not_leader(env: Harness) -> None:
 
 def test_a_put_and_its_lease_share_an_entry(env: Harness) -> None:
     come(env)
-    assert len(env.ask(put(b"a"))[0].ids) == 1
+    assert len(env.request(put(b"a"))[0].ids) == 1
     assert env.kinds() == ["Put", "Lease"]
-    assert env.told() == [(7, 1, [b"a"])]
+    assert env.notified() == [(7, 1, [b"a"])]
 
 
 def test_a_message_that_was_there_is_leased_when_somebody_comes(env: Harness) -> None:
-    env.ask(put(b"a", b"b"))
+    env.request(put(b"a", b"b"))
     come(env, credit=5)
-    assert env.told() == [(7, 1, [b"a", b"b"])]
+    assert env.notified() == [(7, 1, [b"a", b"b"])]
     (held, _) = env.table.queues["q"].store.leased.values()
     assert (held.client, held.consumer, held.begun, held.deliveries) == (7, 1, True, 1)
 
@@ -261,59 +267,59 @@ def test_nothing_is_reported_before_it_is_applied(env: Harness) -> None:
     come(env)
     env.send(put(b"a"))
     env.turn(commit=False)
-    assert env.told() == [] and not env.port.answers
+    assert env.notified() == [] and not env.port.responses
     env.port.commit()
-    assert env.told() == [(7, 1, [b"a"])]
+    assert env.notified() == [(7, 1, [b"a"])]
 
 
 def test_nobody_is_given_more_than_its_credit(env: Harness) -> None:
-    env.ask(put(*[b"%d" % n for n in range(10)]))
+    env.request(put(*[b"%d" % n for n in range(10)]))
     come(env, credit=3)
-    assert env.told() == [(7, 1, [b"0", b"1", b"2"])]
+    assert env.notified() == [(7, 1, [b"0", b"1", b"2"])]
     env.pass_time(0.3)
     assert come(env, credit=3) > 0
-    assert env.told() == [], "it has not said that it has them"
+    assert env.notified() == [], "it has not said that it has them"
     tokens = sorted(held.token for held in env.table.queues["q"].store.leased.values())
     come(env, credit=3, known=tokens[1])
-    assert env.told() == [(7, 1, [b"3", b"4"])]
+    assert env.notified() == [(7, 1, [b"3", b"4"])]
 
 
 def test_leases_in_flight_count_against_credit(env: Harness) -> None:
-    env.ask(put(b"a", b"b", b"c"))
-    env.send(attend(credit=2, hungry=2))
+    env.request(put(b"a", b"b", b"c"))
+    env.send(update_credit(credit=2, waiting=2))
     env.turn()
-    env.send(attend(credit=2, hungry=2))
+    env.send(update_credit(credit=2, waiting=2))
     env.turn(commit=False)
-    env.send(attend(credit=2, hungry=2))
+    env.send(update_credit(credit=2, waiting=2))
     env.turn(commit=False)
     env.port.commit()
     env.rest()
-    assert env.told() == [(7, 1, [b"a", b"b"])]
+    assert env.notified() == [(7, 1, [b"a", b"b"])]
 
 
 def test_waiting_receivers_come_before_prefetch(env: Harness) -> None:
-    come(env, 1, credit=10, hungry=0, begun=False)
-    come(env, 2, client=8, credit=1, hungry=1)
-    env.ask(put(b"a"))
-    assert env.told() == [(8, 2, [b"a"])]
-    env.ask(put(b"b"))
-    assert env.told() == [(7, 1, [b"b"])]
+    come(env, 1, credit=10, waiting=0, begun=False)
+    come(env, 2, client=8, credit=1, waiting=1)
+    env.request(put(b"a"))
+    assert env.notified() == [(8, 2, [b"a"])]
+    env.request(put(b"b"))
+    assert env.notified() == [(7, 1, [b"b"])]
 
 
 def test_consumers_are_served_in_round_robin_order(env: Harness) -> None:
     for consumer in (1, 2, 3):
-        come(env, consumer, credit=10, hungry=10)
+        come(env, consumer, credit=10, waiting=10)
     served = []
     for _ in range(6):
-        env.ask(put(b"x"))
-        served += [consumer for _, consumer, _ in env.told()]
+        env.request(put(b"x"))
+        served += [consumer for _, consumer, _ in env.notified()]
     assert served == [1, 2, 3, 1, 2, 3]
-    env.ask(put(*[b"x"] * 7))
-    assert sorted(len(bodies) for _, _, bodies in env.told()) == [2, 2, 3]
+    env.request(put(*[b"x"] * 7))
+    assert sorted(len(bodies) for _, _, bodies in env.notified()) == [2, 2, 3]
 
 
 def test_all_leases_of_a_turn_are_one_command(env: Harness) -> None:
-    env.ask(Declare("p", QueueSettings()))
+    env.request(Declare("p", QueueSettings()))
     for consumer in (1, 2):
         come(env, consumer)
     come(env, 3, queue="p")
@@ -326,43 +332,43 @@ def test_all_leases_of_a_turn_are_one_command(env: Harness) -> None:
 
 
 def test_a_refused_put_leaves_no_promise_behind(env: Harness) -> None:
-    come(env, credit=2, hungry=2)
-    env.ask(put(b"late", delay_us=SECOND))
+    come(env, credit=2, waiting=2)
+    env.request(put(b"late", delay_us=SECOND))
     env.rest()
-    assert env.told() == []
-    env.ask(put(b"a", b"b"))
-    assert env.told() == [(7, 1, [b"a", b"b"])]
+    assert env.notified() == []
+    env.request(put(b"a", b"b"))
+    assert env.notified() == [(7, 1, [b"a", b"b"])]
 
 
 def test_leases_that_came_to_nothing_are_proposed_again(env: Harness) -> None:
-    env.ask(put(b"a"))
-    env.send(attend())
+    env.request(put(b"a"))
+    env.send(update_credit())
     env.turn()  # the read of the first Attend in a term
     env.turn(commit=False)
     env.port.fail(Failure(Code.BUSY))
     env.turn()
-    assert env.told() == [], "not at once: the log is full"
+    assert env.notified() == [], "not at once: the log is full"
     env.pass_time(0.11)
     env.rest()
-    assert env.told() == [(7, 1, [b"a"])]
+    assert env.notified() == [(7, 1, [b"a"])]
 
 
 def test_a_silent_consumer_is_given_nothing(env: Harness) -> None:
     come(env)
     env.pass_time(1.1)
-    env.ask(put(b"a"))
+    env.request(put(b"a"))
     env.rest()
-    assert env.told() == []
+    assert env.notified() == []
     come(env)
-    assert env.told() == [(7, 1, [b"a"])]
+    assert env.notified() == [(7, 1, [b"a"])]
 
 
 def test_zero_credit_stops_deliveries(env: Harness) -> None:
     come(env, credit=5)
     come(env, credit=0)
-    env.ask(put(b"a"))
+    env.request(put(b"a"))
     env.rest()
-    assert env.told() == []
+    assert env.notified() == []
 
 
 @pytest.mark.parametrize("last_credit", [0, 1], ids=["closed", "expired"])
@@ -371,25 +377,25 @@ def test_overtaken_credit_does_not_register_a_departed_consumer(env: Harness, la
     come(env, credit=last_credit)
     env.pass_time(1.1)
     env.rest()
-    env.port.request([attend(1)], client=7, first=delayed)
+    env.port.request([update_credit(1)], client=7, first=delayed)
     env.turn()
-    assert env.port.answered() == [Attended((0,))]
-    env.ask(put(b"a"))
+    assert env.port.responded() == [CreditUpdated((0,))]
+    env.request(put(b"a"))
     env.rest()
-    assert env.told() == []
+    assert env.notified() == []
     come(env)
-    assert env.told() == [(7, 1, [b"a"])]
+    assert env.notified() == [(7, 1, [b"a"])]
 
 
 def test_overtaken_zero_credit_does_not_unregister_a_consumer(env: Harness) -> None:
     delayed = env.sequence = env.sequence + 1
     come(env)
-    env.port.request([attend(1, credit=0)], client=7, first=delayed)
+    env.port.request([update_credit(1, credit=0)], client=7, first=delayed)
     env.turn()
-    assert env.port.answered() == [Attended((0,))]
-    env.ask(put(b"a"))
+    assert env.port.responded() == [CreditUpdated((0,))]
+    env.request(put(b"a"))
     env.rest()
-    assert env.told() == [(7, 1, [b"a"])]
+    assert env.notified() == [(7, 1, [b"a"])]
 
 
 def test_the_remembered_sequence_numbers_are_bounded(monkeypatch) -> None:
@@ -404,120 +410,120 @@ def test_the_remembered_sequence_numbers_are_bounded(monkeypatch) -> None:
 def test_an_unknown_queue_is_reported_by_minus_one(env: Harness) -> None:
     assert come(env, queue="nowhere") == -1
     come(env)
-    env.ask(DeleteQueue("q"))
+    env.request(DeleteQueue("q"))
     assert come(env) == -1
 
 
 def test_while_paused_nobody_is_served(env: Harness) -> None:
     come(env)
-    env.ask(Configure("q", paused=True))
-    env.ask(put(b"a"))
+    env.request(Configure("q", paused=True))
+    env.request(put(b"a"))
     env.rest()
-    assert env.told() == []
-    env.ask(Configure("q", paused=False))
+    assert env.notified() == []
+    env.request(Configure("q", paused=False))
     env.rest()
-    assert env.told() == [(7, 1, [b"a"])]
+    assert env.notified() == [(7, 1, [b"a"])]
 
 
 def test_consumers_are_bounded(env: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(consumers, "CONSUMERS_MAX", 2)
     come(env, 1)
     come(env, 2)
-    assert code(env.ask(attend(3))[0]) is Code.BUSY
+    assert code(env.request(update_credit(3))[0]) is Code.BUSY
 
 
 def test_large_deliveries_are_sent_in_consecutive_frames(
     env: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dispatcher, "STEP", 2)
-    env.ask(put(*[b"%d" % n for n in range(5)]))
-    come(env, credit=5, hungry=0)
-    hints = [hint for _, hint in env.hints()]
-    assert [len(hint.deliveries) for hint in hints] == [2, 2, 1]
+    env.request(put(*[b"%d" % n for n in range(5)]))
+    come(env, credit=5, waiting=0)
+    notifications = [notification for _, notification in env.notifications()]
+    assert [len(notification.deliveries) for notification in notifications] == [2, 2, 1]
     last = 0
-    for hint in hints:
-        assert hint.after == last
-        last = hint.deliveries[-1].token
+    for notification in notifications:
+        assert notification.after == last
+        last = notification.deliveries[-1].token
 
 
 def test_dispatch_per_turn_is_bounded(env: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dispatcher, "DISPATCH_MAX", 3)
-    env.ask(put(*[b"x"] * 10))
-    come(env, 1, credit=10, hungry=10)
-    assert [len(bodies) for _, _, bodies in env.told()] == [3, 3, 3, 1]
+    env.request(put(*[b"x"] * 10))
+    come(env, 1, credit=10, waiting=10)
+    assert [len(bodies) for _, _, bodies in env.notified()] == [3, 3, 3, 1]
 
 
 def test_no_more_is_proposed_than_may_be_leased(
     env: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(queue_module, "LEASED_MAX", 3)
-    env.ask(put(*[b"%d" % number for number in range(5)]))
-    come(env, credit=4, hungry=4)  # and the leader comes to rest
-    ((_, _, told),) = env.told()
-    assert told == [b"0", b"1", b"2"]
+    env.request(put(*[b"%d" % number for number in range(5)]))
+    come(env, credit=4, waiting=4)  # and the leader comes to rest
+    ((_, _, reported),) = env.notified()
+    assert reported == [b"0", b"1", b"2"]
     first = next(iter(env.table.queues["q"].store.leased.values()))
-    env.ask(Settle("q", (Settlement(first.id, first.token, ACK),)))
+    env.request(Settle("q", (Settlement(first.id, first.token, ACK),)))
     env.rest()
-    assert [bodies for _, _, bodies in env.told()] == [[b"3"]]
+    assert [bodies for _, _, bodies in env.notified()] == [[b"3"]]
 
 
 # What was lost
 
 
 def test_a_lost_notification_is_resent(env: Harness) -> None:
-    env.ask(put(b"a", b"b", b"c"))
+    env.request(put(b"a", b"b", b"c"))
     come(env, credit=2)
-    (first,) = env.hints()
+    (first,) = env.notifications()
     known = first[1].deliveries[0].token
-    told = come(env, credit=1, known=known)
-    assert told == first[1].deliveries[-1].token, "the consumer sees that it lacks one"
-    env.hints()
-    come(env, credit=1, known=known, again=True)
-    (again,) = env.hints()
-    assert again[1].after == known
-    assert [d.body for d in again[1].deliveries] == [b"b"]
+    reported = come(env, credit=1, known=known)
+    assert reported == first[1].deliveries[-1].token, "the consumer sees that it lacks one"
+    env.notifications()
+    come(env, credit=1, known=known, resend=True)
+    (resend,) = env.notifications()
+    assert resend[1].after == known
+    assert [d.body for d in resend[1].deliveries] == [b"b"]
 
 
 def test_a_departing_consumer_learns_of_lost_deliveries(env: Harness) -> None:
-    env.ask(put(b"a"))
+    env.request(put(b"a"))
     come(env)
-    (lost,) = env.hints()
+    (lost,) = env.notifications()
     token = lost[1].deliveries[0].token
     for _ in range(2):  # also when it is here no more
         assert come(env, credit=0) == token
-    assert env.told() == []
-    come(env, credit=0, again=True)
-    assert env.told() == [(7, 1, [b"a"])]
+    assert env.notified() == []
+    come(env, credit=0, resend=True)
+    assert env.notified() == [(7, 1, [b"a"])]
 
 
 def test_a_new_leader_resends_existing_leases(env: Harness) -> None:
-    env.ask(put(b"a", b"b"))
+    env.request(put(b"a", b"b"))
     come(env, credit=2)
-    tokens = [d.token for d in env.hints()[0][1].deliveries]
+    tokens = [d.token for d in env.notifications()[0][1].deliveries]
     env.elect()
     assert come(env, credit=1, known=tokens[0]) == tokens[1]
-    assert env.told() == [(7, 1, [b"b"])]
+    assert env.notified() == [(7, 1, [b"b"])]
 
 
 def test_a_new_leader_serves_consumers_after_a_confirmed_read(env: Harness) -> None:
     """Before that, leases of its predecessor may be in its log and not applied."""
     env.elect()
-    env.send(attend())
-    assert env.port.reads and not env.port.answers
+    env.send(update_credit())
+    assert env.port.reads and not env.port.responses
     env.turn()
-    assert env.port.answered()
-    env.send(attend())
-    assert env.port.answered() and not env.port.reads, "from then on at once"
+    assert env.port.responded()
+    env.send(update_credit())
+    assert env.port.responded() and not env.port.reads, "from then on at once"
 
 
 def test_the_time_left_is_reported(env: Harness) -> None:
-    env.ask(put(b"a", headers=(("h", "v"),), wall_us=123))
+    env.request(put(b"a", headers=(("h", "v"),), wall_us=123))
     come(env)
     env.pass_time(5)
-    come(env, again=True)
-    (_, hint) = env.hints()[-1]
+    come(env, resend=True)
+    (_, notification) = env.notifications()[-1]
     (held,) = env.table.queues["q"].store.leased.values()
-    assert hint.deliveries == (
+    assert notification.deliveries == (
         Delivery(held.id, held.token, 1, b"a", (("h", "v"),), 123, 25 * SECOND, True),
     )
 
@@ -526,47 +532,49 @@ def test_the_time_left_is_reported(env: Harness) -> None:
 
 
 def test_a_wait_for_room_is_notified(env: Harness) -> None:
-    env.ask(Declare("p", QueueSettings(max_length=2)))
-    env.ask(put(b"a", b"b", name="p"))
+    env.request(Declare("p", QueueSettings(max_length=2)))
+    env.request(put(b"a", b"b", name="p"))
     come(env, queue="p")
-    (_, hint) = env.hints()[0]
-    assert env.ask(Await("p", ROOM)) == [Awaited(True)]
-    assert env.ask(Await("p", ROOM, 2)) == [Awaited(False)]
-    come(env, queue="p", credit=2, known=hint.deliveries[0].token)
-    assert (7, Came("p", ROOM)) in env.hints()
-    env.ask(put(b"c", name="p"))
+    (_, notification) = env.notifications()[0]
+    assert env.request(WatchCondition("p", ROOM)) == [ConditionStatus(True)]
+    assert env.request(WatchCondition("p", ROOM, 2)) == [ConditionStatus(False)]
+    come(env, queue="p", credit=2, known=notification.deliveries[0].token)
+    assert (7, ConditionMet("p", ROOM)) in env.notifications()
+    env.request(put(b"c", name="p"))
     env.rest()
-    assert Came("p", ROOM) not in [hint for _, hint in env.hints()], "once"
+    assert ConditionMet("p", ROOM) not in [
+        notification for _, notification in env.notifications()
+    ], "once"
 
 
 def test_a_wait_for_drain_is_notified(env: Harness) -> None:
-    env.ask(put(b"a"))
+    env.request(put(b"a"))
     come(env)
-    assert env.ask(Await("q", DRAINED)) == [Awaited(False)]
+    assert env.request(WatchCondition("q", DRAINED)) == [ConditionStatus(False)]
     (held,) = env.table.queues["q"].store.leased.values()
-    env.ask(Settle("q", (Settlement(held.id, held.token, ACK),)))
+    env.request(Settle("q", (Settlement(held.id, held.token, ACK),)))
     env.rest()
-    assert (7, Came("q", DRAINED)) in env.hints()
-    assert env.ask(Await("q", DRAINED)) == [Awaited(True)]
+    assert (7, ConditionMet("q", DRAINED)) in env.notifications()
+    assert env.request(WatchCondition("q", DRAINED)) == [ConditionStatus(True)]
 
 
 def test_a_wait_is_forgotten_after_a_second(env: Harness) -> None:
-    env.ask(put(b"a"))
-    env.ask(Await("q", DRAINED))
+    env.request(put(b"a"))
+    env.request(WatchCondition("q", DRAINED))
     env.pass_time(1.1)
     env.turn()
-    env.ask(Purge("q"))
+    env.request(Purge("q"))
     env.rest()
-    assert env.hints() == []
+    assert env.notifications() == []
 
 
 # Deadlines
 
 
 def test_the_leader_proposes_what_has_passed(env: Harness) -> None:
-    env.ask(put(b"a"))
+    env.request(put(b"a"))
     come(env)
-    env.told()
+    env.notified()
     deadline = env.plugin.deadline()
     env.pass_time(29.9)
     env.rest()
@@ -577,14 +585,14 @@ def test_the_leader_proposes_what_has_passed(env: Harness) -> None:
     env.turn()
     assert env.kinds() == ["Expire"]
     come(env)
-    assert env.told() == [(7, 1, [b"a"])]
+    assert env.notified() == [(7, 1, [b"a"])]
 
 
 def test_expiries_are_proposed_one_batch_at_a_time(
     env: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(plugin, "EXPIRIES_MAX", 2)
-    env.ask(put(*[b"x"] * 3, ttl_us=SECOND))
+    env.request(put(*[b"x"] * 3, ttl_us=SECOND))
     env.pass_time(2)
     env.turn(commit=False)
     env.turn(commit=False)
@@ -599,7 +607,7 @@ def test_expiries_are_proposed_one_batch_at_a_time(
 
 
 def test_a_follower_proposes_nothing(env: Harness) -> None:
-    env.ask(put(b"x", ttl_us=SECOND))
+    env.request(put(b"x", ttl_us=SECOND))
     env.plugin.on_leader(1, "node2", 8)
     env.port.leading = False
     env.pass_time(2)
@@ -609,43 +617,43 @@ def test_a_follower_proposes_nothing(env: Harness) -> None:
 
 
 def test_messages_prefetched_by_a_silent_consumer_are_recalled(env: Harness) -> None:
-    env.ask(put(b"a", b"b", b"c"))
-    come(env, 1, credit=2, hungry=0, begun=False)
+    env.request(put(b"a", b"b", b"c"))
+    come(env, 1, credit=2, waiting=0, begun=False)
     come(env, 2, credit=1)
-    env.told()
+    env.notified()
     env.pass_time(1.1)
     come(env, 2, credit=1)
     env.pass_time(2.1)
     env.rest()
     assert env.kinds() == ["Recall"]
     come(env, 3, credit=3)
-    assert env.told() == [(7, 3, [b"a", b"b"])]
+    assert env.notified() == [(7, 3, [b"a", b"b"])]
     assert env.table.queues["q"].store.waiting == {}
 
 
 def test_a_consumer_that_returns_in_time_keeps_what_it_fetched(env: Harness) -> None:
-    env.ask(put(b"a"))
-    come(env, 1, hungry=0, begun=False)
+    env.request(put(b"a"))
+    come(env, 1, waiting=0, begun=False)
     env.pass_time(1.1)
     env.turn()
     env.pass_time(1.0)
-    come(env, 1, hungry=0, begun=False)
+    come(env, 1, waiting=0, begun=False)
     env.pass_time(0.9)
-    come(env, 1, hungry=0, begun=False)
+    come(env, 1, waiting=0, begun=False)
     env.pass_time(0.9)
     env.rest()
     assert len(env.table.queues["q"].store.leased) == 1
 
 
 def test_a_new_leader_recalls_from_absent_consumers(env: Harness) -> None:
-    env.ask(put(b"a", b"b"))
-    come(env, 1, hungry=0, begun=False)
-    come(env, 2, hungry=0, begun=False)
+    env.request(put(b"a", b"b"))
+    come(env, 1, waiting=0, begun=False)
+    come(env, 2, waiting=0, begun=False)
     env.elect()
     known = max(held.token for held in env.table.queues["q"].store.leased.values())
     for _ in range(6):
         env.pass_time(0.7)
-        come(env, 2, hungry=0, begun=False, known=known, credit=1)
+        come(env, 2, waiting=0, begun=False, known=known, credit=1)
     assert env.kinds(-2) == ["Recall"]
     assert [held.consumer for held in env.table.queues["q"].store.leased.values()] == [2, 2]
 
@@ -655,31 +663,31 @@ def test_a_new_leader_recalls_from_absent_consumers(env: Harness) -> None:
 
 def test_a_node_takes_only_so_much(env: Harness) -> None:
     env = Harness(memory_bytes=2_000)
-    env.ask(Declare("q", QueueSettings()))
-    assert len(env.ask(put(*[b"x" * 100] * 4))[0].ids) == 4
+    env.request(Declare("q", QueueSettings()))
+    assert len(env.request(put(*[b"x" * 100] * 4))[0].ids) == 4
     env.send(put(*[b"x" * 100] * 3))
     env.send(put(*[b"x" * 100] * 3))
     env.turn()
-    (_, (second,)), (_, (first,)) = env.port.answers
-    env.port.answers = []
+    (_, (second,)), (_, (first,)) = env.port.responses
+    env.port.responses = []
     assert len(first.ids) == 3
     assert code(second) is Code.FULL, "what is proposed counts"
     assert second.detail == (NOT_REMEMBERED,), "a copy of it may have been put"
-    assert env.ask(Await("q", ROOM)) == [Awaited(True)]
-    assert len(env.ask(put(b"x"))[0].ids) == 1
+    assert env.request(WatchCondition("q", ROOM)) == [ConditionStatus(True)]
+    assert len(env.request(put(b"x"))[0].ids) == 1
 
 
 def test_room_in_memory_ends_a_wait_for_room() -> None:
     env = Harness(memory_bytes=1_000)
-    env.ask(Declare("q", QueueSettings()))
-    env.ask(Declare("p", QueueSettings()))
-    env.ask(put(*[b"x" * 100] * 3))
-    assert code(env.ask(put(b"x" * 200, name="p"))[0]) is Code.FULL
-    assert env.ask(Await("p", ROOM)) == [Awaited(True)]
-    assert env.ask(Await("p", ROOM, bytes=200)) == [Awaited(False)]
-    env.ask(Purge("q"))
+    env.request(Declare("q", QueueSettings()))
+    env.request(Declare("p", QueueSettings()))
+    env.request(put(*[b"x" * 100] * 3))
+    assert code(env.request(put(b"x" * 200, name="p"))[0]) is Code.FULL
+    assert env.request(WatchCondition("p", ROOM)) == [ConditionStatus(True)]
+    assert env.request(WatchCondition("p", ROOM, bytes=200)) == [ConditionStatus(False)]
+    env.request(Purge("q"))
     env.rest()
-    assert (7, Came("p", ROOM)) in env.hints()
+    assert (7, ConditionMet("p", ROOM)) in env.notifications()
 
 
 def test_a_follower_does_not_check_memory() -> None:
@@ -688,15 +696,15 @@ def test_a_follower_does_not_check_memory() -> None:
     env.send(put(b"x"))
     assert len(env.port.proposals) == 1, "raft refuses it"
     env.port.fail(Failure(Code.NOT_LEADER))
-    assert code(env.port.answered()[0]) is Code.NOT_LEADER
+    assert code(env.port.responded()[0]) is Code.NOT_LEADER
     assert env.plugin.memory() == 0
 
 
 def test_purged_memory_is_given_back_over_turns(env: Harness) -> None:
     for _ in range(4):
-        env.ask(put(*[b"x"] * 1_000))
+        env.request(put(*[b"x"] * 1_000))
     before = env.plugin.memory()
-    env.ask(Purge("q"))
+    env.request(Purge("q"))
     env.turn()
     assert 0 < env.plugin.memory() < before
     assert env.plugin.deadline() == env.port.clock
@@ -707,23 +715,23 @@ def test_purged_memory_is_given_back_over_turns(env: Harness) -> None:
 # Looking
 
 
-def test_look_counts_consumers_and_knows_the_time(env: Harness) -> None:
-    env.ask(put(b"a"))
+def test_get_stats_counts_consumers_and_knows_the_time(env: Harness) -> None:
+    env.request(put(b"a"))
     come(env, 1, credit=1)
     come(env, 2, client=8)
-    env.ask(put(b"b", delay_us=SECOND), put(b"c"))
+    env.request(put(b"b", delay_us=SECOND), put(b"c"))
     env.rest()
-    env.ask(put(b"d"))
+    env.request(put(b"d"))
     env.pass_time(3)
     come(env, 1, known=1 << 60, credit=0)
-    ((looked),) = env.ask(Look("q", exact=True))
-    (row,) = looked.queues
+    ((response),) = env.request(GetStats("q", exact=True))
+    (row,) = response.queues
     assert (row.queue, row.ready, row.leased, row.consumers) == ("q", 2, 2, 0)
     assert row.oldest_us == 3 * SECOND
 
 
 def test_status_reports_queue_counts_and_memory(env: Harness) -> None:
-    env.ask(put(b"a", b"b"))
+    env.request(put(b"a", b"b"))
     come(env)
     status = env.plugin.status()
     assert (status["ready"], status["leased"], status["consumers"]) == (1, 1, 1)
@@ -732,58 +740,60 @@ def test_status_reports_queue_counts_and_memory(env: Harness) -> None:
 
 
 def test_a_begin_shares_an_entry_with_the_ack_that_follows(env: Harness) -> None:
-    env.ask(put(b"a"))
-    come(env, 1, hungry=0, begun=False)
+    env.request(put(b"a"))
+    come(env, 1, waiting=0, begun=False)
     (held,) = env.table.queues["q"].store.leased.values()
     for verb in (BEGIN, ACK):
         env.send(Settle("q", (Settlement(held.id, held.token, verb),)))
         env.turn()
     assert env.kinds() == ["Settle", "Settle"]
-    assert [list(results) for _, results in env.port.answers] == [[Settled((DONE,))]] * 2
+    assert [list(results) for _, results in env.port.responses] == [[Settled((DONE,))]] * 2
 
 
 def test_a_delivery_that_empties_the_queue_needs_no_further_turn(env: Harness) -> None:
     come(env, credit=5)
-    env.ask(put(b"a"))
-    assert env.told() == [(7, 1, [b"a"])]
+    env.request(put(b"a"))
+    assert env.notified() == [(7, 1, [b"a"])]
     assert env.plugin.deadline() > env.port.clock
 
 
 def test_a_recall_spares_a_message_that_was_begun_meanwhile(env: Harness) -> None:
-    env.ask(put(b"a"))
-    come(env, 1, hungry=0, begun=False)
+    env.request(put(b"a"))
+    come(env, 1, waiting=0, begun=False)
     (held,) = env.table.queues["q"].store.leased.values()
     env.send(Settle("q", (Settlement(held.id, held.token, BEGIN),)))
     env.pass_time(plugin.LINGER_S)
     env.turn()
-    assert env.port.answered() == [Settled((DONE,))]
+    assert env.port.responded() == [Settled((DONE,))]
     result = env.table.apply(env.group.replica.moment, Recall("q", 7, 1, held.token))
     assert result.count == 0  # type: ignore[attr-defined]
 
 
-def attending(credit: int) -> Attend:
-    return Attend((Attending("q", 1, 0, credit, 0, False),))
+def credit_update(credit: int) -> UpdateCredit:
+    return UpdateCredit((ConsumerCredit("q", 1, 0, credit, 0, False),))
 
 
 def test_a_delivery_says_what_is_left_of_its_ttl(env: Harness) -> None:
-    env.ask(Put("q", (Row(b"a", ttl_us=5 * SECOND), Row(b"b"))))
+    env.request(Put("q", (Row(b"a", ttl_us=5 * SECOND), Row(b"b"))))
     env.pass_time(2.0)
-    env.ask(attending(2))
+    env.request(credit_update(2))
     env.rest()
-    left = [one.ttl_us for _, hint in env.hints() for one in hint.deliveries]
+    left = [
+        one.ttl_us for _, notification in env.notifications() for one in notification.deliveries
+    ]
     assert left == [3 * SECOND, None]
 
 
 def test_a_departing_consumer_is_not_caught_up_while_its_lease_is_proposed(env: Harness) -> None:
     """If it left now, a lease committed after an outage would have no holder."""
-    env.ask(attending(1))
+    env.request(credit_update(1))
     env.send(Put("q", (Row(b"a"),)))
     env.turn(commit=False)
     for _ in range(2):
-        env.send(attending(0))
-        assert env.port.answered() == [Attended((1,))]
+        env.send(credit_update(0))
+        assert env.port.responded() == [CreditUpdated((1,))]
     env.rest()
-    env.port.answered()
+    env.port.responded()
     (record,) = env.table.queues["q"].store.leased.values()
-    env.ask(Settle("q", (Settlement(record.id, record.token, ACK),)))
-    assert env.ask(attending(0)) == [Attended((0,))]
+    env.request(Settle("q", (Settlement(record.id, record.token, ACK),)))
+    assert env.request(credit_update(0)) == [CreditUpdated((0,))]

@@ -16,19 +16,19 @@ from coterie.protocols.queue.messages import (
     DRAINED,
     DROP_OLDEST,
     DROPPING,
-    PLACES,
+    IDS_PER_OPERATION,
     ROOM,
     STALE,
-    Await,
-    Awaited,
+    ConditionStatus,
     Configure,
     Counted,
     Declare,
     Declared,
     DeleteQueue,
     Expire,
-    Look,
+    GetStats,
     Peek,
+    Processed,
     Purge,
     Put,
     QueueSettings,
@@ -36,8 +36,8 @@ from coterie.protocols.queue.messages import (
     Redrive,
     Row,
     Settlement,
-    Stepped,
     Stored,
+    WatchCondition,
 )
 from coterie.protocols.replica import Replica
 
@@ -62,8 +62,8 @@ def _checked(partition: Partition) -> Any:
     assert list(twin.table.snapshot()) == chunks
 
 
-def standing(partition: Partition, name: str = "q") -> Any:
-    (found,) = partition.query(Look(name, exact=True)).queues
+def queue_stats(partition: Partition, name: str = "q") -> Any:
+    (found,) = partition.query(GetStats(name, exact=True)).queues
     return found
 
 
@@ -88,7 +88,7 @@ def test_requests_for_an_unknown_queue_fail(partition: Partition) -> None:
     assert code(partition.apply(Purge("b"))) is Code.NO_QUEUE
     assert code(partition.apply(Redrive("b"))) is Code.NO_QUEUE
     assert code(partition.query(Peek("b"))) is Code.NO_QUEUE
-    assert code(partition.query(Await("b", ROOM))) is Code.NO_QUEUE
+    assert code(partition.query(WatchCondition("b", ROOM))) is Code.NO_QUEUE
     assert partition.settle_all([Settlement(1, 1, ACK)], "b") == (STALE,)
     assert partition.apply(DeleteQueue("b")) == Counted(0, found=False)
 
@@ -108,7 +108,7 @@ def test_queues_are_listed_by_name(partition: Partition) -> None:
         partition.declare(name)
 
     def names(**of: Any) -> list[str]:
-        return [row.queue for row in partition.query(Look(**of)).queues]
+        return [row.queue for row in partition.query(GetStats(**of)).queues]
 
     assert names() == ["a", "b/1", "b/2", "c", "q"]
     assert names(prefix="b/") == ["b/1", "b/2"]
@@ -123,7 +123,7 @@ def test_queues_are_listed_by_name(partition: Partition) -> None:
 def test_first_in_first_out_and_ids_name_the_put(partition: Partition) -> None:
     stored = partition.put(b"a", b"b", b"c")
     number = partition.moment.number
-    assert stored == Stored(tuple(number * PLACES + place for place in range(3)))
+    assert stored == Stored(tuple(number * IDS_PER_OPERATION + place for place in range(3)))
     partition.put(b"d")
     assert partition.bodies(2) == [b"a", b"b"]
     assert partition.bodies() == [b"c", b"d"]
@@ -159,7 +159,7 @@ def test_a_delayed_message_is_given_to_nobody_before_its_time(partition: Partiti
     assert partition.bodies(1) == [b"a"]
     partition.pass_time(4.9)
     assert partition.bodies() == []
-    assert standing(partition).delayed == 1
+    assert queue_stats(partition).delayed == 1
     partition.put(b"b")
     partition.pass_time(0.2)
     assert partition.bodies() == [b"late", b"b"], "by its id it came before"
@@ -193,7 +193,7 @@ def test_a_message_that_outlives_its_ttl_is_gone(partition: Partition) -> None:
     assert partition.settle("extend", held, argument_us=SECOND) == DONE, "a lease does not age"
     partition.pass_time(2)
     assert partition.bodies() == [b"for ever"], "it came back too late"
-    assert (standing(partition).expired, standing(partition).put) == (2, 3)
+    assert (queue_stats(partition).expired, queue_stats(partition).put) == (2, 3)
 
 
 def test_in_version_1_only_an_entry_expires_a_message(partition: Partition) -> None:
@@ -210,7 +210,7 @@ def test_a_group_delivers_one_message_at_a_time_in_order(partition: Partition) -
     partition.put(b"a1", b"a2", b"a3", group="a")
     partition.put(b"b1", group="b")
     partition.put(b"x")
-    assert standing(partition).ready == 5 and standing(partition).held == 2
+    assert queue_stats(partition).ready == 5 and queue_stats(partition).held == 2
     a1, b1, x = partition.lease(10)
     assert [held.row.body for held in (a1, b1, x)] == [b"a1", b"b1", b"x"]
     partition.settle("ack", a1)
@@ -289,7 +289,10 @@ def test_tokens_are_of_the_lease_and_rise(partition: Partition) -> None:
     partition.put(b"a", b"b", ttl_us=SECOND)
     first = partition.lease(2)
     number = partition.moment.number
-    assert [held.token for held in first] == [number * PLACES, number * PLACES + 1]
+    assert [held.token for held in first] == [
+        number * IDS_PER_OPERATION,
+        number * IDS_PER_OPERATION + 1,
+    ]
     partition.settle("nack", first[0])
     (again,) = partition.lease(1)
     assert again.token > first[1].token
@@ -302,7 +305,7 @@ def test_a_lease_that_runs_out_gives_the_message_back(partition: Partition) -> N
     assert partition.pass_time(0.2) == 1
     (second,) = partition.lease(consumer=2)
     assert (second.id, second.deliveries) == (first.id, 2)
-    assert standing(partition).redelivered == 1
+    assert queue_stats(partition).redelivered == 1
 
 
 def test_a_stale_ack_changes_nothing(partition: Partition) -> None:
@@ -321,7 +324,7 @@ def test_a_late_ack_counts_while_the_message_was_not_leased_again(partition: Par
     partition.put(b"a", b"b")
     a, _ = partition.lease(2)
     partition.pass_time(31)
-    assert standing(partition).ready == 2
+    assert queue_stats(partition).ready == 2
     assert partition.settle("ack", a) == DONE
     assert partition.bodies() == [b"b"]
 
@@ -332,7 +335,7 @@ def test_an_ack_after_another_settlement_is_stale(partition: Partition, verb: st
     (a,) = partition.lease()
     assert partition.settle(verb, a) == DONE
     assert partition.settle("ack", a) == STALE
-    assert standing(partition).ready + standing(partition).dead == 1
+    assert queue_stats(partition).ready + queue_stats(partition).dead == 1
 
 
 def test_an_expired_lease_can_be_settled_until_redelivery(partition: Partition) -> None:
@@ -365,7 +368,7 @@ def test_an_extension_counts_from_now(partition: Partition) -> None:
     assert partition.pass_time(0.2) == 1
 
 
-def test_a_nack_may_ask_for_a_delay(partition: Partition) -> None:
+def test_a_nack_may_request_a_delay(partition: Partition) -> None:
     partition.put(b"a")
     (a,) = partition.lease()
     partition.settle("nack", a, argument_us=2 * SECOND)
@@ -383,7 +386,7 @@ def test_a_release_does_not_count(partition: Partition) -> None:
         assert a.deliveries == 1
         partition.settle("release", a, "p")
     partition.settle("nack", partition.lease(name="p")[0], "p")
-    assert standing(partition, "p").dead == 1
+    assert queue_stats(partition, "p").dead == 1
 
 
 def test_a_prefetched_message_counts_as_delivered_when_it_is_begun(partition: Partition) -> None:
@@ -399,7 +402,7 @@ def test_a_prefetched_message_counts_as_delivered_when_it_is_begun(partition: Pa
     assert [(h.row.body, h.deliveries) for h in partition.queue("p").store.waiting.values()] == [
         (b"neighbour", 0)
     ]
-    assert standing(partition, "p").delivered == 2
+    assert queue_stats(partition, "p").delivered == 2
 
 
 def test_visibility_starts_when_a_message_is_begun(partition: Partition) -> None:
@@ -419,9 +422,9 @@ def test_a_recall_requeues_prefetched_messages_without_counting_them(partition: 
     partition.settle("begin", fetched[0])
     partition.lease(1, client=7, consumer=2, begun=False)
     last = fetched[-1].token
-    assert partition.apply(Recall("q", 7, 1, last - 1)) == Stepped(1)
-    assert partition.apply(Recall("q", 7, 1, last)) == Stepped(1)
-    assert partition.apply(Recall("q", 7, 9, last)) == Stepped(0)
+    assert partition.apply(Recall("q", 7, 1, last - 1)) == Processed(1)
+    assert partition.apply(Recall("q", 7, 1, last)) == Processed(1)
+    assert partition.apply(Recall("q", 7, 9, last)) == Processed(0)
     assert [held.row.body for held in partition.lease(9)] == [b"1", b"2", b"4"]
     assert partition.settle("begin", fetched[1]) == STALE
 
@@ -445,11 +448,11 @@ def test_an_expiry_is_checked_again_when_applied(partition: Partition) -> None:
     (a,) = partition.lease()
     partition.pass_time(5, expire=False)
     seen = Expire((("q", a.id, a.due_us),))
-    assert partition.apply(seen) == Stepped(0), "its time has not come"
+    assert partition.apply(seen) == Processed(0), "its time has not come"
     partition.settle("extend", a, argument_us=10 * SECOND)
     partition.pass_time(26, expire=False)
-    assert partition.apply(seen) == Stepped(0), "it was extended meanwhile"
-    assert partition.apply(Expire((("p", a.id, 1), ("q", 1, 1)))) == Stepped(0)
+    assert partition.apply(seen) == Processed(0), "it was extended meanwhile"
+    assert partition.apply(Expire((("p", a.id, 1), ("q", 1, 1)))) == Processed(0)
 
 
 # Dead letters
@@ -468,7 +471,7 @@ def test_a_message_is_dead_lettered_after_max_deliveries(partition: Partition) -
     assert (seen.body, seen.deliveries) == (b"poison", 3)
     assert seen.reason == "delivered 3 times; refused"
     assert partition.query(Peek("p", 10)).messages == ()
-    assert standing(partition, "p").dead == 1
+    assert queue_stats(partition, "p").dead == 1
 
 
 def test_an_ack_also_counts_for_whom_the_last_lease_ran_out(partition: Partition) -> None:
@@ -476,10 +479,10 @@ def test_an_ack_also_counts_for_whom_the_last_lease_ran_out(partition: Partition
     partition.put(b"a", b"b", name="p")
     a, b = partition.lease(2, name="p")
     partition.pass_time(31)
-    assert standing(partition, "p").dead == 2
+    assert queue_stats(partition, "p").dead == 2
     assert partition.settle("extend", b, "p", argument_us=SECOND) == STALE
     assert partition.settle("ack", a, "p") == DONE
-    assert standing(partition, "p").dead == 1
+    assert queue_stats(partition, "p").dead == 1
     (seen,) = partition.query(Peek("p", 10, dead=True)).messages
     assert seen.reason == "delivered 1 times; its last lease ran out"
 
@@ -538,7 +541,7 @@ def test_the_oldest_dead_letters_make_room(
     for one in reversed(partition.lease(3)):
         partition.settle("reject", one)
     assert [h.row.body for h in partition.queue().store.dead.values()] == [b"c", b"b"]
-    assert standing(partition).dropped == 1
+    assert queue_stats(partition).dropped == 1
 
 
 # Room
@@ -549,13 +552,13 @@ def test_a_full_queue_rejects(partition: Partition) -> None:
     stored = partition.put(*[b"%d" % n for n in range(5)], name="p")
     assert len(stored.ids) == 3 and code(stored.failure) is Code.FULL
     assert partition.put(b"x", name="p").ids == ()
-    assert partition.query(Await("p", ROOM)) == Awaited(False)
+    assert partition.query(WatchCondition("p", ROOM)) == ConditionStatus(False)
     (a,) = partition.lease(name="p")
-    assert partition.query(Await("p", ROOM)) == Awaited(True)
-    assert partition.query(Await("p", ROOM, 2)) == Awaited(False)
+    assert partition.query(WatchCondition("p", ROOM)) == ConditionStatus(True)
+    assert partition.query(WatchCondition("p", ROOM, 2)) == ConditionStatus(False)
     assert len(partition.put(b"x", b"y", name="p").ids) == 1
     partition.settle("nack", a, "p")
-    assert standing(partition, "p").ready == 4, "what comes back is never refused"
+    assert queue_stats(partition, "p").ready == 4, "what comes back is never refused"
 
 
 def test_max_bytes_rejects_a_put_that_does_not_fit(partition: Partition) -> None:
@@ -563,30 +566,30 @@ def test_max_bytes_rejects_a_put_that_does_not_fit(partition: Partition) -> None
     assert len(partition.put(b"12345", name="p", headers=(("a", "b"),)).ids) == 1
     assert code(partition.put(b"1234", name="p").failure) is Code.FULL
     assert code(partition.put(b"x" * 11, name="p").failure) is Code.TOO_LARGE
-    assert standing(partition, "p").bytes == 7
+    assert queue_stats(partition, "p").bytes == 7
     assert partition.put(b"123", name="p").failure is None
 
 
 def test_an_atomic_put_stores_all_messages_or_none(partition: Partition) -> None:
     partition.declare("p", max_length=3)
     partition.put(b"a", name="p")
-    assert code(partition.put(b"b", b"c", b"d", name="p", whole=True)) is Code.FULL
-    assert code(partition.put(*[b"x"] * 4, name="p", whole=True)) is Code.TOO_LARGE
-    assert standing(partition, "p").ready == 1
-    assert len(partition.put(b"b", b"c", name="p", whole=True).ids) == 2
+    assert code(partition.put(b"b", b"c", b"d", name="p", atomic=True)) is Code.FULL
+    assert code(partition.put(*[b"x"] * 4, name="p", atomic=True)) is Code.TOO_LARGE
+    assert queue_stats(partition, "p").ready == 1
+    assert len(partition.put(b"b", b"c", name="p", atomic=True).ids) == 2
 
 
 def test_dropping_the_oldest_is_counted(partition: Partition) -> None:
     partition.declare("p", max_length=3, on_full=DROP_OLDEST)
     assert len(partition.put(*[b"%d" % n for n in range(5)], name="p").ids) == 5
-    assert standing(partition, "p").dropped == 2
+    assert queue_stats(partition, "p").dropped == 2
     partition.put(b"high", name="p", priority=1)
     assert partition.bodies(name="p") == [b"high", b"3", b"4"], "the oldest, not the next"
     partition.put(b"late", name="p", delay_us=SECOND)
     partition.put(b"a", b"b", name="p", ttl_us=SECOND)
-    assert len(partition.put(b"c", b"d", b"e", name="p", whole=True).ids) == 3
+    assert len(partition.put(b"c", b"d", b"e", name="p", atomic=True).ids) == 3
     assert partition.bodies(name="p") == [b"c", b"d", b"e"]
-    assert standing(partition, "p").dropped == 6
+    assert queue_stats(partition, "p").dropped == 6
 
 
 def test_one_put_drops_only_so_many(partition: Partition, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -594,7 +597,7 @@ def test_one_put_drops_only_so_many(partition: Partition, monkeypatch: pytest.Mo
     partition.declare("p", max_bytes=10, on_full=DROP_OLDEST)
     partition.put(*[b"x"] * 10, name="p")
     assert partition.put(b"y" * 9, name="p").failure.detail == (DROPPING,)
-    assert standing(partition, "p").dropped == 4
+    assert queue_stats(partition, "p").dropped == 4
     assert partition.put(b"y" * 9, name="p").failure.detail == (DROPPING,)
     assert partition.put(b"y" * 9, name="p").failure is None, "asked again it goes on"
 
@@ -614,9 +617,9 @@ def test_drop_oldest_spares_messages_held_back_by_their_group(partition: Partiti
 def test_a_known_dedup_id_is_answered_with_the_first_message(partition: Partition) -> None:
     first = partition.put(b"a", dedup_id="1").ids
     assert partition.put(b"a", dedup_id="1").ids == first
-    assert partition.put(b"b", b"c", dedup_id="2").ids[0] == first[0] + PLACES * 2
+    assert partition.put(b"b", b"c", dedup_id="2").ids[0] == first[0] + IDS_PER_OPERATION * 2
     assert partition.bodies() == [b"a", b"b"]
-    assert (standing(partition).put, standing(partition).duplicates) == (2, 2)
+    assert (queue_stats(partition).put, queue_stats(partition).duplicates) == (2, 2)
     partition.pass_time(299)
     assert partition.put(b"a", dedup_id="1").ids == first, "also when it was done with long ago"
     partition.pass_time(2)
@@ -674,7 +677,7 @@ def test_a_whole_put_needs_room_only_for_what_is_new(partition: Partition) -> No
     partition.declare("p", max_length=3)
     first = partition.put(b"a", name="p", dedup_id="1").ids
     rows = tuple(Row(body, dedup_id=i) for body, i in ((b"a", "1"), (b"b", "2"), (b"b", "2")))
-    stored = partition.apply(Put("p", (*rows, Row(b"c")), whole=True))
+    stored = partition.apply(Put("p", (*rows, Row(b"c")), atomic=True))
     assert stored.ids[0] == first[0] and stored.ids[1] == stored.ids[2]
     assert partition.bodies(name="p") == [b"a", b"b", b"c"]
 
@@ -683,8 +686,8 @@ def test_a_duplicate_within_a_batch_leaves_the_other_ids_in_place(partition: Par
     partition.put(b"x", dedup_id="1")
     rows = (Row(b"a"), Row(b"b"), Row(b"x", dedup_id="1"), Row(b"c"), Row(b"d", priority=1))
     ids = partition.apply(Put("q", rows)).ids
-    base = partition.moment.number * PLACES
-    assert ids == (base, base + 1, base - PLACES, base + 3, base + 4)
+    base = partition.moment.number * IDS_PER_OPERATION
+    assert ids == (base, base + 1, base - IDS_PER_OPERATION, base + 3, base + 4)
     assert partition.bodies() == [b"d", b"x", b"a", b"b", b"c"]
 
 
@@ -699,9 +702,9 @@ def test_purge_drops_what_is_ready_or_delayed(partition: Partition) -> None:
     partition.put(b"d", delay_us=SECOND)
     partition.put(b"t", ttl_us=SECOND)
     assert partition.apply(Purge("q")) == Counted(2_503)
-    assert (standing(partition).ready, standing(partition).delayed) == (0, 0)
-    assert standing(partition).bytes == 0 and standing(partition).leased == 1
-    assert partition.query(Await("q", DRAINED)) == Awaited(False)
+    assert (queue_stats(partition).ready, queue_stats(partition).delayed) == (0, 0)
+    assert queue_stats(partition).bytes == 0 and queue_stats(partition).leased == 1
+    assert partition.query(WatchCondition("q", DRAINED)) == ConditionStatus(False)
     partition.put(b"a3", group="a")
     assert partition.pass_time(2) == 0, "what was purged has no deadlines"
     assert partition.bodies() == [], "one of the group is under way still"
@@ -733,7 +736,7 @@ def test_delete_drops_everything_and_its_name_is_free(partition: Partition) -> N
     assert partition.settle("ack", held[1]) == STALE
     assert code(partition.put(b"x")) is Code.NO_QUEUE
     partition.declare()
-    assert standing(partition).put == 0
+    assert queue_stats(partition).put == 0
     partition.put(b"e", dedup_id="1")
     assert partition.settle("ack", held[1]) == STALE
     while partition.table.has_garbage:
@@ -773,7 +776,7 @@ def test_stats_count_messages_bytes_and_age(partition: Partition) -> None:
     partition.lease()
     partition.put(b"abc", priority=1)
     partition.pass_time(3)
-    found = standing(partition)
+    found = queue_stats(partition)
     assert (found.ready, found.delayed, found.leased, found.dead) == (2, 0, 1, 0)
     assert (found.put, found.delivered, found.acked) == (4, 2, 1)
     assert (found.bytes, found.oldest_us) == (4, 3 * SECOND)
@@ -809,9 +812,9 @@ def test_a_put_that_cannot_fit_drops_nothing(limit: str, version: int, dropped: 
     env.put(*[b"g"] * 4, group="g")
     env.lease()
     env.put(b"a", b"b")
-    assert env.put(b"x", b"y", b"z", whole=True).code is Code.FULL
+    assert env.put(b"x", b"y", b"z", atomic=True).code is Code.FULL
     assert env.queue().dropped == dropped
-    assert len(env.put(b"x", b"y", whole=True).ids) == 2
+    assert len(env.put(b"x", b"y", atomic=True).ids) == 2
 
 
 @pytest.mark.parametrize(("version", "following"), [(2, []), (3, [b"second"])])

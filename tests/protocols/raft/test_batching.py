@@ -91,7 +91,7 @@ def test_a_read_does_not_wait_for_the_hedge():
 def test_a_transfer_to_a_standby_does_not_wait():
     cluster = busy()
     write(cluster, "a")
-    assert cluster.nodes["n1"].hand_over(0, "n3")
+    assert cluster.nodes["n1"].transfer_leadership(0, "n3")
     cluster.flush("n1")
     cluster.settle()
     assert cluster.leaders() == ["n3"]

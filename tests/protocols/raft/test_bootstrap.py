@@ -125,7 +125,7 @@ def test_a_node_without_a_cluster_never_votes() -> None:
     assert not cluster.wire and cluster.group("n1").term == 0
 
 
-def test_an_old_answer_of_an_empty_node_does_not_bootstrap() -> None:
+def test_an_old_response_of_an_empty_node_does_not_bootstrap() -> None:
     """The answer must be to a question of this incarnation: else a first node whose disk was
     lost could found a second cluster on what its peers said before the first."""
     cluster = RaftCluster(bootstrapped=False)
@@ -133,7 +133,7 @@ def test_an_old_answer_of_an_empty_node_does_not_bootstrap() -> None:
         cluster.crash(name)
     for name in ("n2", "n3"):
         member = Member(name, cluster.incarnations[name], True)
-        cluster.hand(name, "n1", Introduced(0, member, PLUGINS, asker=55))
+        cluster.hand(name, "n1", Introduced(0, member, PLUGINS, requester=55))
     cluster.advance(40.0)
     assert clusters(cluster) == {0}
 
@@ -142,7 +142,7 @@ def test_only_configured_nodes_count_for_bootstrap() -> None:
     cluster = RaftCluster(bootstrapped=False)
     for name in ("n2", "n3"):
         cluster.crash(name)
-    cluster.hand("x9", "n1", Introduced(0, Member("x9", 5, True), PLUGINS, asker=101))
+    cluster.hand("x9", "n1", Introduced(0, Member("x9", 5, True), PLUGINS, requester=101))
     cluster.advance(40.0)
     assert clusters(cluster) == {0}
 
@@ -199,7 +199,7 @@ def test_a_follower_behind_follows_a_leader_it_has_not_recorded() -> None:
     cluster.wipe("n2", 999)
     cluster.advance(3.0)
     assert cluster.group("n1").members["n2"].voter
-    assert cluster.nodes["n1"].hand_over(0, "n2")
+    assert cluster.nodes["n1"].transfer_leadership(0, "n2")
     cluster.settle()
     cluster.crash("n1")
     cluster.drop_unrecorded()
@@ -260,7 +260,7 @@ def test_other_plugins_do_not_restart() -> None:
     assert failure.text.startswith("this node has extra plugins late 2")
 
 
-def test_a_node_of_another_cluster_is_not_answered() -> None:
+def test_a_node_of_another_cluster_gets_no_response() -> None:
     cluster = bootstrapped()
     cluster.wire.clear()
     stranger = Member("n3", 5, True)
@@ -371,7 +371,7 @@ def test_a_late_introduction_of_an_unrecorded_incarnation_evicts_nobody(name, do
     cluster_id, ghost = cluster.nodes["n1"].cluster, Member(name, 555, True)
     for _ in range(5):
         cluster.hand(name, "n1", Introduce(cluster_id, ghost, PLUGINS))
-        cluster.hand(name, "n1", Introduced(cluster_id, ghost, PLUGINS, asker=101))
+        cluster.hand(name, "n1", Introduced(cluster_id, ghost, PLUGINS, requester=101))
         cluster.advance(0.5)
     assert cluster.group("n1").members == before
 
@@ -432,7 +432,7 @@ def test_a_node_catches_up_from_a_leader_that_its_settings_do_not_list(disk: str
     cluster.wipe("n5", 205)
     reconfigure((*five[:4], Member("n5", 0, False)))
     cluster.advance(3.0)
-    assert cluster.nodes["n1"].hand_over(0, "n5")
+    assert cluster.nodes["n1"].transfer_leadership(0, "n5")
     cluster.advance(1.0)
     assert cluster.leaders() == ["n5"]
     cluster.configured, cluster.cut = cluster.configured[:3], has_no_socket

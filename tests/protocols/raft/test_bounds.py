@@ -8,7 +8,7 @@ import pytest
 from coterie.protocols.errors import Code
 from coterie.protocols.plugin import Command
 from coterie.protocols.raft.log import Log, size
-from coterie.protocols.raft.messages import MESSAGES, Appended, AppendEntries, Heartbeat
+from coterie.protocols.raft.messages import MESSAGES, AppendAccepted, AppendEntries, Heartbeat
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.records import NOOP, Entry, EntryRecord
 
@@ -226,7 +226,7 @@ def test_a_truncated_write_no_longer_counts_as_durable() -> None:
     assert group.durable_index == 1
     raft.on_durable(2)
     assert group.durable_index == 2
-    assert [type(packet.message) for packet in cluster.wire] == [Appended, Appended]
+    assert [type(packet.message) for packet in cluster.wire] == [AppendAccepted, AppendAccepted]
     assert cluster.disks["n2"].records[-1][-1] == EntryRecord(0, new)
 
 

@@ -79,7 +79,7 @@ class Conversation:
         self.cluster.beat(name)
 
     def do_transfer(self, name: str, target: str) -> None:
-        assert self.cluster.nodes[name].hand_over(0, target)
+        assert self.cluster.nodes[name].transfer_leadership(0, target)
         self.cluster.flush(name)
 
     def do_deliver(self, **options: str) -> None:

@@ -11,16 +11,16 @@ from coterie.protocols.errors import Code
 from coterie.protocols.raft.group import Role
 from coterie.protocols.raft.membership import consider_promotion
 from coterie.protocols.raft.messages import (
-    Appended,
+    AppendAccepted,
     AppendEntries,
+    AppendRejected,
     Heartbeat,
     Introduce,
     Introduced,
-    PreVoted,
-    Rejected,
+    PreVoteResponse,
     RequestPreVote,
     RequestVote,
-    Voted,
+    VoteResponse,
 )
 from coterie.protocols.records import Configuration, DropRecord, Member
 
@@ -108,9 +108,9 @@ def test_a_copy_begun_anew_has_no_vote_before_it_is_given_one(cluster: RaftClust
         last, term = group.log.last_index, group.term
         cluster.hand("n3", "n4", RequestPreVote(GROUP, term + 5, 900, term + 4))
         cluster.hand("n3", "n4", RequestVote(GROUP, term + 5, 900, term + 4))
-        assert not cluster.on_wire(sender="n4", kind=PreVoted)
-        assert not cluster.on_wire(sender="n4", kind=Voted)
-        # Filled as far as the founding entry, in which it is a voter: still none.
+        assert not cluster.on_wire(sender="n4", kind=PreVoteResponse)
+        assert not cluster.on_wire(sender="n4", kind=VoteResponse)
+        # Filled as far as the bootstrap entry, in which it is a voter: still none.
         first = cluster.group("n1", GROUP).log.get(1)
         append = AppendEntries(GROUP, term, 0, 0, 0, 0, (first,))
         cluster.hand("n1", "n4", append)
@@ -136,7 +136,7 @@ def test_an_acknowledgement_from_a_dropped_replica_is_ignored(
     cluster: RaftCluster,
 ) -> None:
     group = cluster.group("n1", GROUP)
-    old = Appended(GROUP, group.term, group.log.last_index, group.reads.round, 104)
+    old = AppendAccepted(GROUP, group.term, group.log.last_index, group.reads.round, 104)
     drop(cluster)
     three = [member(cluster, name) for name in ("n1", "n2", "n3")]
     assert (
@@ -153,11 +153,11 @@ def test_a_learner_that_dropped_its_replica_is_filled_from_the_start(cluster: Ra
     configure(cluster, "n1", *three, member(cluster, "n4", voter=False))
     group = cluster.group("n1", GROUP)
     round_number = group.reads.round
-    cluster.hand("n4", "n1", Appended(GROUP, group.term, 2, round_number, 104))
+    cluster.hand("n4", "n1", AppendAccepted(GROUP, group.term, 2, round_number, 104))
     assert group.peers["n4"].match == 2
     cluster.nodes["n4"].hosted.drop(GROUP, floor_of(cluster) - 1)
     begin(cluster)
-    cluster.hand("n4", "n1", Rejected(GROUP, group.term, 2, 1, 0, round_number, 104))
+    cluster.hand("n4", "n1", AppendRejected(GROUP, group.term, 2, 1, 0, round_number, 104))
     assert group.peers["n4"].match == 0
     cluster.cut = lambda packet: False
     cluster.advance(1.0)
@@ -189,12 +189,12 @@ def test_a_learner_becomes_a_voter_only_with_the_entry_that_made_it_one() -> Non
 
 def test_a_group_is_bootstrapped_identically_and_only_once_on_each_member() -> None:
     cluster = RaftCluster(3)
-    founding = Configuration(CLUSTER, tuple(member(cluster, name) for name in cluster.names))
+    initial = Configuration(CLUSTER, tuple(member(cluster, name) for name in cluster.names))
     for name in cluster.names:
-        cluster.nodes[name].hosted.bootstrap(5, founding, name == "n2")
+        cluster.nodes[name].hosted.bootstrap(5, initial, name == "n2")
         cluster.flush(name)
         with pytest.raises(AssertionError):
-            cluster.nodes[name].hosted.bootstrap(5, founding, False)
+            cluster.nodes[name].hosted.bootstrap(5, initial, False)
     cluster.advance(0.140)
     assert cluster.leaders(5) == ["n2"], "the preferred node does not wait for its timer"
     assert {cluster.group(name, 5).log.get(1) for name in cluster.names} == {
@@ -250,8 +250,8 @@ def test_an_uncommitted_removal_is_not_reported_to_the_node() -> None:
     cluster.hand(
         "n4", "n1", Introduce(CLUSTER, member(cluster, "n4"), cluster.nodes["n1"].bootstrap.plugins)
     )
-    [answer] = [packet.message for packet in cluster.on_wire(kind=Introduced)]
-    assert isinstance(answer, Introduced) and not answer.removed
+    [response] = [packet.message for packet in cluster.on_wire(kind=Introduced)]
+    assert isinstance(response, Introduced) and not response.removed
 
 
 def test_a_node_that_returns_does_not_act_on_a_stale_table() -> None:

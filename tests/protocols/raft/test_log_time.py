@@ -75,7 +75,7 @@ def test_a_periodic_entry_waits_for_a_transfer(monkeypatch, entry, transfers) ->
     cluster.settle()
     group = cluster.group("n1")
     last = group.log.last_index
-    assert not transfers or cluster.nodes["n1"].hand_over(0, "n3")
+    assert not transfers or cluster.nodes["n1"].transfer_leadership(0, "n3")
     if entry == "tick":
         monkeypatch.setattr(type(group.replica), "deadlines_pending", lambda _: True)
         group.appended_at -= group.settings.tick_s + 1

@@ -7,13 +7,13 @@ import pytest
 from coterie.protocols.raft import replication
 from coterie.protocols.raft.group import Role
 from coterie.protocols.raft.messages import (
-    Appended,
+    AppendAccepted,
+    AppendRejected,
     Heartbeat,
-    Rejected,
     RequestPreVote,
     RequestVote,
     TimeoutNow,
-    Voted,
+    VoteResponse,
 )
 from coterie.protocols.raft.settings import Settings
 from coterie.protocols.raft.vote_guard import VoteGuard
@@ -25,7 +25,7 @@ def started(nodes=3, **options):
     """A cluster led by n1, and a copy of its disks."""
     cluster = RaftCluster(nodes, guarded=True, **options)
     cluster.advance(1.5)
-    cluster.nodes[cluster.leaders()[0]].hand_over(0, "n1")
+    cluster.nodes[cluster.leaders()[0]].transfer_leadership(0, "n1")
     cluster.advance(0.5)
     assert cluster.leaders() == ["n1"]
     return cluster, deepcopy(cluster.disks)
@@ -83,13 +83,13 @@ def test_a_forgotten_acknowledgement_no_longer_counts():
     isolate(cluster, "n3", "n4", "n5")
     cluster.propose("n1", "a")
     cluster.deliver()
-    [ack] = cluster.on_wire(kind=Appended)
+    [ack] = cluster.on_wire(kind=AppendAccepted)
     cluster.settle()
     roll_back(cluster, "n2", disks)
     cluster.beat("n1")
     cluster.propose("n1", "b")
     cluster.deliver()
-    cluster.deliver(kind=Rejected)
+    cluster.deliver(kind=AppendRejected)
     cluster.hand("n2", "n1", ack.message)
     assert cluster.group("n1").peers["n2"].match == 0
 
@@ -100,7 +100,7 @@ def test_a_delayed_rejection_is_no_rollback():
     cluster.drop(to="n3")
     cluster.propose("n1", "b")
     cluster.deliver()
-    [rejection] = cluster.on_wire(kind=Rejected)
+    [rejection] = cluster.on_wire(kind=AppendRejected)
     cluster.settle()
     cluster.advance(0.5)
     cluster.hand("n3", "n1", rejection.message)
@@ -125,7 +125,7 @@ def test_a_rolled_back_node_and_a_lagging_one_do_not_elect_each_other(victim, se
 def test_a_forgotten_vote_elects_no_second_leader_of_its_term():
     cluster, disks = started()
     isolate(cluster, "n3")
-    cluster.nodes["n1"].hand_over(0, "n2")
+    cluster.nodes["n1"].transfer_leadership(0, "n2")
     cluster.settle()
     commit(cluster, "a", "n2")
     roll_back(cluster, "n1", disks)
@@ -134,7 +134,7 @@ def test_a_forgotten_vote_elects_no_second_leader_of_its_term():
     term, log = cluster.group("n2").term, cluster.group("n3").log
     assert cluster.group("n3").term < term
     cluster.hand("n3", "n1", RequestVote(0, term, log.last_index, log.last_term))
-    assert [packet.message.granted for packet in cluster.on_wire(kind=Voted)] == [False]
+    assert [packet.message.granted for packet in cluster.on_wire(kind=VoteResponse)] == [False]
 
 
 def test_with_proof_of_a_rollback_it_waits_for_the_node_that_has_the_data():

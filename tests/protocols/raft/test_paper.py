@@ -10,15 +10,15 @@ import pytest
 from coterie.protocols.errors import Code
 from coterie.protocols.raft.group import Role
 from coterie.protocols.raft.messages import (
-    Appended,
+    AppendAccepted,
     AppendEntries,
-    Heard,
+    AppendRejected,
     Heartbeat,
-    PreVoted,
-    Rejected,
+    HeartbeatResponse,
+    PreVoteResponse,
     RequestPreVote,
     RequestVote,
-    Voted,
+    VoteResponse,
 )
 from coterie.protocols.raft.progress import REPLICATE
 from coterie.protocols.raft.settings import Settings
@@ -80,10 +80,10 @@ def test_a_candidate_or_leader_whose_term_is_out_of_date_becomes_a_follower(role
     else:
         cluster.fire("n1")
         cluster.deliver(kind=RequestPreVote)
-        cluster.deliver(kind=PreVoted)
+        cluster.deliver(kind=PreVoteResponse)
     assert cluster.group("n1").role is role
-    cluster.hand("n2", "n1", Heard(0, 9, 0, 102))
-    cluster.hand("n2", "n1", Voted(0, 9, False, 102))
+    cluster.hand("n2", "n1", HeartbeatResponse(0, 9, 0, 102))
+    cluster.hand("n2", "n1", VoteResponse(0, 9, False, 102))
     assert (cluster.group("n1").role, cluster.group("n1").term) == (Role.FOLLOWER, 9)
 
 
@@ -95,7 +95,7 @@ def test_a_request_with_a_stale_term_is_rejected_and_told_the_term() -> None:
     cluster.hand("n3", "n2", append(term - 1, (0, 0), entry(1, 1), entry(2, 1), commit=2))
     assert cluster.group("n2").leader == "n1"
     [packet] = cluster.wire
-    assert packet.message == Heard(0, term, 0, 102)
+    assert packet.message == HeartbeatResponse(0, term, 0, 102)
 
 
 def test_terms_survive_a_restart_of_the_whole_cluster() -> None:
@@ -156,7 +156,7 @@ def test_a_candidate_votes_for_itself_and_asks_the_others() -> None:
     cluster = RaftCluster()
     cluster.fire("n1")
     cluster.deliver(kind=RequestPreVote)
-    cluster.deliver(kind=PreVoted)
+    cluster.deliver(kind=PreVoteResponse)
     group = cluster.group("n1")
     assert (group.role, group.term, group.vote) == (Role.CANDIDATE, 2, "n1")
     assert [packet.to for packet in cluster.on_wire(kind=RequestVote)] == ["n2", "n3"]
@@ -171,9 +171,9 @@ def test_a_majority_elects(nodes: int, votes: int, elected: bool) -> None:
     cluster = RaftCluster(nodes)
     cluster.fire("n1")
     cluster.deliver(kind=RequestPreVote)
-    cluster.deliver(kind=PreVoted)
+    cluster.deliver(kind=PreVoteResponse)
     cluster.deliver(kind=RequestVote)
-    cluster.deliver(votes, kind=Voted)
+    cluster.deliver(votes, kind=VoteResponse)
     assert (cluster.group("n1").role is Role.LEADER) is elected
 
 
@@ -182,9 +182,9 @@ def test_a_vote_counts_once() -> None:
     cluster = RaftCluster(5)
     cluster.fire("n1")
     cluster.deliver(kind=RequestPreVote)
-    cluster.deliver(kind=PreVoted)
+    cluster.deliver(kind=PreVoteResponse)
     for _ in range(4):
-        cluster.hand("n2", "n1", Voted(0, 2, True, 102))
+        cluster.hand("n2", "n1", VoteResponse(0, 2, True, 102))
     assert cluster.group("n1").role is Role.CANDIDATE
 
 
@@ -194,8 +194,8 @@ def test_each_server_votes_for_one_candidate_per_term_first_come_first_served() 
     cluster.hand("n1", "n3", RequestVote(0, 2, 1, 1))
     cluster.hand("n2", "n3", RequestVote(0, 2, 1, 1))
     cluster.hand("n1", "n3", RequestVote(0, 2, 1, 1))
-    voted = [(packet.to, packet.message) for packet in cluster.on_wire(kind=Voted)]
-    yes, no = Voted(0, 2, True, 103), Voted(0, 2, False, 103)
+    voted = [(packet.to, packet.message) for packet in cluster.on_wire(kind=VoteResponse)]
+    yes, no = VoteResponse(0, 2, True, 103), VoteResponse(0, 2, False, 103)
     assert voted == [("n1", yes), ("n2", no), ("n1", yes)]
 
 
@@ -206,7 +206,7 @@ def test_a_vote_survives_a_crash() -> None:
     cluster.restart("n3")
     cluster.wire.clear()
     cluster.hand("n2", "n3", RequestVote(0, 2, 1, 1))
-    assert [packet.message for packet in cluster.wire] == [Voted(0, 2, False, 103)]
+    assert [packet.message for packet in cluster.wire] == [VoteResponse(0, 2, False, 103)]
 
 
 def test_a_vote_leaves_only_when_it_is_durable() -> None:
@@ -216,16 +216,16 @@ def test_a_vote_leaves_only_when_it_is_durable() -> None:
     cluster.hand("n1", "n3", RequestVote(0, 2, 1, 1))
     assert cluster.wire == []
     cluster.sync("n3")
-    assert [packet.message for packet in cluster.wire] == [Voted(0, 2, True, 103)]
+    assert [packet.message for packet in cluster.wire] == [VoteResponse(0, 2, True, 103)]
 
 
-def test_a_candidate_asks_for_votes_only_when_its_log_is_durable() -> None:
+def test_a_candidate_requests_votes_only_when_its_log_is_durable() -> None:
     """Figure 2: else, after a crash, votes for a log that is gone could elect a shorter one."""
     cluster = RaftCluster()
     cluster.autosync = False
     cluster.fire("n1")
     cluster.deliver(kind=RequestPreVote)
-    cluster.deliver(kind=PreVoted)
+    cluster.deliver(kind=PreVoteResponse)
     assert cluster.group("n1").role is Role.CANDIDATE and not cluster.on_wire(kind=RequestVote)
     cluster.sync("n1")
     assert len(cluster.on_wire(kind=RequestVote)) == 2
@@ -247,7 +247,7 @@ def test_a_candidate_recognizes_a_leader(term: int) -> None:
     cluster = RaftCluster()
     cluster.fire("n1")
     cluster.deliver(kind=RequestPreVote)
-    cluster.deliver(kind=PreVoted)
+    cluster.deliver(kind=PreVoteResponse)
     cluster.hand("n2", "n1", append(term, (1, 1), entry(2, term)))
     group = cluster.group("n1")
     assert (group.role, group.leader, group.term) == (Role.FOLLOWER, "n2", term)
@@ -330,13 +330,13 @@ def test_a_committed_entry_is_applied_and_its_result_handed_out_once() -> None:
     token = cluster.propose("n1", "a", "b")
     cluster.deliver(kind=AppendEntries)
     assert token not in cluster.ports["n1"].applied_results
-    cluster.deliver(1, kind=Appended)
+    cluster.deliver(1, kind=AppendAccepted)
     assert len(cluster.ports["n1"].applied_results[token]) == 2
     cluster.settle()
     cluster.beat("n1")
     cluster.settle()
     assert cluster.texts("n2") == ["a", "b"]
-    assert len(cluster.ports["n1"].told) == 2 and cluster.ports["n2"].told == []
+    assert len(cluster.ports["n1"].notified) == 2 and cluster.ports["n2"].notified == []
 
 
 def test_the_leaders_own_entry_counts_only_when_durable() -> None:
@@ -347,7 +347,7 @@ def test_the_leaders_own_entry_counts_only_when_durable() -> None:
     cluster.propose("n1", "a")
     cluster.deliver(kind=AppendEntries)
     cluster.sync("n2")
-    cluster.deliver(kind=Appended)
+    cluster.deliver(kind=AppendAccepted)
     assert "a" not in cluster.ports["n1"].applied_results
     cluster.sync("n1")
     assert "a" in cluster.ports["n1"].applied_results
@@ -355,7 +355,7 @@ def test_the_leaders_own_entry_counts_only_when_durable() -> None:
     cluster.deliver(kind=AppendEntries)
     cluster.sync("n2")
     cluster.sync("n3")
-    cluster.deliver(kind=Appended)
+    cluster.deliver(kind=AppendAccepted)
     assert "b" in cluster.ports["n1"].applied_results
 
 
@@ -367,7 +367,7 @@ def test_an_acknowledgement_leaves_only_when_durable() -> None:
     cluster.propose("n1", "a")
     cluster.deliver(kind=AppendEntries)
     cluster.flush("n2")
-    assert not cluster.on_wire(kind=Appended)
+    assert not cluster.on_wire(kind=AppendAccepted)
     last = cluster.group("n2").log.last_index
     cluster.restart("n2")
     assert cluster.group("n2").log.last_index == last - 1
@@ -382,9 +382,9 @@ def test_a_repeated_append_is_acknowledged_only_when_the_first_is_durable() -> N
     [packet] = cluster.on_wire(to="n2", kind=AppendEntries)
     cluster.hand("n1", "n2", packet.message)
     cluster.hand("n1", "n2", packet.message)
-    assert not cluster.on_wire(kind=Appended)
+    assert not cluster.on_wire(kind=AppendAccepted)
     cluster.sync("n2")
-    assert len(cluster.on_wire(kind=Appended)) == 2
+    assert len(cluster.on_wire(kind=AppendAccepted)) == 2
 
 
 def test_followers_learn_the_commit_index() -> None:
@@ -403,10 +403,10 @@ def test_an_append_is_refused_without_the_entry_before_it() -> None:
     """§5.3: if the follower finds no entry with the same index and term, it refuses."""
     cluster = RaftCluster()
     cluster.hand("n1", "n2", append(2, (5, 2), entry(6, 2), commit=6))
-    assert [packet.message for packet in cluster.wire] == [Rejected(0, 2, 5, 2, 0, 0, 102)]
+    assert [packet.message for packet in cluster.wire] == [AppendRejected(0, 2, 5, 2, 0, 0, 102)]
     cluster.wire.clear()
     cluster.hand("n1", "n2", append(2, (1, 2), entry(2, 2), commit=2))
-    assert [packet.message for packet in cluster.wire] == [Rejected(0, 2, 1, 1, 1, 0, 102)]
+    assert [packet.message for packet in cluster.wire] == [AppendRejected(0, 2, 1, 1, 1, 0, 102)]
     assert cluster.group("n2").commit == 0
 
 
@@ -474,7 +474,7 @@ def test_a_conflict_costs_one_round_per_term_not_per_entry() -> None:
     cluster.deliver(kind=RequestPreVote)
     rejected = 0
     while cluster.wire:
-        rejected += len(cluster.on_wire(kind=Rejected))
+        rejected += len(cluster.on_wire(kind=AppendRejected))
         cluster.deliver()
     assert cluster.terms("n3") == cluster.terms("n1")
     assert 1 <= rejected <= 3
@@ -517,18 +517,18 @@ def test_entries_of_earlier_terms_are_not_committed_by_counting() -> None:
     cluster.cut = lambda packet: "n5" in (packet.sender, packet.to)
     cluster.fire("n1")
     cluster.deliver(kind=RequestPreVote)
-    cluster.deliver(kind=PreVoted)
+    cluster.deliver(kind=PreVoteResponse)
     cluster.deliver(kind=RequestVote)
-    cluster.deliver(kind=Voted)
+    cluster.deliver(kind=VoteResponse)
     group = cluster.group("n1")
     assert group.role is Role.LEADER and cluster.terms("n1") == [1, 2, group.term]
     cluster.drop(kind=AppendEntries)
     # The entry of term 2 is on a majority; the one of our own term is not.
     for name, incarnation in (("n2", 102), ("n3", 103), ("n4", 104)):
-        cluster.hand(name, "n1", Appended(0, group.term, 2, 1, incarnation))
+        cluster.hand(name, "n1", AppendAccepted(0, group.term, 2, 1, incarnation))
     assert group.commit == 0
     for name, incarnation in (("n2", 102), ("n3", 103)):
-        cluster.hand(name, "n1", Appended(0, group.term, 3, 1, incarnation))
+        cluster.hand(name, "n1", AppendAccepted(0, group.term, 3, 1, incarnation))
     assert group.commit == 3
 
 
@@ -540,7 +540,7 @@ def test_stale_acknowledgements_change_nothing() -> None:
     cluster.settle()
     peer = cluster.group("n1").peers["n2"]
     match = peer.match
-    cluster.hand("n2", "n1", Appended(0, 2, match - 1, 0, 102))
+    cluster.hand("n2", "n1", AppendAccepted(0, 2, match - 1, 0, 102))
     assert peer.match == match
     cluster.crash("n3")
     cluster.restart("n1")
@@ -549,7 +549,7 @@ def test_stale_acknowledgements_change_nothing() -> None:
     cluster.cut = lambda packet: packet.to == "n2"
     cluster.propose("n1", "b")
     match = peer.match
-    cluster.hand("n2", "n1", Appended(0, 2, match + 1, 0, 102))
+    cluster.hand("n2", "n1", AppendAccepted(0, 2, match + 1, 0, 102))
     assert peer.match == match and "b" not in cluster.ports["n1"].applied_results
 
 
@@ -561,10 +561,10 @@ def test_a_rejection_never_moves_back_what_matched() -> None:
     cluster.settle()
     peer = cluster.group("n1").peers["n2"]
     match = peer.match
-    cluster.hand("n2", "n1", Rejected(0, 2, 1, 1, 1, 0, 102))
-    cluster.hand("n2", "n1", Rejected(0, 2, match, 1, 1, 0, 102))
+    cluster.hand("n2", "n1", AppendRejected(0, 2, 1, 1, 1, 0, 102))
+    cluster.hand("n2", "n1", AppendRejected(0, 2, match, 1, 1, 0, 102))
     assert (peer.match, peer.next, peer.state) == (match, match + 1, REPLICATE)
-    cluster.hand("n2", "n1", Rejected(0, 2, match + 1, 1, 0, 0, 102))
+    cluster.hand("n2", "n1", AppendRejected(0, 2, match + 1, 1, 0, 0, 102))
     assert (peer.match, peer.next) == (match, match + 1)
 
 
@@ -610,8 +610,8 @@ def test_one_loss_is_answered_once() -> None:
         cluster.propose("n1", text)
     cluster.drop(to="n3")
     cluster.deliver(kind=AppendEntries)
-    assert len(cluster.on_wire(kind=Rejected)) == 5
-    cluster.deliver(kind=Rejected)
+    assert len(cluster.on_wire(kind=AppendRejected)) == 5
+    cluster.deliver(kind=AppendRejected)
     [packet] = cluster.on_wire(to="n2", kind=AppendEntries)
     assert len(packet.message.entries) == 6
 
@@ -673,7 +673,7 @@ def test_a_node_that_starts_again_learns_what_is_committed_from_a_heartbeat() ->
     assert cluster.group("n3").commit == cluster.group("n1").commit and cluster.texts("n3") == ["a"]
 
 
-def test_a_silent_peer_is_forgotten_until_it_answers() -> None:
+def test_a_silent_peer_is_forgotten_until_it_responds() -> None:
     """§5.5: what was under way to a dead peer is no longer counted, nor sent any more."""
     cluster = RaftCluster()
     cluster.elect("n1")
@@ -702,11 +702,11 @@ def test_a_lost_acknowledgement_is_asked_for() -> None:
     cluster.elect("n1")
     cluster.propose("n1", "a")
     cluster.deliver(kind=AppendEntries)
-    cluster.drop(kind=Appended)
+    cluster.drop(kind=AppendAccepted)
     cluster.beat("n1")
     sent = cluster.on_wire(kind=AppendEntries)
     cluster.deliver()
-    cluster.deliver(kind=Heard)
+    cluster.deliver(kind=HeartbeatResponse)
     assert sent == [] and all(not x.message.entries for x in cluster.on_wire(kind=AppendEntries))
     cluster.settle()
     assert "a" in cluster.ports["n1"].applied_results
@@ -732,7 +732,7 @@ def test_a_deposed_leader_fails_its_proposals() -> None:
     cluster.propose("n1", "committed")
     cluster.deliver(kind=AppendEntries)
     raft, port = cluster.nodes["n1"], cluster.ports["n1"]
-    for packet in cluster.on_wire(kind=Appended):
+    for packet in cluster.on_wire(kind=AppendAccepted):
         raft.on_message(packet.sender, packet.message)
     cluster.wire.clear()
     with cluster.one_turn("n1"):
@@ -748,7 +748,8 @@ def test_a_deposed_leader_fails_its_proposals() -> None:
 
 
 def test_term_vote_and_log_are_persisted() -> None:
-    """Figure 2: currentTerm, votedFor and log[]; a commit index is written only as a hint."""
+    """Figure 2: currentTerm, votedFor and log[]; a commit index is written only as a
+    notification."""
     cluster = RaftCluster()
     cluster.hand("n1", "n2", RequestVote(0, 2, 1, 1))
     cluster.hand("n1", "n2", append(2, (1, 1), entry(2, 2)))

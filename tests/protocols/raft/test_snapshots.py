@@ -12,17 +12,17 @@ from coterie.protocols.plugin import Message
 from coterie.protocols.raft import catch_up, compaction, election
 from coterie.protocols.raft.group import Role
 from coterie.protocols.raft.messages import (
-    Appended,
+    AppendAccepted,
     AppendEntries,
     Digested,
-    Heard,
     Heartbeat,
+    HeartbeatResponse,
     InstallSnapshot,
     SnapshotReceived,
-    Voted,
+    VoteResponse,
 )
 from coterie.protocols.raft.settings import Settings
-from coterie.protocols.raft.snapshots import Incoming
+from coterie.protocols.raft.snapshots import IncomingSnapshot
 from coterie.protocols.records import (
     CONFIGURATION,
     NOOP,
@@ -236,9 +236,9 @@ def test_an_old_snapshot_does_not_touch_a_newer_log(cluster: RaftCluster) -> Non
     for offset in range(0, len(data), 50):
         piece = data[offset : offset + 50]
         cluster.hand("n1", "n3", InstallSnapshot(0, group.term, 1, snapshot, offset, piece))
-    answers = [packet.message for packet in cluster.on_wire(sender="n3")]
-    assert {type(answer) for answer in answers} == {Appended}
-    assert answers[0].index == snapshot.index
+    responses = [packet.message for packet in cluster.on_wire(sender="n3")]
+    assert {type(response) for response in responses} == {AppendAccepted}
+    assert responses[0].index == snapshot.index
     assert (group.log.last_index, group.commit, cluster.texts("n3"), group.snapshot) == before
 
 
@@ -306,11 +306,11 @@ def test_an_installation_survives_a_crash_at_any_point(cluster: RaftCluster, cra
     if crash_at != "received":
         cluster.work("n3")
         assert any(key[0] == 0 for key in cluster.disks["n3"].snapshots)
-        answers = [m.message for m in cluster.on_wire(sender="n3", kind=Appended)]
-        assert not answers, "it is acknowledged only when its record is durable"
+        responses = [m.message for m in cluster.on_wire(sender="n3", kind=AppendAccepted)]
+        assert not responses, "it is acknowledged only when its record is durable"
     if crash_at == "written":
         cluster.sync("n3")
-        assert cluster.on_wire(sender="n3", kind=Appended)
+        assert cluster.on_wire(sender="n3", kind=AppendAccepted)
     cluster.autosync = True
     cluster.wire = []
     n3 = cluster.restart("n3").groups[0]
@@ -324,7 +324,7 @@ def test_an_installation_survives_a_crash_at_any_point(cluster: RaftCluster, cra
 
 def test_the_record_is_written_only_when_the_file_is_there(cluster: RaftCluster) -> None:
     cluster.autosync = False
-    cluster.nodes["n1"].snapshots.want(cluster.group("n1"))
+    cluster.nodes["n1"].snapshots.schedule(cluster.group("n1"))
     cluster.flush("n1")
     assert [task for task, _ in cluster.ports["n1"].tasks] == ["save"]
     assert cluster.group("n1").snapshot is None
@@ -337,7 +337,7 @@ def test_a_snapshot_is_of_its_index_whatever_comes_while_it_is_written(
     cluster: RaftCluster,
 ) -> None:
     cluster.autosync = False
-    cluster.nodes["n1"].snapshots.want(cluster.group("n1"))
+    cluster.nodes["n1"].snapshots.schedule(cluster.group("n1"))
     cluster.flush("n1")
     index = cluster.group("n1").replica.applied
     cluster.autosync = True
@@ -357,7 +357,7 @@ def test_one_group_is_saved_at_a_time() -> None:
     cluster.autosync = False
     raft = cluster.nodes["n1"]
     for group in raft.groups.values():
-        raft.snapshots.want(group)
+        raft.snapshots.schedule(group)
     cluster.flush("n1")
     saved = []
     while tasks := cluster.ports["n1"].tasks:
@@ -374,7 +374,7 @@ def test_a_group_given_up_while_it_is_saved_does_not_stop_the_others() -> None:
     raft, port = cluster.nodes["n1"], cluster.ports["n1"]
     fill(cluster, 1)
     cluster.autosync = False
-    raft.snapshots.want(cluster.group("n1", 1))
+    raft.snapshots.schedule(cluster.group("n1", 1))
     cluster.propose("n1", "a", "b", "c", "d", group=1)
     cluster.sync("n1")
     assert raft.snapshots.saving == raft.digests.busy == 1
@@ -386,7 +386,7 @@ def test_a_group_given_up_while_it_is_saved_does_not_stop_the_others() -> None:
     assert [task for task, _ in port.tasks] == ["drop"]
     assert raft.snapshots.saving is raft.digests.busy is None
     cluster.work("n1")
-    raft.snapshots.want(cluster.group("n1"))
+    raft.snapshots.schedule(cluster.group("n1"))
     cluster.flush("n1")
     assert raft.snapshots.saving == 0
 
@@ -395,7 +395,7 @@ def test_after_a_full_disk_a_snapshot_is_taken_after_a_pause(cluster: RaftCluste
     """Else the node would not save again before it is started again."""
     cluster.autosync = False
     raft, port = cluster.nodes["n2"], cluster.ports["n2"]
-    raft.snapshots.want(cluster.group("n2"))
+    raft.snapshots.schedule(cluster.group("n2"))
     cluster.flush("n2")
     assert [task for task, _ in port.tasks] == ["save"]
     port.tasks = []
@@ -546,7 +546,7 @@ def test_a_node_that_waits_for_a_snapshot_that_is_being_taken_wants_no_other(
     cluster.disks["n1"].snapshots.clear()
     cluster.group("n1").snapshot = None
     cluster.autosync = False
-    saves.want(cluster.group("n1"))
+    saves.schedule(cluster.group("n1"))
     cluster.flush("n1")
     assert saves.saving == 0 and not saves.wanted
     catch_up._wait_for_snapshot(cluster.group("n1"), cluster.group("n1").peers["n3"], saves.request)
@@ -610,12 +610,12 @@ def test_a_valid_snapshot_resets_the_count_of_damaged_ones(cluster: RaftCluster)
     snapshot = cluster.compact("n1")
     data = cluster.disks["n1"].snapshots[0, snapshot]
     wrong = Snapshot(snapshot.index, snapshot.term, snapshot.size, bytes(16))
-    term, came = cluster.group("n1").term, cluster.nodes["n3"].snapshots
+    term, arrived = cluster.group("n1").term, cluster.nodes["n3"].snapshots
     for _ in range(2):
         cluster.hand("n1", "n3", InstallSnapshot(0, term, 1, wrong, 0, data))
-    assert came.damaged == {0: 2}
+    assert arrived.damaged == {0: 2}
     cluster.hand("n1", "n3", InstallSnapshot(0, term, 1, snapshot, 0, data))
-    assert cluster.group("n3").snapshot == snapshot and not came.damaged
+    assert cluster.group("n3").snapshot == snapshot and not arrived.damaged
 
 
 def test_damaged_pieces_are_refused(cluster: RaftCluster) -> None:
@@ -623,8 +623,8 @@ def test_damaged_pieces_are_refused(cluster: RaftCluster) -> None:
     data = bytearray(cluster.disks["n1"].snapshots[0, snapshot])
     data[60] ^= 1
     cluster.hand("n1", "n3", InstallSnapshot(0, 2, 1, snapshot, 0, bytes(data)))
-    (answer,) = [m.message for m in cluster.on_wire(sender="n3", kind=SnapshotReceived)]
-    assert answer.offset == 0 and not cluster.nodes["n3"].snapshots.incoming
+    (response,) = [m.message for m in cluster.on_wire(sender="n3", kind=SnapshotReceived)]
+    assert response.offset == 0 and not cluster.nodes["n3"].snapshots.incoming
 
 
 def test_proposals_of_a_deposed_leader_are_given_up_when_a_snapshot_takes_their_place() -> None:
@@ -655,8 +655,8 @@ def test_old_copies_of_appends_below_the_base_are_acknowledged(cluster: RaftClus
     old = Entry(3, 2, 0, NOOP)
     cluster.wire = []
     cluster.hand("n1", "n2", AppendEntries(0, group.term, 2, 2, 0, 1, (old,)))
-    (answer,) = [packet.message for packet in cluster.on_wire(sender="n2")]
-    assert isinstance(answer, Appended) and answer.index == group.log.base
+    (response,) = [packet.message for packet in cluster.on_wire(sender="n2")]
+    assert isinstance(response, AppendAccepted) and response.index == group.log.base
     assert cluster.texts("n2") == cluster.texts("n1")
 
 
@@ -704,7 +704,7 @@ def test_votes_under_the_configuration_before_the_snapshot_do_not_count() -> Non
     election.campaign(n4, transfer=False)
     n4.touch()
     cluster.flush("n4")
-    cluster.hand("n2", "n4", Voted(0, n4.term, True, cluster.incarnations["n2"]))
+    cluster.hand("n2", "n4", VoteResponse(0, n4.term, True, cluster.incarnations["n2"]))
     assert n4.voters == 5 and n4.votes == {"n2": True}
     cluster.work("n4")
     assert n4.commit == snapshot.index and n4.voters == 3
@@ -766,12 +766,12 @@ def test_a_deferred_snapshot_still_gets_a_response(cluster: RaftCluster) -> None
     for group in (7, 8):
         snapshots.incoming[group] = snapshots.incoming.get(0) or _incoming(cluster, name)
     cluster.hand("n1", "n3", InstallSnapshot(0, term, 5, name, 0, b""))
-    (answer,) = [packet.message for packet in cluster.on_wire(sender="n3")]
-    assert isinstance(answer, Heard)
+    (response,) = [packet.message for packet in cluster.on_wire(sender="n3")]
+    assert isinstance(response, HeartbeatResponse)
 
 
 def _incoming(cluster: RaftCluster, name: Snapshot) -> Any:
     message = InstallSnapshot(0, 2, 1, name, 0, b"")
-    made = Incoming(message, cluster.nodes["n3"].replicas.make(0))
-    made.heard_at = cluster.time
+    made = IncomingSnapshot(message, cluster.nodes["n3"].replicas.make(0))
+    made.last_contact_at = cluster.time
     return made

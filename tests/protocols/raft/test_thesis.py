@@ -13,16 +13,16 @@ from coterie.protocols.raft.election import successor
 from coterie.protocols.raft.group import Role
 from coterie.protocols.raft.membership import encode
 from coterie.protocols.raft.messages import (
-    Appended,
+    AppendAccepted,
     AppendEntries,
-    Heard,
+    AppendRejected,
     Heartbeat,
-    PreVoted,
-    Rejected,
+    HeartbeatResponse,
+    PreVoteResponse,
     RequestPreVote,
     RequestVote,
     TimeoutNow,
-    Voted,
+    VoteResponse,
 )
 from coterie.protocols.raft.progress import REPLICATE
 from coterie.protocols.records import CONFIGURATION, Configuration, Entry, Member
@@ -42,7 +42,7 @@ def test_leadership_is_transferred_without_an_election_timeout() -> None:
     cluster = RaftCluster()
     term = cluster.elect("n1")
     cluster.propose("n1", "a")
-    assert cluster.nodes["n1"].hand_over(0, "n3")
+    assert cluster.nodes["n1"].transfer_leadership(0, "n3")
     before = cluster.time
     cluster.settle()
     assert (cluster.leaders(), cluster.time) == (["n3"], before)
@@ -74,7 +74,7 @@ def test_proposals_are_refused_during_a_transfer() -> None:
     """§3.10: the prior leader stops accepting new client requests."""
     cluster = RaftCluster()
     cluster.elect("n1")
-    cluster.nodes["n1"].hand_over(0, "n3")
+    cluster.nodes["n1"].transfer_leadership(0, "n3")
     cluster.propose("n1", "a")
     assert cluster.ports["n1"].failures["a"].code is Code.NOT_LEADER
 
@@ -85,7 +85,7 @@ def test_a_transfer_to_a_dead_node_is_given_up() -> None:
     term = cluster.elect("n1")
     cluster.crash("n3")
     cluster.propose("n1", "a")
-    cluster.nodes["n1"].hand_over(0, "n3")
+    cluster.nodes["n1"].transfer_leadership(0, "n3")
     cluster.settle()
     cluster.advance(cluster.settings.election_timeout_max_s + cluster.settings.heartbeat_s)
     cluster.propose("n1", "b")
@@ -101,7 +101,7 @@ def test_a_transfer_waits_for_a_lagging_target() -> None:
     cluster.propose("n1", "a")
     cluster.drop(to="n3", kind=AppendEntries)
     cluster.settle()
-    cluster.nodes["n1"].hand_over(0, "n3")
+    cluster.nodes["n1"].transfer_leadership(0, "n3")
     assert not cluster.on_wire(kind=TimeoutNow)
     cluster.beat("n1")
     cluster.settle()
@@ -168,9 +168,9 @@ def test_no_change_before_the_leader_committed_in_its_term() -> None:
     cluster.time += 1.0
     cluster.fire("n1")
     cluster.deliver(kind=RequestPreVote)
-    cluster.deliver(kind=PreVoted)
+    cluster.deliver(kind=PreVoteResponse)
     cluster.deliver(kind=RequestVote)
-    cluster.deliver(kind=Voted)
+    cluster.deliver(kind=VoteResponse)
     raft = cluster.nodes["n1"]
     assert cluster.group("n1").role is Role.LEADER and cluster.group("n1").commit == 2
     refused = raft.reconfigure(0, members(cluster, "n1", "n2", "n3"))
@@ -202,9 +202,9 @@ def test_a_leader_that_removes_itself_leads_until_that_is_committed() -> None:
     cluster.flush("n1")
     index = cluster.group("n1").log.last_index
     cluster.deliver(kind=AppendEntries)
-    cluster.deliver(1, kind=Appended)
+    cluster.deliver(1, kind=AppendAccepted)
     assert cluster.group("n1").role is Role.LEADER and cluster.group("n1").commit < index
-    cluster.deliver(kind=Appended)
+    cluster.deliver(kind=AppendAccepted)
     assert cluster.group("n1").role is Role.FOLLOWER and cluster.group("n1").commit == index
     cluster.advance(3.0)
     assert cluster.leaders() != ["n1"] and len(cluster.leaders()) == 1
@@ -221,7 +221,7 @@ def test_an_earlier_commit_does_not_end_a_leader_that_removes_itself() -> None:
     cluster.drop()
     for packet in appends:
         cluster.hand(packet.sender, packet.to, packet.message)
-    cluster.deliver(kind=Appended)
+    cluster.deliver(kind=AppendAccepted)
     assert "before" in cluster.ports["n1"].applied_results
     assert cluster.group("n1").role is Role.LEADER
 
@@ -315,32 +315,32 @@ def test_a_vote_of_another_incarnation_does_not_count() -> None:
     cluster = RaftCluster()
     cluster.fire("n1")
     cluster.deliver(kind=RequestPreVote)
-    cluster.hand("n2", "n1", PreVoted(0, 2, True, 999))
+    cluster.hand("n2", "n1", PreVoteResponse(0, 2, True, 999))
     assert cluster.group("n1").role is Role.PRE_CANDIDATE
-    cluster.hand("n2", "n1", PreVoted(0, 2, True, 102))
-    cluster.hand("n2", "n1", Voted(0, 2, True, 999))
+    cluster.hand("n2", "n1", PreVoteResponse(0, 2, True, 102))
+    cluster.hand("n2", "n1", VoteResponse(0, 2, True, 999))
     assert cluster.group("n1").role is Role.CANDIDATE
-    cluster.hand("n2", "n1", Voted(0, 2, True, 102))
+    cluster.hand("n2", "n1", VoteResponse(0, 2, True, 102))
     group = cluster.group("n1")
     last = group.log.last_index
-    cluster.hand("n2", "n1", Appended(0, 2, last, 1, 999))
+    cluster.hand("n2", "n1", AppendAccepted(0, 2, last, 1, 999))
     assert group.commit < last
-    cluster.hand("n2", "n1", Appended(0, 2, last, 1, 102))
+    cluster.hand("n2", "n1", AppendAccepted(0, 2, last, 1, 102))
     assert group.commit == last
 
 
 def test_a_member_without_incarnation_counts_in_the_majority_and_never_towards_it() -> None:
     cluster = RaftCluster()
-    unheard = (Member("n1", 101, True), Member("n2", 0, True), Member("n3", 0, True))
-    cluster.found(unheard)
+    outcome_unseen = (Member("n1", 101, True), Member("n2", 0, True), Member("n3", 0, True))
+    cluster.found(outcome_unseen)
     for disk in cluster.disks.values():
         del disk.records[0]
     for name in cluster.names:
         cluster.restart(name)
     cluster.fire("n1")
     assert not cluster.on_wire(kind=RequestPreVote)
-    cluster.hand("n2", "n1", PreVoted(0, 2, True, 102))
-    cluster.hand("n2", "n1", PreVoted(0, 2, True, 0))
+    cluster.hand("n2", "n1", PreVoteResponse(0, 2, True, 102))
+    cluster.hand("n2", "n1", PreVoteResponse(0, 2, True, 0))
     assert cluster.group("n1").role is Role.PRE_CANDIDATE
 
 
@@ -382,7 +382,7 @@ def test_a_leader_that_was_stopped_gives_everyone_the_time_it_slept() -> None:
     cluster.time += 60.0
     cluster.beat("n1")
     assert cluster.group("n1").role is Role.LEADER and cluster.ports["n1"].read_tokens == []
-    cluster.hand("n2", "n1", Heard(0, term + 1, 0, 102))
+    cluster.hand("n2", "n1", HeartbeatResponse(0, term + 1, 0, 102))
     assert cluster.ports["n1"].failures["before"].code is Code.NOT_LEADER
 
 
@@ -403,7 +403,7 @@ def test_a_partly_cut_leader_stays_alone_or_goes() -> None:
 # --- §6.4 reads -----------------------------------------------------------------------------------
 
 
-def test_a_read_is_answered_after_a_round() -> None:
+def test_a_read_gets_a_response_after_a_round() -> None:
     """§6.4: a round of heartbeats acknowledged by a majority, sent at once."""
     cluster = RaftCluster()
     cluster.elect("n1")
@@ -411,7 +411,7 @@ def test_a_read_is_answered_after_a_round() -> None:
     assert [packet.to for packet in cluster.on_wire(kind=Heartbeat)] == ["n2", "n3"]
     assert cluster.ports["n1"].read_tokens == []
     cluster.deliver(kind=Heartbeat)
-    cluster.deliver(1, kind=Heard)
+    cluster.deliver(1, kind=HeartbeatResponse)
     assert cluster.ports["n1"].read_tokens == ["r"]
 
 
@@ -420,9 +420,9 @@ def test_a_new_leader_answers_reads_only_after_its_noop_is_committed() -> None:
     cluster = RaftCluster()
     cluster.fire("n1")
     cluster.deliver(kind=RequestPreVote)
-    cluster.deliver(kind=PreVoted)
+    cluster.deliver(kind=PreVoteResponse)
     cluster.deliver(kind=RequestVote)
-    cluster.deliver(kind=Voted)
+    cluster.deliver(kind=VoteResponse)
     cluster.read("n1", "r")
     cluster.cut = lambda packet: isinstance(packet.message, AppendEntries)
     cluster.settle()
@@ -441,7 +441,7 @@ def test_a_round_started_before_the_read_does_not_confirm_it() -> None:
     cluster.elect("n1")
     cluster.beat("n1")
     cluster.deliver(kind=Heartbeat)
-    early = cluster.on_wire(kind=Heard)
+    early = cluster.on_wire(kind=HeartbeatResponse)
     cluster.drop()
     cluster.read("n1", "r")
     cluster.drop()
@@ -465,9 +465,9 @@ def test_a_round_of_an_earlier_term_does_not_confirm() -> None:
     cluster.read("n1", "r")
     cluster.drop()
     round_number = cluster.group("n1").reads.round
-    cluster.hand("n2", "n1", Heard(0, term, round_number, 102))
+    cluster.hand("n2", "n1", HeartbeatResponse(0, term, round_number, 102))
     assert cluster.ports["n1"].read_tokens == []
-    cluster.hand("n2", "n1", Heard(0, cluster.group("n1").term, round_number, 102))
+    cluster.hand("n2", "n1", HeartbeatResponse(0, cluster.group("n1").term, round_number, 102))
     assert cluster.ports["n1"].read_tokens == ["r"]
 
 
@@ -569,7 +569,7 @@ def test_a_late_refusal_of_an_append_is_not_a_step_back() -> None:
     cluster = RaftCluster()
     term = cluster.elect("n1")
     peer = cluster.group("n1").peers["n2"]
-    cluster.hand("n2", "n1", Rejected(0, term - 1, peer.next + 5, 1, 0, 0, 102))
+    cluster.hand("n2", "n1", AppendRejected(0, term - 1, peer.next + 5, 1, 0, 0, 102))
     assert peer.state is REPLICATE
 
 

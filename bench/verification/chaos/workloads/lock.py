@@ -46,17 +46,17 @@ async def _take(work: Work) -> None:
     source = work.source
     key, shared = f"chaos/lock{source.randrange(KEYS)}", source.random() < 0.3
     lock = work.client.lock(key, shared=shared)
-    asked = work.begin(key, "acquire", shared=shared)
+    record = work.begin(key, "acquire", shared=shared)
     wait_s = source.choice((0.0, 0.1, 1.0, 5.0))
     try:
         had = await (lock.acquire(timeout=wait_s) if wait_s else lock.acquire(blocking=False))
     except CoterieError as error:
-        work.log.failed(asked, error)
+        work.log.failed(record, error)
         return
     if not had:
-        work.log.done(asked)
+        work.log.done(record)
         return
-    taken = work.log.done(asked, lock.token)
+    taken = work.log.done(record, lock.token)
     # If the process is killed from here on, the outcome of its release stays unknown.
     held = Holding(work, taken, lock)
     await held.keep(source.choice(HOLDS_S))
@@ -103,21 +103,21 @@ class Holding:
         if not self._holds():
             return
         log = self._work.log
-        asked = self._work.begin(self._taken.key, action, grant=self._taken.number)
+        record = self._work.begin(self._taken.key, action, grant=self._taken.number)
         try:
             if action == "upgrade":
                 grant = await self._lock.upgrade(timeout=0.5)
-                log.done(asked, grant.token)
+                log.done(record, grant.token)
                 self.upgraded = True
             else:
                 await self._lock.downgrade()
-                log.done(asked)
+                log.done(record)
         except Timeout:
-            log.refused(asked)
+            log.refused(record)
         except LockLost:
             pass  # it may have been converted before it was lost
         except CoterieError as error:
-            log.failed(asked, error)
+            log.failed(record, error)
 
     async def release(self) -> None:
         held = self._holds()

@@ -62,10 +62,10 @@ class QueueWorkload(Workload):
             if any(await asyncio.gather(*takes)):
                 until = now() + int(STALL_S * 1e9)
         # Record the remaining messages, so that they do not count as lost.
-        asked = work.begin(key, "remaining")
+        record = work.begin(key, "remaining")
         dead = await queue.dead_letters(10_000)
         waiting = await queue.peek(10_000)
-        work.log.done(asked, [message.body.decode() for message in [*dead, *waiting]])
+        work.log.done(record, [message.body.decode() for message in [*dead, *waiting]])
         await queue.delete()
 
     def check(self, records: Sequence[Record], losses: Sequence[Loss] = ()) -> CheckResult:
@@ -104,35 +104,35 @@ async def _put(work: Work) -> None:
     count = MANY if source.random() < 0.2 else 1
     bodies = [work.unique() for _ in range(count)]
     more = {} if group is None else {"group": group}
-    asked = [work.begin(key, "put", body=body, **more) for body in bodies]
+    records = [work.begin(key, "put", body=body, **more) for body in bodies]
     try:
         if count == 1:
             ids = [await queue.put(bodies[0].encode(), timeout=5.0, **more)]
         else:
             ids = await queue.put_many([body.encode() for body in bodies], timeout=5.0, **more)
     except CoterieError as error:
-        for record in asked:
+        for record in records:
             work.log.failed(record, error)
         return
-    for record, message_id in zip(asked, ids, strict=True):
+    for record, message_id in zip(records, ids, strict=True):
         work.log.done(record, message_id)
 
 
 async def _take(work: Work, *, settle: bool) -> bool:
     """Handle one message at random, or with `settle` ack it. Return whether one arrived."""
     source, key = work.source, _key(work)
-    asked = work.begin(key, "get")
+    record = work.begin(key, "get")
     try:
         message = await _queue(work).get(timeout=WAIT_S)
     except Empty:
-        work.log.done(asked)
+        work.log.done(record)
         return False
     except CoterieError as error:
-        work.log.failed(asked, error)
+        work.log.failed(record, error)
         return False
     body, token = message.body.decode(), message.token
-    told = {"body": body, "id": message.id, "token": token, "deliveries": message.deliveries}
-    work.log.done(asked, told)
+    result = {"body": body, "id": message.id, "token": token, "deliveries": message.deliveries}
+    work.log.done(record, result)
     draw = source.random()
     if settle or draw < 0.85:
         if not settle and draw < 0.03:

@@ -14,7 +14,7 @@ class Checker:
         """Describe what must still happen before the open sessions may close, or return ""."""
         return ""
 
-    def left_over(self, engine: Engine) -> str:
+    def leftovers(self, engine: Engine) -> str:
         """Describe what remains although all clients have closed, or return ""."""
         return ""
 

@@ -69,10 +69,10 @@ class CacheChecker(Checker):
 
     def floor(self, name: Name) -> float:
         """The oldest version that a read starting now may return."""
-        self._look_at_store()
+        self._check_store()
         return self.known.get(name, 0)
 
-    def _look_at_store(self) -> None:
+    def _check_store(self) -> None:
         """Forget what is known if the external store lost data: the cache is not to blame."""
         store = self.store
         losses = store.restarts + store.flushes if store is not None else 0
@@ -90,7 +90,7 @@ class CacheChecker(Checker):
 
     def wrote(self, name: Name, floor: float, version: int, value: bytes | None) -> None:
         """Check a completed write. Its version must exceed `floor`, taken when it started."""
-        self._look_at_store()
+        self._check_store()
         if version <= floor:
             raise Violation(f"a write of {name} has version {version} after {floor}")
         if value is not None and self.values.setdefault((name, version), value) != value:
@@ -101,7 +101,7 @@ class CacheChecker(Checker):
 
     def cleared(self, group: int, version: int) -> None:
         """Record a completed clear of the group's keys."""
-        self._look_at_store()
+        self._check_store()
         cache = self.mode.name
         for key in (*KEYS, EXPIRING):
             if partition_of(f"{cache}/{key}", self._partitions) == group:
@@ -109,7 +109,7 @@ class CacheChecker(Checker):
 
     def read(self, who: str, name: Name, floor: float, entry: Entry) -> None:
         """Check a linearizable read against `floor`, taken when it started."""
-        self._look_at_store()
+        self._check_store()
         if self.scheduler.now < self._lost[1]:
             return
         if not entry.version:
@@ -131,7 +131,7 @@ class CacheChecker(Checker):
 
     def bounded(self, who: str, name: Name, began: float, entry: Entry) -> None:
         """Check a bounded-staleness read that started at `began`."""
-        self._look_at_store()
+        self._check_store()
         if self.scheduler.now < self._lost[1] or not entry.version:
             return
         floor, limit = 0.0, began - BOUNDED_S * SKEW
@@ -150,7 +150,7 @@ class CacheChecker(Checker):
             )
 
     def verify(self) -> None:
-        self._look_at_store()
+        self._check_store()
         full = self.store.was_full if self.store else self.mode.durable and self._memory_limited
         for history in self.write_backs.values() if not self._lost[0] else ():
             if text := stale_read(history, self.mode.evicts, full):
@@ -163,7 +163,7 @@ class NodeCacheChecker(Checker):
     def __init__(self, nodes: Mapping[str, SimulatedNode]) -> None:
         self.nodes = nodes
 
-    def left_over(self, engine: Engine) -> str:
+    def leftovers(self, engine: Engine) -> str:
         for plugin in self._plugins():
             busy = [name for home in plugin.homes.values() for name in home.writes.batches]
             if busy or plugin.cacher.flights:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from .....protocols.plugin import Message
-from .....protocols.raft.messages import PreVoted, TimeoutNow, Voted
+from .....protocols.raft.messages import PreVoteResponse, TimeoutNow, VoteResponse
 from .....protocols.records import GroupId, StateRecord
 from ..node import SimulatedNode
 from ..violation import Violation
@@ -44,9 +44,9 @@ class ElectionChecker:
         """Record the messages that a node sends at the end of a turn."""
         for message in messages:
             kind = type(message)
-            if kind is Voted and message.granted:  # type: ignore[attr-defined]
+            if kind is VoteResponse and message.granted:  # type: ignore[attr-defined]
                 self.voted(node, message.group, message.term, to)  # type: ignore[attr-defined]
-            elif kind is PreVoted and message.granted:  # type: ignore[attr-defined]
+            elif kind is PreVoteResponse and message.granted:  # type: ignore[attr-defined]
                 key = message.group, message.term, to  # type: ignore[attr-defined]
                 self._pre_votes.setdefault(key, {})[node.name] = None
             elif kind is TimeoutNow:
@@ -92,7 +92,9 @@ class ElectionChecker:
             if not node.leads(group) or ran_s - since_s <= silent_s:
                 continue
             voters = electorates(node, group)[-1]
-            others = [ran_s - node.heard.get(name, 0.0) for name in voters if name != node.name]
+            others = [
+                ran_s - node.last_contact.get(name, 0.0) for name in voters if name != node.name
+            ]
             # The number of peers needed for a majority.
             needed = len(voters) // 2 + 1 - (node.name in voters)
             if needed and sorted(others)[needed - 1] > silent_s:

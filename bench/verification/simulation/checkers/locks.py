@@ -15,7 +15,7 @@ from ..violation import Violation
 from .base import Checker
 
 
-class Belief(msgspec.Struct, eq=False):
+class Hold(msgspec.Struct, eq=False):
     """A client's belief that it holds a lock, until it releases it or its session times out."""
 
     client: SimulatedClient
@@ -37,52 +37,50 @@ class Belief(msgspec.Struct, eq=False):
 
 class LockChecker(Checker):
     def __init__(self) -> None:
-        self._beliefs: dict[str, list[Belief]] = {}
+        self._holds: dict[str, list[Hold]] = {}
         self._last: dict[str, tuple[int, bool]] = {}
         self._holders: dict[tuple[str, int], list[str]] = {}
         self.grants = 0
         self.transactions = 0
         self.victims = 0
 
-    def granted(self, belief: Belief) -> None:
+    def granted(self, hold: Hold) -> None:
         """A client starts or resumes relying on a lock."""
-        name, token = belief.name, belief.token
+        name, token = hold.name, hold.token
         self.grants += 1
-        known = self._beliefs.get(name, ())
-        others = [other for other in known if other.may_be_active() and other is not belief]
+        known = self._holds.get(name, ())
+        others = [other for other in known if other.may_be_active() and other is not hold]
         for other in others:
-            if other.active() and not (belief.shared and other.shared):
+            if other.active() and not (hold.shared and other.shared):
                 raise Violation(
-                    f"{belief.client.name} (token {token}) and {other.client.name} (token"
+                    f"{hold.client.name} (token {token}) and {other.client.name} (token"
                     f" {other.token}) both believe that they hold {name!r}"
                 )
         last, last_shared = self._last.get(name, (0, False))
-        if belief not in known:  # otherwise a transaction resumes with the same token
-            if token < last or (token == last and not (belief.shared and last_shared)):
-                raise Violation(
-                    f"{belief.client.name} holds {name!r} by token {token} after {last}"
-                )
-            self._last[name] = (token, belief.shared)
-            self._holders.setdefault((name, token), []).append(belief.client.name)
-        self._beliefs[name] = [*others, belief]
+        if hold not in known:  # otherwise a transaction resumes with the same token
+            if token < last or (token == last and not (hold.shared and last_shared)):
+                raise Violation(f"{hold.client.name} holds {name!r} by token {token} after {last}")
+            self._last[name] = (token, hold.shared)
+            self._holders.setdefault((name, token), []).append(hold.client.name)
+        self._holds[name] = [*others, hold]
 
-    def shared(self, belief: Belief) -> None:
+    def shared(self, hold: Hold) -> None:
         """An exclusive holder requested a downgrade."""
-        belief.shared = True
-        if self._last.get(belief.name, (0, False))[0] == belief.token:
-            self._last[belief.name] = (belief.token, True)
+        hold.shared = True
+        if self._last.get(hold.name, (0, False))[0] == hold.token:
+            self._last[hold.name] = (hold.token, True)
 
-    def alone(self, belief: Belief) -> None:
+    def alone(self, hold: Hold) -> None:
         """A downgrade never took effect, so no other client may have shared its token."""
-        holders = self._holders[belief.name, belief.token]
+        holders = self._holders[hold.name, hold.token]
         if len(holders) > 1:
             raise Violation(
-                f"{belief.client.name} holds {belief.name!r} alone by token {belief.token}, which"
+                f"{hold.client.name} holds {hold.name!r} alone by token {hold.token}, which"
                 f" {holders} shared"
             )
-        belief.shared = False
-        if self._last.get(belief.name, (0, False))[0] == belief.token:
-            self._last[belief.name] = (belief.token, False)
+        hold.shared = False
+        if self._last.get(hold.name, (0, False))[0] == hold.token:
+            self._last[hold.name] = (hold.token, False)
 
     def victim(self, owner: int, cycle: tuple[str, ...]) -> None:
         """Check that a deadlock victim is the youngest transaction of a closed cycle."""
@@ -108,7 +106,7 @@ class LockChecker(Checker):
                     return f"held or waiting, though given up: {lock}"
         return ""
 
-    def left_over(self, engine: Engine) -> str:
+    def leftovers(self, engine: Engine) -> str:
         locks, sessions = _locks(engine), _sessions(engine)
         if locks.locks or sessions.sessions:
             return f"left over: {locks} {sessions}"

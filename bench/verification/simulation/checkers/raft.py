@@ -120,7 +120,7 @@ class RaftChecker:
             if isinstance(record, StateRecord) and record.vote:
                 self._elections.voted(node, record.group, record.term, record.vote)
 
-    def turned(self, node: SimulatedNode, effects: Effects) -> None:
+    def on_turn_end(self, node: SimulatedNode, effects: Effects) -> None:
         """A turn has ended and its effects are not yet carried out."""
         engine = node.engine
         assert engine is not None

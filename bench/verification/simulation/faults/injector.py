@@ -47,10 +47,10 @@ class Faults:
             kind: weight if self.random.random() < 0.5 else 0.0
             for kind, (_, weight) in kinds.items()
         }
-        asked = self.scenario.options.faults
-        if asked:
+        requested = self.scenario.options.faults
+        if requested:
             self.mean_s = 0.25
-            self.weights = {kind: 1.0 * (kind in asked.split(",")) for kind in kinds}
+            self.weights = {kind: 1.0 * (kind in requested.split(",")) for kind in kinds}
         if not any(self.weights.values()):
             self.weights["crash"] = 1.0
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from .....protocols.plugin import Message
 from .....protocols.raft.group import Group
-from .....protocols.raft.messages import PreVoted, RequestPreVote, RequestVote
+from .....protocols.raft.messages import PreVoteResponse, RequestPreVote, RequestVote
 from .....protocols.raft.vote_guard import Position
 from .....protocols.records import GroupId
 from ..node import SimulatedNode
@@ -51,7 +51,7 @@ class RollbackScreen:
                 self._shown[key] = log, self._node.now()
                 return True
             return message.transfer or not self._unsafe(message.group, log)
-        if isinstance(message, PreVoted) and message.granted:
+        if isinstance(message, PreVoteResponse) and message.granted:
             group = _groups(self._node).get(message.group)
             return group is None or not self._unsafe(message.group, _last(group))
         return True

@@ -6,7 +6,7 @@ import random
 
 from .....clients.core.core import Call
 from .....protocols.lock.messages import Acquire, Granted, Release
-from ..checkers.locks import Belief
+from ..checkers.locks import Hold
 from ..scenario import Scenario
 from .base import Workload
 
@@ -49,16 +49,16 @@ class LockWorkload(Workload):
             return
         operation = call.operation
         assert isinstance(operation, Acquire)
-        belief = Belief(self.client, operation.name, operation.shared, result.token, session)
-        self.checkers.locks.granted(belief)
+        hold = Hold(self.client, operation.name, operation.shared, result.token, session)
+        self.checkers.locks.granted(hold)
         if self.random.random() < 0.15:
-            self.client.after(self.random.random() * LONG_S, self._release, call, belief)
+            self.client.after(self.random.random() * LONG_S, self._release, call, hold)
         else:
-            self.client.later(self._release, call, belief)
+            self.client.later(self._release, call, hold)
 
-    def _release(self, call: Call, belief: Belief) -> None:
-        belief.ended = True
-        operation = Release(belief.name, call.result.grant)
+    def _release(self, call: Call, hold: Hold) -> None:
+        hold.ended = True
+        operation = Release(hold.name, call.result.grant)
         self.client.submit("lock", operation, self._released, waits=True, session=call.session)
 
     def _released(self, call: Call) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 
 from .....protocols.errors import Code, definite
 from .....protocols.placement.ring import partition_of
-from .....protocols.plugin import Failure, GroupId, Hint, Query, Result
+from .....protocols.plugin import Failure, GroupId, Notification, Query, Result
 from ..checkers.counter import CounterChecker
 from ..checkers.suite import Checkers
 from ..client import SimulatedClient
@@ -126,7 +126,7 @@ class PartitionWorkload(Workload):
         elif not isinstance(result, Failure) or not definite(result.code):
             raise Violation(f"{self.client.name} was answered {result}")
 
-    def on_notification(self, hint: Hint, now: float) -> None:
+    def on_notification(self, notification: Notification, now: float) -> None:
         """The counter sends no notifications."""
 
     def on_leader(self, group: GroupId, term: int, now: float) -> None:

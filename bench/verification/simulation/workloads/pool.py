@@ -163,5 +163,5 @@ class ClientPool:
                 client.close()
         if not all(client.core.closed for client in living):
             return "clients close"
-        left: list[str] = [text for of in self.checkers if (text := of.left_over(engine))]
+        left: list[str] = [text for of in self.checkers if (text := of.leftovers(engine))]
         return left[0] if left else ""

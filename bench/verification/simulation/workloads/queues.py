@@ -108,7 +108,7 @@ class QueueWorkload(Workload):
             notes.append(self.checker.note(name, self.client.name, "put", body=body, **more))
             rows.append(row)
         request = PutRequest(
-            key=name, defaults=self.settings[name], rows=tuple(rows), whole=len(rows) > 1,
+            key=name, defaults=self.settings[name], rows=tuple(rows), atomic=len(rows) > 1,
             waits=self.random.random() < 0.7,
         )  # fmt: skip
         self.checker.puts_in_flight[self.client] += 1

@@ -24,7 +24,7 @@ from .....protocols.lock.messages import (
     Upgrade,
 )
 from .....protocols.plugin import Failure
-from ..checkers.locks import Belief
+from ..checkers.locks import Hold
 from ..checkers.suite import Checkers
 from ..client import SimulatedClient
 from ..scenario import Scenario
@@ -44,7 +44,7 @@ class TransactionWorkload(Workload):
         self.owner = 0
         self.session: Any = None
         self.grants: dict[str, int] = {}
-        self.beliefs: dict[str, Belief] = {}
+        self.holds: dict[str, Hold] = {}
         self.steps = 0
 
     @classmethod
@@ -86,7 +86,7 @@ class TransactionWorkload(Workload):
         call = self.client.submit(
             "lock",
             operation,
-            self._answered,
+            self._on_response,
             waits=True,
             deadline=deadline,
             session=self.session,
@@ -116,13 +116,13 @@ class TransactionWorkload(Workload):
                 return AcquireAll(tuple(names), shared, owner=self.owner)
             return Acquire(self.random.choice(missing), shared, owner=self.owner)
         name = self.random.choice(sorted(self.grants))
-        if self.beliefs[name].shared:
+        if self.holds[name].shared:
             return Upgrade(name, self.grants[name])
         # Others may share the lock before the response arrives.
-        self.checker.shared(self.beliefs[name])
+        self.checker.shared(self.holds[name])
         return Downgrade(name, self.grants[name])
 
-    def _answered(self, call: Any) -> None:
+    def _on_response(self, call: Any) -> None:
         result, operation = call.result, call.operation
         if type(result) is Failure and result.code is Code.DEADLOCK:
             self.checkers.reached.add("deadlock_victim")
@@ -142,26 +142,26 @@ class TransactionWorkload(Workload):
                 self._hold(name, operation.shared, number, token)
         elif type(result) is Converted and not result.shared:
             assert isinstance(operation, Upgrade)
-            belief = self.beliefs[operation.name]
-            if result.token == belief.token:
+            hold = self.holds[operation.name]
+            if result.token == hold.token:
                 # The preceding downgrade was cancelled before it took effect.
-                self.checker.alone(belief)
+                self.checker.alone(hold)
             else:
-                belief.ended = True
+                hold.ended = True
                 self._hold(operation.name, False, result.grant, result.token)
         self._suspend(False)
         self.client.later(self._step)
 
     def _hold(self, name: str, shared: bool, number: int, token: int) -> None:
-        belief = Belief(self.client, name, shared, token, self.session, suspended=True)
-        self.grants[name], self.beliefs[name] = number, belief
+        hold = Hold(self.client, name, shared, token, self.session, suspended=True)
+        self.grants[name], self.holds[name] = number, hold
 
     def _suspend(self, suspended: bool) -> None:
         """Suspend or resume all beliefs, including new ones."""
-        for belief in self.beliefs.values():
-            was, belief.suspended = belief.suspended, suspended
+        for hold in self.holds.values():
+            was, hold.suspended = hold.suspended, suspended
             if was and not suspended:
-                self.checker.granted(belief)
+                self.checker.granted(hold)
 
     def _end(self) -> None:
         self._drop_locks()
@@ -177,6 +177,6 @@ class TransactionWorkload(Workload):
         self.client.later(self.begin)
 
     def _drop_locks(self) -> None:
-        for belief in self.beliefs.values():
-            belief.ended = True
-        self.grants, self.beliefs = {}, {}
+        for hold in self.holds.values():
+            hold.ended = True
+        self.grants, self.holds = {}, {}
