@@ -107,10 +107,10 @@ def test_a_narrow_terminal_has_fewer_columns_and_all_of_each(width: int) -> None
 
 def test_rates_are_differences_over_time() -> None:
     more = {"frames_in": 40, "frames_out": 20, "bytes_in": 4096, "bytes_out": 2048}
-    before = Sample(10.0, Status([node("a", role="leader", responses=responses(5))], "a", True))
+    before = Sample(10.0, Status([node("a", role="leader", answers=responses(5))], "a", True))
     later = node(
         "a", role="leader", turns=30, operations=300, cpu_s=2.0, dropped={"empty": 6},
-        bus={"clients": more}, responses=responses(204, 1, 4),
+        bus={"clients": more}, answers=responses(204, 1, 4),
     )  # fmt: skip
     after = Sample(12.0, Status([later], "a", True))
     assert node_rates(before, after) == [
@@ -125,13 +125,13 @@ def test_rates_are_differences_over_time() -> None:
 @pytest.mark.parametrize("then", [("a", "tcp://a:7001", None), node("a", pid=6)])
 def test_there_is_no_rate_over_a_restart(then: Node) -> None:
     before = Sample(1.0, Status([then], "", False))
-    after = Sample(2.0, Status([node("a", responses=responses(5))], "a", True))
+    after = Sample(2.0, Status([node("a", answers=responses(5))], "a", True))
     assert node_rates(before, after)[0][1:] == ["-"] * 9
     assert protocol_rates(before, after) == []
 
 
 def test_a_node_without_turns_or_responses_shows_none() -> None:
-    sample = Sample(1.0, Status([node("a", responses=responses(5))], "a", True))
+    sample = Sample(1.0, Status([node("a", answers=responses(5))], "a", True))
     (row,) = node_rates(sample, sample._replace(at=2.0))
     assert row[1:4] == ["0", "0", "-"]
     ((_, rate, p50, *_),) = protocol_rates(sample, sample._replace(at=2.0))
@@ -139,7 +139,7 @@ def test_a_node_without_turns_or_responses_shows_none() -> None:
 
 
 def test_a_protocol_that_counts_much_keeps_its_name() -> None:
-    name, endpoint, report = node("a", role="leader", responses=responses(5))
+    name, endpoint, report = node("a", role="leader", answers=responses(5))
     assert report is not None
     report["lock"] = {f"counted_{number}": number for number in range(40)}
     sample = Sample(1.0, Status([(name, endpoint, report)], "a", True))
