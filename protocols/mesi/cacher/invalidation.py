@@ -19,7 +19,7 @@ from .lines import LineTable
 
 @dataclass(slots=True)
 class OwnWrites:
-    """This client's unanswered writes of one name (transient states IM_A and SM_A).
+    """This client's unanswered writes of one name (transient state IM_A).
 
     `number` is that of the latest. `floor` is the highest invalidation received meanwhile.
     """
