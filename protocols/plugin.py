@@ -384,6 +384,9 @@ class Plugin(Protocol):
 RESPONSES_BYTES = 4 << 20
 """Once the responses to a frame exceed this, its remaining queries must be retried."""
 
+ANSWERS_BYTES = RESPONSES_BYTES
+"""The released name of `RESPONSES_BYTES`."""
+
 _RETRY_REST = Failure(
     Code.BUSY, f"the responses to one frame exceed {RESPONSES_BYTES >> 20} MiB; retry the rest"
 )

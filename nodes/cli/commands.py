@@ -28,7 +28,11 @@ def _options() -> list[click.Parameter]:
     config = "TOML file. Its keys are these options, with underscores."
     settings = (
         click.Option(
-            [each.flag], help=each.help, hidden=not each.help, is_flag=each.form == "switch"
+            [each.flag],
+            help=each.help,
+            hidden=not each.help,
+            # Not False, which makes the value optional: a bare --keys would mean no keys.
+            is_flag=True if each.form == "switch" else None,
         )
         for each in SETTINGS.values()
     )

@@ -4,6 +4,7 @@ import pytest
 
 from coterie.nodes.engine.assembly import assemble
 from coterie.protocols.plugin import (
+    ANSWERS_BYTES,
     Hint,
     Notification,
     Operation,
@@ -114,3 +115,4 @@ def test_tell_sends_a_hint_as_a_notification():
 
 def test_answers_runs_queries():
     assert answers(queries=[1, 2], answer=Rung) == [Rung(1), Rung(2)]
+    assert ANSWERS_BYTES == 4 << 20

@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from coterie.__main__ import cli
-from coterie.nodes.config.configuration import NodeConfiguration
+from coterie.nodes.config.configuration import SETTINGS, NodeConfiguration
 
 TEXT = 'name = "a"\npeers = ["a=localhost:9001"]\ndata = "däta"\nheartbeat = "40ms"\n'
 
@@ -40,6 +40,19 @@ def test_a_file_is_read_in_any_encoding_and_compressed(tmp_path):
         (tmp_path / "c").write_bytes(content)
         node = NodeConfiguration.from_options({}, config=str(tmp_path / "c"))
         assert (node.name, node.data_dir, node.heartbeat_s) == ("a", tmp_path / "däta", 0.04)
+
+
+def test_a_flag_without_its_value_is_refused():
+    flags = [setting.flag for setting in SETTINGS.values() if setting.form != "switch"]
+    assert "--keys" in flags
+    for flag in flags:
+        result = CliRunner().invoke(cli, ["config", "check", flag])
+        assert result.exit_code and "requires an argument" in result.output, flag
+
+
+def test_a_value_may_begin_with_a_dash():
+    result = CliRunner().invoke(cli, ["config", "check", "--http-token", "-" + "a" * 30])
+    assert result.exit_code == 0, result.output
 
 
 def test_flag_over_environment_over_file(check):
