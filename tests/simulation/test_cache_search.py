@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import importlib
 from typing import Any
 
 import pytest
@@ -24,9 +23,10 @@ from coterie.protocols.mesi.machine import CacheMachine
 from coterie.protocols.mesi.messages import Entry, Reserved
 from coterie.protocols.mesi.timing import HOME_LEASE_S
 
+from support import cache_search as search
+
 pytestmark = pytest.mark.slow
 
-search: Any = importlib.import_module("support.cache_search")
 
 SECONDS = 120.0
 SMALL = {scenario.name: scenario for scenario in search.SMALL}

@@ -137,7 +137,7 @@ LARGE = (
 """Hours, and gigabytes."""
 
 
-class CreatePartitions(Exception):
+class Found(Exception):
     """A violation, and the events that lead to it."""
 
     def __init__(self, events: list[str], cause: str) -> None:
@@ -522,7 +522,7 @@ class Space:
 
 
 def search(scenario: Scenario, states_max: int, seconds: float) -> Outcome:
-    """Breadth first, so that what is found is short. Raises `CreatePartitions`."""
+    """Breadth first, so that what is found is short. Raises `Found`."""
     began = time.process_time()
     space = Space(begin(scenario))
     harness = space.harness
@@ -543,7 +543,7 @@ def search(scenario: Scenario, states_max: int, seconds: float) -> Outcome:
             try:
                 happen(harness, event)
             except (Stale, AssertionError) as broken:
-                raise CreatePartitions(_events(reported), str(broken) or repr(broken)) from broken
+                raise Found(_events(reported), str(broken) or repr(broken)) from broken
             reached, key = space.freeze()
             if key not in met:
                 met[key] = None

@@ -37,14 +37,14 @@ class Notice(Notification, frozen=True, tag=5):
     number: int
 
 
-class ConsumerCredit(Tally):
+class PingedTally(Tally):
     """The counter plugin, extended with keepalives."""
 
     messages = (*Tally.messages, Ping, Pong, Notice)
 
 
 def codec() -> Codec:
-    plugins = [*builtin(), ConsumerCredit()]
+    plugins = [*builtin(), PingedTally()]
     types = {plugin.name: message_types(plugin.messages) for plugin in plugins}
     return Codec({name: MessageTypes(**roles) for name, roles in types.items()})
 
@@ -55,7 +55,7 @@ class PartitionedCluster(Cluster):
 
     def __init__(self, partitions: int = PARTITIONS) -> None:
         super().__init__()
-        registry = Registry([*builtin(), ConsumerCredit()])
+        registry = Registry([*builtin(), PingedTally()])
         log_codec = CommandCodec(registry.messages())
         self.codec = codec()
         self.partitions = partitions

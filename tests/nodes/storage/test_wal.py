@@ -66,7 +66,7 @@ class Written:
         return [bytearray(data) for data in self.files]
 
 
-class CreatePartitions:
+class Found:
     """What a log holds, its batches among it."""
 
     def __init__(self, numbers: Sequence[int], files: Sequence[bytes | bytearray]) -> None:
@@ -76,11 +76,11 @@ class CreatePartitions:
         self.extents, self.released, self.unsealed = self.recovered[3:]
 
 
-def read(files: Sequence[bytes | bytearray]) -> CreatePartitions:
-    return CreatePartitions(range(1, len(files) + 1), files)
+def read(files: Sequence[bytes | bytearray]) -> Found:
+    return Found(range(1, len(files) + 1), files)
 
 
-def records(found: CreatePartitions) -> list[list[Any]]:
+def records(found: Found) -> list[list[Any]]:
     return [list(batch.records) for batch in found.batches]
 
 
@@ -221,7 +221,7 @@ def test_any_lost_sectors_of_the_last_batch_are_a_torn_write(filler: bytes) -> N
                 assert_cut_makes_room(found, lose(log, lost))
 
 
-def assert_cut_makes_room(found: CreatePartitions, files: list[bytearray]) -> None:
+def assert_cut_makes_room(found: Found, files: list[bytearray]) -> None:
     """What is torn, once overwritten with zeros, leaves a clean end."""
     start, length = found.torn
     assert length > 0
@@ -360,7 +360,7 @@ def test_missing_and_exchanged_segments_are_noticed() -> None:
     log = small_log(1536)
     assert len(log.files) == 2
     with pytest.raises(wal.CorruptLog, match="missing"):
-        CreatePartitions([2], log.files)
+        Found([2], log.files)
     with pytest.raises(wal.CorruptLog, match="another name"):
         read(log.files[::-1])
 
