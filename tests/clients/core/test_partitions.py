@@ -20,10 +20,10 @@ from coterie.protocols.session.messages import Locate, OpenSession
 from support.client_harness import ENDPOINTS, CoreClient
 from support.partition_harness import (
     PARTITIONS,
-    ConsumerCredit,
     Notice,
     PartitionedCluster,
     Ping,
+    PingedTally,
     Pong,
     RecordingPlugin,
     TallyClient,
@@ -796,4 +796,4 @@ def test_a_client_whose_cluster_is_gone_closes_in_time(cluster: PartitionedClust
     client.pass_time(0.2)
     assert client.core.closed and client.core.deadline() is None
     assert [type(result) for result in ended] == [CoterieError]
-    assert ConsumerCredit.name == "tally"
+    assert PingedTally.name == "tally"
