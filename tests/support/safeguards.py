@@ -230,7 +230,7 @@ def operations_are_remembered(patch: Patch) -> None:
 
 
 @safeguard(
-    test="protocols/test_replica.py::test_answers_under_done_below_are_forgotten_and_late_copies_refused",
+    test="protocols/test_replica.py::test_responses_under_done_below_are_forgotten_and_late_copies_refused",
 )
 def done_operations_are_refused(patch: Patch) -> None:
     """A delayed duplicate of a completed request is applied again."""
