@@ -38,6 +38,8 @@ STOP_FILE = "COTERIE_CELERY_STOP_FILE"
 
 _stopping: mmap.mmap | None = None
 """None outside a worker. One byte of shared memory, because pool processes get no signal."""
+_signalled = False
+"""Whether this process got a signal to stop. Its event loop may still be running."""
 
 
 class WorkerStopping(Reject):  # type: ignore[misc]
@@ -82,7 +84,7 @@ class Retries:
         )
         logger.warning("Waiting for the cluster: %s", error)
         end = time.monotonic() + pause_ms / 1000
-        while not (_stopping is not None and _stopping[0]):
+        while not (_stopping is not None and (_signalled or _stopping[0])):
             if (left := end - time.monotonic()) <= 0:
                 return
             time.sleep(min(left, POLL_S))
@@ -104,16 +106,21 @@ def _is_set(conf: Any, name: str) -> bool:
     return given.get(name, ...) is not ...
 
 
-def _stop_waiting(**_: object) -> None:
-    if _stopping is not None:
-        _stopping[0] = 1
+def _on_stop_signal(**_: object) -> None:
+    global _signalled
+    _signalled = True
 
 
 class _StopWaiting(bootsteps.StartStopStep):  # type: ignore[misc]
-    """Notices a shutdown that no signal caused, such as `celery control shutdown`."""
+    """Ends the wait in all processes, once the worker's event loop has stopped.
+
+    Not at the signal: a pool process would then report its task while the loop ends, and Celery
+    5.4 hangs for ever if the loop has read only a part of that report.
+    """
 
     def close(self, parent: Any) -> None:
-        _stop_waiting()
+        if _stopping is not None:
+            _stopping[0] = 1
 
 
 def _retry_sends(app: Any) -> None:
@@ -131,8 +138,8 @@ def _retry_sends(app: Any) -> None:
 
 
 def _on_worker_shutdown(**_: object) -> None:
-    global _stopping
-    _stopping = None
+    global _stopping, _signalled
+    _stopping, _signalled = None, False
 
 
 def _requeue_unsent_retries(retry: Any) -> Any:
@@ -169,7 +176,7 @@ def install(app: Any, spawns: bool) -> None:
         os.environ[STOP_FILE] = file.name
     _install_in_process(app, mmap.mmap(file.fileno() if spawns else -1, 1))
     app.steps["worker"].add(_StopWaiting)
-    signals.worker_shutting_down.connect(_stop_waiting)
+    signals.worker_shutting_down.connect(_on_stop_signal)
     signals.worker_shutdown.connect(_on_worker_shutdown)
 
 

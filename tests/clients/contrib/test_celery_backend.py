@@ -419,6 +419,19 @@ def test_a_redelivered_task_runs_after_its_duplicate_check_met_an_outage(cluster
     assert site.backend.get_result("a") == "ran"
 
 
+def test_pool_processes_stop_waiting_only_after_the_event_loop_has_ended(site, worker, monkeypatch):
+    def store_result():
+        raise Unavailable("no cluster")
+
+    monkeypatch.setattr(retries, "_signalled", False)
+    retries._on_stop_signal()
+    with pytest.raises(retries.WorkerStopping):
+        retries.Retries(site.app.conf, None, 1).call(store_result)
+    assert not worker[0]
+    retries._StopWaiting(None).close(None)
+    assert worker[0]
+
+
 def test_a_retry_that_a_stopping_worker_cannot_send_requeues_the_task(site, monkeypatch):
     def send_task(*_, **__):
         raise retries.WorkerStopping("stopped", True)
