@@ -158,7 +158,7 @@ class PlacementPlugin(Replicated):
 
     def _transfer_leadership(self, group: GroupId, operation: object) -> Result:
         if type(operation) is not TransferLeadership:
-            return Failure(Code.MALFORMED, "send HandOver in a frame of its own")
+            return Failure(Code.MALFORMED, "send a leadership transfer in a frame of its own")
         leader, node = self.port.leader(group)[0], operation.node
         if leader != self.port.node or self._groups is None:
             text = f"the leader is {leader}" if leader else "no leader is known here; retry"

@@ -156,12 +156,12 @@ class SessionPlugin(ValidatingPlugin):
     def _on_keepalive(self, request: Request) -> None:
         keepalive = request.operations[0]
         if len(request.operations) != 1 or type(keepalive) is not KeepAliveRequest:
-            self._refuse(request, Failure(Code.MALFORMED, "send a Pulse in a frame of its own"))
+            self._refuse(request, Failure(Code.MALFORMED, "send a keepalive in a frame of its own"))
         elif len(keepalive.principals) not in (0, len(keepalive.waits)):
-            text = "a Pulse must name a principal for each wait or for none"
+            text = "a keepalive must name a principal for each wait or for none"
             self._refuse(request, Failure(Code.MALFORMED, text))
         elif len(keepalive.waits) > WAITS_MAX:
-            text = f"a Pulse may list at most {WAITS_MAX} waits; send several"
+            text = f"a keepalive may list at most {WAITS_MAX} waits; send several"
             self._refuse(request, Failure(Code.MALFORMED, text))
         elif keepalive.keep_alive and request.session:
             command = self.command(request)
