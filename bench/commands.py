@@ -2,7 +2,9 @@
 
 import click
 
+from ..clients.cli.common import Failed
 from .compare.command import compare
+from .harness.processes import WorkerFailed
 from .workloads.cache import cache
 from .workloads.failover import failover
 from .workloads.http import http
@@ -12,8 +14,19 @@ from .workloads.recovery import recovery
 from .workloads.snapshot import snapshot
 
 
+class Benchmarks(click.Group):
+    """Reports a failed worker without a second traceback."""
+
+    def invoke(self, ctx: click.Context) -> object:
+        try:
+            return super().invoke(ctx)
+        except WorkerFailed as error:
+            raise Failed(str(error)) from None
+
+
 @click.group(
-    commands=[cache, compare, failover, http, lock, queue, recovery, snapshot, transactions]
+    cls=Benchmarks,
+    commands=[cache, compare, failover, http, lock, queue, recovery, snapshot, transactions],
 )
 def bench() -> None:
     """Measure throughput, latency and recovery."""

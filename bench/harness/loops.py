@@ -35,6 +35,8 @@ class Load(msgspec.Struct, frozen=True, kw_only=True):
     """Operations per second of all tasks together; 0 for unlimited."""
     first: int = 0
     """The number of the first task, so that numbers are unique across processes."""
+    offset_s: float = 0.0
+    """The delay of a paced load, so that processes take turns instead of sending in bursts."""
 
     @property
     def numbers(self) -> range:
@@ -46,7 +48,12 @@ class Load(msgspec.Struct, frozen=True, kw_only=True):
         for number in range(min(processes, self.tasks)):
             tasks = self.tasks // processes + (number < self.tasks % processes)
             rate = self.rate * tasks / self.tasks
-            loads.append(msgspec.structs.replace(self, tasks=tasks, rate=rate, first=first))
+            offset_s = number / self.rate if self.rate else 0.0
+            loads.append(
+                msgspec.structs.replace(
+                    self, tasks=tasks, rate=rate, first=first, offset_s=offset_s
+                )
+            )
             first += tasks
         return loads
 
@@ -110,7 +117,7 @@ async def paced_loop(
     clock, period_s = time.perf_counter, len(operations) / rate
 
     async def task(operation: Operation, due: float, until: float) -> None:
-        while due < until:
+        while max(due, clock()) < until:
             if (early_s := due - clock()) > 0:
                 await asyncio.sleep(early_s)
             await operation()
@@ -143,7 +150,8 @@ async def measure(operations: Sequence[Operation], load: Load, parent: Parent) -
     latencies_s = array("d")
     await asyncio.to_thread(parent.ready)
     if load.rate:
-        await paced_loop(operations, load.seconds, load.rate, latencies_s.append)
+        await asyncio.sleep(min(load.offset_s, load.seconds))
+        await paced_loop(operations, load.seconds - load.offset_s, load.rate, latencies_s.append)
     else:
         await closed_loop(operations, load.seconds, latencies_s.append)
     parent.done()

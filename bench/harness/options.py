@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from typing import Any, TypeAlias
 
@@ -12,12 +13,22 @@ from ...clients.cli.values import Seconds
 Option: TypeAlias = Callable[[Callable[..., None]], Callable[..., None]]
 
 
+class Finite(click.FloatRange):
+    """click's range lets `nan` through, and `inf` if it has no upper limit."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        number = super().convert(value, param, ctx)
+        if not math.isfinite(number):
+            self.fail(f"{value!r} is not a finite number", param, ctx)
+        return number
+
+
 def integer(flag: str, default: Any, low: int, high: int | None, text: str) -> Option:
     return _option(flag, default, click.IntRange(low, high), text)
 
 
 def real(flag: str, default: Any, low: float, high: float | None, text: str) -> Option:
-    kind = Seconds if flag == "--seconds" else click.FloatRange
+    kind = Seconds if flag == "--seconds" else Finite
     return _option(flag, default, kind(low, high), text)
 
 

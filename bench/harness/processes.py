@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import os
+import selectors
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, TypeAlias, get_type_hints
 
@@ -16,6 +17,10 @@ from . import worker
 
 WorkerFunction: TypeAlias = Callable[[Any, worker.Parent], Any]
 """Plain or async. The annotations of its `load` and its result say how they are decoded."""
+
+
+class WorkerFailed(RuntimeError):
+    """A worker process has exited or does not respond."""
 
 
 class Worker:
@@ -46,11 +51,14 @@ class Worker:
         self.process.kill()
         self.process.communicate()
 
+    def fileno(self) -> int:
+        return self._output.fileno()
+
     def expect(self, word: str) -> str:
         """Read a line that must begin with `word` and return the rest."""
         line = self._output.readline().decode()
         if not line.startswith(word):
-            raise RuntimeError("a worker process exited early; see its message above")
+            raise WorkerFailed("a worker process exited early; see its message above")
         return line.removeprefix(word).strip()
 
     def signal(self) -> None:
@@ -62,5 +70,16 @@ class Worker:
         self.signal()
         content = self._output.read()
         if self.process.wait():
-            raise RuntimeError("a worker process failed; see its message above")
+            raise WorkerFailed("a worker process failed; see its message above")
         return msgspec.msgpack.decode(content, type=self._result_type)
+
+
+def expect_all(workers: Sequence[Worker], word: str) -> Iterator[str]:
+    """Read a line from each worker as it comes, so that the death of any is noticed at once."""
+    with selectors.DefaultSelector() as selector:
+        for each in workers:
+            selector.register(each, selectors.EVENT_READ, each)
+        while selector.get_map():
+            for key, _ in selector.select():
+                selector.unregister(key.fileobj)
+                yield key.data.expect(word)

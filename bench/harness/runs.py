@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, TypeVar
 from .clusters import Counters, read_counters
 from .figures import Figures, summarize
 from .loops import Load
-from .processes import Worker, WorkerFunction
+from .processes import Worker, WorkerFunction, expect_all
 
 T = TypeVar("T")
 
@@ -52,7 +52,7 @@ def run_workers(
         before = read_counters(loads[0].endpoints)
         for worker in workers:
             worker.signal()
-        cpu_s = sum(float(worker.expect("done")) for worker in workers)
+        cpu_s = sum(map(float, expect_all(workers, "done")))
         after = read_counters(loads[0].endpoints)
         return Run(loads, [worker.finish() for worker in workers], cpu_s, before, after)
 
@@ -84,5 +84,6 @@ def paired_ratio(
 
 
 def middle(runs: Sequence[T], rate: Callable[[T], float]) -> T:
-    """Return the run with the median rate; of two, the faster."""
-    return sorted(runs, key=rate)[len(runs) // 2]
+    """Return the run with the median rate; of two, the earlier, so that neither is favoured."""
+    order = sorted(range(len(runs)), key=lambda number: rate(runs[number]))
+    return runs[min(order[(len(runs) - 1) // 2], order[len(runs) // 2])]

@@ -23,11 +23,12 @@ import zmq
 from ...nodes.files import sync_data, sync_file
 from ..harness import loops
 from ..harness.figures import Figures, summarize
-from ..harness.processes import Worker
+from ..harness.processes import Worker, WorkerFailed
 from ..harness.worker import Parent
 
 FRAMES_PER_TURN = 256
 LOG_BYTES = 16 << 20
+WAIT_S = 30.0
 WARM_UP_S = 0.5
 ACQUIRE, RELEASE = 1, 2
 
@@ -296,9 +297,12 @@ async def drive(
 
     operations = [operation_of(f"bench/{number}") for number in range(tasks)]
     try:
-        await loops.repeat_in_tasks(operations, WARM_UP_S)
-        on_warm()
-        await loops.closed_loop(operations, seconds, latencies_s.append)
+        async with asyncio.timeout(seconds + WAIT_S):
+            await loops.repeat_in_tasks(operations, WARM_UP_S)
+            on_warm()
+            await loops.closed_loop(operations, seconds, latencies_s.append)
+    except TimeoutError:
+        raise WorkerFailed("the nodes of the bare path do not respond; run it again") from None
     finally:
         client.socket.close()
         context.term()

@@ -98,10 +98,11 @@ def measure(loads: list[CacheLoad], python: str = "", **changes: Any) -> dict[st
         settings: dict[str, Any] = MODES[first.mode] if first.mode == "volatile" else {}
         client.cache(first.cache, **settings).set_many(dict.fromkeys(first.names, first.value))
     function = run_sync if first.role in ("dict", "near", "rewrites") else run_async
-    run = run_workers(function, loads, in_order=True, python=python)
-    with Client(first.endpoints, name="bench") as client:
-        client.cache(first.cache).clear()
-    return summarize(first, run)
+    try:
+        return summarize(first, run_workers(function, loads, in_order=True, python=python))
+    finally:
+        with Client(first.endpoints, name="bench") as client:
+            client.cache(first.cache).clear()
 
 
 def summarize(load: CacheLoad, run: Run) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from ..harness import options
 from ..harness.clusters import NODES, read_counters, temporary_cluster
 from ..harness.figures import report, table
 from ..harness.loops import Load, Operation, measure
-from ..harness.processes import Worker
+from ..harness.processes import Worker, WorkerFailed
 from ..harness.runs import in_turns, paired_ratio, run_workers
 from ..harness.worker import Parent
 from . import lock_load
@@ -126,7 +126,10 @@ def zeromq_p99_ms(load: HttpLoad, http_rate: float, repeat: int) -> dict[str, li
         with Worker(run, paced) as worker:
             worker.expect("ready")
             worker.signal()
-            return p99_ms()
+            found = p99_ms()
+            if worker.process.poll():
+                raise WorkerFailed("the HTTP load failed; see its message above")
+            return found
 
     return in_turns({"idle": p99_ms, "loaded": loaded_p99_ms}, repeat)
 

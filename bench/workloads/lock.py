@@ -102,15 +102,19 @@ def measure(how: Measuring, **fields: Any) -> None:
             variants["bare"] = lambda: run_bare(load.tasks, load.seconds, before.durability)
         runs = in_turns(variants, how.repeat)
         elections = read_counters(endpoints).elections_since(before)
-    show(runs, commits, elections, how.as_json)
+    show(runs, commits, elections, how)
 
 
-def show(runs: dict[str, list[Figures]], commits: list[int], elections: int, as_json: bool) -> None:
+def show(
+    runs: dict[str, list[Figures]], commits: list[int], elections: int, how: Measuring
+) -> None:
     """Print the median run of each kind and the median of the paired ratios."""
     shown = {kind: middle(own, lambda run: run.ops_per_s) for kind, own in runs.items()}
     rates = {kind: [run.ops_per_s for run in own] for kind, own in runs.items()}
     lines = [table(shown.values())]
-    if (ratio := paired_ratio(rates["cluster"], rates.get("bare", ()))) is not None:
+    # The bare path is never paced.
+    ratio = None if how.rate else paired_ratio(rates["cluster"], rates.get("bare", ()))
+    if ratio is not None:
         lines.append(f"ratio to the bare path: {ratio:.2f}")
     handover = {}
     # This compares a contended handover with an uncontended operation.
@@ -129,4 +133,4 @@ def show(runs: dict[str, list[Figures]], commits: list[int], elections: int, as_
     if elections:
         lines.append(f"elections during the run: {elections}")
     found = {"cluster": None, "bare": None, **shown, **handover}
-    report({**found, "ratio": ratio, "elections": elections}, "\n".join(lines), as_json)
+    report({**found, "ratio": ratio, "elections": elections}, "\n".join(lines), how.as_json)

@@ -105,11 +105,12 @@ async def consume(load: QueueLoad, queues: Sequence[AsyncQueue], parent: Parent)
         if load.batch > 1
         else take_each(shared[number % len(queues)])
         for number in range(max(load.tasks, len(queues)))
-    ):
+    ) as check:
         await asyncio.to_thread(parent.ready)
         counted_from = clock()
         until = counted_from + load.seconds
         await asyncio.sleep(load.seconds)
+        check()
         parent.done()
         # Blocked producers can finish only while messages are consumed.
         await asyncio.to_thread(parent.wait)

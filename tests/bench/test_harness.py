@@ -7,13 +7,20 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import MagicMock
 
+import click
 import pytest
 
 from coterie.bench import harness
+from coterie.bench.harness import loops
 from coterie.bench.harness.figures import Figures, milliseconds, table
 from coterie.bench.harness.loops import Load, background, closed_loop, paced_loop
+from coterie.bench.harness.options import Finite
+from coterie.bench.harness.processes import Worker, WorkerFailed, expect_all
 from coterie.bench.harness.runs import in_turns, middle, paired_ratio
+from coterie.bench.workloads import bare, queue_load
 
 
 def figures(rate: float) -> Figures:
@@ -33,7 +40,12 @@ def test_percentiles_of_zero_or_one_sample_are_defined() -> None:
 
 
 def test_the_middle_run_is_one_that_happened() -> None:
-    assert middle([10.0, 500.0, 90.0], float) == middle([90.0, 10.0], float) == 90.0
+    assert middle([10.0, 500.0, 90.0], float) == 90.0
+
+
+@pytest.mark.parametrize("rates", [[90.0, 10.0], [10.0, 90.0], [20.0, 90.0, 30.0, 10.0]])
+def test_of_two_middle_runs_the_earlier_is_shown(rates) -> None:
+    assert middle(rates, float) == rates[0]
 
 
 def test_variants_take_turns_at_going_first() -> None:
@@ -51,6 +63,52 @@ def test_a_load_is_split_without_loss() -> None:
     assert [part.numbers for part in load.split(3)] == [range(4), range(4, 7), range(7, 10)]
     assert sum(part.rate for part in load.split(3)) == pytest.approx(100.0)
     assert [part.tasks for part in load.split(64)] == [1] * 10
+
+
+def test_paced_processes_take_turns() -> None:
+    load = Load(endpoints=[], tasks=4, seconds=1.0, rate=4.0)
+    assert [part.offset_s for part in load.split(4)] == [0.0, 0.25, 0.5, 0.75]
+
+
+def test_a_rate_above_capacity_does_not_prolong_the_run(monkeypatch) -> None:
+    calls = []
+
+    async def operation() -> None:
+        calls.append(None)
+
+    monkeypatch.setattr(loops, "time", SimpleNamespace(perf_counter=lambda: len(calls)))
+    asyncio.run(paced_loop([operation], 3, 10, lambda _: None))  # each call takes a second
+    assert len(calls) == 3
+
+
+@pytest.mark.parametrize("text", ["nan", "inf", "-1"])
+def test_a_rate_must_be_finite_and_in_range(text) -> None:
+    with pytest.raises(click.BadParameter):
+        Finite(0).convert(text, None, None)
+
+
+def test_a_dead_worker_is_noticed_while_an_earlier_one_still_runs() -> None:
+    settings = bare.NodeSettings("relaxed")
+    with Worker(bare.serve, settings) as running, Worker(bare.serve, settings) as dying:
+        assert len(list(expect_all([running, dying], "ready"))) == 2
+        dying.process.kill()
+        with pytest.raises(WorkerFailed):
+            next(expect_all([running, dying], "done"))
+
+
+def test_the_bare_path_fails_if_its_leader_does_not_respond(monkeypatch) -> None:
+    monkeypatch.setattr(bare, "WAIT_S", 0.01)
+    with pytest.raises(WorkerFailed, match="do not respond"):
+        asyncio.run(bare.drive("inproc://nobody", 1, 0.01))
+
+
+def test_the_error_of_a_consumer_fails_the_queue_benchmark() -> None:
+    queue, parent = MagicMock(), MagicMock()
+    queue.get_many.side_effect = LookupError
+    load = queue_load.QueueLoad(endpoints=[], seconds=0.01, role="consume", queues=["q"], batch=2)
+    with pytest.raises(LookupError):
+        asyncio.run(queue_load.consume(load, [queue], parent))
+    parent.done.assert_not_called()
 
 
 def test_a_closed_loop_counts_what_ended_in_time() -> None:
