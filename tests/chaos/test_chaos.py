@@ -57,11 +57,20 @@ def test_histories_recorded_under_faults_are_valid(tmp_path: Path) -> None:
     assert sum(faults.values()) > 0
     assert operations["lock: acquire done"] > 0 and operations["fence: check done"] > 0
     assert list(tmp_path.iterdir()) == []
-    why = missing()
-    if why:
+    if why := missing():
         assert f"left out: cut: {why}" in output
-        pytest.skip(f"cut, cut-one-way, delay, lose and full were left out: {why}")
-    assert packets.keys() & {"cut", "delayed", "lost"}
+
+
+def test_a_cut_drops_packets(tmp_path):
+    """On its own: among other faults, a short one may hit only the links of nodes that are down."""
+    if why := missing():
+        pytest.skip(f"cut, cut-one-way, delay, lose and full are left out: {why}")
+    code, report, output = chaos(
+        tmp_path, "--minutes", 0.08, "--clients", 1, "--seed", 3, "--workload", "fence",
+        "--faults", "cut",
+    )  # fmt: skip
+    assert code == 0, f"{report}\n{output}"
+    assert report["packets"]["cut"] > 0
 
 
 def test_a_disk_that_loses_synced_writes_is_detected(tmp_path: Path) -> None:
