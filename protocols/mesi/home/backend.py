@@ -158,6 +158,10 @@ class Backend(ABC):
     def send_tasks(self) -> None:  # noqa: B027
         """Start the I/O that has been batched."""
 
+    def read_in_progress(self, name: Name) -> object:
+        """Identifies the unfinished read of a name. None without one."""
+        return None
+
     def cancel_reads(self, name: Name) -> Sequence[Fetch]:
         """Abandon and return the reads in progress that a write of `name` may overtake."""
         return ()

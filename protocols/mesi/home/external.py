@@ -135,6 +135,9 @@ class ExternalBackend(Backend):
             self._to_load.append(load)
         load.fetches[fetch.key] = fetch
 
+    def read_in_progress(self, name: Name) -> object:
+        return self._loading.get(name)
+
     def cancel_reads(self, name: Name) -> list[Fetch]:
         names = [name] if name[1] else [one for one in self._loading if one[0] == name[0]]
         loads = [self._loading.pop(one) for one in names if one in self._loading]

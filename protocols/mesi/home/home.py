@@ -465,7 +465,7 @@ class Home:
             self.backend.send_tasks()
         if self._settling:
             return  # Re-entered by a proposal that failed at once; `advance` handles it.
-        if self.writes.batches:
+        if self.writes.batches or self.writes.behind_reads:
             self._settling = True
             self.writes.advance()
             self._settling = False

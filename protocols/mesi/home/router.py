@@ -202,5 +202,8 @@ class Router(Backend):
     def send_tasks(self) -> None:
         self.durable.send_tasks()
 
+    def read_in_progress(self, name: Name) -> object:
+        return self.durable.read_in_progress(name)
+
     def cancel_reads(self, name: Name) -> Sequence[Fetch]:
         return self.durable.cancel_reads(name)

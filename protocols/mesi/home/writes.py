@@ -4,6 +4,9 @@ A write completes when the backend has stored it and its invalidation is complet
 linearizable fetches of the name wait. Writes that arrive close together, with no fetch between
 them, form a batch and share one invalidation.
 
+A write cancels the loads from a remote store that it may overtake. So that a hot key's reads do not
+starve, those that have waited for one batch are loaded before the next begins.
+
 An owned line may be dirty, so any use of it starts with a *recall*: a batch without writes. The
 owner ends it with an acknowledgement, or with a write-back, which runs before all that waits.
 """
@@ -86,6 +89,8 @@ class WriteScheduler:
         respond: Callable[[Write, Result], None],
     ) -> None:
         self.batches: dict[Name, WriteBatch] = {}
+        self.behind_reads: dict[Name, tuple[object, list[Write]]] = {}
+        """The read in progress that goes first, and the writes that wait for it."""
         self.blocked_fetches = 0
         self.contended = False
         """During `respond`: other requests wait for the name."""
@@ -163,6 +168,9 @@ class WriteScheduler:
             for batch in changed:
                 if batch.finished and self.batches.get(batch.name) is batch:
                     self._finish(batch)
+            for name, (read, _) in list(self.behind_reads.items()):
+                if self._backend.read_in_progress(name) is not read:
+                    self._start_behind_reads(name)
             self._backend.propose_writes()
             if not self._changed:
                 break
@@ -173,6 +181,7 @@ class WriteScheduler:
         self._unfinished.clear()
         self._deferred.clear()
         self.batches.clear()
+        self.behind_reads.clear()
 
     def _open(self, name: Name) -> WriteBatch:
         batch = self.batches[name] = WriteBatch(name, self._port.now())
@@ -234,6 +243,13 @@ class WriteScheduler:
                 return
             if write.dirty:
                 self._make_conditional(write)
+        if self.behind_reads:
+            if name in self.behind_reads:
+                self.behind_reads[name][1].append(write)
+                return
+            if not key:  # A clear must not overtake them.
+                for waiting in [one for one in self.behind_reads if one[0] == cache]:
+                    self._start_behind_reads(waiting)
         if self._directory.owners:
             self._recall(name)
         remote, now = self._backend.remote, self._port.now()
@@ -254,6 +270,10 @@ class WriteScheduler:
             self._join(batch, write)
         for fetch in overtaken:
             self.read_after_writes(fetch)
+
+    def _start_behind_reads(self, name: Name) -> None:
+        for write in self.behind_reads.pop(name)[1]:
+            self._start(write)
 
     def _join(self, batch: WriteBatch, write: Write) -> None:
         batch.writes.append(write)
@@ -298,15 +318,17 @@ class WriteScheduler:
             del self._unfinished[write.identity]
             self.latencies.append(now - write.began_at)
             self._respond(write, write.result)
-        for fetch in batch.fetches.values():
-            self.blocked_fetches -= 1
+        self.blocked_fetches -= len(batch.fetches)
+        for fetch in (*batch.fetches.values(), *overtaken):
             self.read_after_writes(fetch)
+        if key and (batch.fetches or overtaken) and (cache, "") not in self.batches:
+            read = self._backend.read_in_progress(name)
+            if read is not None and name not in self.batches:
+                self.behind_reads.setdefault(name, (read, []))
         for write in batch.queued:
             self._start(write)
         # Only now: the last writer may just have been granted its line, and must drop it too.
         self._execute_waiting_clear(cache)
-        for fetch in overtaken:
-            self.read_after_writes(fetch)
 
     def _execute_waiting_clear(self, cache: str) -> None:
         clear = self.batches.get((cache, ""))

@@ -659,3 +659,36 @@ def test_new_writes_are_refused_while_only_reads_work(monkeypatch):
     harness.set(b"v", 2, key="other")
     harness.run()
     assert [one.text for one in responses] == [fault.text]
+
+
+def test_a_read_of_a_hot_key_goes_before_the_writes_that_wait():
+    harness = CacheHarness(("a",), external=True)
+    for sequence in range(1, 10):
+        harness.set(b"%d" % sequence, sequence)
+    harness.read("a")
+    harness.run()
+    [(_, version, _)] = harness.reads
+    assert version <= 2
+    harness.read("a")
+    harness.run()
+    assert harness.reads[-1][1] == 9
+
+
+def test_a_clear_follows_the_writes_that_wait_for_a_read():
+    harness = CacheHarness(("a",), external=True)
+    harness.set(b"1", 1)
+    harness.set(b"2", 2)
+    harness.read("a")
+    port = harness.ports[1]
+    while not harness.home.writes.behind_reads:
+        if harness.wire:
+            harness.deliver()
+        else:
+            (harness.confirm if port.reads else harness.execute if port.tasks else harness.commit)()
+    harness.clear(3)
+    while harness.wire:
+        harness.deliver()
+    harness.run()
+    harness.read("a")
+    harness.run()
+    assert harness.reads[-1][1] == 0
