@@ -21,6 +21,7 @@ from typing import Any, ParamSpec, TypeVar
 from celery import Task, bootsteps, current_app, signals, uuid
 from celery.exceptions import BackendStoreError, Reject
 from celery.utils.time import get_exponential_backoff_interval
+from kombu.asynchronous import get_event_loop
 from kombu.exceptions import OperationalError
 
 from ...errors import TRANSIENT_ERRORS
@@ -109,6 +110,9 @@ def _is_set(conf: Any, name: str) -> bool:
 def _on_stop_signal(**_: object) -> None:
     global _signalled
     _signalled = True
+    # Without an event loop, the main thread may be blocked until a pool process is free.
+    if _stopping is not None and get_event_loop() is None:
+        _stopping[0] = 1
 
 
 class _StopWaiting(bootsteps.StartStopStep):  # type: ignore[misc]

@@ -419,15 +419,17 @@ def test_a_redelivered_task_runs_after_its_duplicate_check_met_an_outage(cluster
     assert site.backend.get_result("a") == "ran"
 
 
-def test_pool_processes_stop_waiting_only_after_the_event_loop_has_ended(site, worker, monkeypatch):
+@pytest.mark.parametrize("loop", [None, "running"])
+def test_pool_processes_stop_waiting_once_no_event_loop_runs(site, worker, monkeypatch, loop):
     def store_result():
         raise Unavailable("no cluster")
 
     monkeypatch.setattr(retries, "_signalled", False)
+    monkeypatch.setattr(retries, "get_event_loop", lambda: loop)
     retries._on_stop_signal()
     with pytest.raises(retries.WorkerStopping):
         retries.Retries(site.app.conf, None, 1).call(store_result)
-    assert not worker[0]
+    assert worker[0] == (loop is None)
     retries._StopWaiting(None).close(None)
     assert worker[0]
 
