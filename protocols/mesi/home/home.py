@@ -145,6 +145,8 @@ class Home:
             return None
         if writing and (name in writing or (name[0], "") in writing):
             return None
+        if name in self.writes.behind_reads:  # The cache has just become volatile.
+            return None
         result = self.backend.volatile.write_now(request, 0, operation)
         if result is not None:
             self.writes.counts["writes"] += 1

@@ -247,7 +247,7 @@ class WriteScheduler:
             if name in self.behind_reads:
                 self.behind_reads[name][1].append(write)
                 return
-            if not key:  # A clear must not overtake them.
+            if not key:  # A clear cancels the reads, so their writes start first.
                 for waiting in [one for one in self.behind_reads if one[0] == cache]:
                     self._start_behind_reads(waiting)
         if self._directory.owners:

@@ -13,6 +13,7 @@ from coterie.protocols.mesi.home.external import CHECKPOINT_S
 from coterie.protocols.mesi.machine import CacheMachine
 from coterie.protocols.mesi.messages import (
     LINEARIZABLE,
+    Configure,
     Delete,
     Increment,
     KeyList,
@@ -674,21 +675,42 @@ def test_a_read_of_a_hot_key_goes_before_the_writes_that_wait():
     assert harness.reads[-1][1] == 9
 
 
-def test_a_clear_follows_the_writes_that_wait_for_a_read():
+def with_a_write_behind_a_read():
+    """Write 1 is complete. Write 2 waits for a load that the store has not executed."""
     harness = CacheHarness(("a",), external=True)
-    harness.set(b"1", 1)
-    harness.set(b"2", 2)
+    harness.request(Delete(CACHE, "k"), 1)
+    harness.set(b"first", 2)
     harness.read("a")
+    run_without_the_store(harness)
+    harness.execute()
+    run_without_the_store(harness)
+    harness.home.flush()
+    assert harness.home.writes.behind_reads
+    return harness
+
+
+def run_without_the_store(harness):
     port = harness.ports[1]
-    while not harness.home.writes.behind_reads:
-        if harness.wire:
-            harness.deliver()
-        else:
-            (harness.confirm if port.reads else harness.execute if port.tasks else harness.commit)()
+    while harness.wire or port.reads or port.proposals:
+        (harness.deliver if harness.wire else harness.confirm if port.reads else harness.commit)()
+
+
+def test_a_clear_follows_a_write_that_waits_for_a_read():
+    harness = with_a_write_behind_a_read()
     harness.clear(3)
-    while harness.wire:
-        harness.deliver()
     harness.run()
     harness.read("a")
     harness.run()
     assert harness.reads[-1][1] == 0
+
+
+def test_a_volatile_write_follows_one_that_waits_for_a_read():
+    harness = with_a_write_behind_a_read()
+    harness.first_terms[99, 2] = 1
+    harness.log.machine.apply(harness.log.moment, Configure(CACHE, False, 0, 1))
+    harness.volatile = True
+    for sequence, key in ((3, "reserves versions"), (4, "k")):
+        harness.set(b"second", sequence, key=key)
+        run_without_the_store(harness)
+    harness.run()
+    assert harness.home.backend.volatile.peek((CACHE, "k")).value == b"second"
