@@ -680,6 +680,7 @@ def with_a_write_behind_a_read():
     harness = CacheHarness(("a",), external=True)
     harness.request(Delete(CACHE, "k"), 1)
     harness.set(b"first", 2)
+    harness.first_terms[99, 2] = 1
     harness.read("a")
     run_without_the_store(harness)
     harness.execute()
@@ -706,11 +707,11 @@ def test_a_clear_follows_a_write_that_waits_for_a_read():
 
 def test_a_volatile_write_follows_one_that_waits_for_a_read():
     harness = with_a_write_behind_a_read()
-    harness.first_terms[99, 2] = 1
     harness.log.machine.apply(harness.log.moment, Configure(CACHE, False, 0, 1))
     harness.volatile = True
     for sequence, key in ((3, "reserves versions"), (4, "k")):
         harness.set(b"second", sequence, key=key)
         run_without_the_store(harness)
     harness.run()
+    assert harness.results[99, 2].done
     assert harness.home.backend.volatile.peek((CACHE, "k")).value == b"second"
