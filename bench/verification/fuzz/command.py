@@ -31,7 +31,7 @@ def feed(name: str, count: int, seed: int) -> Counter[str]:
     """Run `count` inputs and count those refused and read. Exits 1 on a failure."""
     target, source = inputs(name, seed)
     found: Counter[str] = Counter()
-    outcomes = time.monotonic()
+    last_report_at = time.monotonic()
     for number in range(count):
         data = target.make(source)
         try:
@@ -41,8 +41,8 @@ def feed(name: str, count: int, seed: int) -> Counter[str]:
             again = f"python -m coterie.bench.fuzz --target {name} --seed {seed}"
             click.echo(f"input {number}: {data[:200].hex()}…\nagain: {again} --inputs {number + 1}")
             sys.exit(1)
-        if number % 1024 == 0 and time.monotonic() - outcomes > PROGRESS_S:
-            outcomes = time.monotonic()
+        if number % 1024 == 0 and time.monotonic() - last_report_at > PROGRESS_S:
+            last_report_at = time.monotonic()
             click.echo(f"{name}: {number} inputs, {peak_resident_bytes() >> 20} MiB", err=True)
             if peak_resident_bytes() > MEMORY_BYTES_MAX:
                 sys.exit(f"{name}: more memory than {MEMORY_BYTES_MAX >> 20} MiB")
