@@ -84,6 +84,30 @@ class LogPort(Port, Protocol):
         ...
 
 
+class Handovers(Protocol):
+    """Moves a leader's unreplicated state to its successor before a planned transfer."""
+
+    def begin(self, group: GroupId, target: NodeId) -> bool:
+        """Start a handover, which ends with `Transfers.transfer_now`. False if none is needed."""
+        ...
+
+    def running(self, group: GroupId) -> bool:
+        """True from `begin` until the leadership has moved or the transfer has failed."""
+        ...
+
+
+class Transfers(Protocol):
+    """What a handover needs from Raft."""
+
+    def transfer_now(self, group: GroupId, node: NodeId) -> bool:
+        """Start a leadership transfer with no handover. False if that is not possible."""
+        ...
+
+    def is_transferring(self, group: GroupId) -> bool:
+        """False once that transfer has succeeded or timed out."""
+        ...
+
+
 class LogPlugin(Plugin, Protocol):
     """What the engine needs from Raft to serve the other plugins."""
 
@@ -114,6 +138,10 @@ class LogPlugin(Plugin, Protocol):
 
     def transfer(self) -> bool:
         """Hand all leaderships over (SIGTERM). True once this node leads no group."""
+        ...
+
+    def is_handing_over(self) -> bool:
+        """Whether a planned transfer is running its handover."""
         ...
 
     def compact(self, groups: Sequence[GroupId]) -> None:

@@ -150,12 +150,29 @@ def on_timeout_now(group: Group, sender: NodeId, message: TimeoutNow) -> None:
 
 
 def start_transfer(group: Group, target: NodeId) -> bool:
+    """Start a planned transfer to the voter `target`. False while another one is being prepared.
+
+    A handover may come first. It takes up to a few seconds, during which the group works as usual.
+    """
+    handovers = group.turn.handovers
+    if handovers is None or not _may_transfer(group, target):
+        return transfer_now(group, target)
+    if handovers.running(group.group):
+        return False
+    return handovers.begin(group.group, target) or transfer_now(group, target)
+
+
+def _may_transfer(group: Group, target: NodeId) -> bool:
+    peer = group.peers.get(target)
+    return group.role is Role.LEADER and peer is not None and peer.voter
+
+
+def transfer_now(group: Group, target: NodeId) -> bool:
     """Start transferring leadership to the voter `target`.
 
     Proposals are refused until the term changes or one election timeout has passed.
     """
-    peer = group.peers.get(target)
-    if group.role is not Role.LEADER or peer is None or not peer.voter:
+    if not _may_transfer(group, target):
         return False
     group.transferee = target
     group.send_pending = True  # it may be a standby

@@ -176,3 +176,11 @@ class HostedGroups:
         """Start a leadership transfer (thesis §3.10). Returns False if that is not possible."""
         self._groups[group].touch()
         return election.start_transfer(self._groups[group], node)
+
+    def transfer_now(self, group: GroupId, node: NodeId) -> bool:
+        """Start the transfer that a handover has prepared."""
+        self._groups[group].touch()
+        return election.transfer_now(self._groups[group], node)
+
+    def is_transferring(self, group: GroupId) -> bool:
+        return self._groups[group].transferee is not None

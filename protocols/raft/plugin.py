@@ -394,6 +394,10 @@ class Raft:
                     election.start_transfer(group, target)
         return done
 
+    def is_handing_over(self) -> bool:
+        handovers = self.turn.handovers
+        return handovers is not None and any(map(handovers.running, self.groups))
+
     # --- time -----------------------------------------------------------------------------------
 
     def deadline(self) -> float | None:

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Generic, TypeVar
 
-from ..log_plugin import LogPort
+from ..log_plugin import Handovers, LogPort
 from ..plugin import Message
 from ..records import GroupId, Identity, NodeId, Record, WriteNumber
 from .progress import Window
@@ -39,6 +39,7 @@ class Turn(Generic[G]):
     """
 
     port: LogPort
+    handovers: Handovers | None = None
 
     def __init__(
         self, identity: Identity, settings: Settings, configured: Sequence[NodeId]
