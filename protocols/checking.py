@@ -133,6 +133,10 @@ class ValidatingPlugin(Replicated):
         # The log decides the fate of proposals from an earlier term.
         self._batches.pop(group, None)
 
+    def is_idle(self) -> bool:
+        """Whether only an event or `deadline` can give `flush` work; see the engine's scheduler."""
+        return True
+
     def _is_batch(self, group: GroupId, token: Any) -> bool:
         return token is not None and token is self._batches.get(group)
 

@@ -402,9 +402,11 @@ class EnginePort:
         self._engine.called(plugin).on_applied(group, token, results)
 
     def changed(self, group: GroupId, plugin: str | None = None) -> None:
-        # The end of a session releases what it held in every other state machine.
-        if plugin is None or plugin in (SESSIONS, USERS):
+        if plugin is None or plugin == USERS:
             self._engine._scheduler.wake_all()
+        elif plugin == SESSIONS:
+            # The end of a session releases what it held in the group's other state machines.
+            self._engine._scheduler.wake_control()
         else:
             self._engine._scheduler.wake(plugin)
 

@@ -2,16 +2,19 @@
 
 A plugin is skipped unless it was called, its state changed or its deadline has come. Most turns
 involve one plugin or none.
+
+Plugins may also do incremental work in `flush`, so they are polled. One that defines `is_idle()` is
+left alone from when that returns True until its next event or deadline.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from ...protocols.plugin import Plugin
 
-IDLE_S = 0.05
-"""Every plugin runs at this interval anyway, because some do incremental work."""
+POLL_S = 0.05
+"""The interval at which plugins that are not idle run anyway."""
 
 FOREVER = float("inf")
 
@@ -27,7 +30,12 @@ class Scheduler:
         """Plugins whose cached deadline may be out of date."""
         self._deadlines = dict.fromkeys(self._plugins, FOREVER)
         self._earliest = FOREVER
-        self._idle_at = 0.0
+        self._poll_at = 0.0
+        self._polled = dict(self._plugins)
+        """Plugins that have run since they were last found idle."""
+        self._is_idle: dict[str, Callable[[], bool]] = {
+            plugin.name: getattr(plugin, "is_idle", bool) for plugin in plugins
+        }
 
     def wake(self, name: str) -> None:
         plugin = self._plugins.get(name)
@@ -38,12 +46,19 @@ class Scheduler:
         self._active.update(self._plugins)
         self._stale.update(self._plugins)
 
+    def wake_control(self) -> None:
+        """Wake the plugins that keep their state in group 0."""
+        for name, plugin in self._plugins.items():
+            if plugin.placement == "control":
+                self._active[name] = self._stale[name] = plugin
+
     def awake(self, now: float) -> Sequence[Plugin]:
         """Return the plugins to run in this turn, in their original order."""
-        if now >= self._idle_at:
-            self._idle_at = now + IDLE_S
-            self.wake_all()
-        elif now >= self._earliest:
+        if now >= self._poll_at:
+            self._poll_at = now + POLL_S
+            self._polled = {n: p for n, p in self._polled.items() if not self._is_idle[n]()}
+            self._active.update(self._polled)
+        if now >= self._earliest:
             for name, deadline in self._deadlines.items():
                 if now >= deadline:
                     self.wake(name)
@@ -51,6 +66,7 @@ class Scheduler:
             return ()
         active, self._active = self._active, {}
         self._stale.update(active)
+        self._polled.update(active)
         if len(active) == 1:
             return tuple(active.values())
         return [plugin for name, plugin in self._plugins.items() if name in active]

@@ -451,6 +451,10 @@ class MesiPlugin:
             home.flush()
         self._exchange()
 
+    def is_idle(self) -> bool:
+        """Whether `flush` has no incremental work left; see the engine's scheduler."""
+        return not self._partly_flushed and all(home.is_idle() for home in self.homes.values())
+
     # Diagnostics
 
     def check(self) -> None:

@@ -254,6 +254,9 @@ class PlacementPlugin(Replicated):
         changes = (self._table().changes, self._groups.known_at())
         return self.port.now() if changes != self._changes else self._due_at
 
+    def is_idle(self) -> bool:
+        return True
+
     def on_deadline(self) -> None:
         deadline = self.deadline()
         if self._groups is None or deadline is None or self.port.now() < deadline:

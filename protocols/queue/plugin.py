@@ -107,6 +107,8 @@ class QueuePlugin(ValidatingPlugin):
         self._refused_for_memory = False
         self._garbage = False
         self._scan_at = 0.0
+        self._scanned = True
+        """Whether the last flush visited the partitions that this node only follows."""
         self._lingering: dict[GroupId, tuple[float, Request]] = {}
 
     def machine(self, group: GroupId) -> QueueTable | None:
@@ -255,7 +257,8 @@ class QueuePlugin(ValidatingPlugin):
     def flush(self) -> None:
         dispatchers, machine, now = self._dispatchers, self.port.machine, self.port.now()
         groups: Iterable[GroupId] = dispatchers
-        if self._garbage or now >= self._scan_at:
+        self._scanned = self._garbage or now >= self._scan_at
+        if self._scanned:
             groups, self._scan_at = self.port.groups(), now + SCAN_S
         self._garbage = False
         for group in groups:
@@ -269,6 +272,9 @@ class QueuePlugin(ValidatingPlugin):
                 ):
                     self._end_turn(group, dispatcher, table)
         self._stored_bytes = None
+
+    def is_idle(self) -> bool:
+        return self._scanned
 
     def _end_turn(self, group: GroupId, dispatcher: Dispatcher | None, table: QueueTable) -> None:
         if table.has_garbage:

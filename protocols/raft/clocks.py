@@ -66,8 +66,26 @@ class LeaderClock:
             return
         if not self._epochs:
             group.skipped_us = group.skipped_us or 1  # the first mark needs a majority too
-        if self._began_us is not None or group.clock_us >= self._requested_us + POLL_US:
+        due = not self._requested_us or group.clock_us >= self._requested_us + POLL_US
+        if due or self._began_us is not None:
             self._read_clocks()
+
+    def is_settled(self) -> bool:
+        """Whether no reading is due, and the marks have an epoch for every responsive voter."""
+        group = self.group
+        responsive = [peer.incarnation for peer in group.voting_peers if not peer.link.silent]
+        recorded = all(voter in self._epochs for voter in (group.incarnation, *responsive))
+        return recorded and 0 < self._requested_us < group.clock_us
+
+    def offsets_us(self) -> dict[int, int]:
+        """By voter, how far its wall clock should be ahead of our monotonic clock."""
+        group, epochs = self.group, self._epochs
+        behind_us = group.clock_us - group.time_us - group.outage_us
+        return {voter: epochs[voter] - behind_us for voter in self._voters() if voter in epochs}
+
+    def poll_soon(self) -> None:
+        """Read the clocks at the next heartbeat."""
+        self._requested_us = 0
 
     def catch_up(self) -> None:
         """Continue measuring the outage. `group.skipped_us` is 0 once it is in the log."""
@@ -179,6 +197,16 @@ class Clocks:
 
     def catch_up(self, group: Group) -> None:
         self._of(group).catch_up()
+
+    def is_settled(self, group: Group) -> bool:
+        return group.group == CONTROL or self._of(group).is_settled()
+
+    def offsets_us(self, group: Group) -> dict[int, int]:
+        return {} if group.group == CONTROL else self._of(group).offsets_us()
+
+    def poll_soon(self, group: Group) -> None:
+        if group.group != CONTROL:
+            self._of(group).poll_soon()
 
     def forget_deposed(self) -> None:
         """Let go of groups that this node no longer leads, and may be about to drop."""

@@ -28,6 +28,7 @@ from ..records import (
 )
 from ..replica import Replica
 from ..snapshot import Header
+from .links import LeaderLink
 from .log import Log, size
 from .progress import NEVER, Progress
 from .reads import Reads
@@ -96,12 +97,14 @@ class Group:
         self.role = Role.FOLLOWER
         self.leader: NodeId | None = None
         self.commit = max(base, min(state.commit, self.log.last_index))
-        self.deadline = FOREVER  # of the election timer; on a leader, of the standbys' release
+        # Of the election timer. On a leader, of the standbys' release or the end of hibernation.
+        self.deadline = FOREVER
+        self.scheduled_at = FOREVER  # belongs to `Timers`
         self.deferred_commit = 0  # known to be committed in our log; see `adopt_commit`
         self.deferred_bytes = 0  # received since it was last adopted
         self.timeout_s = 0.0
         self.elections = 0  # terms started since a leader was last known
-        self.last_contact_at = self.last_append_at = -FOREVER
+        self.contact_at = self.append_at = -FOREVER  # of the leader's last message and append
         self.following_since = FOREVER  # the current leader, without an election timeout
         self.leader_commit = 0  # the highest commit index heard, even beyond our log
         self.guard = self.new_guard() if turn.restarted and self.settings.restart_grace else None
@@ -111,6 +114,9 @@ class Group:
         self.time_term = 0  # term of the leader that time_us came from
         self.clock_us = 0
         self.time_step_us = self.settings.time_step_us
+        self.hibernating = False  # see `hibernation.py`
+        self.leader_link: LeaderLink | None = None  # while hibernating as a follower
+        self.time_offset_us = 0  # then, our log time minus the leader's clock
         # Real time on a partition's leader; see `clocks.py`.
         self.skipped_us = 0  # the most that log time has missed since the last mark
         self.outage_us = 0  # of the last mark, applied or not
@@ -164,24 +170,62 @@ class Group:
         )
 
     def touch(self) -> None:
-        """Include this group in the flush at the end of the turn."""
+        """Wake this group and include it in the flush at the end of the turn. Call it before any
+        change to the group."""
+        if self.hibernating:
+            self._wake()
         if not self.touched:
             self.touched = True
             self.turn.touched.append(self)
 
+    def _wake(self) -> None:
+        """Leave the links, and keep what they have learned meanwhile."""
+        link = self.leader_link
+        if link is not None:
+            self.clock()
+            self.contact_at, self.append_at = self.last_contact_at, self.last_append_at
+            self.deadline = self.contact_at + self.timeout_s
+            self.leader_link = None
+            link.groups.remove(self.group)
+        else:
+            for peer in self.peers.values():
+                peer.responded_beat, peer.hibernating = peer.last_contact_beat, False
+                peer.link.groups.remove(self.group)
+            self.deadline = FOREVER
+            self.turn.own_link.groups.remove(self.group)
+            self.turn.awake[self.group] = self
+        self.hibernating = False
+
+    @property
+    def last_contact_at(self) -> float:
+        """When the leader last showed that it leads this group."""
+        link = self.leader_link
+        return self.contact_at if link is None else link.contact_at
+
+    @property
+    def last_append_at(self) -> float:
+        """When the leader last sent an append, or showed that there is nothing to append."""
+        link = self.leader_link
+        return self.append_at if link is None else max(self.append_at, link.current_at)
+
     # --- time -----------------------------------------------------------------------------------
 
     def clock(self) -> int:
-        """The log time. On a leader it moves with the clock, by at most `time_step_us` per turn."""
+        """The log time. On a leader it moves with the clock, by at most `time_step_us` after the
+        node's last heartbeat or the last call."""
         if self.role is Role.LEADER:
             now_us = int(self.turn.port.now() * 1e6)
             step_us = now_us - self.clock_us
             if step_us > 0:
-                self.clock_us = now_us
                 if step_us > self.time_step_us:
-                    self._skip(step_us - self.time_step_us)
-                    step_us = self.time_step_us
+                    stalled_us = now_us - max(self.clock_us, self.turn.beat_us)
+                    skipped_us = max(0, stalled_us - self.time_step_us)
+                    self._skip(skipped_us)
+                    step_us -= skipped_us
+                self.clock_us = now_us
                 self.time_us += step_us
+        elif self.leader_link is not None:
+            self.observe_time(self.term, self.leader_link.clock_us + self.time_offset_us)
         return self.time_us
 
     def _skip(self, time_us: int) -> None:
@@ -285,9 +329,16 @@ class Group:
                 continue
             peer = self.peers.get(node)
             if peer is None or peer.incarnation != member.incarnation:
-                window, beat = self.turn.window(node), self.turn.beat
-                next_index = self.log.last_index + 1
-                peer = Progress(node, member.incarnation, member.voter, next_index, beat, window)
+                turn = self.turn
+                peer = Progress(
+                    node,
+                    member.incarnation,
+                    member.voter,
+                    next_index=self.log.last_index + 1,
+                    beat=turn.beat,
+                    window=turn.window(node),
+                    link=turn.link(node),
+                )
                 # Ignore responses from an earlier replica on that node.
                 peer.since_round = self.reads.round
                 self.heartbeat_due = self.send_pending = True
@@ -325,6 +376,7 @@ class Group:
         lost: list[tuple[Token, Failure]] = []
         if was_leader:
             self.turn.leading -= 1
+            del self.turn.awake[self.group]
             lost = self._abandon()
         changed = leader != self.leader or (risen and leader is not None)
         self.leader = leader
@@ -375,6 +427,7 @@ class Group:
             size(log.get(index)) for index in range(self.commit + 1, log.last_index + 1)
         )
         self.turn.start_heartbeats()
+        self.turn.awake[self.group] = self
         self.first_of_term = self.lead(NOOP, b"")
         self.acknowledged = self.heartbeat_due = self.send_pending = True
         self.turn.port.led(self.group, self.node, self.term)
@@ -404,6 +457,7 @@ class Group:
 
     def lead(self, kind: int, payload: bytes) -> int:
         """Append an entry as leader and return its index."""
+        self.touch()
         log = self.log
         entry = Entry(log.last_index + 1, self.term, self.clock(), kind, payload)
         log.append(entry)

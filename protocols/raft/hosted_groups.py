@@ -93,6 +93,7 @@ class HostedGroups:
     def drop(self, group: GroupId, floor: int) -> None:
         """Drop the replica. The committed configuration at index `floor` excludes this node."""
         gone = self._groups.pop(group)
+        gone.touch()
         assert gone.configuration is None or gone.configurations[-1][0] <= floor, (group, floor)
         if gone.role is Role.LEADER:
             gone.become_follower(gone.term, None)

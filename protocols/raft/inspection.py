@@ -34,7 +34,8 @@ def status(group: Group, incoming: IncomingSnapshot | None) -> dict[str, Any]:
         "log_first": log.base + 1,
         "snapshot": {"index": last.index, "bytes": last.size} if last is not None else None,
         "receiving": [incoming.offset, incoming.snapshot.size] if incoming is not None else None,
-        "time_us": group.time_us,
+        "time_us": group.clock() if group.hibernating else group.time_us,
+        "hibernating": group.hibernating,
         "members": [
             {"node": member.node, "incarnation": member.incarnation, "voter": member.voter}
             for member in group.members.values()
@@ -56,6 +57,9 @@ def check(group: Group) -> None:
     assert group.durable_index <= log.last_index, where
     assert log.last_term <= group.term, where
     assert log.last_index == log.base + len(log.entries), where
+    assert (group.group in group.turn.awake) is (
+        group.role is Role.LEADER and not group.hibernating
+    ), where
     _check_entries(group, where)
     if group.role is Role.LEADER:
         assert group.leader == group.node, where

@@ -57,7 +57,6 @@ def reconfigure(group: Group, members: Sequence[Member]) -> Failure | None:
     group.lead(
         CONFIGURATION, encode(msgspec.structs.replace(present, members=ordered, removed=removed))
     )
-    group.touch()
     return None
 
 

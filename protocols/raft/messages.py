@@ -178,7 +178,10 @@ class Digested(Message, frozen=True, tag=14):
 
 
 class ReadClock(Message, frozen=True, tag=15):
-    """Asks a voter for its wall clock (cluster version 2). `term` and `requested_us` are echoed."""
+    """Asks a voter for its wall clock (cluster version 2). `term` and `requested_us` are echoed.
+
+    Group 0 has no clock marks, and stands for all hibernating groups.
+    """
 
     group: int
     term: int
@@ -193,8 +196,33 @@ class ClockReading(Message, frozen=True, tag=16):
     incarnation: int
 
 
+class NodeHeartbeat(Message, frozen=True, tag=17):
+    """A heartbeat for all groups that hibernate under the sender (cluster version 3).
+
+    - `digest`: of those groups, without the ones in `hibernating`.
+    - `clock_us`: the sender's monotonic clock, which their log time follows.
+    - `current`: the sender hears the receiver, and has no entry of these groups that it lacks.
+    - `urgent`: respond now, and not with the receiver's own next heartbeat.
+    - `hibernating`: the last heartbeats of the groups that join them. The receiver responds only
+      to those that have to stay awake.
+    """
+
+    digest: int
+    clock_us: int
+    current: bool
+    urgent: bool
+    hibernating: tuple[Heartbeat, ...]
+
+
+class NodeHeartbeatResponse(Message, frozen=True, tag=18):
+    """Whether the digests were equal. If not, both nodes wake the groups."""
+
+    matched: bool
+
+
 MESSAGES: tuple[type[Message], ...] = (
     RequestPreVote, PreVoteResponse, RequestVote, VoteResponse, AppendEntries, AppendAccepted,
     AppendRejected, Heartbeat, HeartbeatResponse, TimeoutNow, Introduce, Introduced,
-    InstallSnapshot, SnapshotReceived, Digested, ReadClock, ClockReading,
+    InstallSnapshot, SnapshotReceived, Digested, ReadClock, ClockReading, NodeHeartbeat,
+    NodeHeartbeatResponse,
 )  # fmt: skip

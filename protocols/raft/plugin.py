@@ -34,6 +34,7 @@ from .clocks import Clocks, on_read_clock
 from .digests import Digests
 from .foreign import ForeignPeers
 from .group import FOREVER, Group, Role
+from .hibernation import FollowerHibernation, LeaderHibernation
 from .hosted_groups import HostedGroups
 from .messages import (
     MESSAGES,
@@ -47,6 +48,8 @@ from .messages import (
     InstallSnapshot,
     Introduce,
     Introduced,
+    NodeHeartbeat,
+    NodeHeartbeatResponse,
     PreVoteResponse,
     ReadClock,
     RequestPreVote,
@@ -57,6 +60,7 @@ from .messages import (
 )
 from .settings import Settings
 from .snapshots import Snapshots
+from .timers import Timers
 from .turn import Turn
 from .upgrades import Upgrades
 
@@ -75,7 +79,6 @@ _HANDLERS: dict[type[Message], Callable[[Group, NodeId, Any], None]] = {
     VoteResponse: election.on_vote_response,
     TimeoutNow: election.on_timeout_now,
     SnapshotReceived: replication.on_snapshot_received,
-    ReadClock: on_read_clock,
 }
 
 
@@ -129,6 +132,11 @@ class Raft:
         self.admission = Admission(self.groups[CONTROL], self.bootstrap.introduction)
         self.foreign = ForeignPeers()
         self.clocks = Clocks()
+        self.timers = Timers(self.groups)
+        self.as_leader = LeaderHibernation(self.turn, self.groups, self.clocks, self.timers)
+        self.as_follower = FollowerHibernation(self.turn, self.groups)
+        self.beating = False
+        """This turn sends heartbeats."""
         self.more = False
         self.joining = 0
         self.joining_write: WriteNumber | None = None
@@ -188,6 +196,7 @@ class Raft:
         self.bootstrap.deadline = FOREVER
         for group in self.groups.values():
             group.reset_election_timer()
+            self.timers.schedule(group)
         self._introduce_until_recorded()
 
     def _introduce_until_recorded(self) -> None:
@@ -224,7 +233,12 @@ class Raft:
     # --- messages -------------------------------------------------------------------------------
 
     def on_message(self, sender: NodeId, message: Message) -> None:
-        if isinstance(message, Introduce):
+        if type(message) is NodeHeartbeat:
+            if self.cluster:
+                self.as_follower.on_heartbeat(sender, message)
+        elif type(message) is NodeHeartbeatResponse:
+            self.as_leader.on_response(sender, message)
+        elif isinstance(message, Introduce):
             self._observe(message)
             self._on_introduce(message)
         elif isinstance(message, Introduced):
@@ -236,16 +250,29 @@ class Raft:
         elif self.cluster:
             group = self.groups.get(message.group)  # type: ignore[attr-defined]
             if group is not None:
-                group.touch()
-                if type(message) is InstallSnapshot:
-                    group.leader_commit = max(group.leader_commit, message.snapshot.index)
-                    self.snapshots.on_install(group, sender, message)
-                elif type(message) is Digested:
-                    self.digests.on_peer_digest(group, sender, message)
-                elif type(message) is ClockReading:
-                    self.clocks.on_reading(group, message)
-                else:
-                    _HANDLERS[type(message)](group, sender, message)
+                self._on_group_message(group, sender, message)
+
+    def _on_group_message(self, group: Group, sender: NodeId, message: Message) -> None:
+        """A message that changes nothing leaves the group hibernating."""
+        handler = _HANDLERS.get(type(message))
+        if handler is not None:
+            if group.hibernating and type(message) is RequestPreVote and group.has_recent_leader():
+                return
+            group.touch()
+            handler(group, sender, message)
+        elif type(message) is InstallSnapshot:
+            group.touch()
+            group.leader_commit = max(group.leader_commit, message.snapshot.index)
+            self.snapshots.on_install(group, sender, message)
+        elif type(message) is Digested:
+            self.digests.on_peer_digest(group, sender, message)
+        elif type(message) is ReadClock:
+            on_read_clock(group, sender, message)
+        elif type(message) is ClockReading and group.group == CONTROL:
+            self.as_leader.on_reading(sender, message)
+        elif type(message) is ClockReading:
+            group.touch()
+            self.clocks.on_reading(group, message)
 
     def on_foreign_frame(self, sender: NodeId, cluster: int) -> None:
         if sender == self.identity.node or sender not in (*self.turn.configured, *self._members()):
@@ -404,10 +431,12 @@ class Raft:
         if self.more:
             return self.port.now()
         turn = self.turn
-        found = min(self.bootstrap.deadline, turn.next_beat if turn.leading else FOREVER)
-        for group in self.groups.values():
-            if group.deadline < found:
-                found = group.deadline
+        found = min(
+            self.bootstrap.deadline,
+            turn.next_beat if turn.leading else FOREVER,
+            self.as_follower.deadline,
+            self.timers.earliest(),
+        )
         return found if found < FOREVER else None
 
     def on_deadline(self) -> None:
@@ -418,23 +447,31 @@ class Raft:
             if now >= self.bootstrap.deadline:
                 membership.consider_newcomer(self.groups[CONTROL], self.bootstrap.us())
                 self.bootstrap.introduce()
-        for group in list(self.groups.values()):
-            if now >= group.deadline:
-                group.touch()
-                if group.role is Role.LEADER:
-                    standby.release(group)
-                else:
-                    election.on_election_timeout(group)
+        if now >= self.as_follower.deadline:
+            self.as_follower.on_deadline()
+        for group in self.timers.take_due(now):
+            group.touch()
+            if group.role is Role.LEADER:
+                standby.release(group)
+            else:
+                election.on_election_timeout(group)
         if turn.leading and now >= turn.next_beat:
-            turn.beat += 1
-            turn.next_beat = now + self.settings.heartbeat_s
-            for group in self.groups.values():
-                if group.role is Role.LEADER:
-                    group.touch()
-                    replication.beat(group)
-                    self.clocks.on_heartbeat(group)
-            self.upgrades.on_heartbeat(turn.beat)
-            self.bootstrap.remind(self.groups[CONTROL])
+            self._beat(now)
+
+    def _beat(self, now: float) -> None:
+        """Run the periodic checks of the groups that this node leads, unless they hibernate."""
+        turn, now_us = self.turn, int(now * 1e6)
+        turn.beat += 1
+        turn.next_beat = now + self.settings.heartbeat_s
+        self.as_leader.before_beat(now_us)
+        for group in list(turn.awake.values()):
+            group.touch()
+            group.clock()  # before `beat_us` hides a stall
+            replication.beat(group)
+            self.clocks.on_heartbeat(group)
+        turn.beat_us, self.beating = now_us, True
+        self.upgrades.on_heartbeat(turn.beat, turn.awake.values())
+        self.bootstrap.remind(self.groups[CONTROL])
 
     # --- the end of a turn ----------------------------------------------------------------------
 
@@ -454,6 +491,7 @@ class Raft:
         self.snapshots.advance()
         if turn.touched or turn.records or turn.responses:
             self._write()
+        idle = self.as_leader.select() if self.beating else ()
         touched, turn.touched = turn.touched, []
         for group in touched:
             group.touched = False
@@ -466,6 +504,11 @@ class Raft:
             proposing = group.commands and not group.skipped_us
             if proposing or group.reads.arrived or group.replica.applied < group.commit:
                 group.touch()
+            if group.deadline < group.scheduled_at:
+                self.timers.schedule(group)
+        if self.beating:
+            self.beating = False
+            self.as_follower.respond(self.as_leader.send(idle))
         self.more = bool(turn.touched)
         if self.turn.unsettled:
             self.turn.unsettled = False

@@ -11,6 +11,7 @@ from enum import Enum
 
 from ..records import NodeId, Snapshot
 from ..transitions import Transition
+from .links import FollowerLink
 
 NEVER = -1
 
@@ -110,7 +111,8 @@ class Progress:
       those have all arrived or are lost.
     - `match_round`: our round when `match` last rose. Only a later rejection proves a rollback.
     - `close_round`: the round since which a learner has been nearly caught up, or NEVER.
-    - `last_contact_beat`: our heartbeat count at its last response.
+    - `responded_beat`: our heartbeat count at its last response for this group.
+    - `hibernating`: the group is in `link.groups`, whose responses count for it.
     - `rolled_back`: the peer lost acknowledged entries and is neither demoted nor refilled yet.
     - `fetching`: the index being read from disk for the peer, or NEVER.
     - `known`: (index, term) of the last entry read from disk, which saves reading it again.
@@ -121,15 +123,17 @@ class Progress:
         "append_round",
         "close_round",
         "fetching",
+        "hibernating",
         "incarnation",
         "inflight",
         "known",
-        "last_contact_beat",
+        "link",
         "match",
         "match_round",
         "needs_empty_append",
         "next",
         "node",
+        "responded_beat",
         "rolled_back",
         "round",
         "sending",
@@ -147,6 +151,7 @@ class Progress:
         next_index: int,
         beat: int,
         window: Window,
+        link: FollowerLink,
     ) -> None:
         self.node = node
         self.incarnation = incarnation
@@ -162,11 +167,20 @@ class Progress:
         self.append_round = NEVER
         self.since_round = NEVER
         self.close_round = NEVER
-        self.last_contact_beat = beat
+        self.responded_beat = beat
+        self.link = link
+        self.hibernating = False
         self.window = window
         self.fetching = NEVER
         self.known: tuple[int, int] = (0, 0)
         self.sending: SnapshotTransfer | None = None
+
+    @property
+    def last_contact_beat(self) -> int:
+        """Our heartbeat count when the peer last showed that it follows us."""
+        if self.hibernating and not self.link.silent:
+            return max(self.responded_beat, self.link.confirmed_beat)
+        return self.responded_beat
 
     def sent(self, last_index: int, count: int, round_number: int) -> None:
         """Record an append of `count` bytes that ends at `last_index`."""

@@ -47,7 +47,7 @@ def accept_leader(group: Group, leader: NodeId, term: int) -> bool:
         assert term > group.term or group.role is not Role.LEADER, f"two leaders in term {term}"
         group.become_follower(term, leader)
         group.following_since = now
-    group.last_contact_at = now
+    group.contact_at = now
     group.deadline = now + group.timeout_s
     return True
 
@@ -55,7 +55,7 @@ def accept_leader(group: Group, leader: NodeId, term: int) -> bool:
 def on_append_entries(group: Group, sender: NodeId, message: AppendEntries) -> None:
     if not accept_leader(group, sender, message.term):
         return
-    group.last_append_at = group.last_contact_at
+    group.append_at = group.contact_at
     group.leader_commit = max(group.leader_commit, message.commit)
     if group.guard is not None:
         group.guard.on_leader()
@@ -133,8 +133,14 @@ def _check_own_log(group: Group, commit: int) -> None:
 
 
 def on_heartbeat(group: Group, sender: NodeId, message: Heartbeat) -> None:
+    if follow_heartbeat(group, sender, message):
+        respond_to_heartbeat(group, sender, message)
+
+
+def follow_heartbeat(group: Group, sender: NodeId, message: Heartbeat) -> bool:
+    """Adopt the leader's commit index and time. Returns False if its term is stale."""
     if not accept_leader(group, sender, message.term):
-        return
+        return False
     group.leader_commit = max(group.leader_commit, message.commit)
     if group.deferred_commit:
         group.adopt_commit()
@@ -147,6 +153,10 @@ def on_heartbeat(group: Group, sender: NodeId, message: Heartbeat) -> None:
             group.commit = commit
     group.observe_time(message.term, message.time_us)
     _check_own_log(group, message.commit)
+    return True
+
+
+def respond_to_heartbeat(group: Group, sender: NodeId, message: Heartbeat) -> None:
     group.respond(
         sender, HeartbeatResponse(group.group, group.term, message.round, group.incarnation)
     )
@@ -179,7 +189,7 @@ def _responding_peer(
         return None
     if message.round <= peer.since_round:
         return None
-    peer.last_contact_beat = group.turn.beat
+    peer.responded_beat = peer.link.responded_beat = group.turn.beat
     if (
         peer.state is not REPLICATE
         or peer.match < group.log.last_index

@@ -13,6 +13,7 @@ from typing import Generic, TypeVar
 from ..log_plugin import Handovers, LogPort
 from ..plugin import Message
 from ..records import GroupId, Identity, NodeId, Record, WriteNumber
+from .links import FollowerLink
 from .progress import Window
 from .settings import Settings
 
@@ -31,7 +32,9 @@ class Turn(Generic[G]):
     - `writing`: groups with entries that are not durable yet.
     - `written`, `durable`: the last write submitted and the last one synced.
     - `beat`, `next_beat`: the heartbeat count and the time of the next heartbeat.
-    - `leading`: the number of groups this node leads.
+    - `beat_us`: the time of the last heartbeat.
+    - `leading`: the number of groups this node leads. Each is in `awake` or in `own_link`.
+    - `links`: the nodes that follow this one, or once did.
     - `restarted`: the node started with data on its disk.
     - `unsettled`: a configuration changed or a leader was lost.
     - `disk_reads`: the term of each pending read, by (group, index or offset, snapshot digest).
@@ -62,6 +65,11 @@ class Turn(Generic[G]):
         self.unsettled = False
         self.beat = settings.silence_beats + 1
         self.next_beat = 0.0
+        self.beat_us = 0
+        self.silence_beats, self.time_step_us = settings.silence_beats, settings.time_step_us
+        self.awake: dict[GroupId, G] = {}
+        self.own_link = FollowerLink(self.beat)
+        self.links: dict[NodeId, FollowerLink] = {}
 
     def send_when_durable(self, to: NodeId, message: Message) -> None:
         """Send `message` once everything written so far, this turn's records too, is durable."""
@@ -71,6 +79,12 @@ class Turn(Generic[G]):
         found = self.windows.get(node)
         if found is None:
             found = self.windows[node] = Window()
+        return found
+
+    def link(self, node: NodeId) -> FollowerLink:
+        found = self.links.get(node)
+        if found is None:
+            found = self.links[node] = FollowerLink(self.beat)
         return found
 
     def start_heartbeats(self) -> None:

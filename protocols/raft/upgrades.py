@@ -7,7 +7,7 @@ versions into their own logs, so each group switches at one definite entry.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
 
@@ -36,13 +36,14 @@ class Upgrades:
         if member.node in self._groups[CONTROL].members:
             self._reports[member.node] = (member.incarnation, supported)
 
-    def on_heartbeat(self, beat: int) -> None:
+    def on_heartbeat(self, beat: int, awake: Iterable[Group]) -> None:
+        """`awake` are the groups that this node leads. One that hibernates is up to date."""
         control = self._groups[CONTROL]
         committed = control.replica.versions
         if control.role is Role.LEADER and committed not in ((), self._supported):
             self._negotiate(control, beat)
-        for group in self._groups.values():
-            if group.role is Role.LEADER and group.replica.versions != committed:
+        for group in awake:
+            if group.replica.versions != committed:
                 _propose(group, committed)
 
     def _negotiate(self, control: Group, beat: int) -> None:
@@ -70,7 +71,6 @@ def _propose(group: Group, versions: Versions) -> None:
         initial = (present.initial_plugins or present.plugins) if group.group == CONTROL else ()
         upgraded = msgspec.structs.replace(present, plugins=versions, initial_plugins=initial)
         group.lead(CONFIGURATION, membership.encode(upgraded))
-        group.touch()
         if group.group == CONTROL:
             raised = [f"{name} {n}" for name, n in versions if (name, n) not in present.plugins]
             group.turn.port.note(f"upgrading to {', '.join(raised)}")

@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from coterie.nodes.engine.scheduler import IDLE_S, Scheduler
+from coterie.nodes.engine.scheduler import POLL_S, Scheduler
 
 
 def started(deadlines):
@@ -23,7 +23,20 @@ def test_only_woken_plugins_run_and_keep_their_order():
     scheduler = started({})
     for name in ("c", "not installed", "a"):
         scheduler.wake(name)
-    assert [turn(scheduler, now) for now in (0.001, 0.002, IDLE_S)] == ["ac", "", "abc"]
+    assert [turn(scheduler, now) for now in (0.001, 0.002, POLL_S)] == ["ac", "", "abc"]
+
+
+def test_a_plugin_is_polled_until_it_is_idle_and_again_after_an_event():
+    work = [1]
+    quiet = SimpleNamespace(name="q", deadline=lambda: None, is_idle=lambda: not work)
+    scheduler = Scheduler([quiet, SimpleNamespace(name="a", deadline=lambda: None)])
+    assert [turn(scheduler, now) for now in (0, 1)] == ["qa", "qa"]
+    work.clear()
+    assert turn(scheduler, 2) == "a"
+    work.append(1)
+    assert turn(scheduler, 3) == "a"
+    scheduler.wake("q")
+    assert [turn(scheduler, now) for now in (3.01, 4)] == ["q", "qa"]
 
 
 def test_a_plugin_runs_at_its_deadline():

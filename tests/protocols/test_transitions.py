@@ -101,7 +101,15 @@ def compare(table, seen, walk):
 
 def test_follower_progress_follows_its_table():
     rng, recorder = random.Random(1), Recorder()
-    peer = progress.Progress("n2", 1, voter=True, next_index=5, beat=0, window=progress.Window())
+    peer = progress.Progress(
+        "n2",
+        1,
+        voter=True,
+        next_index=5,
+        beat=0,
+        window=progress.Window(),
+        link=progress.FollowerLink(0),
+    )
     recorder.follow(lambda: {"peer": peer.state})
     events = {
         "append sent": lambda: peer.sent(peer.next, 100, 1),

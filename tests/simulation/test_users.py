@@ -7,7 +7,7 @@ from coterie.bench.verification.simulation.scenario import Options
 from coterie.bench.verification.simulation.simulator import Simulation
 from coterie.bench.verification.simulation.violation import Violation
 from coterie.nodes.access import freshness
-from coterie.protocols.raft.messages import Heartbeat
+from coterie.protocols.raft.messages import Heartbeat, NodeHeartbeat
 
 
 @pytest.mark.parametrize("seed", [1, 2])
@@ -48,7 +48,8 @@ def test_heartbeats_alone_do_not_end_an_outage_at_once():
     deliver = engine.log.on_message
     engine.log.on_message = lambda sender, message: None
     run.scheduler.run_until(5)
-    engine.log.on_message = lambda sender, m: type(m) is Heartbeat and deliver(sender, m)
+    heartbeats = (Heartbeat, NodeHeartbeat)
+    engine.log.on_message = lambda sender, m: type(m) in heartbeats and deliver(sender, m)
     run.scheduler.run_until(5.3)
     assert engine.log.leader(0)[0] and not engine.access.is_current()
     run.scheduler.run_until(6)

@@ -182,6 +182,9 @@ class Port(FakePort):
     def now(self) -> float:
         return self.cluster.time
 
+    def wall_us(self) -> int:
+        return int(self.now() * 1e6) + self.cluster.wall_errors_us.get(self.node, 0)
+
     def send(self, to: str, message: Message) -> None:
         self.cluster.wire.append(Packet(self.node, to, message))
 
@@ -339,7 +342,11 @@ class RaftCluster:
         learners: Sequence[str] = (),
         guarded: bool = False,
         batched: bool = False,
+        cluster_version: int = 0,
     ) -> None:
+        """Without a `cluster_version`, there are no clock marks and no hibernation."""
+        self.cluster_version = cluster_version
+        self.wall_errors_us: dict[str, int] = {}
         self.seed = seed
         self.time = 1000.0
         self.settings = settings or Settings()
@@ -397,6 +404,8 @@ class RaftCluster:
         recovered = disk.recover()
         for group in sorted({0, *(group for group, state in recovered.items() if state.held)}):
             replica = replicas[group] = replicas.make(group)
+            if self.cluster_version:
+                replica.versions, replica.moment.cluster_version = PLUGINS, self.cluster_version
             snapshot = recovered[group].snapshot if group in recovered else None
             if snapshot is not None:
                 restore(replica, [disk.snapshots[group, snapshot]])
@@ -631,6 +640,12 @@ class RaftCluster:
             if deliver:
                 self.settle()
         self.time = end
+
+    def set_deadline(self, name: str, at: float, group: int = 0) -> None:
+        """Move the election timer of one replica."""
+        self.group(name, group).touch()
+        self.group(name, group).deadline = at
+        self.flush(name)
 
     def fire(self, name: str, group: int = 0) -> None:
         """Let the election timer of one node run out."""

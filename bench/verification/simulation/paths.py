@@ -20,6 +20,8 @@ PATHS = {
     "snapshot_transfer": "a replica installed a snapshot from its leader",
     "snapshot_resumed": "a snapshot transfer went on under another leader",
     "rollback": "a node was found to have restarted from an older disk",
+    "hibernation": "a follower's group hibernated",
+    "hibernation_without_peer": "a group hibernated while one of its followers was silent",
     "torn_write": "a node lost power in the middle of a write",
     "corruption": "a node refused its damaged disk",
     "disk_full": "a node refused writes because its disk was full",
@@ -80,6 +82,11 @@ class NodePaths:
         node = self._cluster.nodes[engine.identity.node]
         if engine.refusing is not None:
             yield "disk_full"
+        raft: Any = engine.log
+        if any(group.leader_link is not None for group in raft.groups.values()):
+            yield "hibernation"
+        if any(link.silent and link.groups.tokens for link in raft.turn.links.values()):
+            yield "hibernation_without_peer"
         for group, replica in engine.replicas.items():
             version, key = replica.moment.cluster_version, (node.name, node.life, group)
             if replica.applied and self._versions.setdefault(key, version) < version:

@@ -237,6 +237,10 @@ class Directory:
                 self._gone.popleft()
         return bool(self._gone)
 
+    def is_empty(self) -> bool:
+        """Whether there is no holder to expire and no row to sweep."""
+        return not (self.holders or self._gone)
+
     def status(self) -> dict[str, Any]:
         return {"holders": len(self.holders), "held": len(self.held), "dirty": len(self.owners)}
 

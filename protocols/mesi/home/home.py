@@ -461,6 +461,10 @@ class Home:
         if self.backend.remote:
             self.settle()  # Writes that just finished may have unblocked more I/O.
 
+    def is_idle(self) -> bool:
+        """Whether only an event or `deadline` can give `flush` work."""
+        return self.backend.ready and self.directory.is_empty()
+
     def settle(self) -> None:
         """Finish completed writes and send what has been batched."""
         if self.backend.remote:

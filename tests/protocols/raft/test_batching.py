@@ -101,8 +101,8 @@ def test_a_standbys_timeout_elects_the_follower_with_the_longer_log():
     cluster = busy()
     write(cluster, "a")
     cluster.crash("n1")
-    cluster.group("n2").deadline = cluster.time + 0.3
-    cluster.group("n3").deadline = cluster.time + 0.16
+    cluster.set_deadline("n2", cluster.time + 0.3)
+    cluster.set_deadline("n3", cluster.time + 0.16)
     cluster.advance(0.17)
     assert cluster.leaders() == ["n2"]
     assert cluster.texts("n2") == ["first", "a"]

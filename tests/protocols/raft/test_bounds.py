@@ -180,7 +180,7 @@ def test_all_heartbeats_leave_at_one_beat() -> None:
         cluster.elect("n1", group)
     cluster.beat("n1")
     beats = [packet.message.group for packet in cluster.on_wire(to="n2", kind=Heartbeat)]
-    assert beats == [0, 1, 2, 3, 4]
+    assert sorted(beats) == [0, 1, 2, 3, 4]
     assert cluster.nodes["n1"].deadline() == cluster.time + cluster.settings.heartbeat_s
 
 

@@ -1,0 +1,258 @@
+"""Idle groups share one heartbeat per pair of nodes, and lose nothing that heartbeats provide."""
+
+from __future__ import annotations
+
+import copy
+
+import msgspec
+import pytest
+
+from coterie.protocols.raft import replication
+from coterie.protocols.raft.group import Role
+from coterie.protocols.raft.messages import Heartbeat, NodeHeartbeat, RequestPreVote
+from coterie.protocols.raft.settings import Settings
+from coterie.protocols.records import Member
+
+from support.raft_harness import RaftCluster
+
+SETTINGS = Settings()
+
+
+def idle(groups: int = 3, nodes: int = 3, **options) -> RaftCluster:
+    """n1 leads every group, and all of them hibernate."""
+    cluster = RaftCluster(nodes, groups=groups, cluster_version=3, batched=True, **options)
+    cluster.turn_off_promotion()
+    for number in range(groups):
+        cluster.set_deadline("n1", cluster.time, number)
+    cluster.advance(1.5)
+    for number in range(groups):  # vote guards delay the first election
+        cluster.nodes[cluster.leaders(number)[0]].transfer_leadership(number, "n1")
+        cluster.flush(cluster.leaders(number)[0])
+    cluster.advance(1.5)
+    assert all(cluster.leaders(number) == ["n1"] for number in range(groups))
+    assert awake(cluster) == []
+    return cluster
+
+
+def awake(cluster: RaftCluster) -> list[tuple[str, int]]:
+    return [
+        (name, number)
+        for name, raft in cluster.nodes.items()
+        for number, group in raft.groups.items()
+        if not group.hibernating
+    ]
+
+
+def traffic(cluster: RaftCluster, seconds: float) -> list:
+    """The packets of the next seconds."""
+    seen, cut = [], cluster.cut
+    cluster.cut = lambda packet: seen.append(packet) or cut(packet)
+    cluster.advance(seconds)
+    cluster.cut = cut
+    return seen
+
+
+@pytest.mark.parametrize("down", [(), ("n3",)])
+def test_idle_traffic_and_work_do_not_depend_on_the_groups(down, monkeypatch):
+    costs = []
+    for groups in (2, 40):
+        cluster = idle(groups)
+        for name in down:
+            cluster.crash(name)
+        cluster.advance(1.0)
+        with monkeypatch.context() as patch:
+            patch.setattr(type(cluster.group("n1")), "touch", None)
+            packets = traffic(cluster, 6.0)
+        sizes = [len(msgspec.msgpack.encode(packet.message)) for packet in packets]
+        costs.append((len(sizes), max(sizes)))
+    assert costs[0] == costs[1]
+
+
+def test_groups_stay_awake_below_cluster_version_3():
+    cluster = RaftCluster(groups=2, cluster_version=2)
+    assert not any(type(packet.message) is NodeHeartbeat for packet in traffic(cluster, 3.0))
+    assert len(awake(cluster)) == 6
+
+
+def test_a_write_wakes_only_its_group_and_reaches_every_replica():
+    cluster = idle()
+    cluster.propose("n1", "a", group=1)
+    cluster.settle()
+    assert awake(cluster) == [("n1", 1), ("n2", 1), ("n3", 1)]
+    cluster.advance(0.2)
+    assert awake(cluster) == []
+    assert [cluster.texts(name, 1) for name in cluster.names] == [["a"]] * 3
+
+
+def test_a_read_needs_responses_of_its_own_group():
+    cluster = idle()
+    cluster.cut = lambda packet: type(packet.message) is Heartbeat
+    cluster.read("n1", "read", group=1)
+    cluster.advance(0.1)
+    assert cluster.ports["n1"].read_tokens == []
+
+
+def test_a_lost_append_is_noticed_by_the_digest():
+    cluster = idle()
+    cluster.propose("n1", "a", group=1)
+    cluster.drop(to="n3")
+    cluster.advance(0.3)
+    assert cluster.texts("n3", 1) == ["a"]
+    assert awake(cluster) == []
+
+
+def test_followers_keep_their_own_election_timeouts():
+    cluster = idle(groups=8)
+    cluster.beat("n1")
+    cluster.settle()
+    cluster.crash("n1")
+    began = cluster.time
+    timeouts = [min(cluster.group(n, g).timeout_s for n in ("n2", "n3")) for g in range(8)]
+    for timeout_s, number in sorted(zip(timeouts, range(8), strict=True)):
+        assert cluster.leaders(number) == []
+        cluster.advance(began + timeout_s + 1e-6 - cluster.time)
+        assert len(cluster.leaders(number)) == 1
+
+
+def test_a_leader_that_hears_nobody_steps_down():
+    cluster = idle()
+    cluster.cut = lambda packet: packet.to == "n1"
+    cluster.advance(SETTINGS.election_timeout_max_s + 2 * SETTINGS.heartbeat_s)
+    assert all(group.role is not Role.LEADER for group in cluster.nodes["n1"].groups.values())
+
+
+def test_a_group_without_a_quorum_steps_down_beside_one_that_has_it():
+    cluster = idle(groups=2)
+    cluster.crash("n3")
+    cluster.advance(1.0)
+    cluster.nodes["n2"].hosted.drop(1, floor=1)
+    cluster.advance(0.6)
+    assert cluster.group("n1", 0).role is Role.LEADER
+    assert cluster.group("n1", 1).role is not Role.LEADER
+
+
+def test_a_deposed_leaders_other_groups_do_not_keep_its_followers_waiting():
+    cluster = idle()
+    deposed = cluster.group("n1", 1)
+    deposed.touch()
+    deposed.become_follower(deposed.term, None)
+    cluster.flush("n1")
+    cluster.cut = lambda packet: packet.sender == "n1" and type(packet.message) is RequestPreVote
+    cluster.advance(SETTINGS.election_timeout_max_s + 0.01)
+    assert cluster.leaders(1) in (["n2"], ["n3"])
+    assert cluster.leaders(2) == ["n1"]
+
+
+def test_a_cut_off_follower_neither_wakes_nor_deposes_the_others():
+    cluster = idle()
+    cluster.cut = lambda packet: (packet.sender, packet.to) == ("n1", "n3")
+    cluster.advance(1.0)
+    packets = traffic(cluster, 2.0)
+    assert any(type(packet.message) is RequestPreVote for packet in packets)
+    assert not any(type(packet.message) is Heartbeat for packet in packets)
+    assert {name for name, _ in awake(cluster)} == {"n3"}
+
+
+def test_a_follower_that_is_not_heard_follows_and_knows_that_it_may_be_behind():
+    cluster = idle()
+    cluster.cut = lambda packet: packet.sender == "n3"
+    cluster.advance(1.0)
+    cluster.propose("n1", "a", group=1)
+    cluster.advance(3.0)
+    unheard, heard = cluster.group("n3", 1), cluster.group("n2", 1)
+    assert unheard.leader == "n1" and awake(cluster) == []
+    assert unheard.last_append_at < cluster.time - 2.0 < heard.last_append_at
+    cluster.cut = lambda packet: False
+    cluster.advance(0.3)
+    assert cluster.texts("n3", 1) == ["a"]
+
+
+def test_a_restarted_follower_catches_up_and_lifts_its_vote_guard():
+    cluster = idle(guarded=True)
+    cluster.crash("n3")
+    cluster.propose("n1", "a", group=1)
+    cluster.advance(1.0)
+    cluster.restart("n3")
+    cluster.advance(0.6)
+    assert cluster.texts("n3", 1) == ["a"]
+    assert all(group.guard is None for group in cluster.nodes["n3"].groups.values())
+    assert awake(cluster) == []
+
+
+def test_a_rollback_is_found_and_repaired_without_a_write():
+    cluster = idle()
+    older = copy.deepcopy(cluster.disks["n3"])
+    cluster.propose("n1", "a", group=1)
+    cluster.advance(0.5)
+    cluster.crash("n3")
+    cluster.disks["n3"] = older
+    cluster.boot("n3")
+    cluster.advance(2 * replication.VERIFY_EVERY_BEATS * SETTINGS.heartbeat_s)
+    assert "rollback" in dict(cluster.ports["n1"].warnings)
+    assert cluster.texts("n3", 1) == ["a"]
+
+
+def test_a_learner_of_a_partition_is_promoted_once_the_policy_allows_it():
+    cluster = idle()
+    members = list(cluster.group("n1", 1).members.values())
+    members[2] = Member("n3", members[2].incarnation, voter=False)
+    assert cluster.nodes["n1"].reconfigure(1, members) is None
+    cluster.flush("n1")
+    cluster.advance(1.0)
+    cluster.nodes["n1"].hosted.set_promotion_policy(lambda group, node: True)
+    cluster.advance(0.3)
+    assert cluster.group("n3", 1).voting
+
+
+def test_log_time_runs_on_and_survives_a_failover():
+    cluster = idle()
+    began_us = cluster.nodes["n1"].log_time_us(0)
+    cluster.advance(10.0)
+    reached_us = cluster.nodes["n1"].log_time_us(0)
+    assert reached_us - began_us == pytest.approx(10e6, abs=10)
+    cluster.crash("n1")
+    cluster.advance(0.4)
+    (leader,) = cluster.leaders()
+    assert reached_us - 51_000 <= cluster.group(leader).log.entries[-1].time_us <= reached_us
+
+
+def test_log_time_is_stored_while_a_deadline_is_pending():
+    cluster = idle()
+    cluster.propose("n1", "a", group=1)
+    cluster.settle()
+    cluster.remember_client("n1", 1)
+    last = cluster.group("n1", 1).log.last_index
+    cluster.advance(SETTINGS.tick_s + 0.2)
+    assert cluster.group("n3", 1).log.last_index == last + 1
+
+
+def test_a_stall_stops_log_time_and_is_recorded_as_an_outage():
+    cluster = idle(nodes=1)
+    raft = cluster.nodes["n1"]
+    cluster.beat("n1")
+    began_us = raft.log_time_us(0)
+    cluster.time += 2.0
+    cluster.advance(0.0)
+    assert raft.log_time_us(0) - began_us == SETTINGS.time_step_us
+    assert cluster.group("n1", 1).replica.moment.outage_us == pytest.approx(1.9e6, abs=10)
+
+
+@pytest.mark.parametrize("name", ["n1", "n3"])
+@pytest.mark.parametrize("step_us", [-50_000, 3_600_000_000])
+def test_a_stepped_wall_clock_gets_a_new_epoch(name, step_us):
+    cluster = idle()
+    replica, voter = cluster.group("n1", 1).replica, cluster.incarnations[name]
+    before_us = dict(replica.clock_mark.epochs)[voter]
+    cluster.wall_errors_us[name] = step_us
+    cluster.advance(1.2)
+    assert dict(replica.clock_mark.epochs)[voter] - before_us == pytest.approx(step_us, abs=10)
+    assert replica.moment.outage_us == 0
+
+
+def test_a_hibernating_peer_counts_as_live_until_it_falls_silent():
+    cluster = idle()
+    hosted = cluster.nodes["n1"].hosted
+    cluster.crash("n3")
+    cluster.advance(1.0)
+    assert hosted.live() == ["n1", "n2"]
+    assert [hosted.is_healthy_voter(1, name) for name in ("n2", "n3")] == [True, False]
