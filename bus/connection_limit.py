@@ -127,7 +127,7 @@ class ConnectionLimit:
 
     def _refuse_excess(self) -> None:
         for port in self._ports:
-            connections, ceiling = port.monitor.connections(), descriptors.ceiling(port.kept)
+            connections, ceiling = dict(port.monitor.connections()), descriptors.ceiling(port.kept)
             port.refused.intersection_update(connections.values())
             for descriptor, connection in connections.items():
                 if descriptor >= ceiling and connection not in port.refused:

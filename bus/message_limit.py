@@ -21,7 +21,10 @@ WATCH_BYTES = 1024 * 1024
 """A connection is watched each time it has sent this much. Until then, messages cost nothing."""
 
 CHECK_S, CHECK_PER_CONNECTION_S = 0.02, 0.000_5
-"""Time between checks. It grows with the connections, as the cost of a check does."""
+"""Time between checks. It grows with the active connections, as the cost of a check does."""
+
+CHECKS_PER_SCAN = 500
+"""One in so many checks includes the connections that seem idle."""
 
 _BYTES_RECEIVED = struct.Struct("=128xQ")  # tcpi_bytes_received in struct tcp_info
 
@@ -43,27 +46,33 @@ class MessageLimit:
         """By connection, the bytes it had sent when it was last put under watch."""
         self._watched: dict[int, _Watch] = {}
         """By descriptor, the connections that have completed no message since their mark."""
-        self._messages = 0
+        self._messages = self._checks = 0
 
     def check(self) -> float:
         """Close the connections above the limit. Return the seconds until the next check."""
         connections = self._socket.monitor.connections()
-        self._marks = {number: self._marks.get(number, 0) for number in connections.values()}
         self._watched = {
             d: watch for d, watch in self._watched.items() if connections.get(d) == watch.connection
         }
-        for descriptor, connection in connections.items():
-            sent = bytes_read(descriptor) - self._marks[connection]
+        descriptors = {*self._socket.monitor.take_active(), *self._watched}
+        self._checks += 1
+        if self._checks % CHECKS_PER_SCAN == 0:
+            self._marks = {n: self._marks[n] for n in connections.values() if n in self._marks}
+            descriptors = set(connections)
+        for descriptor in descriptors:
+            if (connection := connections.get(descriptor)) is None:
+                continue
+            sent = bytes_read(descriptor) - self._marks.get(connection, 0)
             watch = self._watched.get(descriptor)
             if watch is None:
                 if sent > WATCH_BYTES:
-                    self._marks[connection] += sent
+                    self._marks[connection] = self._marks.get(connection, 0) + sent
                     self._watched[descriptor] = _Watch(connection)
             elif sent > self._limit and self._has_no_message(watch, len(connections)):
                 self._socket.monitor.disconnect(descriptor, connection)
                 self._owner.counters["message_too_long"] += 1
         self._socket.on_message = self._on_message if self._watched else None
-        return CHECK_S + len(connections) * CHECK_PER_CONNECTION_S
+        return CHECK_S + len(descriptors) * CHECK_PER_CONNECTION_S
 
     def _has_no_message(self, watch: _Watch, connections: int) -> bool:
         """Rule out a backlog of complete messages. libzmq reads its connections in turn."""

@@ -12,24 +12,23 @@ import asyncio
 import contextlib
 import itertools
 import os
-import select
 import socket
 import struct
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 import zmq
 
 from .descriptors import borrowed
 from .options import RawSocket
-from .unpatched import unpatched
+from .pollers import Pollers
 
 STUCK_S = 0.1
 """A reset connection that libzmq has not closed after this long is stuck."""
 
-CHECK_S, CHECK_PER_CONNECTION_S = 0.002, 0.000_02
-"""Time between checks. It grows with the connections, as the cost of a check does."""
+CHECK_S = 0.002
+"""Time between checks."""
 
 _OPENED = int(zmq.EVENT_ACCEPTED | zmq.EVENT_CONNECTED)
 _EVENTS = (
@@ -92,6 +91,8 @@ class Monitor:
         raw: RawSocket,
         on_stuck: Callable[[], None],
         on_connected: Callable[[bool], None] = lambda _: None,
+        *,
+        listens: bool = False,
     ) -> None:
         """Closes `raw` and raises `zmq.ZMQError` when out of file descriptors."""
         self.raw = raw
@@ -107,24 +108,29 @@ class Monitor:
         """The descriptor of the listening socket, once that is bound."""
         self._pair = open_events(raw, _EVENTS | HANDSHAKE_FAILED | zmq.EVENT_LISTENING)
         self._descriptor = int(self._pair.get(zmq.FD))
-        self._poller = unpatched("select", "poll")()
-        self._poller.register(self._descriptor, select.POLLIN)
+        self._pollers = Pollers(self._descriptor, many=listens)
         loop.add_reader(self._descriptor, self._read_events)
         self._read_events()  # the descriptor signals only after a read has found nothing
 
     def check(self) -> bool:
         """Whether the socket is safe to read. After a reset, waits for libzmq to react."""
-        if not self._stuck and self._poller.poll(0) and self._find_stuck():
+        if not self._stuck and self._pollers.hung_up() and self._find_stuck():
             self._stuck = True
             self._on_stuck()
         if self._stuck:
             return False
-        self.check_at = time.monotonic() + CHECK_S + len(self._open) * CHECK_PER_CONNECTION_S
+        self.check_at = time.monotonic() + CHECK_S
         return True
 
-    def connections(self) -> dict[int, int]:
-        """The open connections' descriptors, each with a number that is never reused."""
-        return dict(self._open)
+    def connections(self) -> Mapping[int, int]:
+        """The open connections' descriptors, each with a number that is never reused. This is
+        a view, which `update` and `disconnect` change."""
+        return self._open
+
+    def take_active(self) -> list[int]:
+        """Descriptors that may have received something since the last call."""
+        found = self._pollers.take_active()
+        return list(self._open) if found is None else found
 
     def update(self) -> None:
         """Bring `connections` up to date without waiting for the loop."""
@@ -144,7 +150,7 @@ class Monitor:
 
     def _find_stuck(self) -> bool:
         self._read_events()
-        reset = {descriptor for descriptor, _ in self._poller.poll(0)} - {self._descriptor}
+        reset = {descriptor for descriptor, _ in self._pollers.hung_up()} - {self._descriptor}
         deadline = time.monotonic() + STUCK_S
         while reset and time.monotonic() < deadline:
             self._pair.poll(1)
@@ -163,7 +169,7 @@ class Monitor:
                 self.on_handshake_failed(HandshakeFailure.of(event, descriptor, address))
                 continue
             if event & _OPENED:
-                self._poller.register(descriptor, 0)  # reports only errors and hang-ups
+                self._pollers.add(descriptor)
                 self._open[descriptor] = next(_serial)
                 if event == zmq.EVENT_ACCEPTED:
                     self.on_accepted(descriptor)
@@ -172,7 +178,7 @@ class Monitor:
                 self.listening = descriptor
                 continue
             if event == zmq.EVENT_DISCONNECTED:
-                self._poller.unregister(descriptor)
+                self._pollers.remove(descriptor)
                 del self._open[descriptor]
                 ended.add(descriptor)
             self._on_connected(event == zmq.EVENT_HANDSHAKE_SUCCEEDED)
@@ -182,7 +188,7 @@ class Monitor:
         if self._pair.closed:
             return
         self._loop.remove_reader(self._descriptor)
-        self._poller = unpatched("select", "poll")()
+        self._pollers.close()
         self._open.clear()
         self.listening = None
         close_events(self.raw, self._pair)

@@ -162,7 +162,7 @@ class Listener:
         self.endpoint = bind(self.socket.raw, endpoint)
 
     def _open(self) -> Monitor:
-        monitor = Monitor(self._owner.loop, self._create(), self._on_stuck)
+        monitor = Monitor(self._owner.loop, self._create(), self._on_stuck, listens=True)
         monitor.on_accepted = lambda descriptor: self.on_accepted(descriptor)
         return monitor
 
