@@ -46,6 +46,7 @@ class ClientSockets(SocketSet):
         on_refused: Callable[[str], None] = lambda _: None,
         on_disconnected: Callable[[str], None] = lambda _: None,
         probe: Callable[[str], None] = lambda _: None,
+        on_connected: Callable[[str], None] = lambda _: None,
     ) -> None:
         """`on_refused` gets the cause when a node refuses the keys and no other is connected.
         `probe` must send a request to an endpoint that has been silent (see `watchdog.py`)."""
@@ -53,6 +54,7 @@ class ClientSockets(SocketSet):
         self.secure = self.credentials.secure
         self._on_refused = on_refused
         self._on_disconnected = on_disconnected
+        self._on_connected = on_connected
         self._probe = probe
         self._watchdogs: dict[str, Watchdog] = {}
         self._attempts: dict[str, bool] = {}
@@ -103,6 +105,8 @@ class ClientSockets(SocketSet):
             if self._attempts.get(endpoint) and not connected:
                 self._on_disconnected(endpoint)
             self._attempts[endpoint] = connected
+            if connected:
+                self._on_connected(endpoint)
             if self.credentials.refusals:
                 undecided = len(self._attempts) < len(self._links)
                 self.loop.call_later(REFUSAL_WAIT_S if undecided else 0, self._report_refusal)

@@ -54,7 +54,7 @@ def lowest_free() -> int:
     return descriptor
 
 
-def new_context() -> RawContext:
+def new_context(sockets_max: int = 1_023) -> RawContext:
     """A started context. Raises `zmq.ZMQError` if descriptors are short, because libzmq would abort
     the process when it fails to create a poller (`epoll_t::epoll_t`)."""
     try:
@@ -65,6 +65,7 @@ def new_context() -> RawContext:
         if is_exhaustion(error):
             raise zmq.ZMQError(error.errno) from error
     context: RawContext = zmq.Context()
+    context.set(zmq.MAX_SOCKETS, min(sockets_max, int(context.get(zmq.SOCKET_LIMIT))))
     context.socket(zmq.PAIR).close()
     return context
 

@@ -16,14 +16,16 @@ from ...bus.frame import Kind, Malformed, VersionMismatch, unpack
 from ...protocols.mesi.messages import WriteBack
 from ...protocols.plugin import GroupId, Message, Query
 from ...protocols.scopes import DELEGATED, delegated
+from ...protocols.session.messages import LeaderNotification
 from ..errors import CLOSED, Busy, CoterieError, Indeterminate
 from .calls import AbandonedCalls, Completions, Deadlines
-from .control.calls import SESSION_ENDED, ControlCalls
+from .control.calls import CONTROL_PLUGINS, SESSION_ENDED, ControlCalls
 from .control.channel import ControlChannel
 from .control.retries import ControlRetries
 from .control.sessions import SessionManager
 from .direct import Attempt, DirectRequests
 from .discovery import Discovery
+from .leader_watch import LeaderWatch
 from .nodes import Nodes
 from .operations import ALWAYS_ADMITTED
 from .outbox import UNRESERVED, Outbox
@@ -37,13 +39,12 @@ from .records import DONE, UNSENT, Call, Session
 from .replacement import ReplacementDetector
 from .subscriptions import Subscriptions
 
-__all__ = ["Call", "ClientPlugin", "Core"]
+__all__ = ["CONTROL_PLUGINS", "Call", "ClientPlugin", "Core"]
 
 NodeHandler: TypeAlias = Callable[[str, Sequence[int], Sequence[Any], float], None]
 """Called with a node's endpoint, the sequence numbers it answered, their results and the time."""
 
 KINDS = (Kind.RESPONSE, Kind.NOTIFICATION)
-CONTROL_PLUGINS = ("lock", "coordination")
 
 CALLS_MAX = 65_536
 """Pending calls beyond this number raise `Busy`."""
@@ -88,6 +89,7 @@ class Core:
 
         self._outbox = outbox = Outbox(codec, self.client, nodes)
         self._discovery = discovery = Discovery(outbox.locate, source)
+        self.watch = LeaderWatch(outbox)
         self._deadlines = Deadlines(DEADLINES_MIN, nodes.allow_for_latency)
         self._completions = completions = Completions()
         self._abandoned = abandoned = AbandonedCalls()
@@ -100,6 +102,7 @@ class Core:
             ControlRetries(self._control_calls, outbox, completions, source, timeout),
             nodes,
             discovery,
+            self.watch,
             completions,
             abandoned,
             source,
@@ -129,6 +132,7 @@ class Core:
         self.group_of = routes.group_of
         self.primary = routes.primary
         self.on_disconnected = routes.on_disconnected
+        self.on_connected = self.watch.on_connected
         self.log_time_us = routes.log_time_us
         self.add_plugin = self._plugins.add
         self.keepalive_soon = self._plugins.keepalive_soon
@@ -194,6 +198,8 @@ class Core:
         elif call.deadline is not None:
             self._deadlines.set(call, call.deadline)
         self.direct.adopt(attempt, now)
+        if attempt.session is not None:
+            self._control.wake(now)
         if attempt.response:
             self.receive(attempt.endpoint, attempt.response, now)
 
@@ -275,7 +281,10 @@ class Core:
         elif type(envelope) is NotificationFrame:
             notify = self._plugins.by_name.get(plugin, self._control).on_notification
             for notification in envelope.notifications:
-                notify(notification, now)
+                if type(notification) is LeaderNotification:
+                    self._control.on_leader_notification(endpoint, notification, now)
+                else:
+                    notify(notification, now)
 
     def receive_published(self, topic: bytes, frame: bytes, now: float) -> None:
         self.subscriptions.receive(self._codec, self.nodes.cluster, topic, frame, now)

@@ -30,10 +30,12 @@ KEEPALIVE_ITEMS = 500
 
 PREVALIDATED = frozenset(
     (
+        KeepAliveRequest,
         lock.Acquire,
         lock.Release,
         queue.Put,
         queue.UpdateCredit,
+        queue.ParkConsumers,
         queue.Settle,
         mesi.Read,
         mesi.Get,
@@ -190,7 +192,9 @@ class Outbox:
                 self.frames.append((endpoint, frame))
         return sequence
 
-    def keepalive(self, session: Session, renews: bool, now: float) -> dict[int, Keepalive]:
+    def keepalive(
+        self, session: Session, renews: bool, linger_s: float, now: float
+    ) -> dict[int, Keepalive]:
         """Send keepalives that poll all waits and watched grants. Return them by sequence."""
         waits = list(session.waits.items())
         grants = [grant for grant, _ in list(session.watched.values())]
@@ -203,12 +207,12 @@ class Outbox:
             renews_too = renews and start == 0
             sequence = self.new_sequence()
             keepalives[sequence] = Keepalive(
-                session, now, renews_too, [call for _, call in part], watched
+                session, now, renews_too, [call for _, call in part], watched, linger_s=linger_s
             )
             principals = _principals([call for _, call in part])
             if principals:
                 principals += (0,) * len(watched)
-            query = KeepAliveRequest(renews_too, tuple(items), principals)
+            query = KeepAliveRequest(renews_too, tuple(items), principals, round(linger_s * 1e6))
             self._emit(self.nodes.leader, self._header("session", session), [sequence], [query])
         return keepalives
 

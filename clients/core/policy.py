@@ -14,6 +14,10 @@ from ...protocols.errors import Code
 KEEPALIVE_S = 0.333
 """Interval of keepalives and of the checks for stalled requests."""
 
+QUIET_SESSION_S, QUIET_CONSUMER_S = 2.0, 3.0
+"""Intervals of keepalives while nothing changes and the nodes push what does (`leader_watch.py`).
+They bound the delay after a notification that was lost on a live connection."""
+
 KEEPALIVES_MAX = 512
 """Unanswered keepalives to remember."""
 
@@ -84,6 +88,7 @@ SETTLEMENT = RetryPolicy(KEEPALIVE_S, codes=(*RETRYABLE, Code.STALE_REQUEST))
 HOME_SEARCH = RetryPolicy(0.02, max_s=2.0)
 LEADER_SEARCH = RetryPolicy(0.15, jitter_from_s=0.05)
 LEADER_SEARCH_SOON = RetryPolicy(0.06, jitter_from_s=0.02)
+LEADER_WATCH = RetryPolicy(1.0, max_s=60.0)
 DEADLOCK_VICTIM = RetryPolicy(0.01, max_s=1.0, jitter_from_s=0.0)
 
 

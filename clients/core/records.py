@@ -233,6 +233,7 @@ class Keepalive(msgspec.Struct):
     calls: list[Call]
     grants: Sequence[Watched] = ()
     waits: Sequence[int] = ()
+    linger_s: float = 0.0
 
     def __post_init__(self) -> None:
         self.waits = [call.wait for call in self.calls]

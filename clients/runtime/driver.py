@@ -23,7 +23,6 @@ import zmq
 from ...bus import resolver
 from ...bus.bundle import unbundle
 from ...bus.client_sockets import ClientSockets
-from ...bus.descriptors import new_context
 from ...bus.frame import PEER_FRAME_BYTES
 from ...bus.options import connect, new_socket
 from ...protocols.plugin import Plugin, Query
@@ -41,6 +40,7 @@ from ..errors import CLOSED, CoterieError, Indeterminate, PermissionDenied, Unav
 from ..settings import Settings
 from . import forks, lifecycle
 from .clock import now
+from .context import shared
 from .state import ClientState
 from .threads import OsThread, os_thread_id, run_callback
 from .wire_codec import codec_for
@@ -422,7 +422,7 @@ class Driver:
             )
         if self.context is None:
             try:
-                self.context = new_context()
+                self.context, self._release_context = shared.acquire(), shared.release
             except zmq.ZMQError as error:
                 raise Unavailable(f"this process has no file descriptor left: {error}") from error
             self.core = self._new_core()
@@ -441,6 +441,7 @@ class Driver:
             self._on_refused,
             self._on_disconnected,
             self._probe,
+            self._on_connected,
         )
         self.secure = self._sockets.secure
         self.flush_soon()
@@ -472,6 +473,11 @@ class Driver:
         text = old.replacement.describe()
         logging.getLogger("coterie.client").warning("client %r: %s", self.name, text)
         self._fail_all(old, Unavailable, text)
+
+    def _on_connected(self, endpoint: str) -> None:
+        if self.core is not None:
+            self.core.on_connected(endpoint, now())
+            self.flush_soon()
 
     def _on_disconnected(self, endpoint: str) -> None:
         if self.core is not None:
@@ -642,9 +648,8 @@ class Driver:
     def _teardown(self) -> None:
         self._leave_loop()
         context, self.context = self.context, None
-        if context is not None:  # term() blocks on pending sends, so keep it off the loop
-            with contextlib.suppress(RuntimeError):  # no new threads during shutdown
-                OsThread("coterie-term", context.term)
+        if context is not None:
+            self._release_context()
         lifecycle.unregister(self)
         self._turn_ended.set()
 

@@ -28,7 +28,8 @@ from ...protocols.plugin import (
 from ...protocols.queue.messages import Settle, SettleOwn
 from ...protocols.queue.plugin import QueuePlugin
 from ...protocols.raft.plugin import Raft
-from ...protocols.session.messages import KeepAliveRequest, Locate, SessionList
+from ...protocols.session.messages import KeepAliveRequest, LeaderNotification, Locate, SessionList
+from ...protocols.session.plugin import SessionPlugin
 from ...protocols.users.messages import PLUGIN, User
 from ...protocols.users.permissions import (
     ADMIN,
@@ -79,6 +80,7 @@ class AccessControl:
         self._key_of = key_of
         self._trusted = trusted
         self._queues = next(plugin for plugin in plugins if isinstance(plugin, QueuePlugin))
+        self._sessions = next(plugin for plugin in plugins if isinstance(plugin, SessionPlugin))
         next(plugin for plugin in plugins if isinstance(plugin, MesiPlugin)).private = True
         self._permissions = dict(PERMISSIONS)
         for plugin in third_party(plugins):
@@ -189,6 +191,8 @@ class AccessControl:
 
     def notification(self, client: ClientId, notification: Notification) -> Notification | None:
         """What a client may see of a notification."""
+        if type(notification) is LeaderNotification:
+            return notification  # like `Located`, which a removed user gets too
         rights = self.rights_of(scopes.user_of(client))
         return None if rights is None else self._redact(rights, notification)
 
@@ -208,7 +212,12 @@ class AccessControl:
             self.audit.tick(now)
         if removed_at != self._removed_at:
             self._removed_at = removed_at
-            self._queues.stop_deliveries(lambda client: not self.rights_of(scopes.user_of(client)))
+            self._queues.stop_deliveries(self._is_removed)
+            self._sessions.request_polls(self._is_removed)
+            self._engine.called(self._sessions.name)
+
+    def _is_removed(self, client: ClientId) -> bool:
+        return not self.rights_of(scopes.user_of(client))
 
     def _response(self, request: Request, results: Sequence[Result]) -> Sequence[Result]:
         user = scopes.user_of(request.client)

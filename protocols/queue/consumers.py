@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 from typing import TypeAlias
 
 import msgspec
@@ -111,7 +112,7 @@ class ConsumerRegistry:
         """By queue and what is waited for."""
         self.waiting = 0
         self.recalls: dict[Key, float] = {}
-        """When to recall the prefetched messages of each absent consumer."""
+        """When to recall the prefetched messages of each absent consumer, earliest first."""
         self.sweep_at = 0.0
         self._sequences: OrderedDict[Key, int] = OrderedDict()
 
@@ -147,13 +148,24 @@ class ConsumerRegistry:
             if not consumers:
                 del self.queues[consumer.queue]
 
+    def expire(self, consumer: Consumer, now: float) -> None:
+        """Unregister a consumer that may be dead, and schedule its recall."""
+        self.unregister(consumer)
+        latest = next(reversed(self.recalls.values()), 0.0)
+        self.recalls[consumer.key] = max(latest, now + RECALL_S)
+
+    def count_waiting(self, queue: str, most: int, now: float) -> int:
+        """Count the consumers that have a waiting receiver, up to `most`."""
+        consumers = self.queues.get(queue, {}).values()
+        waiting = (1 for c in consumers if c.immediate_capacity > 0 and c.until_s >= now)
+        return sum(islice(waiting, max(0, most)))
+
     def sweep(self, now: float) -> None:
         """Expire silent consumers and waits, and schedule the consumers' recalls."""
         self.sweep_at = now + CONSUMER_TTL_S / 4
         for consumers in list(self.queues.values()):
             for consumer in [c for c in consumers.values() if c.until_s < now]:
-                self.unregister(consumer)
-                self.recalls[consumer.key] = now + RECALL_S
+                self.expire(consumer, now)
         for key, waits in list(self.waits.items()):
             for client in [c for c, wait in waits.items() if wait.until_s < now]:
                 del waits[client]
@@ -167,7 +179,7 @@ class ConsumerRegistry:
         consumers = self.queues.get(queue)
         if not consumers or supply <= 0:
             return []
-        present = [c for c in consumers.values() if c.capacity > 0 and c.until_s >= now]
+        present = _candidates(consumers.values(), supply, now)
         given: dict[Key, int] = {}
         supply = _divide(present, [min(c.immediate_capacity, most) for c in present], given, supply)
         idle = dict(given)
@@ -206,6 +218,19 @@ class ConsumerRegistry:
         for condition in (1, 2):
             for client, wait in list(self.waits.get((queue, condition), {}).items()):
                 yield client, condition, wait
+
+
+def _candidates(consumers: Iterable[Consumer], supply: int, now: float) -> list[Consumer]:
+    """The consumers with credit, up to the point where each message has a waiting receiver."""
+    found = []
+    for consumer in consumers:
+        if consumer.capacity > 0 and consumer.until_s >= now:
+            found.append(consumer)
+            if consumer.immediate_capacity > 0:
+                supply -= 1
+                if not supply:
+                    break
+    return found
 
 
 def _divide(

@@ -15,7 +15,8 @@ from ..errors import Code
 from ..plugin import Failure, GroupId, Internal, Port, Result
 from ..replica import leader_command
 from .consumers import CONSUMER_TTL_S, CONSUMERS_MAX, Consumer, ConsumerRegistry, Key, Share
-from .messages import ConsumerCredit, Delivered, Delivery, Lease, Leased
+from .messages import ConsumerCredit, Delivered, Delivery, Lease, Leased, MessagesReady
+from .parking import ParkedConsumers
 from .queue import Queue
 from .records import LEASE_BYTES, STEP, Record, size
 from .table import QueueTable
@@ -46,6 +47,7 @@ class Dispatcher:
         self._port = port
         self._group = group
         self.registry = ConsumerRegistry()
+        self.parked = ParkedConsumers()
         self.ready = False
         """Entries of earlier terms are applied, so the table shows every lease."""
         self.dirty: dict[str, None] = {}
@@ -62,7 +64,12 @@ class Dispatcher:
         self.incoming[name] = self.incoming.get(name, 0) + count
         self.dirty[name] = None
 
-    def update_credit(self, client: int, sequence: int, request: ConsumerCredit) -> int | Failure:
+    def consumers(self, name: str) -> int:
+        return len(self.registry.queues.get(name, ())) + self.parked.count(name)
+
+    def update_credit(
+        self, client: int, sequence: int, request: ConsumerCredit, *, park: bool = False
+    ) -> int | Failure:
         """Update a consumer. Return the highest token sent to it, or -1 if there is no queue."""
         queue = self._table().queues.get(request.queue)
         key = (request.queue, client, request.consumer)
@@ -70,14 +77,20 @@ class Dispatcher:
         if queue is None:
             if consumer is not None:
                 self.registry.unregister(consumer)
+            self.parked.remove(key)
             return -1
         if not self.registry.note_sequence(key, sequence):
             # An overtaken request neither unregisters a consumer, nor registers one that may have
             # closed since and would not notice a lost delivery.
             if consumer is None:
                 return self._depart(queue, None, client, request)
-            if request.credit == 0:
+            if request.credit == 0 or park:
                 return consumer.sent
+        if park and request.credit:
+            return self._park(queue, consumer, client, request)
+        if consumer is None:
+            self.parked.remove(key)
+            self.dirty[request.queue] = None  # a wake-up may have waited for it
         if request.credit == 0:
             self.registry.recalls.pop(key, None)
             if consumer is not None:
@@ -93,6 +106,18 @@ class Dispatcher:
             self._resend(queue, consumer)
         self.dirty[request.queue] = None
         return consumer.sent
+
+    def _park(
+        self, queue: Queue, consumer: Consumer | None, client: int, request: ConsumerCredit
+    ) -> int | Failure:
+        key = (request.queue, client, request.consumer)
+        if len(self.parked) >= CONSUMERS_MAX and key not in self.parked:
+            return _MANY_CONSUMERS
+        if consumer is not None:
+            self.registry.expire(consumer, self._port.now())
+        self.parked.park(key, self._port.now())
+        self.dirty[request.queue] = None
+        return self._depart(queue, consumer, client, request)
 
     def _depart(
         self, queue: Queue, consumer: Consumer | None, client: int, request: ConsumerCredit
@@ -165,7 +190,7 @@ class Dispatcher:
         """Whether a changed queue has both consumers and messages to lease."""
         for name in (*self.dirty, *table.dirty):
             queue = table.queues.get(name)
-            if queue is not None and name in self.registry.queues and self._supply(queue) > 0:
+            if queue is not None and self.consumers(name) and self._supply(queue) > 0:
                 return True
         return False
 
@@ -178,16 +203,23 @@ class Dispatcher:
         shares: list[Share] = []
         leases: list[Internal] = []
         expected: dict[str, int] = {}
-        total, now = 0, self._port.now()
+        total, now, parked = 0, self._port.now(), self.parked
         for name in names:
             queue = table.queues.get(name)
-            if queue is None or queue.paused or name not in self.registry.queues:
+            if queue is None or queue.paused:
+                parked.wakeups.pop(name, None)
+                continue
+            wakes = name in parked.queues or name in parked.wakeups
+            if not wakes and name not in self.registry.queues:
                 continue
             if total >= DISPATCH_MAX or backoff:
                 self.dirty[name] = None
                 continue
-            incoming = self.incoming.get(name, 0)
-            found = self.registry.share(name, self._supply(queue), now, STEP)
+            incoming, supply = self.incoming.get(name, 0), self._supply(queue)
+            if wakes:
+                found = self._share_or_wake(name, supply, now)
+            else:
+                found = self.registry.share(name, supply, now, STEP)
             for share in found:
                 consumer, count = share.consumer, share.count
                 leases.append(Lease(name, consumer.client, consumer.number, count, share.begun))
@@ -203,6 +235,27 @@ class Dispatcher:
         if leases:
             command = leader_command("queue", leases)
             self._port.propose(self._group, command, LeaseProposal(self, shares, expected))
+
+    def _share_or_wake(self, name: str, supply: int, now: float) -> list[Share]:
+        """Wake a parked consumer for each message, and share the messages once all respond."""
+        registry, wakeup = self.registry, self.parked.wakeups.get(name)
+        if wakeup is None or (wakeup.pending and now < wakeup.until_s):
+            waiting = registry.count_waiting(name, supply, now)
+            uncovered = supply - waiting - (len(wakeup.pending) if wakeup else 0)
+            self._wake(name, max(uncovered, min(supply, self.incoming.get(name, 0))), now)
+            # A lone message does not wait. The consumer that it woke is there for a later one.
+            held = name in self.parked.wakeups and not supply == waiting == 1
+            return [] if held else registry.share(name, supply, now, STEP)
+        del self.parked.wakeups[name]
+        shares = registry.share(name, supply, now, STEP)
+        if (left := supply - sum(share.count for share in shares)) > 0:
+            # Consumers tend to die together, and trying them in turn would take long.
+            self._wake(name, CONSUMERS_MAX if wakeup.pending else left, now)
+        return shares
+
+    def _wake(self, name: str, count: int, now: float) -> None:
+        for _, client, number in self.parked.wake(name, count, now):
+            self._port.notify(client, MessagesReady(name, number))
 
     def unreserve(self, proposal: LeaseProposal) -> None:
         """Release the reservations of a proposal that was applied or failed."""

@@ -31,6 +31,9 @@ ACK, NACK, RELEASE, REJECTED, EXTEND, BEGIN = 0, 1, 2, 3, 4, 5
 DONE, STALE = 0, 1
 """How a settlement ended. STALE: the message was leased again since, or is gone."""
 
+PARKED_TTL_S = 7.0
+"""How long a `ParkConsumers` lasts."""
+
 ROOM, DRAINED = 1, 2
 """What a `WatchCondition` waits for: room for more; nothing ready, delayed or leased."""
 
@@ -358,8 +361,22 @@ class SettleOwn(Settle, frozen=True, tag=26):
     tokens can be guessed."""
 
 
+@since(3)
+class ParkConsumers(UpdateCredit, frozen=True, tag=27):
+    """An `UpdateCredit` of consumers that have waited in vain for a while. The leader leases them
+    nothing, and sends `MessagesReady` instead. It remembers them for `PARKED_TTL_S`."""
+
+
+class MessagesReady(Notification, frozen=True, tag=28):
+    """Wakes a parked consumer, which should send `UpdateCredit`."""
+
+    queue: str
+    consumer: int
+
+
 MESSAGES: tuple[type[Message], ...] = (
     Declare, Configure, Declared, Put, Stored, Settle, Settled, UpdateCredit, CreditUpdated,
     Delivered, WatchCondition, ConditionStatus, ConditionMet, Purge, DeleteQueue, Redrive, Counted,
     Peek, Peeked, GetStats, QueueStatsList, Lease, Leased, Expire, Recall, Processed, SettleOwn,
+    ParkConsumers, MessagesReady,
 )  # fmt: skip

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from itertools import islice
 from typing import Any, ClassVar, Literal
 
 import msgspec
@@ -39,6 +40,7 @@ from .messages import (
     CreditUpdated,
     Expire,
     GetStats,
+    ParkConsumers,
     Put,
     QueueStatsList,
     Recall,
@@ -130,7 +132,7 @@ class QueuePlugin(ValidatingPlugin):
             dispatcher is not None
             and dispatcher.ready
             and request.operations
-            and all(type(one) is UpdateCredit for one in request.operations)
+            and all(isinstance(one, UpdateCredit) for one in request.operations)
         ):
             self._respond(request.group, dispatcher, request)
         else:
@@ -213,16 +215,14 @@ class QueuePlugin(ValidatingPlugin):
         if fault is not None:
             return fault
         table = self._table(group)
-        if type(query) is UpdateCredit:
-            rows = [
-                dispatcher.update_credit(client, request.sequences[-1], row) for row in query.rows
-            ]
+        if isinstance(query, UpdateCredit):
+            sequence, park = request.sequences[-1], type(query) is ParkConsumers
+            rows = [dispatcher.update_credit(client, sequence, r, park=park) for r in query.rows]
             refused = next((row for row in rows if isinstance(row, Failure)), None)
             return refused or CreditUpdated(tuple(row for row in rows if isinstance(row, int)))
         if type(query) is GetStats:
             time_us = self.port.real_time_us(group)
-            consumers = {name: len(present) for name, present in dispatcher.registry.queues.items()}
-            found = table.stats(query, time_us, lambda n: consumers.get(n, 0), request.readable)
+            found = table.stats(query, time_us, dispatcher.consumers, request.readable)
             return QueueStatsList(tuple(found))
         if type(query) is WatchCondition:
             return self._await(dispatcher, table, client, query)
@@ -286,7 +286,7 @@ class QueuePlugin(ValidatingPlugin):
             if dispatcher.registry.waits:
                 self._end_waits(dispatcher, table, names)
             dispatcher.dirty = {}
-            if dispatcher.registry.queues and dispatcher.ready:
+            if dispatcher.ready:
                 dispatcher.dispatch(table, names, backoff=self.port.now() < self._retry_at(group))
             dispatcher.incoming.clear()
 
@@ -339,12 +339,10 @@ class QueuePlugin(ValidatingPlugin):
                 return now
         if dispatcher.registry.count or dispatcher.registry.waiting:
             wanted = min(wanted, dispatcher.registry.sweep_at)
+        if dispatcher.parked.queues or dispatcher.parked.wakeups:
+            wanted = min(wanted, max(dispatcher.parked.deadline(), self._retry_at(group)))
         if group not in self._batches:
-            own = (
-                min(dispatcher.registry.recalls.values())
-                if dispatcher.registry.recalls
-                else FOREVER
-            )
+            own = next(iter(dispatcher.registry.recalls.values()), FOREVER)
             deadline_us = (
                 table.next_deadline_us(self.port.moment(group).outage_us) if table.queues else None
             )
@@ -366,6 +364,7 @@ class QueuePlugin(ValidatingPlugin):
                 dispatcher.registry.count or dispatcher.registry.waiting
             ):
                 dispatcher.registry.sweep(now)
+            dispatcher.dirty.update(dict.fromkeys(dispatcher.parked.expire(now)))
             if group not in self._batches and now >= self._retry_at(group):
                 self._propose(self._due(group, dispatcher, now), group)
 
@@ -379,9 +378,9 @@ class QueuePlugin(ValidatingPlugin):
             rows = table.passed(time_us, EXPIRIES_MAX, outage_us)
             if rows:
                 due.append(Expire(rows))
-        for key in [key for key, at in dispatcher.registry.recalls.items() if at <= now][
-            :RECALLS_MAX
-        ]:
+        for key, at in list(islice(dispatcher.registry.recalls.items(), RECALLS_MAX)):
+            if at > now:
+                break
             del dispatcher.registry.recalls[key]
             name, client, number = key
             queue = table.queues.get(name)
@@ -402,7 +401,7 @@ class QueuePlugin(ValidatingPlugin):
             **summarize(
                 [table for table, _ in led],
                 times,
-                [dispatcher.registry.queues for _, dispatcher in led],
+                [dispatcher.consumers for _, dispatcher in led],
             ),
         }
 

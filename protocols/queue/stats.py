@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence, Sized
+from collections.abc import Callable, Sequence
 from heapq import nlargest
 from itertools import chain, zip_longest
 from operator import attrgetter
@@ -33,12 +33,12 @@ RANKINGS: tuple[Callable[[QueueStats], int], ...] = (
 def summarize(
     tables: Sequence[QueueTable],
     times_us: Sequence[int],
-    consumers: Sequence[Mapping[str, Sized]],
+    consumers: Sequence[Callable[[str], int]],
 ) -> dict[str, Any]:
     """Return totals for all queues and details for at most `LISTED_MAX`."""
     queues = [
-        queue.stats(time_us, len(present.get(name, ())))
-        for table, time_us, present in zip(tables, times_us, consumers, strict=True)
+        queue.stats(time_us, count(name))
+        for table, time_us, count in zip(tables, times_us, consumers, strict=True)
         for name, queue in table.queues.items()
     ]
     return {

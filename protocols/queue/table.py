@@ -94,7 +94,7 @@ class QueueTable:
     def query(self, moment: Moment, query: Any) -> Result:
         if type(query) is GetStats:
             return QueueStatsList(tuple(self.stats(query, moment.real_time_us)))
-        if type(query) is UpdateCredit:
+        if isinstance(query, UpdateCredit):
             return _NOT_READ
         queue = self.queues.get(query.queue)
         if queue is None:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from ..plugin import Failure, Internal, Message, Operation, Query, Result
+from ..plugin import Failure, Internal, Message, Notification, Operation, Query, Result
 from ..records import Member
+from ..versions import since
 
 
 class Locate(Query, frozen=True, tag=0):
@@ -89,17 +90,19 @@ class CleanUpSession(Internal, frozen=True, tag=9):
     session: int
 
 
+@since(3, "linger_us")
 class KeepAliveRequest(Query, frozen=True, tag=10):
-    """The keepalive and poll that an active client sends every 333 ms.
+    """The keepalive and poll that a client sends every 333 ms, or every 2 s while it is quiet.
 
     `keep_alive` renews the request's session. `waits` lists up to 1,000 open waits as (plugin,
     operation number). `principals`, if given, names the client whose session owns each wait (0: the
-    sender).
+    sender). The leader may hold the request for `linger_us`, so that others share its log entry.
     """
 
     keep_alive: bool
     waits: tuple[tuple[str, int], ...] = ()
     principals: tuple[int, ...] = ()
+    linger_us: int = 0
 
 
 class KeepAliveResponse(Result, frozen=True, tag=11):
@@ -147,11 +150,28 @@ class Described(Result, frozen=True, tag=15):
     status: bytes
 
 
+WATCH_S = 180.0
+"""How long a `WatchLeaders` lasts."""
+
+
+@since(3)
+class WatchLeaders(Query, frozen=True, tag=16):
+    """Subscribe to a node's `LeaderNotification`s. It responds immediately, with `Located`."""
+
+
+class LeaderNotification(Notification, frozen=True, tag=17):
+    """The node has become the leader of a group. With `poll`, the client's session is expiring or
+    its user was removed, and it should send all its keepalives now."""
+
+    located: Located
+    poll: bool = False
+
+
 WAITING, GRANTED, GONE, FAILED = 0, 1, 2, 3
 """Wait states in `KeepAliveResponse.wait_states`."""
 
 MESSAGES: tuple[type[Message], ...] = (
     Locate, Located, OpenSession, SessionOpened, RenewSession, SessionRenewed, EndSession,
     SessionEnded, ExpireSession, CleanUpSession, KeepAliveRequest, KeepAliveResponse, ListSessions,
-    SessionList, Describe, Described,
+    SessionList, Describe, Described, WatchLeaders, LeaderNotification,
 )  # fmt: skip

@@ -16,16 +16,19 @@ from ..errors import Code
 from ..placement.machine import PlacementTable
 from ..plugin import (
     CONTROL,
+    ClientId,
     Failure,
     GroupId,
     Internal,
     Message,
+    NodeId,
     Request,
     Result,
 )
 from ..replica import NO_DEDUP
 from ..term_stamp import stamped
 from ..versions import Versions
+from .batching import NEVER, KeepaliveBatch
 from .machine import SessionTable
 from .messages import (
     FAILED,
@@ -38,12 +41,15 @@ from .messages import (
     Described,
     KeepAliveRequest,
     KeepAliveResponse,
+    LeaderNotification,
     Locate,
     Located,
     OpenSession,
     RenewSession,
     SessionRenewed,
+    WatchLeaders,
 )
+from .watchers import LeaderWatchers
 
 EXPIRIES_MAX = 256
 """Expiries proposed in one entry."""
@@ -59,6 +65,8 @@ FAILURES_MAX = 16
 
 NAME_BYTES_MAX = 255
 
+_MANY_WATCHERS = Failure(Code.BUSY, "too many clients watch this node; poll it instead")
+
 
 class SessionPlugin(ValidatingPlugin):
     """Serves the requests in `messages.py`."""
@@ -73,6 +81,8 @@ class SessionPlugin(ValidatingPlugin):
         self.disk_full: Callable[[], bool] = lambda: False
         self._led_at = -1.0
         self._led_here: tuple[tuple[int, int, int], ...] = ()
+        self._keepalives = KeepaliveBatch()
+        self._watchers = LeaderWatchers()
 
     def machine(self, group: GroupId) -> SessionTable | None:
         return SessionTable() if group == CONTROL else None
@@ -87,6 +97,9 @@ class SessionPlugin(ValidatingPlugin):
             self.port.reply(request, [self._located()] * len(operations))
         elif type(operations[0]) is Describe and len(operations) == 1:
             self.port.reply(request, [Described(msgspec.json.encode(self.port.describe()))])
+        elif type(operations[0]) is WatchLeaders and len(operations) == 1:
+            added = self._watchers.add(request.client, self.port.now())
+            self.port.reply(request, [self._located() if added else _MANY_WATCHERS])
         elif any(type(one) is KeepAliveRequest for one in operations):
             self._on_keepalive(request)
         else:
@@ -120,7 +133,31 @@ class SessionPlugin(ValidatingPlugin):
             ],
         )
 
+    def on_leader(self, group: GroupId, leader: NodeId | None, term: int) -> None:
+        super().on_leader(group, leader, term)
+        self._led_at = -1.0
+        if leader == self.port.node:
+            self._watchers.notify_all(self.port.now())
+
+    def request_polls(self, of: Callable[[ClientId], bool]) -> None:
+        """Make the selected quiet clients send their keepalives now."""
+        for client in filter(of, self._watchers):
+            self._watchers.request_poll(client)
+
+    def flush(self) -> None:
+        now = self.port.now()
+        if now >= self._keepalives.due_s:
+            self._submit_keepalives()
+        if watchers := self._watchers.take(now):
+            located = self._located()
+            for client, poll in watchers:
+                self.port.notify(client, LeaderNotification(located, poll))
+
     def deadline(self) -> float | None:
+        times = (self._keepalives.due_s, self._watchers.deadline(), self._expiry_deadline())
+        return min((at for at in times if at is not None and at < NEVER), default=None)
+
+    def _expiry_deadline(self) -> float | None:
         if not self._may_propose():
             return None
         table = self._table()
@@ -141,7 +178,11 @@ class SessionPlugin(ValidatingPlugin):
             CleanUpSession(session)
             for session, _ in zip(table.ending, range(CLEANUPS_MAX))  # noqa: B905
         ]
-        proposals += table.due(self.port.log_time_us(CONTROL), EXPIRIES_MAX)
+        for expiry in table.due(self.port.log_time_us(CONTROL), EXPIRIES_MAX):
+            self._submit_keepalives()  # a renewal that was held back must come first
+            # A client whose clock has stopped would not notice until its next keepalive.
+            self._watchers.request_poll(table.sessions[expiry.session].client)
+            proposals.append(expiry)
         self._propose(proposals)
 
     def status(self) -> dict[str, Any]:
@@ -163,12 +204,20 @@ class SessionPlugin(ValidatingPlugin):
         elif len(keepalive.waits) > WAITS_MAX:
             text = f"a keepalive may list at most {WAITS_MAX} waits; send several"
             self._refuse(request, Failure(Code.MALFORMED, text))
-        elif keepalive.keep_alive and request.session:
-            command = self.command(request)
-            command.sequences, command.operations = [NO_DEDUP], [RenewSession()]
-            self.port.propose(CONTROL, command, request)
         else:
-            self.port.read(CONTROL, request)
+            self._keepalives.add(request, keepalive.linger_us, self.port.now())
+            if self.port.now() >= self._keepalives.due_s or not self._leads():
+                self._submit_keepalives()
+
+    def _submit_keepalives(self) -> None:
+        for request in self._keepalives.take(self.port.now()):
+            keepalive: Any = request.operations[0]
+            if keepalive.keep_alive and request.session:
+                command = self.command(request)
+                command.sequences, command.operations = [NO_DEDUP], [RenewSession()]
+                self.port.propose(CONTROL, command, request)
+            else:
+                self.port.read(CONTROL, request)
 
     def _keepalive_response(self, request: Request, *, kept_alive: bool) -> Result:
         keepalive = request.operations[0]

@@ -43,11 +43,13 @@ READ_QUEUE = Permission(QUEUE, READ, lambda request: (request.queue,))
 READ_CACHE = Permission(CACHE, READ, lambda request: (request.cache,))
 WRITE_LOCK = READ_LOCK._replace(mode=WRITE)
 WRITE_QUEUE = READ_QUEUE._replace(mode=WRITE)
+WRITE_QUEUES = Permission(QUEUE, WRITE, lambda request: [row.queue for row in request.rows])
 WRITE_CACHE = READ_CACHE._replace(mode=WRITE)
 
 PERMISSIONS: dict[type[Any], Permission] = {
     Cancel: ANY_USER,
     session.Locate: ANY_USER,
+    session.WatchLeaders: ANY_USER,
     session.OpenSession: ANY_USER,
     session.RenewSession: ANY_USER,
     session.EndSession: ANY_USER,
@@ -106,9 +108,8 @@ PERMISSIONS: dict[type[Any], Permission] = {
     queue.Purge: WRITE_QUEUE,
     queue.DeleteQueue: WRITE_QUEUE,
     queue.Redrive: WRITE_QUEUE,
-    queue.UpdateCredit: Permission(
-        QUEUE, WRITE, lambda request: [row.queue for row in request.rows]
-    ),
+    queue.UpdateCredit: WRITE_QUEUES,
+    queue.ParkConsumers: WRITE_QUEUES,
     queue.WatchCondition: READ_QUEUE,
     queue.Peek: READ_QUEUE,
     queue.GetStats: Permission(QUEUE, READ, lambda query: (query.prefix,) if query.exact else ()),

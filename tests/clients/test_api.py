@@ -11,11 +11,11 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-import zmq
 
 import coterie
 from coterie.clients import errors
 from coterie.clients.cache.requests import all_written, first_failure
+from coterie.clients.runtime import context, driver
 from coterie.protocols.errors import KINDS, Code, definite
 from coterie.protocols.plugin import Failure
 
@@ -270,13 +270,13 @@ def test_a_consumer_that_is_stopped_before_it_begins_ends() -> None:
         assert not joining.is_alive()
 
 
-def test_running_out_of_descriptors_raises_unavailable() -> None:
+def test_running_out_of_descriptors_raises_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(driver, "shared", context.SharedContext())
+    monkeypatch.setattr(context, "SOCKETS_MAX", 2)
+
     async def run() -> None:
         nodes = ["tcp://127.0.0.1:1", "tcp://127.0.0.1:2"]
         async with coterie.AsyncClient(nodes, timeout=0.1) as client, asyncio.timeout(10):
-            client._driver.attach()
-            assert client._driver.context is not None
-            client._driver.context.set(zmq.MAX_SOCKETS, 1)
             with pytest.raises(coterie.Unavailable):
                 await client.queue("jobs").put(b"a")
 

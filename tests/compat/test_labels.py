@@ -13,6 +13,7 @@ LABELS = {
     "session": """
         Locate Located OpenSession SessionOpened KeepAlive KeptAlive EndSession SessionEnded
         ExpireSession EmptySession Pulse Pulsed ListSessions SessionList Describe Described
+        WatchLeaders -
     """,
     "lock": """
         Acquire Granted Queued Release Released - Inspect ListLocks LockStates Graph GraphEdges
@@ -34,7 +35,7 @@ LABELS = {
     "queue": """
         Declare Configure Declared Put Stored Settle Settled Attend Attended - Await Awaited -
         Purge DeleteQueue Redrive Counted Peek Peeked Look Looked Lease Leased Expire Recall
-        Stepped SettleOwn
+        Stepped SettleOwn ParkConsumers -
     """,
     "mesi": """
         Read Entry ReadMany Entries Set Add Cas Delete Take Increment Touch Clear Written Taken

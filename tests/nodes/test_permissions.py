@@ -132,6 +132,7 @@ def about(kind, name):
     special = {
         lock.AcquireAll: lock.AcquireAll(("open", name)),
         queue.UpdateCredit: receive("open", name),
+        queue.ParkConsumers: queue.ParkConsumers(receive("open", name).rows),
         queue.GetStats: queue.GetStats(name, exact=True),
         mesi.NearRequest: fetch("open", name),
     }

@@ -286,6 +286,19 @@ class TestKeepAlive:
         (response,) = port.responded()
         assert response.alive and not response.kept_alive
 
+    def test_a_renewal_that_is_held_back_precedes_an_expiry(self, port: DirectPort) -> None:
+        session = port.group.open(7)
+        port.request([KeepAliveRequest(False)], session=session)
+        port.clock += 0.001
+        port.request([KeepAliveRequest(True, linger_us=100_000)], session=session)
+        assert not port.proposals
+        port.group.time_us += TTL_US
+        port.plugin.on_deadline()
+        port.clock += 1
+        port.plugin.flush()
+        port.commit()
+        assert session in port.group.sessions.sessions
+
     def test_reports_an_ended_session(self, port: DirectPort) -> None:
         session = port.group.open(7)
         port.group.one("session", EndSession(session), client=7)

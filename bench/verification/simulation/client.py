@@ -96,6 +96,9 @@ class SimulatedClient:
         else:
             self.turn()
 
+    def on_connected(self, endpoint: str) -> None:
+        self.core.on_connected(endpoint, self.now())
+
     def pause(self, until: float) -> None:
         self.paused_until_s = until
         self._wake(until)

@@ -27,9 +27,11 @@ PATHS = {
     "disk_full": "a node refused writes because its disk was full",
     "long_outage": "a call timed out while all nodes were down",
     "session_lost": "a client lost its session",
+    "quiet_renewal": "a leader held a quiet session's renewal back for a shared entry",
     "deadlock_victim": "a transaction was aborted to break a deadlock",
     "redelivery": "a message was delivered again",
     "dead_letter": "a message was dead-lettered",
+    "parked_consumer": "a leader had parked a waiting consumer",
     "prefetched_job": "a long job began from a prefetch buffer",
     "mixed_cache_modes": "one home held durable and volatile values",
     "external_store": "the external store accepted a cache write",
@@ -97,6 +99,12 @@ class NodePaths:
                     yield "redelivery"
                 if queue.store.dead:
                     yield "dead_letter"
+        sessions: Any = engine._plugins["session"]
+        if any(request.operations[0].linger_us for request in sessions._keepalives._held):
+            yield "quiet_renewal"
+        queues: Any = engine._plugins["queue"]
+        if any(dispatcher.parked.queues for dispatcher in queues._dispatchers.values()):
+            yield "parked_consumer"
         plugin: Any = engine._plugins["mesi"]
         for home in plugin.homes.values():
             volatile = home.backend.volatile.machine

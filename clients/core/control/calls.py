@@ -30,6 +30,8 @@ from ..outbox import Outbox
 from ..records import CANCELLING, DONE, IS_QUERY, SENT, UNSENT, WAITING, Call, Session
 from .cancellations import PendingCancellations
 
+CONTROL_PLUGINS = ("lock", "coordination")
+
 CANCEL_GRACE_S = 0.25
 """How long a timed-out call waits for its `Cancel` to be confirmed."""
 
@@ -74,6 +76,16 @@ class ControlCalls:
 
     def needs_leader(self) -> bool:
         return self.session is not None or bool(self.sessionless) or self.has_unsent()
+
+    def only_waits(self) -> bool:
+        """Whether all calls are waits whose outcome the leader pushes. A principal's session can
+        end without a notification, and so can a third party's wait."""
+        if self.session is None or self.sessionless or self.has_unsent():
+            return False
+        return all(
+            call.state == WAITING and not call.principal and call.plugin in CONTROL_PLUGINS
+            for call in self.session.calls()
+        )
 
     def count(self) -> int:
         """Return the number of pending calls, excluding parked waits."""

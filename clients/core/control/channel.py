@@ -17,9 +17,15 @@ from ....protocols.lock.messages import (
     RevokeNotification,
 )
 from ....protocols.plugin import Cancelled, Failure, Message
-from ....protocols.session.messages import KeepAliveResponse, Located, SessionOpened
+from ....protocols.session.messages import (
+    KeepAliveResponse,
+    LeaderNotification,
+    Located,
+    SessionOpened,
+)
 from ..calls import AbandonedCalls, Completions
 from ..discovery import Discovery
+from ..leader_watch import LeaderWatch
 from ..nodes import Nodes
 from ..operations import WaitOutcome
 from ..policy import KEEPALIVE_S, LONG_AGO, NEVER, RETRYABLE, SESSION_KEEPALIVE, SUSPECT_S
@@ -35,7 +41,11 @@ ABANDONED_MAX = 1_024
 
 
 class ControlChannel:
-    """Owns the keepalive timer and judges whether the leader is responsive."""
+    """Owns the keepalive timer and judges whether the leader is responsive.
+
+    The timer runs every `KEEPALIVE_S`, except in a *quiet* session: one that only holds or waits,
+    and to which the nodes push every change. Then it runs when a renewal is due.
+    """
 
     def __init__(
         self,
@@ -44,6 +54,7 @@ class ControlChannel:
         retries: ControlRetries,
         nodes: Nodes,
         discovery: Discovery,
+        watch: LeaderWatch,
         completions: Completions,
         abandoned: AbandonedCalls,
         source: random.Random,
@@ -54,6 +65,8 @@ class ControlChannel:
         self._retries = retries
         self._nodes = nodes
         self._discovery = discovery
+        self._watch = watch
+        watch.poll_handlers.append(self._poll)
         self._completions = completions
         self._abandoned = abandoned
         self._random = source
@@ -61,10 +74,22 @@ class ControlChannel:
         self._tick_at = NEVER
         self._last_contact_at = LONG_AGO
         self._suspected = False
+        self._changed = False
+        """A request or notification since the last poll may have ended a wait or grant as a side
+        effect, which is not pushed."""
+
+    def wake(self, now: float) -> None:
+        """End a quiet period."""
+        self._changed = True
+        if now + KEEPALIVE_S < self._tick_at < NEVER:
+            self._tick_at = now + KEEPALIVE_S
 
     def flush(self, now: float) -> None:
         calls = self._calls
+        if calls.sessionless:
+            self.wake(now)
         if calls.has_unsent():
+            self.wake(now)
             if self._abandoned.count > ABANDONED_MAX:
                 self._abandoned.sweep()
             if self._nodes.leader is None:
@@ -111,9 +136,10 @@ class ControlChannel:
             if (sent_at := self._discovery.sent_at(sequence)) is not None:
                 self._nodes.observe_response(sent_at, now)
                 self._on_located(endpoint, result, now)
-                self._on_leaders(endpoint, result.led, result.partitions, now)
+            elif self._watch.on_accepted(endpoint, sequence, now):
+                self._on_located(endpoint, result, now)
         elif (keepalive := self._sessions.pop_keepalive(sequence)) is not None:
-            self._on_keepalive(endpoint, keepalive, result, now)
+            self._on_keepalive(endpoint, sequence, keepalive, result, now)
         elif (call := self._calls.sessionless.get(sequence)) is None:
             return
         elif isinstance(result, Failure):
@@ -140,16 +166,23 @@ class ControlChannel:
         else:
             self._calls.finish(call, failure)
 
-    def _on_keepalive(self, endpoint: str, sent: Keepalive, result: Message, now: float) -> None:
+    def _on_keepalive(
+        self, endpoint: str, sequence: int, sent: Keepalive, result: Message, now: float
+    ) -> None:
         if isinstance(result, KeepAliveResponse):
             nodes = self._nodes
             nodes.learn(result.members)
             nodes.observe_log_time(result.log_time_us, now)
-            if self._sessions.on_keepalive(sent, result, now) and result.term > nodes.term:
+            if (
+                self._sessions.on_keepalive(sequence, sent, result, now)
+                and result.term > nodes.term
+            ):
                 nodes.leader, nodes.term = endpoint, result.term
                 self._discovery.stop()
                 self._resynchronize(now)
             self._on_leaders(endpoint, result.led, result.partitions, now)
+            if (until := self._quiet_until(now)) is not None:
+                self._tick_at = until
         elif not isinstance(result, Failure):
             return
         elif result.code in (Code.SESSION_EXPIRED, Code.PERMISSION_DENIED):
@@ -163,6 +196,7 @@ class ControlChannel:
         session = self._calls.session
         if session is None:
             return
+        self.wake(now)
         if type(message) is GrantNotification or type(message) is WakeNotification:
             self._end_wait(session, message.wait, message.token, now)
         elif type(message) is GrantAllNotification:
@@ -185,7 +219,16 @@ class ControlChannel:
 
     # Leader changes
 
+    def on_leader_notification(self, endpoint: str, pushed: LeaderNotification, now: float) -> None:
+        self._on_located(endpoint, pushed.located, now)
+        if pushed.poll:
+            self._watch.poll(now)
+
     def _on_located(self, endpoint: str, located: Located, now: float) -> None:
+        self._follow_leader(endpoint, located, now)
+        self._on_leaders(endpoint, located.led, located.partitions, now)
+
+    def _follow_leader(self, endpoint: str, located: Located, now: float) -> None:
         nodes = self._nodes
         previous = (nodes.leader, nodes.term)
         if not nodes.on_located(endpoint, located, now):
@@ -205,8 +248,14 @@ class ControlChannel:
             self._discovery.start(now)
 
     def _resynchronize(self, now: float) -> None:
+        self.wake(now)
         self._sessions.send_keepalive(now)
         self._retries.resend_all(now)
+
+    def _poll(self, now: float) -> None:
+        """A renewal goes through the log, and so sees an expiry that was only just proposed."""
+        self.wake(now)
+        self._sessions.send_keepalive(now, renew=True)
 
     # Timers
 
@@ -228,6 +277,12 @@ class ControlChannel:
             self._tick_at = NEVER
             self._discovery.stop()
             return
+        if self._calls.session is not None:
+            self._watch.renew(now)
+        quiet_until = self._quiet_until(now)
+        if quiet_until is not None and now < quiet_until:
+            self._tick_at = quiet_until
+            return
         self._tick_at = now + KEEPALIVE_S
         in_flight, limit = self._calls.in_flight(), now - SUSPECT_S
         stalled = self._last_contact_at <= limit and any(
@@ -242,8 +297,20 @@ class ControlChannel:
             self._discovery.start(now)
         self._calls.park_old_waits()
         if self._nodes.leader is not None:
-            self._sessions.send_keepalive(now)
+            self._sessions.send_keepalive(now, quiet=quiet_until is not None)
+            self._changed = bool(in_flight)
             self._retries.resend_stalled(in_flight, now)
+
+    def _quiet_until(self, now: float) -> float | None:
+        """When the next keepalive is due, or None unless the session is quiet."""
+        session = self._calls.session
+        if session is None or not self._watch.is_active(now) or self._nodes.leader is None:
+            return None
+        if self._suspected or not self._sessions.answered:
+            return None
+        if self._changed and (session.waits or session.watched):
+            return None
+        return self._sessions.quiet_until(session) if self._calls.only_waits() else None
 
     def abort(self) -> None:
         """Stop waiting for the cluster to confirm the end of the session."""

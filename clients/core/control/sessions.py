@@ -20,11 +20,24 @@ from ....protocols.session.messages import (
 )
 from ..discovery import Discovery
 from ..outbox import Outbox
-from ..policy import KEEPALIVES_MAX, LOG_TIME_AGE_S, LONG_AGO, NOT_AFTER_US
+from ..policy import (
+    KEEPALIVE_S,
+    KEEPALIVES_MAX,
+    LOG_TIME_AGE_S,
+    LONG_AGO,
+    NOT_AFTER_US,
+    QUIET_SESSION_S,
+)
 from ..records import WAITING, Call, Keepalive, Session, remember
 from .calls import ControlCalls
 
 LOST_AFTER = 0.95
+
+QUIET_RENEWAL, LINGER = 0.19, 0.01
+"""Fractions of the ttl: a quiet session's time between renewals, and how long the leader may hold
+one back for others to share its log entry."""
+
+LINGER_MAX_S = 0.1
 
 
 class SessionManager:
@@ -45,6 +58,8 @@ class SessionManager:
         self._ttl_s = ttl_s
         self._attempt = 0
         self._keepalives: dict[int, Keepalive] = {}
+        self._unanswered: dict[int, Keepalive] = {}
+        """Those of the last `send_keepalive` that have not reported everything."""
         self._closing = False
 
     def open(self, now: float) -> None:
@@ -106,24 +121,43 @@ class SessionManager:
 
     # Keepalives
 
-    def send_keepalive(self, now: float) -> None:
+    def send_keepalive(self, now: float, *, quiet: bool = False, renew: bool = False) -> None:
+        """Nobody waits for a `quiet` one. With `renew`, it renews even a fresh session."""
         session = self._calls.session
         if session is None or self._nodes.leader is None:
             return
-        renews = now - session.confirmed_at > session.ttl_s / 6
-        for sequence, keepalive in self._outbox.keepalive(session, renews, now).items():
+        renews = renew or now - session.confirmed_at > session.ttl_s / 6
+        linger_s = 0.0
+        if quiet and self._nodes.response_s < LINGER_MAX_S:  # or the leader would be suspected
+            linger_s = min(LINGER * session.ttl_s, LINGER_MAX_S)
+        self._unanswered = self._outbox.keepalive(session, renews, linger_s, now)
+        for sequence, keepalive in self._unanswered.items():
             remember(self._keepalives, sequence, keepalive, KEEPALIVES_MAX)
         self.keepalive_at = now
+
+    def quiet_until(self, session: Session) -> float:
+        """When the next keepalive is due if nothing needs polling."""
+        poll_at = max(self.keepalive_at, session.confirmed_at) + QUIET_SESSION_S
+        renew_at = session.confirmed_at + QUIET_RENEWAL * session.ttl_s
+        return max(min(poll_at, renew_at), self.keepalive_at + KEEPALIVE_S)
+
+    @property
+    def answered(self) -> bool:
+        return not self._unanswered
 
     def pop_keepalive(self, sequence: int) -> Keepalive | None:
         return self._keepalives.pop(sequence, None)
 
-    def on_keepalive(self, keepalive: Keepalive, response: KeepAliveResponse, now: float) -> bool:
+    def on_keepalive(
+        self, sequence: int, keepalive: Keepalive, response: KeepAliveResponse, now: float
+    ) -> bool:
         """Apply a keepalive response. Return whether its session is still the current one."""
         session, calls = keepalive.session, self._calls
         if session is not calls.session:
             return False
-        self._nodes.observe_response(keepalive.sent_at, now)
+        self._nodes.observe_response(keepalive.sent_at + keepalive.linger_s, now)
+        if not response.failures:  # one response has room for only some of them
+            self._unanswered.pop(sequence, None)
         if not response.alive:
             self.lose(session, now)
             return False

@@ -2,6 +2,9 @@
 
 A leader remembers a stream's credit for one second and one term, so every keepalive restates it.
 Lost deliveries are requested again, duplicates are dropped, and unwanted ones are released.
+
+A stream that has waited in vain for a second is *parked*: the leader wakes it when there are
+messages, so it needs a keepalive only every few seconds.
 """
 
 from __future__ import annotations
@@ -9,8 +12,15 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from ....protocols.plugin import GroupId
-from ....protocols.queue.messages import ConsumerCredit, CreditUpdated, Delivered, UpdateCredit
-from ..policy import NEVER
+from ....protocols.queue.messages import (
+    ConsumerCredit,
+    CreditUpdated,
+    Delivered,
+    MessagesReady,
+    ParkConsumers,
+    UpdateCredit,
+)
+from ..policy import LONG_AGO, NEVER, QUIET_CONSUMER_S
 from ..records import remember
 from .automatic import AutomaticSettlements
 from .prefetch import credit, demand, resize_prefetch
@@ -27,6 +37,9 @@ HOLD_S = 1.0
 
 LOST_S = 0.1
 """A delivery that has not arrived after this long is considered lost."""
+
+PARK_AFTER_S = 0.9
+"""A stream that has not changed for this long is parked by its next keepalive."""
 
 ROWS_MAX = 1_000
 KEEPALIVES_MAX = 256
@@ -47,12 +60,17 @@ class FlowControl:
         self._receivers = receivers
         self._automatic = automatic
         self._keepalives: dict[tuple[GroupId, float], list[Stream]] = {}
+        self._watch = registry.core.watch
+        self._watch.poll_handlers.append(self.refresh)
+        self.refresh_at = NEVER
+        """When the parked streams need their next keepalive. They share it."""
 
     def flush(self, now: float) -> None:
         """Serve the receivers of each changed stream, then update its credit."""
         for stream in self._streams.take_changed():
             self._receivers.dispatch(stream, now)
             self._update_credit(stream, now)
+            stream.park_at = now + PARK_AFTER_S
             self._streams.mark_handled(stream)
 
     def _update_credit(self, stream: Stream, now: float) -> None:
@@ -62,7 +80,7 @@ class FlowControl:
         needed, wanted, allowance = demand(stream), credit(stream), stream.allowance
         missing = needed - allowance > needed // SHORTFALL_DIVISOR
         running_low = 2 * (allowance + len(stream.buffer)) < stream.wanted + stream.prefetch
-        if (stream.resend and not stream.idle) or missing or running_low:
+        if ((stream.resend or stream.parked) and not stream.idle) or missing or running_low:
             self._registry.keepalive_soon(stream.queue)
         elif not wanted and allowance:
             stream.lingers = 1
@@ -112,7 +130,35 @@ class FlowControl:
             for stream in streams:
                 self._streams.move_to_end(stream)
         remember(self._keepalives, (group, now), streams, KEEPALIVES_MAX)
-        return UpdateCredit(tuple(rows))
+        # A park that fails is followed by ordinary updates, so that messages can still arrive.
+        park = self._may_park(streams, now)
+        for stream in streams:
+            stream.parked = park
+            if park:
+                stream.park_at = now + PARK_AFTER_S
+        return (ParkConsumers if park else UpdateCredit)(tuple(rows))
+
+    def _may_park(self, streams: list[Stream], now: float) -> bool:
+        if not all(now >= stream.park_at and _only_waits(stream) for stream in streams):
+            return False
+        self._watch.renew(now)
+        return self._watch.is_active(now)
+
+    def refresh(self, now: float) -> None:
+        """Send a keepalive for all parked streams."""
+        self.refresh_at = NEVER
+        for stream in list(self._streams.asleep.values()):
+            self._park_again(stream)
+
+    def _park_again(self, stream: Stream) -> None:
+        self._streams.wake(stream)
+        stream.park_at = LONG_AGO
+        self._registry.keepalive_soon(stream.queue)
+
+    def on_ready(self, notification: MessagesReady) -> None:
+        stream = self._streams.get(notification.consumer)
+        if stream is not None and stream.parked:
+            self._streams.mark_changed(stream)
 
     def _needs_keepalive(self, stream: Stream, now: float) -> bool:
         queue = stream.queue
@@ -167,11 +213,18 @@ class FlowControl:
             stream.lingers -= 1
             self._streams.mark_changed(stream)
         self._receivers.on_caught_up(stream, sent_at)
+        if stream.parked and stream.park_at == sent_at + PARK_AFTER_S and _only_waits(stream):
+            self._streams.sleep(stream)
+            self.refresh_at = min(self.refresh_at, sent_at + QUIET_CONSUMER_S)
 
     def on_leader(self, group: GroupId) -> None:
         """Ask a new leader, which has no delivery state, to resend this client's leases."""
         for stream in self._streams:
-            if self._registry.group_of(stream.queue) == group:
+            if self._registry.group_of(stream.queue) != group:
+                continue
+            if stream.number in self._streams.asleep:  # nothing was leased to it
+                self._park_again(stream)
+            else:
                 stream.resend = True
                 if stream.allowance:  # the old leader may have leased without notifying us
                     stream.lingers = max(1, stream.lingers)
@@ -212,3 +265,11 @@ class FlowControl:
             average = stream.average_bytes or size / count
             stream.average_bytes = average + (size / count - average) / 8
             self._streams.mark_changed(stream)
+
+
+def _only_waits(stream: Stream) -> bool:
+    """Whether a stream has receivers, and nothing else that the leader must hear of."""
+    queue = stream.queue
+    busy = stream.changed or stream.buffer or stream.prefetch or stream.leaving
+    unreported = stream.missing_token or queue.automatic or queue.automatic_in_flight
+    return bool(stream.receivers and not busy and not unreported)

@@ -17,6 +17,7 @@ from ....protocols.queue.messages import (
     ConsumerCredit,
     CreditUpdated,
     Delivered,
+    MessagesReady,
     Put,
     QueueSettings,
     Settle,
@@ -25,6 +26,7 @@ from ....protocols.queue.messages import (
 )
 from ...errors import CLOSED, Busy, CoterieError
 from ..core import Core
+from ..policy import NEVER
 from ..records import Call
 from .automatic import AutomaticSettlements
 from .flow_control import FlowControl
@@ -200,6 +202,8 @@ class QueueClientPlugin:
             self._flow.on_notification(notification, now)
             if self._closing:
                 self._automatic.close(now)
+        elif type(notification) is MessagesReady:
+            self._flow.on_ready(notification)
         elif type(notification) is ConditionMet:
             self._waits.on_notification(notification)
 
@@ -214,6 +218,7 @@ class QueueClientPlugin:
             self._automatic.deadline(),
             self._waits.deadline(),
             self._puts.deadline(),
+            None if self._flow.refresh_at == NEVER else self._flow.refresh_at,
         )
         return min((time for time in times if time is not None), default=None)
 
@@ -225,6 +230,8 @@ class QueueClientPlugin:
             elif type(request) is Receiver:
                 self._receivers.expire(request, now)
         self._leases.on_deadline(now)
+        if now >= self._flow.refresh_at:
+            self._flow.refresh(now)
 
     # Shutdown
 

@@ -238,6 +238,7 @@ class Receivers:
         elif waits:
             receiver.empty_at = now
             receiver.stream.leaving = True
+            self._streams.wake(receiver.stream)
             self._registry.keepalive_soon(receiver.stream.queue)
         else:
             self._finish(receiver, EMPTY)

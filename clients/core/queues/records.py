@@ -193,6 +193,8 @@ class Stream(msgspec.Struct, eq=False):
     - `lingers`: keepalives to send with no receiver waiting, to learn of late deliveries.
     - `missing_token`: sent by the leader but not received by `missing_since`.
     - `resend`: ask the leader to repeat the deliveries after `known_token`.
+    - `parked`: the last update asked the leader to wake it, in place of delivering.
+    - `park_at`: from when it may ask for that, if nothing changes.
     """
 
     queue: QueueState
@@ -217,6 +219,8 @@ class Stream(msgspec.Struct, eq=False):
     taken_since: float = 0.0
     taken_at: float = 0.0
     average_bytes: float = 0.0
+    parked: bool = False
+    park_at: float = NEVER
 
     @property
     def idle(self) -> bool:

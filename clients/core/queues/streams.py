@@ -22,6 +22,8 @@ class Streams:
         self._next = 1
         self._changed: list[Stream] = []
         self._active: dict[int, Stream] = {}
+        self.asleep: dict[int, Stream] = {}
+        """The streams that the leader has parked. They are not `active`."""
         self._dropped: dict[int, int] = {}
 
     def __iter__(self) -> Iterator[Stream]:
@@ -31,7 +33,7 @@ class Streams:
         return self._streams.get(number)
 
     def active(self) -> Iterable[Stream]:
-        """Return at least the streams that are not idle."""
+        """Return at least the streams that are neither idle nor asleep."""
         return self._active.values()
 
     def known_token(self, number: int) -> int:
@@ -41,6 +43,13 @@ class Streams:
 
     def move_to_end(self, stream: Stream) -> None:
         self._active[stream.number] = self._active.pop(stream.number)
+
+    def sleep(self, stream: Stream) -> None:
+        self._active.pop(stream.number, None)
+        self.asleep[stream.number] = stream
+
+    def wake(self, stream: Stream) -> None:
+        self._active[stream.number] = self.asleep.pop(stream.number, stream)
 
     def open(self, queue: QueueState, begun: bool, auto_extend: bool = False) -> Stream:
         """Open a stream on a queue. Raises `Busy`."""
@@ -70,7 +79,7 @@ class Streams:
         if not stream.changed:
             stream.changed = True
             self._changed.append(stream)
-            self._active[stream.number] = stream
+            self.wake(stream)
 
     def mark_handled(self, stream: Stream) -> None:
         stream.changed = False

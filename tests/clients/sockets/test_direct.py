@@ -11,6 +11,7 @@ from coterie.bus.direct_sockets import DirectSockets
 from coterie.clients.core.outbox import UNRESERVED
 from coterie.clients.runtime import direct
 
+from support.client_sockets import all_closed, sockets_of
 from support.processes import DEADLINE_S, until
 
 
@@ -33,8 +34,8 @@ def client(cluster, name, monkeypatch):
         until(lambda: cache.get("k") or client._driver.caches()._reads.homes.settled, "homes")
         settle(client)
         yield client
-        context = client._driver.context
-    until(lambda: context.closed, "all sockets are closed")
+        sockets = [*sockets_of(client._driver), *client._thread._direct._sockets.open.values()]
+    until(lambda: all_closed(sockets), "all sockets are closed")
 
 
 @pytest.fixture

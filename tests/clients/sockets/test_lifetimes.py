@@ -10,9 +10,12 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import zmq
 
 import coterie
+from coterie.clients.runtime.context import SharedContext
 
+from support.client_sockets import all_closed, sockets_of
 from support.processes import DEADLINE_S, ended, line, until, user_program
 
 FORK = """
@@ -110,10 +113,10 @@ def test_a_dropped_client_closes_with_its_last_named_object(cluster, name):
     lock = cluster.client().lock(name)
     with lock:
         driver, thread = lock._impl._driver, lock._impl._channel.thread._thread
-        context = driver.context
+        sockets = sockets_of(driver)
     with pytest.warns(ResourceWarning, match="was not closed"):
         del lock
-    until(lambda: context.closed and not thread._running, "its sockets and thread are gone")
+    until(lambda: all_closed(sockets) and not thread._running, "its sockets and thread are gone")
 
 
 @pytest.mark.parametrize(
@@ -139,12 +142,24 @@ def test_a_dropped_async_client_closes(cluster, name, outlives_loop):
     async def use():
         client = cluster.async_client()
         async with client.lock(name):
-            return client._driver.context, outlives_loop and client
+            return sockets_of(client._driver), outlives_loop and client
 
     with pytest.warns(ResourceWarning):
-        context = asyncio.run(use())[0]
+        sockets = asyncio.run(use())[0]
         gc.collect()
-    until(lambda: context.closed, "its sockets are closed")
+    until(lambda: all_closed(sockets), "its sockets are closed")
+
+
+def test_clients_share_a_context_until_the_last_is_closed():
+    shared = SharedContext()
+    context = shared.acquire()
+    assert shared.acquire() is context
+    shared.release()
+    context.socket(zmq.PAIR).close()
+    shared.release()
+    until(lambda: context.closed, "the context has ended")
+    assert shared.acquire() is not context
+    shared.release()
 
 
 def test_an_async_client_moves_from_loop_to_loop(cluster, client, name):

@@ -14,6 +14,8 @@ from click.testing import CliRunner
 import coterie
 from coterie.__main__ import cli
 from coterie.bus import keys
+from coterie.clients.runtime import driver
+from coterie.clients.runtime.context import SharedContext
 
 from support.ports import find_free
 from support.processes import running, until
@@ -93,6 +95,7 @@ def test_a_denied_client_recovers_once_its_file_is_corrected(secure, tmp_path):
 
 def test_every_socket_of_a_client_is_encrypted(secure, monkeypatch):
     """Other clients in this process are told apart by their contexts."""
+    monkeypatch.setattr(driver, "shared", SharedContext())
     connect, connected = zmq.Socket.connect, []
 
     def record(raw, address):

@@ -31,6 +31,8 @@ from coterie.protocols.queue.messages import (
     Expire,
     GetStats,
     Lease,
+    MessagesReady,
+    ParkConsumers,
     Peek,
     Peeked,
     Purge,
@@ -797,3 +799,18 @@ def test_a_departing_consumer_is_not_caught_up_while_its_lease_is_proposed(env: 
     (record,) = env.table.queues["q"].store.leased.values()
     env.request(Settle("q", (Settlement(record.id, record.token, ACK),)))
     assert env.request(credit_update(0)) == [CreditUpdated((0,))]
+
+
+def test_an_overtaken_request_neither_parks_nor_wakes_a_consumer(env: Harness) -> None:
+    park = ParkConsumers(update_credit().rows)
+    for first, operation in ((20, park), (10, update_credit())):
+        env.port.request([operation], first=first)
+        env.turn()
+    env.send(put(b"a"))
+    env.rest()
+    assert env.notifications() == [(7, MessagesReady("q", 1))]
+    for first, operation in ((40, update_credit(credit=2, waiting=2)), (30, park)):
+        env.port.request([operation], first=first)
+    env.send(put(b"b"))
+    env.rest()
+    assert [body for _, _, bodies in env.notified() for body in bodies] == [b"a", b"b"]

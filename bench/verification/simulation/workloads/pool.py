@@ -29,6 +29,8 @@ WORKLOADS: tuple[type[Workload], ...] = (
 )
 """The order affects the random draws, so changing it changes what every seed does."""
 
+RECONNECT_S = 0.2
+
 
 class ClientPool:
     """All clients of a run. A crashed client is replaced by a new one."""
@@ -43,6 +45,7 @@ class ClientPool:
         self._all: dict[str, SimulatedClient] = {}
         self._raw: dict[str, RawCounterClient] = {}
         self._closing = False
+        self._lives: dict[str, int] = {}
         for number in range(raw_source.randint(1, 2) if checkers.partitions else 0):
             name, seeded = f"raw{number + 1}", random.Random(raw_source.getrandbits(62))
             self._raw[name] = RawCounterClient(cluster, name, seeded, checkers.partitions)
@@ -52,6 +55,16 @@ class ClientPool:
             self._add()
         for raw in self._raw.values():
             raw.work()
+        self._reconnect()
+
+    def _reconnect(self) -> None:
+        """Tell the clients of each node that has started. A cut link ends no connection."""
+        for name, node in self.cluster.nodes.items():
+            if node.up and self._lives.get(name) != node.life:
+                self._lives[name] = node.life
+                for client in self._living():
+                    client.after(0, client.on_connected, name)
+        self.scheduler.at(self.scheduler.awake_s + RECONNECT_S, self._reconnect)
 
     def _add(self) -> None:
         name, scenario = f"client{len(self._all) + 1}", self.cluster.scenario

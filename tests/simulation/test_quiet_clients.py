@@ -1,0 +1,262 @@
+"""Clients that only hold and wait: what they send, and how soon they still learn of a change."""
+
+import random
+from collections import Counter
+
+import pytest
+
+from coterie.bench.verification.simulation import scenario
+from coterie.bench.verification.simulation.client import SimulatedClient
+from coterie.bench.verification.simulation.mix import Deployment
+from coterie.bench.verification.simulation.network import Conditions
+from coterie.bench.verification.simulation.scenario import Options
+from coterie.bench.verification.simulation.simulator import Simulation
+from coterie.bench.verification.simulation.users import APP, GUEST
+from coterie.bus.frame import Kind
+from coterie.clients.core.queues.plugin import QueueClientPlugin
+from coterie.clients.core.queues.records import PutRequest, Receiver
+from coterie.protocols.errors import Code
+from coterie.protocols.lock.messages import Acquire, ForceRelease, Granted, Release, Upgrade
+from coterie.protocols.queue.messages import PARKED_TTL_S, Row
+from coterie.protocols.queue.parking import WAKE_S
+from coterie.protocols.raft.settings import Settings
+from coterie.protocols.users.messages import PLUGIN, AddUser, RemoveUser
+
+SOON_S = 0.03
+"""A few round trips, and far less than any interval of keepalives."""
+
+
+class Worker(SimulatedClient):
+    def __init__(self, fleet, name):
+        source, names = random.Random(name), list(fleet.nodes)
+        arguments = (fleet.scenario, fleet.scheduler, fleet.network, names, ["lock"])
+        super().__init__(name, source, *arguments, lambda *_: None)
+        self.queues = QueueClientPlugin(self.core)
+        self.core.add_plugin(self.queues)
+
+    def call(self, operation):
+        call = self.submit("lock", operation, None, waits=True)
+        self.turn()
+        return call
+
+    def get(self, count=1):
+        return self._request(Receiver(key="jobs", max_messages=count, waits=True))
+
+    def put(self, count=1):
+        return self._request(PutRequest(key="jobs", rows=(Row(b""),) * count, waits=True))
+
+    def _request(self, request):
+        self.queues.submit(request, self.now())
+        self.turn()
+        return request
+
+
+class Fleet(Simulation):
+    """Three nodes with the production settings on a good network."""
+
+    def __init__(self, *, users=False, version=3):
+        with pytest.MonkeyPatch.context() as patch:
+            deployment = Deployment(users=users, first_version=version, production=True)
+            patch.setattr(scenario, "Deployment", lambda users: deployment)
+            patch.setattr(scenario, "draw_settings", lambda *_: Settings(partitions=1))
+            patch.setattr(scenario, "draw_conditions", lambda _: Conditions())
+            super().__init__(1, Options(seconds=1_000.0, groups=2, users=users))
+        self.workers, self.requests = {}, Counter()
+        for node in self.nodes.values():
+            node.start()
+        self.until(lambda: self.leader(1), 10)
+
+    def _deliver(self, sender, to, frame):
+        if sender in self.workers:
+            request = self.scenario.codec.decode(frame, 0, (Kind.REQUEST,), first_contact=True)[2]
+            self.requests[type(request.operations[0]).__name__] += 1
+        if to in self.workers:
+            self.workers[to].receive(sender, frame)
+        else:
+            super()._deliver(sender, to, frame)
+
+    def worker(self):
+        name = f"client{len(self.workers)}"
+        self.workers[name] = Worker(self, name)
+        return self.workers[name]
+
+    def leader(self, group):
+        leaders = [node for node in self.nodes.values() if node.leads(group)]
+        return max(leaders, key=lambda node: node.engine.log.leader(group)[1], default=None)
+
+    def consumers(self):
+        return self.leader(1).engine._plugins["queue"].status()["consumers"]
+
+    def wait(self, seconds):
+        self.scheduler.run_until(self.scheduler.now + seconds)
+
+    def until(self, condition, seconds):
+        end = self.scheduler.now + seconds
+        while not condition():
+            assert self.scheduler.now < end
+            self.wait(0.002)
+
+    def settle(self):
+        """Wait until all are quiet, and none has a keepalive due within a second."""
+        self.wait(2.0)
+
+        def next_at(worker):
+            return worker.core.deadline() or float("inf")
+
+        living = [worker for worker in self.workers.values() if not worker.crashed]
+        self.until(lambda: all(next_at(worker) > worker.now() + 1 for worker in living), 10)
+
+
+def test_quiet_clients_send_few_requests_and_share_entries():
+    fleet, calls = Fleet(), []
+    for number in range(40):
+        worker = fleet.worker()
+        calls += [worker.call(Acquire(f"lock{number % 20}", wait=True)), worker.get()]
+        fleet.wait(0.0475)
+    fleet.wait(3)
+    control = fleet.leader(0).engine
+    applied, reads = control.replicas[0].applied, control.reads
+    fleet.requests.clear()
+    fleet.wait(5.7)
+    assert fleet.requests.keys() == {"KeepAliveRequest", "ParkConsumers"}
+    assert fleet.requests["KeepAliveRequest"] <= 40 * 4 and fleet.requests["ParkConsumers"] <= 80
+    assert control.replicas[0].applied - applied <= 60 and control.reads == reads
+    assert sum(call.completed for call in calls) == 20 and fleet.consumers() == 40
+
+
+def test_clients_keep_polling_a_cluster_that_cannot_push():
+    fleet = Fleet(version=2)
+    worker = fleet.worker()
+    worker.call(Acquire("a")), worker.get()
+    fleet.wait(2)
+    fleet.requests.clear()
+    fleet.wait(1)
+    assert fleet.requests.keys() == {"KeepAliveRequest", "UpdateCredit"}
+    assert min(fleet.requests.values()) >= 3
+
+
+@pytest.mark.parametrize("group", [0, 1])
+def test_a_new_leader_announces_itself_when_the_old_one_falls_silent(group):
+    fleet = Fleet()
+    worker = fleet.worker()
+    worker.call(Acquire("a")), worker.get()
+    fleet.settle()
+    old = fleet.leader(group)
+    old.pause(fleet.scheduler.now + 100)
+    fleet.until(lambda: fleet.leader(group) is not old, 0.9)
+    fleet.wait(SOON_S)
+    known = worker.core.primary(1) if group else worker.core.nodes.leader
+    assert known == fleet.leader(group).name
+    fleet.until(lambda: not group or fleet.consumers() == 1, 0.1)
+
+
+def test_a_client_polls_and_subscribes_again_after_a_reconnect():
+    fleet = Fleet()
+    holder, waiter = fleet.worker(), fleet.worker()
+    held = holder.call(Acquire("a"))
+    fleet.until(lambda: held.completed, 1)
+    calls = [waiter.call(Acquire("a", wait=True)), waiter.get()]
+    fleet.settle()
+    for name in fleet.nodes:
+        fleet.network.cut(name, waiter.name, fleet.scheduler.now + 0.2)
+    holder.call(Release("a", held.result.grant)), holder.put()
+    fleet.wait(0.2)
+    assert not any(call.completed for call in calls)
+    fleet.requests.clear()
+    waiter.after(0, waiter.on_connected, "node1")
+    fleet.until(lambda: all(call.completed for call in calls), SOON_S)
+    assert fleet.requests["WatchLeaders"] == 1
+
+
+def test_a_wait_that_ends_as_a_side_effect_is_polled():
+    fleet = Fleet()
+    first, second = fleet.worker(), fleet.worker()
+    held = [worker.call(Acquire("a", shared=True)) for worker in (first, second)]
+    fleet.until(lambda: all(type(call.result) is Granted for call in held), 1)
+    upgrade = first.call(Upgrade("a", held[0].result.grant, True))
+    fleet.settle()
+    second.call(ForceRelease("a"))
+    fleet.until(lambda: upgrade.completed, 0.4)
+
+
+def test_a_client_whose_clock_has_stopped_learns_of_its_expiry():
+    fleet = Fleet()
+    worker = fleet.worker()
+    worker.call(Acquire("a"))
+    fleet.settle()
+    session, table = worker.core.session, fleet.leader(0).engine.replicas[0].machines["session"]
+    worker.clock.run_at(1e-6, fleet.scheduler.now)
+    fleet.until(lambda: not table.sessions, 11)
+    fleet.until(lambda: session.lost, SOON_S)
+
+
+def test_a_removed_user_learns_of_it_before_its_locks_pass_on():
+    fleet = Fleet(users=True)
+    admin = fleet.users._admin
+    admin.request(PLUGIN, 0, AddUser(APP, 0), lambda _: None)
+    fleet.wait(0.5)
+    admin.request(PLUGIN, 0, AddUser(GUEST, 1), lambda _: None)
+    fleet.wait(0.1)
+    worker = fleet.worker()
+    _, receiver = worker.call(Acquire("a")), worker.get()
+    fleet.settle()
+    session, user = worker.core.session, fleet.leader(0).engine.access.users.by_key[APP.key].user
+    admin.request(PLUGIN, 0, RemoveUser(user.name, user.id), lambda _: None)
+    fleet.until(lambda: session.lost and receiver.completed, 0.5)
+    assert receiver.result.code is Code.PERMISSION_DENIED
+
+
+def parked(count, *, wanted=1):
+    fleet = Fleet()
+    workers = [fleet.worker() for _ in range(count)]
+    receivers = [worker.get(wanted) for worker in workers]
+    fleet.settle()
+    fleet.requests.clear()
+    order = fleet.leader(1).engine._plugins["queue"]._dispatchers[1].parked.queues["jobs"]
+    ranks = [client for _, client, _ in order]
+    pairs = sorted(
+        zip(workers, receivers, strict=True), key=lambda p: ranks.index(p[0].core.client)
+    )
+    return fleet, [worker for worker, _ in pairs], [receiver for _, receiver in pairs]
+
+
+def test_a_message_wakes_one_parked_consumer():
+    fleet, workers, receivers = parked(4)
+    workers[3].put()
+    fleet.wait(SOON_S)
+    assert [receiver.completed for receiver in receivers] == [True, False, False, False]
+    assert fleet.requests["UpdateCredit"] == 1
+
+
+def test_parked_consumers_share_a_burst_evenly():
+    fleet, workers, receivers = parked(3, wanted=10)
+    workers[1].lag_s = 0.02
+    workers[0].put(9)
+    fleet.until(lambda: all(receiver.completed for receiver in receivers), WAKE_S)
+    assert [len(receiver.result) for receiver in receivers] == [3, 3, 3]
+
+
+def test_a_trickle_of_messages_reaches_every_parked_consumer():
+    fleet, workers, receivers = parked(3)
+    for _ in range(6):
+        workers[0].put()
+        fleet.wait(SOON_S)
+        workers[0].get()
+    assert all(receiver.completed for receiver in receivers)
+
+
+def test_dead_parked_consumers_get_nothing_and_delay_a_message_only_briefly():
+    fleet, workers, receivers = parked(8)
+    for worker in workers[:-1]:
+        worker.crashed = True
+    workers[-1].put()
+    fleet.until(lambda: receivers[-1].completed, WAKE_S + SOON_S)
+    assert receivers[-1].result[0].delivery.deliveries == 1
+
+
+def test_a_parked_consumer_is_forgotten_when_it_leaves_or_dies():
+    fleet, workers, receivers = parked(2)
+    workers[0].after(0, workers[0].queues.cancel, receivers[0], workers[0].now())
+    workers[1].crashed = True
+    fleet.until(lambda: fleet.consumers() == 1, SOON_S)
+    fleet.until(lambda: fleet.consumers() == 0, PARKED_TTL_S)
