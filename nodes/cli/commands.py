@@ -17,6 +17,7 @@ from typing import Any, NoReturn
 import click
 
 from ...clients.cli.common import WrongUsage
+from ...protocols.raft.settings import PARTITIONS
 from ..config.configuration import SETTINGS, NodeConfiguration
 from ..config.sources import Sources
 from ..local import layout
@@ -75,6 +76,7 @@ def configure(
 @click.option("--http-port", type=click.IntRange(1, 65000), help="HTTP port of node1 [8001].")
 @click.option("--store", help=SETTINGS["store"].help)
 @click.option("--durability", help=SETTINGS["durability"].help)
+@click.option("--partitions", help=f"Partitions of a new cluster [{PARTITIONS}, or as saved].")
 @click.option("--detach", is_flag=True, help="Run in the background; stop with `down`.")
 def up(
     nodes: int | None,
@@ -83,6 +85,7 @@ def up(
     http_port: int | None,
     store: str | None,
     durability: str | None,
+    partitions: str | None,
     detach: bool,
 ) -> NoReturn:
     """Run a cluster of node processes on this machine, until Ctrl-C.
@@ -90,6 +93,7 @@ def up(
     The data stays in --data and is reused by the next run.
     """
     options = [] if durability is None else ["--durability", durability]
+    options += [] if partitions is None else ["--partitions", partitions]
     # Not a flag: command lines are visible to all users, and the URL may hold a password.
     env = {} if store is None else {"COTERIE_STORE": store}
     lock: layout.DirectoryLock | None = None
@@ -98,7 +102,12 @@ def up(
         with checking():  # once here, before every node fails on an invalid setting
             flags = layout.node_flags(plans, 0, data)
             NodeConfiguration.from_options(
-                os.environ, **flags, durability=durability, store=store, keys=""
+                os.environ,
+                **flags,
+                durability=durability,
+                partitions=partitions,
+                store=store,
+                keys="",
             )
         data.mkdir(parents=True, exist_ok=True)
         lock = layout.DirectoryLock(data)

@@ -17,6 +17,7 @@ from ...bus.keys import KeyFile
 from ...bus.loop_socket import is_loopback
 from ...protocols.mesi.eviction import Eviction
 from ...protocols.queue.plugin import MEMORY_BYTES
+from ...protocols.raft.settings import PARTITIONS
 from ...protocols.records import Member
 from . import addresses, parsers, tls
 from .addresses import Endpoints, host_of
@@ -31,6 +32,7 @@ class NodeConfiguration:
     """The settings of one node. Endpoints are `tcp://host:port`; times are seconds.
 
     - `peers`: all configured nodes, this one included, sorted by name.
+    - `partitions`: None accepts the count of any existing cluster.
     - `parent_pipe`: an inherited descriptor; the node exits when its other end closes.
     - `keys`: None turns encryption and authentication off.
     - `store`: URLs of the cache's backing store; empty if values are replicated.
@@ -48,6 +50,11 @@ class NodeConfiguration:
         one_of(BootstrapMode, "is not one of all (wait for every peer), majority (after 30 s)"),
         "majority",
         "Empty --peers that a new cluster needs: all, or a majority after 30 s [{default}].",
+    )
+    partitions: int | None = setting(
+        parsers.partitions,
+        "",
+        f"Partitions of a new cluster, the same on every node. Cannot change later [{PARTITIONS}].",
     )
     join: tuple[str, ...] = setting(
         parsing.endpoints,

@@ -9,6 +9,7 @@ from importlib import import_module
 from typing import Any, Literal, TypeAlias, cast, get_args
 
 from ...bus import keys, parsing
+from ...protocols.raft.settings import PARTITIONS_MAX
 from .addresses import parse_name
 
 Durability: TypeAlias = Literal["fsync", "relaxed"]
@@ -138,6 +139,16 @@ def store_urls(text: str) -> tuple[str, ...]:
         return tuple(parse(text))
     except ValueError as error:
         raise InvalidSecret(str(error)) from None
+
+
+def partitions(text: str) -> int | None:
+    if not text.strip():
+        return None
+    error = f"is not a number of partitions from 1 to {PARTITIONS_MAX}"
+    count = parsing.integer(text, PARTITIONS_MAX, error)
+    if not count:
+        raise ValueError(error)
+    return count
 
 
 def lines(text: str) -> int:

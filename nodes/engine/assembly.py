@@ -77,7 +77,13 @@ def assemble(
     engine = Engine(identity, plugins, raft, replicas, (Introduce, Introduced), seed)
     for plugin in plugins:
         if isinstance(plugin, PlacementPlugin):
-            plugin.attach(raft.hosted, identity.incarnation, settings.partitions, settings.return_s)
+            plugin.attach(
+                raft.hosted,
+                identity.incarnation,
+                settings.partitions,
+                settings.partitions_required,
+                settings.return_s,
+            )
         elif isinstance(plugin, SessionPlugin):
             plugin.supported = raft.supported
             plugin.disk_full = engine.disk_full

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Self
 from ...bus import parsing
 from ...clients.errors import CoterieError, Unavailable
 from ...protocols.plugin import CONTROL, GroupId
+from ...protocols.raft.settings import PARTITIONS_MAX
 from ..admin.administration import Administration
 from ..admin.probe import rounds
 from ..config.parsers import store_urls
@@ -64,7 +65,8 @@ class LocalCluster:
     reused; without it, a temporary directory is deleted on close. `store` is where cache values
     live: "embedded", a Redis URL, or comma-separated URLs of Redis Cluster nodes. `env` adds
     environment variables for the nodes. With `keys`, the nodes require keys, and `client()` uses
-    the admin's unless it is given another.
+    the admin's unless it is given another. `partitions` is the count for a new cluster, by default
+    12. Nodes refuse to start on data that has another count.
 
     Nodes are indexed from 0 and named node1, node2, …. Each keeps its data in `data_dir/NAME` and
     its output in `data_dir/NAME.log`. The index of a removed node is never reused.
@@ -86,9 +88,14 @@ class LocalCluster:
         store: str = "embedded",
         env: Mapping[str, str] | None = None,
         keys: bool = False,
+        partitions: int | None = None,
     ) -> None:
         if not 1 <= nodes <= NODES_MAX:
             raise ValueError(f"nodes={nodes}: must be from 1 to {NODES_MAX}")
+        if partitions is not None and (
+            type(partitions) is not int or not 1 <= partitions <= PARTITIONS_MAX
+        ):
+            raise ValueError(f"partitions={partitions!r}: must be from 1 to {PARTITIONS_MAX}")
         try:
             store_urls(store)
         except ValueError as error:  # its text has no password
@@ -97,6 +104,8 @@ class LocalCluster:
         self._use_keys = keys
         self._given = None if data_dir is None else parsing.path(data_dir).absolute()
         self._env = {**(env or {}), "COTERIE_STORE": store}
+        if partitions is not None:
+            self._env["COTERIE_PARTITIONS"] = str(partitions)
         self._launch: Launcher | None = None
         self._lock: DirectoryLock | None = None
 

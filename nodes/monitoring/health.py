@@ -11,7 +11,6 @@ from collections.abc import Iterator
 
 from ...protocols.log_plugin import LogPlugin
 from ...protocols.placement.machine import Placed, PlacementTable
-from ...protocols.placement.ring import place
 from ...protocols.plugin import CONTROL, GroupId
 from ...protocols.raft.group import FOREVER, Group, Role
 from ...protocols.raft.plugin import Raft
@@ -122,11 +121,9 @@ class HealthMonitor:
         assert isinstance(table, PlacementTable)
         lag = self._track(now)
         causes = [(CONTROL, self._control_cause(table, lag[CONTROL]))]
-        if table.found is not None:
-            target = place(tuple(table.staying()), len(table.groups), table.found.replication)
-            for row, nodes in zip(table.groups.values(), target, strict=True):
-                cause = self._partition_cause(row, self._node in nodes, lag.get(row.group), now)
-                causes.append((row.group, cause))
+        for row, nodes in zip(table.groups.values(), table.target(), strict=True):
+            cause = self._partition_cause(row, self._node in nodes, lag.get(row.group), now)
+            causes.append((row.group, cause))
         cut_off = [n for n, cause in causes if cause is Cause.BEHIND and self._isolated(n)]
         reasons = list(self._node_reasons(table))
         reasons += group_reasons((pair for pair in causes if pair[0] not in cut_off), self._node)

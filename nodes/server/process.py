@@ -27,7 +27,7 @@ from ...bus import descriptors
 from ...bus.node_sockets import NodeSockets
 from ...protocols.migrations import UnsupportedVersion
 from ...protocols.plugin import Failure, Plugin
-from ...protocols.raft.settings import Settings
+from ...protocols.raft.settings import PARTITIONS, Settings
 from .. import identity as identities
 from ..config.configuration import NodeConfiguration
 from ..descriptors import freed_by, with_descriptors
@@ -178,6 +178,8 @@ class NodeProcess:
             publish_endpoint=own.publish_endpoint,
         )
         settings = Settings(
+            partitions=configuration.partitions or PARTITIONS,
+            partitions_required=configuration.partitions is not None,
             election_timeout_min_s=configuration.election_timeout_s[0],
             election_timeout_max_s=configuration.election_timeout_s[1],
             heartbeat_s=configuration.heartbeat_s,

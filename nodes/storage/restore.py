@@ -21,7 +21,6 @@ from ...protocols.migrations import UnsupportedVersion
 from ...protocols.placement.machine import PlacementTable
 from ...protocols.placement.messages import CreatePartitions
 from ...protocols.placement.plugin import REPLICATION
-from ...protocols.placement.ring import place
 from ...protocols.plugin import CONTROL, GroupId, Moment
 from ...protocols.raft.membership import encode
 from ...protocols.records import (
@@ -178,7 +177,7 @@ def place_partitions(
     """Place the partitions on the new nodes, as at bootstrap."""
     names = tuple(member.node for member in members)
     table = replica.machines["placement"] = PlacementTable()
-    placement = place(names, partitions, REPLICATION)
+    placement = table.place(names, partitions, REPLICATION)
     table.apply(Moment(), CreatePartitions(REPLICATION, members, placement))
     return table
 

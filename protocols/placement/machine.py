@@ -16,6 +16,8 @@ import msgspec
 from ..errors import Code
 from ..plugin import CONTROL, Failure, Moment, Result, SessionId
 from ..records import Configuration, GroupId, Member, NodeId
+from ..replica import Replica
+from .balance import place_evenly
 from .messages import (
     NODES_MAX,
     AddMember,
@@ -28,9 +30,12 @@ from .messages import (
     Ring,
     RingRow,
 )
-from .ring import place
+from .ring import Placement, place
 
 ENDPOINT_BYTES_MAX = 255
+
+EVEN_VERSION = 3
+"""The cluster version from which the ring's placement is evened out."""
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 _CHANGED = Changed()
@@ -88,6 +93,10 @@ class PlacementTable:
         self.groups: dict[GroupId, Placed] = {}
         self.control_index = 0
         self.changes = 0
+        self._moment = Moment()
+
+    def attach(self, replica: Replica) -> None:
+        self._moment = replica.moment
 
     def apply(self, moment: Moment, operation: Any) -> Result:
         self.changes += 1
@@ -120,9 +129,18 @@ class PlacementTable:
         return Ring(len(rows), replication, rows, self.remaining())
 
     def remaining(self) -> int:
+        return remaining(self.target(), self.groups.values()) if self.staying() else 0
+
+    def place(self, nodes: Sequence[NodeId], partitions: int, replication: int) -> Placement:
+        """The placement on these nodes, by the rule of the cluster version in force."""
+        rule = place_evenly if self._moment.cluster_version >= EVEN_VERSION else place
+        return rule(tuple(nodes), partitions, replication)
+
+    def target(self) -> Placement:
+        """Where the partitions will be once all moves are done."""
         if self.found is None:
-            return 0
-        return remaining(self.staying(), self.groups.values(), self.found.replication)
+            return ()
+        return self.place(self.staying(), len(self.groups), self.found.replication)
 
     def staying(self) -> list[NodeId]:
         """The nodes eligible for placement: joined and not leaving."""
@@ -279,9 +297,8 @@ class PlacementTable:
             assert [m[0] for m in row.members] == sorted({m[0] for m in row.members}), row
 
 
-def remaining(nodes: Sequence[NodeId], groups: Collection[Placed], replication: int) -> int:
+def remaining(wanted: Placement, groups: Collection[Placed]) -> int:
     """Count the groups that are moving or still have to move."""
-    wanted = place(tuple(nodes), len(groups), replication) if nodes else ()
     return sum(
         row.moving or sorted(new) != [member[0] for member in row.members]
         for row, new in zip(groups, wanted, strict=False)

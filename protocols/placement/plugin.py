@@ -57,7 +57,6 @@ from .reconciler import (
     without,
 )
 from .removal import check_removal
-from .ring import place
 
 REPLICATION = 3
 
@@ -82,6 +81,15 @@ def is_endpoint(text: str) -> bool:
     return match is not None and 0 < int(match[1]) < 1 << 16
 
 
+def _other_count(present: int, required: int) -> Failure:
+    text = (
+        f"--partitions is {required}, but this cluster was created with {present}, and the count"
+        " cannot change. Leave the setting out, or create a new cluster with the same value on"
+        " every node"
+    )
+    return Failure(Code.SETTINGS_DIFFER, text)
+
+
 class PlacementPlugin(Replicated):
     """Idle until `attach` is called. The simulator replaces `is_endpoint` to address nodes by
     name."""
@@ -103,11 +111,13 @@ class PlacementPlugin(Replicated):
         self._returned_at = 0.0
         self._transfer_attempts: dict[GroupId, int] = {}
 
-    def attach(self, groups: Groups, incarnation: int, partitions: int, return_s: float) -> None:
-        """Connect the plugin to Raft."""
+    def attach(
+        self, groups: Groups, incarnation: int, partitions: int, required: bool, return_s: float
+    ) -> None:
+        """Connect the plugin to Raft. If `partitions` is `required`, another count is fatal."""
         self._groups = groups
         self._incarnation = incarnation
-        self._partitions = partitions
+        self._partitions, self._required = partitions, required
         self._return_s = return_s
         self._copies = Copies(groups.state)
         groups.set_promotion_policy(self._promotable)
@@ -274,9 +284,12 @@ class PlacementPlugin(Replicated):
 
         Does nothing while the local table may be stale, since that could undo finished moves.
         """
+        table = self._table()
+        if self._required and table.found is not None and len(table.groups) != self._partitions:
+            groups.stop(_other_count(len(table.groups), self._partitions))
+            return False
         if not groups.current():
             return True
-        table = self._table()
         busy = False
         if table.found is not None:
             for row in list(table.groups.values()):
@@ -389,8 +402,7 @@ class PlacementPlugin(Replicated):
         waited = self.port.now() >= self._led_since + BOOTSTRAP_WAIT_S
         if waited or len(seen) == len(members):
             placed = seen if len(seen) < len(members) - 1 else [m.node for m in members]
-            nodes = tuple(sorted(placed))
-            placement = place(nodes, self._partitions, REPLICATION)
+            placement = self._table().place(sorted(placed), self._partitions, REPLICATION)
             self._propose(CONTROL, [CreatePartitions(REPLICATION, tuple(members), placement)])
 
     def _report(
@@ -417,8 +429,7 @@ class PlacementPlugin(Replicated):
                 where = tuple(map(endpoints_of, members))
                 self._record(RecordMembers(CONTROL, index, rows, where))
                 return True
-        assert table.found is not None
-        steps = plan(table.staying(), table.groups.values(), table.found.replication)
+        steps = plan(table.target(), table.groups.values())
         if steps:
             self._propose(CONTROL, steps)
         return bool(steps) or any(row.state == "leaving" for row in table.nodes.values())

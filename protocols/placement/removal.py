@@ -8,7 +8,6 @@ from ..errors import Code
 from ..plugin import CONTROL, Failure
 from ..records import GroupId, Member, NodeId
 from .machine import PlacementTable
-from .ring import place
 
 
 def check_removal(
@@ -45,7 +44,7 @@ def check_removal(
     if not any(node in live for node in leaving):
         return None  # a node that is down contributes to no quorum
     control = [node for node in staying if node in members and members[node].voter] or staying
-    after = (control, *place(staying, len(table.groups), table.found.replication))
+    after = (control, *table.place(staying, len(table.groups), table.found.replication))
     lost = [
         group
         for group, nodes in enumerate(after, start=CONTROL)

@@ -12,6 +12,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from hashlib import blake2b
+from typing import TypeAlias
 
 from ..records import GroupId, NodeId
 
@@ -19,12 +20,13 @@ VIRTUAL_NODES = 100
 LOAD = 1.25
 """A node gets at most this multiple of the average number of replicas and leaderships."""
 
+Placement: TypeAlias = tuple[tuple[NodeId, ...], ...]
+"""The nodes of partitions 1, 2, …, each with its preferred leader first."""
+
 
 @lru_cache(maxsize=8)
-def place(
-    nodes: tuple[NodeId, ...], partitions: int, replication: int
-) -> tuple[tuple[NodeId, ...], ...]:
-    """Up to `replication` nodes for each partition, the preferred leader first."""
+def place(nodes: tuple[NodeId, ...], partitions: int, replication: int) -> Placement:
+    """Up to `replication` nodes for each partition."""
     if not nodes:
         return ((),) * partitions
     size = min(replication, len(nodes))
@@ -35,11 +37,14 @@ def place(
     ring = _ring(list(copies))
     placement = []
     for partition in range(1, partitions + 1):
-        order = list(_clockwise(ring, _point(f"partition {partition}"), len(copies)))
-        free = [node for node in order if copies[node] < copies_max]
+        chosen: list[NodeId] = []
+        full: list[NodeId] = []
+        for node in _clockwise(ring, point(f"partition {partition}"), len(copies)):
+            (chosen if copies[node] < copies_max else full).append(node)
+            if len(chosen) == size:
+                break
         # If too few nodes are under the bound, use the least loaded of the others.
-        full = sorted((node for node in order if node not in free), key=lambda node: copies[node])
-        chosen = (free + full)[:size]
+        chosen += sorted(full, key=lambda node: copies[node])[: size - len(chosen)]
         primary = next(
             (node for node in chosen if primaries[node] < primaries_max),
             min(chosen, key=lambda node: primaries[node]),
@@ -54,22 +59,25 @@ def place(
 @lru_cache(maxsize=16_384)
 def partition_of(key: str, partitions: int) -> GroupId:
     """The partition of 1 … `partitions` that a queue's name or a cache key belongs to."""
-    return 1 + _point(key) % partitions
+    return 1 + point(key) % partitions
 
 
-def _point(text: str) -> int:
+def point(text: str) -> int:
+    """The position of a text on the ring."""
     return int.from_bytes(blake2b(text.encode(), digest_size=8).digest(), "big")
 
 
 def _ring(nodes: Sequence[NodeId]) -> list[tuple[int, NodeId]]:
     return sorted(
-        (_point(f"{node}#{number}"), node) for node in nodes for number in range(VIRTUAL_NODES)
+        (point(f"{node}#{number}"), node) for node in nodes for number in range(VIRTUAL_NODES)
     )
 
 
-def _clockwise(ring: Sequence[tuple[int, NodeId]], point: int, count: int) -> Iterator[NodeId]:
+def _clockwise(
+    ring: Sequence[tuple[int, NodeId]], start_point: int, count: int
+) -> Iterator[NodeId]:
     """The distinct nodes from a point on, nearest first."""
-    start = bisect_right(ring, (point, "\U0010ffff"))
+    start = bisect_right(ring, (start_point, "\U0010ffff"))
     met: dict[NodeId, None] = {}
     for position in range(len(ring)):
         node = ring[(start + position) % len(ring)][1]

@@ -132,6 +132,7 @@ class Group:
         self.peers: dict[NodeId, Progress] = {}
         self.voting_peers: list[Progress] = []
         self.standbys: list[Progress] = []
+        self.observers: dict[NodeId, None] = {}  # get entries only with heartbeats
         self.standby_since = 0, 0  # the log's last index and size when they were chosen
         self.first_of_term = 0  # index of the no-op that opened our term
         self.acknowledged = False  # a match index rose: recompute the commit index
@@ -347,7 +348,7 @@ class Group:
         for node, peer in self.peers.items():
             if peers.get(node) is not peer:
                 peer.forget()
-        self.peers, self.standbys = peers, []
+        self.peers, self.standbys, self.observers = peers, [], {}
         self.voting_peers = [peer for peer in peers.values() if peer.voter]
 
     def quorum_value(self, own: int, of: Callable[[Progress], int]) -> int:

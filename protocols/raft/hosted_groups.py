@@ -112,6 +112,10 @@ class HostedGroups:
             StateRecord(group, gone.term, gone.vote, commit=0, floor=floor),
         ]
 
+    def stop(self, failure: Failure) -> None:
+        """Stop this node with a fatal error."""
+        self._turn.port.stop(failure)
+
     # --- members --------------------------------------------------------------------------------
 
     def state(self, group: GroupId) -> Iterator[bytes]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from operator import attrgetter
 
-from ..plugin import NodeId
+from ..plugin import CONTROL, NodeId
 from . import catch_up, election, membership, standby
 from .group import Group, Role
 from .log import size
@@ -303,7 +303,7 @@ def send(group: Group) -> None:
         group.heartbeat_due = False
     time_us = group.clock() if beat or has_reads else 0
     for peer in group.peers.values():
-        if peer in group.standbys:
+        if peer in group.standbys or (peer.node in group.observers and not beat):
             continue
         if beat or (has_reads and peer.voter and not _sendable(group, peer)):
             commit = min(group.commit, peer.match)
@@ -319,6 +319,8 @@ def send(group: Group) -> None:
                 _send_append(group, peer, entries=False)
         elif peer.state is PROBE:
             _send_append(group, peer, entries=True)
+    if beat and group.group == CONTROL and len(group.peers) > len(group.voting_peers):
+        standby.choose_observers(group)
 
 
 def _sendable(group: Group, peer: Progress) -> bool:

@@ -8,11 +8,14 @@ import msgspec
 
 MIB = 1 << 20
 
+PARTITIONS, PARTITIONS_MAX = 12, 256
+
 
 class Settings(msgspec.Struct, frozen=True):
     """Settings of one node, normally the same on all nodes.
 
-    - `partitions`: groups created at bootstrap besides group 0.
+    - `partitions`: groups created at bootstrap besides group 0. With `partitions_required`, the
+      node stops if its cluster has another count.
     - `return_s`: how long a preferred leader must be healthy to get its partition back.
     - `election_timeout_*`: the range of the randomized timeout (paper §5.2). It doubles up to
       `election_doublings` times while elections fail.
@@ -40,7 +43,8 @@ class Settings(msgspec.Struct, frozen=True):
       so nodes with different values appear to diverge.
     """
 
-    partitions: int = 12
+    partitions: int = PARTITIONS
+    partitions_required: bool = False
     return_s: float = 30.0
     election_timeout_min_s: float = 0.150
     election_timeout_max_s: float = 0.300

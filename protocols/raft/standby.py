@@ -5,6 +5,9 @@ become *standbys*, which get the following entries in one append and sync them o
 with the next heartbeat or read, when the batch is full, or when an entry has waited `hedge_s` for
 its quorum. Then all followers compete again.
 
+Learners of group 0 that are not about to be promoted are *observers*. No commit waits for them, so
+they get each heartbeat's entries in one append, and their cost hardly depends on the lock rate.
+
 This only delays messages, which Raft tolerates. The commit rule is unchanged.
 """
 
@@ -51,6 +54,19 @@ def review(group: Group, urgent: bool) -> None:
         group.deadline = group.turn.port.now() + settings.hedge_s - _waited_s(group)
     else:
         group.deadline = FOREVER
+
+
+def choose_observers(group: Group) -> None:
+    """After a heartbeat of group 0. A learner that is catching up is not held back."""
+    last, promotable = group.log.last_index, group.turn.promotable
+    group.observers = {
+        node: None
+        for node, peer in group.peers.items()
+        if not peer.voter
+        and peer.next > last
+        and peer.state is REPLICATE
+        and not promotable(group.group, node)
+    }
 
 
 def release(group: Group) -> None:

@@ -112,6 +112,8 @@ WRONG = [
     ({"queue_memory_bytes": "1000"}, "--queue-memory-bytes", "within"),
     ({"keys": "keys.toml"}, "--keys", "cannot read the key file"),
     ({"log_level": "loud"}, "--log-level", "debug"),
+    ({"partitions": "0"}, "--partitions", "from 1 to 256"),
+    ({"partitions": "257"}, "--partitions", "from 1 to 256"),
     ({"parent_pipe": "-1"}, "--parent-pipe", "descriptor"),
     ({"data": "a\0b"}, "--data", "path"),
 ]

@@ -36,7 +36,7 @@ def fill(client: coterie.Client) -> None:
 
 def test_a_cluster_is_saved_and_another_begins_with_its_state(tmp_path: Path) -> None:
     data, file = tmp_path / "data", tmp_path / "backup"
-    with coterie.LocalCluster(3) as old, old.client() as client:
+    with coterie.LocalCluster(3, partitions=5) as old, old.client() as client:
         endpoints = ",".join(old.endpoints)
         fill(client)
         with script(HOLDER.format(endpoints=endpoints), tmp_path) as program:
@@ -46,7 +46,7 @@ def test_a_cluster_is_saved_and_another_begins_with_its_state(tmp_path: Path) ->
                 "snapshot", "save", file, "--json", cwd=tmp_path, COTERIE_ENDPOINTS=endpoints
             )
         assert found.returncode == 0, found.stderr
-        assert [group["group"] for group in json.loads(found.stdout)["groups"]] == [*range(13)]
+        assert [group["group"] for group in json.loads(found.stdout)["groups"]] == [*range(6)]
         again = command("snapshot", "save", file, "--endpoints", endpoints, cwd=tmp_path)
         assert again.returncode == 1 and "--force" in again.stderr
         # What comes after the backup is not in it, and what it was given never comes again.
@@ -57,6 +57,8 @@ def test_a_cluster_is_saved_and_another_begins_with_its_state(tmp_path: Path) ->
     port = free_base()
     restored = command("snapshot", "restore", file, "--data", data, "--port", port, cwd=tmp_path)
     assert restored.returncode == 0, restored.stderr
+    with pytest.raises(coterie.Unavailable, match="--partitions is 12, but .* created with 5"):
+        coterie.LocalCluster(3, data_dir=data, partitions=12).start()
     with coterie.LocalCluster(3, data_dir=data) as new, new.client(timeout=WAIT_S) as client:
         assert [(lock.name, lock.token) for lock in client.locks()] == [("held", held)]
         lock = client.lock("held")

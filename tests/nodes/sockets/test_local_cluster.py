@@ -95,6 +95,8 @@ def test_invalid_arguments_are_rejected(cluster: coterie.LocalCluster) -> None:
         cluster.leader(13)
     with pytest.raises(ValueError, match="nodes=0"):
         coterie.LocalCluster(0)
+    with pytest.raises(ValueError, match="partitions=0"):
+        coterie.LocalCluster(partitions=0)
     with pytest.raises(ValueError, match="redis"):
         coterie.LocalCluster(store="memory://x")
     with pytest.raises(ClusterClosed, match="with LocalCluster"):

@@ -62,10 +62,7 @@ def test_a_node_that_is_added_counts_and_takes_its_share() -> None:
         assert {name: len(row.holds) for name, row in found.items()} == {
             name: len(row.groups) for name, row in found.items()
         }
-        # 12 partitions, three copies each, over four nodes, none above 1.25 times its share.
-        assert sum(len(row.holds) for row in found.values()) == 36
-        assert 6 <= len(found["node4"].holds) <= 12
-        assert all(len(row.holds) <= 12 for row in found.values())
+        assert [len(row.holds) for row in found.values()] == [9, 9, 9, 9]
         # It really holds them: with one of the others gone, its vote is needed in some group.
         cluster.kill(0)
         for group in range(13):

@@ -88,6 +88,37 @@ def test_a_read_does_not_wait_for_the_hedge():
     assert cluster.ports["n1"].read_tokens == ["read"]
 
 
+def with_learner() -> RaftCluster:
+    cluster = RaftCluster(4, learners=["n4"], batched=True)
+    cluster.turn_off_promotion()
+    cluster.elect("n1")
+    cluster.beat("n1")
+    cluster.settle()
+    return cluster
+
+
+def test_a_learner_of_group_0_gets_one_append_per_heartbeat():
+    cluster = with_learner()
+    for text in "abc":
+        cluster.propose("n1", text)
+        cluster.read("n1", f"read {text}")
+        assert cluster.on_wire(to="n4") == []
+        cluster.settle()
+    cluster.beat("n1")
+    assert len(cluster.on_wire(to="n4", kind=AppendEntries)) == 1
+    cluster.settle()
+    assert cluster.texts("n4") == ["a", "b", "c"]
+
+
+def test_a_learner_that_may_be_promoted_is_not_held_back():
+    cluster = with_learner()
+    cluster.nodes["n1"].hosted.set_promotion_policy(lambda group, node: True)
+    cluster.beat("n1")
+    cluster.drop()
+    cluster.propose("n1", "a")
+    assert len(cluster.on_wire(to="n4", kind=AppendEntries)) == 1
+
+
 def test_a_transfer_to_a_standby_does_not_wait():
     cluster = busy()
     write(cluster, "a")
