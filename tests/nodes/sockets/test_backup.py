@@ -57,7 +57,7 @@ def test_a_cluster_is_saved_and_another_begins_with_its_state(tmp_path: Path) ->
     port = free_base()
     restored = command("snapshot", "restore", file, "--data", data, "--port", port, cwd=tmp_path)
     assert restored.returncode == 0, restored.stderr
-    with pytest.raises(coterie.Unavailable, match="--partitions is 12, but .* created with 5"):
+    with pytest.raises(coterie.Unavailable, match=r"--partitions is 12, but .* created with 5"):
         coterie.LocalCluster(3, data_dir=data, partitions=12).start()
     with coterie.LocalCluster(3, data_dir=data) as new, new.client(timeout=WAIT_S) as client:
         assert [(lock.name, lock.token) for lock in client.locks()] == [("held", held)]
