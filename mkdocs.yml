@@ -24,6 +24,7 @@ nav:
       - from-redis.md
   - Running a cluster:
       - deployment.md
+      - sizing.md
       - configuration.md
       - security.md
       - permissions.md

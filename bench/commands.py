@@ -7,6 +7,7 @@ from .compare.command import compare
 from .harness.processes import WorkerFailed
 from .workloads.cache import cache
 from .workloads.failover import failover
+from .workloads.fleet import fleet
 from .workloads.http import http
 from .workloads.lock import lock, transactions
 from .workloads.queue import queue
@@ -26,7 +27,7 @@ class Benchmarks(click.Group):
 
 @click.group(
     cls=Benchmarks,
-    commands=[cache, compare, failover, http, lock, queue, recovery, snapshot, transactions],
+    commands=[cache, compare, failover, fleet, http, lock, queue, recovery, snapshot, transactions],
 )
 def bench() -> None:
     """Measure throughput, latency and recovery."""

@@ -23,6 +23,7 @@ from ..harness.loops import Operation, repeat, repeat_in_tasks, schedule
 from ..harness.processes import Worker
 from ..harness.worker import Parent
 from ..workloads.zipf import Keys
+from .processes import PROCESSES, Kind, process_rate
 
 KEYS = [f"key{number}" for number in range(10_000)]
 VALUE = b"x" * 100
@@ -113,6 +114,16 @@ def on_cache(call_of: Callable[[Any], Call], *, tasks: int = 0, volatile: bool =
             return in_tasks(system, seconds)
         with system.cache(volatile) as cache:
             return blocking_rate(call_of(cache), seconds)
+
+    return measure
+
+
+def in_processes(kind: Kind) -> Measure:
+    def measure(system: Any, seconds: float) -> float:
+        try:
+            return process_rate(kind, system.urls(), len(KEYS), VALUE, seconds)
+        finally:
+            system.delete_queue("unread")
 
     return measure
 
@@ -225,4 +236,10 @@ WORKLOADS = {
     "lock_tasks": Workload(f"acquire + release, {LOCK_TASKS} tasks", ("bare", *STORES)),
     "queue_tasks": Workload(f"put + get + ack, {TASKS} tasks", ("redis", "nats")),
     "queue_latency": Workload(f"put to receipt at {RATE}/s", ("nats", "redis"), unit="ms"),
+    "get_processes": Workload(f"get, {PROCESSES} processes", ("redis",), in_processes("get")),
+    "set_processes": Workload(f"set, {PROCESSES} processes", ("redis",), in_processes("set")),
+    "put_processes": Workload(f"put, {PROCESSES} processes", ("redis",), in_processes("put")),
+    "lock_processes": Workload(
+        f"acquire + release, {PROCESSES} processes", ("redis",), in_processes("lock")
+    ),
 }

@@ -48,6 +48,13 @@ class Coterie(System):
                 await cache.get_many(keys[start : start + 1_000])
             yield cache
 
+    def urls(self) -> list[str]:
+        return list(self.cluster.endpoints)
+
+    def delete_queue(self, name: str) -> None:
+        with self.cluster.client() as client:
+            client.queue(name).delete()
+
     def django_backend(self) -> dict[str, Any]:
         backend = "coterie.clients.contrib.django.CoterieCache"
         return {"BACKEND": backend, "LOCATION": self.cluster.endpoints}

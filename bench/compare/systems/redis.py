@@ -70,6 +70,13 @@ class Redis(System):
             async with self._async_client() as client:
                 yield SimpleNamespace(get=client.get, get_many=client.mget, set=client.set)
 
+    def urls(self) -> list[str]:
+        return [f"redis://{HOST}:{self.port}"]
+
+    def delete_queue(self, name: str) -> None:
+        with self._client() as client:
+            client.delete(name)
+
     def django_backend(self) -> dict[str, Any]:
         backend = "django.core.cache.backends.redis.RedisCache"
         return {"BACKEND": backend, "LOCATION": f"redis://{HOST}:{self.port}"}

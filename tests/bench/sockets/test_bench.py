@@ -217,6 +217,19 @@ def test_it_measures_queues(cluster: coterie.LocalCluster) -> None:
     assert not left
 
 
+def test_it_measures_a_fleet_and_leaves_no_data(cluster: coterie.LocalCluster) -> None:
+    fleet = ("fleet", "--clients", "3", "--processes", "2")
+    found = timed(
+        lambda found: found["reading"]["nodes_cores"],
+        *fleet, "--endpoints", ",".join(cluster.endpoints),
+    )  # fmt: skip
+    assert (found["clients"], found["lost_locks"], found["stale_reads"]) == (3, 0, 0)
+    assert found["descriptors_per_client"] >= 1 and found["write_ms"] > 0
+    assert 0 < found["reading"]["busiest_cores"] <= found["reading"]["nodes_cores"]
+    with cluster.client() as client:
+        assert not [each for each in client.queues() if each["name"].startswith("bench-fleet")]
+
+
 def test_it_measures_caches(cluster: coterie.LocalCluster) -> None:
     only = ("--only", "near", "--only", "writes", "--only", "mix", "--writes", "0.02")
     plain, near, shared, mixed = run_on(cluster, "cache", *only)

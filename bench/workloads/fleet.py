@@ -1,0 +1,155 @@
+"""`coterie bench fleet`: what many connected clients cost the nodes."""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+import time
+from collections.abc import Sequence
+
+import click
+import msgspec
+
+from ...clients.cli.common import Failed
+from ...clients.sync import Client
+from ..harness import options
+from ..harness.clusters import Counters, cluster_endpoints, read_counters
+from ..harness.figures import report
+from ..harness.processes import Worker, expect_all
+from . import fleet_load
+from .fleet_load import KEYS, NEW_VALUE, OLD_VALUE, FleetLoad
+
+SETTLE_S = 3.0
+"""The longest pause before a measurement, in which start-up work ends and unused leases lapse."""
+
+
+class Phase(msgspec.Struct):
+    """CPU in cores: of all nodes, the busiest node, and all clients. Memory is the nodes' mean."""
+
+    nodes_cores: float
+    busiest_cores: float
+    memory_bytes: int
+    clients_cores: float = 0.0
+
+
+class Fleet(msgspec.Struct):
+    """`write_ms` is the time of one write to a key that all clients hold."""
+
+    clients: int
+    idle: Phase
+    quiet: Phase
+    reading: Phase
+    write_ms: float
+    descriptors_per_client: float
+    lost_locks: int
+    stale_reads: int
+    elections: int
+
+
+@click.command()
+@options.integer("--clients", 200, 1, 100_000, "Clients, each with its own connections.")
+@options.integer("--processes", 4, 1, 256, "Processes to spread the clients over.")
+@options.seconds
+@options.endpoints
+@options.secure
+@options.as_json
+def fleet(
+    clients: int, processes: int, seconds: float, endpoints: str | None, secure: bool, as_json: bool
+) -> None:
+    """Measure what connected clients cost the nodes.
+
+    Each client holds a lock, waits on an empty queue and has 50 keys in its near cache. The nodes
+    are measured without clients, with quiet ones, and while each reads its keys once a second.
+    Exits 1 if a client loses its lock or reads a stale value.
+    """
+    with cluster_endpoints(endpoints, "fsync", secure=secure) as addresses:
+        name = f"bench-fleet-{secrets.token_hex(4)}"
+        load = FleetLoad(endpoints=addresses, seconds=seconds, tasks=clients, name=name)
+        found = measure(load, processes)
+    report(found, describe(found), as_json)
+    if found.lost_locks or found.stale_reads:
+        raise Failed("clients lost locks or read stale values; check the nodes' logs and load")
+
+
+def measure(load: FleetLoad, processes: int) -> Fleet:
+    with Client(load.endpoints, name="bench") as client, contextlib.ExitStack() as stack:
+        cache = client.cache(load.name)
+        stack.callback(client.queue(load.name).delete)
+        stack.callback(cache.clear)
+        cache.set_many(dict.fromkeys(KEYS, OLD_VALUE))
+        before = read_counters(load.endpoints)
+        idle = observe(load)
+        workers = [
+            stack.enter_context(Worker(fleet_load.run, one)) for one in load.split(processes)
+        ]
+        list(expect_all(workers, "ready"))
+        quiet = observe(load)
+        signal(workers)
+        reading = observe(load)
+        began = time.perf_counter()
+        cache.set(KEYS[0], NEW_VALUE)
+        write_s = time.perf_counter() - began
+        elections = terms(read_counters(load.endpoints)) - terms(before)
+        signal(workers)
+        results = [worker.finish() for worker in workers]
+    quiet.clients_cores = round(sum(result.quiet_cores for result in results), 4)
+    reading.clients_cores = round(sum(result.reading_cores for result in results), 4)
+    return Fleet(
+        clients=load.tasks,
+        idle=idle,
+        quiet=quiet,
+        reading=reading,
+        write_ms=round(write_s * 1000, 1),
+        descriptors_per_client=round(sum(r.descriptors for r in results) / load.tasks, 1),
+        lost_locks=sum(result.lost_locks for result in results),
+        stale_reads=sum(result.stale_reads for result in results),
+        elections=elections,
+    )
+
+
+def signal(workers: Sequence[Worker]) -> None:
+    for worker in workers:
+        worker.signal()
+
+
+def observe(load: FleetLoad) -> Phase:
+    time.sleep(min(SETTLE_S, load.seconds))
+    before, began = read_counters(load.endpoints), time.monotonic()
+    time.sleep(load.seconds)
+    after, elapsed_s = read_counters(load.endpoints), time.monotonic() - began
+    used_s, memory = after.cpu_since(before).values(), after.of_processes("memory_bytes")
+    return Phase(
+        nodes_cores=round(sum(used_s) / elapsed_s, 4),
+        busiest_cores=round(max(used_s) / elapsed_s, 4),
+        memory_bytes=sum(memory) // len(memory),
+    )
+
+
+def terms(counters: Counters) -> int:
+    """The sum of all groups' terms, which rises with each election."""
+    highest: dict[str, int] = {}
+    for node in counters.nodes.values():
+        for group, state in node["raft"]["groups"].items():
+            highest[group] = max(highest.get(group, 0), state["term"])
+    return sum(highest.values())
+
+
+def describe(found: Fleet) -> str:
+    idle, count = found.idle, found.clients
+    lines = [f"no clients: the nodes use {idle.nodes_cores:.3f} cores"]
+    for name, phase in (("quiet", found.quiet), ("reading", found.reading)):
+        added = phase.nodes_cores - idle.nodes_cores
+        lines.append(
+            f"{count} {name} clients: the nodes use {phase.nodes_cores:.3f} cores "
+            f"(the busiest {phase.busiest_cores:.3f}), {added / count * 1000:.2f} ms a second per "
+            f"client; the clients use {phase.clients_cores:.3f} cores"
+        )
+    memory_kib = (found.reading.memory_bytes - idle.memory_bytes) / count / 1024
+    lines += [
+        f"per client: {memory_kib:.0f} KiB in each node, "
+        f"{found.descriptors_per_client:g} descriptors in its own process",
+        f"a write to a key that all clients hold: {found.write_ms:g} ms",
+        f"lost locks: {found.lost_locks}, stale reads: {found.stale_reads}, "
+        f"elections: {found.elections}",
+    ]
+    return "\n".join(lines)
