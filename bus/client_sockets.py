@@ -19,6 +19,7 @@ from .keys import KeyFile
 from .loop_socket import LoopSocket, SocketSet, has_port
 from .options import RawContext, RawSocket, new_socket
 from .reconnect import Connector, out_of_descriptors
+from .routes import named_route
 from .watchdog import Watchdog
 
 OUTBOX_MESSAGES = 16
@@ -51,6 +52,8 @@ class ClientSockets(SocketSet):
         """`on_refused` gets the cause when a node refuses the keys and no other is connected.
         `probe` must send a request to an endpoint that has been silent (see `watchdog.py`)."""
         super().__init__(context, loop, on_readable, Credentials(context, keys))
+        self.name = ""
+        """Shown by the nodes that are connected after it is set."""
         self.secure = self.credentials.secure
         self._on_refused = on_refused
         self._on_disconnected = on_disconnected
@@ -80,9 +83,7 @@ class ClientSockets(SocketSet):
             return
         if endpoint.startswith("tcp://") and not has_port(endpoint):
             raise ValueError(f"cannot connect to {endpoint!r}: it ends in no port from 1 to 65535")
-        create = partial(
-            new_socket, self._context, zmq.DEALER, endpoint, max_bytes=PEER_FRAME_BYTES
-        )
+        create = partial(self._new_dealer, endpoint)
         wrap = partial(LoopSocket, self, prefixed=False, outbox=OUTBOX_MESSAGES)
         try:
             connector = Connector(self, endpoint, create, wrap)
@@ -93,6 +94,11 @@ class ClientSockets(SocketSet):
         self._links[endpoint] = link = connector.socket
         on_silent, probe = partial(self._on_silent, connector), partial(self._probe, endpoint)
         self._watchdogs[endpoint] = Watchdog(self.loop, link, on_silent, probe)
+
+    def _new_dealer(self, endpoint: str) -> RawSocket:
+        raw = new_socket(self._context, zmq.DEALER, endpoint, max_bytes=PEER_FRAME_BYTES)
+        raw.set(zmq.ROUTING_ID, named_route(self.name))
+        return raw
 
     def _on_silent(self, connector: Connector) -> None:
         """A SUB cannot tell that it is stuck, but is likely to go through the same proxy."""

@@ -11,7 +11,7 @@ import asyncio
 import errno
 import ipaddress
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from time import monotonic
 from typing import Any
 
@@ -122,6 +122,9 @@ class LoopSocket:
         self.on_close: Callable[[], None] = lambda: None
         self.on_message: Callable[[int], None] | None = None
         """Called with the connection's descriptor for each prefixed message."""
+        self.known_routes: Container[bytes] | None = None
+        self.on_new_route: Callable[[bytes, int], None] = lambda *_: None
+        """Called with the prefix and descriptor of a message that is not from `known_routes`."""
         self.authenticated = False
         """Whether the sender's public key is appended to each prefix."""
         self.connected = True
@@ -279,7 +282,8 @@ class LoopSocket:
                 frame = receive(NOBLOCK)
                 if self._prefixed and not self._mid_message:
                     self._prefix = frame
-                    if self.authenticated or self.on_message:
+                    new = self.known_routes is not None and frame not in self.known_routes
+                    if new or self.authenticated or self.on_message:
                         frame = self._receive_with_origin()
                     else:
                         frame = receive(NOBLOCK) if get(RCVMORE) else b""
@@ -312,6 +316,8 @@ class LoopSocket:
             self._prefix += part.get(b"User-Id").encode()
         if self.on_message is not None:
             self.on_message(part.get(zmq.SRCFD))
+        if self.known_routes is not None and self._prefix not in self.known_routes:
+            self.on_new_route(self._prefix, part.get(zmq.SRCFD))
         return bytes(part.bytes)
 
     def _emptied(self) -> None:

@@ -132,6 +132,10 @@ class Monitor:
         found = self._pollers.take_active()
         return list(self._open) if found is None else found
 
+    def connection(self, descriptor: int) -> int | None:
+        """The number of one of `connections`."""
+        return self._open.get(descriptor)
+
     def update(self) -> None:
         """Bring `connections` up to date without waiting for the loop."""
         self._read_events()

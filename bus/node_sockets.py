@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from functools import partial
 
 import zmq
@@ -42,6 +42,7 @@ from .message_limit import CHECK_S, MessageLimit
 from .options import RawContext, RawSocket, new_socket
 from .peer_link import WANTS_ACKS, Acknowledger, PeerLink
 from .reconnect import Connector, Listener, out_of_descriptors
+from .routes import name_of
 from .traffic import Traffic
 
 _RECIPIENT = b"to "
@@ -130,6 +131,19 @@ class NodeSockets(SocketSet):
     def key_of(self, route: bytes) -> str:
         """The authenticated public key of a route's client, or "" on a node without keys."""
         return "" if self._keys is None else route[-KEY_LENGTH:].decode()
+
+    def track_clients(
+        self, known: Container[bytes], on_new_route: Callable[[bytes, int], None]
+    ) -> None:
+        """Report the route and descriptor of each message whose route is not `known`."""
+        self._client_router.known_routes, self._client_router.on_new_route = known, on_new_route
+
+    def client_connection(self, descriptor: int) -> int | None:
+        """A number that no other connection has, or None if the descriptor has no client."""
+        return self._client_router.monitor.connection(descriptor)
+
+    def client_name(self, route: bytes) -> str:
+        return name_of(route if self._keys is None else route[:-KEY_LENGTH])
 
     def reload_keys(self) -> Keys | None:
         """Apply the key file and return its keys if they changed. Raises `KeyFileError`."""

@@ -443,6 +443,7 @@ class Driver:
             self._probe,
             self._on_connected,
         )
+        self._sockets.name = self.name
         self.secure = self._sockets.secure
         self.flush_soon()
 

@@ -109,14 +109,24 @@ class AccessControl:
     def rights_of(self, user: int) -> Rights | None:
         return self.users.by_id.get(user) or _UNREPLICATED.get(user)
 
+    def identify(self, route: bytes, client: ClientId) -> tuple[ClientId, User | None]:
+        """The id under which a client's requests run, and its user unless that was removed."""
+        rights = self._rights_of_sender(self._key_of(route), client)
+        return (scopes.scoped(rights.user.id, client), rights.user) if rights else (client, None)
+
     # Requests
+
+    def _rights_of_sender(self, key: str, client: ClientId) -> Rights | None:
+        users = self.users
+        rights = users.by_key.get(key) or self._trusted(key)
+        if rights is NODE and client >= scopes.DELEGATED:
+            return users.by_id.get(scopes.delegator(client))
+        return rights
 
     def admit(self, request: Request) -> Request | None:
         """Return the permitted part of a request, scoped to its user, and refuse the rest."""
-        key, users = self._key_of(request.route), self.users
-        rights = users.by_key.get(key) or self._trusted(key)
-        if rights is NODE and request.client >= scopes.DELEGATED:
-            rights = users.by_id.get(scopes.delegator(request.client))
+        key = self._key_of(request.route)
+        rights = self._rights_of_sender(key, request.client)
         current = self._engine.now < self._freshness.until
         if rights is None:
             return self._admit_unknown(request, key, current)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from ...protocols.errors import Code
 from ...protocols.lock.messages import AbortNotification, GraphEdges, LockEvents
 from ...protocols.plugin import Cancelled, Failure
-from ...protocols.session.messages import Described, KeepAliveResponse
+from ...protocols.session.messages import ClientList, Described, KeepAliveResponse
 from ...protocols.users.permissions import BUILT_IN
 from ...protocols.users.rules import LOCK, QUEUE, READ, Rights
 
@@ -75,6 +75,10 @@ def _status(rights: Rights, described: Described) -> Described:
     return Described(msgspec.json.encode(status))
 
 
+def _own_clients(rights: Rights, found: ClientList) -> ClientList:
+    return replace(found, clients=tuple(c for c in found.clients if c.user == rights.user.name))
+
+
 REDACTIONS: dict[type[Any], Callable[[Rights, Any], Any]] = {
     Failure: _failure,
     Cancelled: _nested,
@@ -83,4 +87,5 @@ REDACTIONS: dict[type[Any], Callable[[Rights, Any], Any]] = {
     GraphEdges: _graph,
     LockEvents: _events,
     Described: _status,
+    ClientList: _own_clients,
 }

@@ -9,7 +9,7 @@ from __future__ import annotations
 PUBLIC = "no token"
 ANY_USER = "any token"
 RULES = "the user's rules"
-FILTERED = "any token; lists only readable names"
+FILTERED = "any token; lists only what the user may see"
 ADMIN = "the admin role"
 
 PERMISSIONS = {
@@ -38,6 +38,7 @@ PERMISSIONS = {
     "/api/waits": FILTERED,
     "/api/queues": FILTERED,
     "/api/caches": FILTERED,
+    "/api/clients": FILTERED,
     "/api/lock/release": ADMIN,
     "/api/lock": RULES,
     "/api/queue": RULES,

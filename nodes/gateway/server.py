@@ -35,6 +35,7 @@ from .caches import CacheRoutes
 from .cluster import Cluster
 from .connections import CONNECTIONS_MAX, Listener
 from .dashboard.caches import CacheViews, read_caches
+from .dashboard.clients import ClientViews
 from .dashboard.files import Files
 from .dashboard.listing import Shared
 from .dashboard.locks import LocalReplica, LockViews
@@ -138,7 +139,8 @@ class Gateway:
         proxied = self._routes_through(self._cluster, options.token)
         self._proxied = {route.path for route in proxied}
         about = About(status, self._cluster.responding)
-        routes = [*routes_of(about, Files(), self._overview), *proxied]
+        clients = ClientViews(options.endpoints, options.keys)
+        routes = [*routes_of(about, Files(), self._overview, clients), *proxied]
         # Longest paths first, or a verb would be read as part of the name.
         self._routes = sorted(routes, key=lambda route: -route.path.count("/"))
         self._by_resource: dict[str, list[Route]] = {}

@@ -28,12 +28,14 @@ from ...bus.node_sockets import NodeSockets
 from ...protocols.migrations import UnsupportedVersion
 from ...protocols.plugin import Failure, Plugin
 from ...protocols.raft.settings import PARTITIONS, Settings
+from ...protocols.session.plugin import SessionPlugin
 from .. import identity as identities
 from ..config.configuration import NodeConfiguration
 from ..descriptors import freed_by, with_descriptors
 from ..engine.assembly import assemble, bus_codec
 from ..engine.engine import Effects, Engine
 from ..monitoring import logs
+from ..monitoring.clients import ClientTracker
 from ..monitoring.counters import Counters
 from ..monitoring.health import HealthMonitor
 from ..monitoring.history import History
@@ -114,8 +116,16 @@ class NodeProcess:
             # Raft has copied what it needs; free the rest of the recovered log.
             self._storage = storage = storage._replace(recovered={})
             undo.pop_all()
+        identify = self._access.identify if self._access else lambda _, client: (client, None)
+        clients = ClientTracker(self._sockets, monotonic_s, identify)
+        next(one for one in plugins if isinstance(one, SessionPlugin)).connected = clients.rows
         self._receiver = Receiver(
-            self._codec, self._sockets, self._counters, monotonic_s, deaf=configuration.deaf
+            self._codec,
+            self._sockets,
+            self._counters,
+            monotonic_s,
+            deaf=configuration.deaf,
+            on_request=clients.record,
         )
         self._key_watcher = KeyWatcher(self._sockets)
         self._disk_thread = DiskThread(loop.call_soon_threadsafe)

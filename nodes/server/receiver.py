@@ -49,8 +49,10 @@ class Receiver:
         clock: Callable[[], float],
         *,
         deaf: bool = False,
+        on_request: Callable[[bytes, str, int, int, int], None] = lambda *_: None,
     ) -> None:
-        """`deaf` drops all published frames (for tests)."""
+        """`deaf` drops all published frames (for tests). `on_request` is `ClientTracker.record`."""
+        self._on_request = on_request
         self._deaf = deaf
         self._codec = codec
         self._sockets = sockets
@@ -141,7 +143,9 @@ class Receiver:
                     self._drop(malformed.reason)
                     continue
                 assert isinstance(request, RequestFrame)
-                operations += len(request.operations)
+                count = len(request.operations)
+                operations += count
+                self._on_request(route, plugin, request.client, request.session, count)
                 engine.on_request(
                     Request(
                         plugin,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from ..plugin import Failure, Internal, Message, Notification, Operation, Query, Result
 from ..records import Member
 from ..versions import since
@@ -167,11 +169,32 @@ class LeaderNotification(Notification, frozen=True, tag=17):
     poll: bool = False
 
 
+@since(3)
+class ListClients(Query, frozen=True, tag=18):
+    """List a node's client connections. Any node responds immediately."""
+
+
+class ConnectedClient(NamedTuple):
+    """`user` is "" without keys. `per_s` is the recent rate of operations on this connection."""
+
+    client: int
+    name: str
+    user: str
+    per_s: float
+
+
+class ClientList(Result, frozen=True, tag=19):
+    """The busiest connections. `more` says that others were left out."""
+
+    clients: tuple[ConnectedClient, ...]
+    more: bool = False
+
+
 WAITING, GRANTED, GONE, FAILED = 0, 1, 2, 3
 """Wait states in `KeepAliveResponse.wait_states`."""
 
 MESSAGES: tuple[type[Message], ...] = (
     Locate, Located, OpenSession, SessionOpened, RenewSession, SessionRenewed, EndSession,
     SessionEnded, ExpireSession, CleanUpSession, KeepAliveRequest, KeepAliveResponse, ListSessions,
-    SessionList, Describe, Described, WatchLeaders, LeaderNotification,
+    SessionList, Describe, Described, WatchLeaders, LeaderNotification, ListClients, ClientList,
 )  # fmt: skip

@@ -37,11 +37,14 @@ from .messages import (
     MESSAGES,
     WAITING,
     CleanUpSession,
+    ClientList,
+    ConnectedClient,
     Describe,
     Described,
     KeepAliveRequest,
     KeepAliveResponse,
     LeaderNotification,
+    ListClients,
     Locate,
     Located,
     OpenSession,
@@ -63,6 +66,9 @@ WAITS_MAX = 1_000
 FAILURES_MAX = 16
 """Failures in one `KeepAliveResponse`. A deadlock's detail can be large."""
 
+CLIENTS_MAX = 10_000
+"""Connections in one `ClientList`, which must fit in a frame."""
+
 NAME_BYTES_MAX = 255
 
 _MANY_WATCHERS = Failure(Code.BUSY, "too many clients watch this node; poll it instead")
@@ -79,6 +85,7 @@ class SessionPlugin(ValidatingPlugin):
         super().__init__()
         self.supported: Versions = ()
         self.disk_full: Callable[[], bool] = lambda: False
+        self.connected: Callable[[], Sequence[ConnectedClient]] = tuple
         self._led_at = -1.0
         self._led_here: tuple[tuple[int, int, int], ...] = ()
         self._keepalives = KeepaliveBatch()
@@ -100,6 +107,8 @@ class SessionPlugin(ValidatingPlugin):
         elif type(operations[0]) is WatchLeaders and len(operations) == 1:
             added = self._watchers.add(request.client, self.port.now())
             self.port.reply(request, [self._located() if added else _MANY_WATCHERS])
+        elif type(operations[0]) is ListClients and len(operations) == 1:
+            self.port.reply(request, [self._client_list()])
         elif any(type(one) is KeepAliveRequest for one in operations):
             self._on_keepalive(request)
         else:
@@ -278,6 +287,15 @@ class SessionPlugin(ValidatingPlugin):
                 if leader == port.node
             )
         return self._led_here
+
+    def _client_list(self) -> ClientList:
+        """Clients of older releases send their name only with a session."""
+        table, rows = self._table(), sorted(self.connected(), key=lambda row: -row.per_s)
+        named = (
+            row._replace(name=row.name or table.name_of(table.by_client.get(row.client, 0)))
+            for row in rows[:CLIENTS_MAX]
+        )
+        return ClientList(tuple(named), more=len(rows) > CLIENTS_MAX)
 
     def _partitions(self) -> int:
         machine = self._table().replica.machines.get("placement")

@@ -56,6 +56,7 @@ PERMISSIONS: dict[type[Any], Permission] = {
     session.KeepAliveRequest: ANY_USER,
     session.ListSessions: FILTERED,
     session.Describe: FILTERED,
+    session.ListClients: FILTERED,
     placement.ListMembers: ANY_USER,
     placement.DescribeRing: ANY_USER,
     placement.AddMember: ADMIN,

@@ -13,7 +13,7 @@ LABELS = {
     "session": """
         Locate Located OpenSession SessionOpened KeepAlive KeptAlive EndSession SessionEnded
         ExpireSession EmptySession Pulse Pulsed ListSessions SessionList Describe Described
-        WatchLeaders -
+        WatchLeaders - ListClients ClientList
     """,
     "lock": """
         Acquire Granted Queued Release Released - Inspect ListLocks LockStates Graph GraphEdges

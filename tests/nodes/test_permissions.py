@@ -9,6 +9,7 @@ import pytest
 from coterie.bench.verification.simulation import counter
 from coterie.nodes.access.audit import DENIALS_PER_S
 from coterie.nodes.access.control import AccessControl
+from coterie.nodes.access.redaction import REDACTIONS
 from coterie.nodes.engine.assembly import assemble, replicas_of
 from coterie.nodes.gateway import permissions as http
 from coterie.nodes.gateway import routing
@@ -308,6 +309,12 @@ def test_a_deadlock_cycle_hides_unreadable_locks(node, victim_waits_first):
         seen = [node.call(*wait) for wait in waits][2:]
     for text in map(repr, [*seen, json.loads(node.call("ann", session.Describe()).status)]):
         assert "<hidden>" in text and "open1" in text and "secret" not in text
+
+
+def test_a_user_is_shown_only_its_own_clients():
+    rows = tuple(session.ConnectedClient(1, "web", user, 0.0) for user in ("ann", "bob", ""))
+    shown = REDACTIONS[session.ClientList](Rights(users.User("ann")), session.ClientList(rows))
+    assert shown.clients == rows[:1]
 
 
 def test_invalidations_go_directly_and_only_to_readers_of_the_cache(node):

@@ -30,9 +30,10 @@ async def select(
     value: Callable[[str], float] | None,
     query: Listing,
     rights: Rights,
-    kind: str,
+    kind: str | None,
 ) -> tuple[list[str], int]:
-    """One page of the readable names that match, by `value` and then by name, and their total."""
+    """One page of the readable names that match, by `value` and then by name, and their total.
+    Without a `kind` of rule, all names are readable."""
     search, end, total = query.search.casefold(), query.offset + query.limit, 0
     sign = -1 if query.order == "desc" else 1
     reverse = value is None and sign < 0
@@ -42,7 +43,7 @@ async def select(
         some = names[start : start + SLICE]
         if search:
             some = [name for name in some if search in name.casefold()]
-        if not rights.user.admin:
+        if kind is not None and not rights.user.admin:
             some = [name for name in some if rights.allows(kind, READ, name)]
         total += len(some)
         runs.append(best(end, [(sign * value(name) if value else 0, name) for name in some]))

@@ -181,6 +181,26 @@ def test_the_state_of_a_key_is_live(page, visit, client, cluster):
         page.wait(lambda: all(c["apple"] for c in copies) and page.text().count("Shared") == 2, "S")
 
 
+def test_a_client_is_listed_with_its_user_and_rate_while_connected(page, visit, cluster, http):
+    def listed(user="ops"):
+        return http("GET", "/api/clients", user=user, search="onerror").json["items"]
+
+    def is_busy():
+        cache.get("k")
+        return any(row["requests_per_s"] > 0 for row in listed())
+
+    with cluster.client(name=MARKUP, timeout=30) as reader:
+        cache = reader.cache("prices")  # needs no session
+        until(is_busy, "a rate")
+        [row] = listed()
+        assert (row["name"], row["user"]) == (MARKUP, "admin")
+        assert listed("viewer") == []
+        visit("clients", search="<IMG")
+        page.shows(MARKUP, ".listing")
+        assert not page.find_elements("css selector", "main img")
+    until(lambda: not listed(), "the client is gone")
+
+
 def test_listings_and_victims_hide_unreadable_names(page, visit, client, http):
     client.queue("secret").put(b"")
     client.cache("secret").set("k", b"")
