@@ -153,7 +153,11 @@ class Window(msgspec.Struct):
     def forget_below(self, done_below: int) -> None:
         """Drop the responses that the client has acknowledged."""
         responses = self.responses
-        if done_below - self.done_below > len(responses):
+        if (
+            len(responses) == 1 and max(responses) < done_below
+        ):  # the usual case of a blocking caller
+            responses.clear()
+        elif done_below - self.done_below > len(responses):
             self.responses = {n: response for n, response in responses.items() if n >= done_below}
         else:
             for sequence in range(self.done_below, done_below):

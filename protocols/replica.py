@@ -134,10 +134,14 @@ class Replica:
     def apply(self, entry: Entry, commands: Sequence[Command] | None = None) -> list[Reply]:
         """Apply the next entry and return one reply per command. `commands` saves decoding."""
         assert entry.index == self.applied + 1, (entry.index, self.applied)
-        self.moment.time_us = max(self.moment.time_us, entry.time_us)
+        if entry.time_us > self.moment.time_us:
+            self.moment.time_us = entry.time_us
         self.applied = entry.index
         if self.group != CONTROL:
-            self._drop_old_windows()
+            for window in self.windows.values():
+                if window.last_not_after_us < self.moment.time_us:
+                    self._drop_old_windows()
+                break
         if entry.kind != COMMANDS:
             if entry.kind == CONFIGURATION:
                 self.configure(entry.payload)
@@ -146,7 +150,7 @@ class Replica:
             return []
         if commands is None:
             commands = self.codec.decode(entry.payload)
-        return [self._apply(command) for command in commands]
+        return list(map(self._apply, commands))
 
     def set_clock_mark(self, mark: ClockMark) -> None:
         self.clock_mark, self.moment.outage_us = mark, mark.outage_us
@@ -335,7 +339,8 @@ class Replica:
             window = self.windows[command.client] = Window(command.client, responses={})
         else:
             self.windows.move_to_end(command.client)
-        window.last_not_after_us = max(window.last_not_after_us, command.not_after_us)
+        if command.not_after_us > window.last_not_after_us:
+            window.last_not_after_us = command.not_after_us
         return window
 
     def _apply_without_dedup(

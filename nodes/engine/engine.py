@@ -407,8 +407,11 @@ class EnginePort:
         elif plugin == SESSIONS:
             # The end of a session releases what it held in the group's other state machines.
             self._engine._scheduler.wake_control()
-        else:
+        elif group == CONTROL or self._engine.log.leader(group)[0] == self.node:
             self._engine._scheduler.wake(plugin)
+        else:
+            # No request waits for a partition's follower, which only has garbage to free.
+            self._engine._scheduler.wake_lazily(plugin)
 
     def readable(self, plugin: str, group: GroupId, token: Any) -> None:
         self._engine.called(plugin).on_read(group, token)

@@ -33,14 +33,24 @@ class Scheduler:
         self._poll_at = 0.0
         self._polled = dict(self._plugins)
         """Plugins that have run since they were last found idle."""
+        self._postponed: dict[str, Plugin] = {}
         self._is_idle: dict[str, Callable[[], bool]] = {
-            plugin.name: getattr(plugin, "is_idle", bool) for plugin in plugins
+            plugin.name: is_idle
+            for plugin in plugins
+            if (is_idle := getattr(plugin, "is_idle", None)) is not None
         }
 
     def wake(self, name: str) -> None:
         plugin = self._plugins.get(name)
         if plugin is not None:
             self._active[name] = self._stale[name] = plugin
+
+    def wake_lazily(self, name: str) -> None:
+        """Run a plugin at the next poll, or at once if it does not define `is_idle`."""
+        if name in self._is_idle:
+            self._postponed[name] = self._plugins[name]
+        else:
+            self.wake(name)
 
     def wake_all(self) -> None:
         self._active.update(self._plugins)
@@ -56,8 +66,7 @@ class Scheduler:
         """Return the plugins to run in this turn, in their original order."""
         if now >= self._poll_at:
             self._poll_at = now + POLL_S
-            self._polled = {n: p for n, p in self._polled.items() if not self._is_idle[n]()}
-            self._active.update(self._polled)
+            self._poll()
         if now >= self._earliest:
             for name, deadline in self._deadlines.items():
                 if now >= deadline:
@@ -70,6 +79,13 @@ class Scheduler:
         if len(active) == 1:
             return tuple(active.values())
         return [plugin for name, plugin in self._plugins.items() if name in active]
+
+    def _poll(self) -> None:
+        for name in [name for name in self._polled if name in self._is_idle]:
+            if self._is_idle[name]():
+                del self._polled[name]
+        self._active |= self._polled | self._postponed
+        self._postponed.clear()
 
     def deadline(self) -> float:
         """The earliest deadline of any plugin."""

@@ -117,7 +117,7 @@ class MesiPlugin:
         self._deadline: float | None = None
         self.memory = Memory(memory_bytes, self._durable_memory)
         self._cleared = self.memory.cleared
-        self._quick_writes = self._flushed_evictions = 0
+        self._quick_writes = self._applied_writes = self._flushed_evictions = 0
         self._addressed: dict[GroupId, Home] = {}
         """Homes that got requests in this turn."""
         self._retired: dict[str, int] = {}
@@ -289,14 +289,19 @@ class MesiPlugin:
     # The log
 
     def on_applied(self, group: GroupId, token: Any, results: Sequence[Result]) -> None:
-        self._changed = True
-        if token.home.closed:
+        home = token.home
+        self._changed |= not token.only_writes or self.memory.limit > 0
+        if home.closed:
             return  # Its clients were already told to retry.
         token.done(results)
         if self._external:
             self._needs_flush = True  # Save all of this turn's writes in one batch.
-        else:
-            self._settle(token.home)
+            return
+        self._settle(home)
+        if not self._changed:  # The other homes need no visit.
+            self._applied_writes += 1
+            self._wake_by(home.deadline())
+            self._wake_by(self.cacher.deadline())
 
     def on_read(self, group: GroupId, token: Any) -> None:
         self._changed = True
@@ -428,7 +433,7 @@ class MesiPlugin:
     def flush(self) -> None:
         if self._cleared and self._cleared[-1].free():
             self._cleared.pop()
-        reads = self._home_reads.count + self._quick_writes
+        reads = self._home_reads.count + self._quick_writes + self._applied_writes
         addressed, self._addressed = self._addressed, {}
         self._partly_flushed = not self._changed and (
             reads != self._flushed_reads or bool(addressed)

@@ -12,7 +12,7 @@ from ..records import COMMANDS, Entry
 from . import compaction, replication
 from .digests import Digests
 from .group import Group, Role, Token
-from .log import size
+from .log import ENTRY_BYTES
 from .snapshots import Snapshots
 
 _NOTHING: tuple[list[Command] | None, list[Token]] = (None, [])
@@ -31,37 +31,42 @@ def apply_committed(group: Group, left: int, snapshots: Snapshots, digests: Dige
         replication.advance_commit(group)
     replica = group.replica
     if replica.applied < group.commit:
-        while left > 0 and replica.applied < group.commit:
-            entry = group.log.get(replica.applied + 1)
-            left -= _apply(group, entry, digests)
-            group.grown_bytes += size(entry)
+        log, settings = group.log, group.settings
+        changed: dict[str | None, None] = {}
+        for entry in log.between(replica.applied + 1, min(group.commit, replica.applied + left)):
+            left -= _apply(group, entry, digests, changed)
+            group.grown_bytes += ENTRY_BYTES + len(entry.payload)
             if compaction.is_due(group):
                 snapshots.take(group)
-        if group.log.bytes > group.settings.tail_bytes:
+            if left <= 0:
+                break
+        for plugin in changed:
+            group.turn.port.changed(group.group, plugin)
+        if log.bytes > settings.tail_bytes:
             compaction.trim(group)
-        elif group.group and group.log.bytes > group.settings.replicated_tail_bytes:
+        elif group.group and log.bytes > settings.replicated_tail_bytes:
             compaction.trim_replicated(group)
     if group.reads.waiting:
         release_reads(group)
     return left
 
 
-def _apply(group: Group, entry: Entry, digests: Digests) -> int:
-    """Apply one entry and return its cost: its number of operations plus one."""
+def _apply(group: Group, entry: Entry, digests: Digests, changed: dict[str | None, None]) -> int:
+    """Apply one entry, add its plugins to `changed`, and return its operations plus one."""
     commands, tokens = group.proposed.pop(entry.index, _NOTHING)
-    port = group.turn.port
+    replica, port, operations = group.replica, group.turn.port, 1
     if entry.kind == COMMANDS:
-        commands = commands or group.replica.codec.decode(entry.payload)
+        commands = commands or replica.codec.decode(entry.payload)
         for command in commands:
-            port.changed(group.group, command.plugin)
+            changed[command.plugin] = None
+            operations += len(command.operations)
     else:
-        port.changed(group.group)
-    replies = group.replica.apply(entry, commands)
-    if group.replica.number >= group.replica.digest_at:
+        changed[None] = None
+    replies = replica.apply(entry, commands)
+    moment = replica.moment
+    if moment.number >= replica.digest_at:
         digests.begin(group)
-    notifications, operations = group.replica.take_notifications(), 1
-    for reply in replies:
-        operations += len(reply)
+    notifications = replica.take_notifications() if moment.hints else None
     if tokens:
         for (plugin, token), reply in zip(tokens, replies, strict=True):
             port.applied(plugin, group.group, token, reply)

@@ -54,7 +54,7 @@ def is_due(group: Group) -> bool:
     grown, settings, last = group.grown_bytes, group.settings, group.snapshot
     if last is not None and grown <= last.size:
         return False
-    operations = group.replica.number - group.saved_number
+    operations = group.replica.moment.number - group.saved_number
     return grown > settings.snapshot_bytes or operations > settings.snapshot_operations
 
 

@@ -15,12 +15,16 @@ from ..records import Entry
 ENTRY_BYTES = 32
 """Approximate overhead of an entry in a frame and on disk."""
 
-_term = attrgetter("term")
+_term, _payload = attrgetter("term"), attrgetter("payload")
 
 
 def size(entry: Entry) -> int:
     """The size of an entry for flow control and memory limits."""
     return ENTRY_BYTES + len(entry.payload)
+
+
+def total_size(entries: Sequence[Entry]) -> int:
+    return ENTRY_BYTES * len(entries) + sum(map(len, map(_payload, entries)))
 
 
 class Log:
@@ -43,7 +47,7 @@ class Log:
         if count > 0:
             self.base_term = self.entries[count - 1].term
             self.base = index
-            self.bytes -= sum(map(size, self.entries[:count]))
+            self.bytes -= total_size(self.entries[:count])
             del self.entries[:count]
 
     def surplus(self, tail_bytes: int, limit: int) -> int:
@@ -62,7 +66,7 @@ class Log:
             assert entries[0].index == self.last_index + 1, (entries[0].index, self.last_index)
             self.entries.extend(entries)
             self.last_index, self.last_term = entries[-1].index, entries[-1].term
-            self.bytes += sum(map(size, entries))
+            self.bytes += total_size(entries)
 
     def append(self, entry: Entry) -> None:
         self.entries.append(entry)
@@ -72,7 +76,7 @@ class Log:
     def truncate(self, index: int) -> None:
         """Drop the entry at `index` and all above it."""
         position = index - self.base - 1
-        self.bytes -= sum(map(size, self.entries[position:]))
+        self.bytes -= total_size(self.entries[position:])
         del self.entries[position:]
         self.last_index = index - 1
         self.last_term = self.entries[-1].term if self.entries else self.base_term
@@ -80,6 +84,10 @@ class Log:
     def get(self, index: int) -> Entry:
         """The entry at `index`, which must be there."""
         return self.entries[index - self.base - 1]
+
+    def between(self, first: int, last: int) -> list[Entry]:
+        """The entries from `first` to `last`, which must be there. Empty if `last` is lower."""
+        return self.entries[first - self.base - 1 : max(last - self.base, 0)]
 
     def term_at(self, index: int) -> int | None:
         """The term of the entry at `index`, None where there is none."""

@@ -247,7 +247,7 @@ class Raft:
             self.bootstrap.on_introduced(message)
             if self.cluster and message.cluster == self.cluster:
                 self.admission.on_introduced(message)
-        elif self.cluster:
+        elif self.bootstrap.cluster:
             group = self.groups.get(message.group)  # type: ignore[attr-defined]
             if group is not None:
                 self._on_group_message(group, sender, message)

@@ -12,7 +12,7 @@ from operator import attrgetter
 from ..plugin import CONTROL, NodeId
 from . import catch_up, election, membership, standby
 from .group import Group, Role
-from .log import size
+from .log import total_size
 from .messages import (
     AppendAccepted,
     AppendEntries,
@@ -75,7 +75,7 @@ def on_append_entries(group: Group, sender: NodeId, message: AppendEntries) -> N
         entries = entries[log.known(entries) :]
     if entries:
         group.follow(entries)
-        group.deferred_bytes += sum(map(size, entries))
+        group.deferred_bytes += total_size(entries)
     group.deferred_commit = max(group.deferred_commit, min(message.commit, matched))
     if not (entries and group.settings.follower_apply_bytes):
         group.adopt_commit()
@@ -270,8 +270,7 @@ def advance_commit(group: Group) -> None:
     group.acknowledged = False
     log, index = group.log, group.quorum_value(group.durable_index, _match)
     if index > group.commit and log.term_at(index) == group.term:
-        for position in range(group.commit + 1, index + 1):
-            group.uncommitted_bytes -= size(log.get(position))
+        group.uncommitted_bytes -= total_size(log.between(group.commit + 1, index))
         standby.on_commit(group, index)
         group.commit = index
         membership.on_committed(group)
@@ -301,7 +300,7 @@ def send(group: Group) -> None:
     if beat or has_reads:
         reads.start_round(max(group.commit, group.first_of_term))
         group.heartbeat_due = False
-    time_us = group.clock() if beat or has_reads else 0
+    time_us, last_index = group.clock() if beat or has_reads else 0, group.log.last_index
     for peer in group.peers.values():
         if peer in group.standbys or (peer.node in group.observers and not beat):
             continue
@@ -312,7 +311,7 @@ def send(group: Group) -> None:
         if peer.next <= group.log.base:
             catch_up.send(group, peer)
         elif peer.state is REPLICATE:
-            while _sendable(group, peer):
+            while peer.next <= last_index and catch_up.has_room(group, peer):
                 _send_append(group, peer, entries=True)
             if peer.needs_empty_append:
                 peer.needs_empty_append = False
@@ -339,7 +338,7 @@ def _send_append(group: Group, peer: Progress, entries: bool) -> None:
     message = AppendEntries(
         group.group, group.term, previous, term, group.commit, group.reads.round, batch
     )
-    peer.sent(previous + len(batch), sum(map(size, batch)), group.reads.round)
+    peer.sent(previous + len(batch), total_size(batch), group.reads.round)
     group.turn.port.send(peer.node, message)
 
 

@@ -39,6 +39,15 @@ def test_a_plugin_is_polled_until_it_is_idle_and_again_after_an_event():
     assert [turn(scheduler, now) for now in (3.01, 4)] == ["q", "qa"]
 
 
+def test_a_lazy_wake_waits_for_the_poll_only_if_the_plugin_can_be_idle():
+    quiet = SimpleNamespace(name="q", deadline=lambda: None, is_idle=lambda: True)
+    scheduler = Scheduler([quiet, SimpleNamespace(name="a", deadline=lambda: None)])
+    assert [turn(scheduler, now) for now in (0, 1)] == ["qa", "a"]
+    for name in "qa":
+        scheduler.wake_lazily(name)
+    assert [turn(scheduler, now) for now in (1.01, 2, 3)] == ["a", "qa", "a"]
+
+
 def test_a_plugin_runs_at_its_deadline():
     scheduler = started({"b": 0.01, "c": 0.02})
     assert [turn(scheduler, now) for now in (0.009, 0.01)] == ["", "b"]

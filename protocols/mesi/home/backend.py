@@ -104,9 +104,11 @@ class Callback:
     """The token of a proposal or store task. `done` gets the results, outcome or `Failure`,
     unless the home has closed."""
 
-    __slots__ = ("done", "home")
+    __slots__ = ("done", "home", "only_writes")
 
-    def __init__(self, home: Host, done: Callable[[Any], None]) -> None:
+    def __init__(self, home: Host, done: Callable[[Any], None], only_writes: bool = False) -> None:
+        self.only_writes = only_writes
+        """The proposal holds clients' writes, which concern no other home."""
         self.home = home
         self.done = done
 

@@ -64,7 +64,7 @@ class EmbeddedBackend(Backend):
         unproposed, self._unproposed = self._unproposed, {}
         for request, writes in unproposed.items():
             command = client_command(writes, request, [write.operation for write in writes])
-            token = Callback(self._home, partial(self._on_applied, writes))
+            token = Callback(self._home, partial(self._on_applied, writes), only_writes=True)
             self._port.propose(self._group, command, token)
 
     def _on_applied(self, writes: list[Write], results: Sequence[Result] | Failure) -> None:
