@@ -97,9 +97,7 @@ class LeaderHibernation:
         """Whether the peer needs nothing more, or cannot be reached. A partition's learner may
         become promotable without any event in that partition."""
         turn = self._turn
-        if peer.link.silent:
-            return peer.last_contact_beat < turn.beat - turn.silence_beats
-        return (
+        return peer.link.silent or (
             peer.round == group.reads.round
             and peer.match == group.log.last_index
             and peer.state is REPLICATE

@@ -178,7 +178,7 @@ class Progress:
     @property
     def last_contact_beat(self) -> int:
         """Our heartbeat count when the peer last showed that it follows us."""
-        if self.hibernating and not self.link.silent:
+        if self.hibernating:
             return max(self.responded_beat, self.link.confirmed_beat)
         return self.responded_beat
 

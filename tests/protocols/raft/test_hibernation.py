@@ -101,6 +101,46 @@ def test_a_lost_append_is_noticed_by_the_digest():
     assert awake(cluster) == []
 
 
+def test_a_standby_gets_its_entries_before_the_group_hibernates():
+    cluster = idle()
+    for _ in range(2):  # the first time, a reading of the clocks is due as well
+        for text in "ab":
+            cluster.propose("n1", text, token=object(), group=1)
+            cluster.settle()
+        assert cluster.group("n1", 1).standbys
+        cluster.advance(0.2)
+    assert [cluster.texts(name, 1) for name in cluster.names] == [["a", "b"] * 2] * 3
+
+
+def test_responses_for_a_busy_group_do_not_count_for_a_hibernating_one():
+    cluster = idle()
+    cluster.cut = lambda packet: packet.to == "n1" and getattr(packet.message, "group", 0) != 2
+    for number in range(20):
+        cluster.propose("n1", str(number), group=2)
+        cluster.advance(0.02)
+    assert cluster.group("n1", 2).role is Role.LEADER
+    assert cluster.group("n1", 1).role is not Role.LEADER
+
+
+def test_new_versions_reach_a_hibernating_partition():
+    cluster = idle()
+    versions = cluster.group("n1").replica.versions = (("note", 2), ("raft", 1))
+    cluster.beat("n1")
+    assert cluster.group("n1", 1).configuration.plugins == versions
+
+
+def test_a_learner_that_lost_entries_does_not_hibernate_without_them():
+    cluster = idle(groups=1, nodes=4, learners=["n4"])
+    older = copy.deepcopy(cluster.disks["n4"])
+    cluster.propose("n1", "a")
+    cluster.advance(0.5)
+    cluster.crash("n4")
+    cluster.disks["n4"] = older
+    cluster.boot("n4")
+    cluster.advance(2 * replication.VERIFY_EVERY_BEATS * SETTINGS.heartbeat_s)
+    assert cluster.texts("n4") == ["a"]
+
+
 def test_followers_keep_their_own_election_timeouts():
     cluster = idle(groups=8)
     cluster.beat("n1")
