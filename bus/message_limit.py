@@ -50,12 +50,15 @@ class MessageLimit:
 
     def check(self) -> float:
         """Close the connections above the limit. Return the seconds until the next check."""
+        active = self._socket.monitor.take_active()
+        self._checks += 1
+        if not active and not self._watched and self._checks % CHECKS_PER_SCAN:
+            return CHECK_S
         connections = self._socket.monitor.connections()
         self._watched = {
             d: watch for d, watch in self._watched.items() if connections.get(d) == watch.connection
         }
-        descriptors = {*self._socket.monitor.take_active(), *self._watched}
-        self._checks += 1
+        descriptors = {*active, *self._watched}
         if self._checks % CHECKS_PER_SCAN == 0:
             self._marks = {n: self._marks[n] for n in connections.values() if n in self._marks}
             descriptors = set(connections)

@@ -237,10 +237,10 @@ class FollowerHibernation:
         if not matched:
             self._unanswered.pop(sender, None)
             turn.port.send(sender, _MISMATCHED)
-        elif message.urgent:
-            self._unanswered.pop(sender, None)
+            return
+        if message.urgent:
             turn.port.send(sender, _MATCHED)
-        elif sender in turn.links:
+        if sender in turn.links:  # even then, or every second heartbeat would stay urgent
             self._unanswered[sender] = None
 
     def respond(self, receivers: Sequence[NodeId]) -> None:

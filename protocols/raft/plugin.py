@@ -137,6 +137,8 @@ class Raft:
         self.as_follower = FollowerHibernation(self.turn, self.groups)
         self.beating = False
         """This turn sends heartbeats."""
+        self.aligned = False
+        """It does so early, to be in step with the leader of group 0."""
         self.more = False
         self.joining = 0
         self.joining_write: WriteNumber | None = None
@@ -236,6 +238,8 @@ class Raft:
         if type(message) is NodeHeartbeat:
             if self.cluster:
                 self.as_follower.on_heartbeat(sender, message)
+                if sender == self.groups[CONTROL].leader:
+                    self.aligned = self.turn.align_heartbeats()
         elif type(message) is NodeHeartbeatResponse:
             self.as_leader.on_response(sender, message)
         elif isinstance(message, Introduce):
@@ -469,7 +473,7 @@ class Raft:
             group.clock()  # before `beat_us` hides a stall
             replication.beat(group)
             self.clocks.on_heartbeat(group)
-        turn.beat_us, self.beating = now_us, True
+        turn.beat_us, self.beating, self.aligned = now_us, True, False
         self.upgrades.on_heartbeat(turn.beat, turn.awake.values())
         self.bootstrap.remind(self.groups[CONTROL])
 
@@ -478,6 +482,8 @@ class Raft:
     def flush(self) -> None:
         """End the turn: apply, append proposals, write and send."""
         turn, left = self.turn, self.settings.apply_operations
+        if self.aligned:
+            self._beat(self.port.now())
         for group in turn.touched:
             if group.acknowledged or group.replica.applied < group.commit or group.reads.waiting:
                 left = applying.apply_committed(group, left, self.snapshots, self.digests)

@@ -21,6 +21,9 @@ G = TypeVar("G")
 ReadKey = tuple[GroupId, int, bytes]
 Response = tuple[NodeId, Message]
 
+ALIGNED_MIN, ALIGNED_MAX = 0.8, 1.1
+"""The interval between aligned heartbeats, as a multiple of `Settings.heartbeat_s`."""
+
 HELD_TURNS_MAX = 16_384
 """While the disk stalls, older responses are dropped, as the network might drop them."""
 
@@ -92,6 +95,16 @@ class Turn(Generic[G]):
         if self.leading == 0:
             self.next_beat = self.port.now() + self.settings.heartbeat_s
         self.leading += 1
+
+    def align_heartbeats(self) -> bool:
+        """Follow the heartbeat of group 0's leader. Returns whether ours should leave right now.
+
+        An idle node then wakes about once per heartbeat, and not once per peer. Our own timer
+        becomes a little slower, so that it drifts into step and stays there.
+        """
+        last_at, interval_s = self.beat_us / 1e6, self.settings.heartbeat_s
+        self.next_beat = max(self.next_beat, last_at + ALIGNED_MAX * interval_s)
+        return self.leading > 0 and self.port.now() >= last_at + ALIGNED_MIN * interval_s
 
     def write(self) -> list[Response]:
         """Submit the turn's records and return the responses that need not wait."""

@@ -68,6 +68,20 @@ def test_idle_traffic_and_work_do_not_depend_on_the_groups(down, monkeypatch):
     assert costs[0] == costs[1]
 
 
+def test_nodes_send_their_heartbeats_in_step_with_the_leader_of_group_0():
+    cluster = idle()
+    cluster.advance(0.013)
+    cluster.nodes["n1"].transfer_leadership(1, "n2")
+    cluster.flush("n1")
+    cluster.advance(1.5)
+    first, second = cluster.nodes["n1"].turn, cluster.nodes["n2"].turn
+    assert cluster.leaders(1) == ["n2"] and first.beat_us == second.beat_us
+    lead = first.beat - second.beat
+    packets = traffic(cluster, 1.0)
+    assert first.beat - second.beat == lead
+    assert not any(getattr(p.message, "urgent", False) for p in packets if p.to != "n3")
+
+
 def test_groups_stay_awake_below_cluster_version_3():
     cluster = RaftCluster(groups=2, cluster_version=2)
     assert not any(type(packet.message) is NodeHeartbeat for packet in traffic(cluster, 3.0))
