@@ -12,6 +12,7 @@ import socket
 import struct
 import sys
 import termios
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from .descriptors import borrowed
@@ -20,8 +21,9 @@ from .loop_socket import LoopSocket, SocketSet
 WATCH_BYTES = 1024 * 1024
 """A connection is watched each time it has sent this much. Until then, messages cost nothing."""
 
-CHECK_S, CHECK_PER_CONNECTION_S = 0.02, 0.000_5
-"""Time between checks. It grows with the active connections, as the cost of a check does."""
+CHECK_S, RECHECK_S, CHECK_PER_CONNECTION_S = 0.035, 0.005, 0.000_5
+"""Time between checks, and the same while a watched connection keeps sending. It grows with the
+active connections, as the cost of a check does."""
 
 CHECKS_PER_SCAN = 500
 """One in so many checks includes the connections that seem idle."""
@@ -47,13 +49,16 @@ class MessageLimit:
         self._watched: dict[int, _Watch] = {}
         """By descriptor, the connections that have completed no message since their mark."""
         self._messages = self._checks = 0
+        self.growing = False
+        """Whether a watched connection had sent more at the last check."""
 
-    def check(self) -> float:
-        """Close the connections above the limit. Return the seconds until the next check."""
+    def check(self) -> int:
+        """Close the connections above the limit. Return how many were checked."""
         active = self._socket.monitor.take_active()
         self._checks += 1
         if not active and not self._watched and self._checks % CHECKS_PER_SCAN:
-            return CHECK_S
+            self.growing = False
+            return 0
         connections = self._socket.monitor.connections()
         self._watched = {
             d: watch for d, watch in self._watched.items() if connections.get(d) == watch.connection
@@ -75,7 +80,8 @@ class MessageLimit:
                 self._socket.monitor.disconnect(descriptor, connection)
                 self._owner.counters["message_too_long"] += 1
         self._socket.on_message = self._on_message if self._watched else None
-        return CHECK_S + len(descriptors) * CHECK_PER_CONNECTION_S
+        self.growing = not self._watched.keys().isdisjoint(active)
+        return len(descriptors)
 
     def _has_no_message(self, watch: _Watch, connections: int) -> bool:
         """Rule out a backlog of complete messages. libzmq reads its connections in turn."""
@@ -89,6 +95,13 @@ class MessageLimit:
         self._watched.pop(descriptor, None)
         if not self._watched:
             self._socket.on_message = None
+
+
+def check_all(limits: Sequence[MessageLimit]) -> float:
+    """Check these limits and return the seconds until the next check."""
+    checked = max([limit.check() for limit in limits])
+    delay_s = RECHECK_S if any(limit.growing for limit in limits) else CHECK_S
+    return delay_s + checked * CHECK_PER_CONNECTION_S
 
 
 def bytes_read(descriptor: int) -> int:

@@ -38,7 +38,7 @@ from .loop_socket import (
     is_loopback,
     messages,
 )
-from .message_limit import CHECK_S, MessageLimit
+from .message_limit import CHECK_S, MessageLimit, check_all
 from .options import RawContext, RawSocket, new_socket
 from .peer_link import WANTS_ACKS, Acknowledger, PeerLink
 from .reconnect import Connector, Listener, out_of_descriptors
@@ -125,7 +125,7 @@ class NodeSockets(SocketSet):
         )
 
     def _check_limits(self) -> None:
-        delay_s = max(limit.check() for limit in self._limits)
+        delay_s = check_all(self._limits)
         self._limit_timer = self.loop.call_later(delay_s, self._check_limits)
 
     def key_of(self, route: bytes) -> str:
