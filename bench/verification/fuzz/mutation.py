@@ -49,7 +49,7 @@ def sample(type_: Any, source: random.Random) -> Any:
 
 def _sample(info: Any, source: random.Random) -> Any:
     inspect = msgspec.inspect
-    if isinstance(info, inspect.StructType):
+    if isinstance(info, inspect.StructType | inspect.NamedTupleType):
         return info.cls(**{field.name: _sample(field.type, source) for field in info.fields})
     if isinstance(info, inspect.UnionType):
         return _sample(source.choice(info.types), source)
