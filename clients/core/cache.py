@@ -19,6 +19,7 @@ from ...protocols.mesi.messages import (
     READS_MAX,
     Entry,
     Invalidate,
+    LeasesRenewed,
     LineRequests,
     Name,
     NearNotification,
@@ -26,9 +27,11 @@ from ...protocols.mesi.messages import (
     NearResponse,
     Read,
     ReadMany,
+    RenewLeases,
     topic,
 )
 from ...protocols.plugin import Failure, GroupId, Message, NodeId, Notification, Query, Result
+from ...protocols.versions import CLUSTER
 from ..errors import CLOSED, Busy, CoterieError, DirtyLost, Unavailable
 from .core import Core
 from .near_writes import PLUGIN as PLUGIN
@@ -38,10 +41,13 @@ from .near_writes import partition_key as partition_key
 from .pacing import BUSY_CALLS
 from .policy import RETRIED_BY_CACHER
 from .reads import NodeReads, ReadRequest
-from .records import Call
+from .records import Call, remember
 
 NEAR_CACHES_MAX = 1_000
 """Only this many recently opened caches keep a near cache. Some programs open one per user."""
+
+RENEWALS_MAX = 256
+"""Unanswered renewals to remember."""
 
 
 class Declared(NamedTuple):
@@ -78,6 +84,9 @@ class CacheClientPlugin:
         self._busy = False
         """Many calls were pending at the last flush."""
         self._lrus: dict[str, LruCache] = {}
+        self._renewals: dict[int, RenewLeases] = {}
+        """By sequence number."""
+        self._reads.on_other_response = self._on_renewed
         core.subscriptions.listen(PLUGIN, self._on_published)
 
     def open_lru(self, cache: str, lines: int) -> LruCache:
@@ -85,7 +94,7 @@ class CacheClientPlugin:
         it is evicted."""
         if self.cacher is None:
             name = str(self._core.client)
-            self.cacher = Cacher(name, self._clock, self._group_of, self._timeout_s)
+            self.cacher = Cacher(name, self._clock, self._group_of, self._timeout_s, self._node_of)
             self._writes = NearWrites(
                 self._core, self.cacher, self._clock, self.lost, self.submit, self._leave
             )
@@ -102,6 +111,11 @@ class CacheClientPlugin:
 
     def _group_of(self, name: Name) -> GroupId:
         return self._core.group_of(partition_key(name))
+
+    def _node_of(self, group: GroupId) -> str | None:
+        endpoint = self._core.leader_of(group)
+        report = self._core.nodes.supported.get(endpoint or "")
+        return endpoint if report is not None and report[1].get(CLUSTER, 1) >= 3 else None
 
     # For any thread
 
@@ -163,6 +177,7 @@ class CacheClientPlugin:
                 self._reads.submit(call, now)
                 return
             self._reads.homes.search(now)
+            lru.missed(name)  # `admits` noted the name, but the miss is still a cold one.
         cacher.read(name, call, now, bounded=call.bounded)
         if cacher.completed:
             self._complete_reads()
@@ -204,6 +219,15 @@ class CacheClientPlugin:
             cacher.refused(number, result)
         self._complete_reads()
 
+    def _on_renewed(self, sequence: int, result: Result) -> None:
+        renewal = self._renewals.pop(sequence, None)
+        if renewal is None or self.cacher is None or self._core.closing:
+            return
+        if type(result) is not LeasesRenewed:  # For example, the cluster is only partly upgraded.
+            result = LeasesRenewed(renewal.number, leases=(), refused=renewal.groups)
+        self.cacher.renewed(result)
+        self._complete_reads()
+
     def _complete_reads(self) -> None:
         assert self.cacher is not None
         completed, self.cacher.completed = self.cacher.completed, []
@@ -235,6 +259,10 @@ class CacheClientPlugin:
                 self._core.submit(near_request, now)
             except Busy:
                 continue  # retried like a lost request
+        for endpoint, renewal in cacher.take_renewals(now):
+            sequence = self._core.new_sequence()
+            remember(self._renewals, sequence, renewal, RENEWALS_MAX)
+            self._core.query_node(endpoint, PLUGIN, [sequence], [renewal])
         if cacher.flights and not self._core.partitions:
             self._core.keepalive_soon(1)  # makes the core discover the partition count
 
@@ -275,6 +303,10 @@ class CacheClientPlugin:
                 if isinstance(waiter.requester, Call):
                     self._core.complete(waiter.requester, CoterieError(CLOSED))
         groups = cacher.groups()
+        for group in cacher.leases:
+            if group not in groups:  # No write waits for it, but the home can free its rows.
+                cacher.number += 1
+                self._core.send_oneway(group, PLUGIN, NearRequest(LineRequests(cacher.number, 0)))
         assert self._writes is not None
         for lru in self._lrus.values():  # Clean ones too: another thread may be about to write.
             for name in [name for name, line in list(lru.lines.items()) if line.owned]:

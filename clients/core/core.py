@@ -131,6 +131,7 @@ class Core:
         self.probe = discovery.probe
         self.group_of = routes.group_of
         self.primary = routes.primary
+        self.leader_of = routes.leader_of
         self.on_disconnected = routes.on_disconnected
         self.on_connected = self.watch.on_connected
         self.log_time_us = routes.log_time_us

@@ -40,6 +40,7 @@ PREVALIDATED = frozenset(
         mesi.Read,
         mesi.Get,
         mesi.NearRequest,
+        mesi.RenewLeases,
         mesi.Set,
     )
 )

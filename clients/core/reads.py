@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from ...protocols.errors import STORE_FAULT, Code
 from ...protocols.mesi.messages import Get, GetMany, Read, ReadMany
@@ -56,6 +56,8 @@ class NodeReads:
         timeout_s: float,
     ) -> None:
         self.homes = HomeMap(core)
+        self.on_other_response: Callable[[int, Result], None] = lambda sequence, result: None
+        """Gets the responses that belong to no pending read."""
         self._core = core
         self._plugin = plugin
         self._endpoints = tuple(endpoints)
@@ -122,7 +124,8 @@ class NodeReads:
         for sequence, result in zip(sequences, results, strict=True):
             call = opened.get(sequence)
             if call is None:
-                continue  # served by another node, or cancelled
+                self.on_other_response(sequence, result)
+                continue
             if type(result) is Failure and result.code in NODE_READ.codes and not call.node:
                 if result.code is not Code.BUSY:
                     self.homes.forget(endpoint)

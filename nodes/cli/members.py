@@ -36,8 +36,8 @@ from .common import endpoints_option, json_option, listed
 
 POLL_S = 0.2
 
-TRANSFER_S = 5.0
-"""Timeout of a leadership transfer."""
+TRANSFER_S = 10.0
+"""Timeout of a leadership transfer, including the cache's handover."""
 
 COLUMNS = ("NODE", "ENDPOINT", "STATE", "VOTE IN 0", "SHOULD HOLD", "HOLDS")
 

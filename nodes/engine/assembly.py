@@ -6,10 +6,12 @@ Real and simulated nodes both use `assemble`, so the simulator tests the product
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import TypeAlias
 
 from ...bus.codec import Codec, MessageTypes
 from ...protocols.commands import CommandCodec
+from ...protocols.mesi.plugin import MesiPlugin
 from ...protocols.migrations import Migrations
 from ...protocols.placement.plugin import PlacementPlugin
 from ...protocols.plugin import CONTROL, Plugin
@@ -87,6 +89,9 @@ def assemble(
         elif isinstance(plugin, SessionPlugin):
             plugin.supported = raft.supported
             plugin.disk_full = engine.disk_full
+        elif isinstance(plugin, MesiPlugin):
+            raft.turn.handovers, plugin.handovers.transfers = plugin.handovers, raft.hosted
+            plugin.handovers.wake = partial(engine.called, plugin.name)
         elif isinstance(plugin, UsersPlugin):
             plugin.kinds += tuple(other.name for other in third_party(plugins))
     return engine

@@ -28,7 +28,7 @@ from .layout import NodePlan, node_flags
 NODE = ("-m", __package__.partition(".")[0], "node")
 """The interpreter arguments that run a node."""
 
-TERM_WAIT_S = 5.0
+TERM_WAIT_S = 6.0
 """Time between SIGTERM and SIGKILL."""
 
 LOG_BYTES = 1024 * 1024

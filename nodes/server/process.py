@@ -343,9 +343,8 @@ class NodeProcess:
         resume = self._maintenance.deadline()
         if resume is not None:
             at = min(at or resume, resume)
-        leaving_until = self._turns.leaving_until
-        if leaving_until is not None:
-            at = min(at or leaving_until, leaving_until, now + LEAVING_POLL_S)
+        if self._turns.leaving_until is not None:
+            at = min(at or now + LEAVING_POLL_S, now + LEAVING_POLL_S)
         if at is None:
             return
         if at <= now:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from ...protocols.errors import Code
+from ...protocols.mesi.handover import HANDOVER_MAX_S
 from ...protocols.plugin import Failure
 from ...protocols.records import Record, WriteNumber
 from ..engine.engine import Effects, Engine
@@ -19,7 +20,7 @@ from ..storage.space import SpaceMonitor
 from ..stores.dispatcher import Submission
 
 TRANSFER_WAIT_S = 1.0
-"""How long a graceful stop waits for another node to take the leadership."""
+"""How long a graceful stop starts transfers. A handover in progress may then finish."""
 
 REDIRECT_S = 0.1
 """How long a stopping leader keeps redirecting clients, which saves them a keepalive timeout."""
@@ -76,7 +77,7 @@ class TurnRunner:
     """Must stop the node if `may_exit` is set."""
 
     leaving_until: float | None = None
-    """When a graceful stop gives up transferring leaderships; None unless one has begun."""
+    """When a graceful stop starts no more transfers; None unless one has begun."""
     may_exit: bool = False
     """Whether the graceful stop has finished or timed out."""
     _redirect_until: float = 0.0
@@ -118,10 +119,12 @@ class TurnRunner:
 
     def _transfer_leaderships(self, until: float) -> None:
         """Transfer every leadership, then stay briefly to redirect clients."""
-        now = self.clock()
-        if not self.engine.log.transfer():
-            self._redirect_until = now + REDIRECT_S
-        self.may_exit = now >= min(until, self._redirect_until)
+        now, log = self.clock(), self.engine.log
+        if now < until and not log.transfer():
+            self._redirect_until = min(until, now + REDIRECT_S)
+        if log.is_handing_over():
+            self._redirect_until = min(until + HANDOVER_MAX_S, now + REDIRECT_S)
+        self.may_exit = now >= self._redirect_until
 
     def _execute(self, effects: Effects) -> None:
         engine, writer = self.engine, self.writer

@@ -28,7 +28,10 @@ COLD, CAPACITY, COHERENCE, LEASE, TTL = CAUSES = ("cold", "capacity", "coherence
 
 
 class Lease:
-    """Covers one group's lines for one (term, session). Term 0 is for bounded reads only."""
+    """Covers one group's lines for one (term, session). Term 0 is for bounded reads only.
+
+    `sent_at` is when an extension was requested, until the home responds.
+    """
 
     __slots__ = ("group", "lines", "sent_at", "session", "term", "until")
 
@@ -161,6 +164,11 @@ class LruCache:
         line.lease.lines += 1
         self.longest = max(self.longest, len(line.value or b""))
         self._place(name, line)
+
+    def mark_used(self, name: Name, line: Line) -> None:
+        """Record a use that was no hit."""
+        line.used = True
+        self.lines.move_to_end(name)
 
     def _evict(self) -> tuple[Name, Line]:
         return self.lines.popitem(last=False)  # Atomic: hits reorder lines concurrently.

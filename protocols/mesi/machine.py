@@ -495,6 +495,17 @@ class CacheMachine:
         self.bytes += sign * (size + ROW_BYTES)
         self.memory += sign * memory
 
+    def insert(self, name: Name, row: Row) -> None:
+        """Store a volatile row under the version that it already has."""
+        self._put(name, row)
+
+    def discard(self, name: Name) -> None:
+        """Remove a volatile row, or a whole cache if the key is empty."""
+        if name[1]:
+            self._remove(name)
+        else:
+            self._clear(self._moment, Clear(name[0]))
+
     def shrink(self, cache: str, memory: int) -> None:
         """Evict a cache's oldest rows until it takes at most `memory`."""
         table = self.tables[cache]

@@ -32,6 +32,13 @@ class Memory:
         self.cleared: list[CacheMachine] = []
         self.evictions = 0
 
+    def release(self, machine: CacheMachine) -> None:
+        """Discard a machine with volatile values."""
+        self.volatile -= machine.memory
+        self.machines.remove(machine)
+        for cache in list(machine.tables):
+            machine.discard((cache, ""))
+
     def refresh(self) -> None:
         if self.limit:
             self.durable = self.measure_durable()

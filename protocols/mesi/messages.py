@@ -582,6 +582,87 @@ class Ttl(Result, frozen=True, tag=53):
     ttl_us: int
 
 
+Owed: TypeAlias = tuple[tuple[str, str, int], ...]
+"""Invalidations to acknowledge, as (cache, key, floor)."""
+
+
+@since(3)
+class RenewLeases(Query, frozen=True, tag=54):
+    """Renew a cacher's leases, expired or not, with the homes of `groups` on one node. The frame
+    goes to group 0. `number` is as in `LineRequests`."""
+
+    number: int
+    groups: tuple[int, ...]
+
+
+class LeasesRenewed(Result, frozen=True, tag=55):
+    """`leases` are (group, term, session, the invalidations that the session has missed). The
+    cacher must apply those before it uses the lease. The `refused` groups need a `LineRequests`."""
+
+    number: int
+    leases: tuple[tuple[int, int, int, Owed], ...]
+    refused: tuple[int, ...] = ()
+
+
+class NodeRenewal(Message, frozen=True, tag=56):
+    """A `RenewLeases` from a node's cacher, or the response to it."""
+
+    cacher: str
+    body: RenewLeases | LeasesRenewed
+
+
+CopiedRow: TypeAlias = tuple[str, str, int, bytes, int]
+"""A volatile value as (cache, key, version, value, deadline). The deadline is on the successor's
+monotonic clock, or 0 for no expiry."""
+
+VolatileResult: TypeAlias = Written | Taken | Incremented | Cleared | Failure
+
+CopiedWindow: TypeAlias = tuple[int, int, int, dict[int, VolatileResult]]
+"""A client's deduplication window, as the fields of a `Window`."""
+
+
+class HandoverChunk(Message, frozen=True, tag=57):
+    """From the home of `term` to its successor: drop `removed`, then store `rows`.
+
+    Chunk 0 is empty; its ack shows the successor's clock.
+    `attempt` tells the handovers of one home apart.
+    """
+
+    group: int
+    term: int
+    attempt: int
+    index: int
+    removed: tuple[Name, ...] = ()
+    rows: tuple[CopiedRow, ...] = ()
+
+
+class HandoverAck(Message, frozen=True, tag=58):
+    group: int
+    term: int
+    attempt: int
+    index: int
+    clock_us: int
+
+
+class HandoverDone(Message, frozen=True, tag=59):
+    """The home of `term` has closed, and the leases of all homes so far end within `wait_us`.
+
+    The copy is valid if it has the first `chunks` chunks, and once `removed` is dropped from it.
+    `offset` is the last version offset used. `windows` has the results of the volatile writes that
+    were first sent from term `first_term` on.
+    """
+
+    group: int
+    term: int
+    attempt: int
+    wait_us: int
+    chunks: int
+    removed: tuple[Name, ...]
+    offset: int
+    first_term: int
+    windows: tuple[CopiedWindow, ...]
+
+
 MESSAGES: tuple[type[Message], ...] = (
     Read, Entry, ReadMany, Entries, Set, Add, Cas, Delete, Take, Increment, Touch, Clear, Written,
     Taken, Incremented, Cleared, Size, Sized, ListKeys, KeyList, NearRequest, NearResponse,
@@ -589,4 +670,5 @@ MESSAGES: tuple[type[Message], ...] = (
     Processed, Resolve, Saved, GetCacheStats, CacheStats, Get, GetMany, WriteBack, Owned, Configure,
     GetSettings, Settings, Reserve, Reserved, ListCaches, CacheList, RecordFailover,
     PrepareSettings, DecideSettings, RunStep, StepDone, RequestDecision, GetTtl, Ttl,
+    RenewLeases, LeasesRenewed, NodeRenewal, HandoverChunk, HandoverAck, HandoverDone,
 )  # fmt: skip

@@ -7,6 +7,7 @@ cacher and local homes exchange messages by direct calls within the turn.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, Literal
 
 import msgspec
@@ -27,6 +28,7 @@ from ..plugin import (
 )
 from .cacher import Cacher
 from .eviction import Eviction
+from .handover import HandoverManager
 from .home.directory import Route
 from .home.embedded import EmbeddedBackend
 from .home.external import ExternalBackend
@@ -44,10 +46,14 @@ from .messages import (
     GetMany,
     GetSettings,
     GetTtl,
+    HandoverAck,
+    HandoverChunk,
+    HandoverDone,
     Increment,
     Inspect,
     Inspected,
     Invalidate,
+    LeasesRenewed,
     LineGrants,
     LineRequests,
     ListCaches,
@@ -55,11 +61,13 @@ from .messages import (
     Name,
     NearNotification,
     NearRequest,
+    NodeRenewal,
     NodeRequest,
     NodeResponse,
     Read,
     ReadMany,
     Redirect,
+    RenewLeases,
     RequestDecision,
     RunStep,
     Set,
@@ -68,6 +76,7 @@ from .messages import (
     topic,
 )
 from .reads import CacherReads, HomeReads
+from .renewals import Renewals
 from .replies import Replies, part
 from .routes import Routes
 from .settings_coordinator import SettingsCoordinator
@@ -117,6 +126,7 @@ class MesiPlugin:
         self._deadline: float | None = None
         self.memory = Memory(memory_bytes, self._durable_memory)
         self._cleared = self.memory.cleared
+        self.handovers = HandoverManager(self.homes, self.memory)
         self._quick_writes = self._applied_writes = self._flushed_evictions = 0
         self._addressed: dict[GroupId, Home] = {}
         """Homes that got requests in this turn."""
@@ -124,14 +134,15 @@ class MesiPlugin:
         """The counts of closed homes, so that totals never fall."""
 
     def start(self, port: Port) -> None:
-        self.port = port
+        self.port = self.handovers.port = port
         # A new name on every start, so that grants to an earlier process are ignored.
         name = f"{port.node}.{port.random.getrandbits(48):012x}"
-        self.cacher = Cacher(name, port.clock, self._group_of, READ_TIMEOUT_S)
+        self.cacher = Cacher(name, port.clock, self._group_of, READ_TIMEOUT_S, self._node_of)
         self.lru = self.cacher.open_lru("", self._lines, self._eviction)
         self._reads = CacherReads(self.cacher, self.lru, self._replies)
         self._home_reads = HomeReads(port, {} if self._external else self.homes, self._reads)
         self._routes = Routes(port)
+        self._renewals = Renewals(port, self.homes)
         self._settings = SettingsCoordinator(port, self.homes, self._replies)
 
     def machine(self, group: GroupId) -> CacheMachine | None:
@@ -144,6 +155,11 @@ class MesiPlugin:
     def _group_of(self, name: Name) -> GroupId:
         partitions = self.port.partitions()
         return partition_of(f"{name[0]}/{name[1]}", partitions) if partitions else 0
+
+    def _node_of(self, group: GroupId) -> NodeId | None:
+        if self.port.moment(CONTROL).cluster_version < 3:
+            return None
+        return self.port.node if group in self.homes else self._routes.known(group)
 
     # Clients
 
@@ -186,6 +202,7 @@ class MesiPlugin:
         homes.begin_frame()
         entries = len(request.operations)
         positions: list[int] = []
+        renewals = 0
         results: list[Result] = []
         for position, operation in enumerate(request.operations):
             kind = type(operation)
@@ -199,6 +216,11 @@ class MesiPlugin:
             elif kind is ReadMany:
                 result = reading.read_many(request, position, operation, now)  # type: ignore[arg-type]
                 entries += len(operation.keys)  # type: ignore[union-attr]
+            elif type(operation) is RenewLeases:
+                respond = partial(self._replies.add, request, position)
+                self._renewals.add(str(request.client), operation, respond)
+                renewals += 1
+                continue
             elif kind is Inspect:
                 result = self._inspect(operation)
             elif kind is GetCacheStats:
@@ -214,7 +236,7 @@ class MesiPlugin:
         if len(positions) == len(request.operations):
             self.port.reply(request, results)
             return
-        self._changed = True
+        self._changed |= len(positions) + renewals < len(request.operations)
         if positions:
             self.port.reply(part(request, positions), results)
 
@@ -285,6 +307,17 @@ class MesiPlugin:
                 self.cacher.led(message.group)
         elif kind in (RunStep, StepDone, RequestDecision):
             self._settings.on_message(sender, message)
+        elif isinstance(message, NodeRenewal):
+            if isinstance(message.body, RenewLeases):
+                respond = partial(self._send_renewal, sender, message.cacher)
+                self._renewals.add(message.cacher, message.body, respond)
+            elif message.cacher == self.cacher.name:
+                self.cacher.renewed(message.body)
+        elif isinstance(message, HandoverChunk | HandoverAck | HandoverDone):
+            self.handovers.on_message(sender, message)
+
+    def _send_renewal(self, to: NodeId, cacher: str, body: RenewLeases | LeasesRenewed) -> None:
+        self.port.send(to, NodeRenewal(cacher, body))
 
     # The log
 
@@ -333,6 +366,7 @@ class MesiPlugin:
             return
         home = self.homes.get(group)
         if home is not None and (leader != self.port.node or home.term != term):
+            self.handovers.on_closing(home)
             home.close()
             retire(home, self._retired)
             del self.homes[group]
@@ -351,6 +385,7 @@ class MesiPlugin:
             )
             home.invalidations.private = self.private
             self.homes[group] = home
+            self.handovers.on_opened(home)
         if leader is not None:
             self.cacher.led(group)
         self._needs_flush = True
@@ -379,7 +414,14 @@ class MesiPlugin:
         cacher, now = self.cacher, self.port.now()
         for _ in range(ROUNDS_MAX):
             wanted = cacher.flush(now)
-            if not wanted:
+            for node, renewal in cacher.take_renewals(now):
+                if node == self.port.node:
+                    self._renewals.add(cacher.name, renewal, cacher.renewed)
+                else:
+                    self._send_renewal(node, cacher.name, renewal)
+            if self._renewals.waiting:
+                self._renewals.flush()
+            elif not wanted:
                 break
             addressed: dict[GroupId, Home] = {}
             for group, line_requests in wanted:
@@ -406,10 +448,11 @@ class MesiPlugin:
     def deadline(self) -> float | None:
         if self._needs_flush or self._cleared or self.memory.excess() > 0:
             return self.port.now()
-        if self._partly_flushed and not self._changed:
+        if self._partly_flushed and not self._changed and not self.handovers.outgoing:
             return self._deadline
         found = self.cacher.deadline()
-        for due in [self._settings.deadline(), *[home.deadline() for home in self.homes.values()]]:
+        others = (self._settings.deadline(), self.handovers.deadline())
+        for due in [*others, *[home.deadline() for home in self.homes.values()]]:
             if due is not None and (found is None or due < found):
                 found = due
         self._deadline = found
@@ -433,8 +476,12 @@ class MesiPlugin:
     def flush(self) -> None:
         if self._cleared and self._cleared[-1].free():
             self._cleared.pop()
-        reads = self._home_reads.count + self._quick_writes + self._applied_writes
+        reads = self._home_reads.count + self._renewals.count
+        reads += self._quick_writes + self._applied_writes
         addressed, self._addressed = self._addressed, {}
+        if self.handovers.outgoing or self.handovers.incoming:
+            self._changed = True
+            self.handovers.flush()
         self._partly_flushed = not self._changed and (
             reads != self._flushed_reads or bool(addressed)
         )
@@ -442,7 +489,7 @@ class MesiPlugin:
         if self._partly_flushed:  # Visiting every home would cost more than the requests did.
             for home in addressed.values():
                 home.flush()
-            if addressed:
+            if addressed or self._renewals.waiting:
                 self._exchange()
                 for home in addressed.values():
                     self._wake_by(home.deadline())
@@ -472,7 +519,7 @@ class MesiPlugin:
         return summary(
             self.cacher,
             list(self.homes.values()),
-            self._home_reads.count,
+            {"reads": self._home_reads.count, **self.handovers.counts},
             self.memory,
             self._retired,
         )

@@ -35,6 +35,10 @@ class Routes:
         turn = self._turn[group] = self._turn.get(group, group) + 1
         return members[turn % len(members)]
 
+    def known(self, group: GroupId) -> NodeId | None:
+        """Return the last known home, without guessing."""
+        return self._port.leader(group)[0] or self._known.get(group)
+
     def confirm(self, group: GroupId, home: NodeId) -> None:
         self._known[group] = home
 

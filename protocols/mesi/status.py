@@ -26,11 +26,15 @@ def retire(home: Home, retired: dict[str, int]) -> None:
 
 
 def summary(
-    cacher: Cacher, homes: Sequence[Home], home_reads: int, memory: Memory, retired: dict[str, int]
+    cacher: Cacher,
+    homes: Sequence[Home],
+    counts: dict[str, int],
+    memory: Memory,
+    retired: dict[str, int],
 ) -> dict[str, Any]:
-    """Report this node's cacher and the totals of its homes."""
+    """Report this node's cacher and the totals of its homes, which include `counts`."""
     held = cacher.status()
-    held["hits"] += home_reads  # also served from memory, with no fetch
+    held["hits"] += counts["reads"]  # also served from memory, with no fetch
     reads = held["hits"] + sum(held["misses"].values())
     waits = sorted(wait for home in homes for wait in home.writes.latencies)
     statuses = [home.status() for home in homes]
@@ -45,7 +49,7 @@ def summary(
         "homes": {
             "groups": [home.group for home in homes if home.serving],
             "silent": [home.group for home in homes if not home.serving],
-            "reads": home_reads,
+            **counts,
             **{name: retired.get(name, 0) + sum(one[name] for one in statuses) for name in _TOTALS},
             "write_wait_ms_p50": _percentile_ms(waits, 0.50),
             "write_wait_ms_p99": _percentile_ms(waits, 0.99),

@@ -35,6 +35,9 @@ ADMIN = Permission("", WRITE, lambda _: None)
 ANY_USER = Permission("", READ, lambda _: ())
 """Concerns only the caller's own session, or reveals no names."""
 
+CURRENT_USER = Permission("", READ, lambda _: ())
+"""As `ANY_USER`, but refused by a node that could have missed the user's removal."""
+
 FILTERED = ANY_USER
 """Unreadable names are left out, by `Request.readable` or in `nodes/access/redaction.py`."""
 
@@ -137,6 +140,7 @@ PERMISSIONS: dict[type[Any], Permission] = {
     mesi.NearRequest: Permission(
         CACHE, READ, lambda request: [row[0] for row in request.line_requests.fetches]
     ),
+    mesi.RenewLeases: CURRENT_USER,
     mesi.GetCacheStats: ANY_USER,
 }
 

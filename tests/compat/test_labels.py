@@ -42,7 +42,7 @@ LABELS = {
         Incremented Cleared Size Sized ListKeys KeyList Attend Attended - - - - - Inspect
         Inspected Expire Stepped Resolve Saved Report Reported Get GetMany WriteBack Owned
         Configure GetSettings Settings Reserve Reserved ListCaches CacheList RecordFailover
-        PrepareSettings DecideSettings - - - GetTtl Ttl
+        PrepareSettings DecideSettings - - - GetTtl Ttl RenewLeases LeasesRenewed - - - -
     """,
     "_users": """
         AddUser GrantRules RemoveUser Revision ListUsers UserList AppliedRevision

@@ -33,7 +33,7 @@ from coterie.protocols.registry import builtin
 from coterie.protocols.restoring import restore
 from coterie.protocols.session import messages as session
 from coterie.protocols.users import messages as users
-from coterie.protocols.users.permissions import ADMIN, ANY_USER, BUILT_IN, PERMISSIONS
+from coterie.protocols.users.permissions import ADMIN, ANY_USER, BUILT_IN, CURRENT_USER, PERMISSIONS
 from coterie.protocols.users.rules import INITIAL_ADMIN, NODE, Rights, parse_rule
 
 REQUESTS = [m for p in builtin() for m in p.messages if issubclass(m, Operation | Query)]
@@ -158,7 +158,7 @@ def test_every_request_is_denied_without_its_rule(node):
     for kind in REQUESTS:
         needed, request = PERMISSIONS[kind], about(kind, "secret")
         assert denied(node.call("stranger", request)) == (kind is not session.Locate)
-        if needed is ANY_USER:
+        if needed in (ANY_USER, CURRENT_USER):
             named = {"name", "queue", "cache"} & set(kind.__struct_fields__)
             assert not named or kind is session.OpenSession
             continue
@@ -170,6 +170,12 @@ def test_every_request_is_denied_without_its_rule(node):
     assert denied(node.call("reader", receive("open")))
     for kind in (lock.ForceRelease, placement.ReadState, placement.AddMember, users.GrantRules):
         assert denied(node.call("writer", about(kind, "open")))
+
+
+def test_a_node_that_may_have_missed_a_removal_renews_no_cache_lease(node):
+    frame = Request("mesi", 7, 0, 0, 0, 0, [0], [mesi.RenewLeases(1, (1,))], "ann")
+    node.access._freshness.until = 0.0
+    assert node.access.admit(frame) is None
 
 
 def test_an_unlisted_request_needs_the_admin_role(monkeypatch):

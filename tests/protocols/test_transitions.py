@@ -15,6 +15,7 @@ from coterie.protocols.mesi.cacher.dirty import DirtyLines, OwnedLine
 from coterie.protocols.mesi.cacher.invalidation import Invalidator
 from coterie.protocols.mesi.eviction import CAPACITY, FOREVER, Lease, Line
 from coterie.protocols.mesi.home import states as home_states
+from coterie.protocols.mesi.home.directory import Directory
 from coterie.protocols.mesi.home.home import Home
 from coterie.protocols.mesi.home.invalidation import InvalidationTracker
 from coterie.protocols.mesi.home.writes import WriteScheduler
@@ -291,6 +292,7 @@ def test_mesi_holder_follows_its_table(monkeypatch):
     events = {
         (Cacher, "read"): "read misses",
         (Cacher, "_fill"): "fill",
+        (Cacher, "_unpark"): "lease renewed",
         (Cacher, "_fail"): "fetch fails",
         (Cacher, "_share"): "downgrade",
         (Invalidator, "invalidate"): "invalidation",
@@ -333,6 +335,7 @@ def test_mesi_home_follows_its_table(monkeypatch):
     rng, recorder = random.Random(1), Recorder()
     events = {
         (Home, "fill"): "fetch",
+        (Directory, "renew_lease"): "lease renewed",
         (WriteScheduler, "_start"): "write",
         (WriteScheduler, "_execute_waiting_clear"): "write",
         (WriteScheduler, "invalidate"): "eviction",

@@ -14,8 +14,12 @@ from coterie.protocols.mesi.cacher.dirty import DirtyLines
 from coterie.protocols.mesi.cacher.fetches import InFlightFetch
 from coterie.protocols.mesi.cacher.invalidation import Invalidator
 from coterie.protocols.mesi.eviction import LruCache
+from coterie.protocols.mesi.handover.incoming import IncomingHandover
+from coterie.protocols.mesi.handover.leases import LeaseRecall
+from coterie.protocols.mesi.handover.values import ValueSender
 from coterie.protocols.mesi.home.directory import Directory
 from coterie.protocols.mesi.home.home import Home
+from coterie.protocols.mesi.home.outbox import Outbox
 from coterie.protocols.mesi.home.router import Router
 from coterie.protocols.mesi.home.volatile import VolatileBackend
 from coterie.protocols.mesi.home.writes import WriteBatch, WriteScheduler
@@ -72,11 +76,11 @@ def no_silence(patch: pytest.MonkeyPatch) -> None:
 def no_withholding(patch: pytest.MonkeyPatch) -> None:
     """A lease is renewed whatever is owed."""
 
-    def extend_lease(self: Directory, holder: Any, now: float) -> bool:
+    def renew_lease(self: Directory, holder: Any, now: float) -> bool:
         holder.until = max(holder.until, now + HOME_LEASE_S)
         return True
 
-    patch.setattr(Directory, "extend_lease", extend_lease)
+    patch.setattr(Directory, "renew_lease", renew_lease)
 
 
 def any_acknowledgement(patch: pytest.MonkeyPatch) -> None:
@@ -163,9 +167,55 @@ def floors_from_the_log(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Router, "latest_version", lambda self, _: self._home.port.moment(1).number)
 
 
+def lease_without_missed(patch: pytest.MonkeyPatch) -> None:
+    """Any response extends the lease of a holder that has missed invalidations."""
+    patch.setattr(Directory, "extend_lease", Directory.renew_lease)
+
+
+def idle_owners_keep_their_lines(patch: pytest.MonkeyPatch) -> None:
+    recall = WriteScheduler._recall
+
+    def only_live(self: WriteScheduler, name: Any) -> None:
+        if self._directory.live_owner(name, self._port.now()):
+            recall(self, name)
+
+    patch.setattr(WriteScheduler, "_recall", only_live)
+
+
+def no_leases_left(patch: pytest.MonkeyPatch) -> None:
+    """The old home reports that its leases have ended, whatever was acknowledged."""
+    patch.setattr(LeaseRecall, "holders", lambda self: [])
+
+
+def owners_are_forgotten(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(LeaseRecall, "holders", lambda self: list(self._owing))
+
+
+def leases_during_the_recall(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Outbox, "leasing", property(lambda _: True, lambda *_: None), raising=False)
+
+
+def every_change_is_copied(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ValueSender, "unconfirmed", lambda self: ())
+
+
+def any_successor(patch: pytest.MonkeyPatch) -> None:
+    """A report counts for all later terms."""
+    patch.setattr(IncomingHandover, "is_for", lambda self, home: self.done and home.may_inherit)
+
+
 @pytest.mark.parametrize(
     ("rule", "name"),
     [
+        (without(Directory, "miss"), "idle"),
+        (without(Directory, "miss"), "idle clears"),
+        (lease_without_missed, "idle old clients"),
+        (idle_owners_keep_their_lines, "idle owners"),
+        (no_leases_left, "moves"),
+        (owners_are_forgotten, "dirty moves"),
+        (leases_during_the_recall, "failed moves"),
+        (every_change_is_copied, "volatile moves"),
+        (any_successor, "two moves"),
         (silent_eviction, "evictions"),
         (no_deduplication, "evictions"),
         (any_term, "volatile homes"),

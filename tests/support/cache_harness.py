@@ -8,6 +8,7 @@ must not return a version older than one observed before it began.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -15,18 +16,22 @@ import msgspec
 from coterie.nodes.stores.memory import MemoryStore
 from coterie.protocols.errors import Code
 from coterie.protocols.mesi.cacher import Cacher
+from coterie.protocols.mesi.handover import HandoverManager
 from coterie.protocols.mesi.home.directory import GRACE_S
 from coterie.protocols.mesi.home.embedded import EmbeddedBackend
 from coterie.protocols.mesi.home.external import ExternalBackend
 from coterie.protocols.mesi.home.home import Home
 from coterie.protocols.mesi.machine import CacheMachine
+from coterie.protocols.mesi.memory import Memory
 from coterie.protocols.mesi.messages import (
     Clear,
     Cleared,
     Configure,
     Delete,
     Entry,
+    HandoverAck,
     Invalidate,
+    LeasesRenewed,
     LineGrants,
     LineRequests,
     Name,
@@ -39,6 +44,7 @@ from coterie.protocols.mesi.messages import (
     WriteBack,
     Written,
 )
+from coterie.protocols.mesi.renewals import Renewals
 from coterie.protocols.mesi.replies import Replies
 from coterie.protocols.mesi.store import Load
 from coterie.protocols.mesi.timing import HOME_LEASE_S, TAKEOVER_S
@@ -101,6 +107,9 @@ class HomePort(FakePort):
         self.reads: list[Any] = []
         self.proposals: list[tuple[Command, Any]] = []
         self.tasks: list[tuple[Any, Any]] = []
+        self.handovers: Node | None = None
+        self.successor: Node | None = None
+        """The node of the next term's home, until it is elected."""
 
     def now(self) -> float:
         return self.harness.now
@@ -120,6 +129,9 @@ class HomePort(FakePort):
     def store(self, group: int, task: Any, token: Any) -> None:
         self.tasks.append((task, token))
 
+    def send(self, to: str, message: Any) -> None:
+        self.harness.send(to, ("handover", message))
+
     def reply(self, request: Request, results: Sequence[Result]) -> None:
         for sequence, operation, result in zip(
             request.sequences, request.operations, results, strict=True
@@ -131,10 +143,30 @@ class HomePort(FakePort):
                 self.harness.responded(request.client, sequence, result)
 
 
+class Node:
+    """A node's part in handovers, and Raft's."""
+
+    def __init__(self, harness: CacheHarness, term: int) -> None:
+        self.transferring = False
+        self.homes: dict[int, Home] = {}
+        self.memory = Memory()
+        self.manager = HandoverManager(self.homes, self.memory)
+        self.manager.port, self.manager.transfers = HomePort(harness, term), self
+        self.manager.wake = int
+
+    def transfer_now(self, group: int, node: str) -> bool:
+        self.transferring = True
+        return True
+
+    def is_transferring(self, group: int) -> bool:
+        return self.transferring
+
+
 class Reader:
     def __init__(self, harness: CacheHarness, name: str, capacity: int = 100) -> None:
         self.harness = harness
-        self.cacher = Cacher(name, harness.clock, harness.group_of)
+        node_of = partial(harness.node_of, name) if harness.by_node else None
+        self.cacher = Cacher(name, harness.clock, harness.group_of, node_of=node_of)
         self.lru = self.cacher.open_lru("", capacity)
         harness.believes[name] = harness.term
 
@@ -162,7 +194,14 @@ class CacheHarness:
         serving: bool = True,
         external: bool = False,
         volatile: bool = False,
+        by_node: bool = True,
+        handovers: bool = False,
+        idle: bool = False,
     ) -> None:
+        """Without `by_node`, readers renew their leases as those of older releases do."""
+        self.by_node, self.handovers = by_node, handovers
+        self.idle = idle
+        """Only real hits count as use. Otherwise readers renew whenever their timers run."""
         self.now = 0.0
         self.store = Store(self.clock, self.word) if external else None
         """None for the embedded backend."""
@@ -217,6 +256,9 @@ class CacheHarness:
     def group_of(self, name: Name) -> int:
         return GROUP
 
+    def node_of(self, reader: str, group: int) -> str:
+        return f"home{self.believes[reader]}"
+
     @property
     def home(self) -> Home:
         return self.homes[self.term]
@@ -238,13 +280,33 @@ class CacheHarness:
         self.term += 1
         port = self.ports[self.term] = HomePort(self, self.term)
         backend = ExternalBackend if self.store is not None else EmbeddedBackend
-        home = Home(port, GROUP, self.term, self.replies, self.grant, self.announce, backend)  # type: ignore[arg-type]
+        if self.handovers:
+            port.handovers = (before and before.successor) or Node(self, self.term)
+            port.successor = Node(self, self.term + 1)
+            if before is not None:
+                before.successor = None
+        node, outputs = port.handovers, (self.replies, self.grant, self.announce)
+        home = Home(port, GROUP, self.term, *outputs, backend, node and node.memory)  # type: ignore[arg-type]
         self.homes[self.term] = home
+        if node is not None:
+            node.homes[GROUP] = home
+            node.manager.on_opened(home)
+
+    def hand_over(self) -> None:
+        """Begin a planned transfer. The test then calls `elect`, or `fail_transfer`."""
+        assert self.ports[self.term].handovers.manager.begin(GROUP, f"home{self.term + 1}")
+        self.settle(self.home)
+
+    def fail_transfer(self) -> None:
+        self.ports[self.term].handovers.transferring = False
+        self.settle(self.home)
 
     def depose(self, term: int) -> None:
         """Close the home of an earlier term."""
         port, home = self.ports.pop(term), self.homes.pop(term)
         self.late += [task for task, _ in port.tasks if not isinstance(task, Load)]
+        if port.handovers is not None:
+            port.handovers.manager.on_closing(home)
         home.close()
         self.replies.flush(port)  # type: ignore[arg-type]
 
@@ -418,12 +480,18 @@ class CacheHarness:
         """A message arrives; `keep`: and will come once more."""
         to, message = self.wire[place] if keep else self.wire.pop(place)
         kind = message[0]
-        if kind in ("line_requests", "request"):
+        if kind == "handover":
+            self._handover_message(int(to[4:]), message[1])
+        elif kind in ("line_requests", "renew", "request"):
             home = self.homes.get(int(to[4:]))
             if home is None:
                 return
             if kind == "line_requests":
                 home.on_line_requests(message[1], message[1], message[2])
+            elif kind == "renew":
+                renewals = Renewals(home.port, {GROUP: home})
+                renewals.add(message[1], message[2], partial(self.renewed, message[1]))
+                renewals.flush()
             else:
                 self._requested(home, *message[1:])
             home.flush()
@@ -434,11 +502,24 @@ class CacheHarness:
                 return
             if kind == "grants":
                 one.cacher.granted(GROUP, message[1])
+            elif kind == "renewed":
+                one.cacher.renewed(message[1])
             elif kind == "written":
                 self._written(one, *message[1:])
             else:
                 one.cacher.invalidated(message[1])
             self.turn_of(one)
+
+    def _handover_message(self, term: int, message: Any) -> None:
+        """One node leads all terms after the sender's."""
+        sender = f"home{message.term}"
+        if type(message) is not HandoverAck and term > self.term:
+            self.ports[self.term].successor.manager.on_message(sender, message)
+            return
+        home = self.homes.get(term if type(message) is HandoverAck else self.term)
+        if home is not None:
+            home.port.handovers.manager.on_message(sender, message)
+            self.settle(home)
 
     def drop(self, place: int = 0) -> None:
         self.wire.pop(place)
@@ -477,6 +558,9 @@ class CacheHarness:
     def grant(self, group: int, route: Any, cacher: str, grants: LineGrants) -> None:
         self.send(cacher, ("grants", grants))
 
+    def renewed(self, cacher: str, response: LeasesRenewed) -> None:
+        self.send(cacher, ("renewed", response))
+
     def notify(self, client: int, notification: NearNotification) -> None:
         self.send(str(client), ("grants", notification.grants))
 
@@ -492,15 +576,22 @@ class CacheHarness:
     def turn_of(self, one: Reader) -> None:
         for write in one.cacher.begin_write_backs(self.now):
             self.request(write, 100 + write.number, int(one.name))
+        if not self.idle:
+            one.cacher.renewer._hits = -1
         for group, line_requests in one.cacher.flush(self.now):
             assert group == GROUP
             self.send(f"home{self.believes[one.name]}", ("line_requests", one.name, line_requests))
+        for node, renewal in one.cacher.take_renewals(self.now):
+            self.send(node, ("renew", one.name, renewal))
         responded, one.cacher.completed = one.cacher.completed, []
         for waiter, entry in responded:
             self.ended(waiter, entry)
 
     def settle(self, home: Home) -> None:
         home.settle()
+        if home.port.handovers is not None:
+            home.port.handovers.manager.flush()
+            home.flush()
         self.replies.flush(self.ports[home.term])  # type: ignore[arg-type]
 
     def _requested(
@@ -571,6 +662,13 @@ class CacheHarness:
                     late = min(holder.until for holder in owing)
                     if self.now < late:
                         raise Stale("a write waits for a lease that was renewed meanwhile")
+        if self.handovers and self.peek_home(self.term).serving:
+            for one in self.readers.values():
+                if any(
+                    line.lease.term < self.term and self.now < line.lease.until
+                    for line in one.lru.lines.values()
+                ):
+                    raise Stale(f"the new home serves while {one.name} may read an earlier line")
         for one in thawed(self.readers):
             one.cacher.check()
             self._check_recorded(one)
@@ -595,8 +693,11 @@ class CacheHarness:
             home = self.peek_home(line.lease.term)
             if home is None or self.now >= line.lease.until:
                 continue
-            if all(h.name != one.name for h in home.directory.live_holders(name, self.now)):
+            holders = [holder.name for holder in home.directory.live_holders(name, self.now)]
+            if one.name not in holders:
                 raise Stale(f"{one.name} may read {name}, and its home does not know")
+            if line.owned and len(holders) > 1:
+                raise Stale(f"{one.name} may modify {name}, which others hold")
 
 
 __all__ = ["CACHE", "GROUP", "Reader", "Stale", "LineRequests", "CacheHarness"]

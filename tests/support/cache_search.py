@@ -32,7 +32,7 @@ from coterie.protocols.mesi.home.external import CHECKPOINT_S
 from coterie.protocols.mesi.machine import CacheMachine
 from coterie.protocols.mesi.messages import Set
 from coterie.protocols.mesi.replies import Replies
-from coterie.protocols.mesi.timing import ROUND_S, TAKEOVER_S
+from coterie.protocols.mesi.timing import HOME_LEASE_S, ROUND_S, TAKEOVER_S
 
 from support import cache_harness
 from support.cache_harness import CacheHarness, Reader, Stale
@@ -53,6 +53,10 @@ class Scenario(NamedTuple):
     - `modifies`: the first reader starts with a dirty line, and sets it this often in all.
     - `refusals`: the log refuses the pending proposals.
     - `volatile`: the value may be evicted at any time, and finished writes are retried too.
+    - `lapsed`: the warm readers' leases have expired at the start.
+    - `by_node`: readers renew with `RenewLeases`, and not as older releases do.
+    - `handovers`: planned transfers. The first has begun at the start; all but the last may fail.
+    - `keys`: those that are read. Only "k" is written.
     """
 
     name: str
@@ -77,6 +81,10 @@ class Scenario(NamedTuple):
     modifies: int = 0
     refusals: int = 0
     volatile: bool = False
+    lapsed: bool = False
+    by_node: bool = True
+    handovers: int = 0
+    keys: str = "k"
 
 
 A, AB = ("a",), ("a", "b")
@@ -89,6 +97,9 @@ STORES = Scenario(
 """A deposed home's store task arrives late. One tick outlasts the takeover wait."""
 
 DIRTY = partial(Scenario, modifies=1, readers=TWO, warm=())
+
+IDLE = partial(Scenario, readers=A, warm=A, lapsed=True)
+MOVE = partial(Scenario, readers=A, warm=A, handovers=1, elections=1)
 
 SMALL = (
     Scenario("orders", reads=2, writes=1),
@@ -123,8 +134,21 @@ SMALL = (
         volatile=True,
         tick_s=TAKEOVER_S + 0.01,
     ),
+    IDLE("idle", reads=3),
+    IDLE("idle clears", reads=2, writes=0, clears=1),
+    IDLE("idle old clients", reads=2, by_node=False, keys="kl"),
+    DIRTY("idle owners", reads=2, writes=0, lapsed=True, keys="kl"),
+    MOVE("moves", direct=True),
+    MOVE("volatile moves", warm=(), direct=True, volatile=True),
+    MOVE("failed moves", reads=1, writes=0, handovers=2),
+    MOVE("two moves", reads=1, writes=0, elections=2, copies=1, warm=()),
+    DIRTY("dirty moves", writes=0, handovers=1, elections=1, direct=True),
 )
 LARGE = (
+    IDLE("idle", reads=3, writes=2, copies=1, ticks=2, wakes=1),
+    MOVE(
+        "moves", reads=2, writes=2, retries=1, ticks=2, handovers=2, lingering=True, volatile=True
+    ),
     Scenario("orders", reads=3, writes=2),
     Scenario("copies", reads=2, writes=2, copies=2),
     Scenario("leases", reads=2, writes=1, ticks=4, wakes=1),
@@ -157,7 +181,13 @@ class Outcome(NamedTuple):
 
 def begin(scenario: Scenario) -> CacheHarness:
     """A serving home, a value, and the first cachers holding it."""
-    harness = CacheHarness(scenario.readers, external=scenario.external, volatile=scenario.volatile)
+    harness = CacheHarness(
+        scenario.readers,
+        external=scenario.external,
+        volatile=scenario.volatile,
+        by_node=scenario.by_node,
+        handovers=scenario.handovers > 0,
+    )
     harness.set(b"0", 1)
     harness.run()
     for reader in scenario.warm:
@@ -170,12 +200,16 @@ def begin(scenario: Scenario) -> CacheHarness:
         harness.set_owned("1", b"owned")
         harness.run()
         assert harness.set_owned("1", b"dirty")
-    more = [max(0, scenario.modifies - 1), scenario.refusals]
+    if scenario.lapsed:
+        harness.tick(HOME_LEASE_S, wake=False)
+    if scenario.handovers:
+        harness.hand_over()
+    more = [max(0, scenario.modifies - 1), scenario.refusals, max(0, scenario.handovers - 1)]
     harness.left = [*scenario[1:10], *more]  # type: ignore[attr-defined]
     harness.reads.clear()
     harness.single, harness.lingering = True, scenario.lingering  # type: ignore[attr-defined]
     harness.near, harness.tick_s = scenario.near, scenario.tick_s  # type: ignore[attr-defined]
-    harness.direct = scenario.direct  # type: ignore[attr-defined]
+    harness.direct, harness.keys = scenario.direct, scenario.keys  # type: ignore[attr-defined]
     for number in range(scenario.clears):
         harness.clear(20 + number)
         if scenario.external:
@@ -187,7 +221,7 @@ def begin(scenario: Scenario) -> CacheHarness:
 
 
 READS, WRITES, COPIES, TICKS, WAKES, RESTARTS, ELECTIONS, RETRIES, SILENCES = range(9)
-MODIFIES, REFUSALS = 9, 10
+MODIFIES, REFUSALS, HANDOVERS = 9, 10, 11
 
 Event = tuple[Any, ...]
 
@@ -210,6 +244,10 @@ def events(harness: Any) -> Iterator[Event]:
         yield ("commit",)
         if left[REFUSALS]:
             yield ("refuse",)
+    if left[HANDOVERS] and port.handovers.transferring:
+        yield ("fail",)
+    elif left[HANDOVERS] and not port.handovers.manager.running(cache_harness.GROUP):
+        yield ("hand over",)
     if left[MODIFIES]:
         yield ("modify",)
     if harness.dirty_until and harness.readers["1"].cacher.dirty.modified:
@@ -222,7 +260,8 @@ def events(harness: Any) -> Iterator[Event]:
         yield ("land", place)
     if left[READS]:
         for reader in harness.readers:
-            yield ("read", reader)
+            for key in harness.keys:
+                yield ("read", reader, key)
     if harness.volatile and harness.peek_home(harness.term).backend.volatile.machine.tables:
         yield ("evict",)
     if harness.direct:
@@ -269,6 +308,11 @@ def happen(harness: Any, event: Event) -> None:
     elif kind == "refuse":
         left[REFUSALS] -= 1
         harness.refuse_proposals()
+    elif kind == "fail":
+        harness.fail_transfer()
+    elif kind == "hand over":
+        left[HANDOVERS] -= 1
+        harness.hand_over()
     elif kind == "modify":
         left[MODIFIES] -= 1
         harness.set_owned("1", b"again")
@@ -281,7 +325,7 @@ def happen(harness: Any, event: Event) -> None:
         harness.land(event[1])
     elif kind == "read":
         left[READS] -= 1
-        harness.read(event[1])
+        harness.read(*event[1:])
     elif kind == "evict":
         harness.evict()
     elif kind == "get":
@@ -574,7 +618,7 @@ _LEFT_OUT = {
     "counts", "hits", "evictions", "_miss_causes", "_clock", "_group_of", "began_at", "arrived_at",
     "tries", "backoff_s", "_timer_id", "latencies", "harness", "machine", "_machine", "_replies",
     "_send", "_publish", "_respond", "_home", "_port", "_directory", "_outbox", "_backend",
-    "_invalidations", "_lines", "_fetches", "contended", "_moment",
+    "_invalidations", "_lines", "_fetches", "contended", "_moment", "_hits", "_node_of",
 }  # fmt: skip
 """Statistics, references to parts digested elsewhere, and delays shorter than a tick."""
 

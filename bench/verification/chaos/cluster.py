@@ -169,6 +169,15 @@ class ChaosCluster(LocalCluster):
             return next((index for index in self.indexes if self.name(index) == found), None)
         return None
 
+    def transfer(self, group: int, index: int) -> bool:
+        """Start a leadership transfer to a node. False if it was refused."""
+        try:
+            with Administration(self.endpoints, WAIT_S, keys=self.keys) as cluster:
+                cluster.transfer_leadership(group, self.name(index))
+        except CoterieError:
+            return False
+        return True
+
     def wipe(self, index: int) -> None:
         """Give a stopped node an empty disk."""
         home = self.home(index)

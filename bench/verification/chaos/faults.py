@@ -340,6 +340,16 @@ def pause_client(testbed: Testbed, source: random.Random) -> Iterator[float]:
             testbed.clients.resume(one)
 
 
+def transfer(testbed: Testbed, source: random.Random) -> Iterator[float]:
+    """Move the leaderships of a few groups. The first partitions hold most cache keys."""
+    for group in (1, source.randint(0, 3), source.randint(1, 12)):
+        index = source.choice(testbed.cluster.indexes)
+        if testbed.cluster.transfer(group, index):
+            testbed.note(f"group {group} moves to {testbed.cluster.name(index)}")
+            testbed.events["transfers started"] += 1
+        yield source.uniform(0.0, 0.5)
+
+
 def members(testbed: Testbed, source: random.Random) -> Iterator[float]:
     """One node joins, then one leaves."""
     for change in (_join, _leave):
@@ -410,6 +420,7 @@ KINDS: dict[str, Kind] = {
     "kill-client": Kind(kill_client, "clients", 1),
     "pause-client": Kind(pause_client, "clients", 2),
     "members": Kind(members, "members", 1),
+    "transfer": Kind(transfer, "leaders", 3, nodes_min=3),
     "replace-disks": Kind(replace_disks, "members", 2, nodes_min=3),
     "rollback": Kind(rollback, "members", 1, nodes_min=3),
     "upgrade": Kind(upgrade, "upgrade", 1, "upgrade"),

@@ -47,6 +47,10 @@ PATHS = {
     "dirty_ttl": "a client read the TTL of a dirty line",
     "prefix_pages": "a listing by prefix took several pages",
     "lease_wait": "a write waited for the lease of a silent holder to expire",
+    "revalidation": "a cacher served a line again after its lease had expired",
+    "missed_invalidation": "a write passed over a holder without a lease",
+    "handover": "a new home took over from its predecessor in a planned transfer",
+    "values_handed_over": "a new home took over volatile values",
     "slow_volatile_write": "a volatile write completed over a slow link between nodes",
 }
 
@@ -106,7 +110,15 @@ class NodePaths:
         if any(dispatcher.parked.queues for dispatcher in queues._dispatchers.values()):
             yield "parked_consumer"
         plugin: Any = engine._plugins["mesi"]
+        if plugin.cacher.counts["revalidated"]:
+            yield "revalidation"
+        if plugin.handovers.counts["handovers"] and plugin.cacher.counts["fills"]:
+            yield "handover"
+        if plugin.handovers.counts["values_handed_over"]:
+            yield "values_handed_over"
         for home in plugin.homes.values():
+            if any(holder.missed for holder in home.directory.holders.values()):
+                yield "missed_invalidation"
             volatile = home.backend.volatile.machine
             if home.machine.size() and volatile.size():
                 yield "mixed_cache_modes"

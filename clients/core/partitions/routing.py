@@ -39,6 +39,11 @@ class PartitionMap:
             return None
         return self._nodes.name_of(group.leader) or group.leader
 
+    def leader_of(self, number: GroupId) -> str | None:
+        """Return the endpoint of a partition's leader, unless it is unknown or in doubt."""
+        group = self.groups.get(number)
+        return None if group is None or group.log_time_at == LONG_AGO else group.leader
+
     def log_time_us(self, number: GroupId, now: float) -> int | None:
         """Estimate a partition's log time, or return None if there is no recent report."""
         group = self.groups.get(number)

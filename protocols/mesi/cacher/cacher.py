@@ -4,7 +4,8 @@ A line is used only while the lease of the term and session that granted it is v
 from when the request was sent. Lost messages are retried under a new number.
 
 There is no I/O here. The driver reports events (`read`, `granted`, `invalidated`), then collects
-messages from `flush` and results from `completed`. Hits bypass the cacher: see `LruCache.hit`.
+messages from `flush` and `take_renewals`, and results from `completed`.
+Hits bypass the cacher: see `LruCache.hit`.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import Any
 
 from ...errors import Code
 from ...plugin import Failure, Result
-from ..eviction import CAUSES, FOREVER, Eviction, Lease, Line, LruCache
+from ..eviction import CAUSES, FOREVER, LEASE, Eviction, Lease, Line, LruCache
 from ..messages import (
     BOUNDED,
     EXCLUSIVE,
@@ -26,10 +27,13 @@ from ..messages import (
     Entry,
     Fill,
     Invalidate,
+    LeasesRenewed,
     LineGrants,
     LineRequests,
     Name,
+    Owed,
     Owned,
+    RenewLeases,
     WriteBack,
     Written,
 )
@@ -38,8 +42,11 @@ from .dirty import DirtyLines, OwnedLine
 from .fetches import FLIGHTS_MAX, WAITERS_MAX, FetchTable, InFlightFetch, Sample, Waiter
 from .invalidation import Invalidator
 from .lines import LineTable
+from .renewal import NodeOf, Renewer
 
-RENEW_S = LEASE_S / 3
+REVALIDATE_S = 0.25
+"""Readers of lines whose lease has expired wait this long for its renewal, and then fetch them."""
+
 RETRY_S, RETRY_MAX_S = 0.1, 0.8
 """First and longest delay before an unanswered fetch is resent."""
 
@@ -64,7 +71,7 @@ SILENT = Failure(Code.BUSY, "the leader of the key's partition does not answer; 
 class Cacher:
     """`name` must never be reused by another cacher. `clock` is monotonic, includes suspended time
     and is not cached. `group_of` returns 0 while a name's group is unknown. A read fails with BUSY
-    after `timeout_s`."""
+    after `timeout_s`. For `node_of`, see `Renewer`."""
 
     def __init__(
         self,
@@ -72,6 +79,7 @@ class Cacher:
         clock: Callable[[], float],
         group_of: Callable[[Name], int],
         timeout_s: float = FOREVER,
+        node_of: NodeOf | None = None,
     ) -> None:
         self.name = name
         self.number = 0
@@ -83,10 +91,21 @@ class Cacher:
         self.fetches = FetchTable(group_of)
         self.dirty = DirtyLines(self.lines)
         self.invalidator = Invalidator(self.lines, self.fetches, self.dirty, group_of)
+        self.renewer = Renewer(self.leases, self.lines, self.dirty, node_of)
         self.flights = self.fetches.flights
         self.writes = self.invalidator.writes
         self.counts = dict.fromkeys(
-            (*CAUSES, "coalesced", "fills", "invalidations", "acked", "sampled", "stale"), 0
+            (
+                *CAUSES,
+                "coalesced",
+                "fills",
+                "revalidated",
+                "invalidations",
+                "acked",
+                "sampled",
+                "stale",
+            ),
+            0,
         )
         self._clock = clock
         self._unleased = Lease(0, 0, 0)  # For lines that serve only bounded reads.
@@ -95,6 +114,7 @@ class Cacher:
         self._timeout_s = timeout_s
         self._scan_at = FOREVER
         self._sample_at = -FOREVER
+        self._unpark_at = FOREVER
 
     def open_lru(
         self, cache: str = "", capacity: int = 100, eviction: Eviction = "lru"
@@ -119,12 +139,18 @@ class Cacher:
 
     def read(self, name: Name, waiter: Any, now: float, *, bounded: bool = False) -> None:
         """Start or join a fetch for a missed line. The result appears in `completed`."""
-        self.counts[self.lines.of(name).missed(name)] += 1
+        lru = self.lines.of(name)
+        line = lru.lines.get(name)
+        revalidate = line is not None and not bounded and self._revalidates(line, now)
+        self.counts[LEASE if revalidate else lru.missed(name)] += 1
         flight = self.flights.get((name, LINEARIZABLE))
         if flight is None and bounded:
             flight = self.flights.get((name, BOUNDED))
         if flight is None:
             flight = self.fetches.start(name, BOUNDED if bounded else LINEARIZABLE)
+            if revalidate and flight is not None:
+                self.fetches.park(flight)
+                self._unpark_at = min(self._unpark_at, now + REVALIDATE_S)
         else:
             self.counts["coalesced"] += 1
         if flight is None or len(flight.waiters) >= WAITERS_MAX:
@@ -132,6 +158,27 @@ class Cacher:
         else:
             flight.waiters.append(Waiter(waiter, self.number + 1, now))
             self._scan_at = min(self._scan_at, now + self._timeout_s)
+
+    def _revalidates(self, line: Line, now: float) -> bool:
+        """Whether the line lacks only a lease, which is then requested."""
+        return now < line.until and not line.owned and self.renewer.request(line.lease, now)
+
+    def _unpark(self, group: int) -> None:
+        """Serve the readers whose lines are valid again, and fetch the other lines."""
+        now = self._clock()
+        for flight in self.fetches.unpark(group):
+            lru = self.lines.of(flight.name)
+            line = lru.lines.get(flight.name)
+            if line is None or line.owned or now >= line.lease.until or now >= line.until:
+                self.fetches.resend(flight)
+                continue
+            self.counts["revalidated"] += 1
+            lru.mark_used(flight.name, line)
+            entry = Entry(line.version, line.value or b"", line.state)
+            self.completed += [(one.requester, entry) for one in flight.take_completed(0, True)]
+            self.fetches.finish(flight)
+        if not self.fetches.parked:
+            self._unpark_at = FOREVER
 
     def cancel(self, name: Name, waiter: Any) -> None:
         """Remove a reader. A fetch that was already sent continues."""
@@ -160,7 +207,7 @@ class Cacher:
         lease, sent = self._lease(group, result.term, result.session), self._sent.get(number)
         if lease is None or sent is None or result.version < writing.floor:
             return
-        lease.until = max(lease.until, sent + LEASE_S)
+        self.renewer.extend(lease, sent)
         until = sent + ttl_us * TTL_SHARE / 1e6 if ttl_us else FOREVER
         fresh_until = min(until, sent + BOUNDED_S)
         version = result.version
@@ -191,11 +238,10 @@ class Cacher:
     def granted(self, group: int, grants: LineGrants) -> None:
         lease = self._lease(group, grants.term, grants.session)
         sent = self._sent.get(grants.leased) if grants.leased else None
+        self._invalidate(group, grants.owed)
+        self.renewer.responded(group)
         if lease is not None and sent is not None:
-            lease.until = max(lease.until, sent + LEASE_S)
-        for cache, key, floor in grants.owed:
-            self.counts["invalidations"] += 1
-            self.invalidator.invalidate(group, (cache, key), floor, acknowledge=True)
+            self.renewer.extend(lease, sent)
         valid = lease is not None and self._clock() < lease.until
         for fill in grants.fills:
             flight = self.flights.get(((fill.cache, fill.key), fill.mode))
@@ -207,6 +253,27 @@ class Cacher:
                 flight.cause = fill.failure
         if lease is not None:
             self._share(grants.shared, lease)
+        if group in self.fetches.parked:
+            self._unpark(group)
+
+    def renewed(self, response: LeasesRenewed) -> None:
+        sent, parked = self._sent.get(response.number), self.fetches.parked
+        for group, term, session, missed in response.leases:
+            if missed:  # First: other threads may read as soon as the lease is valid.
+                self._invalidate(group, missed)
+            lease = self._lease(group, term, session)
+            if lease is not None and sent is not None:
+                self.renewer.extend(lease, sent)
+            if group in parked:
+                self._unpark(group)
+        for group in response.refused:
+            self.renewer.refused(group)
+            self._unpark(group)
+
+    def _invalidate(self, group: int, owed: Owed) -> None:
+        for cache, key, floor in owed:
+            self.counts["invalidations"] += 1
+            self.invalidator.invalidate(group, (cache, key), floor, acknowledge=True)
 
     def _fill(self, flight: InFlightFetch, fill: Fill, lease: Lease | None) -> None:
         name, sent = flight.name, self._sent.get(fill.number)
@@ -254,13 +321,11 @@ class Cacher:
                 self._fail(flight, flight.take_completed(number, good=False), failure)
 
     def led(self, group: int) -> None:
-        """The group has a new leader: resend its fetches and renew its lease at once."""
+        """The group has a new leader: resend its fetches."""
         for flight in self.flights.values():
             if flight.group == group:
                 self.fetches.resend(flight)
-        lease = self.leases.get(group)
-        if lease is not None:
-            lease.sent_at = -FOREVER
+        self.renewer.responded(group)
 
     # Leases
 
@@ -268,9 +333,7 @@ class Cacher:
         """Return the session's lease; None if a later session has replaced it."""
         lease = self.leases.get(group)
         if lease is None or (lease.term, lease.session) < (term, session):
-            sent_at = lease.sent_at if lease is not None else -FOREVER
             lease = self.leases[group] = Lease(group, term, session)
-            lease.sent_at = sent_at
         return lease if (lease.term, lease.session) == (term, session) else None
 
     def _share(self, names: Iterable[Name], lease: Lease) -> None:
@@ -289,7 +352,7 @@ class Cacher:
         return number
 
     def groups(self) -> list[int]:
-        """Return the groups whose homes may list this cacher as a holder."""
+        """Return the groups in which a write may wait for this cacher."""
         now = self._clock()
         held = {group: None for group, lease in self.leases.items() if lease.until > now}
         held.update((flight.group, None) for flight in self.flights.values() if flight.group)
@@ -316,7 +379,8 @@ class Cacher:
         for waiter in flight.take_completed(fill.number, good=True):
             sample = waiter.requester
             line = sample.line
-            if sample.void or line.lease is not lease or now >= line.until:
+            valid_until = min(line.until, line.lease.until)
+            if sample.void or line.lease is not lease or now >= valid_until:
                 continue
             self.counts["sampled"] += 1
             if line.version != fill.version:
@@ -332,16 +396,23 @@ class Cacher:
         groups: dict[int, list[InFlightFetch]] = {group: [] for group in self.invalidator.acks}
         if self.fetches.unsent:
             self.fetches.take_unsent(groups)
-        for group, lease in self.leases.items():
-            if now >= lease.sent_at + RENEW_S and lease.lines > 0 and group not in groups:
-                groups[group] = []
+        renewing = self.renewer.take_by_group(now)
+        for group in renewing:
+            groups.setdefault(group, [])
         wanted: list[tuple[int, LineRequests]] = []
         for group, flights in groups.items():
-            wanted += self._line_requests(group, flights, now)
+            wanted += self._line_requests(group, flights, group in renewing, now)
         return wanted
 
+    def take_renewals(self, now: float) -> list[tuple[str, RenewLeases]]:
+        """Return the renewals to send after `flush`, as (node, message)."""
+        if not self.renewer.by_node:
+            return []
+        due = self.renewer.take_by_node(now)
+        return [(node, RenewLeases(self._next_number(now), groups)) for node, groups in due]
+
     def _line_requests(
-        self, group: int, flights: list[InFlightFetch], now: float
+        self, group: int, flights: list[InFlightFetch], renew: bool, now: float
     ) -> list[tuple[int, LineRequests]]:
         acks = self.invalidator.take_acks(group)
         self.counts["acked"] += len(acks)
@@ -358,7 +429,6 @@ class Cacher:
                 flight.sent_at = now
                 flight.tries += 1
                 self._scan_at = min(self._scan_at, now + _backoff(flight.tries))
-            renew = lease is not None and lease.lines > 0 and now >= lease.sent_at + RENEW_S
             if lease is not None and (renew or part):
                 lease.sent_at = now
             fetches = tuple((*flight.name, flight.mode) for flight in part)
@@ -370,17 +440,17 @@ class Cacher:
 
     def deadline(self) -> float | None:
         """When `on_deadline` is due; it may be a little early."""
-        oldest = FOREVER
-        for lease in self.leases.values():
-            if lease.sent_at < oldest and lease.lines > 0:
-                oldest = lease.sent_at
-        found = min(self._scan_at, oldest + RENEW_S, self.dirty.flush_at)
+        found = min(self._scan_at, self._unpark_at, self.renewer.check_at, self.dirty.flush_at)
         return found if found < FOREVER else None
 
     def on_deadline(self, now: float) -> None:
         """Retry unanswered fetches and time out readers. `flush` renews leases."""
         if now >= self.dirty.flush_at:
             self.dirty.release_all(keep=True)
+        if now >= self._unpark_at:
+            self._unpark_at = FOREVER
+            for group in list(self.fetches.parked):
+                self._unpark(group)
         if now < self._scan_at:
             return
         self._scan_at = FOREVER

@@ -93,6 +93,8 @@ class FetchTable:
     def __init__(self, group_of: Callable[[Name], int]) -> None:
         self.flights: dict[tuple[Name, int], InFlightFetch] = {}
         self.unsent: dict[tuple[Name, int], InFlightFetch] = {}
+        self.parked: dict[int, dict[Name, InFlightFetch]] = {}
+        """By group, the fetches that a renewed lease may make unnecessary."""
         self._group_of = group_of
 
     def start(self, name: Name, mode: int) -> InFlightFetch | None:
@@ -102,6 +104,18 @@ class FetchTable:
         flight = InFlightFetch(name, mode, self._group_of(name))
         self.flights[name, mode] = self.unsent[name, mode] = flight
         return flight
+
+    def park(self, flight: InFlightFetch) -> None:
+        del self.unsent[flight.name, flight.mode]
+        self.parked.setdefault(flight.group, {})[flight.name] = flight
+
+    def unpark(self, group: int) -> list[InFlightFetch]:
+        """Return the group's parked fetches that were not sent or abandoned meanwhile."""
+        return [
+            flight
+            for flight in self.parked.pop(group, {}).values()
+            if not flight.first and self.flights.get((flight.name, flight.mode)) is flight
+        ]
 
     def resend(self, flight: InFlightFetch) -> None:
         self.unsent[flight.name, flight.mode] = flight
@@ -141,6 +155,7 @@ class FetchTable:
     def clear(self) -> None:
         self.flights.clear()
         self.unsent.clear()
+        self.parked.clear()
 
     def check(self) -> None:
         for (name, mode), flight in self.flights.items():

@@ -18,7 +18,7 @@ class HolderState(Enum):
     S = "Clean. Others may hold it"
     E = "Clean. The home has granted it to nobody else"
     M = "Dirty: written in this process, and not yet at the home"
-    IS_D = "A fetch is in flight"
+    IS_D = "A fetch is in flight, or the renewal of the line's expired lease"
     IS_DI = "A fetch is in flight, and an invalidation has overtaken it"
     IM_A = "An own write is in flight"
     MI_A = "A write-back is due or in flight. Invalidations are acknowledged only after it"
@@ -28,6 +28,7 @@ I, S, E, M, IS_D, IS_DI, IM_A, MI_A = HolderState  # noqa: E741
 
 TRANSITIONS = (
     Transition([I, S, E], "read misses", [IS_D], "From S or E if the lease or TTL has run out"),
+    Transition([IS_D], "lease renewed", [E, S], "The line was kept, and no write has changed it"),
     Transition([IS_D], "fill", [E, S, I], "I if the lease or TTL has run out meanwhile"),
     Transition([IS_DI], "fill", [E, S], "The value is not older than the invalidation"),
     Transition(

@@ -1,8 +1,12 @@
 """A home's record of which cachers hold which lines.
 
 The record is a superset of the real holders. A holder is removed only by an acknowledgement sent
-after it was recorded, or by the expiry of its lease. An expired lease is never extended: a
-returning cacher gets a new session. Callers must read `now` from the clock, not the turn's cache.
+after it was recorded, or by the end of its session. Callers must read `now` from the clock, not the
+turn's cache.
+
+A session outlasts its lease, so that an idle cacher keeps its lines. No write waits for such a
+holder. It gets the invalidations that it missed with its next lease: these are the volume leases
+with delayed invalidations of Yin et al. (1999).
 """
 
 from __future__ import annotations
@@ -25,6 +29,12 @@ one is always in flight."""
 SWEEP = 1_000
 """Rows of ended sessions freed per turn."""
 
+IDLE_S, IDLE_ROWS_MAX = 600.0, 100_000
+"""Sessions without a lease are kept for this long, and up to this many rows per home."""
+
+MISSED_MAX = 1_000
+"""A session that misses more invalidations ends."""
+
 _NOTHING = (0, 0)
 
 Route: TypeAlias = str | int
@@ -38,12 +48,15 @@ class Holder:
     - `newest`: the highest of those message numbers.
     - `owes`: unacknowledged invalidations, as (floor, since when), oldest first.
     - `free`: the rows that are not in `owes`, oldest first.
+    - `missed`: unacknowledged invalidations from when it had no lease, as (`newest` at the time,
+      floor). No lease may be granted without them.
     """
 
     __slots__ = (
         "capacity",
         "free",
         "gone",
+        "missed",
         "name",
         "newest",
         "owes",
@@ -64,6 +77,12 @@ class Holder:
         self.rows: dict[Name, tuple[int, int]] = {}
         self.owes: dict[Name, tuple[int, float]] = {}
         self.free: OrderedDict[Name, None] = OrderedDict()
+        self.missed: dict[Name, tuple[int, int]] = {}
+
+    def is_overdue(self, now: float) -> bool:
+        """Its lease is then not extended, or a cacher that receives no invalidations could block
+        a write for ever."""
+        return bool(self.owes) and next(iter(self.owes.values()))[1] + GRACE_S <= now
 
 
 class Owner(NamedTuple):
@@ -86,11 +105,8 @@ class Directory:
         self._gone: deque[Holder] = deque()
 
     def holder(self, name: str, route: Route, capacity: int, now: float) -> Holder | None:
-        """Return the cacher's session, or a new one if its lease expired. None if full."""
+        """Return the cacher's session, or a new one if it has none. None if full."""
         holder = self.holders.get(name)
-        if holder is not None and holder.until <= now:
-            self.end(holder)
-            holder = None
         if holder is None:
             if len(self.holders) >= HOLDERS_MAX:
                 self.end_expired(now)
@@ -109,14 +125,23 @@ class Directory:
         return EXCLUSIVE if self.exclusive.get(name) is holder else SHARED
 
     def extend_lease(self, holder: Holder, now: float) -> bool:
-        """Extend the lease, unless an acknowledgement is overdue.
+        """Extend the lease, unless the holder has missed an invalidation or is overdue."""
+        return not holder.missed and self.renew_lease(holder, now)
 
-        Otherwise a cacher that receives no invalidations could block a write for ever.
-        """
-        if holder.owes and next(iter(holder.owes.values()))[1] + GRACE_S <= now:
+    def renew_lease(self, holder: Holder, now: float) -> bool:
+        """As `extend_lease`, for a response that carries all of `holder.missed`."""
+        if holder.is_overdue(now):
             return False
         holder.until = max(holder.until, now + HOME_LEASE_S)
         return True
+
+    def miss(self, holder: Holder, name: Name, floor: int) -> None:
+        """Invalidate a line, or a whole cache, of a holder that has no lease."""
+        if name in holder.owes or len(holder.missed) >= MISSED_MAX:
+            self.end(holder)
+        else:
+            holder.missed[name] = (holder.newest, max(floor, holder.missed.get(name, _NOTHING)[1]))
+        self.remove(holder, name)
 
     def owe(self, holder: Holder, name: Name, floor: int, now: float) -> None:
         """Require an acknowledgement that the holder has nothing older than `floor`."""
@@ -125,7 +150,7 @@ class Directory:
         holder.free.pop(name, None)
 
     def record(self, holder: Holder, name: Name, number: int, as_of: int, now: float) -> bool:
-        """Record a line before it is granted. True if there is no other live holder."""
+        """Record a line before it is granted. True if there is no other holder."""
         held = self.held.get(name)
         if held is None:
             held = self.held[name] = {}
@@ -137,9 +162,7 @@ class Directory:
             holder.free[name] = None
             holder.free.move_to_end(name)
         holder.newest = max(holder.newest, number)
-        alone = len(held) == 1 or not any(
-            other is not holder and not other.gone and other.until > now for other in held
-        )
+        alone = len(held) == 1 or all(other is holder or other.gone for other in held)
         if alone:
             self.exclusive[name] = holder
         return alone
@@ -174,6 +197,9 @@ class Directory:
 
         It covers neither lines requested later nor lines at or above `floor`.
         """
+        missed = holder.missed.get(name)
+        if missed is not None and missed[0] < number and missed[1] <= floor:
+            del holder.missed[name]
         requested_in, as_of = holder.rows.get(name, _NOTHING)
         if requested_in >= number:
             return False
@@ -224,6 +250,21 @@ class Directory:
         for holder in [h for h in self.holders.values() if h.until <= now]:
             self.end(holder)
 
+    def end_all(self) -> None:
+        for holder in list(self.holders.values()):
+            self.end(holder)
+
+    def end_idle(self, now: float) -> None:
+        """End the longest idle sessions, as far as `IDLE_S` and `IDLE_ROWS_MAX` require."""
+        idle = [holder for holder in self.holders.values() if holder.until <= now]
+        rows = 0
+        for holder in sorted(idle, key=lambda holder: -holder.until):
+            size = len(holder.rows) + len(holder.missed)
+            if not holder.rows or holder.until + IDLE_S <= now or rows + size > IDLE_ROWS_MAX:
+                self.end(holder)
+            else:
+                rows += size
+
     def sweep(self) -> bool:
         """Free some rows of ended sessions. True if more remain."""
         left = SWEEP
@@ -237,12 +278,13 @@ class Directory:
                 self._gone.popleft()
         return bool(self._gone)
 
-    def is_empty(self) -> bool:
-        """Whether there is no holder to expire and no row to sweep."""
-        return not (self.holders or self._gone)
+    def is_swept(self) -> bool:
+        return not self._gone
 
-    def status(self) -> dict[str, Any]:
-        return {"holders": len(self.holders), "held": len(self.held), "dirty": len(self.owners)}
+    def status(self, now: float) -> dict[str, Any]:
+        holders = sum(holder.until > now for holder in self.holders.values())
+        dirty = sum(owner.holder.until > now for owner in self.owners.values())
+        return {"holders": holders, "held": len(self.held), "dirty": dirty}
 
     def check(self) -> None:
         for name, owner in self.owners.items():

@@ -3,9 +3,10 @@
 A home has a `Directory` of holders, a `WriteScheduler`, an `InvalidationTracker`, an `Outbox` and a
 `Backend` with the values.
 
-It serves nothing until the leases of earlier homes have expired. So for `ROUND_S` after the start
-of a confirmed read round no other home can have served, and it answers reads without a new round.
-It always records a holder before granting it a line.
+It serves nothing until the leases of earlier homes have expired, or its predecessor has closed and
+reported their end (`handover/`). So for `ROUND_S` after the start of a confirmed read round, and
+while it is open, no other home can have served, and it answers reads without a new round. It always
+records a holder before granting it a line.
 """
 
 from __future__ import annotations
@@ -48,8 +49,8 @@ from .writes import WriteScheduler
 FETCHES_MAX = 100_000
 """Waiting fetches per home. More are dropped, and cachers retry them."""
 
-SWEEP_S = 0.5
-"""Interval between scans for expired leases."""
+SWEEP_S = 5.0
+"""Interval between scans for idle sessions."""
 
 ABSENT = Entry(0)
 LOST = Failure(Code.LEADER_LOST, "the partition's leader changed during the request; retry")
@@ -104,9 +105,14 @@ class Home:
         self.machine = machine
         self.serving = False
         self.serving_at = port.clock() + TAKEOVER_S
+        self.may_inherit = True
+        """It has neither served nor taken over its predecessor's state."""
         self.until = 0.0
         """No other home can serve before this time."""
         self.closed = False
+        self.paused = False
+        """A handover is about to end, and new writes wait."""
+        self.on_acks: Callable[[str, LineRequests], None] | None = None
         self.counts = {"fetches": 0}
         self._replies = replies
         self._line_requests: dict[str, PendingLineRequests] = {}
@@ -136,12 +142,12 @@ class Home:
         ):
             self._replies.add(request, position, retry_later(fault))
             return
-        self.writes.submit(request, position, not self.serving)
+        self.writes.submit(request, position, self.paused or not self.serving)
 
     def write_now(self, request: Request, operation: Set | Increment) -> Result | None:
         """Apply a request's only write at once, if it is volatile and concerns no cacher."""
         name, writing = (operation.cache, operation.key), self.writes.batches
-        if not self.serving or operation.number or name in self.directory.held:
+        if not self.serving or self.paused or operation.number or name in self.directory.held:
             return None
         if writing and (name in writing or (name[0], "") in writing):
             return None
@@ -187,6 +193,8 @@ class Home:
         """Accept a cacher's acknowledgements, fetches and lease renewal."""
         if line_requests.acks or not line_requests.capacity:
             self.writes.invalidated(self.invalidations.acknowledge(cacher, line_requests))
+            if self.on_acks is not None:
+                self.on_acks(cacher, line_requests)
         if not line_requests.fetches and not line_requests.renew:
             if reply_to is not None and not line_requests.capacity:
                 self._replies.add(*reply_to, NearResponse(LineGrants(self.term)))
@@ -274,11 +282,23 @@ class Home:
 
     # Granting leases and lines
 
+    def grants_leases(self) -> bool:
+        """Leases must run out while the home is suspended or handing over."""
+        return self.serving and self.outbox.leasing and not self.closed
+
+    def renew_session(self, cacher: str, missed_max: int, now: float) -> Holder | None:
+        """Extend an existing session's lease, for a response that carries `Holder.missed`."""
+        holder = self.directory.holders.get(cacher)
+        if holder is None or len(holder.missed) > missed_max:
+            return None
+        usable = self.grants_leases() and self.backend.ready
+        return holder if usable and self.directory.renew_lease(holder, now) else None
+
     def _renew(
         self, cacher: str, route: Route, capacity: int, number: int, now: float
     ) -> Holder | None:
-        """Extend the cacher's lease, or remind it of its overdue acknowledgements."""
-        if not self.serving:
+        """Extend the cacher's lease, or remind it of what it must acknowledge first."""
+        if not self.grants_leases():
             return None
         holder = self.directory.holder(cacher, route, capacity, now)
         if holder is None:
@@ -287,6 +307,7 @@ class Home:
         if self.directory.extend_lease(holder, now):
             grants.leased = max(grants.leased, number)
         else:
+            grants.owed.update((name, floor) for name, (_, floor) in holder.missed.items())
             grants.owed.update((name, floor) for name, (floor, _) in holder.owes.items())
         return holder
 
@@ -296,8 +317,8 @@ class Home:
         holder = directory.holders.get(fetch.cacher)
         if holder is None or holder.until <= now:
             holder = self._renew(fetch.cacher, fetch.route, fetch.capacity, fetch.number, now)
-            if holder is None:
-                return False
+        if holder is None or not self.outbox.leasing:
+            return False
         downgraded = directory.share(fetch.name, holder)
         if downgraded is not None:
             self.outbox.to_holder(downgraded).shared.append(fetch.name)
@@ -313,8 +334,7 @@ class Home:
             )
             return
         near = type(operation) in (Set, Add, Cas) and operation.number
-        # A grant extends the lease, which must run out while the home is suspended.
-        if near and type(result) is Written and result.done and self.serving:
+        if near and type(result) is Written and result.done and self.grants_leases():
             if write.write_back and write.write_back.capacity and not self.writes.contended:
                 result = self._grant_ownership(write, write.write_back.capacity, result)
             elif not write.dirty:
@@ -337,7 +357,7 @@ class Home:
         """Let the writer's near cache keep the value, if it is still the current one."""
         holder, now = self.directory.holders.get(str(write.request.client)), self.port.clock()
         row = self.backend.peek(write.name)
-        if holder is None or holder.until <= now or row is None or row.version != result.version:
+        if holder is None or row is None or row.version != result.version:
             return result
         if row.deadline_us:
             # The writer goes by its own TTL, which another client may have shortened since.
@@ -391,6 +411,8 @@ class Home:
 
     def evicted(self, name: Name) -> None:
         self._memory.evictions += 1
+        if self.backend.volatile.on_changed is not None and self.machine.is_volatile(name[0]):
+            self.backend.volatile.on_changed(name)
         if name in self.directory.held:
             self.writes.invalidate(name)
 
@@ -418,6 +440,12 @@ class Home:
         self.serving = False
         self.serving_at = self.port.clock() + HOME_LEASE_S
 
+    def pause(self, paused: bool) -> None:
+        """Hold new writes back, or start those that were."""
+        self.paused = paused
+        if self.serving and not paused:
+            self.writes.start_deferred()
+
     def has_holders(self) -> bool:
         return bool(self.directory.holders)
 
@@ -433,6 +461,8 @@ class Home:
         own: float | None = self.serving_at
         if self.serving:
             own = self.port.now() if self._queries else self.invalidations.deadline()
+            if self.directory.holders and (own is None or self._sweep_at < own):
+                own = self._sweep_at
         return own if due is None or (own is not None and own < due) else due
 
     def on_deadline(self) -> None:
@@ -446,11 +476,12 @@ class Home:
             self.backend.prepare()
         elif self.serving or now >= self.serving_at:
             if not self.serving:
-                self.serving = True
-                self.writes.start_deferred()
+                self.serving, self.may_inherit = True, False
+                self.directory.end_all()  # Their lines may be from before a suspension.
+                self.pause(self.paused)
             if now >= self._sweep_at:
                 self._sweep_at = now + SWEEP_S
-                self.directory.end_expired(now)
+                self.directory.end_idle(now)
             self.directory.sweep()
             if self._line_requests or self._queries:
                 if self.port.clock() < self.until:
@@ -463,7 +494,7 @@ class Home:
 
     def is_idle(self) -> bool:
         """Whether only an event or `deadline` can give `flush` work."""
-        return self.backend.ready and self.directory.is_empty()
+        return self.backend.ready and self.directory.is_swept()
 
     def settle(self) -> None:
         """Finish completed writes and send what has been batched."""
@@ -493,7 +524,7 @@ class Home:
         return {
             "serving": self.serving,
             "busy": len(self.writes.batches),
-            **self.directory.status(),
+            **self.directory.status(self.port.now()),
             "keys": self.machine.size() + self.backend.volatile.machine.size(),
             "bytes": self.machine.bytes + self.backend.volatile.machine.bytes,
             **self.counts,

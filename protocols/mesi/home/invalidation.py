@@ -50,11 +50,17 @@ class InvalidationTracker:
         directory = self._directory
         cache, key = name
         if key:
-            holders = directory.live_holders(name, now)
+            recorded = [h for h in directory.held.get(name, ()) if not h.gone]
         else:
-            holders = [h for h in directory.holders.values() if h.rows and h.until > now]
+            recorded = [h for h in directory.holders.values() if h.rows]
             if self.private:
-                holders = [h for h in holders if any(row[0] == cache for row in h.rows)]
+                recorded = [h for h in recorded if any(row[0] == cache for row in h.rows)]
+        holders = []
+        for holder in recorded:
+            if holder.until > now:
+                holders.append(holder)
+            else:
+                directory.miss(holder, name, floor)
         invalidation = self._active[name] = Invalidation(name, floor, holders)
         if not holders:
             return invalidation

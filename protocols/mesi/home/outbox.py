@@ -70,6 +70,8 @@ class Outbox:
         send: Send,
         publish: Publish,
     ) -> None:
+        self.leasing = True
+        """While false, grants name no session, so no cacher keeps their lines."""
         self._group = group
         self._term = term
         self._directory = directory
@@ -117,6 +119,8 @@ class Outbox:
                 self._deliver(cacher, pending)
 
     def _deliver(self, cacher: str, pending: PendingGrants) -> None:
+        if not self.leasing:
+            pending.session = pending.leased = 0
         pieces = pending.grants(self._term)
         for index, (request, position) in enumerate(pending.requests):
             grants = pieces.pop(0) if not index else LineGrants(self._term, pending.session)

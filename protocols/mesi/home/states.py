@@ -13,7 +13,7 @@ from .home import Home
 
 
 class HomeState(Enum):
-    I = "No holder"  # noqa: E741
+    I = "No holder has a lease"  # noqa: E741
     S = "Holders may have clean copies"
     E = "One holder may have a clean copy, and was told that it is the only one"
     M = "One holder owns it, and may have a dirty copy"
@@ -25,7 +25,7 @@ I, S, E, M, RECALLING, WRITING = HomeState  # noqa: E741
 
 TRANSITIONS = (
     Transition([I, S], "fetch", [E], "No other holder is recorded"),
-    Transition([E], "fetch", [S], "By another holder. The first one is downgraded"),
+    Transition([I, E], "fetch", [S], "Another holder is recorded. One in E is downgraded"),
     Transition([I, S, E], "write", [WRITING], "Linearizable fetches wait until it completes"),
     Transition([M], "recall", [RECALLING], "Before any other use of the line"),
     Transition([M, RECALLING], "write", [WRITING], "The owner's write-back"),
@@ -40,7 +40,8 @@ TRANSITIONS = (
     Transition([WRITING], "completion", [S, E], "A clear leaves the holders recorded"),
     Transition([WRITING], "completion", [M], "The write-back failed. A recall follows"),
     Transition([I], "grant to the writer", [E, M], "M if it uses write-back and nobody waits"),
-    Transition([S, E, M], "lease expires", [I], "That of the last holder. A dirty copy is lost"),
+    Transition([S, E, M], "lease expires", [I], "That of the last holder, which stays recorded"),
+    Transition([I], "lease renewed", [S, E, M], "No write or recall came while it had expired"),
     Transition([S, E, M], "holder leaves", [I], "The last holder closes, or gives up the line"),
 )
 

@@ -1,4 +1,4 @@
-"""The backend of volatile caches: a private `CacheMachine` that lasts as long as its home.
+"""The backend of volatile caches: a private `CacheMachine`, which only a handover passes on.
 
 Three rules take the place of the log:
 
@@ -6,13 +6,14 @@ Three rules take the place of the log:
   The round may be confirmed much later, since the write is lost with this home anyway.
 - A version is the group's operation number plus an offset, from a block reserved in the log.
 - A write is applied only in the term that it was first sent in, since only that home knows whether
-  it is a retry. Deletions are exempt: repeating one causes no more than a miss.
+  it is a retry, or by a home that was handed the results. Deletions are exempt: repeating one
+  causes no more than a miss.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from ...commands import Window
@@ -48,23 +49,33 @@ class VolatileBackend(Backend):
         self.offset = 0
         self.taken: set[str] = set()
         """The caches that have become durable under this home."""
+        self.first_term = home.term
+        """`windows` knows of every write that was applied from this term on."""
+        self.windows: OrderedDict[int, Window] = OrderedDict()
+        self.on_changed: Callable[[Name], None] | None = None
+        """Called for each write and eviction, but not for an expiry."""
         self._block_end = 0
         self._home = home
         self._port = home.port
         self._group = home.group
         self._memory = memory
         self._moment = Moment(hints=[])
-        self._windows: OrderedDict[int, Window] = OrderedDict()
         self._waiting: list[tuple[float, Write]] = []
         """Each with a clock reading from after its arrival."""
         self._preparing = False
         memory.machines.append(self.machine)
 
     def close(self) -> None:
-        for cache in list(self.machine.tables):
+        self.windows.clear()
+        self._memory.release(self.machine)
+
+    def adopt(self, machine: CacheMachine) -> None:
+        """Take over the previous home's values, which `Memory` already counts."""
+        self._memory.release(self.machine)
+        self.machine = machine
+        machine.settings, machine.on_evicted = self._home.machine.settings, self._home.evicted
+        for cache in [cache for cache in machine.tables if not machine.is_volatile(cache)]:
             self._change(Clear(cache))
-        self._windows.clear()
-        self._memory.machines.remove(self.machine)
 
     def take(self, cache: str) -> dict[str, bytes]:
         """Remove a cache and return its packed rows."""
@@ -77,7 +88,7 @@ class VolatileBackend(Backend):
     def earlier_result(self, write: Write) -> Result | None:
         """The result of a write that was applied here before its cache was taken."""
         client, sequence = write.identity
-        window = self._windows.get(client)
+        window = self.windows.get(client)
         if window is None:
             return None
         return LATE if sequence < window.done_below else window.responses.get(sequence)
@@ -85,7 +96,7 @@ class VolatileBackend(Backend):
     # Reads
 
     def lookup(self, name: Name, clock: float) -> Row | None:
-        """Deadlines are on this node's monotonic clock, since the rows never leave it."""
+        """Deadlines are on this node's monotonic clock."""
         row = self.machine.lookup(name)
         if row is None or 0 < row.deadline_us <= clock * 1e6:
             return None
@@ -137,7 +148,7 @@ class VolatileBackend(Backend):
         if result is not None:
             return result
         kind = type(operation)
-        if not has_stamp(request.not_after_us, self._home.term) and kind not in (Delete, Clear):
+        if not self._knows_term_of(request) and kind not in (Delete, Clear):
             return OTHER_TERM
         if len(window.responses) >= WINDOW_MAX:
             return CROWDED
@@ -150,6 +161,12 @@ class VolatileBackend(Backend):
         window.responses[sequence] = result
         self._memory.evict()
         return result
+
+    def _knows_term_of(self, request: Request) -> bool:
+        stamp, term = request.not_after_us, self._home.term
+        return has_stamp(stamp, term) or any(
+            has_stamp(stamp, earlier) for earlier in range(self.first_term, term)
+        )
 
     def propose_writes(self) -> None:
         if not self._waiting:
@@ -192,7 +209,7 @@ class VolatileBackend(Backend):
             self._home.written([write for _, write in waiting], [failure] * len(waiting))
 
     def _window(self, request: Request) -> Window | Failure:
-        windows, time_us = self._windows, self._port.log_time_us(self._group)
+        windows, time_us = self.windows, self._port.log_time_us(self._group)
         if not time_us <= request.not_after_us <= time_us + NOT_AFTER_MAX_US:
             return LATE
         window = windows.get(request.client)
@@ -213,6 +230,8 @@ class VolatileBackend(Backend):
         before = self.machine.memory
         result = self.machine.apply(self._moment, operation)
         self._memory.volatile += self.machine.memory - before
+        if self.on_changed is not None and type(operation) is not Expire:
+            self.on_changed((operation.cache, getattr(operation, "key", "")))
         return result
 
     # Expiry

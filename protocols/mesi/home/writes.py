@@ -37,6 +37,7 @@ NO_VERSION = -1
 BUSY = Failure(
     Code.BUSY, f"the limit of {WRITES_MAX} writes is pending in this partition; retry later"
 )
+MOVED = Failure(Code.NOT_LEADER, "the partition's leader changed before the write began; retry")
 
 
 class WriteBatch:
@@ -175,7 +176,14 @@ class WriteScheduler:
             if not self._changed:
                 break
 
+    def recall_all(self) -> None:
+        for name in list(self._directory.owners):
+            self._recall(name)
+
     def fail_all(self, failure: Failure) -> None:
+        for write in self._deferred:
+            del self._unfinished[write.identity]
+            self._respond(write, MOVED)
         for write in self._unfinished.values():
             self._respond(write, failure)
         self._unfinished.clear()
@@ -194,7 +202,12 @@ class WriteScheduler:
         if not name[1]:
             for owned in [one for one in self._directory.owners if one[0] == name[0]]:
                 self._recall(owned)
-        elif name not in self.batches and self._directory.live_owner(name, self._port.now()):
+        elif name not in self.batches and name in self._directory.owners:
+            if self._directory.live_owner(name, self._port.now()) is None:
+                # Others will now see the stored value, so no later lease may cover the dirty one.
+                floor = self._backend.latest_version(name[0]) + 1
+                self._directory.miss(self._directory.owners[name].holder, name, floor)
+                return
             self.counts["recalls"] += 1
             self._execute(self._open(name))
 

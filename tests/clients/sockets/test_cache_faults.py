@@ -175,6 +175,22 @@ def test_a_program_that_slept_through_a_write_reads_the_new_value(
             process.kill()
 
 
+def test_an_idle_near_cache_revalidates_its_lines(clients: list[coterie.Client]) -> None:
+    near, writer = clients[0].cache("idle", near=100), clients[1].cache("idle")
+    values = {f"k{number}": b"0" for number in range(30)}
+    writer.set_many(values)
+
+    def revalidates() -> bool:
+        assert near.get_many(values) == values
+        until(lambda: not any(near.stats()["near"]["lines"].values()), "the leases to expire")
+        values["k0"] += b"0"
+        writer["k0"] = values["k0"]
+        assert near.get_many(values) == values
+        return bool(near.stats()["near"]["revalidated"])
+
+    until(revalidates, "a revalidation")  # An election may come in between.
+
+
 def test_a_listing_and_a_ttl_survive_a_failover(
     own: coterie.LocalCluster, clients: list[coterie.Client]
 ) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coterie.protocols.mesi.cacher import Cacher
+from coterie.protocols.mesi.home.directory import IDLE_S
 from coterie.protocols.mesi.home.writes import WriteBatch
 from coterie.protocols.mesi.messages import Cleared, Delete, Invalidate, Set, Touch
 from coterie.protocols.mesi.timing import HOME_LEASE_S, LEASE_S
@@ -130,8 +131,7 @@ def test_dead_holders_leave_the_directory() -> None:
     harness = warm("a", "b")
     harness.restart("a")
     harness.run(lose="grants")
-    harness.tick(HOME_LEASE_S + 0.5)
-    harness.tick(0.5)
+    harness.tick(HOME_LEASE_S + IDLE_S + 1)
     directory = harness.home.directory
     assert "a" not in directory.holders
     assert all(holder.name != "a" for held in directory.held.values() for holder in held)

@@ -166,6 +166,8 @@ class NodeCacheChecker(Checker):
     def leftovers(self, engine: Engine) -> str:
         for plugin in self._plugins():
             busy = [name for home in plugin.homes.values() for name in home.writes.batches]
+            if plugin.handovers.outgoing:
+                return f"the handovers of {list(plugin.handovers.outgoing)} are running"
             if busy or plugin.cacher.flights:
                 return f"the cache is busy: {busy} {list(plugin.cacher.flights)}"
         return self._unsettled_settings()

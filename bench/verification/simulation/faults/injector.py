@@ -56,6 +56,15 @@ class Faults:
 
     def start(self) -> None:
         self._next()
+        source = self.scenario.stream("moves")
+        if self.scenario.caches.enabled and not self.scenario.options.faults:
+            # Transfers among the faults are too rare to meet the cache's own rare states.
+            for _ in range(source.choice((0, 0, 3, 10))):
+                self.later(source.uniform(2.0, max(2.0, self.end_s)), self._transfer)
+
+    def _transfer(self) -> None:
+        if not self.scheduler.asleep:
+            self._kinds["transfer"][0](self, self._victim())
 
     def describe(self) -> str:
         weights = {kind: weight for kind, weight in self.weights.items() if weight}

@@ -107,7 +107,7 @@ class CacheCalls:
             call.future = ended
             self._plugin.submit(call, client.now())
 
-    def write(self, key: str, done: Callable[[], None]) -> None:
+    def write(self, key: str, done: Callable[[], None], near: bool = True) -> None:
         client, name, operation = self._client, (self._cache, key), self._draw(key)
         # A touch does not change the version.
         floor = self._checker.floor(name) if type(operation) is not Touch else 0
@@ -122,11 +122,11 @@ class CacheCalls:
         if type(operation) is Clear:
             group = self._random.randint(1, client.scenario.drawn.groups - 1)
             client.submit("mesi", operation, ended, group=group)
-        elif self.lru is not None:
-            near = WriteRequest(
+        elif near and self.lru is not None:
+            call = WriteRequest(
                 operation=operation, key=partition_key(name), name=name, future=ended
             )
-            self._plugin.submit(near, client.now())
+            self._plugin.submit(call, client.now())
         else:
             client.submit("mesi", operation, ended, key=partition_key(name))
 

@@ -1,0 +1,106 @@
+"""Decides which leases a cacher renews, and when.
+
+Leases are renewed while lines are read or dirty. An idle cacher lets them expire and keeps its
+lines. The next read then renews the leases of its line's node.
+
+One `RenewLeases` serves all homes on a node. A lease that it could not renew is requested with a
+`LineRequests`, whose sender also searches for the group's leader.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeAlias
+
+from ..eviction import FOREVER, Lease
+from ..timing import LEASE_S
+from .dirty import DirtyLines
+from .lines import LineTable
+
+RENEW_S = LEASE_S / 3
+"""Interval of the checks for use, while a lease is valid."""
+
+RECENT_S = 0.1
+"""A lease that was requested within this time is not requested again."""
+
+NodeOf: TypeAlias = Callable[[int], str | None]
+"""Returns the node of a group's home. None if it is unknown or does not support `RenewLeases`."""
+
+
+class Renewer:
+    def __init__(
+        self, leases: dict[int, Lease], lines: LineTable, dirty: DirtyLines, node_of: NodeOf | None
+    ) -> None:
+        self.check_at = FOREVER
+        self.by_node: dict[str, dict[int, Lease]] = {}
+        """The leases to renew in this turn."""
+        self._by_group: dict[int, None] = {}
+        self._hits = 0
+        """As of the last check."""
+        self._leases = leases
+        self._lines = lines
+        self._dirty = dirty
+        self._node_of = node_of
+
+    def extend(self, lease: Lease, sent: float) -> None:
+        """The home has granted the lease that was requested at `sent`."""
+        lease.until, lease.sent_at = max(lease.until, sent + LEASE_S), -FOREVER
+        if self.check_at == FOREVER:
+            self.check_at = sent + RENEW_S
+
+    def responded(self, group: int) -> None:
+        if (lease := self._leases.get(group)) is not None:
+            lease.sent_at = -FOREVER
+
+    def refused(self, group: int) -> None:
+        if group in self._leases:
+            self._by_group[group] = None
+
+    def request(self, lease: Lease, now: float) -> bool:
+        """Have an expired lease renewed, with the others of its node. False if it cannot be."""
+        node_of = self._node_of
+        if node_of is None or self._leases.get(lease.group) is not lease:
+            return False
+        node = node_of(lease.group)
+        if node is None:
+            return False
+        if node not in self.by_node and now >= lease.sent_at + RECENT_S:
+            self.by_node[node] = {
+                group: one
+                for group, one in self._leases.items()
+                if one.lines > 0 and node_of(group) == node
+            }
+        if node in self.by_node:
+            self.by_node[node][lease.group] = lease
+        return True
+
+    def take_by_group(self, now: float) -> dict[int, None]:
+        """Return the groups whose lease is to be renewed by a `LineRequests`."""
+        if now >= self.check_at:
+            self._check(now)
+        groups, self._by_group = self._by_group, {}
+        return groups
+
+    def take_by_node(self, now: float) -> list[tuple[str, tuple[int, ...]]]:
+        due, self.by_node = self.by_node, {}
+        for leases in due.values():
+            for lease in leases.values():
+                lease.sent_at = now
+        return [(node, tuple(leases)) for node, leases in due.items()]
+
+    def _check(self, now: float) -> None:
+        hits, self._hits = self._hits, self._lines.hits()
+        dirty = bool(self._dirty.modified or self._dirty.pending)
+        used, last_end = dirty or hits != self._hits, -FOREVER
+        for group, lease in self._leases.items():
+            last_end = max(last_end, lease.until)
+            recent = now < max(lease.sent_at, lease.until - LEASE_S) + RECENT_S
+            if not used or recent or now >= lease.until or not (dirty or lease.lines > 0):
+                continue
+            answered = lease.sent_at == -FOREVER
+            node = self._node_of(group) if answered and self._node_of is not None else None
+            if node is None:
+                self._by_group[group] = None
+            else:
+                self.by_node.setdefault(node, {})[group] = lease
+        self.check_at = now + RENEW_S if now + RENEW_S < last_end else FOREVER

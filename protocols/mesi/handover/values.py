@@ -1,0 +1,153 @@
+"""Copies a home's volatile values to its successor, one acknowledged chunk at a time.
+
+Every row of the copy is current, unless its name is in `ValueSender.unconfirmed()`. The successor
+drops those names, so a copy that is cut short at any point has misses but no outdated value.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterator
+
+from ...plugin import NodeId
+from ..home.home import Home
+from ..machine import CacheMachine
+from ..memory import Memory
+from ..messages import CopiedRow, HandoverAck, HandoverChunk, Name
+from ..table import Row
+
+CHUNK_ROWS, CHUNK_BYTES = 1_000, 256 << 10
+
+CHANGED_MAX = 100_000
+"""If more changed names wait to be sent, their caches are dropped from the copy."""
+
+RESEND_S, SILENCE_S = 0.1, 0.5
+"""A chunk is resent at the first interval. After the second, the handover goes on without it."""
+
+DRIFT, DRIFT_MAX_US = 0.02, 120_000
+"""TTLs are shortened by the drift during a handover, so that no expired value returns."""
+
+
+class ValueSender:
+    def __init__(self, home: Home, target: NodeId, attempt: int) -> None:
+        self.acknowledged = 0
+        """The number of chunks that the successor has stored."""
+        self._home = home
+        self._volatile = home.backend.volatile
+        self._target = target
+        self._attempt = attempt
+        self._uncopied = [(c, list(t.rows)) for c, t in self._volatile.machine.tables.items()]
+        self._position = 0
+        """In the keys of the last cache of `_uncopied`."""
+        self._changed: OrderedDict[Name, None] = OrderedDict()
+        self._in_flight: HandoverChunk | None = None
+        self._first_sent_at = self._resend_at = 0.0
+        self._ahead_us = 0
+        """A lower bound on the successor's clock minus ours."""
+        self._volatile.on_changed = self.on_changed
+
+    def on_changed(self, name: Name) -> None:
+        self._changed[name] = None
+        if len(self._changed) > CHANGED_MAX:
+            self._changed = OrderedDict.fromkeys(_whole_caches(list(self._changed)))
+
+    def close(self) -> None:
+        self._volatile.on_changed = None
+
+    def skip_rest(self) -> None:
+        """Send only changes from now on."""
+        self._uncopied.clear()
+
+    def is_behind(self, names: int, now: float) -> bool:
+        """Whether it pays to wait, until at most so many changed `names` are left."""
+        if self._in_flight is not None:
+            return now < self._first_sent_at + SILENCE_S
+        return bool(self._uncopied) or len(self._changed) > names
+
+    def unconfirmed(self) -> tuple[Name, ...]:
+        """The names that may be outdated in the copy, or their whole caches if they are many."""
+        names = list(self._changed)
+        if self._in_flight is not None:
+            names += [*self._in_flight.removed, *(row[:2] for row in self._in_flight.rows)]
+        return tuple(names if len(names) <= 4 * CHUNK_ROWS else _whole_caches(names))
+
+    def on_ack(self, ack: HandoverAck) -> None:
+        if self._in_flight is not None and ack.index == self._in_flight.index:
+            self._in_flight = None
+            self.acknowledged += 1
+            self._ahead_us = ack.clock_us - int(self._home.port.clock() * 1e6)
+
+    def send(self, now: float) -> None:
+        if self._in_flight is None and (self._uncopied or self._changed):
+            self._in_flight = self._next_chunk()
+            self._first_sent_at = self._resend_at = now
+        if self._in_flight is not None and now >= self._resend_at:
+            self._resend_at = now + RESEND_S
+            self._home.port.send(self._target, self._in_flight)
+
+    def _next_chunk(self) -> HandoverChunk:
+        home, machine = self._home, self._volatile.machine
+        clock_us, size = int(home.port.clock() * 1e6), 0
+        removed: list[Name] = []
+        rows: list[CopiedRow] = []
+        for name in self._take_names() if self.acknowledged else ():
+            row = machine.lookup(name)
+            if row is None or 0 < row.deadline_us <= clock_us:
+                removed.append(name)
+            else:
+                rows.append((*name, row.version, row.value, self._deadline_us(row, clock_us)))
+                size += len(row.value)
+            if len(rows) + len(removed) >= CHUNK_ROWS or size >= CHUNK_BYTES:
+                break
+        index = self.acknowledged
+        return HandoverChunk(
+            home.group, home.term, self._attempt, index, tuple(removed), tuple(rows)
+        )
+
+    def _take_names(self) -> Iterator[Name]:
+        while self._changed:
+            yield self._changed.popitem(last=False)[0]
+        while self._uncopied:
+            cache, keys = self._uncopied[-1]
+            key = keys[self._position]
+            self._position = (self._position + 1) % len(keys)
+            if not self._position:
+                self._uncopied.pop()
+            yield cache, key
+
+    def _deadline_us(self, row: Row, clock_us: int) -> int:
+        if not row.deadline_us:
+            return 0
+        drift_us = min(DRIFT_MAX_US, int((row.deadline_us - clock_us) * DRIFT))
+        return max(1, row.deadline_us + self._ahead_us - drift_us)
+
+
+def _whole_caches(names: list[Name]) -> list[Name]:
+    return list({(cache, ""): None for cache, _ in names})
+
+
+class ValueReceiver:
+    """The copy counts towards the node's memory limit, and is evicted like any volatile values."""
+
+    def __init__(self, memory: Memory) -> None:
+        self.stored = 0
+        """The number of chunks."""
+        self.machine = CacheMachine(memory.cleared, volatile=True)
+        self._memory = memory
+        memory.machines.append(self.machine)
+
+    def on_chunk(self, chunk: HandoverChunk) -> bool:
+        """Store the next chunk. True if this one is to be acknowledged."""
+        if chunk.index == self.stored:
+            self.stored += 1
+            self.apply(chunk.removed, chunk.rows)
+        return chunk.index < self.stored
+
+    def apply(self, removed: tuple[Name, ...], rows: tuple[CopiedRow, ...] = ()) -> None:
+        machine, before = self.machine, self.machine.memory
+        for name in removed:
+            machine.discard(name)
+        for cache, key, version, value, deadline_us in rows:
+            machine.insert((cache, key), Row(version, value, deadline_us))
+        self._memory.volatile += machine.memory - before
+        self._memory.evict()

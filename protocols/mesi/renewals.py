@@ -1,0 +1,89 @@
+"""Renews a cacher's leases with all homes on this node at once.
+
+A home may grant a lease if a read round covers the request's arrival. The renewals of a turn wait
+together for the rounds that they lack, so those rounds share frames.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import NamedTuple
+
+from ..plugin import GroupId, Port
+from .home.home import Home
+from .messages import LeasesRenewed, Owed, RenewLeases
+
+MISSED_MAX = 4_000
+"""Invalidations per response. Leases that would add more are refused."""
+
+
+class Renewal(NamedTuple):
+    cacher: str
+    request: RenewLeases
+    respond: Callable[[LeasesRenewed], None]
+
+
+class Batch:
+    """The renewals of one turn, the homes that may serve them, and the rounds still `running`."""
+
+    def __init__(self, renewals: list[Renewal]) -> None:
+        self.renewals = renewals
+        self.confirmed: dict[GroupId, Home] = {}
+        self.running = 1
+
+
+class Renewals:
+    def __init__(self, port: Port, homes: Mapping[GroupId, Home]) -> None:
+        self.count = 0
+        self.waiting: list[Renewal] = []
+        self._port = port
+        self._homes = homes
+
+    def add(
+        self, cacher: str, request: RenewLeases, respond: Callable[[LeasesRenewed], None]
+    ) -> None:
+        self.count += 1
+        self.waiting.append(Renewal(cacher, request, respond))
+
+    def flush(self) -> None:
+        batch, self.waiting = Batch(self.waiting), []
+        clock = self._port.clock()
+        for group in {group: None for one in batch.renewals for group in one.request.groups}:
+            home = self._homes.get(group)
+            if home is None or not home.grants_leases():
+                continue
+            if clock < home.until:
+                batch.confirmed[group] = home
+            else:
+                batch.running += 1
+                home.read_barrier(partial(self._on_round, batch, home))
+        self._on_round(batch, None, False)
+
+    def _on_round(self, batch: Batch, home: Home | None, confirmed: bool) -> None:
+        if home is not None and confirmed:
+            batch.confirmed[home.group] = home
+        batch.running -= 1
+        if not batch.running:
+            now = self._port.clock()
+            for cacher, request, respond in batch.renewals:
+                respond(_renew(batch.confirmed, cacher, request, now))
+
+
+def _renew(
+    homes: Mapping[GroupId, Home], cacher: str, request: RenewLeases, now: float
+) -> LeasesRenewed:
+    leases: list[tuple[int, int, int, Owed]] = []
+    refused, room = [], MISSED_MAX
+    for group in request.groups:
+        home = homes.get(group)
+        holder = home.renew_session(cacher, room, now) if home is not None else None
+        if home is None or holder is None:
+            refused.append(group)
+            continue
+        missed: Owed = ()
+        if holder.missed:
+            missed = tuple((*name, floor) for name, (_, floor) in holder.missed.items())
+            room -= len(missed)
+        leases.append((group, home.term, holder.session, missed))
+    return LeasesRenewed(request.number, tuple(leases), tuple(refused))

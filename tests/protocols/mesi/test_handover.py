@@ -1,0 +1,311 @@
+"""Planned moves of a home, complete and cut short."""
+
+import pytest
+
+from coterie.protocols.errors import Code
+from coterie.protocols.mesi.handover import manager, outgoing, values
+from coterie.protocols.mesi.messages import Delete, HandoverDone, Increment, Set
+from coterie.protocols.mesi.timing import HOME_LEASE_S, TAKEOVER_S
+
+from support.cache_harness import CACHE, GROUP, CacheHarness
+
+KEYS = "klmn"
+
+
+@pytest.fixture
+def harness(monkeypatch):
+    """Volatile values that take two chunks, and a holder of the first."""
+    monkeypatch.setattr(values, "CHUNK_ROWS", 2)
+    harness = CacheHarness(("a", "1"), volatile=True, handovers=True)
+    for sequence, key in enumerate(KEYS):
+        harness.set(b"old", sequence, key)
+    harness.run()
+    harness.read("a")
+    harness.run()
+    return harness
+
+
+def node(harness):
+    return harness.ports[harness.term].handovers
+
+
+def move(harness, **options):
+    harness.elect()
+    harness.depose(harness.term - 1)
+    for reader in harness.readers:
+        harness.learn(reader)
+    harness.run(**options)
+    harness.check()
+
+
+def wait(harness, seconds):
+    for _ in range(round(seconds / 0.05)):
+        harness.tick(0.05)
+        harness.run()
+        harness.check()
+
+
+def stored(harness):
+    assert harness.home.serving
+    rows = {key: harness.home.backend.peek((CACHE, key)) for key in KEYS}
+    return {key: row.value for key, row in rows.items() if row is not None}
+
+
+def copy_one_chunk(harness):
+    """The successor has l and m, and hears no more."""
+    harness.hand_over()
+    for _ in range(3):
+        harness.deliver()
+    harness.cut_off = ("home2",)
+    harness.run()
+
+
+def test_the_new_home_serves_all_values_at_once(harness):
+    began, version = harness.now, harness.read("a").version
+    harness.hand_over()
+    harness.run()
+    assert node(harness).transferring and harness.read("a") is None
+    move(harness)
+    assert harness.now == began and stored(harness) == dict.fromkeys(KEYS, b"old")
+    assert harness.reads[-1][:2] == ("a", version)
+    assert harness.home.backend.latest_version(CACHE) >= harness.results[99, 3].version
+    harness.set(b"new", 10)
+    harness.run()
+    assert harness.results[99, 10].version > harness.results[99, 3].version
+
+
+def test_writes_during_the_copy_follow(harness):
+    copy_one_chunk(harness)
+    harness.set(b"new", 10, "m")
+    harness.request(Delete(CACHE, "l"), 11)
+    harness.run()
+    harness.cut_off = ()
+    wait(harness, 0.2)
+    move(harness)
+    assert stored(harness) == {"k": b"old", "m": b"new", "n": b"old"}
+
+
+@pytest.mark.parametrize(
+    ("change", "kept"),
+    [
+        (lambda harness: harness.set(b"new", 10, "m"), "l"),
+        (lambda harness: harness.request(Delete(CACHE, "m"), 10), "l"),
+        (lambda harness: harness.clear(10), ""),
+        (lambda harness: harness.evict(), ""),
+    ],
+    ids=["set", "delete", "clear", "eviction"],
+)
+def test_a_copy_that_is_cut_short_has_misses_and_no_older_value(harness, change, kept):
+    copy_one_chunk(harness)
+    change(harness)
+    wait(harness, 0.6)
+    assert node(harness).transferring, "it does not wait for a silent successor"
+    harness.cut_off = ()
+    move(harness)
+    assert "".join(stored(harness)) == kept
+
+
+def test_a_change_in_an_unacknowledged_chunk_is_a_miss(harness):
+    harness.hand_over()
+    harness.run()
+    harness.cut_off = ("home2",)
+    harness.evict()
+    harness.cut_off = ()
+    move(harness)
+    assert not stored(harness)
+
+
+def test_too_many_changes_drop_their_cache(harness, monkeypatch):
+    monkeypatch.setattr(values, "CHANGED_MAX", 1)
+    copy_one_chunk(harness)
+    for sequence, key in enumerate("lx", 10):
+        harness.set(b"new", sequence, key)
+    harness.run()
+    assert (CACHE, "") in node(harness).manager.outgoing[GROUP].values.unconfirmed()
+
+
+def test_a_successor_that_lost_chunks_keeps_no_value(harness):
+    harness.hand_over()
+    harness.run()
+    harness.ports[1].successor.manager.incoming[GROUP].values.stored -= 1
+    move(harness)
+    assert not stored(harness) and not node(harness).memory.volatile
+
+
+def test_the_copy_has_a_time_limit(harness):
+    harness.hand_over()
+    harness.deliver()
+    harness.now += outgoing.COPY_S
+    harness.run()
+    move(harness)
+    assert list(stored(harness)) == []
+
+
+def test_the_copy_stays_within_the_memory_limit(harness):
+    memory = harness.ports[1].successor.memory
+    memory.limit = 700
+    harness.hand_over()
+    harness.run()
+    assert 0 < memory.volatile <= 700
+
+
+def test_an_unused_copy_is_freed(harness):
+    successor = harness.ports[1].successor
+    harness.hand_over()
+    harness.run()
+    harness.now += manager.KEEP_S
+    successor.manager.flush()
+    assert not successor.memory.volatile and not successor.memory.machines
+
+
+def test_a_value_expires_no_later_at_the_new_home(harness):
+    harness.request(Set(CACHE, "k", b"timed", ttl_us=2_000_000), 10)
+    harness.run()
+    harness.hand_over()
+    harness.run()
+    move(harness)
+    wait(harness, 1.9)
+    assert "k" in stored(harness)
+    wait(harness, 0.1)
+    assert "k" not in stored(harness)
+
+
+def test_a_retry_gets_its_first_result_and_a_held_write_is_applied(harness):
+    harness.request(Increment(CACHE, "count"), 10)
+    harness.run()
+    harness.hand_over()
+    harness.run()
+    harness.request(Increment(CACHE, "count"), 11)
+    harness.run()
+    assert (99, 11) not in harness.results
+    move(harness)
+    for sequence in 10, 11:
+        harness.retry(sequence)
+        harness.run()
+    assert [harness.results[99, sequence].value for sequence in (10, 11)] == [1, 2]
+
+
+def test_without_the_results_no_write_is_repeated(harness, monkeypatch):
+    monkeypatch.setattr(outgoing, "RESULTS_MAX", 1)
+    harness.request(Increment(CACHE, "count"), 10)
+    harness.run()
+    harness.hand_over()
+    harness.run()
+    move(harness)
+    harness.retry(10)
+    harness.run()
+    assert harness.home.backend.peek((CACHE, "count")).value == b"1"
+
+
+def test_a_held_write_is_refused_as_not_applied(harness, monkeypatch):
+    harness.hand_over()
+    harness.run()
+    harness.set(b"new", 10)
+    harness.run()
+    results = []
+    monkeypatch.setattr(harness, "responded", lambda *response: results.append(response[-1]))
+    move(harness)
+    assert [result.code for result in results] == [Code.NOT_LEADER]
+
+
+def test_a_silent_holder_delays_the_move_but_no_request(harness):
+    harness.cut_off = ("a",)
+    harness.hand_over()
+    harness.run()
+    harness.set(b"new", 10, "l")
+    harness.read("1", "m")
+    harness.run()
+    assert (99, 10) in harness.results and harness.reads[-1][0] == "1"
+    assert not harness.readers["1"].lru.lines and not node(harness).transferring
+    wait(harness, HOME_LEASE_S + 0.05)
+    move(harness)
+    assert stored(harness)["l"] == b"new"
+
+
+@pytest.mark.parametrize("recalled", [False, True])
+def test_the_new_home_waits_for_a_lease_that_was_not_ended(harness, recalled):
+    harness.cut_off = ("a",)
+    harness.hand_over()
+    if recalled:
+        harness.run()
+    move(harness)
+    assert not harness.home.serving and harness.read("a").value == b"old"
+    wait(harness, HOME_LEASE_S + 0.05)
+    assert harness.home.serving
+
+
+def test_the_wait_for_earlier_homes_is_passed_on(harness):
+    harness.cut_off = ("a",)
+    move(harness)
+    harness.hand_over()
+    harness.run()
+    move(harness)
+    assert not harness.home.serving
+
+
+def test_a_report_counts_only_for_the_next_term(harness):
+    harness.hand_over()
+    harness.run()
+    harness.elect()
+    harness.depose(1)
+    move(harness)
+    assert not harness.home.serving
+
+
+def test_a_late_report_brings_no_value_back(harness):
+    harness.hand_over()
+    harness.run()
+    harness.elect()
+    harness.depose(1)
+    late = harness.wire.pop()
+    assert type(late[1][1]) is HandoverDone
+    wait(harness, TAKEOVER_S + 0.05)
+    harness.wire.append(late)
+    harness.run()
+    assert not stored(harness)
+
+
+def test_a_home_goes_on_after_a_failed_transfer(harness):
+    harness.hand_over()
+    harness.run()
+    harness.set(b"new", 10)
+    harness.run()
+    harness.fail_transfer()
+    harness.read("a")
+    harness.run()
+    assert (99, 10) in harness.results and harness.read("a").value == b"new"
+    move(harness)
+    assert not harness.home.serving, "the earlier attempt counts for nothing"
+
+
+def test_a_fill_from_during_the_recall_is_not_cached_after_a_failure(harness):
+    harness.hand_over()
+    harness.run()
+    harness.read("a", "l")
+    harness.home.on_line_requests("a", "a", harness.wire.pop()[1][2])
+    harness.home._serve_round(harness.home._take_waiting(harness.now))
+    node(harness).transferring = False
+    node(harness).manager.flush()
+    harness.settle(harness.home)
+    harness.run()
+    assert harness.reads[-1][0] == "a" and not harness.readers["a"].lru.lines
+
+
+@pytest.mark.parametrize("external", [False, True])
+def test_a_dirty_line_is_stored_before_the_move(external):
+    harness = CacheHarness(("1", "2"), external=external, handovers=True)
+    harness.set_owned("1", b"owned")
+    harness.run()
+    assert harness.set_owned("1", b"dirty")
+    harness.hand_over()
+    harness.run()
+    assert node(harness).transferring
+    move(harness)
+    harness.read("2")
+    harness.run()
+    assert harness.read("2").value == b"dirty"
+
+
+def test_there_is_no_handover_before_cluster_version_3(harness):
+    harness.log.moment.cluster_version = 2
+    assert not node(harness).manager.begin(GROUP, "home2")
